@@ -41,8 +41,8 @@ def main() -> int:
         print(f"unknown benchmark: {name}", file=sys.stderr)
         return 2
     print(__doc__)
-    for each, (_, what) in BENCHES.items():
-        print(f"  {each:13} {what}")
+    for each, (_, description) in BENCHES.items():
+        print(f"  {each:13} {description}")
     return 0
 
 

@@ -21,16 +21,16 @@ from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
 
 from bench import figures
-from bench.harness import Work, local_cluster, percentile, run
+from bench.harness import Workload, local_cluster, percentile, run
 from mailraft.client import AsyncClient, MailboxRole, MessageView
 from mailraft.cluster.ops.local.cluster import LocalCluster
 from mailraft.cluster.ops.metrics import scrape_all
 from mailraft.v1 import common_pb2, search_pb2
 from mailraft.wire import errors, limits
 
-MAIL: Final = b"From: a@example.org\r\nSubject: one of many\r\n\r\nHello\r\n"
+MESSAGE: Final = b"From: a@example.org\r\nSubject: one of many\r\n\r\nHello\r\n"
 SHARD: Final = 1
-AT_A_TIME: Final = 4
+CONCURRENCY: Final = 4
 APPENDED: Final = 256  # messages per call
 CHANGED: Final = 1_000
 PERIOD_S: Final = 0.05
@@ -41,16 +41,16 @@ CONDITIONS: Final = 250
 WATCHES: Final = 5_000
 FLOOD: Final = 1_024
 FLOOD_S: Final = 15.0
-MANY: Final = [f"reader{number}" for number in range(limits.RECIPIENTS_PER_DELIVERY_MAX)]
+RECIPIENTS: Final = [f"reader{number}" for number in range(limits.RECIPIENTS_PER_DELIVERY_MAX)]
 BUSY: Final = "while True: pass"
 
-Part = TypeVar("Part")
+Item = TypeVar("Item")
 
 
-class Row(NamedTuple):
+class LatencyRow(NamedTuple):
     """The latencies and failures of single deliveries during one background workload."""
 
-    beside: str
+    workload: str
     took_s: float
     p50_ms: float
     p99_ms: float
@@ -59,7 +59,7 @@ class Row(NamedTuple):
     elections: int
 
 
-class Flood(NamedTuple):
+class FloodResult(NamedTuple):
     """The result of keeping many deliveries in flight."""
 
     per_s: float
@@ -90,10 +90,10 @@ class _Bulk:
     async def append(self) -> None:
         await self._mail.create_account("bulk")
         sizes = (min(APPENDED, self._mails - done) for done in range(0, self._mails, APPENDED))
-        await _each(sizes, lambda size: self._mail.append("bulk", [MAIL] * size))
+        await _call_concurrently(sizes, lambda size: self._mail.append("bulk", [MESSAGE] * size))
 
     async def flag(self) -> None:
-        await _each(
+        await _call_concurrently(
             await self._parts(), lambda part: self._mail.modify_keywords("bulk", part, add=["$x"])
         )
 
@@ -105,7 +105,9 @@ class _Bulk:
 
     async def move(self) -> None:
         to = await self._mail.create_mailbox("bulk", "Archive", role=MailboxRole.ARCHIVE)
-        await _each(await self._parts(), lambda part: self._mail.move_messages("bulk", part, to.id))
+        await _call_concurrently(
+            await self._parts(), lambda part: self._mail.move_messages("bulk", part, to.id)
+        )
 
     async def delete(self) -> None:
         await self._mail.delete_mailbox("bulk", MailboxRole.ARCHIVE, force=True)
@@ -122,11 +124,13 @@ class _Bulk:
         )
         only = search_pb2.MessageFilter(any_of=some)
         sort = [search_pb2.SortKey(property=search_pb2.SORT_PROPERTY_SUBJECT)]
-        await _each(_for_a_while(), lambda _: self._mail.search_messages("other", only, sort=sort))
+        await _call_concurrently(
+            _repeat_until_deadline(), lambda _: self._mail.search_messages("other", only, sort=sort)
+        )
 
     async def deliver(self) -> None:
-        for _ in _for_a_while():
-            await self._mail.deliver(MAIL, to=MANY)
+        for _ in _repeat_until_deadline():
+            await self._mail.deliver(MESSAGE, to=RECIPIENTS)
 
     async def _parts(self) -> Iterator[common_pb2.UidSet]:
         """Split the INBOX into UID ranges that one call may change."""
@@ -141,25 +145,27 @@ class _Bulk:
         )
 
 
-def _for_a_while() -> Iterator[None]:
+def _repeat_until_deadline() -> Iterator[None]:
     end_s = time.monotonic() + REPEAT_S
     while time.monotonic() < end_s:
         yield
 
 
-async def _each(parts: Iterator[Part], call: Callable[[Part], Awaitable[object]]) -> None:
+async def _call_concurrently(
+    parts: Iterator[Item], call: Callable[[Item], Awaitable[object]]
+) -> None:
     """Call `call` for each item, with AT_A_TIME calls in flight."""
 
     async def some() -> None:
         for part in parts:
             await call(part)
 
-    await asyncio.gather(*(some() for _ in range(AT_A_TIME)))
+    await asyncio.gather(*(some() for _ in range(CONCURRENCY)))
 
 
-WORKS: Final = {
+WORKLOADS: Final = {
     f"sorted searches of {CONDITIONS} conditions": _Bulk.search,
-    f"deliveries to {len(MANY):,} accounts": _Bulk.deliver,
+    f"deliveries to {len(RECIPIENTS):,} accounts": _Bulk.deliver,
     "appending {:,} messages": _Bulk.append,
     "flagging these messages": _Bulk.flag,
     "listing them, 1,000 per page": _Bulk.list,
@@ -175,56 +181,56 @@ def _work(name: str, router: str, certs: Path | None, mails: int) -> None:
         async with AsyncClient(
             router, certs=certs, insecure=certs is None, deadline_s=DEADLINE_S
         ) as mail:
-            await WORKS[name](_Bulk(mail, mails))
+            await WORKLOADS[name](_Bulk(mail, mails))
 
     asyncio.run(work())
 
 
-class Bench:
+class LatencyProbe:
     def __init__(self, cluster: LocalCluster, mail: AsyncClient) -> None:
         self._cluster, self._mail = cluster, mail
 
-    async def beside(self, what: str, work: Awaitable[object]) -> Row:
+    async def measure_during(self, workload: str, work: Awaitable[object]) -> LatencyRow:
         """Deliver a message every PERIOD_S until `work` completes, and return the latencies."""
         took_ms: list[float] = []
         failed = 0
 
         async def one() -> None:
             nonlocal failed
-            began_s = time.perf_counter()
+            start_s = time.perf_counter()
             try:
-                await self._mail.deliver(MAIL, to=["other"])
+                await self._mail.deliver(MESSAGE, to=["other"])
             except errors.MailraftError:
                 failed += 1
-            took_ms.append((time.perf_counter() - began_s) * 1000)
+            took_ms.append((time.perf_counter() - start_s) * 1000)
 
-        before, began_s = await self._term(), time.perf_counter()
+        before, start_s = await self._term(), time.perf_counter()
         working = asyncio.ensure_future(work)
         singles = []
         while not working.done():
             singles.append(asyncio.create_task(one()))
             await asyncio.sleep(PERIOD_S)
-        took_s = time.perf_counter() - began_s
+        took_s = time.perf_counter() - start_s
         await working
         await asyncio.gather(*singles)
         p50_ms, p99_ms = percentile(took_ms, 0.5), percentile(took_ms, 0.99)
         elections = await self._term() - before
-        row = Row(what, took_s, p50_ms, p99_ms, max(took_ms), failed, elections)
+        row = LatencyRow(workload, took_s, p50_ms, p99_ms, max(took_ms), failed, elections)
         print(*(round(each) if isinstance(each, float) else each for each in row), flush=True)
         return row
 
-    async def rows(self, mails: int) -> AsyncIterator[Row]:
-        yield await self.beside("nothing", asyncio.sleep(REPEAT_S))
+    async def rows(self, mails: int) -> AsyncIterator[LatencyRow]:
+        yield await self.measure_during("nothing", asyncio.sleep(REPEAT_S))
         async with self._watching():
-            yield await self.beside(f"{WATCHES:,} open watches", asyncio.sleep(REPEAT_S))
+            yield await self.measure_during(f"{WATCHES:,} open watches", asyncio.sleep(REPEAT_S))
         loop, certs = asyncio.get_running_loop(), self._cluster.certs_folder
         with ProcessPoolExecutor(1, get_context("spawn")) as other:
             await loop.run_in_executor(other, int)  # Wait until the process has started.
-            for name in WORKS:
+            for name in WORKLOADS:
                 work = loop.run_in_executor(
                     other, _work, name, self._cluster.router_address, certs, mails
                 )
-                yield await self.beside(name.format(mails), work)
+                yield await self.measure_during(name.format(mails), work)
 
     @asynccontextmanager
     async def _watching(self) -> AsyncIterator[None]:
@@ -236,7 +242,10 @@ class Bench:
                     begun.release()
 
         async with asyncio.TaskGroup() as group:
-            tasks = [group.create_task(watch(MANY[each % len(MANY)])) for each in range(WATCHES)]
+            tasks = [
+                group.create_task(watch(RECIPIENTS[each % len(RECIPIENTS)]))
+                for each in range(WATCHES)
+            ]
             async with asyncio.timeout(DEADLINE_S):
                 for _ in tasks:
                     await begun.acquire()
@@ -247,38 +256,38 @@ class Bench:
     async def _term(self) -> int:
         return (await self._cluster.hints())[SHARD].term
 
-    async def flood(self) -> Flood:
+    async def flood(self) -> FloodResult:
         """Keep FLOOD deliveries in flight, and return the throughput and latency."""
         before = await self._recipients()
 
         async def one(task: int) -> int:
-            await self._mail.deliver(MAIL, to=[MANY[task % len(MANY)]])
+            await self._mail.deliver(MESSAGE, to=[RECIPIENTS[task % len(RECIPIENTS)]])
             return 1
 
-        done = await run(Work(FLOOD, one), FLOOD_S, (errors.MailraftError,))
+        done = await run(Workload(FLOOD, one), FLOOD_S, (errors.MailraftError,))
         sent = (await self._recipients() - before) / (done.units + done.failed)
-        found = Flood(done.per_s, done.p99_ms, done.failed, sent)
-        print(f"{FLOOD:,} in flight: {found.per_s:,.0f} per second", flush=True)
-        return found
+        result = FloodResult(done.per_s, done.p99_ms, done.failed, sent)
+        print(f"{FLOOD:,} in flight: {result.per_s:,.0f} per second", flush=True)
+        return result
 
     async def _recipients(self) -> float:
         names = [self._cluster.metrics_address(f"n{node.id}") for node in self._cluster.map.nodes]
-        found = await scrape_all(names)
+        scrapes = await scrape_all(names)
         return sum(
-            each.total("mailraft_rpc_items_total", item="recipient") for each in found.values()
+            each.total("mailraft_rpc_items_total", item="recipient") for each in scrapes.values()
         )
 
 
-async def _measure(mails: int, *, busy: bool) -> tuple[list[Row], Flood]:
+async def _measure(mails: int, *, busy: bool) -> tuple[list[LatencyRow], FloodResult]:
     async with (
         local_cluster(shards=1) as cluster,
         cluster.client(deadline_s=DEADLINE_S) as mail,
         _busy_core(wanted=busy),
     ):
-        await asyncio.gather(*map(mail.create_account, ["other", *MANY]))
+        await asyncio.gather(*map(mail.create_account, ["other", *RECIPIENTS]))
         for _ in range(SEARCHED // APPENDED):
-            await mail.append("other", [MAIL] * APPENDED)
-        bench = Bench(cluster, mail)
+            await mail.append("other", [MESSAGE] * APPENDED)
+        bench = LatencyProbe(cluster, mail)
         flood = await bench.flood()
         return [row async for row in bench.rows(mails)], flood
 
@@ -287,9 +296,9 @@ def main(options: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="python -m bench bulk", description=__doc__)
     parser.add_argument("--mails", type=int, default=100_000)
     parser.add_argument("--quick", action="store_true", help="use 8,000 messages; record nothing")
-    chosen = parser.parse_args(options)
-    mails = min(chosen.mails, 8_000) if chosen.quick else chosen.mails
-    lines = [figures.source("make bench NAME=bulk"), ""]
+    parsed = parser.parse_args(options)
+    mails = min(parsed.mails, 8_000) if parsed.quick else parsed.mails
+    lines = [figures.format_provenance("make bench NAME=bulk"), ""]
     floods = []
     for busy in (False, True):
         rows, flood = asyncio.run(_measure(mails, busy=busy))
@@ -304,7 +313,8 @@ def main(options: Sequence[str]) -> int:
             "elections",
         ]
         cells = [
-            [row.beside, f"{row.took_s:.1f}", *(f"{each:,.0f}" for each in row[2:])] for row in rows
+            [row.workload, f"{row.took_s:.1f}", *(f"{each:,.0f}" for each in row[2:])]
+            for row in rows
         ]
         lines += [*figures.table(heads, cells), ""]
     heads = [
@@ -328,6 +338,6 @@ def main(options: Sequence[str]) -> int:
         ),
     )
     print(*lines, sep="\n")
-    if not chosen.quick:
+    if not parsed.quick:
         figures.write("bulk", lines)
     return 0

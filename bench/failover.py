@@ -19,11 +19,11 @@ SHARD = 1
 SHARDS = 4
 REST_S = 2.0
 DEADLINE_S = 30.0
-AIM_P95_S = 1.0
+P95_MAX_S = 1.0
 TERMS_MAX = 2
 
 
-async def account_of(client: AsyncClient) -> str:
+async def create_account(client: AsyncClient) -> str:
     """Create an account in the measured shard and return its ID."""
     for number in range(1_000):
         account = f"account-{number}"
@@ -33,14 +33,16 @@ async def account_of(client: AsyncClient) -> str:
     raise AssertionError(f"no account in shard {SHARD}")
 
 
-async def one_try(cluster: LocalCluster, client: AsyncClient, account: str) -> tuple[float, int]:
+async def measure_failover(
+    cluster: LocalCluster, client: AsyncClient, account: str
+) -> tuple[float, int]:
     """Kill the leader, and return the seconds until the next write and the term increase."""
     await client.deliver(b"before", to=[account])
     before = (await cluster.hints())[SHARD]
-    began_s = time.monotonic()
+    start_s = time.monotonic()
     cluster.kill_soon(before.node_id)
     await client.deliver(b"after", to=[account], deadline_s=DEADLINE_S)
-    took_s = time.monotonic() - began_s
+    took_s = time.monotonic() - start_s
     cluster.kill(before.node_id)
     after = (await cluster.hints())[SHARD]
     cluster.start(before.node_id)
@@ -51,17 +53,17 @@ async def one_try(cluster: LocalCluster, client: AsyncClient, account: str) -> t
 
 async def measure(tries: int) -> list[tuple[float, int]]:
     """Run `tries` failovers, and return the duration and term increase of each."""
-    found: list[tuple[float, int]] = []
+    results: list[tuple[float, int]] = []
     async with (
         local_cluster(shards=SHARDS) as cluster,
         cluster.client(deadline_s=DEADLINE_S) as client,
     ):
-        account = await account_of(client)
+        account = await create_account(client)
         for number in range(1, tries + 1):
-            took_s, terms = await one_try(cluster, client, account)
-            found.append((took_s, terms))
+            took_s, terms = await measure_failover(cluster, client, account)
+            results.append((took_s, terms))
             print(f"failover {number:2}: {took_s:.3f} s, term +{terms}", flush=True)
-    return found
+    return results
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -69,10 +71,12 @@ def main(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="bench failover", description=__doc__)
     parser.add_argument("--tries", type=int, default=20)
     parser.add_argument("--quick", dest="tries", action="store_const", const=2)
-    found = asyncio.run(measure(parser.parse_args(arguments).tries))
-    times_s, terms = zip(*found, strict=True)
+    results = asyncio.run(measure(parser.parse_args(arguments).tries))
+    times_s, terms = zip(*results, strict=True)
     p50_s, p95_s = percentile(times_s, 0.5), percentile(times_s, 0.95)
-    print(f"{len(found)} failovers: p50 {p50_s:.3f} s, p95 {p95_s:.3f} s, max {max(times_s):.3f} s")
+    print(
+        f"{len(results)} failovers: p50 {p50_s:.3f} s, p95 {p95_s:.3f} s, max {max(times_s):.3f} s"
+    )
     print(f"terms advanced by {min(terms)} to {max(terms)}")
-    print(f"limits: p95 at most {AIM_P95_S:.1f} s, at most {TERMS_MAX} terms")
-    return 0 if p95_s <= AIM_P95_S and max(terms) <= TERMS_MAX else 1
+    print(f"limits: p95 at most {P95_MAX_S:.1f} s, at most {TERMS_MAX} terms")
+    return 0 if p95_s <= P95_MAX_S and max(terms) <= TERMS_MAX else 1

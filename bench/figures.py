@@ -29,27 +29,27 @@ def write(name: str, lines: Iterable[str], page: Path = PAGE) -> None:
     print(f"written to {page.name}, section {name}")
 
 
-def source(command: str) -> str:
+def format_provenance(command: str) -> str:
     """Return a section's provenance line: command, date, version, machine and Python version."""
     return (
         f"`{command}`, {dt.datetime.now(dt.UTC).date()}, mailraft {version('mailraft')} "
-        f"({commit()}), {os.cpu_count()} cores ({_processor()}), "
+        f"({describe_commit()}), {os.cpu_count()} cores ({_processor()}), "
         f"Python {platform.python_version()}."
     )
 
 
-def table(heads: Sequence[str], rows: Iterable[Sequence[str]]) -> list[str]:
+def table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> list[str]:
     """Format a Markdown table with a text column followed by right-aligned columns."""
     return [
-        f"| {' | '.join(heads)} |",
-        f"|---|{'--:|' * (len(heads) - 1)}",
+        f"| {' | '.join(headings)} |",
+        f"|---|{'--:|' * (len(headings) - 1)}",
         *(f"| {' | '.join(row)} |" for row in rows),
     ]
 
 
-def commit() -> str:
+def describe_commit() -> str:
     """Return the abbreviated hash of the current commit, marked if the tree is dirty."""
-    said = subprocess.run(
+    process = subprocess.run(
         ["git", "describe", "--always", "--dirty", "--exclude=*"],
         cwd=ROOT,
         capture_output=True,
@@ -57,7 +57,7 @@ def commit() -> str:
         timeout=GIT_DEADLINE_S,
         check=False,
     )
-    return said.stdout.strip() or "no commit"
+    return process.stdout.strip() or "no commit"
 
 
 def _processor() -> str:

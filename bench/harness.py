@@ -34,15 +34,15 @@ async def local_cluster(
     nodes: int = 3, shards: int = 3, *, gateway: bool = False
 ) -> AsyncIterator[LocalCluster]:
     """Start a cluster with TLS and fsync in a temporary directory, and wait until it is ready."""
-    with tempfile.TemporaryDirectory(prefix="mailraft-bench-") as folder:
+    with tempfile.TemporaryDirectory(prefix="mailraft-bench-") as directory:
         options = LocalOptions(nodes, shards, imap_port=0 if gateway else None)
-        async with LocalCluster(Path(folder) / "cluster", options) as cluster:
+        async with LocalCluster(Path(directory) / "cluster", options) as cluster:
             await cluster.wait_ready(READY_DEADLINE_S)
             yield cluster
 
 
 @dataclass(frozen=True, slots=True)
-class Work:
+class Workload:
     """A workload in which each of `tasks` tasks makes one call after another.
 
     `call` receives the task number and returns the units (usually messages) that it completed.
@@ -53,7 +53,7 @@ class Work:
 
 
 @dataclass(frozen=True, slots=True)
-class Done:
+class WorkloadResult:
     """The throughput and latency of a workload, as measured by the client."""
 
     units: int
@@ -68,12 +68,12 @@ class Done:
         return self.units / self.took_s
 
 
-async def run(work: Work, seconds: float, errors: Errors = ()) -> Done:
+async def run(work: Workload, seconds: float, errors: Errors = ()) -> WorkloadResult:
     """Run a workload for `seconds`. Calls in flight at the end are awaited and counted."""
     took_s: list[float] = []
     units = failed = 0
-    began_s, began_cpu_s = time.perf_counter(), _own_cpu_s()
-    end_s = began_s + seconds
+    start_s, start_cpu_s = time.perf_counter(), _own_cpu_s()
+    end_s = start_s + seconds
 
     async def task(number: int) -> None:
         nonlocal units, failed
@@ -89,13 +89,13 @@ async def run(work: Work, seconds: float, errors: Errors = ()) -> Done:
     async with asyncio.TaskGroup() as group:
         for number in range(work.tasks):
             group.create_task(task(number))
-    all_s = time.perf_counter() - began_s
-    used_s = _own_cpu_s() - began_cpu_s
+    all_s = time.perf_counter() - start_s
+    used_s = _own_cpu_s() - start_cpu_s
     p50_ms, p99_ms = (1000 * percentile(took_s, share) for share in (0.5, 0.99))
-    return Done(units, all_s, p50_ms, p99_ms, used_s, failed)
+    return WorkloadResult(units, all_s, p50_ms, p99_ms, used_s, failed)
 
 
-async def run_units(work: Work, units: int, errors: Errors = ()) -> int:
+async def run_units(work: Workload, units: int, errors: Errors = ()) -> int:
     """Run a workload until at least `units` units are complete, and return their number.
 
     Failed calls are retried. After FAILED_MAX failures in total, the error is raised.

@@ -17,7 +17,7 @@ from itertools import cycle
 from pathlib import Path
 
 from bench import figures
-from bench.bulk import DEADLINE_S, REPEAT_S, Bench
+from bench.bulk import DEADLINE_S, REPEAT_S, LatencyProbe
 from bench.compare import mails
 from bench.harness import local_cluster
 from mailraft.client import AsyncClient
@@ -28,15 +28,17 @@ HEADS = ("import", "duration, s", "messages/s", "peak memory, MiB")
 HEADS_OF_OTHER = ("other client: p50, ms", "p99, ms", "failed", "elections")
 
 
-def _write(folder: Path, count: int) -> dict[int, int]:
+def _write(directory: Path, count: int) -> dict[int, int]:
     """Write a Maildir with a Dovecot UID list, and return the message sizes by UID."""
-    (folder / "cur").mkdir(parents=True)
+    (directory / "cur").mkdir(parents=True)
     sizes = {}
-    with (folder / "dovecot-uidlist").open("w") as uids:
+    with (directory / "dovecot-uidlist").open("w") as uids:
         uids.write("3 V77 N1\n")
         for uid, raw in zip(range(1, 2 * count, 2), cycle(mails.load())):
             name = f"{1_200_000_000 + uid}.M1P1.host"
-            sizes[uid] = (folder / "cur" / f"{name}:2,S").write_bytes(b"X-N: %d\r\n%b" % (uid, raw))
+            sizes[uid] = (directory / "cur" / f"{name}:2,S").write_bytes(
+                b"X-N: %d\r\n%b" % (uid, raw)
+            )
             uids.write(f"{uid} :{name}\n")
     return sizes
 
@@ -73,27 +75,27 @@ def _peak_kib(pid: int) -> int:
     return 0
 
 
-async def _measure(folder: Path, sizes: dict[int, int]) -> list[list[str]]:
+async def _measure(directory: Path, sizes: dict[int, int]) -> list[list[str]]:
     count = len(sizes)
     async with local_cluster(shards=1) as cluster, cluster.client(deadline_s=DEADLINE_S) as mail:
         await asyncio.gather(*map(mail.create_account, ("other", "tenth", "all")))
-        bench = Bench(cluster, mail)
+        bench = LatencyProbe(cluster, mail)
 
         async def runs(name: str, kills: Sequence[int]) -> int:
-            return max([await _import(cluster, mail, folder / name, at) for at in (*kills, 0)])
+            return max([await _import(cluster, mail, directory / name, at) for at in (*kills, 0)])
 
         rows = []
-        for what, name, found, kills in (
+        for label, name, imported, kills in (
             ("none", "", 0, ()),
             (f"{count // 10:,} messages", "tenth", count // 10, ()),
             (f"{count:,}, killed twice", "all", count, (count // 10, count // 4)),
             ("repeated, no new messages", "all", count, ()),
         ):
             work = asyncio.ensure_future(runs(name, kills) if name else asyncio.sleep(REPEAT_S, 0))
-            it = await bench.beside(what, work)
-            own = (it.took_s, found / it.took_s, work.result() / 1024)
-            other = (it.p50_ms, it.p99_ms, it.failed, it.elections)
-            rows.append([what, *(f"{each:,.0f}" for each in (*own, *other))])
+            latency = await bench.measure_during(label, work)
+            own = (latency.took_s, imported / latency.took_s, work.result() / 1024)
+            other = (latency.p50_ms, latency.p99_ms, latency.failed, latency.elections)
+            rows.append([label, *(f"{each:,.0f}" for each in (*own, *other))])
         listed = mail.iter_messages("all", page_size=1_000)
         if {each.memberships[0].uid: each.size_bytes async for each in listed} != sizes:
             raise RuntimeError("messages are missing or duplicated")
@@ -103,20 +105,20 @@ async def _measure(folder: Path, sizes: dict[int, int]) -> list[list[str]]:
 def main(options: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="python -m bench import", description=__doc__)
     parser.add_argument("--quick", action="store_true", help="use 5,000 messages; record nothing")
-    chosen = parser.parse_args(options)
-    count = 5_000 if chosen.quick else 100_000
+    parsed = parser.parse_args(options)
+    count = 5_000 if parsed.quick else 100_000
     with tempfile.TemporaryDirectory(prefix="mailraft-import-") as name:
         _write(Path(name) / "tenth", count // 10)
         sizes = _write(Path(name) / "all", count)
         rows = asyncio.run(_measure(Path(name), sizes))
     lines = [
-        figures.source("make bench NAME=import"),
+        figures.format_provenance("make bench NAME=import"),
         "",
         *figures.table((*HEADS, *HEADS_OF_OTHER), rows),
         "",
         f"Messages had {sum(sizes.values()) / count:,.0f} bytes on average; none was duplicated.",
     ]
     print(*lines, sep="\n")
-    if not chosen.quick:
+    if not parsed.quick:
         figures.write("import", lines)
     return 0

@@ -39,14 +39,14 @@ def _make_file(path: Path, size_bytes: int) -> str:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 
-async def _one(mail: AsyncClient, account: str, path: Path, wanted: str) -> None:
+async def _round_trip(mail: AsyncClient, account: str, path: Path, expected_hash: str) -> None:
     with path.open("rb") as file:
         blob_id = await mail.upload(account, file, deadline_s=DEADLINE_S)
     (stored,) = await mail.append(account, [NewMessage(blob_id=blob_id)])
     sha256 = hashlib.sha256()
     async for chunk in mail.download(account, stored.message_id, deadline_s=DEADLINE_S):
         sha256.update(chunk)
-    if sha256.hexdigest() != wanted:
+    if sha256.hexdigest() != expected_hash:
         raise AssertionError(f"{account}: the downloaded content differs")
 
 
@@ -60,7 +60,7 @@ async def _sample(pids: dict[str, int], peak_mib: dict[str, float]) -> None:
 
 async def _measure(cluster: LocalCluster, direct: bool, files: dict[Path, str]) -> None:
     pids = {**{each.name: each.pid for each in cluster.children()}, "client": os.getpid()}
-    way = "to the leaders" if direct else "through the router"
+    route = "to the leaders" if direct else "through the router"
     async with AsyncClient(
         cluster.router_address, certs=cluster.certs_folder, deadline_s=30.0, direct=direct
     ) as mail:
@@ -69,18 +69,21 @@ async def _measure(cluster: LocalCluster, direct: bool, files: dict[Path, str]) 
             await mail.create_account(name)
         await asyncio.sleep(SETTLE_S)
         idle_mib = {name: memory_mib(pid) for name, pid in pids.items()}
-        peak_mib, began_s = dict(idle_mib), time.monotonic()
+        peak_mib, start_s = dict(idle_mib), time.monotonic()
         sampling = asyncio.create_task(_sample(pids, peak_mib))
         await asyncio.gather(
-            *(_one(mail, name, *file) for name, file in zip(names, files.items(), strict=True))
+            *(
+                _round_trip(mail, name, *file)
+                for name, file in zip(names, files.items(), strict=True)
+            )
         )
         sampling.cancel()
-    print(f"{len(files)} messages at once, {way}: {time.monotonic() - began_s:.1f} s")
+    print(f"{len(files)} messages at once, {route}: {time.monotonic() - start_s:.1f} s")
     for name, idle in idle_mib.items():
         print(f"  {name:8} idle {idle:6.1f} MiB, above idle {peak_mib[name] - idle:6.1f} MiB")
 
 
-async def _both_ways(size_bytes: int) -> None:
+async def _measure_both_routes(size_bytes: int) -> None:
     with tempfile.TemporaryDirectory(prefix="mailraft-large-") as folder:
         paths = [Path(folder) / f"{number}.eml" for number in range(MESSAGES)]
         files = {path: _make_file(path, size_bytes) for path in paths}
@@ -93,5 +96,5 @@ def main(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="bench large", description=__doc__)
     parser.add_argument("--quick", action="store_true", help="use messages of 4 MiB")
     quick = parser.parse_args(arguments).quick
-    asyncio.run(_both_ways(4 * MIB if quick else limits.UPLOAD_MAX_BYTES))
+    asyncio.run(_measure_both_routes(4 * MIB if quick else limits.UPLOAD_MAX_BYTES))
     return 0

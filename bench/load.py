@@ -38,19 +38,19 @@ END_DEADLINE_S = 240.0
 
 
 @dataclass(frozen=True, slots=True)
-class Requests:
+class RequestStats:
     """Statistics of one request type. `took` maps rounded latencies in ms to their counts."""
 
     name: str
     count: int
     failed: int
     max_ms: float
-    took: Mapping[int, int]
+    latency_counts: Mapping[int, int]
 
     def percentile_ms(self, share: float) -> int:
         """Return the nearest-rank latency quantile `share`, or 0 if there were no requests."""
         seen = 0
-        for latency_ms, count in sorted(self.took.items()):
+        for latency_ms, count in sorted(self.latency_counts.items()):
             seen += count
             if seen >= share * self.count:
                 return latency_ms
@@ -58,32 +58,32 @@ class Requests:
 
 
 @dataclass(frozen=True, slots=True)
-class Run:
+class LoadResult:
     """The result of a load test.
 
     `retries` is keyed by retrying layer and reason, and `failed` by request and error. `found` is
     the final number of stored messages.
     """
 
-    requests: Sequence[Requests]
+    requests: Sequence[RequestStats]
     retries: Mapping[str, int]
     failed: Mapping[str, int]
     took_s: float
     users: int
-    found: int
+    stored: int
 
     @property
-    def total(self) -> Requests:
+    def total(self) -> RequestStats:
         """The combined statistics of all request types."""
-        took: Counter[int] = Counter()
+        latency_counts: Counter[int] = Counter()
         for each in self.requests:
-            took.update(each.took)
-        return Requests(
+            latency_counts.update(each.latency_counts)
+        return RequestStats(
             "all",
             sum(each.count for each in self.requests),
             sum(each.failed for each in self.requests),
             max((each.max_ms for each in self.requests), default=0.0),
-            took,
+            latency_counts,
         )
 
     @property
@@ -92,21 +92,23 @@ class Run:
         return sum(each.count - each.failed for each in self.requests if each.name in DELIVERING)
 
     @property
-    def good(self) -> bool:
+    def passed(self) -> bool:
         """Whether all requests succeeded and the stored and acknowledged counts match."""
-        return not self.total.failed and self.acknowledged == self.found
+        return not self.total.failed and self.acknowledged == self.stored
 
 
-def read_requests(stats: str) -> list[Requests]:
+def read_requests(stats: str) -> list[RequestStats]:
     """Parse Locust's JSON statistics."""
     return sorted(
         (
-            Requests(
+            RequestStats(
                 name=each["name"],
                 count=each["num_requests"],
                 failed=each["num_failures"],
                 max_ms=each["max_response_time"],
-                took={int(float(ms)): count for ms, count in each["response_times"].items()},
+                latency_counts={
+                    int(float(ms)): count for ms, count in each["response_times"].items()
+                },
             )
             for each in json.loads(stats)
         ),
@@ -114,13 +116,13 @@ def read_requests(stats: str) -> list[Requests]:
     )
 
 
-def report(run: Run) -> Iterator[str]:
+def report(run: LoadResult) -> Iterator[str]:
     """Yield the lines of the Markdown report."""
     total = run.total
     rate = total.count / run.took_s
     yield f"{total.count:,} requests, {run.users} in flight: {rate:,.0f} per second."
     verdict = (
-        "each is stored once" if run.acknowledged == run.found else f"{run.found:,} ARE STORED"
+        "each is stored once" if run.acknowledged == run.stored else f"{run.stored:,} ARE STORED"
     )
     yield f"Failed after all retries: {total.failed:,}."
     yield f"Messages acknowledged: {run.acknowledged:,}; {verdict}."
@@ -139,13 +141,13 @@ def report(run: Run) -> Iterator[str]:
     )
     yield ""
     if run.failed:
-        yield f"Failures: {_listed(run.failed)}. A failed delivery may still be stored."
+        yield f"Failures: {_format_counts(run.failed)}. A failed delivery may still be stored."
         yield ""
-    yield f"Retries by layer and reason: {_listed(run.retries)}."
+    yield f"Retries by layer and reason: {_format_counts(run.retries)}."
 
 
-def _listed(counts: Mapping[str, int]) -> str:
-    return ", ".join(f"{count:,} × {why}" for why, count in sorted(counts.items())) or "none"
+def _format_counts(counts: Mapping[str, int]) -> str:
+    return ", ".join(f"{count:,} × {reason}" for reason, count in sorted(counts.items())) or "none"
 
 
 def _locust(arguments: list[str], env: dict[str, str], log: IO[str]) -> subprocess.Popen[str]:
@@ -153,32 +155,32 @@ def _locust(arguments: list[str], env: dict[str, str], log: IO[str]) -> subproce
     return subprocess.Popen(command, env=env, stdout=log, stderr=log, text=True)
 
 
-def load(cluster: LocalCluster, asked: argparse.Namespace, folder: Path) -> None:
+def load(cluster: LocalCluster, options: argparse.Namespace, directory: Path) -> None:
     """Run Locust until the request count or the time limit is reached."""
     env = {
         **os.environ,
         "MAILRAFT_SERVER": cluster.router_address,
         "MAILRAFT_CERTS": str(cluster.certs_folder or ""),
-        "MAILRAFT_REQUESTS": str(asked.requests),
-        "MAILRAFT_SECONDS": str(asked.seconds),
-        "MAILRAFT_OUTCOME": str(folder / "outcome.json"),
+        "MAILRAFT_REQUESTS": str(options.requests),
+        "MAILRAFT_SECONDS": str(options.seconds),
+        "MAILRAFT_OUTCOME": str(directory / "outcome.json"),
     }
     [port] = choose(1)
     join = ["--master-port", str(port), "--master-host", "127.0.0.1"]
     workers: list[subprocess.Popen[str]] = []
-    with (folder / "locust.log").open("w") as log:
-        users = ["-u", str(asked.users), "-r", str(asked.users)]
-        wait = ["--expect-workers", str(asked.workers)]
+    with (directory / "locust.log").open("w") as log:
+        users = ["-u", str(options.users), "-r", str(options.users)]
+        wait = ["--expect-workers", str(options.workers)]
         wait += ["--expect-workers-max-wait", str(WORKERS_DEADLINE_S)]
         bind = ["--master-bind-host", "127.0.0.1", "--master-bind-port", str(port)]
         # Requests that are in flight at the end are awaited and counted.
         wait += ["--stop-timeout", f"{STOP_DEADLINE_S:.0f}"]
-        results = ["--json-file", str(folder / "requests"), "--only-summary"]
+        results = ["--json-file", str(directory / "requests"), "--only-summary"]
         master = _locust(["--master", *bind, *wait, *users, *results], env, log)
         try:
             threads = {**env, "LOCUST_SKIP_MONKEY_PATCH": "1"}
-            workers += (_locust(["--worker", *join], threads, log) for _ in range(asked.workers))
-            master.wait(asked.seconds + END_DEADLINE_S)
+            workers += (_locust(["--worker", *join], threads, log) for _ in range(options.workers))
+            master.wait(options.seconds + END_DEADLINE_S)
             for worker in workers:  # The master does not stop workers whose users have stopped.
                 worker.terminate()
                 worker.wait(STOP_DEADLINE_S)
@@ -190,23 +192,25 @@ def load(cluster: LocalCluster, asked: argparse.Namespace, folder: Path) -> None
 
 async def count(cluster: LocalCluster) -> int:
     """Count the messages of all accounts with linearizable reads."""
-    found = 0
+    total = 0
     async with cluster.client(deadline_s=COUNT_DEADLINE_S) as mail:
         async for account in mail.list_accounts(consistency=Consistency.LINEARIZABLE):
-            found += account.usage.messages
-    return found
+            total += account.usage.messages
+    return total
 
 
-async def run(asked: argparse.Namespace, folder: Path) -> Run:
+async def run(options: argparse.Namespace, directory: Path) -> LoadResult:
     """Start a cluster, run the load test and collect its results."""
     async with local_cluster() as cluster:
-        began_s = time.monotonic()
-        await asyncio.to_thread(load, cluster, asked, folder)
-        took_s = time.monotonic() - began_s
-        requests = read_requests((folder / "requests.json").read_text("utf-8"))
-        outcome = json.loads((folder / "outcome.json").read_text("utf-8"))
-        found = await count(cluster)
-        return Run(requests, outcome["retries"], outcome["failed"], took_s, asked.users, found)
+        start_s = time.monotonic()
+        await asyncio.to_thread(load, cluster, options, directory)
+        took_s = time.monotonic() - start_s
+        requests = read_requests((directory / "requests.json").read_text("utf-8"))
+        outcome = json.loads((directory / "outcome.json").read_text("utf-8"))
+        stored = await count(cluster)
+        return LoadResult(
+            requests, outcome["retries"], outcome["failed"], took_s, options.users, stored
+        )
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -216,17 +220,17 @@ def main(arguments: Sequence[str]) -> int:
     parser.add_argument("--users", type=int, default=128, help="number of requests in flight")
     parser.add_argument("--workers", type=int, default=2, help="number of Locust workers")
     parser.add_argument("--seconds", type=float, default=6 * 3600.0, help="time limit")
-    asked = parser.parse_args(arguments)
+    options = parser.parse_args(arguments)
     with tempfile.TemporaryDirectory(prefix="mailraft-load-") as name:
-        folder = Path(name)
+        directory = Path(name)
         try:
-            done = asyncio.run(run(asked, folder))
+            done = asyncio.run(run(options, directory))
         except (OSError, TimeoutError, subprocess.TimeoutExpired):
-            print((folder / "locust.log").read_text("utf-8")[-4_000:], file=sys.stderr)
+            print((directory / "locust.log").read_text("utf-8")[-4_000:], file=sys.stderr)
             raise
     lines = list(report(done))
     print("\n".join(lines))
-    if asked.requests >= RECORDED_REQUESTS:
-        command = f"make bench NAME=load REQUESTS={asked.requests}"
-        figures.write("load", [figures.source(command), *lines])
-    return 0 if done.good and done.total.count >= asked.requests else 1
+    if options.requests >= RECORDED_REQUESTS:
+        command = f"make bench NAME=load REQUESTS={options.requests}"
+        figures.write("load", [figures.format_provenance(command), *lines])
+    return 0 if done.passed and done.total.count >= options.requests else 1

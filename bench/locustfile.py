@@ -84,29 +84,29 @@ WATCHED = 20  # accounts per process
 PAGE, MATCHES = 50, 20
 FLAGGED = search_pb2.MessageFilter(has_keyword="$flagged")
 DEADLINE_S = 20.0
-PATIENCE_S = 300.0  # A user keeps retrying for this long after the client gives up.
+RETRY_TIMEOUT_S = 300.0  # A user keeps retrying for this long after the client gives up.
 PAUSE_MIN_S, PAUSE_MAX_S = 0.1, 10.0
-TOLD_DEADLINE_S = 120.0
-LOOK_EVERY_S = 0.5
+NOTIFICATION_TIMEOUT_S = 120.0
+POLL_INTERVAL_S = 0.5
 
 T = TypeVar("T")
 
 
 def _bodies() -> list[str]:
     """Return message bodies that compress to about half their size, as real mail does."""
-    chance = random.Random(1)
-    sizes = (chance.expovariate(1 / BODY_BYTES_MEAN) for _ in range(BODIES))
-    return [chance.randbytes(int(size) // 2 + 1).hex() for size in sizes]
+    rng = random.Random(1)
+    sizes = (rng.expovariate(1 / BODY_BYTES_MEAN) for _ in range(BODIES))
+    return [rng.randbytes(int(size) // 2 + 1).hex() for size in sizes]
 
 
-class Bridge:
+class AsyncBridge:
     """Runs an asyncio event loop in a thread on behalf of the creating thread's greenlets."""
 
     def __init__(self) -> None:
         self._loop = uvloop.new_event_loop()
         self._done: deque[tuple[AsyncResult, asyncio.Task[Any]]] = deque()
-        self._news = gevent.get_hub().loop.async_()
-        self._news.start(self._wake)
+        self._wakeup = gevent.get_hub().loop.async_()
+        self._wakeup.start(self._wake)
         threading.Thread(target=self._loop.run_forever, daemon=True).start()
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
@@ -119,7 +119,7 @@ class Bridge:
     def _begin(self, work: Coroutine[Any, Any, T], waiting: AsyncResult) -> None:
         def end(done: asyncio.Task[T]) -> None:
             self._done.append((waiting, done))
-            self._news.send()  # This is gevent's only thread-safe call.
+            self._wakeup.send()  # This is gevent's only thread-safe call.
 
         self._loop.create_task(work).add_done_callback(end)
 
@@ -129,12 +129,12 @@ class Bridge:
             waiting.set(done)
 
 
-class Service:
+class SharedState:
     """The client and state that all Locust users of one process share."""
 
-    bridge: ClassVar[Bridge]
+    bridge: ClassVar[AsyncBridge]
     mail: ClassVar[AsyncClient | None] = None
-    push: ClassVar[Push]
+    push: ClassVar[ChangeWatcher]
     bodies: ClassVar[list[str]] = _bodies()
     known: ClassVar[set[str]] = set()  # accounts that are known to exist
     retries: ClassVar[Counter[str]] = Counter()  # retries by users, keyed by error reason
@@ -143,23 +143,23 @@ class Service:
     def open(cls) -> None:
         if is_module_patched("threading"):
             raise SystemExit("users need threads: set LOCUST_SKIP_MONKEY_PATCH=1")
-        cls.bridge = Bridge()
+        cls.bridge = AsyncBridge()
         cls.bridge.run(cls._connect())
 
     @classmethod
     async def _connect(cls) -> None:
         certs = CERTS or None
         cls.mail = AsyncClient(SERVER, certs=certs, insecure=certs is None, deadline_s=DEADLINE_S)
-        cls.push = Push(cls.mail)
+        cls.push = ChangeWatcher(cls.mail)
 
     @classmethod
     def all_retries(cls) -> Counter[str]:
         """Return the retries by the client and by the users since the process started."""
         dispatcher = cls.mail._transport.dispatcher if cls.mail is not None else None
         of_client = {} if dispatcher is None else dispatcher.nodes.balancer.retries.reasons
-        found = Counter({f"client {reason}": count for reason, count in of_client.items()})
-        found.update({f"user {reason}": count for reason, count in cls.retries.items()})
-        return found
+        retry_counts = Counter({f"client {reason}": count for reason, count in of_client.items()})
+        retry_counts.update({f"user {reason}": count for reason, count in cls.retries.items()})
+        return retry_counts
 
     @classmethod
     async def ensure(cls, account: str) -> None:
@@ -170,41 +170,41 @@ class Service:
             cls.known.add(account)
 
 
-class Push:
+class ChangeWatcher:
     """Watches the changes of accounts to which only this process delivers."""
 
     def __init__(self, mail: AsyncClient) -> None:
         # The last state that the watch reported for each account.
         self._states = dict.fromkeys((f"watched-{uuid4()}" for _ in range(WATCHED)), "")
-        self._news = asyncio.Condition()
+        self._changed = asyncio.Condition()
         self._mail = mail
         self._listening: asyncio.Task[None] | None = None
 
-    async def account(self, chance: random.Random) -> str:
+    async def account(self, rng: random.Random) -> str:
         """Return a random watched account once its watch is established."""
         if self._listening is None:
             self._listening = asyncio.create_task(self._listen())
-        account = chance.choice(list(self._states))
+        account = rng.choice(list(self._states))
         await self._until(lambda: bool(self._states[account]))
         return account
 
-    async def told(self, account: str, state: str) -> None:
+    async def wait_for_state(self, account: str, state: str) -> None:
         """Wait until the watch reports `state` or a later one, or raise TimeoutError."""
         wanted = tokens.decode_state(state)
         await self._until(lambda: tokens.decode_state(self._states[account]) >= wanted)
 
     async def _until(self, true: Callable[[], bool]) -> None:
-        async with asyncio.timeout(TOLD_DEADLINE_S), self._news:
-            await self._news.wait_for(true)
+        async with asyncio.timeout(NOTIFICATION_TIMEOUT_S), self._changed:
+            await self._changed.wait_for(true)
 
     async def _listen(self) -> None:
         for account in self._states:
-            await Service.ensure(account)
+            await SharedState.ensure(account)
         async for response in self._mail.watch(list(self._states)):
             if response.WhichOneof("event") == "change":
                 self._states[response.account_id] = response.change.state
-                async with self._news:
-                    self._news.notify_all()
+                async with self._changed:
+                    self._changed.notify_all()
 
 
 class MailUser(User):
@@ -214,15 +214,15 @@ class MailUser(User):
     _numbers = itertools.count(1)
 
     def on_start(self) -> None:
-        self.chance = random.Random(f"{os.getpid()} {next(self._numbers)}")
-        assert Service.mail is not None
-        self.mail = Service.mail
+        self.rng = random.Random(f"{os.getpid()} {next(self._numbers)}")
+        assert SharedState.mail is not None
+        self.mail = SharedState.mail
         self.page = ("", [""])  # The last listed account and its message IDs.
 
     @task(30)
     def deliver(self) -> None:
         account, raw, request_id = self._account(), self._raw(), request_ids.next()
-        self._measured(
+        self._measure(
             "deliver",
             lambda: self.mail.deliver(raw, to=[account], request_id=request_id),
             lambda _: len(raw),
@@ -231,7 +231,7 @@ class MailUser(User):
     @task(16)
     def list_(self) -> None:
         account = self._account()
-        page = self._measured(
+        page = self._measure(
             "list",
             lambda: self.mail.list_messages(
                 account, page_size=PAGE, order=MessageOrder.UID_DESC, view=MessageView.ENVELOPE
@@ -244,14 +244,14 @@ class MailUser(User):
     def fetch(self) -> None:
         account, message = self._listed()
         if message:
-            self._measured("fetch", lambda: self.mail.fetch_body(account, message), len)
+            self._measure("fetch", lambda: self.mail.fetch_body(account, message), len)
 
     @task(8)
     def flag(self) -> None:
         account, message = self._listed()
-        request_id, keyword = request_ids.next(), self.chance.choice(("$seen", "$flagged"))
+        request_id, keyword = request_ids.next(), self.rng.choice(("$seen", "$flagged"))
         if message:
-            self._measured(
+            self._measure(
                 "flag",
                 lambda: self.mail.modify_keywords(
                     account, [message], add=[keyword], request_id=request_id
@@ -261,79 +261,79 @@ class MailUser(User):
     @task(2)
     def search(self) -> None:
         account = self._account()
-        self._measured(
+        self._measure(
             "search", lambda: self.mail.search_messages(account, FLAGGED, page_size=MATCHES)
         )
 
     @task(4)
     def watch(self) -> None:
-        account = Service.bridge.run(Service.push.account(self.chance))
+        account = SharedState.bridge.run(SharedState.push.account(self.rng))
         raw, request_id = self._raw(), request_ids.next()
 
-        async def until_told() -> None:
+        async def deliver_and_wait() -> None:
             receipt = await self.mail.deliver(raw, to=[account], request_id=request_id)
-            await Service.push.told(account, receipt.recipients[0].state)
+            await SharedState.push.wait_for_state(account, receipt.recipients[0].state)
 
-        self._measured("watch", until_told, lambda _: len(raw))
+        self._measure("watch", deliver_and_wait, lambda _: len(raw))
 
     def _account(self) -> str:
-        account = f"load-{self.chance.randrange(ACCOUNTS)}"
-        if account not in Service.known:
-            Service.bridge.run(Service.ensure(account))
+        account = f"load-{self.rng.randrange(ACCOUNTS)}"
+        if account not in SharedState.known:
+            SharedState.bridge.run(SharedState.ensure(account))
         return account
 
     def _listed(self) -> tuple[str, str]:
         account, messages = self.page
-        return account, self.chance.choice(messages)
+        return account, self.rng.choice(messages)
 
     def _raw(self) -> bytes:
         """Return a message with a unique subject."""
-        subject, body = self.chance.getrandbits(64), self.chance.choice(Service.bodies)
+        subject, body = self.rng.getrandbits(64), self.rng.choice(SharedState.bodies)
         return f"Subject: load {subject:x}\r\n\r\n{body}\r\n".encode()
 
-    def _measured(
+    def _measure(
         self,
         name: str,
         call: Callable[[], Awaitable[T]],
         size: Callable[[T], int] = lambda _: 0,
     ) -> T | None:
         """Run a call, and report its latency, including retries, and its size to Locust."""
-        began_s, failed, answer = time.perf_counter(), None, None
+        start_s, failed, response = time.perf_counter(), None, None
         try:
-            answer = Service.bridge.run(_persistently(call))
+            response = SharedState.bridge.run(_call_with_retries(call))
         except (MailraftError, TimeoutError) as error:
             failed = error
         self.environment.events.request.fire(
             request_type="grpc",
             name=name,
-            response_time=(time.perf_counter() - began_s) * 1000,
-            response_length=0 if failed is not None else size(cast("T", answer)),
+            response_time=(time.perf_counter() - start_s) * 1000,
+            response_length=0 if failed is not None else size(cast("T", response)),
             exception=failed,
         )
-        return answer
+        return response
 
 
-async def _persistently(call: Callable[[], Awaitable[T]]) -> T:
-    end_s, pause_s = time.monotonic() + PATIENCE_S, PAUSE_MIN_S
+async def _call_with_retries(call: Callable[[], Awaitable[T]]) -> T:
+    end_s, pause_s = time.monotonic() + RETRY_TIMEOUT_S, PAUSE_MIN_S
     while True:
         try:
             return await call()
         except MailraftError as error:
             if not error.retryable or time.monotonic() > end_s:
                 raise
-            Service.retries[error.name] += 1
+            SharedState.retries[error.name] += 1
             await asyncio.sleep(max(pause_s, (error.retry_after_ms or 0) / 1000))
             pause_s = min(2 * pause_s, PAUSE_MAX_S)
 
 
 # ---- The following hooks limit the run's length and collect the retries of all workers. ----------
 
-_told: dict[str, Counter[str]] = {}  # by worker
+_worker_retries: dict[str, Counter[str]] = {}  # by worker
 
 
 def _begin(environment: Environment, **_: Any) -> None:
     if not isinstance(environment.runner, MasterRunner):
-        Service.open()
+        SharedState.open()
     if REQUESTS and not isinstance(environment.runner, WorkerRunner):
         gevent.spawn(_stop_after, environment, REQUESTS)
 
@@ -341,37 +341,43 @@ def _begin(environment: Environment, **_: Any) -> None:
 def _stop_after(environment: Environment, requests: int) -> None:
     end_s = time.monotonic() + SECONDS
     while environment.stats.total.num_requests < requests and time.monotonic() < end_s:
-        gevent.sleep(LOOK_EVERY_S)
+        gevent.sleep(POLL_INTERVAL_S)
     assert environment.runner is not None
     environment.runner.stop()  # This waits for requests in flight.
     gevent.sleep(2 * runners.WORKER_REPORT_INTERVAL)  # Wait for the final worker reports.
     environment.runner.quit()
 
 
-def _tell(data: dict[str, Any], **_: Any) -> None:
-    data["retries"] = dict(Service.all_retries())
+def _send_retries(data: dict[str, Any], **_: Any) -> None:
+    data["retries"] = dict(SharedState.all_retries())
 
 
-def _hear(client_id: str, data: dict[str, Any], **_: Any) -> None:
-    _told[client_id] = Counter(data["retries"])
+def _receive_retries(client_id: str, data: dict[str, Any], **_: Any) -> None:
+    _worker_retries[client_id] = Counter(data["retries"])
 
 
 def _report(environment: Environment, **_: Any) -> None:
     if isinstance(environment.runner, WorkerRunner):
         return
-    found = sum(_told.values(), Counter()) if _told else Service.all_retries()
-    print("retries:", ", ".join(f"{count:,} {why}" for why, count in found.items()) or "none")
+    retry_counts = (
+        sum(_worker_retries.values(), Counter()) if _worker_retries else SharedState.all_retries()
+    )
+    print(
+        "retries:", ", ".join(f"{count:,} {why}" for why, count in retry_counts.items()) or "none"
+    )
     failed: Counter[str] = Counter()
     for error in environment.stats.errors.values():
         failed[f"{error.name}: {error.error}"] += error.occurrences
     if OUTCOME_FILE:
-        Path(OUTCOME_FILE).write_text(json.dumps({"retries": found, "failed": failed}), "utf-8")
+        Path(OUTCOME_FILE).write_text(
+            json.dumps({"retries": retry_counts, "failed": failed}), "utf-8"
+        )
 
 
 for _hook, _listener in (
     (events.init, _begin),
-    (events.report_to_master, _tell),
-    (events.worker_report, _hear),
+    (events.report_to_master, _send_retries),
+    (events.worker_report, _receive_retries),
     (events.quitting, _report),
 ):
     _hook.add_listener(_listener)  # type: ignore[no-untyped-call]

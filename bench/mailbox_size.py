@@ -58,12 +58,12 @@ SCATTERED: Final = 0.1
 KEYWORDS: Final = (("$seen",), ("$seen", "$flagged"), ())
 
 
-class Shard:
+class BenchShard:
     """A store and a state machine that form one shard, without consensus."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         self._machine = MailStateMachine()
-        self._store = Store.open(folder, cluster_id="bench", node=1)
+        self._store = Store.open(directory, cluster_id="bench", node=1)
         self._configuration = Configuration(1, (replica_id(1, 1),))
         self._store.create_group(GROUP, replica_id(1, 1), self._configuration)
         self._index = self._store.applied(GROUP)[0]
@@ -86,10 +86,10 @@ class Shard:
             self._store.write([CompactLog(GROUP, base)])
 
 
-class Mailbox:
+class BenchMailbox:
     """An account's INBOX that is filled with `size` messages."""
 
-    def __init__(self, shard: Shard, size: int) -> None:
+    def __init__(self, shard: BenchShard, size: int) -> None:
         self.shard, self.size = shard, size
         self.account = f"with-{size}"
         self.random = random.Random(size)
@@ -97,10 +97,10 @@ class Mailbox:
         created = command_pb2.Command(time_ms=START_MS)
         created.create_account.account_id = self.account
         shard.commit(Proposal(created))
-        began_s = time.monotonic()
+        start_s = time.monotonic()
         while self._number < size:
             shard.commit(*self._appends())
-        print(f"{size:,} messages appended in {time.monotonic() - began_s:.1f} s", flush=True)
+        print(f"{size:,} messages appended in {time.monotonic() - start_s:.1f} s", flush=True)
 
     @property
     def view(self) -> View:
@@ -115,7 +115,7 @@ class Mailbox:
             self._number += 1
             raw = b"Subject: %d\r\n\r\n" % self._number
             raw += b"x" * (BODY_BYTES - len(raw))
-            packed.append(bodies.pack(raw))
+            packed.append(bodies.encode(raw))
             envelope = message_pb2.Envelope(message_id=f"{self._number}@example.org")
             derived = message_pb2.Derived(parser_version=1, envelope=envelope)
             command.append.items.add(
@@ -145,54 +145,58 @@ class Mailbox:
 
 # ---- Each operation below prepares and returns a call, and only that call is timed. --------------
 
-Call = Callable[[], object]
+TimedCall = Callable[[], object]
 
 
-def _page(mailbox: Mailbox, order: queries.Order, cursor: queries.PageCursor | None) -> Call:
-    inbox = queries.mailbox(mailbox.view, mailbox.account, INBOX)
-    return lambda: queries.page(mailbox.view, mailbox.account, inbox, order, PAGE, cursor)
+def _page(
+    mailbox: BenchMailbox, order: queries.ListingOrder, cursor: queries.PageCursor | None
+) -> TimedCall:
+    inbox = queries.get_mailbox(mailbox.view, mailbox.account, INBOX)
+    return lambda: queries.list_messages(mailbox.view, mailbox.account, inbox, order, PAGE, cursor)
 
 
-def _uid(mailbox: Mailbox) -> int:
+def _uid(mailbox: BenchMailbox) -> int:
     """Return a random UID that has a full page of messages on both sides."""
     return mailbox.random.randint(PAGE + 1, mailbox.size - PAGE)
 
 
-def page_newest(mailbox: Mailbox) -> Call:
-    return _page(mailbox, queries.Order.UID_DESCENDING, None)
+def page_newest(mailbox: BenchMailbox) -> TimedCall:
+    return _page(mailbox, queries.ListingOrder.UID_DESCENDING, None)
 
 
-def page_after_uid(mailbox: Mailbox) -> Call:
-    validity = queries.mailbox(mailbox.view, mailbox.account, INBOX).uid_validity
-    order = queries.Order.UID_ASCENDING
+def page_after_uid(mailbox: BenchMailbox) -> TimedCall:
+    validity = queries.get_mailbox(mailbox.view, mailbox.account, INBOX).uid_validity
+    order = queries.ListingOrder.UID_ASCENDING
     return _page(mailbox, order, queries.PageCursor(INBOX, validity, order, _uid(mailbox), 0))
 
 
-def page_by_date(mailbox: Mailbox) -> Call:
+def page_by_date(mailbox: BenchMailbox) -> TimedCall:
     """Prepare reading a page in date order, starting at a random message."""
-    validity = queries.mailbox(mailbox.view, mailbox.account, INBOX).uid_validity
+    validity = queries.get_mailbox(mailbox.view, mailbox.account, INBOX).uid_validity
     uid = _uid(mailbox)
-    time_ms = queries.message(mailbox.view, mailbox.account, uid).internal_time_ms  # id = UID here
-    order = queries.Order.RECEIVED_DESCENDING
+    time_ms = queries.get_message(
+        mailbox.view, mailbox.account, uid
+    ).internal_time_ms  # id = UID here
+    order = queries.ListingOrder.RECEIVED_DESCENDING
     return _page(mailbox, order, queries.PageCursor(INBOX, validity, order, uid, time_ms))
 
 
-def one_message(mailbox: Mailbox) -> Call:
+def one_message(mailbox: BenchMailbox) -> TimedCall:
     number = _uid(mailbox)
-    return lambda: queries.message(mailbox.view, mailbox.account, number)
+    return lambda: queries.get_message(mailbox.view, mailbox.account, number)
 
 
-def counts(mailbox: Mailbox) -> Call:
+def counts(mailbox: BenchMailbox) -> TimedCall:
     """Prepare reading the counters and the keywords in use, as GetMailbox does."""
     view, account = mailbox.view, mailbox.account
     return lambda: (
-        queries.mailbox(view, account, INBOX),
-        queries.account_state(view, account),
-        queries.keywords_in_use(view, account, INBOX),
+        queries.get_mailbox(view, account, INBOX),
+        queries.get_account_state(view, account),
+        queries.list_keywords(view, account, INBOX),
     )
 
 
-def flag_change(mailbox: Mailbox) -> Call:
+def flag_change(mailbox: BenchMailbox) -> TimedCall:
     command = command_pb2.Command(time_ms=START_MS)
     change = command.modify_keywords
     change.account_id = mailbox.account
@@ -202,12 +206,12 @@ def flag_change(mailbox: Mailbox) -> Call:
     return lambda: mailbox.shard.commit(Proposal(command))
 
 
-def one_append(mailbox: Mailbox) -> Call:
+def one_append(mailbox: BenchMailbox) -> TimedCall:
     proposal = mailbox.append(1)
     return lambda: mailbox.shard.commit(proposal)
 
 
-OPERATIONS: Final[dict[str, Callable[[Mailbox], Call]]] = {
+OPERATIONS: Final[dict[str, Callable[[BenchMailbox], TimedCall]]] = {
     "page of 50, newest first": page_newest,
     "page of 50 after a random UID": page_after_uid,
     "page of 50 from a random date": page_by_date,
@@ -218,7 +222,7 @@ OPERATIONS: Final[dict[str, Callable[[Mailbox], Call]]] = {
 }
 
 
-def medians_us(mailboxes: Sequence[Mailbox], rounds: int) -> Iterator[tuple[str, list[float]]]:
+def medians_us(mailboxes: Sequence[BenchMailbox], rounds: int) -> Iterator[tuple[str, list[float]]]:
     """Yield each operation's median time per mailbox, alternating the order of mailboxes."""
     took_us: dict[str, list[list[float]]] = {name: [[] for _ in mailboxes] for name in OPERATIONS}
     for number in range(WARM_UP_ROUNDS + rounds):
@@ -226,10 +230,10 @@ def medians_us(mailboxes: Sequence[Mailbox], rounds: int) -> Iterator[tuple[str,
             both = list(zip(mailboxes, took_us[name], strict=True))
             for mailbox, taken in both if number % 2 else reversed(both):
                 call = prepare(mailbox)
-                began_s = time.perf_counter()
+                start_s = time.perf_counter()
                 call()
                 if number >= WARM_UP_ROUNDS:
-                    taken.append((time.perf_counter() - began_s) * 1e6)
+                    taken.append((time.perf_counter() - start_s) * 1e6)
     for name, each in took_us.items():
         yield name, list(map(statistics.median, each))
 
@@ -241,10 +245,10 @@ def main(arguments: Sequence[str]) -> int:
     )
     parser.add_argument("--quick", dest="messages", action="store_const", const=SIZES[1])
     messages = parser.parse_args(arguments).messages
-    with tempfile.TemporaryDirectory(prefix="mailraft-size-") as folder:
-        shard = Shard(Path(folder) / "data")
+    with tempfile.TemporaryDirectory(prefix="mailraft-size-") as directory:
+        shard = BenchShard(Path(directory) / "data")
         sizes = [each for each in SIZES if each < messages] + [max(messages, SIZES[0])]
-        mailboxes = [Mailbox(shard, size) for size in sizes]
+        mailboxes = [BenchMailbox(shard, size) for size in sizes]
         for _ in shard.view.scan(b"", b"\xff\xff\xff"):
             pass  # Reading everything once warms the cache.
         rows = [
@@ -255,5 +259,7 @@ def main(arguments: Sequence[str]) -> int:
     lines = figures.table(["µs", *(f"{size:,}" for size in sizes)], rows)
     print("\n".join(lines))
     if messages == SIZES[-1]:
-        figures.write("mailbox-size", [figures.source("make bench NAME=mailbox-size"), "", *lines])
+        figures.write(
+            "mailbox-size", [figures.format_provenance("make bench NAME=mailbox-size"), "", *lines]
+        )
     return 0

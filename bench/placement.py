@@ -12,13 +12,13 @@ from dataclasses import dataclass, replace
 from bench import figures
 from mailraft.cluster.control.topology.placement import (
     Placement,
-    leader_skew,
-    load,
+    compute_leader_skew,
+    compute_skew,
+    compute_target,
+    count_replicas,
     place,
-    skew,
-    target,
 )
-from mailraft.cluster.control.topology.zones import Node, Topology
+from mailraft.cluster.control.topology.zones import PlacementNode, Topology
 
 ZONES = 10
 NODES_PER_HOST = 4
@@ -27,14 +27,18 @@ REWEIGHED = 4  # This node starts with weight 4,000.
 
 
 @dataclass(frozen=True)
-class Size:
+class ClusterSize:
     nodes: int
     shards: int
     replication: int
 
 
-FULL = Size(nodes=1_000, shards=16_384, replication=3)
-SIZES = (FULL, Size(nodes=240, shards=4_096, replication=1), Size(240, 4_096, replication=5))
+FULL = ClusterSize(nodes=1_000, shards=16_384, replication=3)
+SIZES = (
+    FULL,
+    ClusterSize(nodes=240, shards=4_096, replication=1),
+    ClusterSize(240, 4_096, replication=5),
+)
 
 CHANGES = (
     "a node joins",
@@ -48,13 +52,13 @@ CHANGES = (
 
 
 @dataclass(frozen=True)
-class Outcome:
+class ChangeOutcome:
     """The effect of one topology change, counted in replicas."""
 
     name: str
     minimum: float
     moved: int
-    moved_anew: int  # The moves if all replicas were placed again by the hash ring.
+    moved_by_ring: int  # The moves if all replicas were placed again by the hash ring.
     skew: float
     leader_skew: float
     leaders_changed: int
@@ -65,16 +69,16 @@ class Outcome:
 
 
 @dataclass(frozen=True)
-class Simulation:
+class PlacementSimulation:
     """The balance of the initial placement, and the effect of each change to it."""
 
-    size: Size
+    size: ClusterSize
     skew: float
     leader_skew: float
-    outcomes: Sequence[Outcome]
+    outcomes: Sequence[ChangeOutcome]
 
 
-def cluster(count: int) -> list[Node]:
+def cluster(count: int) -> list[PlacementNode]:
     """Return `count` nodes, with four per host and the hosts spread over ten zones."""
     return [_node(number, _host(number) % ZONES) for number in range(1, count + 1)]
 
@@ -83,38 +87,40 @@ def _host(number: int) -> int:
     return (number - 1) // NODES_PER_HOST
 
 
-def _node(number: int, zone: int) -> Node:
+def _node(number: int, zone: int) -> PlacementNode:
     weight_milli = WEIGHTS_MILLI[(number - 1) % NODES_PER_HOST]
-    return Node(number, f"zone-{zone}", f"host-{_host(number)}", weight_milli)
+    return PlacementNode(number, f"zone-{zone}", f"host-{_host(number)}", weight_milli)
 
 
-def simulate(size: Size) -> Simulation:
+def simulate(size: ClusterSize) -> PlacementSimulation:
     """Simulate each topology change separately, starting from the same placement."""
     nodes = cluster(size.nodes)
     before = place(nodes, range(1, size.shards + 1), size.replication)
-    return Simulation(
+    return PlacementSimulation(
         size,
-        skew(before, nodes, size.replication),
-        leader_skew(before, nodes, size.replication),
+        compute_skew(before, nodes, size.replication),
+        compute_leader_skew(before, nodes, size.replication),
         [_outcome(name, before, nodes, size.replication) for name in CHANGES],
     )
 
 
-def _outcome(name: str, before: Placement, nodes: Sequence[Node], replication: int) -> Outcome:
-    after_nodes = changed(name, nodes)
-    after = target(before, after_nodes, replication)
-    return Outcome(
+def _outcome(
+    name: str, before: Placement, nodes: Sequence[PlacementNode], replication: int
+) -> ChangeOutcome:
+    after_nodes = apply_change(name, nodes)
+    after = compute_target(before, after_nodes, replication)
+    return ChangeOutcome(
         name,
         _minimum(before, nodes, after_nodes, replication),
-        moved(before, after),
-        moved(before, place(after_nodes, before, replication)),
-        skew(after, after_nodes, replication),
-        leader_skew(after, after_nodes, replication),
+        count_moves(before, after),
+        count_moves(before, place(after_nodes, before, replication)),
+        compute_skew(after, after_nodes, replication),
+        compute_leader_skew(after, after_nodes, replication),
         sum(before[shard][0] != after[shard][0] for shard in before),
     )
 
 
-def changed(name: str, nodes: Sequence[Node]) -> list[Node]:
+def apply_change(name: str, nodes: Sequence[PlacementNode]) -> list[PlacementNode]:
     """Return the nodes after the named topology change."""
     after = {node.id: node for node in nodes}
     new = len(nodes) + 1
@@ -139,12 +145,15 @@ def changed(name: str, nodes: Sequence[Node]) -> list[Node]:
 
 
 def _minimum(
-    before: Placement, nodes: Iterable[Node], after_nodes: Iterable[Node], replication: int
+    before: Placement,
+    nodes: Iterable[PlacementNode],
+    after_nodes: Iterable[PlacementNode],
+    replication: int,
 ) -> float:
     """Return the minimum number of replicas that a topology change must move."""
     old = {node.id: node for node in nodes}
     new = {node.id: node for node in after_nodes}
-    loads = load(before)
+    loads = count_replicas(before)
     shares = Topology(new.values(), replication).shares(len(before))
     gone = sum(loads[node] for node in old.keys() - new.keys())
     taken = sum(shares[node] for node in new.keys() - old.keys())
@@ -156,12 +165,12 @@ def _minimum(
     return max(gone, taken) + reweighed
 
 
-def moved(before: Placement, after: Placement) -> int:
+def count_moves(before: Placement, after: Placement) -> int:
     """Count the replicas on nodes that did not hold them before."""
     return sum(len(set(chosen) - set(before[shard])) for shard, chosen in after.items())
 
 
-def report(simulation: Simulation) -> Iterator[str]:
+def report(simulation: PlacementSimulation) -> Iterator[str]:
     """Yield the lines of the Markdown report."""
     size = simulation.size
     yield (
@@ -182,7 +191,7 @@ def report(simulation: Simulation) -> Iterator[str]:
                 each.name,
                 f"{each.moved:,}",
                 f"{each.minimum:,.0f}",
-                f"{each.moved_anew:,}",
+                f"{each.moved_by_ring:,}",
                 f"{each.skew:.2f}",
             )
             for each in simulation.outcomes

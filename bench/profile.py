@@ -25,9 +25,9 @@ import uvloop
 from bench import figures
 from bench.compare import disk, mails
 from bench.compare.mailraft_peer import MailraftClient, MailraftServer
-from bench.compare.results import QUICK, Scale
+from bench.compare.results import QUICK, ComparisonScale
 from bench.compare.rows import ROWS
-from bench.harness import Work, cpu_s, run, run_units
+from bench.harness import Workload, cpu_s, run, run_units
 
 # Each workload takes the title of its first row that has a baseline.
 TITLES: Final = {row.work: row.title for row in reversed(ROWS) if row.work and row.baseline}
@@ -41,7 +41,7 @@ LIBRARIES: Final = {
     "python3": "Python",
     "": "other",
 }
-SHOWN: Final = ("Python", "kernel", "RocksDB", "gRPC", "protobuf", "native core", "other")
+COMPONENTS: Final = ("Python", "kernel", "RocksDB", "gRPC", "protobuf", "native core", "other")
 # Write categories by thread name. Writes of other threads count as write-ahead log.
 WRITERS: Final = {"rocksdb:high": "blob files and tables", "rocksdb:low": "compaction"}
 LOG: Final = "write-ahead log"
@@ -50,16 +50,18 @@ PERF_DEADLINE_S: Final = 60.0
 
 def shares(report: str) -> Counter[str]:
     """Parse `perf report --sort dso` into hundredths of a percent per component."""
-    found: Counter[str] = Counter()
+    totals: Counter[str] = Counter()
     for line in report.splitlines():
         if line.strip() and not line.startswith("#"):
             percent, _, file = line.partition("%")
             library = next(name for part, name in LIBRARIES.items() if part in file)
-            found[library] += round(100 * float(percent))
-    return found
+            totals[library] += round(100 * float(percent))
+    return totals
 
 
-async def _sampled(work: Work, pids: Sequence[int], seconds: float, samples: Path) -> Counter[str]:
+async def _profile(
+    work: Workload, pids: Sequence[int], seconds: float, samples: Path
+) -> Counter[str]:
     watched = ",".join(map(str, pids))
     # The event loop is not used because uvloop forks, and gRPC aborts in the child.
     perf = await asyncio.to_thread(
@@ -77,26 +79,26 @@ async def _sampled(work: Work, pids: Sequence[int], seconds: float, samples: Pat
         stdout=subprocess.PIPE,
         timeout=PERF_DEADLINE_S,
     )
-    found = shares(report.stdout.decode())
-    if not found["kernel"]:
+    totals = shares(report.stdout.decode())
+    if not totals["kernel"]:
         raise SystemExit("perf is not permitted to profile the kernel; run this as root")
-    return found
+    return totals
 
 
 async def _row(
-    name: str, work: Work, pids: Sequence[int], seconds: float, folder: Path
+    name: str, work: Workload, pids: Sequence[int], seconds: float, directory: Path
 ) -> list[str]:
-    await disk.settled(folder)  # Exclude compaction caused by the previous workload.
+    await disk.wait_until_idle(directory)  # Exclude compaction caused by the previous workload.
     await run(work, seconds / 5)
     before_s = cpu_s(pids)
     done = await run(work, seconds)
     used_s = cpu_s(pids) - before_s
-    found = await _sampled(work, pids, seconds, folder / f"{name}.perf")
+    totals = await _profile(work, pids, seconds, directory / f"{name}.perf")
     row = [
         TITLES[name].removesuffix(", p50"),
         f"{(used_s + done.client_cpu_s) / done.took_s:.1f}",
         *(f"{1000 * each / done.units:.2f}" for each in (done.client_cpu_s, used_s)),
-        *(f"{100 * found[each] / found.total():.0f}" for each in SHOWN),
+        *(f"{100 * totals[each] / totals.total():.0f}" for each in COMPONENTS),
     ]
     print(*row, flush=True)
     return row
@@ -104,42 +106,43 @@ async def _row(
 
 def _written(pids: Iterable[int]) -> Counter[str]:
     """Return the bytes that the processes have written so far, by category."""
-    found: Counter[str] = Counter()
+    totals: Counter[str] = Counter()
     for pid in pids:
         for thread in Path(f"/proc/{pid}/task").iterdir():
             with suppress(FileNotFoundError, ProcessLookupError):  # The thread may have exited.
                 counts = (thread / "io").read_text("ascii").split()
-                what = WRITERS.get((thread / "comm").read_text("ascii").strip(), LOG)
-                found[what] += int(counts[counts.index("write_bytes:") + 1])
-    return found
+                category = WRITERS.get((thread / "comm").read_text("ascii").strip(), LOG)
+                totals[category] += int(counts[counts.index("write_bytes:") + 1])
+    return totals
 
 
-async def _bytes_row(work: Work, pids: Sequence[int], count: int, folder: Path) -> list[str]:
-    await disk.settled(folder)
+async def _bytes_row(work: Workload, pids: Sequence[int], count: int, directory: Path) -> list[str]:
+    await disk.wait_until_idle(directory)
     before = _written(pids)
     mail_bytes = await run_units(work, count) * mails.mean_bytes()
-    await disk.settled(folder)
+    await disk.wait_until_idle(directory)
     written = _written(pids) - before
     kinds = (LOG, *WRITERS.values())
     return ["three nodes", *(f"{written[each] / mail_bytes:.2f}" for each in kinds)]
 
 
-async def _measure(folder: Path, scale: Scale) -> list[str]:
+async def _measure(directory: Path, scale: ComparisonScale) -> list[str]:
     server, client = MailraftServer(), MailraftClient()
     async with AsyncExitStack() as stack:
         stack.push_async_callback(server.stop)
-        await server.start(folder / "cluster")
+        await server.start(directory / "cluster")
         stack.push_async_callback(client.close)
         await client.open(server.address, scale.large_mailbox)
         gc.freeze()  # The comparison's clients do this too.
         pids, works = server.pids(), client.works
         rows = [
-            await _row(name, works[name], pids, scale.slice_s, folder) for name in reversed(TITLES)
+            await _row(name, works[name], pids, scale.slice_s, directory)
+            for name in reversed(TITLES)
         ]
-        written = await _bytes_row(works["bulk"], pids, scale.device_mails, folder)
+        written = await _bytes_row(works["bulk"], pids, scale.device_mails, directory)
     heads = ["workload", "busy cores", "client, ms", "nodes, ms"]
     return [
-        *figures.table([*heads, *(f"{each}, %" for each in SHOWN)], rows),
+        *figures.table([*heads, *(f"{each}, %" for each in COMPONENTS)], rows),
         "",
         *figures.table(["bytes written per message byte", LOG, *WRITERS.values()], [written]),
     ]
@@ -152,9 +155,9 @@ def main(options: Sequence[str]) -> int:
     if shutil.which("perf") is None:
         print("perf is not installed: apt install linux-perf", file=sys.stderr)
         return 2
-    with tempfile.TemporaryDirectory(prefix="mailraft-profile-") as folder:
-        tables = uvloop.run(_measure(Path(folder), QUICK if quick else Scale()))
-    lines = [figures.source("make bench NAME=profile"), "", *tables]
+    with tempfile.TemporaryDirectory(prefix="mailraft-profile-") as directory:
+        tables = uvloop.run(_measure(Path(directory), QUICK if quick else ComparisonScale()))
+    lines = [figures.format_provenance("make bench NAME=profile"), "", *tables]
     print(*lines, sep="\n")
     if not quick:
         figures.write("profile", lines)

@@ -16,7 +16,16 @@ from pathlib import Path
 from statistics import median
 
 from bench import figures
-from bench.harness import MIB, Done, Work, cpu_s, local_cluster, memory_mib, run, run_units
+from bench.harness import (
+    MIB,
+    Workload,
+    WorkloadResult,
+    cpu_s,
+    local_cluster,
+    memory_mib,
+    run,
+    run_units,
+)
 from mailraft.client import AsyncClient, MailraftError
 from mailraft.client.options import MessageOrder, MessageView
 from mailraft.cluster.ops.local.cluster import LocalCluster
@@ -33,7 +42,7 @@ FETCHED_MAX = 2_000  # Fetches choose among this many recent messages.
 
 
 @dataclass(frozen=True, slots=True)
-class Setting:
+class ScaleConfig:
     """One configuration to measure. `callers` is the number of calls in flight."""
 
     nodes: int = 3
@@ -44,32 +53,32 @@ class Setting:
 
 # Configurations that share a cluster must be adjacent.
 SETTINGS = {
-    "3 nodes, 8 shards, 4 KiB, 128 in flight": Setting(),
-    "64 KiB messages": Setting(mail_bytes=64 * KIB),
-    "1 MiB messages, 32 in flight": Setting(mail_bytes=MIB, callers=32),
-    "10 MiB messages, 3 in flight": Setting(mail_bytes=10 * MIB, callers=3),
-    "1 in flight": Setting(callers=1),
-    "16 in flight": Setting(callers=16),
-    "1 node, 1 replica": Setting(nodes=1),
-    "5 nodes": Setting(nodes=5),
-    "1 shard": Setting(shards=1),
-    "64 shards": Setting(shards=64),
-    "256 shards": Setting(shards=256),
+    "3 nodes, 8 shards, 4 KiB, 128 in flight": ScaleConfig(),
+    "64 KiB messages": ScaleConfig(mail_bytes=64 * KIB),
+    "1 MiB messages, 32 in flight": ScaleConfig(mail_bytes=MIB, callers=32),
+    "10 MiB messages, 3 in flight": ScaleConfig(mail_bytes=10 * MIB, callers=3),
+    "1 in flight": ScaleConfig(callers=1),
+    "16 in flight": ScaleConfig(callers=16),
+    "1 node, 1 replica": ScaleConfig(nodes=1),
+    "5 nodes": ScaleConfig(nodes=5),
+    "1 shard": ScaleConfig(shards=1),
+    "64 shards": ScaleConfig(shards=64),
+    "256 shards": ScaleConfig(shards=256),
 }
-HEADS = ("", "delivered/s", "p50 ms", "p99 ms", "CPU ms", "fetched/s", "pages of 50/s")
+HEADINGS = ("", "delivered/s", "p50 ms", "p99 ms", "CPU ms", "fetched/s", "pages of 50/s")
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
+class ScaleResult:
     """The results of one configuration. `cpu_ms` is the CPU time of all nodes per delivery."""
 
-    deliver: Done
+    deliver: WorkloadResult
     cpu_ms: float
-    fetch: Done
-    page: Done
+    fetch: WorkloadResult
+    page: WorkloadResult
 
     @property
-    def done(self) -> tuple[Done, ...]:
+    def done(self) -> tuple[WorkloadResult, ...]:
         return self.deliver, self.fetch, self.page
 
     def cells(self) -> Iterator[str]:
@@ -83,7 +92,7 @@ class Seen:
 
 
 @dataclass(frozen=True, slots=True)
-class Cluster:
+class ClusterUsage:
     """The CPU and memory use of an idle node, and the disk usage of a cluster.
 
     `disk_ratio` is a replica's bytes on disk per message byte, including the uncompacted log. It is
@@ -100,7 +109,7 @@ class Cluster:
 IDLE_ONLY = (10, 8)  # Nodes and shards of a cluster that is too large to load on two cores.
 
 
-class Rig:
+class ScaleRunner:
     """Runs the scale measurements on one cluster."""
 
     def __init__(self, cluster: LocalCluster, mail: AsyncClient) -> None:
@@ -124,7 +133,7 @@ class Rig:
                 await self._mail.append(account, page)
             return ACCOUNTS
 
-        await run_units(Work(16, one), ACCOUNTS)
+        await run_units(Workload(16, one), ACCOUNTS)
         self._disk_before = self._disk_bytes()
 
     async def idle(self) -> tuple[float, float]:
@@ -140,81 +149,83 @@ class Rig:
         """The bytes on disk per delivered message byte and replica."""
         return (self._disk_bytes() - self._disk_before) / self._stored_bytes
 
-    async def measure(self, setting: Setting, seconds: float) -> Seen:
+    async def measure(self, setting: ScaleConfig, seconds: float) -> ScaleResult:
         """Measure deliveries, fetches and listings for one configuration."""
-        chance = random.Random(1)
+        rng = random.Random(1)
         # The bodies compress to about half their size, as real mail does.
-        bodies = [chance.randbytes(setting.mail_bytes // 2).hex().encode() for _ in range(BODIES)]
-        there: list[tuple[str, str]] = []
+        bodies = [rng.randbytes(setting.mail_bytes // 2).hex().encode() for _ in range(BODIES)]
+        delivered: list[tuple[str, str]] = []
 
         async def deliver(_: int) -> int:
             number = next(self._numbers)
             account = self._accounts[number % ACCOUNTS]
             raw = b"Subject: %d\r\n\r\n" % number + bodies[number % BODIES]
             receipt = await self._mail.deliver(raw, to=[account])
-            there.append((account, receipt.recipients[0].message_id))
+            delivered.append((account, receipt.recipients[0].message_id))
             self._stored_bytes += len(raw) * min(len(self._pids), REPLICAS_MAX)
             return 1
 
         async def fetch(_: int) -> int:
-            number = chance.randrange(max(0, len(there) - FETCHED_MAX), len(there))
-            await self._mail.fetch_body(*there[number])
+            number = rng.randrange(max(0, len(delivered) - FETCHED_MAX), len(delivered))
+            await self._mail.fetch_body(*delivered[number])
             return 1
 
         async def page(_: int) -> int:
-            account = chance.choice(self._accounts)
+            account = rng.choice(self._accounts)
             order, view = MessageOrder.UID_DESC, MessageView.ENVELOPE
             await self._mail.list_messages(account, page_size=PAGE, order=order, view=view)
             return 1
 
-        found: list[Done] = []
+        measurements: list[WorkloadResult] = []
         cpu_ms: list[float] = []
         for call in (deliver, fetch, page):
-            work = Work(setting.callers, call)
+            work = Workload(setting.callers, call)
             await run(work, min(WARM_UP_S, seconds), (MailraftError,))
             before_s = cpu_s(self._pids)
-            found.append(await run(work, seconds, (MailraftError,)))
-            cpu_ms.append(1000 * (cpu_s(self._pids) - before_s) / found[-1].units)
-        return Seen(found[0], cpu_ms[0], *found[1:])
+            measurements.append(await run(work, seconds, (MailraftError,)))
+            cpu_ms.append(1000 * (cpu_s(self._pids) - before_s) / measurements[-1].units)
+        return ScaleResult(measurements[0], cpu_ms[0], *measurements[1:])
 
     def _disk_bytes(self) -> int:
-        return sum(map(_folder_bytes, self._folders))
+        return sum(map(_directory_bytes, self._folders))
 
 
-def _folder_bytes(folder: Path) -> int:
-    found = 0
-    for path in folder.rglob("*"):
+def _directory_bytes(directory: Path) -> int:
+    total = 0
+    for path in directory.rglob("*"):
         try:
-            found += path.stat().st_blocks * 512
+            total += path.stat().st_blocks * 512
         except FileNotFoundError:
             continue  # Compaction has deleted the file.
-    return found
+    return total
 
 
-async def measure(settings: dict[str, Setting], idle_only: bool, seconds: float) -> list[str]:
+async def measure(settings: dict[str, ScaleConfig], idle_only: bool, seconds: float) -> list[str]:
     """Measure all configurations, and return the lines of the Markdown report."""
-    seen: dict[str, Seen] = {}
-    clusters: list[Cluster] = []
+    results: dict[str, ScaleResult] = {}
+    clusters: list[ClusterUsage] = []
     for shape, names in itertools.groupby(settings, lambda name: astuple(settings[name])[:2]):
         async with local_cluster(*shape) as cluster, cluster.client(deadline_s=DEADLINE_S) as mail:
-            rig = Rig(cluster, mail)
+            rig = ScaleRunner(cluster, mail)
             await rig.fill()
             idle = await rig.idle()
             for name in names:
-                seen[name] = await rig.measure(settings[name], seconds)
-                print(f"{name}: {', '.join(seen[name].cells())}", flush=True)
-                if failed := sum(each.failed for each in seen[name].done):
+                results[name] = await rig.measure(settings[name], seconds)
+                print(f"{name}: {', '.join(results[name].cells())}", flush=True)
+                if failed := sum(each.failed for each in results[name].done):
                     print(f"  {failed} calls failed, after all retries", flush=True)
-            clusters.append(Cluster(*shape, *idle, rig.disk_ratio))
+            clusters.append(ClusterUsage(*shape, *idle, rig.disk_ratio))
     if idle_only:
         async with local_cluster(*IDLE_ONLY) as cluster, cluster.client() as mail:
-            clusters.append(Cluster(*IDLE_ONLY, *await Rig(cluster, mail).idle(), None))
-    return list(report(seen, clusters))
+            clusters.append(
+                ClusterUsage(*IDLE_ONLY, *await ScaleRunner(cluster, mail).idle(), None)
+            )
+    return list(report(results, clusters))
 
 
-def report(seen: Mapping[str, Seen], clusters: Iterable[Cluster]) -> Iterator[str]:
+def report(results: Mapping[str, ScaleResult], clusters: Iterable[ClusterUsage]) -> Iterator[str]:
     """Yield the lines of the Markdown report."""
-    yield from figures.table(HEADS, ((name, *each.cells()) for name, each in seen.items()))
+    yield from figures.table(HEADINGS, ((name, *each.cells()) for name, each in results.items()))
     yield ""
     idle = (
         (f"{each.nodes}, {each.shards}", f"{each.cpu_percent:.1f}", f"{each.memory_mib:.0f}")
@@ -235,5 +246,5 @@ def main(arguments: Sequence[str]) -> int:
         return 0
     lines = asyncio.run(measure(SETTINGS, True, SECONDS))
     print("\n".join(lines))
-    figures.write("scale", [figures.source("make bench NAME=scale"), "", *lines])
+    figures.write("scale", [figures.format_provenance("make bench NAME=scale"), "", *lines])
     return 0

@@ -22,10 +22,10 @@ from typing import Any
 from tests.system.faults.network import ProxiedCluster, both_ways
 
 from bench import figures
-from bench.harness import Work, percentile, run
+from bench.harness import Workload, percentile, run
 from mailraft.client import Ack, AsyncClient, Consistency, MailraftError
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
-from mailraft.cluster.ops.operator import Operator
+from mailraft.cluster.ops.operator import AdminClient
 from mailraft.v1 import admin_pb2
 
 OPTIONS = LocalOptions(shards=1)
@@ -36,12 +36,12 @@ PAGE = 10
 DEADLINE_S = 5.0
 CALLERS = 16
 WRITES_A_SECOND = 20  # Writes run during the reads, so that the data changes.
-ASK_EVERY_S, ASK_DEADLINE_S = 0.1, 1.0
+PROBE_INTERVAL_S, PROBE_DEADLINE_S = 0.1, 1.0
 REST_S, FAULT_S = 1.0, 6.0
 
 
 @dataclass(frozen=True, slots=True)
-class Scale:
+class TradeoffScale:
     """Repetition counts: `rounds` of single calls, `slices` of concurrent load, `times` per
     fault.
     """
@@ -52,11 +52,11 @@ class Scale:
     times: int = 3
 
 
-QUICK = Scale(rounds=10, slices=1, slice_s=0.5, times=1)
+QUICK = TradeoffScale(rounds=10, slices=1, slice_s=0.5, times=1)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Level:
+class ConsistencyChoice:
     """A write acknowledgement level or read consistency level, with its call arguments."""
 
     name: str
@@ -72,18 +72,20 @@ class Level:
 
 
 WRITES = (
-    Level("ACCEPTED", {"ack": Ack.ACCEPTED}),
-    Level("QUORUM", {"ack": Ack.QUORUM}),
-    Level("REPLICAS(3)", {"ack": Ack.REPLICAS, "replicas": 3}),
-    Level("EACH_ZONE", {"ack": Ack.EACH_ZONE}),
-    Level("ALL", {"ack": Ack.ALL}),
+    ConsistencyChoice("ACCEPTED", {"ack": Ack.ACCEPTED}),
+    ConsistencyChoice("QUORUM", {"ack": Ack.QUORUM}),
+    ConsistencyChoice("REPLICAS(3)", {"ack": Ack.REPLICAS, "replicas": 3}),
+    ConsistencyChoice("EACH_ZONE", {"ack": Ack.EACH_ZONE}),
+    ConsistencyChoice("ALL", {"ack": Ack.ALL}),
 )
 READS = (
-    Level("LINEARIZABLE", {"consistency": Consistency.LINEARIZABLE}),
-    Level("QUORUM(2)", {"consistency": Consistency.QUORUM, "replicas": 2}),
-    Level("SESSION", {"consistency": Consistency.SESSION}),
-    Level("BOUNDED(500 ms)", {"consistency": Consistency.BOUNDED, "max_staleness_ms": 500}),
-    Level("LOCAL", {"consistency": Consistency.LOCAL}),
+    ConsistencyChoice("LINEARIZABLE", {"consistency": Consistency.LINEARIZABLE}),
+    ConsistencyChoice("QUORUM(2)", {"consistency": Consistency.QUORUM, "replicas": 2}),
+    ConsistencyChoice("SESSION", {"consistency": Consistency.SESSION}),
+    ConsistencyChoice(
+        "BOUNDED(500 ms)", {"consistency": Consistency.BOUNDED, "max_staleness_ms": 500}
+    ),
+    ConsistencyChoice("LOCAL", {"consistency": Consistency.LOCAL}),
 )
 
 
@@ -91,13 +93,13 @@ READS = (
 class Availability:
     """The calls, successes and longest outage of one consistency level under one fault."""
 
-    asked: int = 0
-    answered: int = 0
-    silence_s: float = 0.0
+    attempted: int = 0
+    succeeded: int = 0
+    outage_s: float = 0.0
 
 
 @dataclass(slots=True)
-class Seen:
+class LevelResult:
     """The latency, throughput and availability of one consistency level."""
 
     took_s: list[float] = field(default_factory=list)
@@ -105,29 +107,31 @@ class Seen:
     under: dict[str, Availability] = field(default_factory=dict)
 
 
-Found = Mapping[Level, Seen]
+ResultsByLevel = Mapping[ConsistencyChoice, LevelResult]
 
 
-def report(found: Found) -> Iterator[str]:
+def report(results: ResultsByLevel) -> Iterator[str]:
     """Yield a table with each level's cost, and its success rate and longest outage per fault."""
-    faults = list(next(iter(found.values())).under)
+    faults = list(next(iter(results.values())).under)
     heads = ["level", "p50 ms", "p99 ms", "calls/s", *faults]
-    yield from figures.table(heads, ((level.name, *_cells(seen)) for level, seen in found.items()))
+    yield from figures.table(
+        heads, ((level.name, *_cells(result)) for level, result in results.items())
+    )
 
 
-def _cells(seen: Seen) -> Iterator[str]:
-    yield f"{percentile(seen.took_s, 0.5) * 1000:.1f}"
-    yield f"{percentile(seen.took_s, 0.99) * 1000:.1f}"
-    yield f"{median(seen.per_s):,.0f}"
-    for each in seen.under.values():
-        yield f"{each.answered / each.asked:.0%}, {each.silence_s:.1f} s"
+def _cells(result: LevelResult) -> Iterator[str]:
+    yield f"{percentile(result.took_s, 0.5) * 1000:.1f}"
+    yield f"{percentile(result.took_s, 0.99) * 1000:.1f}"
+    yield f"{median(result.per_s):,.0f}"
+    for each in result.under.values():
+        yield f"{each.succeeded / each.attempted:.0%}, {each.outage_s:.1f} s"
 
 
 @asynccontextmanager
-async def callers(cluster: LocalCluster) -> AsyncIterator[AsyncClient]:
+async def open_client(cluster: LocalCluster) -> AsyncIterator[AsyncClient]:
     """Allow the ACCEPTED level, create the accounts, and yield a client."""
     await cluster.wait_ready()
-    async with Operator(cluster.router_address, cluster.credentials()) as operator:
+    async with AdminClient(cluster.router_address, cluster.credentials()) as operator:
         wanted = admin_pb2.Settings(allow_accepted=True)
         await operator.change_settings(wanted, ["allow_accepted"])
     async with cluster.client(deadline_s=DEADLINE_S) as mail:
@@ -138,19 +142,19 @@ async def callers(cluster: LocalCluster) -> AsyncIterator[AsyncClient]:
         yield mail
 
 
-async def costs(mail: AsyncClient, found: Found, scale: Scale) -> None:
+async def costs(mail: AsyncClient, results: ResultsByLevel, scale: TradeoffScale) -> None:
     """Measure the latency and throughput of every level. Reads run alongside a few writes."""
-    chance = Random(1)
+    rng = Random(1)
     for levels in (WRITES, READS):
         writing = asyncio.create_task(_write(mail)) if levels is READS else None
         for _ in range(scale.rounds):
-            for level in chance.sample(levels, len(levels)):
-                began_s = time.perf_counter()
-                await level.call(mail, chance.choice(ACCOUNTS))
-                found[level].took_s.append(time.perf_counter() - began_s)
+            for level in rng.sample(levels, len(levels)):
+                start_s = time.perf_counter()
+                await level.call(mail, rng.choice(ACCOUNTS))
+                results[level].took_s.append(time.perf_counter() - start_s)
         for _ in range(scale.slices):
-            for level in chance.sample(levels, len(levels)):
-                found[level].per_s.append(await _rate(mail, level, scale.slice_s))
+            for level in rng.sample(levels, len(levels)):
+                results[level].per_s.append(await _rate(mail, level, scale.slice_s))
         if writing is not None:
             writing.cancel()
             await asyncio.wait([writing])
@@ -162,14 +166,14 @@ async def _write(mail: AsyncClient) -> None:
         await asyncio.sleep(1 / WRITES_A_SECOND)
 
 
-async def _rate(mail: AsyncClient, level: Level, seconds: float) -> float:
+async def _rate(mail: AsyncClient, level: ConsistencyChoice, seconds: float) -> float:
     """Return the calls per second that concurrent callers achieve at a level."""
 
     async def call(caller: int) -> int:
         await level.call(mail, ACCOUNTS[caller % len(ACCOUNTS)])
         return 1
 
-    return (await run(Work(CALLERS, call), seconds)).per_s
+    return (await run(Workload(CALLERS, call), seconds)).per_s
 
 
 @asynccontextmanager
@@ -210,82 +214,82 @@ Fault = Callable[[LocalCluster], AbstractAsyncContextManager[None]]
 
 
 async def availability(
-    cluster: LocalCluster, name: str, fault: Fault, found: Found, times: int
+    cluster: LocalCluster, name: str, fault: Fault, results: ResultsByLevel, times: int
 ) -> None:
     """Inject a fault while a separate client calls each level at a fixed rate."""
     async with AsyncExitStack() as stack:
         clients = {}
-        for level, seen in found.items():
-            client = cluster.client(deadline_s=ASK_DEADLINE_S)
+        for level, result in results.items():
+            client = cluster.client(deadline_s=PROBE_DEADLINE_S)
             clients[level] = await stack.enter_async_context(client)
             await level.call(client, ACCOUNTS[0])
-            seen.under[name] = Availability()
+            result.under[name] = Availability()
         for _ in range(times):
-            asking = {level: _Asking(level, client) for level, client in clients.items()}
-            tasks = [asyncio.create_task(each.run()) for each in asking.values()]
+            probers = {level: _Prober(level, client) for level, client in clients.items()}
+            tasks = [asyncio.create_task(each.run()) for each in probers.values()]
             await asyncio.sleep(REST_S)
-            began_s = time.perf_counter()
+            start_s = time.perf_counter()
             async with fault(cluster):
                 await asyncio.sleep(FAULT_S)
-                ended_s = time.perf_counter()
-                for each in asking.values():
+                end_s = time.perf_counter()
+                for each in probers.values():
                     each.stop = True
                 await asyncio.gather(*tasks)
-            for level, each in asking.items():
-                each.count(found[level].under[name], began_s, ended_s)
+            for level, each in probers.items():
+                each.count(results[level].under[name], start_s, end_s)
             await cluster.wait_ready()
             await asyncio.sleep(REST_S)
 
 
-class _Asking:
+class _Prober:
     """Calls one consistency level at a fixed rate and records the outcomes."""
 
-    def __init__(self, level: Level, mail: AsyncClient) -> None:
+    def __init__(self, level: ConsistencyChoice, mail: AsyncClient) -> None:
         self._level, self._mail = level, mail
         self.stop = False
-        self._asked: list[tuple[float, float | None]] = []  # start and success times
+        self._calls: list[tuple[float, float | None]] = []  # start and success times
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as group:
-            turn_s = time.perf_counter()
+            next_call_s = time.perf_counter()
             while not self.stop:
-                group.create_task(self._ask())
-                turn_s += ASK_EVERY_S
-                await asyncio.sleep(max(0.0, turn_s - time.perf_counter()))
+                group.create_task(self._probe())
+                next_call_s += PROBE_INTERVAL_S
+                await asyncio.sleep(max(0.0, next_call_s - time.perf_counter()))
 
-    async def _ask(self) -> None:
-        began_s, answered_s = time.perf_counter(), None
+    async def _probe(self) -> None:
+        start_s, answered_s = time.perf_counter(), None
         try:
-            await self._level.call(self._mail, ACCOUNTS[0], ASK_DEADLINE_S)
+            await self._level.call(self._mail, ACCOUNTS[0], PROBE_DEADLINE_S)
             answered_s = time.perf_counter()
         except MailraftError:
             pass  # The call was rejected, timed out or missed its level.
-        self._asked.append((began_s, answered_s))
+        self._calls.append((start_s, answered_s))
 
-    def count(self, into: Availability, began_s: float, ended_s: float) -> None:
+    def count(self, into: Availability, start_s: float, end_s: float) -> None:
         """Add the calls that started during the fault to `into`."""
-        inside = [each for each in self._asked if began_s <= each[0] < ended_s]
-        answers = sorted(answered for _, answered in self._asked if answered is not None)
-        marks = [began_s, *(each for each in answers if began_s < each < ended_s), ended_s]
-        into.asked += len(inside)
-        into.answered += sum(answered is not None for _, answered in inside)
-        silence_s = max(after - before for before, after in pairwise(marks))
-        into.silence_s = max(into.silence_s, silence_s)
+        inside = [each for each in self._calls if start_s <= each[0] < end_s]
+        answers = sorted(succeeded for _, succeeded in self._calls if succeeded is not None)
+        marks = [start_s, *(each for each in answers if start_s < each < end_s), end_s]
+        into.attempted += len(inside)
+        into.succeeded += sum(succeeded is not None for _, succeeded in inside)
+        outage_s = max(after - before for before, after in pairwise(marks))
+        into.outage_s = max(into.outage_s, outage_s)
 
 
-async def measure(folder: Path, scale: Scale) -> Found:
+async def measure(folder: Path, scale: TradeoffScale) -> ResultsByLevel:
     """Measure the costs on a healthy cluster, then the availability under each fault."""
-    found = {level: Seen() for level in (*WRITES, *READS)}
-    async with LocalCluster(folder / "whole", OPTIONS) as whole:
-        async with callers(whole) as mail:
-            await costs(mail, found, scale)
-        print("\n".join(report(found)), flush=True)
-        await availability(whole, "leader killed", leader_killed, found, scale.times)
-        await availability(whole, "follower killed", follower_killed, found, scale.times)
+    results = {level: LevelResult() for level in (*WRITES, *READS)}
+    async with LocalCluster(folder / "whole", OPTIONS) as healthy:
+        async with open_client(healthy) as mail:
+            await costs(mail, results, scale)
+        print("\n".join(report(results)), flush=True)
+        await availability(healthy, "leader killed", leader_killed, results, scale.times)
+        await availability(healthy, "follower killed", follower_killed, results, scale.times)
     # Partitions use a separate cluster, because its proxies cost CPU time in this process.
-    async with ProxiedCluster(folder / "proxied", OPTIONS) as proxied, callers(proxied):
-        await availability(proxied, "leader partitioned", leader_cut_off, found, scale.times)
-    return found
+    async with ProxiedCluster(folder / "proxied", OPTIONS) as proxied, open_client(proxied):
+        await availability(proxied, "leader partitioned", leader_cut_off, results, scale.times)
+    return results
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -295,8 +299,12 @@ def main(arguments: Sequence[str]) -> int:
     )
     quick = parser.parse_args(arguments).quick
     with tempfile.TemporaryDirectory(prefix="mailraft-tradeoffs-") as folder:
-        lines = list(report(asyncio.run(measure(Path(folder), QUICK if quick else Scale()))))
+        lines = list(
+            report(asyncio.run(measure(Path(folder), QUICK if quick else TradeoffScale())))
+        )
     print("\n".join(lines))
     if not quick:
-        figures.write("tradeoffs", [figures.source("make bench NAME=tradeoffs"), "", *lines])
+        figures.write(
+            "tradeoffs", [figures.format_provenance("make bench NAME=tradeoffs"), "", *lines]
+        )
     return 0

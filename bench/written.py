@@ -31,11 +31,11 @@ from mailraft.node.common.interfaces import (
     replica_id,
 )
 from mailraft.node.engine.disk_space import GARBAGE_RATIO
-from mailraft.node.engine.store import BIRTH_INDEX, Store
+from mailraft.node.engine.store import INITIAL_INDEX, Store
 
 GIB: Final = 1 << 30
 GROUPS: Final = 8
-MAILS_AN_ENTRY: Final = 16
+MESSAGES_PER_ENTRY: Final = 16
 BODY_BYTES: Final = 2_000, 75_000
 ENTRIES_KEPT: Final = 500  # Log entries per group, which is close to a node's default.
 COLLECT_EVERY_BYTES: Final = GIB // 4  # This corresponds to a busy hour.
@@ -43,7 +43,7 @@ SETTLE_DEADLINE_S: Final = 300.0
 FAMILY: Final = "body"
 
 
-class Row(NamedTuple):
+class WriteCounts(NamedTuple):
     """The byte counts that were measured for one store size."""
 
     mail: int
@@ -59,14 +59,14 @@ def _written_bytes() -> int:
     return int(dict(line.split(": ") for line in lines)["wchar"])
 
 
-class _Mails:
+class _MessageWriter:
     """Writes messages to the Raft groups of a store in rotation."""
 
     def __init__(self, store: Store) -> None:
         self._store, self._random = store, random.Random(7)
         self._noise = os.urandom(16 * MIB)
         self._members = Configuration(1, (replica_id(1, 1),))
-        self._last = dict.fromkeys(range(1, GROUPS + 1), BIRTH_INDEX)
+        self._last = dict.fromkeys(range(1, GROUPS + 1), INITIAL_INDEX)
         self.bytes = 0
         for group in self._last:
             store.create_group(group, replica_id(1, 1), self._members)
@@ -85,15 +85,15 @@ class _Mails:
     def delete_half(self) -> None:
         """Delete each message with a probability of one half."""
         for group, last in list(self._last.items()):
-            for index in range(BIRTH_INDEX + 1, last + 1):
-                gone = [at for at in range(MAILS_AN_ENTRY) if self._random.random() < 0.5]
+            for index in range(INITIAL_INDEX + 1, last + 1):
+                gone = [at for at in range(MESSAGES_PER_ENTRY) if self._random.random() < 0.5]
                 entry = Entry(self._last[group] + 1, 1, EntryKind.COMMAND, bytes(50), ())
                 self._apply(group, entry, *(DeleteBody(index, at) for at in gone))
             self._compact(group, self._last[group])
             self._store.flush()
 
     def _bodies(self) -> Iterator[bytes]:
-        for _ in range(MAILS_AN_ENTRY):
+        for _ in range(MESSAGES_PER_ENTRY):
             size = self._random.randint(*BODY_BYTES)
             start = self._random.randrange(len(self._noise) - size)
             yield self._noise[start : start + size]
@@ -110,11 +110,11 @@ class _Mails:
         self._store.write([CompactLog(group, LogBase(index, 1, self._members))])
 
 
-def _settle(store: Store) -> None:
+def _wait_for_compaction(store: Store) -> None:
     """Wait until RocksDB has no running or pending compactions."""
     names = ("rocksdb.num-running-compactions", "rocksdb.compaction-pending")
     deadline_s = time.monotonic() + SETTLE_DEADLINE_S
-    while any(any(each.values()) for each in store.figures(names).values()):  # tidy: plain dicts
+    while any(any(each.values()) for each in store.statistics(names).values()):  # tidy: plain dicts
         if time.monotonic() > deadline_s:
             raise TimeoutError("RocksDB did not finish compacting in time")
         time.sleep(0.1)
@@ -125,7 +125,7 @@ def _collect(store: Store) -> None:
         pass
 
 
-def _measure(folder: Path, sizes: Sequence[int]) -> Iterator[Row]:
+def _measure(folder: Path, sizes: Sequence[int]) -> Iterator[WriteCounts]:
     """Measure each size on a new store, because the measurement deletes messages."""
     for size in sizes:
         with tempfile.TemporaryDirectory(dir=folder) as name:
@@ -136,19 +136,19 @@ def _measure(folder: Path, sizes: Sequence[int]) -> Iterator[Row]:
                 store.close()
 
 
-def _fill(store: Store, size: int) -> Row:
-    mails, before = _Mails(store), _written_bytes()
+def _fill(store: Store, size: int) -> WriteCounts:
+    mails, before = _MessageWriter(store), _written_bytes()
     for reached in range(COLLECT_EVERY_BYTES, size + 1, COLLECT_EVERY_BYTES):
         mails.add(reached)
         _collect(store)
     mails.add(size)
-    _settle(store)
+    _wait_for_compaction(store)
     written, disk = _written_bytes() - before, store.approximate_bytes()
     mails.delete_half()
     _collect(store)
-    _settle(store)
+    _wait_for_compaction(store)
     written_half = _written_bytes() - before - written
-    return Row(mails.bytes, written, disk, store.approximate_bytes(), written_half)
+    return WriteCounts(mails.bytes, written, disk, store.approximate_bytes(), written_half)
 
 
 def main(options: Sequence[str]) -> int:
@@ -156,10 +156,10 @@ def main(options: Sequence[str]) -> int:
     parser.add_argument("--gib", type=float, nargs="+", default=[1, 5, 20], help="sizes to measure")
     parser.add_argument("--folder", type=Path, help="directory for the stores")
     parser.add_argument("--quick", action="store_true", help="use 64 MiB and record nothing")
-    chosen = parser.parse_args(options)
-    sizes = [MIB * 64] if chosen.quick else [int(each * GIB) for each in chosen.gib]
+    parsed = parser.parse_args(options)
+    sizes = [MIB * 64] if parsed.quick else [int(each * GIB) for each in parsed.gib]
     rows = []
-    for row in _measure(chosen.folder, sizes):
+    for row in _measure(parsed.folder, sizes):
         rows.append(
             [
                 f"{row.mail / GIB:.2f}",
@@ -177,8 +177,9 @@ def main(options: Sequence[str]) -> int:
         "on disk after deleting half",
         "written during deletion",
     ]
-    if not chosen.quick:
+    if not parsed.quick:
         figures.write(
-            "written", [figures.source("make bench NAME=written"), "", *figures.table(heads, rows)]
+            "written",
+            [figures.format_provenance("make bench NAME=written"), "", *figures.table(heads, rows)],
         )
     return 0

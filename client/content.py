@@ -14,7 +14,7 @@ from mailraft.v1 import blob_pb2, common_pb2, delivery_pb2, error_pb2
 from mailraft.wire import bodies, errors, limits
 
 
-class Packing(NamedTuple):
+class BodyCompression(NamedTuple):
     """The compression settings for outgoing bodies.
 
     See mailraft.wire.bodies for the dictionaries.
@@ -24,22 +24,22 @@ class Packing(NamedTuple):
     dictionary: int = bodies.NO_DICTIONARY
 
 
-def encode(raw: bytes, packing: Packing) -> delivery_pb2.Content:
+def encode(raw: bytes, compression: BodyCompression) -> delivery_pb2.Content:
     """Return a new Content message that holds the raw bytes of a message, compressed if smaller."""
     content = delivery_pb2.Content()
-    encode_into(content, raw, packing)
+    encode_into(content, raw, compression)
     return content
 
 
-def encode_into(content: delivery_pb2.Content, raw: bytes, packing: Packing) -> None:
+def encode_into(content: delivery_pb2.Content, raw: bytes, compression: BodyCompression) -> None:
     """Store the raw bytes of a message in `content`, as a zstd frame if that is smaller.
 
     Raises MessageTooLargeError above limits.MESSAGE_MAX_BYTES, which is too large for one RPC.
     """
     if len(raw) > limits.MESSAGE_MAX_BYTES:
-        raise too_large(len(raw))
-    if packing.compress:
-        dictionary = bodies.suited(packing.dictionary, len(raw))
+        raise make_too_large_error(len(raw))
+    if compression.compress:
+        dictionary = bodies.choose_dictionary(compression.dictionary, len(raw))
         data = bodies.compress(raw, dictionary)
         if len(data) < len(raw):
             zstd = content.zstd
@@ -61,7 +61,7 @@ def decode(content: delivery_pb2.Content) -> bytes:
             f"a zstd frame declares a size of {zstd.size_bytes} bytes, which exceeds the limit"
         )
     try:
-        raw = bodies.open_zstd(zstd.data, zstd.size_bytes, zstd.dictionary)
+        raw = bodies.decompress(zstd.data, zstd.size_bytes, zstd.dictionary)
     except bodies.BodyCorruptError as error:
         raise IntegrityError(str(error)) from error
     if zstd.sha256:
@@ -69,15 +69,15 @@ def decode(content: delivery_pb2.Content) -> bytes:
     return raw
 
 
-def verify_sha256(found: bytes, declared: bytes) -> None:
+def verify_sha256(actual: bytes, declared: bytes) -> None:
     """Raise IntegrityError unless a computed SHA-256 digest equals the declared digest."""
-    if found != declared:
+    if actual != declared:
         raise IntegrityError(
-            f"the body's SHA-256 is {found.hex()}, but {declared.hex()} was expected"
+            f"the body's SHA-256 is {actual.hex()}, but {declared.hex()} was expected"
         )
 
 
-def too_large(size_bytes: int) -> errors.MessageTooLargeError:
+def make_too_large_error(size_bytes: int) -> errors.MessageTooLargeError:
     """Return the error for a message of `size_bytes` that exceeds the size limit of the servers."""
     max_bytes = limits.UPLOAD_MAX_BYTES
     message = f"the message has {size_bytes} bytes, and the limit is {max_bytes}"
@@ -121,7 +121,7 @@ class Upload:
         while data := self._file.read(limits.CHUNK_BYTES):
             size_bytes += len(data)
             if size_bytes > limits.UPLOAD_MAX_BYTES:
-                raise too_large(self._file.seek(0, io.SEEK_END) - self._start)
+                raise make_too_large_error(self._file.seek(0, io.SEEK_END) - self._start)
             sha256.update(data)
         self._header.size_bytes, self._header.sha256 = size_bytes, sha256.digest()
 
@@ -130,20 +130,20 @@ class Upload:
         """The request id of the upload."""
         return self._header.request_id
 
-    def header(self) -> blob_pb2.UploadBlobRequest:
+    def build_header(self) -> blob_pb2.UploadBlobRequest:
         """Return the header message, which starts an upload stream."""
         return blob_pb2.UploadBlobRequest(header=self._header)
 
-    def chunks(self) -> Iterator[blob_pb2.UploadBlobRequest]:
+    def read_chunks(self) -> Iterator[blob_pb2.UploadBlobRequest]:
         """Yield the chunk messages from the current offset, reading the data only as needed."""
         self._file.seek(self._start + self._header.offset_bytes)
-        left = self._header.size_bytes - self._header.offset_bytes
-        while left and (data := self._file.read(min(left, limits.CHUNK_BYTES))):
-            left -= len(data)
+        remaining = self._header.size_bytes - self._header.offset_bytes
+        while remaining and (data := self._file.read(min(remaining, limits.CHUNK_BYTES))):
+            remaining -= len(data)
             chunk = blob_pb2.BlobChunk(data=data, crc32c=google_crc32c.value(data))
             yield blob_pb2.UploadBlobRequest(chunk=chunk)
 
-    def go_on(self, error: errors.UploadOffsetMismatchError) -> None:
+    def resume(self, error: errors.UploadOffsetMismatchError) -> None:
         """Continue at the offset that the server reports, or raise `error` if it gives no new
         offset.
         """
@@ -162,26 +162,28 @@ class Download:
     are included in the SHA-256 digest.
     """
 
-    def __init__(self, request: blob_pb2.DownloadBlobRequest, before: bytes = b"") -> None:
-        self._asked = request
-        self._from_start = request.offset_bytes == len(before)
+    def __init__(self, build_request: blob_pb2.DownloadBlobRequest, before: bytes = b"") -> None:
+        self._original_request = build_request
+        self._from_start = build_request.offset_bytes == len(before)
         self._header: blob_pb2.DownloadHeader | None = None
         self._hash = hashlib.sha256(before)
         self.received_bytes = 0
 
-    def request(self) -> blob_pb2.DownloadBlobRequest:
+    def build_request(self) -> blob_pb2.DownloadBlobRequest:
         """Return the request for the bytes that have not been received yet."""
         request = blob_pb2.DownloadBlobRequest()
-        request.CopyFrom(self._asked)
+        request.CopyFrom(self._original_request)
         request.offset_bytes += self.received_bytes
         if request.length_bytes:
             request.length_bytes -= self.received_bytes
         return request
 
     @property
-    def complete(self) -> bool:
+    def is_complete(self) -> bool:
         """Whether all requested bytes have been received."""
-        return self._header is not None and self.received_bytes == self._wanted_bytes(self._header)
+        return self._header is not None and self.received_bytes == self._count_expected_bytes(
+            self._header
+        )
 
     @property
     def state(self) -> str:
@@ -211,15 +213,15 @@ class Download:
         """
         if self._header is None:
             raise IntegrityError("the download has no header")
-        wanted = self._wanted_bytes(self._header)
-        if self.received_bytes != wanted:
+        expected = self._count_expected_bytes(self._header)
+        if self.received_bytes != expected:
             raise IntegrityError(
-                f"the download returned {self.received_bytes} bytes instead of {wanted}"
+                f"the download returned {self.received_bytes} bytes instead of {expected}"
             )
-        to_the_end = self._asked.offset_bytes + wanted == self._header.size_bytes
-        if self._from_start and to_the_end:
+        reaches_end = self._original_request.offset_bytes + expected == self._header.size_bytes
+        if self._from_start and reaches_end:
             verify_sha256(self._hash.digest(), self._header.sha256)
 
-    def _wanted_bytes(self, header: blob_pb2.DownloadHeader) -> int:
-        left = max(0, header.size_bytes - self._asked.offset_bytes)
-        return min(self._asked.length_bytes or left, left)
+    def _count_expected_bytes(self, header: blob_pb2.DownloadHeader) -> int:
+        remaining = max(0, header.size_bytes - self._original_request.offset_bytes)
+        return min(self._original_request.length_bytes or remaining, remaining)

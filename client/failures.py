@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from mailraft.router.core.failures import commit_unknown
+from mailraft.router.core.failures import make_commit_unknown
 from mailraft.wire import errors
 
 # This maps request fields to the method parameters that have a different name.
@@ -20,7 +20,7 @@ _PARAMETERS = {
     "offset_bytes": "offset",
     "internal_time_ms": "internal_time",
 }
-_AROUND = re.compile(r"(read_options|write_options|account|mailbox)\.")
+_FIELD_PREFIX = re.compile(r"(read_options|write_options|account|mailbox)\.")
 
 
 class IntegrityError(errors.DataLossError):
@@ -39,8 +39,8 @@ class LevelNotMetError(errors.MailraftError):
         self.result = result
 
 
-def of_call(
-    error: errors.MailraftError, request_id: bytes, *, begun: bool = False
+def to_call_error(
+    error: errors.MailraftError, request_id: bytes, *, partly_applied: bool = False
 ) -> errors.MailraftError:
     """Convert the error of one step of a call to the error of the whole call.
 
@@ -49,17 +49,17 @@ def of_call(
     caller must repeat the call with that id to complete it.
     """
     if isinstance(error, errors.BadFieldError):
-        field, colon, what = error.message.partition(": ")
+        field, colon, problem = error.message.partition(": ")
         if colon:
-            error.message = f"{_parameter(field)}: {what}"
+            error.message = f"{_to_parameter_name(field)}: {problem}"
             error.args = (error.message,)
-    passing = error.retryable or isinstance(error, errors.UnavailableError | errors.TimedOutError)
-    if isinstance(error, errors.CommitUnknownError) or (begun and passing):
-        return commit_unknown(error, request_id)
+    temporary = error.retryable or isinstance(error, errors.UnavailableError | errors.TimedOutError)
+    if isinstance(error, errors.CommitUnknownError) or (partly_applied and temporary):
+        return make_commit_unknown(error, request_id)
     return error
 
 
-def _parameter(field: str) -> str:
+def _to_parameter_name(field: str) -> str:
     """Return the name of the client method's parameter that corresponds to a request field."""
-    inner = _AROUND.sub("", field, count=1)
+    inner = _FIELD_PREFIX.sub("", field, count=1)
     return re.sub(r"\w+", lambda name: _PARAMETERS.get(name[0], name[0]), inner)

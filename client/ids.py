@@ -17,12 +17,12 @@ _RANDOM_BYTES = 10
 _RECEIVED = re.compile(rb"^Received:((?:[^\r\n]|\r?\n[ \t])*)", re.IGNORECASE | re.MULTILINE)
 _HEADER_BYTES = 64 * 1024
 # The store rejects ids outside its time window. The margins allow for clock skew.
-_TRIED_S = limits.REQUEST_ID_WINDOW_MS / 1000 - 3_600
-_AHEAD_S = limits.REQUEST_ID_FUTURE_MS / 1000 - 60
+_AGE_MAX_S = limits.REQUEST_ID_WINDOW_MS / 1000 - 3_600
+_FUTURE_MAX_S = limits.REQUEST_ID_FUTURE_MS / 1000 - 60
 _STEP_BYTES = 4  # Within a millisecond, the counter grows by a random step of this size.
 
 
-class RequestIds:
+class RequestIdGenerator:
     """A thread-safe generator of strictly increasing request ids, even if the clock goes
     backwards.
     """
@@ -44,15 +44,15 @@ class RequestIds:
                 if self._counter >> _RANDOM_BITS:
                     self._time_ms += 1
                     self._counter = int.from_bytes(os.urandom(_STEP_BYTES))
-            return _uuid7(self._time_ms, self._counter)
+            return _make_uuid7(self._time_ms, self._counter)
 
 
-def _uuid7(time_ms: int, counter: int) -> bytes:
+def _make_uuid7(time_ms: int, counter: int) -> bytes:
     high, low = counter >> 62, counter & ((1 << 62) - 1)
     return (time_ms << 80 | 7 << 76 | high << 64 | 2 << 62 | low).to_bytes(16)
 
 
-def following_id(first: bytes, number: int) -> bytes:
+def derive_step_id(first: bytes, number: int) -> bytes:
     """Return the request id of step `number` of a multi-step call.
 
     Step 0 uses `first` itself.
@@ -63,7 +63,9 @@ def following_id(first: bytes, number: int) -> bytes:
     if not number:
         return first
     digest = hashlib.sha256(first + number.to_bytes(4)).digest()
-    return _uuid7(int.from_bytes(first[:6]), int.from_bytes(digest) & ((1 << _RANDOM_BITS) - 1))
+    return _make_uuid7(
+        int.from_bytes(first[:6]), int.from_bytes(digest) & ((1 << _RANDOM_BITS) - 1)
+    )
 
 
 def id_of_mail(raw: bytes, *more: str) -> bytes:
@@ -75,31 +77,35 @@ def id_of_mail(raw: bytes, *more: str) -> bytes:
     The id's timestamp comes from the newest Received field, which an MTA does not change between
     retries. A message without that field gets a new id each time.
     """
-    return id_of_digest(hashlib.sha256(raw).digest(), _received_s(raw[:_HEADER_BYTES]), *more)
+    return derive_id_from_digest(
+        hashlib.sha256(raw).digest(), _parse_received_time_s(raw[:_HEADER_BYTES]), *more
+    )
 
 
-def id_of_digest(sha256: bytes, time_s: float | None, *more: str) -> bytes:
+def derive_id_from_digest(sha256: bytes, time_s: float | None, *more: str) -> bytes:
     """Return the request id of a message that has this hash and was received at this time.
 
     The result must never change between releases, because a retry can span an upgrade. It is a new
     id each time if the time is None or outside the window in which the store remembers requests.
     """
     now_s = time.time()
-    if time_s is None or not now_s - _TRIED_S < time_s < now_s + _AHEAD_S:
+    if time_s is None or not now_s - _AGE_MAX_S < time_s < now_s + _FUTURE_MAX_S:
         return request_ids.next()
     digest = hashlib.sha256(b"\0".join((sha256, *map(str.encode, more))))
-    return _uuid7(round(time_s * 1000), int.from_bytes(digest.digest()) & ((1 << _RANDOM_BITS) - 1))
+    return _make_uuid7(
+        round(time_s * 1000), int.from_bytes(digest.digest()) & ((1 << _RANDOM_BITS) - 1)
+    )
 
 
-def _received_s(header: bytes) -> float | None:
-    found = _RECEIVED.search(header)
-    if found is None:
+def _parse_received_time_s(header: bytes) -> float | None:
+    match = _RECEIVED.search(header)
+    if match is None:
         return None
     try:
-        return parsedate_to_datetime(found[1].rpartition(b";")[2].decode("ascii")).timestamp()
+        return parsedate_to_datetime(match[1].rpartition(b";")[2].decode("ascii")).timestamp()
     except (ValueError, OverflowError):
         return None
 
 
 # The process has one generator, so that the ids of all its clients increase together.
-request_ids = RequestIds()
+request_ids = RequestIdGenerator()

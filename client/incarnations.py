@@ -26,7 +26,7 @@ def with_incarnation(account: account_pb2.Account) -> account_pb2.Account:
 
 
 @dataclass(frozen=True, slots=True)
-class Guard:
+class IncarnationGuard:
     """The incarnation that a client view requires an account to have."""
 
     account_id: str
@@ -35,7 +35,9 @@ class Guard:
     @property
     def first_state(self) -> str:
         """A state that precedes every state of the required incarnation."""
-        return tokens.encode_state(tokens.State(*tokens.decode_incarnation(self.incarnation), 0))
+        return tokens.encode_state(
+            tokens.StateToken(*tokens.decode_incarnation(self.incarnation), 0)
+        )
 
     def admits(self, state: str) -> bool:
         """Return True if a state is empty or belongs to the required incarnation."""

@@ -10,7 +10,9 @@ from mailraft.v1 import account_pb2, change_pb2, error_pb2
 from mailraft.wire import errors, tokens
 
 
-def failed(session: Session, account_id: str, since: str, error: errors.MailraftError) -> None:
+def record_error(
+    session: Session, account_id: str, since: str, error: errors.MailraftError
+) -> None:
     """Update the session with the information in the error of a call about an account.
 
     `since` is an account state that the serving replica was required to have reached.
@@ -24,32 +26,34 @@ def failed(session: Session, account_id: str, since: str, error: errors.Mailraft
     elif isinstance(error.detail, error_pb2.StateMismatch):
         session.observe(account_id, error.detail.state)
     elif isinstance(error.detail, error_pb2.EtagMismatch):
-        session.observe(account_id, _state_of_etag(error.detail.etag))
+        session.observe(account_id, _derive_state_from_etag(error.detail.etag))
 
 
-def listed(session: Session, account: account_pb2.Account) -> None:
+def record_listed_account(session: Session, account: account_pb2.Account) -> None:
     """Update the session from an account in a listing, deriving the state from the account's
     etag.
     """
-    session.observe(account.account_id, _state_of_etag(account.etag, account.highest_modseq))
+    session.observe(
+        account.account_id, _derive_state_from_etag(account.etag, account.highest_modseq)
+    )
 
 
-def watched(session: Session, since: str, event: change_pb2.WatchResponse) -> None:
+def record_watch_event(session: Session, since: str, event: change_pb2.WatchResponse) -> None:
     """Update the session from a watch event. `since` is the last state that the watch had seen."""
     if event.HasField("end"):
-        failed(session, event.account_id, since, errors.by_reason(event.end.reason))
+        record_error(session, event.account_id, since, errors.by_reason(event.end.reason))
     else:
         session.observe(event.account_id, event.change.state)
 
 
-def followed(session: Session, response: change_pb2.WatchShardResponse) -> None:
+def record_shard_changes(session: Session, response: change_pb2.WatchShardResponse) -> None:
     """Update the session with the last state of each account in a WatchShard response."""
     last = {each.account_id: each.state for each in response.changes}
     for account_id, state in last.items():  # tidy: a plain dict
         session.observe(account_id, state)
 
 
-def _state_of_etag(etag: str, modseq: int = 0) -> str:
+def _derive_state_from_etag(etag: str, modseq: int = 0) -> str:
     """Return the account state in an etag, advanced to at least `modseq`, or "" if it has none."""
     try:
         state = tokens.decode_etag(etag)

@@ -207,46 +207,46 @@ class WriteArgs(WriteLevel, total=False):
     """The time limit of the call in seconds, including retries. The default is the client's."""
 
 
-Client = TypeVar("Client")
+ClientType = TypeVar("ClientType")
 
 
-def refuse_unknown(given: Iterable[str], known: Collection[str], where: str) -> None:
+def reject_unknown_keywords(given: Iterable[str], known: Collection[str], where: str) -> None:
     """Raise TypeError for a keyword that is not in `known`, and suggest the closest known one."""
-    for word in given:
-        if word not in known:
-            near = difflib.get_close_matches(word, sorted(known), 1)
+    for keyword in given:
+        if keyword not in known:
+            matches = difflib.get_close_matches(keyword, sorted(known), 1)
             hint = (
-                f"did you mean {near[0]!r}?"
-                if near
+                f"did you mean {matches[0]!r}?"
+                if matches
                 else f"the valid keywords are {', '.join(sorted(known))}"
             )
-            raise TypeError(f"{where} got an unexpected keyword argument {word!r}: {hint}")
+            raise TypeError(f"{where} got an unexpected keyword argument {keyword!r}: {hint}")
 
 
-def checks_options(client: type[Client]) -> type[Client]:
+def validate_keywords(client: type[ClientType]) -> type[ClientType]:
     """Decorate a client class so that its methods with `**args` reject unknown keywords."""
     for name, method in inspect.getmembers(client, inspect.isfunction):
         kind = str(method.__annotations__.get("args", ""))
         if kind.startswith("Unpack["):
             options = method.__globals__[kind[len("Unpack[") : -1]]
-            setattr(client, name, _checked(method, options))
+            setattr(client, name, _wrap_with_validation(method, options))
     return client
 
 
-def _checked(method: Callable[..., Any], options: type) -> Callable[..., Any]:
+def _wrap_with_validation(method: Callable[..., Any], options: type) -> Callable[..., Any]:
     known = {*inspect.signature(method).parameters, *options.__annotations__} - {"self", "args"}
     where = f"{method.__name__}()"
 
     @functools.wraps(method)
-    async def awaited(*values: Any, **args: Any) -> Any:
+    async def async_wrapper(*values: Any, **args: Any) -> Any:
         if not known.issuperset(args):
-            refuse_unknown(args, known, where)
+            reject_unknown_keywords(args, known, where)
         return await method(*values, **args)
 
     @functools.wraps(method)
-    def called(*values: Any, **args: Any) -> Any:
-        refuse_unknown(args, known, where)
+    def wrapper(*values: Any, **args: Any) -> Any:
+        reject_unknown_keywords(args, known, where)
         return method(*values, **args)
 
     # A coroutine function must remain one, because mock libraries inspect that property.
-    return awaited if inspect.iscoroutinefunction(method) else called
+    return async_wrapper if inspect.iscoroutinefunction(method) else wrapper

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 
-from mailraft.client.failures import LevelNotMetError, of_call
+from mailraft.client.failures import LevelNotMetError, to_call_error
 from mailraft.client.options import MailboxRole
 from mailraft.v1 import common_pb2, delivery_pb2, message_pb2
 from mailraft.wire import errors
@@ -118,49 +118,49 @@ class Page:
     total_messages: int = 0
 
 
-def receipt_of(delivery: delivery_pb2.Delivery, result: delivery_pb2.DeliveryResult) -> Receipt:
+def build_receipt(delivery: delivery_pb2.Delivery, result: delivery_pb2.DeliveryResult) -> Receipt:
     """Return the Receipt for a delivery and the server's result of that delivery."""
     request_id, recipients = delivery.request_id, []
-    for asked, answer in zip(delivery.recipients[:], result.recipients[:], strict=True):
-        recipients.append(_recipient_receipt(asked.account_id, answer, request_id))
+    for recipient, outcome in zip(delivery.recipients[:], result.recipients[:], strict=True):
+        recipients.append(_build_recipient_receipt(recipient.account_id, outcome, request_id))
     return Receipt(request_id, tuple(recipients))
 
 
-def with_refused(
+def merge_rejections(
     request_id: bytes,
     to: Sequence[Recipient],
     receipt: Receipt | None,
-    refused: Mapping[str, errors.MailraftError],
+    rejected: Mapping[str, errors.MailraftError],
 ) -> Receipt:
     """Return a receipt for all recipients in order, including those whose upload was rejected."""
     rest = iter(() if receipt is None else receipt.recipients)
     recipients = tuple(
-        RecipientReceipt(each.account_id, of_call(refused[each.account_id], request_id))
-        if each.account_id in refused
+        RecipientReceipt(each.account_id, to_call_error(rejected[each.account_id], request_id))
+        if each.account_id in rejected
         else next(rest)
         for each in to
     )
     return Receipt(request_id, recipients)
 
 
-def _recipient_receipt(
-    account_id: str, answer: delivery_pb2.RecipientResult, request_id: bytes
+def _build_recipient_receipt(
+    account_id: str, outcome: delivery_pb2.RecipientResult, request_id: bytes
 ) -> RecipientReceipt:
-    if answer.code:
+    if outcome.code:
         error = errors.by_reason(
-            answer.reason,
-            answer.message,
-            code=answer.code,
-            retry_after_ms=answer.retry_after_ms or None,
+            outcome.reason,
+            outcome.message,
+            code=outcome.code,
+            retry_after_ms=outcome.retry_after_ms or None,
         )
-        return RecipientReceipt(account_id, of_call(error, request_id), served=answer.served)
+        return RecipientReceipt(account_id, to_call_error(error, request_id), served=outcome.served)
     return RecipientReceipt(
         account_id,
         None,
-        answer.message_id,
-        answer.memberships,
-        answer.state,
-        answer.blob_id,
-        answer.thread_id,
-        answer.served,
+        outcome.message_id,
+        outcome.memberships,
+        outcome.state,
+        outcome.blob_id,
+        outcome.thread_id,
+        outcome.served,
     )

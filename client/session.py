@@ -13,7 +13,7 @@ from mailraft.wire import tokens
 ACCOUNTS_MAX = 10_000
 _VERSION = "1"
 # This marks a deleted account whose last state is unknown. It is lower than every real state.
-_GONE = tokens.encode_state(tokens.State(0, 0, 0).end)
+_DELETED_STATE = tokens.encode_state(tokens.StateToken(0, 0, 0).end)
 
 
 class Session:
@@ -83,9 +83,9 @@ class Session:
             return
         with self._lock:
             known = self._states.get(account_id)
-            if known is None or (state != known and _is_above(state, known)):
+            if known is None or (state != known and _is_newer(state, known)):
                 self._states[account_id] = state
-            self._keep(account_id)
+            self._touch(account_id)
 
     def deleted(self, account_id: str, state: str = "") -> None:
         """Record that an account was deleted, so that reads avoid lagging replicas that still have
@@ -95,22 +95,22 @@ class Session:
         with the same id clears the record. Otherwise any state clears it.
         """
         try:
-            end = tokens.encode_state(_decoded(state).end) if state else ""
+            end = tokens.encode_state(_decode_state(state).end) if state else ""
         except ValueError:  # The state has the format of a newer server.
             end = ""
         if end:
             self.observe(account_id, end)
             return
         with self._lock:
-            self._states[account_id] = _GONE
-            self._keep(account_id)
+            self._states[account_id] = _DELETED_STATE
+            self._touch(account_id)
 
     def is_gone(self, account_id: str) -> bool:
         """Return True if the account was deleted and no later response has shown that it exists."""
         with self._lock:
             return _is_end(self._states.get(account_id, ""))
 
-    def _keep(self, account_id: str) -> None:
+    def _touch(self, account_id: str) -> None:
         self._states.move_to_end(account_id)
         if len(self._states) > self._accounts_max:
             self._states.popitem(last=False)
@@ -124,17 +124,17 @@ class Session:
 @functools.lru_cache(maxsize=1024)
 def _is_end(state: str) -> bool:
     try:
-        return bool(state) and _decoded(state).ended
+        return bool(state) and _decode_state(state).is_end
     except ValueError:  # The state has the format of a newer server.
         return False
 
 
-def _is_above(state: str, known: str) -> bool:
+def _is_newer(state: str, known: str) -> bool:
     try:
-        return _decoded(state) > _decoded(known)
+        return _decode_state(state) > _decode_state(known)
     except ValueError:  # Only a newer server can compare these states, so the last one wins.
         return True
 
 
 # A state is decoded when it arrives and again when the next state is compared with it.
-_decoded = functools.lru_cache(maxsize=1024)(tokens.decode_state)
+_decode_state = functools.lru_cache(maxsize=1024)(tokens.decode_state)

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from mailraft.client.options import ReadLevel, WriteLevel, refuse_unknown
+from mailraft.client.options import ReadLevel, WriteLevel, reject_unknown_keywords
 from mailraft.wire.credentials import AnyCredentials, Credentials, Insecure
 
 # This is the default deadline of a stream. It allows for large bodies but ends a stalled transfer.
@@ -17,7 +17,7 @@ PathLike = str | os.PathLike[str]
 
 
 @dataclass(frozen=True, slots=True)
-class Settings:
+class ClientSettings:
     """The validated constructor arguments of a client."""
 
     targets: tuple[str, ...]
@@ -29,7 +29,7 @@ class Settings:
     zone: str
 
     @classmethod
-    def of(
+    def from_arguments(
         cls,
         target: str | Sequence[str],
         certs: PathLike | None,
@@ -40,7 +40,7 @@ class Settings:
         reads: ReadLevel | None = None,
         writes: WriteLevel | None = None,
         zone: str = "",
-    ) -> Settings:
+    ) -> ClientSettings:
         """Validate the constructor arguments of a client and return them as settings.
 
         Raises ValueError for an invalid value, and TypeError for an unknown key in `reads` or
@@ -53,7 +53,7 @@ class Settings:
             raise ValueError("exactly one of certs and insecure=True is required")
         if deadline_s <= 0:
             raise ValueError("deadline_s must be above 0")
-        refuse_unknown(reads or (), ReadLevel.__annotations__, "reads")
-        refuse_unknown(writes or (), WriteLevel.__annotations__, "writes")
+        reject_unknown_keywords(reads or (), ReadLevel.__annotations__, "reads")
+        reject_unknown_keywords(writes or (), WriteLevel.__annotations__, "writes")
         identity = Insecure() if certs is None else Credentials(Path(certs), name)
         return cls(targets, identity, deadline_s, direct, reads or {}, writes or {}, zone)

@@ -39,54 +39,54 @@ class WatchList:
             if self._wake is not None:
                 self._wake()
 
-    def _take(self) -> Mapping[str, str | None]:
+    def _take_changes(self) -> Mapping[str, str | None]:
         with self._lock:
             changes, self._changes = self._changes, {}
         return changes
 
 
-class _Retried:
+class _StreamBackoff:
     """The exponential backoff between the streams of one watch."""
 
     def __init__(self) -> None:
         self._failures = 0
 
-    def failed(self, error: errors.MailraftError) -> None:
+    def record_failure(self, error: errors.MailraftError) -> None:
         """Record that a stream has failed, and raise the error again if it is permanent."""
-        passing = errors.UnavailableError | errors.OverloadedError | errors.DeadlineExceededError
-        if not isinstance(error, passing):
+        temporary = errors.UnavailableError | errors.OverloadedError | errors.DeadlineExceededError
+        if not isinstance(error, temporary):
             raise error
         self._failures += 1
 
-    def pause_s(self) -> float:
+    def compute_pause_s(self) -> float:
         """Return the pause before the next stream, which grows with each consecutive failure."""
         if not self._failures:
             return 0.0
         return min(PAUSE_MAX_S, PAUSE_FIRST_S * (1 << min(self._failures - 1, 10)))
 
 
-class WatchingShard(_Retried):
+class ShardWatchProgress(_StreamBackoff):
     """The progress of a shard watch, which is the cursor at which its next stream starts."""
 
     def __init__(self, shard: int, cursor: str) -> None:
         super().__init__()
         self._shard, self._cursor = shard, cursor
 
-    def request(self) -> change_pb2.WatchShardRequest:
+    def build_request(self) -> change_pb2.WatchShardRequest:
         """Return the request that opens a new stream at the current cursor."""
         return change_pb2.WatchShardRequest(shard=self._shard, cursor=self._cursor)
 
-    def take(self, response: change_pb2.WatchShardResponse) -> None:
+    def process(self, response: change_pb2.WatchShardResponse) -> None:
         """Advance the cursor to that of a response that is passed to the caller."""
         self._cursor = response.cursor
         self._failures = 0
 
-    def ended(self) -> None:
+    def record_end(self) -> None:
         """Record that a stream ended without an error, which also increases the backoff."""
         self._failures += 1
 
 
-class Watching(_Retried):
+class AccountWatchProgress(_StreamBackoff):
     """The progress of an account watch, which filters events and resubscribes after a failure."""
 
     def __init__(
@@ -104,41 +104,43 @@ class Watching(_Retried):
         self.accounts: dict[str, str] = dict(given)  # The value is the last delivered state.
         self.broken = False
         self._types = types
-        self._begun: set[str] = set()  # These accounts have had their `subscribed` event.
+        self._started: set[str] = set()  # These accounts have had their `subscribed` event.
         self._leaving: Counter[str] = Counter()  # These unsubscribes are not confirmed yet.
 
     @property
-    def over(self) -> bool:
+    def is_finished(self) -> bool:
         """Whether the watch has a fixed set of accounts and all their subscriptions have ended."""
         return self._fixed and not self.accounts
 
-    def requests(self) -> list[change_pb2.WatchRequest]:
+    def build_initial_requests(self) -> list[change_pb2.WatchRequest]:
         """Return the requests that subscribe to all watched accounts on a new stream."""
         self.broken = False
-        self.more_requests()
+        self.poll_requests()
         self._leaving.clear()
-        return [self._subscription(each) for each in self.accounts]
+        return [self._build_subscription(each) for each in self.accounts]
 
-    def more_requests(self) -> list[change_pb2.WatchRequest]:
+    def poll_requests(self) -> list[change_pb2.WatchRequest]:
         """Apply pending changes of the WatchList, and return the requests for the current
         stream.
         """
-        found = []
-        for account_id, state in self._list._take().items():
+        new_requests = []
+        for account_id, state in self._list._take_changes().items():
             if state is not None and account_id not in self.accounts:
                 self.accounts[account_id] = state
-                self._begun.discard(account_id)
-                found.append(self._subscription(account_id))
+                self._started.discard(account_id)
+                new_requests.append(self._build_subscription(account_id))
             elif state is None and account_id in self.accounts:
                 del self.accounts[account_id]
-                self._begun.discard(account_id)
+                self._started.discard(account_id)
                 self._leaving[account_id] += 1
                 leave = change_pb2.WatchUnsubscribe()
-                found.append(change_pb2.WatchRequest(account_id=account_id, unsubscribe=leave))
-        return found
+                new_requests.append(
+                    change_pb2.WatchRequest(account_id=account_id, unsubscribe=leave)
+                )
+        return new_requests
 
     @contextmanager
-    def waking(self, wake: Callable[[], object]) -> Iterator[None]:
+    def notify_on_change(self, wake: Callable[[], object]) -> Iterator[None]:
         """Return a context in which `wake` is called, from any thread, when the WatchList
         changes.
         """
@@ -149,11 +151,13 @@ class Watching(_Retried):
             with self._list._lock:
                 self._list._wake = None
 
-    def _subscription(self, account_id: str) -> change_pb2.WatchRequest:
-        asked = change_pb2.WatchSubscribe(since_state=self.accounts[account_id], types=self._types)
-        return change_pb2.WatchRequest(account_id=account_id, subscribe=asked)
+    def _build_subscription(self, account_id: str) -> change_pb2.WatchRequest:
+        subscribe = change_pb2.WatchSubscribe(
+            since_state=self.accounts[account_id], types=self._types
+        )
+        return change_pb2.WatchRequest(account_id=account_id, subscribe=subscribe)
 
-    def take(self, response: change_pb2.WatchResponse) -> bool:
+    def process(self, response: change_pb2.WatchResponse) -> bool:
         """Update the progress with an event, and return True if the caller should receive the
         event.
         """
@@ -168,11 +172,11 @@ class Watching(_Retried):
                 if account_id not in self.accounts:
                     return False
                 self.accounts[account_id] = response.change.state
-                again = response.change.subscribed and account_id in self._begun
-                self._begun.add(account_id)
+                is_resubscription = response.change.subscribed and account_id in self._started
+                self._started.add(account_id)
                 if not response.change.subscribed:
                     self._failures = 0
-                return not again
+                return not is_resubscription
             case "end":
                 end = response.end
                 error = errors.by_reason(end.reason, end.message, code=end.code)
@@ -185,6 +189,6 @@ class Watching(_Retried):
                 self._failures = 0
                 return False
 
-    def ended(self) -> None:
+    def record_end(self) -> None:
         """Record that a stream ended without an error, which also increases the backoff."""
         self._failures += not self.broken

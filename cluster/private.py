@@ -14,7 +14,7 @@ def opener(path: str, flags: int) -> int:
     return os.open(path, flags, 0o600)
 
 
-def make_folder(path: Path) -> None:
+def make_directory(path: Path) -> None:
     """Create the directory and any missing parents with mode 0700."""
     for each in (*reversed(path.parents), path):
         if not each.is_dir():

@@ -8,21 +8,21 @@ from contextlib import contextmanager
 from typing import Protocol
 
 
-class Progress(Protocol):
+class ProgressBar(Protocol):
     def advance(self, done: int) -> None:
         """Advance the progress bar by `done` units."""
 
 
-class _Silent:
+class _SilentProgress:
     def advance(self, done: int) -> None:
         pass
 
 
 @contextmanager
-def progress(what: str, total: int, *, in_bytes: bool = True) -> Iterator[Progress]:
+def show_progress(label: str, total: int, *, in_bytes: bool = True) -> Iterator[ProgressBar]:
     """Display a progress bar for the duration of the block. `total` may be an estimate."""
     if not sys.stderr.isatty():
-        yield _Silent()
+        yield _SilentProgress()
         return
     from rich.console import Console
     from rich.progress import (
@@ -34,47 +34,47 @@ def progress(what: str, total: int, *, in_bytes: bool = True) -> Iterator[Progre
     )
     from rich.progress import Progress as Bar
 
-    counted = DownloadColumn() if in_bytes else MofNCompleteColumn()
-    columns = (TextColumn("{task.description}"), BarColumn(), counted, TimeRemainingColumn())
+    count_column = DownloadColumn() if in_bytes else MofNCompleteColumn()
+    columns = (TextColumn("{task.description}"), BarColumn(), count_column, TimeRemainingColumn())
     with Bar(*columns, console=Console(stderr=True), transient=True) as bar:
-        task = bar.add_task(what, total=total)
+        task = bar.add_task(label, total=total)
 
-        class Shown:
+        class _TerminalProgress:
             def advance(self, done: int) -> None:
                 bar.advance(task, done)
 
-        yield Shown()
+        yield _TerminalProgress()
 
 
-class Steps(Protocol):
-    def at(self, done: int, total: int, activity: str) -> None:
+class StepProgress(Protocol):
+    def update(self, done: int, total: int, activity: str) -> None:
         """Report the current step and activity. A `total` of 0 means that it is not yet known."""
 
 
-class _Lines:
+class _LineSteps:
     """Prints one line to standard error whenever progress changes, for use in script logs."""
 
-    def __init__(self, what: str) -> None:
-        self._what, self._told = what, ""
+    def __init__(self, label: str) -> None:
+        self._label, self._last_line = label, ""
 
-    def at(self, done: int, total: int, activity: str) -> None:
-        line = f"{self._what}: {done}/{total}" if total else self._what
+    def update(self, done: int, total: int, activity: str) -> None:
+        line = f"{self._label}: {done}/{total}" if total else self._label
         line += f" {activity}" if activity else ""
-        if line != self._told:
-            self._told = line
+        if line != self._last_line:
+            self._last_line = line
             sys.stderr.write(f"{line}\n")
             sys.stderr.flush()
 
 
 @contextmanager
-def steps(what: str) -> Iterator[Steps]:
+def show_steps(label: str) -> Iterator[StepProgress]:
     """Display step-by-step progress for the duration of the block.
 
     On a terminal this is a progress bar that disappears at the end; otherwise each change is
     printed as a line.
     """
     if not sys.stderr.isatty():
-        yield _Lines(what)
+        yield _LineSteps(label)
         return
     from rich.console import Console
     from rich.progress import BarColumn, MofNCompleteColumn, TextColumn, TimeElapsedColumn
@@ -83,11 +83,11 @@ def steps(what: str) -> Iterator[Steps]:
     text = TextColumn("{task.description}", markup=False)
     columns = (text, BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
     with Bar(*columns, console=Console(stderr=True), transient=True) as bar:
-        task = bar.add_task(what, total=None)
+        task = bar.add_task(label, total=None)
 
-        class Shown:
-            def at(self, done: int, total: int, activity: str) -> None:
-                described = f"{what}: {activity}" if activity else what
-                bar.update(task, description=described, completed=done, total=total or None)
+        class _TerminalSteps:
+            def update(self, done: int, total: int, activity: str) -> None:
+                description = f"{label}: {activity}" if activity else label
+                bar.update(task, description=description, completed=done, total=total or None)
 
-        yield Shown()
+        yield _TerminalSteps()

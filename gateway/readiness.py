@@ -16,14 +16,14 @@ log = logging.getLogger(__name__)
 _PROBE_ACCOUNTS: Final = ("postmaster", "hostmaster", "webmaster", "abuse")
 
 
-class Readiness:
+class ReadinessProbe:
     """Probes the store, and holds the result of the last probe.
 
     `failure` describes why the gateway is not ready, and is empty while the store responds.
     """
 
-    def __init__(self, mail: AsyncClient) -> None:
-        self._mail = mail
+    def __init__(self, client: AsyncClient) -> None:
+        self._client = client
         self._logged_reason = ""
         self.failure = "the store has not responded yet"
 
@@ -44,7 +44,7 @@ class Readiness:
         try:
             # A replica without a quorum would still answer a local read, although it could not
             # serve any IMAP command.
-            await self._mail.get_account(
+            await self._client.get_account(
                 account, consistency=Consistency.LINEARIZABLE, deadline_s=deadline_s
             )
         except (errors.AccountNotFoundError, errors.AccountNotAllowedError):

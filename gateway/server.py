@@ -15,11 +15,11 @@ from typing import Any, Final
 from prometheus_client import REGISTRY, CollectorRegistry
 
 from mailraft.client import AsyncClient
-from mailraft.gateway.auth.logins import Attempt, Logins
-from mailraft.gateway.common.addresses import Addresses
+from mailraft.gateway.auth.logins import LoginAttempt, PasswordAuthenticator
+from mailraft.gateway.common.addresses import AddressResolver
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.common.spool import SpoolBudget
-from mailraft.gateway.common.stream import hang_up
+from mailraft.gateway.common.stream import close_gracefully
 from mailraft.gateway.common.tls import ServerTls
 from mailraft.gateway.imap.server import ImapServer
 from mailraft.gateway.imap.settings import (
@@ -29,22 +29,22 @@ from mailraft.gateway.imap.settings import (
     ImapSettings,
 )
 from mailraft.gateway.lmtp.server import Lmtp
-from mailraft.gateway.postfix.maps import Maps
-from mailraft.gateway.postfix.sasl import Sasl
-from mailraft.gateway.readiness import Readiness
+from mailraft.gateway.postfix.maps import SocketmapServer
+from mailraft.gateway.postfix.sasl import SaslServer
+from mailraft.gateway.readiness import ReadinessProbe
 
 log = logging.getLogger(__name__)
 
-HANDSHAKE_S: Final = 10.0
-LOOK_S: Final = 5.0  # The interval between readiness probes.
+TLS_HANDSHAKE_TIMEOUT_S: Final = 10.0
+PROBE_INTERVAL_S: Final = 5.0  # The interval between readiness probes.
 SOCKET_MODE: Final = 0o660
 BACKLOG: Final = 1_024  # All mail clients reconnect at once after a restart.
-_BUSY: Final = {
+_BUSY_REPLIES: Final = {
     "lmtp": b"421 4.3.2 too many connections\r\n",
     **dict.fromkeys(("imap", "imaps"), b"* BYE [UNAVAILABLE] Too many connections\r\n"),
 }
 
-Serve = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
+ConnectionHandler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +73,7 @@ class GatewayOptions:
     connections_max: int = 4_096  # This limit applies to connections from MTAs.
     mails_max: int = 32  # The limit for concurrent message writes to the store.
     registry: CollectorRegistry = field(default=REGISTRY)
-    audit: Callable[[Attempt], None] = lambda _: None
+    audit: Callable[[LoginAttempt], None] = lambda _: None
 
 
 class Gateway:
@@ -83,14 +83,14 @@ class Gateway:
     """
 
     def __init__(self, mail: AsyncClient, options: GatewayOptions) -> None:
-        self._mail, self._options = mail, options
+        self._client, self._options = mail, options
         self._servers: list[asyncio.Server] = []
         # IMAP clients and MTAs are counted separately, so that a flood of IMAP connections cannot
         # block the delivery of mail.
-        self._programs: set[asyncio.Task[None]] = set()
-        self._mail_servers: set[asyncio.Task[None]] = set()
-        self._readiness = Readiness(mail)
-        self._monitoring: asyncio.Task[None] | None = None
+        self._imap_tasks: set[asyncio.Task[None]] = set()
+        self._mta_tasks: set[asyncio.Task[None]] = set()
+        self._readiness = ReadinessProbe(mail)
+        self._monitor_task: asyncio.Task[None] | None = None
         self._imap: ImapServer | None = None
         self._metrics = GatewayMetrics(options.registry)
 
@@ -99,10 +99,10 @@ class Gateway:
 
         Raises OSError if an address cannot be bound.
         """
-        options, opened = self._options, dict[str, str]()
-        self._monitoring = asyncio.create_task(self._monitor())
-        addresses = Addresses(self._mail, options.domains)
-        logins = Logins(self._mail, addresses, self._record)
+        options, bound_addresses = self._options, dict[str, str]()
+        self._monitor_task = asyncio.create_task(self._monitor())
+        addresses = AddressResolver(self._client, options.domains)
+        logins = PasswordAuthenticator(self._client, addresses, self._record_login)
         tls = options.tls.context if options.tls is not None else None
         settings = ImapSettings(
             tls,
@@ -113,23 +113,23 @@ class Gateway:
             connections_per_address_max=options.imap_connections_per_address_max,
         )
         spools = SpoolBudget(options.mails_max)  # LMTP and APPEND share one budget.
-        imap = ImapServer(self._mail, logins, settings, self._metrics, spools=spools)
+        imap = ImapServer(self._client, logins, settings, self._metrics, spools=spools)
         self._imap = imap
         if options.imaps and tls is not None:
-            opened["imaps"] = await self._listen("imaps", options.imaps, imap.serve, tls)
-        doors: Mapping[str, tuple[str, Serve]] = {
+            bound_addresses["imaps"] = await self._listen("imaps", options.imaps, imap.serve, tls)
+        listeners: Mapping[str, tuple[str, ConnectionHandler]] = {
             "imap": (options.imap, imap.serve),
             "lmtp": (
                 options.lmtp,
-                Lmtp(self._mail, addresses, options.name, spools, self._metrics).serve,
+                Lmtp(self._client, addresses, options.name, spools, self._metrics).serve,
             ),
-            "postfix_maps": (options.postfix_maps, Maps(addresses).serve),
-            "postfix_sasl": (options.postfix_sasl, Sasl(logins).serve),
+            "postfix_maps": (options.postfix_maps, SocketmapServer(addresses).serve),
+            "postfix_sasl": (options.postfix_sasl, SaslServer(logins).serve),
         }
-        for name, (address, serve) in doors.items():
+        for name, (address, serve) in listeners.items():
             if address:
-                opened[name] = await self._listen(name, address, serve)
-        return opened
+                bound_addresses[name] = await self._listen(name, address, serve)
+        return bound_addresses
 
     def checks(self) -> Mapping[str, str]:
         """Return the failure reason of each readiness check by name, or "" for a check that
@@ -137,27 +137,27 @@ class Gateway:
         """
         return {"cluster": self._readiness.failure}
 
-    def _record(self, attempt: Attempt) -> None:
-        self._metrics.logins.labels(attempt.door, attempt.outcome).inc()
+    def _record_login(self, attempt: LoginAttempt) -> None:
+        self._metrics.logins.labels(attempt.listener, attempt.outcome).inc()
         self._options.audit(attempt)
 
     async def _monitor(self) -> None:
         """Probe the store and reload a renewed TLS certificate periodically, until cancelled."""
         while True:
             if self._options.tls is not None:
-                self._options.tls.renew()
-            await self._readiness.probe(LOOK_S)
-            await asyncio.sleep(LOOK_S)
+                self._options.tls.reload_if_changed()
+            await self._readiness.probe(PROBE_INTERVAL_S)
+            await asyncio.sleep(PROBE_INTERVAL_S)
 
     async def stop(self, grace_s: float) -> None:
         """Stop accepting connections, and close those that are still open after `grace_s`
         seconds.
         """
-        if self._monitoring is not None:
-            self._monitoring.cancel()
+        if self._monitor_task is not None:
+            self._monitor_task.cancel()
         for server in self._servers:
             server.close()
-        if tasks := self._programs | self._mail_servers:
+        if tasks := self._imap_tasks | self._mta_tasks:
             await asyncio.wait(tasks, timeout=grace_s)
             for task in tasks:
                 task.cancel()
@@ -166,59 +166,69 @@ class Gateway:
             await self._imap.close()
 
     async def _listen(
-        self, name: str, address: str, serve: Serve, session: ssl.SSLContext | None = None
+        self,
+        name: str,
+        address: str,
+        serve: ConnectionHandler,
+        tls_context: ssl.SSLContext | None = None,
     ) -> str:
-        among, most = self._mail_servers, self._options.connections_max
+        tasks, connections_max = self._mta_tasks, self._options.connections_max
         if name.startswith("imap"):
-            among, most = self._programs, self._options.imap_connections_max
+            tasks, connections_max = self._imap_tasks, self._options.imap_connections_max
 
-        async def served(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        async def handle_connection(
+            reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+        ) -> None:
             task = asyncio.current_task()
             assert task is not None
-            among.add(task)
+            tasks.add(task)
             try:
-                if len(among) > most:
+                if len(tasks) > connections_max:
                     self._metrics.refused.labels(name).inc()
-                    writer.write(_BUSY.get(name, b""))
+                    writer.write(_BUSY_REPLIES.get(name, b""))
                     return
                 with suppress(OSError), self._metrics.connections.labels(name).track_inprogress():
                     await serve(reader, writer)
-                await hang_up(reader, writer)
+                await close_gracefully(reader, writer)
             except asyncio.CancelledError:
                 pass  # stop() has cancelled this task, which asyncio would log as an error.
             except Exception:
                 log.exception("a connection to the %s listener failed", name)
             finally:
                 writer.close()
-                among.discard(task)
+                tasks.discard(task)
 
-        how: dict[str, Any] = {"backlog": BACKLOG}
-        if session is not None:
-            how |= {"ssl": session, "ssl_handshake_timeout": HANDSHAKE_S}
+        server_options: dict[str, Any] = {"backlog": BACKLOG}
+        if tls_context is not None:
+            server_options |= {"ssl": tls_context, "ssl_handshake_timeout": TLS_HANDSHAKE_TIMEOUT_S}
         if address.startswith("/"):
-            server = await asyncio.start_unix_server(served, sock=_bound(Path(address)), **how)
+            server = await asyncio.start_unix_server(
+                handle_connection, sock=_bind_unix_socket(Path(address)), **server_options
+            )
         else:
             host, _, port = address.rpartition(":")
             # Binding to [::] would accept only IPv6, whereas no host binds both address families.
-            meant = None if host == "[::]" else host.strip("[]")
-            server = await asyncio.start_server(served, meant, int(port), **how)
+            bind_host = None if host == "[::]" else host.strip("[]")
+            server = await asyncio.start_server(
+                handle_connection, bind_host, int(port), **server_options
+            )
             address = f"{host}:{server.sockets[0].getsockname()[1]}"
         self._servers.append(server)
         return address
 
 
-def _bound(path: Path) -> socket:
+def _bind_unix_socket(path: Path) -> socket:
     """Return a Unix socket that is bound to the path and accessible to its owner and group.
 
     A socket file that a killed process has left behind is replaced.
     """
     if path.is_socket():
         path.unlink()
-    made = socket(AF_UNIX)
+    unix_socket = socket(AF_UNIX)
     try:
-        made.bind(str(path))
+        unix_socket.bind(str(path))
     except OSError as error:
-        made.close()
+        unix_socket.close()
         raise OSError(error.errno, error.strerror, str(path)) from None
     path.chmod(SOCKET_MODE)
-    return made
+    return unix_socket

@@ -64,7 +64,7 @@ _NAMES: Final = {
 _CODECS: Final = {name: codec for codec, names in _NAMES.items() for name in names.split()}
 
 # Windows code page numbers appear in names such as windows-1251, cp1251, ibm850 and 1251.
-_PAGES: Final = {
+_CODE_PAGES: Final = {
     **{
         number: f"cp{number}"
         for number in (437, 720, 737, 775, 850, 852, 855, 857, 858, *range(860, 867), 869, 874)
@@ -92,62 +92,62 @@ _PAGES: Final = {
     65000: "utf-7",
     65001: "utf-8",
 }
-_PAGE = re.compile(r"(?:windows|win|cp|ibm|ms|dos|ansi|pc|ccsid)?0{0,2}([1-9]\d{2,4})")
+_CODE_PAGE_NAME = re.compile(r"(?:windows|win|cp|ibm|ms|dos|ansi|pc|ccsid)?0{0,2}([1-9]\d{2,4})")
 _META_CHARSET = re.compile(rb"<meta[^>]{1,200}charset=[\"' ]*([\w-]{1,40})", re.IGNORECASE)
-_BEYOND_ASCII = re.compile("[\x80-\ufffc\U00010000-\U0010ffff]")
+_NON_ASCII = re.compile("[\x80-\ufffc\U00010000-\U0010ffff]")
 _NAME_MAX_CHARS = 60
-_JOINTS = str.maketrans("", "", " \t\"'-_.,;+()")
+_REMOVE_PUNCTUATION = str.maketrans("", "", " \t\"'-_.,;+()")
 
 
 @functools.lru_cache(maxsize=256)
-def codec_of(charset: str) -> str:
+def find_codec(charset: str) -> str:
     """Return the Python codec for a MIME charset name, or an empty string if it is unknown."""
     if len(charset) > _NAME_MAX_CHARS:
         return ""
     # A language may follow "*" (RFC 2231 section 5), and a year may follow ":".
-    name = charset.lower().partition("*")[0].partition(":")[0].translate(_JOINTS)
-    for bare in (name, name.removeprefix("x"), name.removeprefix("cs")):
-        if bare in _CODECS:
-            return _CODECS[bare]
-        page = _PAGE.fullmatch(bare)
-        if page is not None and int(page[1]) in _PAGES:
-            return _PAGES[int(page[1])]
+    name = charset.lower().partition("*")[0].partition(":")[0].translate(_REMOVE_PUNCTUATION)
+    for candidate in (name, name.removeprefix("x"), name.removeprefix("cs")):
+        if candidate in _CODECS:
+            return _CODECS[candidate]
+        page = _CODE_PAGE_NAME.fullmatch(candidate)
+        if page is not None and int(page[1]) in _CODE_PAGES:
+            return _CODE_PAGES[int(page[1])]
     return ""
 
 
-def text_of(content: bytes, charset: str) -> str:
+def decode_text(content: bytes, charset: str) -> str:
     """Decode bytes in a MIME charset, replacing undecodable bytes with U+FFFD.
 
     An empty charset means UTF-8. With an unknown charset, the bytes are decoded as UTF-8 if they
     are valid UTF-8, and otherwise as Windows-1252.
     """
-    codec = codec_of(charset) if charset else "utf-8"
+    codec = find_codec(charset) if charset else "utf-8"
     try:
         return decode(content, codec) if codec else content.decode("utf-8")
     except (UnicodeError, LookupError):
         return content.decode("cp1252", "replace")
 
 
-def guessed(content: bytes, charset: str) -> str:
+def decode_with_guess(content: bytes, charset: str) -> str:
     """Decode bytes whose MIME charset may be missing or wrong, replacing undecodable bytes.
 
     If the charset is missing, unknown, ASCII or UTF-8, the bytes are decoded as UTF-8. They are
     decoded as Windows-1252 instead if none of their non-ASCII sequences is valid UTF-8.
     """
-    codec = codec_of(charset) or "utf-8"
+    codec = find_codec(charset) or "utf-8"
     try:
         text = decode(content, codec)
     except (LookupError, ValueError):
         return content.decode("utf-8", "replace")
-    if codec == "utf-8" and "\ufffd" in text and not _BEYOND_ASCII.search(text):
+    if codec == "utf-8" and "\ufffd" in text and not _NON_ASCII.search(text):
         return content.decode("cp1252", "replace")
     return text
 
 
-def of_html(content: bytes) -> str:
+def find_html_charset(content: bytes) -> str:
     """Return the charset that an HTML document declares in a meta tag, or an empty string."""
-    named = _META_CHARSET.search(content, 0, 4096)
-    return named[1].decode() if named else ""
+    declared = _META_CHARSET.search(content, 0, 4096)
+    return declared[1].decode() if declared else ""
 
 
 def decode(content: bytes, codec: str, errors: str = "replace") -> str:

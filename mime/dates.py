@@ -14,7 +14,7 @@ MONTH_ABBREVIATIONS: Final = (
     "Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec",
 )  # fmt: skip
 
-_COMMON = re.compile(
+_STANDARD_DATE = re.compile(
     r"\s*(?:[A-Za-z]{3},\s*)?(\d{1,2})\s+([A-Za-z]{3})\s+([1-9]\d{3})\s+(\d\d):(\d\d)(?::(\d\d))?"
     r"\s+(?:([+-])(\d\d)(\d\d)|(?:GMT|UTC)\s*$)(?:\s|$)"
 )
@@ -22,7 +22,7 @@ _CLOCK = re.compile(
     r"(?<!\d)(\d{1,2}) ?: ?(\d\d?)(?: ?: ?(\d\d?)(?:[.,]\d+)?)?(?:\s*([ap])\.?m\b\.?)?",
     re.IGNORECASE,
 )
-_CLOCK_OF_DOTS = re.compile(r"(?<![\d.])(\d{1,2})\.(\d\d)\.(\d\d)()(?![\d.])")
+_DOTTED_CLOCK = re.compile(r"(?<![\d.])(\d{1,2})\.(\d\d)\.(\d\d)()(?![\d.])")
 # This must not match the hyphens in a date such as 02-Mar-10.
 _OFFSET = re.compile(
     r"(?:^|\s|(?<=GMT)|(?<=UTC)|(?<=UT))[+-]??([+-]|(?=0\d[03]0\b))\s?(\d{1,2}?):?(\d\d)?(?!\d)",
@@ -31,7 +31,7 @@ _OFFSET = re.compile(
 _ISO_DAY = re.compile(r"(?<!\d)(\d{4})[-/.年](\d{1,2})[-/.月](\d{1,2})(?!\d)")
 _YEAR_LAST = re.compile(r"(?<!\d)(\d{1,2})([-/.])(\d{1,2})[-/.](\d{4})(?!\d)")
 _LONG_ZONE = re.compile(r"\b(Eastern|Central|Mountain|Pacific) (Standard|Daylight) Time")
-_NO_COMMENTS = str.maketrans("()", "  ")  # A comment may contain the time zone.
+_REMOVE_PARENTHESES = str.maketrans("()", "  ")  # A comment may contain the time zone.
 _WORD = re.compile(r"[^\W\d]+")
 _NUMBER = re.compile(r"(?<!\d)(?:191\d\d|\d{1,4})(?!\d)")
 
@@ -77,7 +77,7 @@ _ZONES: Final = {name: hours for hours, names in _ZONES_BY_HOURS.items() for nam
 _EPOCH_DAY: Final = date(1970, 1, 1).toordinal()
 
 
-def time_ms(text: str) -> int | None:
+def parse_time_ms(text: str) -> int | None:
     """Parse a Date field into milliseconds since the Unix epoch, or return None if it is
     invalid.
     """
@@ -85,7 +85,7 @@ def time_ms(text: str) -> int | None:
     return parsed and parsed[0] - parsed[1] * 1000
 
 
-def local_time_ms(text: str) -> int | None:
+def parse_local_time_ms(text: str) -> int | None:
     """Parse a Date field into milliseconds since the Unix epoch, as if its time zone were UTC.
 
     Return None if the text is not a date.
@@ -96,18 +96,20 @@ def local_time_ms(text: str) -> int | None:
 
 def _parse(text: str) -> tuple[int, int] | None:
     """Parse a date into its local time in milliseconds and its UTC offset in seconds, or None."""
-    match = _COMMON.match(text)
+    match = _STANDARD_DATE.match(text)
     if match is None:
-        return _slowly(text.translate(_NO_COMMENTS))
+        return _parse_nonstandard(text.translate(_REMOVE_PARENTHESES))
     day, name, year, hour, minute, second, sign, hours, minutes = match.groups()
     month = _MONTHS.get(name.lower())
     offset_s = int(hours) * 3600 + int(minutes) * 60 if sign else 0
     clock = int(hour), int(minute), int(second or 0)
-    return _local_time(int(year), month, int(day), clock, -offset_s if sign == "-" else offset_s)
+    return _compute_local_time(
+        int(year), month, int(day), clock, -offset_s if sign == "-" else offset_s
+    )
 
 
-def _slowly(text: str) -> tuple[int, int] | None:
-    clock = _CLOCK.search(text) or _CLOCK_OF_DOTS.search(text)
+def _parse_nonstandard(text: str) -> tuple[int, int] | None:
+    clock = _CLOCK.search(text) or _DOTTED_CLOCK.search(text)
     if clock is None:
         return None
     hour, minute, second = int(clock[1]), int(clock[2]), int(clock[3] or 0)
@@ -122,23 +124,23 @@ def _slowly(text: str) -> tuple[int, int] | None:
         after = after[: offset.start()] + " " + after[offset.end() :]
     else:
         after = _LONG_ZONE.sub(lambda it: f"{it[1][0]}{it[2][0]}T", after)
-        named = (_ZONES.get(word.lower()) for word in _WORD.findall(after))
-        offset_s = int(next((each for each in named if each is not None), 0) * 3600)
+        zone_hours = (_ZONES.get(word.lower()) for word in _WORD.findall(after))
+        offset_s = int(next((each for each in zone_hours if each is not None), 0) * 3600)
         offset_s += 3600 * (" DST" in after)
-    day = _day(f"{before} {after}")
-    return day and _local_time(*day, (hour, minute, second), offset_s)
+    day = _parse_day(f"{before} {after}")
+    return day and _compute_local_time(*day, (hour, minute, second), offset_s)
 
 
-def _day(text: str) -> tuple[int, int, int] | None:
+def _parse_day(text: str) -> tuple[int, int, int] | None:
     """Parse the year, month and day from a date whose time and time zone have been removed."""
     iso = _ISO_DAY.search(text)
     if iso is not None:
         return int(iso[1]), int(iso[2]), int(iso[3])
-    if found := _YEAR_LAST.search(text):
-        first, second = int(found[1]), int(found[3])
-        if found[2] == "." or first > 12 or first == second:
-            return int(found[4]), second, first
-        return (int(found[4]), first, second) if second > 12 else None  # 2/3/2010 is ambiguous.
+    if numeric := _YEAR_LAST.search(text):
+        first, second = int(numeric[1]), int(numeric[3])
+        if numeric[2] == "." or first > 12 or first == second:
+            return int(numeric[4]), second, first
+        return (int(numeric[4]), first, second) if second > 12 else None  # 2/3/2010 is ambiguous.
     words = _WORD.findall(text.lower())
     months = [each for word in words if (each := _MONTHS.get(word[:4]) or _MONTHS.get(word[:3]))]
     # "mardi" and "martes" are not March.
@@ -150,13 +152,13 @@ def _day(text: str) -> tuple[int, int, int] | None:
     day, year = numbers[:2]
     if int(day) > 31:
         day, year = year, day
-    full = int(year[-3:] if len(year) > 4 else year)  # Y2K bugs wrote 2000 as 19100 or 0100.
-    if len(year) < 4 or 100 <= full < 200:  # RFC 5322 section 4.3
-        full += 2000 if full < 50 else 1900
-    return full, month, int(day)
+    full_year = int(year[-3:] if len(year) > 4 else year)  # Y2K bugs wrote 2000 as 19100 or 0100.
+    if len(year) < 4 or 100 <= full_year < 200:  # RFC 5322 section 4.3
+        full_year += 2000 if full_year < 50 else 1900
+    return full_year, month, int(day)
 
 
-def _local_time(
+def _compute_local_time(
     year: int, month: int | None, day: int, clock: tuple[int, int, int], offset_s: int
 ) -> tuple[int, int] | None:
     hour, minute, second = clock

@@ -9,7 +9,7 @@ import binascii
 import re
 from base64 import b64encode
 
-from mailraft.mime.charsets import codec_of, decode
+from mailraft.mime.charsets import decode, find_codec
 
 # Senders put illegal characters into the encoded text: spaces, and question marks that do not end
 # the word ("?=3D" does not end it if more of the word follows). The text may not contain "=?",
@@ -19,14 +19,14 @@ WORD = (
     r"[^?]*(?:(?:(?<!=)\?(?!=)|\?=(?=[0-9A-Fa-f]{2}[^?\s]*\?=))[^?]*){0,100}\?="
 )
 _WORD = re.compile(WORD)
-_NO_LETTER = re.compile(rb"[^A-Za-z0-9+/]+")
+_NOT_BASE64 = re.compile(rb"[^A-Za-z0-9+/]+")
 _BETWEEN_WORDS = re.compile(r"(\?=)\s+(?==\?)")
 
 _CHARS_PER_WORD = 11  # Even at four bytes each, they fit into an encoded word of 75 characters.
 _REMOVED = "\0\r\n\ufeff"  # An encoded word can contain characters that a header must not.
 
 
-def decoded(text: str) -> str:
+def decode_words(text: str) -> str:
     """Decode the RFC 2047 encoded words in a header value. Words in unknown charsets are kept."""
     if "=?" not in text:
         return text
@@ -38,23 +38,23 @@ def decoded(text: str) -> str:
     codec = ""
     for match in _WORD.finditer(text):
         _, charset, encoding, content = match[0][:-2].split("?", 3)
-        found, gap = codec_of(charset), text[end : match.start()]
+        word_codec, gap = find_codec(charset), text[end : match.start()]
         # For example us-ascii or unknown-8bit.
-        if found == "utf-8" and "utf" not in charset.lower():
-            found = _utf_8_or_latin(_bytes_of(encoding, content, found))
-        if gap or found != codec:
-            parts += (_text_of(run, codec), gap)
+        if word_codec == "utf-8" and "utf" not in charset.lower():
+            word_codec = _guess_codec(_decode_payload(encoding, content, word_codec))
+        if gap or word_codec != codec:
+            parts += (_decode_run(run, codec), gap)
             run = []
-        codec, end = found, match.end()
+        codec, end = word_codec, match.end()
         if codec:
             run.append((encoding, content))
         else:
             parts.append(match[0])
-    parts += (_text_of(run, codec), text[end:])
-    whole = "".join(parts)
+    parts += (_decode_run(run, codec), text[end:])
+    result = "".join(parts)
     for each in _REMOVED:  # This is faster than str.translate.
-        whole = whole.replace(each, "")
-    return whole
+        result = result.replace(each, "")
+    return result
 
 
 def is_plain_ascii(text: str) -> bool:
@@ -71,11 +71,11 @@ def encode_words(text: str) -> str:
     return " ".join(f"=?utf-8?b?{b64encode(piece).decode()}?=" for piece in pieces)
 
 
-def _utf_8_or_latin(content: bytes) -> str:
+def _guess_codec(content: bytes) -> str:
     return "cp1252" if "\ufffd" in content.decode("utf-8", "replace") else "utf-8"
 
 
-def _text_of(run: list[tuple[str, str]], codec: str) -> str:
+def _decode_run(run: list[tuple[str, str]], codec: str) -> str:
     """Decode a run of adjacent encoded words that have the same charset.
 
     The words are decoded together, because senders split multibyte characters and base64 quanta
@@ -83,12 +83,14 @@ def _text_of(run: list[tuple[str, str]], codec: str) -> str:
     """
     if not run:
         return ""
-    content = b"".join(_bytes_of(*word, codec) for word in run)
+    content = b"".join(_decode_payload(*word, codec) for word in run)
     try:
         return decode(content, codec, "strict")
     except UnicodeError:
         if len(run) > 1 and all(encoding in "Bb" for encoding, _ in run):
-            joined = bytes_of_base64("".join(text for _, text in run).encode("utf-8", "replace"))
+            joined = decode_base64_leniently(
+                "".join(text for _, text in run).encode("utf-8", "replace")
+            )
             try:
                 return decode(joined, codec, "strict")
             except UnicodeError:
@@ -96,15 +98,19 @@ def _text_of(run: list[tuple[str, str]], codec: str) -> str:
     return decode(content, codec)
 
 
-def _bytes_of(encoding: str, text: str, codec: str) -> bytes:
+def _decode_payload(encoding: str, text: str, codec: str) -> bytes:
     # Keep unencoded characters.
     content = text.encode("ascii" if text.isascii() else codec, "replace")
-    return binascii.a2b_qp(content, header=True) if encoding in "Qq" else bytes_of_base64(content)
+    return (
+        binascii.a2b_qp(content, header=True)
+        if encoding in "Qq"
+        else decode_base64_leniently(content)
+    )
 
 
-def bytes_of_base64(content: bytes) -> bytes:
+def decode_base64_leniently(content: bytes) -> bytes:
     """Decode base64 leniently, tolerating truncation, missing padding and invalid characters."""
     try:
         return binascii.a2b_base64(content + b"===")
     except binascii.Error:  # One character is left over after the last complete quantum.
-        return binascii.a2b_base64(_NO_LETTER.sub(b"", content)[:-1] + b"===")
+        return binascii.a2b_base64(_NOT_BASE64.sub(b"", content)[:-1] + b"===")

@@ -18,7 +18,7 @@ _PIECE_CHARS = 4 * 1024
 _ADDRESS_FIELDS = frozenset(("from", "sender", "reply-to", "to", "cc", "bcc"))
 
 # These are letters without a Unicode decomposition, and typographic variants of ' " and -.
-_ALIKE = {
+_EQUIVALENTS = {
     "æ": "ae",
     "œ": "oe",
     "þ": "th",
@@ -35,7 +35,7 @@ _ALIKE = {
 _LETTER_WITH = re.compile(r"LATIN (?:SMALL|CAPITAL) LETTER ([A-Z]) WITH ")
 # In these ranges, combining marks are accents, vowel points or invisible. In the scripts between
 # them (those of India and Southeast Asia, and kana), marks change the letter and are kept.
-_MARKED = chain(
+_ACCENTED_RANGES = chain(
     range(0x00A1, 0x0700),
     range(0x1AB0, 0x2180),
     range(0x2C60, 0x2C80),
@@ -47,23 +47,25 @@ _MARKED = chain(
 )
 
 
-def _plain(letter: str) -> str:
+def _strip_marks(letter: str) -> str:
     """Return a character without its accents, or "" for a combining or invisible character."""
-    found = ""
-    for each in letter if letter in _ALIKE else unicodedata.normalize("NFKD", letter):
+    result = ""
+    for each in letter if letter in _EQUIVALENTS else unicodedata.normalize("NFKD", letter):
         if unicodedata.category(each) not in ("Mn", "Me", "Cf"):
             letter_with = _LETTER_WITH.match(unicodedata.name(each, ""))
-            found += _ALIKE.get(each.casefold(), letter_with[1] if letter_with else each)
-    return found
+            result += _EQUIVALENTS.get(each.casefold(), letter_with[1] if letter_with else each)
+    return result
 
 
-_PLAIN = {code: plain for code in _MARKED if (plain := _plain(chr(code))) != chr(code)}
+_BASE_CHARACTERS = {
+    code: plain for code in _ACCENTED_RANGES if (plain := _strip_marks(chr(code))) != chr(code)
+}
 # Chinese, Japanese and Korean text wraps within words, and spaces in it are optional.
 _CJK = "\u1100-\u11ff\u2e80-\u31ff\u3400-\u9fff\uac00-\ud7ff\uf900-\ufaff"
-_BLANK_IN_CJK = re.compile(rf" (?:(?<=[{_CJK}] )(?=[{_CJK}]|\Z)|(?<=\A )(?=[{_CJK}]))")
+_SPACE_IN_CJK = re.compile(rf" (?:(?<=[{_CJK}] )(?=[{_CJK}]|\Z)|(?<=\A )(?=[{_CJK}]))")
 
 
-def folded(text: str) -> str:
+def fold_text(text: str) -> str:
     """Normalize text for searching: remove case and accents, and collapse whitespace.
 
     Only the first FOLDED_MAX_CHARS are used. A leading or trailing space is kept, because it is
@@ -73,14 +75,14 @@ def folded(text: str) -> str:
     if text.isascii():
         text = text.lower()
     else:
-        text = text.translate(_PLAIN)[:FOLDED_MAX_CHARS]
+        text = text.translate(_BASE_CHARACTERS)[:FOLDED_MAX_CHARS]
         text = unicodedata.normalize("NFKC", text).casefold()
     first, last = " " * text[:1].isspace(), " " * text[-1:].isspace()
     text = f"{first}{' '.join(text.split())}{last}"
-    return text if text.isascii() else _BLANK_IN_CJK.sub("", text)
+    return text if text.isascii() else _SPACE_IN_CJK.sub("", text)
 
 
-def folded_pieces(text: str) -> Iterator[str]:
+def fold_in_pieces(text: str) -> Iterator[str]:
     """Normalize a text of any length for searching, and yield it in pieces for the caller to join.
 
     Working in pieces releases the GIL between them, so that other threads can run.
@@ -90,20 +92,22 @@ def folded_pieces(text: str) -> Iterator[str]:
         end = begin + _PIECE_CHARS
         while end < begin + FOLDED_MAX_CHARS and any(map(str.isspace, text[end - 1 : end + 1])):
             end += 1  # A run of whitespace must stay in one piece to be collapsed.
-        yield folded(text[begin:end])
+        yield fold_text(text[begin:end])
         begin = end
 
 
-def containing(value: str, field: str = "") -> Callable[[str], bool]:
+def build_matcher(value: str, field: str = "") -> Callable[[str], bool]:
     """Return a predicate that tests whether an already folded text contains a search string.
 
     A space at either end of the search string also matches the start or end of the text. If `field`
     names an address field, double quotes in the search string are ignored, because display names
     are stored without them.
     """
-    wanted = folded(value.replace('"', "") if field in _ADDRESS_FIELDS else value)
-    begins, ends, whole = wanted.lstrip(), wanted.rstrip(), wanted.strip()
+    needle = fold_text(value.replace('"', "") if field in _ADDRESS_FIELDS else value)
+    at_start, at_end, stripped = needle.lstrip(), needle.rstrip(), needle.strip()
     return lambda text: (
-        whole in text
-        and (wanted in text or text.startswith(begins) or text.endswith(ends) or text == whole)
+        stripped in text
+        and (
+            needle in text or text.startswith(at_start) or text.endswith(at_end) or text == stripped
+        )
     )

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from typing import Final
 
 # These tags separate words. As in browsers, all other tags, including unknown ones, are inline.
-_BREAKS: Final = frozenset((
+_BLOCK_TAGS: Final = frozenset((
     "address", "article", "aside", "blockquote", "body", "br", "caption", "center", "dd", "details",
     "dialog", "dir", "div", "dl", "dt", "fieldset", "figcaption", "figure", "footer", "form",
     "frame", "h1", "h2", "h3", "h4", "h5", "h6", "head", "header", "hr", "html", "iframe", "legend",
@@ -19,7 +19,7 @@ _BREAKS: Final = frozenset((
     "table", "tbody", "td", "textarea", "tfoot", "th", "thead", "tr", "ul",
 ))  # fmt: skip
 _LINKS: Final = frozenset(("a", "area"))
-_UNSEEN: Final = frozenset(("script", "style", "title", "xml"))
+_INVISIBLE_TAGS: Final = frozenset(("script", "style", "title", "xml"))
 # After this many tags, the rest is stripped by a cheaper rule in which every tag separates words.
 TAGS_MAX: Final = 100_000
 
@@ -34,9 +34,9 @@ _TAG = re.compile(r"<[^<>]*>")
 _LONG_NUMBER = re.compile(r"&#[xX]?[0-9a-fA-F]{20,};?")
 
 
-def text_of(source: str, links: list[str] | None = None) -> str:
+def extract_text(source: str, links: list[str] | None = None) -> str:
     """Return the visible text of HTML, and append its link targets to `links` if that is given."""
-    return unescaped("".join(_texts(source, [] if links is None else links)))
+    return unescape_references("".join(_iter_text_runs(source, [] if links is None else links)))
 
 
 def _complete_tag(tag: str, text: str) -> tuple[str, str]:
@@ -46,42 +46,42 @@ def _complete_tag(tag: str, text: str) -> tuple[str, str]:
     """
     if tag.count('"') % 2 and _OPEN_VALUE.search(tag):
         value, _, rest = text.partition('"')
-        attributes, closes, behind = rest.partition(">")
+        attributes, closes, remainder = rest.partition(">")
         if closes:
-            return f'{tag}>{value}"{attributes}', behind
+            return f'{tag}>{value}"{attributes}', remainder
     return tag, text
 
 
-def _link_target(tag: str) -> str:
+def _find_link_target(tag: str) -> str:
     href = _HREF.search(tag)
     target = href[1] or href[2] or href[3] or "" if href else ""
-    return unescaped(_BARE_AMPERSAND.sub("&amp;", target))
+    return unescape_references(_BARE_AMPERSAND.sub("&amp;", target))
 
 
-def unescaped(text: str) -> str:
+def unescape_references(text: str) -> str:
     """Replace the named and numeric HTML character references in a text with their characters."""
     return html.unescape(_LONG_NUMBER.sub("", text)) if "&" in text else text
 
 
-def _texts(source: str, links: list[str]) -> Iterator[str]:
+def _iter_text_runs(source: str, links: list[str]) -> Iterator[str]:
     first, *pieces = source.split("<", TAGS_MAX)
     yield first
     rest = pieces.pop() if len(pieces) == TAGS_MAX else ""
-    ends = ""  # The terminator of the comment, style or script that is being skipped.
+    terminator = ""  # The terminator of the comment, style or script that is being skipped.
     for piece in pieces:
-        if ends:
-            if ends == "-->":
-                _, closes, text = piece.partition(ends)
+        if terminator:
+            if terminator == "-->":
+                _, closes, text = piece.partition(terminator)
             else:
                 tag, closes, text = piece.partition(">")
-                closes = closes if tag.lower().startswith(ends) else ""
+                closes = closes if tag.lower().startswith(terminator) else ""
             if closes:
-                ends = ""
+                terminator = ""
                 yield text
             continue
         if piece.startswith("!--"):
             _, closes, text = piece[1:].partition("-->")
-            ends = "" if closes else "-->"
+            terminator = "" if closes else "-->"
             yield text
             continue
         tag, _, text = piece.partition(">")
@@ -89,17 +89,17 @@ def _texts(source: str, links: list[str]) -> Iterator[str]:
         if name is None:
             yield text if tag[:1] in ("!", "?", "/") else f"<{piece}"
             continue
-        whole_tag, text = _complete_tag(tag, text)
-        if name[1].lower() in _LINKS and (target := _link_target(whole_tag)):
+        complete_tag, text = _complete_tag(tag, text)
+        if name[1].lower() in _LINKS and (target := _find_link_target(complete_tag)):
             links.append(target)
         match name[1].lower():
             case "img" | "area":
                 alt = _ALT.search(tag)
                 yield f" {alt[1] or alt[2] or alt[3] or ''} " if alt else ""
-            case found if found in _UNSEEN and "/" not in (tag[0], tag[-1]):
-                ends = f"/{found}"
+            case found if found in _INVISIBLE_TAGS and "/" not in (tag[0], tag[-1]):
+                terminator = f"/{found}"
                 continue
-            case found if found in _BREAKS:
+            case found if found in _BLOCK_TAGS:
                 yield " "
             case _:
                 pass

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 
-def with_crlf(stored: bytes, before: bytes = b"") -> bytes:
+def convert_to_crlf(stored: bytes, before: bytes = b"") -> bytes:
     """Return the bytes with a CR inserted before each bare LF.
 
     To convert a message in chunks, pass the last byte of the previous chunk as `before`.

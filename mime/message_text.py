@@ -13,9 +13,9 @@ from itertools import islice
 from typing import NamedTuple
 
 from mailraft.mime import charsets, html_text, transfer
-from mailraft.mime.encoded_words import decoded
+from mailraft.mime.encoded_words import decode_words
 from mailraft.mime.fields import BYTE_ORDER_MARK, FIELDS_MAX
-from mailraft.mime.folding import folded_pieces
+from mailraft.mime.folding import fold_in_pieces
 from mailraft.mime.parts import MimePart, parse_parts
 
 # Only the beginning of a message is searched. Large messages are mostly attachments.
@@ -23,10 +23,10 @@ MESSAGE_MAX_BYTES = 4 * 1024 * 1024
 TEXT_MAX_CHARS = 1024 * 1024  # The limit for the decoded body text.
 # This limits the reparsing of parts beyond the maximum nesting depth, and of attached messages that
 # have a transfer encoding.
-PARSED_AGAIN_MAX_BYTES = 4 * 1024 * 1024
+REPARSED_MAX_BYTES = 4 * 1024 * 1024
 
 # These fields of an attached message count as body text, because mail clients display them.
-_SHOWN = ("from", "to", "cc", "date", "subject")
+_DISPLAYED_FIELDS = ("from", "to", "cc", "date", "subject")
 
 # A soft line break and the next line's prefix (RFC 3676).
 _FLOWED = re.compile(r" \r?\n(?:>+ ?| )?")
@@ -45,126 +45,128 @@ class SearchableText:
     body: str
 
 
-class _Part(NamedTuple):
+class _LocatedPart(NamedTuple):
     raw: bytes  # The bytes to which the offsets of the part refer.
     part: MimePart
     attached: bool = False  # True for a message that is attached to another.
 
-    def header(self) -> bytes:
+    def read_header(self) -> bytes:
         return self.raw[self.part.header_offset_bytes :][: self.part.header_size_bytes]
 
-    def body(self) -> bytes:
+    def read_body(self) -> bytes:
         return self.raw[self.part.body_offset_bytes :][: self.part.body_size_bytes]
 
-    def content(self) -> bytes:
-        return transfer.decoded(self.body(), self.part.encoding)
+    def decode_body(self) -> bytes:
+        return transfer.decode_body(self.read_body(), self.part.encoding)
 
 
-def text_of(raw: bytes) -> SearchableText:
+def extract_searchable_text(raw: bytes) -> SearchableText:
     """Return the header fields and body text of a message, decoded and folded for searching."""
     raw = raw[:MESSAGE_MAX_BYTES]
-    parts = list(_parts(raw))
-    fields = [(name, _folded(value)) for name, value in _fields(parts[0])]
-    fields += [("", _folded(name)) for each in parts if (name := _file_name(each.part))]
+    parts = list(_walk_parts(raw))
+    fields = [(name, _fold_all(value)) for name, value in _iter_fields(parts[0])]
+    fields += [("", _fold_all(name)) for each in parts if (name := _find_file_name(each.part))]
     # TEXT includes the fields of MIME parts (RFC 9051 section 6.4.4). Without a name, they cannot
     # match a search for one field of the message.
-    part_fields = (value for each in parts[1:] for _, value in _fields(each))
-    fields += [("", _folded(value)) for value in islice(part_fields, FIELDS_MAX)]
-    return SearchableText(fields[:FIELDS_MAX], _folded("".join(_up_to_limit(parts))))
+    part_fields = (value for each in parts[1:] for _, value in _iter_fields(each))
+    fields += [("", _fold_all(value)) for value in islice(part_fields, FIELDS_MAX)]
+    return SearchableText(fields[:FIELDS_MAX], _fold_all("".join(_iter_body_text(parts))))
 
 
-def _folded(text: str) -> str:
-    return "".join(folded_pieces(text)).strip(" ")
+def _fold_all(text: str) -> str:
+    return "".join(fold_in_pieces(text)).strip(" ")
 
 
-def _up_to_limit(parts: list[_Part]) -> Iterator[str]:
-    left_chars = TEXT_MAX_CHARS
+def _iter_body_text(parts: list[_LocatedPart]) -> Iterator[str]:
+    remaining_chars = TEXT_MAX_CHARS
     for each in parts:
-        text = _text(each)
-        yield text[:left_chars]
+        text = _extract_part_text(each)
+        yield text[:remaining_chars]
         yield "\n"
-        left_chars -= len(text)
-        if left_chars <= 0:
+        remaining_chars -= len(text)
+        if remaining_chars <= 0:
             return
 
 
-def _parts(raw: bytes) -> Iterator[_Part]:
+def _walk_parts(raw: bytes) -> Iterator[_LocatedPart]:
     """Yield a message and all its nested parts, depth first."""
-    left_bytes = PARSED_AGAIN_MAX_BYTES
-    waiting = [_Part(raw, parse_parts(raw).root)]
-    while waiting:
-        found = waiting.pop()
-        yield found
-        part, holds_message = found.part, _holds_message(found.part)
-        within = [_Part(found.raw, each, holds_message) for each in part.parts]
-        if not within and (holds_message or part.type == "multipart"):
-            left_bytes -= part.body_size_bytes
-            within = _parsed_again(found) if left_bytes >= 0 else []
-        waiting += reversed(within)
+    remaining_bytes = REPARSED_MAX_BYTES
+    stack = [_LocatedPart(raw, parse_parts(raw).root)]
+    while stack:
+        located = stack.pop()
+        yield located
+        part, holds_message = located.part, _holds_message(located.part)
+        children = [_LocatedPart(located.raw, each, holds_message) for each in part.parts]
+        if not children and (holds_message or part.type == "multipart"):
+            remaining_bytes -= part.body_size_bytes
+            children = _parse_children(located) if remaining_bytes >= 0 else []
+        stack += reversed(children)
 
 
-def _parsed_again(found: _Part) -> list[_Part]:
+def _parse_children(located: _LocatedPart) -> list[_LocatedPart]:
     """Parse the children of a part that the first pass left unparsed.
 
     This happens if the part is nested too deeply or is an attached message with a transfer
     encoding.
     """
-    if _holds_message(found.part):
-        raw = found.content()
-        return [_Part(raw, parse_parts(raw).root, attached=True)]
-    raw = found.header() + found.body()
-    return [_Part(raw, each) for each in parse_parts(raw).root.parts]
+    if _holds_message(located.part):
+        raw = located.decode_body()
+        return [_LocatedPart(raw, parse_parts(raw).root, attached=True)]
+    raw = located.read_header() + located.read_body()
+    return [_LocatedPart(raw, each) for each in parse_parts(raw).root.parts]
 
 
 def _holds_message(part: MimePart) -> bool:
     return part.type == "message" and part.subtype in ("rfc822", "global", "news")
 
 
-def _charset(part: MimePart) -> str:
+def _find_charset(part: MimePart) -> str:
     """Return the first charset that a part or one of its descendants declares, or an empty
     string.
     """
     own = part.parameters.get("charset", "")
-    return own or next(filter(None, map(_charset, part.parts)), "")
+    return own or next(filter(None, map(_find_charset, part.parts)), "")
 
 
-def _fields(message: _Part) -> Iterator[tuple[str, str]]:
-    header = message.header().removeprefix(BYTE_ORDER_MARK)
+def _iter_fields(message: _LocatedPart) -> Iterator[tuple[str, str]]:
+    header = message.read_header().removeprefix(BYTE_ORDER_MARK)
     try:
         text = header.decode()
     except UnicodeDecodeError:
-        text = charsets.guessed(header, _charset(message.part))
+        text = charsets.decode_with_guess(header, _find_charset(message.part))
     text = text.replace("\r\n", "\n").replace("\r", "\n")
     text = text.replace("\n ", " ").replace("\n\t", " ")
     for line in text.split("\n", FIELDS_MAX)[:FIELDS_MAX]:
         name, colon, value = line.partition(":")
         name = name.rstrip().lower()
         if colon and " " not in name:
-            yield name, decoded(value)
+            yield name, decode_words(value)
 
 
-def _file_name(part: MimePart) -> str:
+def _find_file_name(part: MimePart) -> str:
     names = part.parameters | part.disposition_parameters
     return names.get("filename") or names.get("name", "")
 
 
-def _text(found: _Part) -> str:
+def _extract_part_text(located: _LocatedPart) -> str:
     """Return the readable text of one MIME part, excluding the text of its children."""
-    part, text = found.part, ""
-    if found.attached:
-        text = "".join(f"{value}\n" for name, value in _fields(found) if name in _SHOWN)
+    part, text = located.part, ""
+    if located.attached:
+        text = "".join(
+            f"{value}\n" for name, value in _iter_fields(located) if name in _DISPLAYED_FIELDS
+        )
     if part.type != "text" and (part.type != "message" or _holds_message(part)):
         return text
-    content = found.content()
+    content = located.decode_body()
     parameters = part.parameters
     charset = parameters.get("charset", "")
     if part.subtype in ("html", "enriched"):
-        source = charsets.guessed(content, charset or charsets.of_html(content))
+        source = charsets.decode_with_guess(content, charset or charsets.find_html_charset(content))
         links: list[str] = []
-        text += html_text.text_of(source, links)
+        text += html_text.extract_text(source, links)
         # The targets of links follow the text, so that they do not interrupt a phrase.
         return "\n".join([text, *dict.fromkeys(links)])
-    body = charsets.guessed(content, charset)
+    body = charsets.decode_with_guess(content, charset)
     if parameters.get("format", "").lower() == "flowed":
         body = _FLOWED.sub("" if parameters.get("delsp", "").lower() == "yes" else " ", body)
     return text + (body if body.isascii() else _QUOTE_IN_CJK.sub("\n", body))

@@ -13,16 +13,16 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
 from mailraft.mime.chunked_bytes import ChunkedBytes
-from mailraft.mime.encoded_words import decoded
+from mailraft.mime.encoded_words import decode_words
 from mailraft.mime.fields import (
     HEADER_MAX_BYTES,
     VALUE_MAX_CHARS,
-    boundary_of,
+    decode_value,
     find_body,
-    header_fields,
-    parameters,
+    find_boundary,
+    parse_header_fields,
+    parse_parameters,
     split_value,
-    text_of,
 )
 from mailraft.mime.multipart import split_multipart
 
@@ -43,7 +43,7 @@ _FIELDS = (
 )
 # The end of a header is sought in windows of these sizes. A longer header is cut at the last one.
 _HEADER_WINDOWS_BYTES = (4 * 1024, 64 * 1024, HEADER_MAX_BYTES)
-_ENCODINGS_IN_PLACE = ("7bit", "8bit", "binary")
+_IDENTITY_ENCODINGS = ("7bit", "8bit", "binary")
 
 
 @dataclass(slots=True, eq=False)
@@ -98,33 +98,35 @@ def parse_parts(
     Pass ChunkedBytes for a message that is too large for memory. Its chunks are read once for each
     level of nesting.
     """
-    parser = _Parser(ChunkedBytes.of(raw) if isinstance(raw, bytes) else raw, on_nested_message)
+    parser = _MimeParser(
+        ChunkedBytes.from_bytes(raw) if isinstance(raw, bytes) else raw, on_nested_message
+    )
     root = MimePart()
-    parser.message(root, 0, len(raw), "", 1)
+    parser.parse_message(root, 0, len(raw), "", 1)
     return MimeTree(root, parser.truncated)
 
 
-class _Parser:
+class _MimeParser:
     def __init__(self, raw: ChunkedBytes, on_nested_message: NestedMessageHook | None) -> None:
         self._raw, self._on_nested_message = raw, on_nested_message
-        self._parts = 0
+        self._part_count = 0
         self._text_bytes = 0
         self._boundary = b""  # The boundary of the part whose header was read last.
         self._charset = ""  # The first declared charset, used for 8-bit text in headers.
         self.truncated = False
 
-    def message(self, part: MimePart, start: int, end: int, prefix: str, level: int) -> None:
+    def parse_message(self, part: MimePart, start: int, end: int, prefix: str, level: int) -> None:
         """Parse the top-level message, or one inside a message/rfc822 part, from a byte range.
 
         A multipart message has no part number of its own. The body of any other message is part 1
         (RFC 9051 section 6.4.5.1).
         """
-        self._part(part, start, end, f"{prefix}1", level, ("text", "plain"))
+        self._parse_part(part, start, end, f"{prefix}1", level, ("text", "plain"))
         if part.type == "multipart":
             part.part_id = ""
-            self._children(part, prefix, level)
+            self._parse_children(part, prefix, level)
 
-    def _part(
+    def _parse_part(
         self,
         part: MimePart,
         start: int,
@@ -136,51 +138,55 @@ class _Parser:
         """Parse the header, offsets and attached message of a part, but not a multipart's
         children.
         """
-        self._parts += 1
+        self._part_count += 1
         part.part_id = part_id
-        body = self._header(part, start, end, default)
-        self._places(part, start, body, end)
+        body = self._parse_header(part, start, end, default)
+        self._set_offsets(part, start, body, end)
         holds_message = part.type == "message" and part.subtype in ("rfc822", "global")
-        if holds_message and part.encoding in _ENCODINGS_IN_PLACE and self._room(level):
+        if holds_message and part.encoding in _IDENTITY_ENCODINGS and self._check_limits(level):
             inner = MimePart()
             part.parts.append(inner)
-            self.message(inner, body, end, f"{part_id}.", level + 1)
+            self.parse_message(inner, body, end, f"{part_id}.", level + 1)
             if self._on_nested_message is not None:
                 header = self._raw.slice(body, inner.body_offset_bytes)
                 self._text_bytes += self._on_nested_message(inner, header, self._charset)
 
-    def _places(self, part: MimePart, start: int, body: int, end: int) -> None:
+    def _set_offsets(self, part: MimePart, start: int, body: int, end: int) -> None:
         part.header_offset_bytes, part.header_size_bytes = start, body - start
         part.body_offset_bytes, part.body_size_bytes = body, end - body
         if part.type == "text" or (part.type == "message" and part.subtype in ("rfc822", "global")):
-            part.body_lines = self._raw.lines(body, end)
+            part.body_lines = self._raw.count_lines(body, end)
 
-    def _children(self, part: MimePart, prefix: str, level: int) -> None:
+    def _parse_children(self, part: MimePart, prefix: str, level: int) -> None:
         boundary = self._boundary
         default = ("message", "rfc822") if part.subtype == "digest" else ("text", "plain")
         begin = part.body_offset_bytes
         end = begin + part.body_size_bytes
-        for number, (first, last) in enumerate(self._between(boundary, begin, end), start=1):
-            if not self._room(level):
+        for number, (first, last) in enumerate(self._split_body(boundary, begin, end), start=1):
+            if not self._check_limits(level):
                 return
             child = MimePart()
             part.parts.append(child)
-            self._part(child, first, last, f"{prefix}{number}", level + 1, default)
+            self._parse_part(child, first, last, f"{prefix}{number}", level + 1, default)
             if child.type == "multipart":
-                self._children(child, f"{prefix}{number}.", level + 1)
-        if not part.parts and self._room(level):  # IMAP requires at least one part.
-            self._parts += 1
+                self._parse_children(child, f"{prefix}{number}.", level + 1)
+        if not part.parts and self._check_limits(level):  # IMAP requires at least one part.
+            self._part_count += 1
             text = MimePart(f"{prefix}1", parameters={"charset": self._charset or "us-ascii"})
             part.parts.append(text)
-            self._places(text, begin, begin, end)
+            self._set_offsets(text, begin, begin, end)
 
-    def _room(self, level: int) -> bool:
-        if level < LEVELS_MAX and self._parts < PARTS_MAX and self._text_bytes < TEXT_MAX_BYTES:
+    def _check_limits(self, level: int) -> bool:
+        if (
+            level < LEVELS_MAX
+            and self._part_count < PARTS_MAX
+            and self._text_bytes < TEXT_MAX_BYTES
+        ):
             return True
         self.truncated = True
         return False
 
-    def _between(self, boundary: bytes, begin: int, end: int) -> Iterator[tuple[int, int]]:
+    def _split_body(self, boundary: bytes, begin: int, end: int) -> Iterator[tuple[int, int]]:
         """Yield the byte range of each part of a multipart body.
 
         The line ending before a delimiter line belongs to the delimiter (RFC 2046 section 5.1.1).
@@ -189,30 +195,30 @@ class _Parser:
             if last == end:
                 yield first, end
             elif first < last:  # Two consecutive delimiter lines count as one.
-                yield first, self._before_line_end(first, last)
+                yield first, self._strip_line_end(first, last)
 
-    def _before_line_end(self, first: int, at: int) -> int:
-        if at > first and self._raw.byte(at - 1) == 0x0A:
-            at -= 1
-        return at - 1 if at > first and self._raw.byte(at - 1) == 0x0D else at
+    def _strip_line_end(self, first: int, offset: int) -> int:
+        if offset > first and self._raw.read_byte(offset - 1) == 0x0A:
+            offset -= 1
+        return offset - 1 if offset > first and self._raw.read_byte(offset - 1) == 0x0D else offset
 
-    def _header(self, part: MimePart, start: int, end: int, default: tuple[str, str]) -> int:
+    def _parse_header(self, part: MimePart, start: int, end: int, default: tuple[str, str]) -> int:
         """Parse the MIME header fields into `part`, and return the offset at which its body
         starts.
         """
-        block, blank = self._header_block(start, end)
-        header = header_fields(block, _FIELDS)
-        self.truncated |= not header.whole
+        block, empty_line_bytes = self._read_header_block(start, end)
+        header = parse_header_fields(block, _FIELDS)
+        self.truncated |= not header.is_complete
         part.type, part.subtype = default
         part.encoding, self._boundary = "7bit", b""
         for name in _FIELDS:
             if name in header.fields:
-                self._field(part, name, header.fields[name][0])
+                self._parse_field(part, name, header.fields[name][0])
         if (part.type, part.subtype) == ("text", "plain"):
             part.parameters.setdefault("charset", "us-ascii")  # RFC 2045 section 5.2
-        return start + len(block) + blank
+        return start + len(block) + empty_line_bytes
 
-    def _header_block(self, start: int, end: int) -> tuple[bytes, int]:
+    def _read_header_block(self, start: int, end: int) -> tuple[bytes, int]:
         """Return the header lines of a part, and the length of the empty line that follows them."""
         window, offsets = b"", None
         for size in _HEADER_WINDOWS_BYTES:
@@ -226,7 +232,7 @@ class _Parser:
         fields_end, body = offsets
         return window[:fields_end], body - fields_end
 
-    def _field(self, part: MimePart, name: str, value: str) -> None:
+    def _parse_field(self, part: MimePart, name: str, value: str) -> None:
         if len(value) > VALUE_MAX_CHARS:
             value, self.truncated = value[:VALUE_MAX_CHARS], True
         match name:
@@ -237,24 +243,24 @@ class _Parser:
                     part.type, part.subtype = main, sub
                 else:
                     part.type, part.subtype = "text", "plain"
-                part.parameters = parameters(rest, self._charset)
+                part.parameters = parse_parameters(rest, self._charset)
                 self._charset = self._charset or part.parameters.get("charset", "")
                 if part.type == "multipart":
-                    self._boundary = boundary_of(rest)
+                    self._boundary = find_boundary(rest)
             case "content-disposition":
                 part.disposition, rest = split_value(value)
-                part.disposition_parameters = parameters(rest, self._charset)
+                part.disposition_parameters = parse_parameters(rest, self._charset)
             case "content-transfer-encoding":
                 part.encoding = split_value(value)[0] or "7bit"
             case "content-id":
-                part.content_id = text_of(value).strip("<> \t")
+                part.content_id = decode_value(value).strip("<> \t")
             case "content-description":
-                part.description = decoded(text_of(value, self._charset))
+                part.description = decode_words(decode_value(value, self._charset))
             case "content-language":
-                tags = [tag.strip() for tag in text_of(value).split(",")]
+                tags = [tag.strip() for tag in decode_value(value).split(",")]
                 part.languages.extend(tag for tag in tags[:32] if tag)
             case "content-location":
-                part.location = text_of(value)
+                part.location = decode_value(value)
             case _:
-                part.md5 = text_of(value)
+                part.md5 = decode_value(value)
         self._text_bytes += len(value)

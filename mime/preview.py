@@ -9,7 +9,7 @@ import re
 from typing import Final, NamedTuple
 
 from mailraft.mime import charsets, html_text, transfer
-from mailraft.mime.fields import boundary_of, read_header, split_value
+from mailraft.mime.fields import find_boundary, read_header, split_value
 from mailraft.mime.multipart import split_multipart
 
 PREVIEW_MAX_CHARS: Final = 256  # RFC 8621 section 4.1.4
@@ -29,7 +29,7 @@ _ENOUGH_CHARS: Final = PREVIEW_MAX_CHARS * 3 // 2  # Measured before collapsing 
 _ENOUGH_BEFORE_QUOTE_CHARS: Final = 20  # This much text before the first quote is sufficient.
 
 # These types provide a preview. A multipart does so if its boundary never occurs.
-_READ: Final = frozenset(
+_PREVIEW_TYPES: Final = frozenset(
     (
         "text/plain",
         "text/html",
@@ -41,12 +41,12 @@ _READ: Final = frozenset(
 )
 
 # Signatures, encrypted content and its control information do not count as attachments.
-_NO_FILES: Final = frozenset(
+_NON_ATTACHMENT_TYPES: Final = frozenset(
     f"application/{kind}"
     for bare in ("pgp-signature", "pgp-encrypted", "pkcs7-signature", "pkcs7-mime")
     for kind in (bare, f"x-{bare}")
 )
-_NO_FILES_WITHIN: Final = frozenset(("encrypted", "report"))
+_NON_ATTACHMENT_MULTIPARTS: Final = frozenset(("encrypted", "report"))
 # This matches the header of a text part without a file name, which is the common case after the
 # first part.
 _BARE_TEXT = re.compile(
@@ -67,8 +67,8 @@ _TOKEN = re.compile(
     rf"|strong|su[bp]|tt|u|var|wbr|o:p)\b){_TO_TAG_END}|[/!?a-z]{_TO_TAG_END}\s*)|([^<]+|<)",
     re.IGNORECASE,
 )
-_UNREAD, _QUOTE, _INLINE, _TEXT = 1, 2, 3, 4  # The capture groups of _TOKEN.
-_END_OF_UNREAD: Final = {
+_INVISIBLE, _QUOTE, _INLINE, _TEXT = 1, 2, 3, 4  # The capture groups of _TOKEN.
+_END_OF_INVISIBLE: Final = {
     "!--": re.compile("-->"),
     **{
         name: re.compile(f"</{name}[^<>]*>?", re.IGNORECASE)
@@ -76,38 +76,38 @@ _END_OF_UNREAD: Final = {
     },
 }
 # Newsletters pad their first lines with soft hyphens and zero-width characters.
-_UNSEEN: Final = dict.fromkeys((0xAD, 0x34F, 0x200B, 0x200C, 0x200D, 0x2060, 0xFEFF))
+_ZERO_WIDTH: Final = dict.fromkeys((0xAD, 0x34F, 0x200B, 0x200C, 0x200D, 0x2060, 0xFEFF))
 
 
-class Part(NamedTuple):
+class LeafPart(NamedTuple):
     """A MIME part that has no parts inside it."""
 
     kind: str  # The media type, such as text/plain.
     rest: str  # The unparsed parameters of the media type.
     fields: _Fields
-    within: str  # The subtype of the enclosing multipart, or empty for the message itself.
+    parent_subtype: str  # The subtype of the enclosing multipart, or empty for the message itself.
     start: int  # The offset of the body.
     end: int
 
 
-class Seen(NamedTuple):
+class BodySummary(NamedTuple):
     preview: str
     has_attachment: bool
     charset: str  # The first charset that the message declares.
 
 
-def look(raw: bytes, fields: _Fields, body: int) -> Seen:
+def summarize_body(raw: bytes, fields: _Fields, body: int) -> BodySummary:
     """Return the preview text, attachment flag and first declared charset of a message.
 
     `fields` holds the MIME fields (FIELDS) of the message's header, and `body` is the offset at
     which its body starts.
     """
-    found = _Look(raw)
-    found.part(fields, body, len(raw), "", 0)
-    return Seen(found.preview, found.attached, found.charset)
+    scanner = _BodyScanner(raw)
+    scanner.visit_part(fields, body, len(raw), "", 0)
+    return BodySummary(scanner.preview, scanner.attached, scanner.charset)
 
 
-class _Look:
+class _BodyScanner:
     """Visits the parts of a message in order until the preview and attachment flag are known."""
 
     __slots__ = ("attached", "charset", "is_html", "preview", "raw", "seen_text")
@@ -116,45 +116,49 @@ class _Look:
         self.raw, self.preview, self.charset = raw, "", ""
         self.attached = self.seen_text = self.is_html = False
 
-    def part(self, fields: _Fields, start: int, end: int, within: str, level: int) -> None:
+    def visit_part(
+        self, fields: _Fields, start: int, end: int, parent_subtype: str, level: int
+    ) -> None:
         kind, rest = "text/plain", ""
         if "content-type" in fields:
             kind, rest = split_value(fields["content-type"][0])
         if kind.startswith("multipart/") and level < LEVELS_MAX:
-            if self._parts(kind[10:], boundary_of(rest), start, end, level):
+            if self._visit_children(kind[10:], find_boundary(rest), start, end, level):
                 return
         elif "/" not in kind:
             kind = "text/plain"
-        part = Part(kind, rest, fields, within, start, end)
-        if _is_attachment(part, first=not self.seen_text, is_html=self.is_html):
+        visit_part = LeafPart(kind, rest, fields, parent_subtype, start, end)
+        if _is_attachment(visit_part, first=not self.seen_text, is_html=self.is_html):
             self.attached = True
             if kind != "multipart/mixed":
                 return
-        if kind in _READ:
+        if kind in _PREVIEW_TYPES:
             self.seen_text = True
             self.is_html |= kind == "text/html"
-            charset = _charset_of(rest)
+            charset = _find_charset(rest)
             self.charset = self.charset or charset
-            self.preview = self.preview or _preview(self.raw, part, charset)
+            self.preview = self.preview or _build_preview(self.raw, visit_part, charset)
 
-    def _parts(self, within: str, boundary: bytes, start: int, end: int, level: int) -> bool:
+    def _visit_children(
+        self, parent_subtype: str, boundary: bytes, start: int, end: int, level: int
+    ) -> bool:
         """Visit the parts of a multipart body, and return whether it has any."""
-        found = False
+        has_parts = False
         for first, last in split_multipart(self.raw, boundary, start, end, DELIMITERS_MAX):
-            found = True
+            has_parts = True
             if self.preview and (bare := _BARE_TEXT.match(self.raw, first, last)) is not None:
                 self.is_html |= bare[1] is not None
                 continue
             header, body = read_header(self.raw, first, last, FIELDS)
-            if within == "digest":
+            if parent_subtype == "digest":
                 header.fields.setdefault("content-type", ["message/rfc822"])
-            self.part(header.fields, body, last, within, level + 1)
-            if self.preview and (self.attached or within in _NO_FILES_WITHIN):
+            self.visit_part(header.fields, body, last, parent_subtype, level + 1)
+            if self.preview and (self.attached or parent_subtype in _NON_ATTACHMENT_MULTIPARTS):
                 break
-        return found
+        return has_parts
 
 
-def _is_attachment(part: Part, *, first: bool, is_html: bool) -> bool:
+def _is_attachment(part: LeafPart, *, first: bool, is_html: bool) -> bool:
     """Return whether a user would regard a MIME part as an attached file.
 
     Inline images, signatures and mailing list footers are not attachments. `first` means that no
@@ -162,60 +166,65 @@ def _is_attachment(part: Part, *, first: bool, is_html: bool) -> bool:
     before it.
     """
     kind, main = part.kind, part.kind.partition("/")[0]
-    disposition = named = ""
+    disposition = disposition_parameters = ""
     if "content-disposition" in part.fields:
-        disposition, named = split_value(part.fields["content-disposition"][0])
+        disposition, disposition_parameters = split_value(part.fields["content-disposition"][0])
     attached = disposition == "attachment"
     has_id = "content-id" in part.fields
-    if kind in _NO_FILES or part.within in _NO_FILES_WITHIN:
+    if kind in _NON_ATTACHMENT_TYPES or part.parent_subtype in _NON_ATTACHMENT_MULTIPARTS:
         return False
-    if part.within == "related" and main in ("image", "text", "font"):
+    if part.parent_subtype == "related" and main in ("image", "text", "font"):
         return attached and not has_id
     match main:
         case "multipart":  # Its parts are missing, so only the declared type can decide.
             return kind == "multipart/mixed"
         case "text" if kind in ("text/plain", "text/html"):
-            if first or part.within == "alternative":
+            if first or part.parent_subtype == "alternative":
                 return attached
-            return attached or _NAME.search(part.rest + named) is not None
+            return attached or _NAME.search(part.rest + disposition_parameters) is not None
         case "text" | "message":
-            is_file = not part.within and _NAME.search(part.rest + named) is not None
-            return attached or is_file or part.within not in ("", "alternative", "digest")
+            is_file = (
+                not part.parent_subtype
+                and _NAME.search(part.rest + disposition_parameters) is not None
+            )
+            return attached or is_file or part.parent_subtype not in ("", "alternative", "digest")
         case "image" if disposition == "inline" and has_id:
             return not is_html
         case _:
             return True
 
 
-def _preview(raw: bytes, part: Part, charset: str) -> str:
+def _build_preview(raw: bytes, part: LeafPart, charset: str) -> str:
     is_html = part.kind in ("text/html", "text/enriched")
-    text = found = ""
+    text = unquoted = ""
     for size in _HTML_BYTES if is_html else _TEXT_BYTES:
         content = raw[part.start : min(part.end, part.start + size)]
         if "content-transfer-encoding" in part.fields:
             encoding = split_value(part.fields["content-transfer-encoding"][0])[0]
-            content = transfer.decoded(content, encoding)
-        text = charsets.guessed(content, charset or (charsets.of_html(content) if is_html else ""))
+            content = transfer.decode_body(content, encoding)
+        text = charsets.decode_with_guess(
+            content, charset or (charsets.find_html_charset(content) if is_html else "")
+        )
         if is_html:
-            text = _of_html(text)
-        found, enough = _without_quotes(text)
+            text = _html_to_text(text)
+        unquoted, enough = _strip_quotes(text)
         if enough or part.start + size >= part.end:
             break
-    return _shortened(found or text.replace(">", " "))  # The text may be only a quote.
+    return _shorten(unquoted or text.replace(">", " "))  # The text may be only a quote.
 
 
-def _charset_of(rest: str) -> str:
+def _find_charset(rest: str) -> str:
     match = _CHARSET.search(rest) if rest else None
     return match[1] if match is not None else ""
 
 
-def _shortened(text: str) -> str:
+def _shorten(text: str) -> str:
     if not text.isascii():
-        text = text.translate(_UNSEEN)
+        text = text.translate(_ZERO_WIDTH)
     return " ".join(text.replace("\0", "").split())[:PREVIEW_MAX_CHARS]
 
 
-def _without_quotes(text: str) -> tuple[str, bool]:
+def _strip_quotes(text: str) -> tuple[str, bool]:
     """Return the unquoted text of a body, and whether that is enough text for a preview.
 
     Quoted lines and their attribution line are removed, and so is everything below a separator such
@@ -227,7 +236,7 @@ def _without_quotes(text: str) -> tuple[str, bool]:
     for line in text.split("\n") if "\n" in text else text.split("\r"):
         if line.startswith(">"):
             if not in_quote:
-                _drop_announcement(kept)
+                _drop_attribution(kept)
                 if kept and size > _ENOUGH_BEFORE_QUOTE_CHARS:
                     enough = True
                     break
@@ -246,7 +255,7 @@ def _without_quotes(text: str) -> tuple[str, bool]:
     return " ".join(kept), enough
 
 
-def _drop_announcement(kept: list[str]) -> None:
+def _drop_attribution(kept: list[str]) -> None:
     """Remove a trailing attribution such as "On 2 March 2010 Ann wrote:" from a list of lines.
 
     The attribution may span one or two lines and be in any language.
@@ -258,7 +267,7 @@ def _drop_announcement(kept: list[str]) -> None:
             del kept[-2:]
 
 
-def _of_html(markup: str) -> str:
+def _html_to_text(markup: str) -> str:
     """Convert the beginning of an HTML document to plain text, without styles, scripts or comments.
 
     Lines inside a blockquote start with ">", as quoted lines in plain text do.
@@ -266,12 +275,12 @@ def _of_html(markup: str) -> str:
     parts: list[str] = []
     size = depth = 0  # `depth` is the nesting depth of blockquotes.
     line_end = "\n"
-    at = max(markup.find("<body"), markup.find("<BODY"), 0)
+    offset = max(markup.find("<body"), markup.find("<BODY"), 0)
     for _ in range(_TOKENS_MAX):
-        match = _TOKEN.match(markup, at)
+        match = _TOKEN.match(markup, offset)
         if match is None or size > _ENOUGH_CHARS:
             break
-        at, kind = match.end(), match.lastindex
+        offset, kind = match.end(), match.lastindex
         if kind is None:
             parts.append(line_end)
         elif kind == _TEXT:
@@ -281,7 +290,7 @@ def _of_html(markup: str) -> str:
             depth = max(0, depth + (-1 if match[_QUOTE].startswith("/") else 1))
             line_end = "\n>" if depth else "\n"
             parts.append(line_end)
-        elif kind == _UNREAD:
-            end = _END_OF_UNREAD[match[_UNREAD].lower()].search(markup, at)
-            at = len(markup) if end is None else end.end()
-    return html_text.unescaped("".join(parts))
+        elif kind == _INVISIBLE:
+            end = _END_OF_INVISIBLE[match[_INVISIBLE].lower()].search(markup, offset)
+            offset = len(markup) if end is None else end.end()
+    return html_text.unescape_references("".join(parts))

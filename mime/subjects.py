@@ -9,7 +9,7 @@ _REPLY_PREFIX = re.compile(r"(?:re|fwd?) *(?:\[[^\[\]]*\] *)?:", re.IGNORECASE)
 _BLOB = re.compile(r"\[[^\[\]]*\] *")
 
 
-def base_subject(subject: str) -> tuple[str, bool]:
+def extract_base_subject(subject: str) -> tuple[str, bool]:
     """Return the base subject, and whether the subject marks a reply or a forward."""
     text = _WHITESPACE.sub(" ", subject)
     start, end, is_reply = 0, len(text), False

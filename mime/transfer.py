@@ -15,7 +15,7 @@ _BASE64 = re.compile(
 )
 
 
-def decoded(content: bytes, encoding: str) -> bytes:
+def decode_body(content: bytes, encoding: str) -> bytes:
     match encoding:
         case "base64":
             return _BASE64.sub(_from_base64, content.replace(b"\r\n", b"\n").replace(b"\r", b"\n"))

@@ -40,53 +40,58 @@ from mailraft.node.common.interfaces import (
 )
 from mailraft.node.common.metrics import NodeMetrics
 from mailraft.node.common.throttle import LoopLag, Throttle
-from mailraft.node.consensus.host import Host
-from mailraft.node.consensus.quorum_reads import Position
-from mailraft.node.consensus.settings import Settings
+from mailraft.node.consensus.host import RaftHost
+from mailraft.node.consensus.quorum_reads import ReplicaPosition
+from mailraft.node.consensus.settings import RaftSettings
 from mailraft.node.engine.disk_space import (
+    DiskReserve,
     DiskSpace,
-    Reserve,
     collect_garbage,
-    hand_over_while_full,
+    transfer_leadership_while_full,
 )
 from mailraft.node.engine.errors import CorruptionError, DiskError, FileDamagedError
 from mailraft.node.engine.files import quarantine
 from mailraft.node.engine.options import StoreOptions
 from mailraft.node.native.library import core
-from mailraft.node.peers.clocks import PeerClocks, hand_over_while_off
+from mailraft.node.peers.clocks import PeerClocks, transfer_leadership_while_skewed
 from mailraft.node.peers.digests import DigestExchange
 from mailraft.node.peers.positions import PositionExchange
 from mailraft.node.peers.service import PeerService
 from mailraft.node.peers.snapshot_receiver import SnapshotReceiver
 from mailraft.node.peers.snapshot_sender import SnapshotSender
 from mailraft.node.peers.streams import PEER_OPTIONS, PeerStreams
-from mailraft.node.recovery.removal import Removal
+from mailraft.node.recovery.removal import RemovalPolicy
 from mailraft.node.recovery.service import RecoveryService
 from mailraft.node.repair.body_audit import AuditService
-from mailraft.node.repair.copies import Copies
-from mailraft.node.repair.rebuild import FileDamage, open_store
-from mailraft.node.repair.repairs import Repairs
+from mailraft.node.repair.copies import KeptCopies
+from mailraft.node.repair.rebuild import FileDamageHandler, open_store
+from mailraft.node.repair.repairs import RepairManager
 from mailraft.node.repair.scrub import BYTES_PER_S, Scrub
 from mailraft.node.replica.shard import Replica
-from mailraft.node.runtime.hosting import Hosting
+from mailraft.node.runtime.hosting import ReplicaManager
 from mailraft.node.runtime.housekeeper import STEP_MESSAGES, Housekeeper
 from mailraft.node.runtime.loop import Runtime, now_s
-from mailraft.node.services.base import Service
-from mailraft.node.services.derive_again import DeriveAgain
+from mailraft.node.services.base import BoundService
+from mailraft.node.services.derive_again import Reparser
 from mailraft.v1 import cluster_pb2, error_pb2
 from mailraft.wire import bodies, errors, feature_levels
-from mailraft.wire.channels import Channels
-from mailraft.wire.credentials import CONNECTIONS_MAX, AnyCredentials, add_port, server_options
+from mailraft.wire.channels import ChannelCache
+from mailraft.wire.credentials import (
+    CONNECTIONS_MAX,
+    AnyCredentials,
+    add_port,
+    build_server_options,
+)
 from mailraft.wire.server.audit import AuditLog
-from mailraft.wire.server.callers import Admission, CallerLimits, Callers
+from mailraft.wire.server.callers import AdmissionControl, CallerLimiter, CallerLimits
 from mailraft.wire.server.interceptor import Interceptor
 from mailraft.wire.server.rpc_metrics import RpcMetrics
 from mailraft.wire.server.slow_log import SlowLog
-from mailraft.wire.slots import slot_of
+from mailraft.wire.slots import compute_slot
 
 MAP_WAIT_S = 15.0
 # The interval between checks of whether a replica that was moved elsewhere can be removed.
-REMOVAL_LOOK_S = 1.0
+REMOVAL_POLL_S = 1.0
 # A node whose flush takes longer than this reports that it is not ready, so that it receives no
 # calls.
 FLUSH_HUNG_S = 2.0
@@ -96,7 +101,7 @@ CALLS_MAX = 4_096
 STREAMS_MAX = 4_096
 # A stopping node waits at most this long for other nodes to take over its leadership, which
 # normally takes milliseconds.
-HAND_OVER_S = 1.0
+LEADERSHIP_TRANSFER_S = 1.0
 
 
 class NodeMaps(ClusterView, services.Maps, Protocol):
@@ -109,8 +114,8 @@ class NodeOptions:
     listen_address: str
     credentials: AnyCredentials
     store: StoreOptions = StoreOptions()  # noqa: RUF009  # immutable
-    consensus: Settings = Settings()  # noqa: RUF009  # immutable
-    reserve: Reserve = Reserve()  # noqa: RUF009  # immutable
+    consensus: RaftSettings = RaftSettings()  # noqa: RUF009  # immutable
+    reserve: DiskReserve = DiskReserve()  # noqa: RUF009  # immutable
     registry: CollectorRegistry = field(default_factory=lambda: REGISTRY)
     slow_call_ms: int = 0  # Slower calls are logged; 0 disables this.
     audit_file: Path | None = None  # None writes audit records to the normal log.
@@ -143,74 +148,77 @@ class NodeServer:
         for example, the data directory belongs to another cluster, is locked by another process, or
         has lost writes.
         """
-        folder, loop = options.data_dir, asyncio.get_running_loop()
+        directory, loop = options.data_dir, asyncio.get_running_loop()
         self._options, self.cluster, self._event_loop = options, maps, loop
-        self._named = -1, ""  # Caches this node's name for one map epoch.
+        self._cached_name = -1, ""  # Caches this node's name for one map epoch.
         self._version = version("mailraft")
-        self._hot_spots = HotSpots(lambda account: maps.shard_of_slot(slot_of(account)), now_s)
+        self._hot_spots = HotSpots(lambda account: maps.shard_of_slot(compute_slot(account)), now_s)
         self.failed = failed if failed is not None else loop.create_future()
-        self._stopping, self._grace_s, self._ends = asyncio.Event(), 0.0, AsyncExitStack()
-        with ExitStack() as opened:
+        self._stopping, self._grace_s, self._cleanups = asyncio.Event(), 0.0, AsyncExitStack()
+        with ExitStack() as resources:
             # Open the store, and create the Raft host and its runtime.
-            self._store = open_store(folder, maps, options.store)
-            opened.callback(self._close_store)
-            maps.remember_level(self._store.feature_level)
-            host = Host(maps.node, seed=secrets.randbits(64), settings=options.consensus)
+            self._store = open_store(directory, maps, options.store)
+            resources.callback(self._close_store)
+            maps.restore_feature_level(self._store.feature_level)
+            host = RaftHost(maps.node, seed=secrets.randbits(64), settings=options.consensus)
             metrics = NodeMetrics(options.registry)
-            metrics.native_core.set(not core.why_not)
+            metrics.native_core.set(not core.unavailable_reason)
             self._runtime = runtime = Runtime(self._store, host, options.consensus, metrics)
-            opened.callback(runtime.close)
+            resources.callback(runtime.close)
             # Create the components that communicate with peers.
             self._lag, self._space = LoopLag(), DiskSpace(options.reserve, lambda: host.full_peers)
-            self._space.look(self._store.disk_usage())
+            self._space.update(self._store.disk_usage())
             self._clocks = PeerClocks(self.wall_ms, self.now_s, lambda: len(maps.peers()))
             metrics.clock_skew.set_function(lambda: self._clocks.skew_ms() / 1000)
             self._streams = PeerStreams(
                 maps, options.credentials, runtime.submit, self._clocks, self._space
             )
-            throttle = Throttle(self._lag.lately_ms)
+            throttle = Throttle(self._lag.recent_lag_ms)
             self._snapshots = SnapshotSender(maps, runtime, options.credentials, throttle)
-            self._derive_again = DeriveAgain(
-                self, self._to_keep, Throttle(self._lag.lately_ms), metrics.derived_again
+            self._derive_again = Reparser(
+                self,
+                self._replicas_to_maintain,
+                Throttle(self._lag.recent_lag_ms),
+                metrics.rederived,
             )
-            self._channels = Channels(options.credentials)
+            self._channels = ChannelCache(options.credentials)
             self._positions = PositionExchange(maps, runtime, self._channels)
             # Open the replicas.
-            files = FileDamage(folder, maps, self._give_up)
-            self._store.on_damage(files.found)
-            rebuilds = quarantine.kept(folder) is not None
-            self._hosting = hosting = Hosting(maps, runtime, meta, rebuilds=rebuilds)
+            files = FileDamageHandler(directory, maps, self._abort)
+            self._store.on_damage(files.on_damage)
+            rebuilds = quarantine.read_reason(directory) is not None
+            self._hosting = hosting = ReplicaManager(maps, runtime, meta, rebuilds=rebuilds)
             try:
                 hosting.start()
             # The list of replicas is corrupt, not just one replica.
             except CorruptionError as error:
-                files.found(FileDamagedError(str(error)))
+                files.on_damage(FileDamagedError(str(error)))
                 raise
             # Create the components that detect and repair damage.
             self.digest_exchange = DigestExchange(maps, runtime, hosting, self._channels, metrics)
-            self._copies = Copies(folder)
-            self._repairs = Repairs(
-                folder, maps, runtime, hosting, self.digest_exchange, self._copies, files
+            self._copies = KeptCopies(directory)
+            self._repairs = RepairManager(
+                directory, maps, runtime, hosting, self.digest_exchange, self._copies, files
             )
             self._scrub = self._new_scrub(files)
-            self._ends.callback(opened.pop_all().close)
+            self._cleanups.callback(resources.pop_all().close)
 
-    def _new_scrub(self, files: FileDamage) -> Scrub:
+    def _new_scrub(self, files: FileDamageHandler) -> Scrub:
         options, replicas = self._options, self._runtime.replicas
         return Scrub(
             options.data_dir,
             self._store,
             bytes_per_s=options.scrub_bytes_per_s,
-            late_ms=self._lag.lately_ms,
-            file_damaged=files.found,
-            replica_damaged=self._repairs.damaged,
+            lag_ms=self._lag.recent_lag_ms,
+            file_damaged=files.on_damage,
+            replica_damaged=self._repairs.on_damaged,
             stopped=lambda: [group for group, each in replicas.items() if each.stopped],
-            written_again={options.data_dir / MAP_FILE: self.cluster.adopted},
+            rewriters={options.data_dir / MAP_FILE: self.cluster.mark_adopted},
         )
 
     # ---- lifecycle -------------------------------------------------------------------------------
 
-    async def start(self, extra: Sequence[Service] = ()) -> str:
+    async def start(self, extra: Sequence[BoundService] = ()) -> str:
         """Start serving, including the `extra` services, and return the listening address.
 
         Raises OSError if the port is in use, in which case everything is closed again.
@@ -221,10 +229,10 @@ class NodeServer:
             await self.stop(0.0)
             raise
 
-    async def _start(self, extra: Sequence[Service]) -> str:
+    async def _start(self, extra: Sequence[BoundService]) -> str:
         options, runtime = self._options, self._runtime
         server = self._new_server()
-        probed = await services.register(
+        health_service = await services.register(
             server, self, self.cluster, self._version, self._stopping, extra=extra
         )
         peers = self._add_node_services(server)
@@ -234,76 +242,87 @@ class NodeServer:
                 runtime, self._snapshots.metrics, self._space, self._lag, self._scrub, self._repairs
             )
         )
-        running = self._task(runtime.run(self._streams.send, self._snapshots.want), "runtime")
-        self._ends.push_async_callback(asyncio.wait, [running])
-        self._ends.push_async_callback(runtime.stop)
-        self._ends.push_async_callback(self._channels.close)
-        self._ends.push_async_callback(self._copies.close)
-        self._begin(self._snapshots.run(), "snapshots")
-        self._begin(self.digest_exchange.run(), "digests")
-        self._ends.push_async_callback(self._streams.stop)
+        running = self._create_task(
+            runtime.run(self._streams.send, self._snapshots.enqueue), "runtime"
+        )
+        self._cleanups.push_async_callback(asyncio.wait, [running])
+        self._cleanups.push_async_callback(runtime.stop)
+        self._cleanups.push_async_callback(self._channels.close)
+        self._cleanups.push_async_callback(self._copies.close)
+        self._start_task(self._snapshots.run(), "snapshots")
+        self._start_task(self.digest_exchange.run(), "digests")
+        self._cleanups.push_async_callback(self._streams.stop)
         await server.start()
-        self._ends.push_async_callback(self._end_calls, server, probed, peers)
+        self._cleanups.push_async_callback(self._end_calls, server, health_service, peers)
         self._streams.refresh()
-        self._begin(self._follow_map(), "map")
-        self._begin(self._lag.run(), "loop lag")
-        self._begin(hand_over_while_off(self._clocks, runtime.hand_over_all), "clock")
-        self._begin(
-            hand_over_while_full(self._space, self._store.disk_usage, runtime.hand_over_all), "disk"
+        self._start_task(self._follow_map(), "map")
+        self._start_task(self._lag.run(), "loop lag")
+        self._start_task(
+            transfer_leadership_while_skewed(self._clocks, runtime.transfer_all_leadership), "clock"
         )
-        self._begin(collect_garbage(self._space, self._store.collect_garbage), "garbage")
-        self._begin(self._scrub.run(), "scrub")
-        self._begin(self._repairs.run(), "repairs")
-        keeper = Housekeeper(
-            self._to_keep, now_s=self.now_s, stamp_ms=self.stamp_ms, settle=self.settle
+        self._start_task(
+            transfer_leadership_while_full(
+                self._space, self._store.disk_usage, runtime.transfer_all_leadership
+            ),
+            "disk",
         )
-        self._begin(keeper.run(), "housekeeper")
-        self._begin(self._derive_again.run(), "derive again")
+        self._start_task(collect_garbage(self._space, self._store.collect_garbage), "garbage")
+        self._start_task(self._scrub.run(), "scrub")
+        self._start_task(self._repairs.run(), "repairs")
+        housekeeper = Housekeeper(
+            self._replicas_to_maintain, now_s=self.now_s, stamp_ms=self.stamp_ms, settle=self.settle
+        )
+        self._start_task(housekeeper.run(), "housekeeper")
+        self._start_task(self._derive_again.run(), "derive again")
         return f"{options.listen_address.rpartition(':')[0]}:{port}"
 
     async def stop(self, grace_s: float) -> None:
         """Transfer leadership away, finish running calls within `grace_s`, then flush and close."""
         self._grace_s = grace_s
-        await self._ends.aclose()
+        await self._cleanups.aclose()
 
     def checks(self) -> Mapping[str, str]:
         """Return the readiness checks by name, each with its reason for failing or "" if it
         passes.
         """
-        there = list(self._runtime.replicas.values())
-        stopped = [str(each.group) for each in there if each.stopped]
-        lost = [str(each.group) for each in there if not each.leadership.leader]
-        behind = [str(each.group) for each in there if not (each.stopped or each.has_caught_up())]
-        hung_s = self._runtime.flush_waits_s
+        replicas = list(self._runtime.replicas.values())
+        stopped = [str(each.group) for each in replicas if each.stopped]
+        leaderless = [str(each.group) for each in replicas if not each.leadership.leader]
+        behind = [
+            str(each.group) for each in replicas if not (each.stopped or each.has_caught_up())
+        ]
+        hung_s = self._runtime.current_flush_s
         return {
             "serving": "shutting down" if self._stopping.is_set() else "",
-            "clock": "skewed against the clocks of its peers" if self._clocks.off else "",
+            "clock": "skewed against the clocks of its peers" if self._clocks.is_skewed else "",
             "disk": f"a flush has been running for {hung_s:.1f} s" if hung_s > FLUSH_HUNG_S else "",
             "replicas": f"the replica has stopped for shard {', '.join(stopped)}"
             if stopped
             else "",
-            "leaders": f"no leader is known for shard {', '.join(lost)}" if lost else "",
+            "leaders": f"no leader is known for shard {', '.join(leaderless)}"
+            if leaderless
+            else "",
             "data": f"still catching up on shard {', '.join(behind)}" if behind else "",
         }
 
-    def _begin(self, work: Coroutine[Any, Any, None], name: str) -> None:
+    def _start_task(self, work: Coroutine[Any, Any, None], name: str) -> None:
         """Start a background task that is cancelled when the node stops."""
-        self._ends.push_async_callback(_cancel, self._task(work, name))
+        self._cleanups.push_async_callback(_cancel, self._create_task(work, name))
 
-    def _task(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
+    def _create_task(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
         """Create a task that the node depends on, so that an error in it fails the node."""
         task = asyncio.create_task(work, name=name)
-        task.add_done_callback(self._on_end)
+        task.add_done_callback(self._on_task_done)
         return task
 
-    def _on_end(self, running: asyncio.Task[None]) -> None:
+    def _on_task_done(self, running: asyncio.Task[None]) -> None:
         if running.cancelled() or self.failed.done():
             return
         error = running.exception()
         if error is not None:
             self.failed.set_exception(error)
 
-    def _give_up(self, error: FileDamagedError) -> None:
+    def _abort(self, error: FileDamagedError) -> None:
         """Stop serving and fail the node because its store is damaged.
 
         Safe to call from any thread.
@@ -319,18 +338,20 @@ class NodeServer:
         self._event_loop.call_soon_threadsafe(end)
 
     async def _end_calls(
-        self, server: grpc.aio.Server, probed: health.aio.HealthServicer, peers: PeerService
+        self, server: grpc.aio.Server, health_service: health.aio.HealthServicer, peers: PeerService
     ) -> None:
-        turning = not self.failed.done()
-        if turning:
-            await self._runtime.retire(deadline_s=now_s() + HAND_OVER_S)
+        is_healthy = not self.failed.done()
+        if is_healthy:
+            await self._runtime.prepare_shutdown(deadline_s=now_s() + LEADERSHIP_TRANSFER_S)
         self._stopping.set()
-        await probed.enter_graceful_shutdown()  # All services report NOT_SERVING from here on.
+        await (
+            health_service.enter_graceful_shutdown()
+        )  # All services report NOT_SERVING from here on.
         stopping = asyncio.ensure_future(server.stop(self._grace_s))
-        if turning:
+        if is_healthy:
             # The new leaders commit the entries proposed here and report that on their streams, so
             # the peer streams are closed last.
-            await self._runtime.settled(deadline_s=now_s() + self._grace_s)
+            await self._runtime.wait_idle(deadline_s=now_s() + self._grace_s)
         peers.close()
         await stopping
 
@@ -348,13 +369,13 @@ class NodeServer:
         slow = SlowLog(options.slow_call_ms, "handler", self._lag.worst_within_ms)
         interceptor = Interceptor(
             AuditLog(options.audit_file).record,
-            Callers(options.caller_limits),
-            (calls.ended, slow.ended, self._hot_spots.ended),
-            (calls.stream_began,),
-            admission=Admission(CALLS_MAX, STREAMS_MAX),
+            CallerLimiter(options.caller_limits),
+            (calls.on_call_end, slow.on_call_end, self._hot_spots.ended),
+            (calls.on_stream_start,),
+            admission=AdmissionControl(CALLS_MAX, STREAMS_MAX),
         )
         return grpc.aio.server(
-            options=server_options(options.connections_max, PEER_OPTIONS),
+            options=build_server_options(options.connections_max, PEER_OPTIONS),
             interceptors=[interceptor],
         )
 
@@ -380,7 +401,7 @@ class NodeServer:
             repairs=self._repairs,
             version=self._version,
         )
-        audit = AuditService(self._store, self._scrub, self._repairs, self._lag.lately_ms)
+        audit = AuditService(self._store, self._scrub, self._repairs, self._lag.recent_lag_ms)
         recovery = RecoveryService(view, runtime, self._hosting, self._copies, self._version)
         inspection = InspectService(
             view, self._hot_spots, options.credentials, options.data_dir, options.account_key
@@ -389,7 +410,7 @@ class NodeServer:
         control_pb2_grpc.add_ControlServiceServicer_to_server(control, server)
         audit_service_pb2_grpc.add_AuditServiceServicer_to_server(audit, server)
         backup_service_pb2_grpc.add_BackupServiceServicer_to_server(
-            BackupService(self, runtime, self._lag.lately_ms), server
+            BackupService(self, runtime, self._lag.recent_lag_ms), server
         )
         recovery_service_pb2_grpc.add_RecoveryServiceServicer_to_server(recovery, server)
         inspect_service_pb2_grpc.add_InspectServiceServicer_to_server(inspection, server)
@@ -398,37 +419,37 @@ class NodeServer:
     async def _follow_map(self) -> None:
         """Update the local replicas and the peer streams whenever the cluster map changes."""
         hosting = self._hosting
-        removal = Removal(self.cluster, self._runtime, self.digest_exchange, self._copies)
+        removal = RemovalPolicy(self.cluster, self._runtime, self.digest_exchange, self._copies)
         # Starting at 0 forces one pass, because the map may have changed since startup.
         adopted = 0
         while True:
             await self.cluster.wait_newer(
-                adopted, REMOVAL_LOOK_S if hosting.staying else MAP_WAIT_S
+                adopted, REMOVAL_POLL_S if hosting.pending_removal else MAP_WAIT_S
             )
-            if self.cluster.epoch > adopted or hosting.staying:
+            if self.cluster.epoch > adopted or hosting.pending_removal:
                 adopted = self.cluster.epoch
                 self._streams.refresh()
-                await self._runtime.between_turns(lambda: hosting.adopt(removal.may_remove))
+                await self._runtime.run_between_steps(lambda: hosting.apply_map(removal.may_remove))
 
-    def _to_keep(self) -> Iterable[Replica]:
+    def _replicas_to_maintain(self) -> Iterable[Replica]:
         """Return the replicas to maintain, or none until a majority agrees with the local clock.
 
         Much of the maintenance is irreversible, so it must not run with a wrong time.
         """
-        return () if self._clocks.off or not self._clocks.agreed_ms() else self.replicas()
+        return () if self._clocks.is_skewed or not self._clocks.agreed_ms() else self.replicas()
 
     # ---- the interface for the handlers (services/base.py) ---------------------------------------
 
     @property
     def node_name(self) -> str:
         cluster = self.cluster
-        if self._named[0] != cluster.epoch:
+        if self._cached_name[0] != cluster.epoch:
             names = (each.name for each in cluster.peers() if each.node == cluster.node)
-            self._named = cluster.epoch, next(names)
-        return self._named[1]
+            self._cached_name = cluster.epoch, next(names)
+        return self._cached_name[1]
 
     def replica_for_account(self, account_id: str) -> Replica:
-        shard = self.cluster.shard_of_slot(slot_of(account_id))
+        shard = self.cluster.shard_of_slot(compute_slot(account_id))
         replica = self._runtime.replicas.get(shard)
         if replica is None:
             raise errors.StaleRouteError(
@@ -453,22 +474,24 @@ class NodeServer:
 
         A damaged body also schedules the repair of its replica.
         """
-        packed = self._store.body(group, index, ordinal)
+        encoded = self._store.body(group, index, ordinal)
         try:
-            if packed is not None:
-                bodies.check(packed)
+            if encoded is not None:
+                bodies.verify(encoded)
         except bodies.BodyCorruptError as error:
-            self._repairs.soon(group, f"body {index}-{ordinal} is damaged: {error}")
+            self._repairs.report_damage(group, f"body {index}-{ordinal} is damaged: {error}")
             return None
-        return packed
+        return encoded
 
-    def position(self, group: GroupId) -> Position | None:
-        return self._positions.own(group)
+    def position(self, group: GroupId) -> ReplicaPosition | None:
+        return self._positions.local_position(group)
 
     async def other_positions(
-        self, own: Position, group: GroupId, count: int, *, deadline_s: float
-    ) -> list[Position]:
-        return await self._positions.others(own, group, count, within_s=deadline_s - self.now_s())
+        self, own: ReplicaPosition, group: GroupId, count: int, *, deadline_s: float
+    ) -> list[ReplicaPosition]:
+        return await self._positions.query_others(
+            own, group, count, within_s=deadline_s - self.now_s()
+        )
 
     def policy(self) -> cluster_pb2.LevelPolicy:
         return self.cluster.current().policy

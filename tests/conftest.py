@@ -10,7 +10,7 @@ from mailraft.node.services import derive_again
 
 
 @pytest.fixture(autouse=True, scope="session")
-def no_deriving_again() -> None:
+def postpone_reparsing() -> None:
     """Postpone the background task that parses stored messages again.
 
     Five seconds after it starts, a node records in each log that no message needs to be parsed
@@ -20,9 +20,9 @@ def no_deriving_again() -> None:
 
 
 @pytest.fixture(autouse=True)
-def the_cores_agree():
+def compare_native_core():
     """Check every operation of the native core in this process against the Python reference."""
-    with both_cores.compared():
+    with both_cores.compare_with_python():
         yield
 
 

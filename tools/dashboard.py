@@ -16,8 +16,10 @@ class Panel:
     queries: dict[str, str]
 
 
-def _quantile(share: float, name: str, by: str) -> str:
-    return f"histogram_quantile({share}, sum by ({by}, le) (rate({name}_bucket[$__rate_interval])))"
+def _quantile(quantile: float, name: str, by: str) -> str:
+    return (
+        f"histogram_quantile({quantile}, sum by ({by}, le) (rate({name}_bucket[$__rate_interval])))"
+    )
 
 
 def _rate(name: str, by: str) -> str:
@@ -167,7 +169,7 @@ ROWS: dict[str, list[Panel]] = {
 }
 
 
-def queries() -> list[str]:
+def list_queries() -> list[str]:
     """Return every query of the dashboard, with Grafana's variables replaced for Prometheus."""
     return [
         query.replace("$__rate_interval", "1m")
@@ -177,24 +179,24 @@ def queries() -> list[str]:
     ]
 
 
-def dashboard() -> str:
+def render_dashboard() -> str:
     """Return the dashboard as Grafana JSON."""
     panels: list[dict[str, Any]] = []
     top = 0
     for title, row in ROWS.items():
-        place = {"x": 0, "y": top, "w": COLUMNS * WIDTH, "h": 1}
-        panels.append({"id": len(panels) + 1, "type": "row", "title": title, "gridPos": place})
+        position = {"x": 0, "y": top, "w": COLUMNS * WIDTH, "h": 1}
+        panels.append({"id": len(panels) + 1, "type": "row", "title": title, "gridPos": position})
         top += 1
         for at, each in enumerate(row):
-            place = {
+            position = {
                 "x": at % COLUMNS * WIDTH,
                 "y": top + at // COLUMNS * HEIGHT,
                 "w": WIDTH,
                 "h": HEIGHT,
             }
-            panels.append({"id": len(panels) + 1, "gridPos": place, **_timeseries(each)})
+            panels.append({"id": len(panels) + 1, "gridPos": position, **_render_panel(each)})
         top += -(-len(row) // COLUMNS) * HEIGHT
-    made = {
+    document = {
         "title": "mailraft",
         "uid": "mailraft",
         "schemaVersion": 39,
@@ -214,10 +216,10 @@ def dashboard() -> str:
         },
         "panels": panels,
     }
-    return json.dumps(made, indent=1) + "\n"
+    return json.dumps(document, indent=1) + "\n"
 
 
-def _timeseries(panel: Panel) -> dict[str, Any]:
+def _render_panel(panel: Panel) -> dict[str, Any]:
     source = {"type": "prometheus", "uid": "${datasource}"}
     return {
         "type": "timeseries",

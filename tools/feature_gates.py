@@ -26,7 +26,7 @@ STREAMS = ("mailraft/internal/v1/raft.proto", "mailraft/internal/v1/snapshot.pro
 ROOTS = (f"{INTERNAL}.Command", f"{INTERNAL}.MetaCommand", "mailraft.v1.ClusterMap")
 
 
-class Contract:
+class ProtoIndex:
     """An index of the messages, enums and internal RPCs in a compiled descriptor set."""
 
     def __init__(self, compiled: bytes) -> None:
@@ -35,17 +35,17 @@ class Contract:
         self.methods: set[str] = set()
         self.records: set[str] = set()
         # Responses are excluded, because callers ignore unknown fields.
-        self.told: set[str] = set()
+        self.received: set[str] = set()
         for file in FileDescriptorSet.FromString(compiled).file:
             self._add(file.package, file.message_type, file.enum_type)
             if file.package == INTERNAL:
                 names = {f"{INTERNAL}.{each.name}" for each in file.message_type}
                 self.records |= {each for each in names if each.endswith("Record")}
-                self.told |= names if file.name in STREAMS else set()
+                self.received |= names if file.name in STREAMS else set()
             for service in file.service if file.package == INTERNAL else ():
                 for method in service.method:
                     self.methods.add(f"{INTERNAL}.{service.name}.{method.name}")
-                    self.told.add(method.input_type[1:])
+                    self.received.add(method.input_type[1:])
 
     def _add(
         self,
@@ -59,27 +59,27 @@ class Contract:
             self.messages[name] = message
             self._add(name, message.nested_type, message.enum_type)
 
-    def reached(self) -> set[str]:
+    def find_reachable(self) -> set[str]:
         """Return the names of all messages and enums that nodes store or receive."""
-        waiting = [*ROOTS, *self.records, *self.told]
-        found: set[str] = set()
-        while waiting:
-            name = waiting.pop()
-            if name not in found:
-                found.add(name)
+        pending = [*ROOTS, *self.records, *self.received]
+        reachable: set[str] = set()
+        while pending:
+            name = pending.pop()
+            if name not in reachable:
+                reachable.add(name)
                 fields = self.messages[name].field if name in self.messages else ()
-                waiting += [each.type_name[1:] for each in fields if each.type_name]
-        return found
+                pending += [each.type_name[1:] for each in fields if each.type_name]
+        return reachable
 
 
-def new_names(before: Contract, now: Contract) -> Iterator[str]:
+def find_additions(before: ProtoIndex, now: ProtoIndex) -> Iterator[str]:
     """Yield the names of the additions that a node of the previous release could encounter.
 
     The fields of a new type are omitted, since the field or record that holds the type is reported.
     """
     yield from now.methods - before.methods
     yield from now.records - before.messages.keys()
-    for name in now.reached():
+    for name in now.find_reachable():
         if name in before.messages:
             known = {each.name for each in before.messages[name].field}
             fields = now.messages[name].field
@@ -92,13 +92,15 @@ def new_names(before: Contract, now: Contract) -> Iterator[str]:
 
 def main() -> int:
     """Print each addition that is neither gated nor exempted, and return 1 if there is any."""
-    with TemporaryDirectory() as folder:
-        version, compiled = protos.last_release(Path(folder))
+    with TemporaryDirectory() as directory:
+        version, compiled = protos.compile_last_release(Path(directory))
         if compiled is None:
             return 0
-        before = Contract(compiled.read_bytes())
-        now = Contract(protos.compiled(protos.PROTO, Path(folder) / "now.binpb").read_bytes())
-    missing = sorted(set(new_names(before, now)) - GATED.keys() - UNGATED.keys())
+        before = ProtoIndex(compiled.read_bytes())
+        now = ProtoIndex(
+            protos.compile_descriptors(protos.PROTO, Path(directory) / "now.binpb").read_bytes()
+        )
+    missing = sorted(set(find_additions(before, now)) - GATED.keys() - UNGATED.keys())
     for name in missing:
         print(f"{name} is new since {version}: add it to wire/feature_levels.py, either to")
         print("  GATED with its feature level, or to UNGATED with the reason why it needs none")

@@ -79,29 +79,31 @@ secret, because keys are stored in files.
 """
 
 Command = Any  # Typer bundles its own copy of Click, and does not export the types.
-Record = tuple[str, str]  # This is the name of an argument or option, and its help text.
+HelpRecord = tuple[str, str]  # This is the name of an argument or option, and its help text.
 
 
-def cli_page() -> str:
+def render_cli_page() -> str:
     """Return the content of docs/cli.md."""
-    found = list(commands())
-    records = Counter(record for _, *each in found for record in _records(*each))
+    all_commands = list(list_commands())
+    records = Counter(record for _, *each in all_commands for record in _records(*each))
     common = [record for record, count in records.most_common() if count >= COMMON_MIN]
     parts = [CLI, "## Exit statuses", _table(("status", "meaning"), _statuses())]
     parts += ["## Common options", COMMON_OPTIONS, _table(("option", "meaning"), map(_row, common))]
-    parts += [_command(path, command, context, common) for path, command, context in found]
+    parts += [
+        _render_command(path, command, context, common) for path, command, context in all_commands
+    ]
     return "\n\n".join(part.strip() for part in parts) + "\n"
 
 
-def configuration_page() -> str:
+def render_configuration_page() -> str:
     """Return the content of docs/configuration.md."""
-    every, servers = set(ProcessSettings.model_fields), set(ServerSettings.model_fields)
+    shared, servers = set(ProcessSettings.model_fields), set(ServerSettings.model_fields)
     chapters = (
-        ("Every process", NodeSettings, every),
-        ("Nodes and routers", NodeSettings, servers - every),
+        ("Every process", NodeSettings, shared),
+        ("Nodes and routers", NodeSettings, servers - shared),
         ("Node", NodeSettings, set(NodeSettings.model_fields) - servers),
         ("Router", RouterSettings, set(RouterSettings.model_fields) - servers),
-        ("Gateway", GatewaySettings, set(GatewaySettings.model_fields) - every),
+        ("Gateway", GatewaySettings, set(GatewaySettings.model_fields) - shared),
     )
     parts = [CONFIGURATION]
     headers = ("setting", "type", "default", "environment", "meaning")
@@ -111,41 +113,41 @@ def configuration_page() -> str:
     return "\n\n".join(part.strip() for part in parts) + "\n"
 
 
-def metrics_page_text() -> str:
+def render_metrics_page() -> str:
     """Return the content of docs/metrics.md."""
     headers = ("metric", "type", "meaning")
     parts = [metrics_page.PAGE.format(generated=GENERATED)]
-    for title, registry in zip(metrics_page.CHAPTERS, metrics_page.chapters(), strict=True):
+    for title, registry in zip(metrics_page.CHAPTERS, metrics_page.build_registries(), strict=True):
         rows = (
             (f"{name[:-1]}{{{labels.replace('`', '')}}}`" if labels else name, kind, meaning)
-            for name, kind, labels, meaning in metrics_page.table(registry)
+            for name, kind, labels, meaning in metrics_page.list_rows(registry)
         )
         parts += [f"## {title}", _table(headers, rows)]
     return "\n\n".join(part.strip() for part in parts) + "\n"
 
 
-def roles_page_text() -> str:
+def render_roles_page() -> str:
     """Return the content of docs/roles.md."""
     text = roles_page.PAGE.format(generated=GENERATED).strip()
     return f"{text}\n\n{_table(roles_page.HEADERS, roles_page.rows())}\n"
 
 
 PAGES: dict[str, Callable[[], str]] = {
-    "cli.md": cli_page,
-    "configuration.md": configuration_page,
-    "metrics.md": metrics_page_text,
-    "roles.md": roles_page_text,
-    "../deploy/observability/dashboard.json": dashboard.dashboard,
+    "cli.md": render_cli_page,
+    "configuration.md": render_configuration_page,
+    "metrics.md": render_metrics_page,
+    "roles.md": render_roles_page,
+    "../deploy/observability/dashboard.json": dashboard.render_dashboard,
 }
 
 
-def commands() -> Iterator[tuple[str, Command, Any]]:
+def list_commands() -> Iterator[tuple[str, Command, Any]]:
     """Yield the full name, the Click command and a context for every runnable CLI command."""
     root = typer.main.get_command(app)
-    yield from _below("mailraft", root, typer.Context(root, info_name="mailraft"))
+    yield from _walk_commands("mailraft", root, typer.Context(root, info_name="mailraft"))
 
 
-def examples(command: Command) -> list[str]:
+def list_examples(command: Command) -> list[str]:
     """Return the example command lines in a command's help text."""
     return [each.removeprefix(EXAMPLE) for each in _paragraphs(command) if each.startswith(EXAMPLE)]
 
@@ -159,67 +161,71 @@ def main(argv: list[str]) -> int:
         return 2
     stale = False
     for name, make in PAGES.items():
-        path, made = DOCS / name, make()
-        there = path.read_text("utf-8") if path.exists() else ""
-        if made == there:
+        path, generated = DOCS / name, make()
+        current = path.read_text("utf-8") if path.exists() else ""
+        if generated == current:
             continue
         if not argv:
-            path.write_text(made, "utf-8")
+            path.write_text(generated, "utf-8")
             print(f"wrote docs/{name}")
             continue
         stale = True
         titles = (f"docs/{name} (current)", f"docs/{name} (generated)")
         sys.stdout.writelines(
             difflib.unified_diff(
-                there.splitlines(keepends=True), made.splitlines(keepends=True), *titles
+                current.splitlines(keepends=True), generated.splitlines(keepends=True), *titles
             )
         )
     return int(stale)
 
 
-def _below(path: str, command: Command, context: Any) -> Iterator[tuple[str, Command, Any]]:
+def _walk_commands(path: str, command: Command, context: Any) -> Iterator[tuple[str, Command, Any]]:
     for name, each in getattr(command, "commands", {}).items():
         if not each.hidden:
-            below = typer.Context(each, parent=context, info_name=name)
-            yield from _below(f"{path} {name}", each, below)
+            child_context = typer.Context(each, parent=context, info_name=name)
+            yield from _walk_commands(f"{path} {name}", each, child_context)
     if not hasattr(command, "commands") or command.invoke_without_command:
         yield path, command, context
 
 
-def _command(path: str, command: Command, context: Any, common: Container[Record]) -> str:
+def _render_command(
+    path: str, command: Command, context: Any, common: Container[HelpRecord]
+) -> str:
     text = _paragraphs(command)[0]
-    typed = "\n".join(f"    {line}" for line in examples(command) if line != path)
+    example_lines = "\n".join(f"    {line}" for line in list_examples(command) if line != path)
     records = _records(command, context)
     own = "\n".join("- {} {}".format(*_row(each)) for each in records if each not in common)
     names = [_name(each) for each in records if each in common]
     names = [each for each in names if each not in IMPLIED]
-    takes = f"Common options: {', '.join(names)}." if names else ""
-    return "\n\n".join(part for part in (f"## {path}", text, typed, own, takes) if part)
+    common_line = f"Common options: {', '.join(names)}." if names else ""
+    return "\n\n".join(
+        part for part in (f"## {path}", text, example_lines, own, common_line) if part
+    )
 
 
 def _paragraphs(command: Command) -> list[str]:
     return [" ".join(each.split()) for each in (command.help or "").split("\n\n")]
 
 
-def _records(command: Command, context: Any) -> list[Record]:
+def _records(command: Command, context: Any) -> list[HelpRecord]:
     """Return the name and help text of each argument and option of a command."""
     return [each for each in (one.get_help_record(context) for one in command.params) if each]
 
 
-def _name(record: Record) -> str:
+def _name(record: HelpRecord) -> str:
     """Return the long name of an option, without its value, formatted as code."""
     return f"`{record[0].rpartition(', ')[2].partition(' ')[0]}`"
 
 
-def _row(record: Record) -> tuple[str, str]:
+def _row(record: HelpRecord) -> tuple[str, str]:
     """Return an option's name and description, with its default, range and variable in
     parentheses.
     """
     name, text = record
     meaning, *notes = re.split(r"\]?  \[", text.removesuffix("]") if "  [" in text else text)
     is_option = name.startswith("-")
-    shown = _KIND.sub(lambda kind: VALUES[kind[1]] if is_option else "", name)
-    return f"`{shown}`", f"{meaning} ({'; '.join(notes)})" if notes else meaning
+    label = _KIND.sub(lambda kind: VALUES[kind[1]] if is_option else "", name)
+    return f"`{label}`", f"{meaning} ({'; '.join(notes)})" if notes else meaning
 
 
 def _statuses() -> Iterator[tuple[str, str]]:
@@ -250,9 +256,12 @@ def _type(field: dict[str, Any], definitions: dict[str, Any]) -> str:
     if "enum" in field:
         return ", ".join(f"`{each}`" for each in field["enum"])
     words = "path" if field.get("format") == "path" else field["type"]
-    least, most = field.get("minimum"), field.get("maximum", field.get("exclusiveMaximum", 0) - 1)
-    if least is not None:
-        words += f" from {least}" if most < 0 else f" from {least} to {most}"
+    minimum, maximum = (
+        field.get("minimum"),
+        field.get("maximum", field.get("exclusiveMaximum", 0) - 1),
+    )
+    if minimum is not None:
+        words += f" from {minimum}" if maximum < 0 else f" from {minimum} to {maximum}"
     return f"{words} matching `{field['pattern']}`" if "pattern" in field else words
 
 

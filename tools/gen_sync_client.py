@@ -47,7 +47,7 @@ MORE_REPLACEMENTS = [
 FIXES = ["check", "--select", "I,UP028", "--fix", "--unsafe-fixes", "--quiet"]
 
 
-def target_of(source: Path) -> Path:
+def get_target_path(source: Path) -> Path:
     """Return the path of the file that is generated from a source file."""
     return CLIENT / "sync" / source.name
 
@@ -61,25 +61,25 @@ def generate(text: str, source: Path = SOURCE) -> str:
     header = HEADER.format(title=title, source=source.name)
     text = text[opening.end() :]
     for pattern, replacement in REPLACEMENTS:
-        text, found = re.subn(pattern, replacement, text, flags=re.DOTALL)
-        if not found and source == SOURCE:
+        text, count = re.subn(pattern, replacement, text, flags=re.DOTALL)
+        if not count and source == SOURCE:
             raise SystemExit(f"{pattern!r} does not occur in {source.name}: update REPLACEMENTS")
     for pattern, replacement in MORE_REPLACEMENTS if source != SOURCE else ():
         text = re.sub(pattern, replacement, text)
-    if left := re.search(r"\basync\b|\bawait\b|\baio\b", text):
+    if leftover := re.search(r"\basync\b|\bawait\b|\baio\b", text):
         raise SystemExit(
-            f"{left[0]!r} remains in the generated code: add a pattern to REPLACEMENTS"
+            f"{leftover[0]!r} remains in the generated code: add a pattern to REPLACEMENTS"
         )
     text = header + text
     for command in (FIXES, ["format", "--quiet"]):
-        done = subprocess.run(
-            [RUFF, *command, "--stdin-filename", target_of(source), "-"],
+        process = subprocess.run(
+            [RUFF, *command, "--stdin-filename", get_target_path(source), "-"],
             input=text,
             capture_output=True,
             text=True,
             check=True,
         )
-        text = done.stdout
+        text = process.stdout
     return text
 
 
@@ -92,17 +92,17 @@ def main(argv: list[str]) -> int:
 
 
 def _run(source: Path, *, check: bool) -> int:
-    target = target_of(source)
-    made = generate(source.read_text("utf-8"), source)
-    found = target.read_text("utf-8") if target.exists() else ""
-    if made == found:
+    target = get_target_path(source)
+    generated = generate(source.read_text("utf-8"), source)
+    current = target.read_text("utf-8") if target.exists() else ""
+    if generated == current:
         return 0
     if not check:
-        target.write_text(made, "utf-8")
+        target.write_text(generated, "utf-8")
         print(f"wrote client/sync/{target.name}")
         return 0
     diff = difflib.unified_diff(
-        found.splitlines(), made.splitlines(), "current file", "generated file", lineterm=""
+        current.splitlines(), generated.splitlines(), "current file", "generated file", lineterm=""
     )
     print("\n".join(diff))
     print(

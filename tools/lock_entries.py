@@ -20,41 +20,43 @@ _ENTRY = re.compile(
 )
 
 
-def entries(lock: str, names: Iterable[str]) -> str:
+def select_entries(lock: str, names: Iterable[str]) -> str:
     """Return the lock file entries of the named packages. Raise KeyError if one is not pinned."""
-    found = {
+    entries_by_name = {
         match["name"].lower(): match[0].removesuffix(match["via"])
         for match in _ENTRY.finditer(lock)
     }
-    return "".join(found[name] for name in names)
+    return "".join(entries_by_name[name] for name in names)
 
 
-def needed(lock: str, pyproject: str, extras: Iterable[str]) -> list[str]:
+def find_required(lock: str, pyproject: str, extras: Iterable[str]) -> list[str]:
     """Return the names of all pinned packages that mailraft needs with the given extras.
 
     The lock file's "via" comments do not record extras, so the result may have a few extra
     packages.
     """
     project = tomllib.loads(pyproject)["project"]
-    wanted, taken = {_name(each) for each in project["dependencies"]}, set[str]()
+    wanted, previous = {_parse_name(each) for each in project["dependencies"]}, set[str]()
     extras = list(extras)
     while extras:
         for each in project["optional-dependencies"][extras.pop()]:
-            if _name(each) == project["name"]:
+            if _parse_name(each) == project["name"]:
                 extras += re.findall(r"[\w-]+", each.partition("[")[2])
             else:
-                wanted.add(_name(each))
-    users = {
+                wanted.add(_parse_name(each))
+    dependents = {
         match["name"].lower(): set(re.findall(r"[\w.-]+", match["via"]))
         for match in _ENTRY.finditer(lock)
     }
-    while wanted != taken:
-        taken = wanted
-        wanted = taken | {name for name, of in users.items() if of & taken}
+    while wanted != previous:
+        previous = wanted
+        wanted = previous | {
+            name for name, required_by in dependents.items() if required_by & previous
+        }
     return sorted(wanted)
 
 
-def _name(requirement: str) -> str:
+def _parse_name(requirement: str) -> str:
     return re.split(r"[^\w.-]", requirement, maxsplit=1)[0].lower()
 
 
@@ -63,8 +65,8 @@ def main(arguments: list[str]) -> None:
     lock = LOCK.read_text("utf-8")
     names = arguments
     if arguments[:1] == ["--extras"]:
-        names = needed(lock, PYPROJECT.read_text("utf-8"), arguments[1:])
-    print(entries(lock, names), end="")
+        names = find_required(lock, PYPROJECT.read_text("utf-8"), arguments[1:])
+    print(select_entries(lock, names), end="")
 
 
 if __name__ == "__main__":

@@ -12,12 +12,12 @@ from mailraft.node.common.metrics import NodeMetrics
 from mailraft.node.common.throttle import LoopLag
 from mailraft.node.engine.backend import DiskUsage
 from mailraft.node.peers.snapshot_sender import SnapshotMetrics
-from mailraft.node.repair.repairs import RepairFigures
+from mailraft.node.repair.repairs import RepairCounters
 from mailraft.node.repair.scrub import ScrubState
-from mailraft.router.aio.batching import LaneCounts
+from mailraft.router.aio.batching import BatchCounts
 from mailraft.router.aio.collector import DispatchCollector
-from mailraft.router.core.hedging import Hedging
-from mailraft.router.core.retries import Retries
+from mailraft.router.core.hedging import HedgingPolicy
+from mailraft.router.core.retries import RetryState
 from mailraft.wire.server.rpc_metrics import RpcMetrics
 
 PAGE = """\
@@ -39,7 +39,7 @@ CHAPTERS = (
 )
 
 
-def chapters() -> list[CollectorRegistry]:
+def build_registries() -> list[CollectorRegistry]:
     """Return one registry per section of CHAPTERS, with the metrics of that section."""
     calls, node, router, gateway, client = (CollectorRegistry() for _ in CHAPTERS)
     RpcMetrics(calls)
@@ -50,33 +50,35 @@ def chapters() -> list[CollectorRegistry]:
     runtime: Any = SimpleNamespace(host=None, store=store, replicas={})
     space, lag = cast("Any", SimpleNamespace(full=False)), LoopLag()
     scrub: Any = SimpleNamespace(state=ScrubState(), running=False)
-    repairs: Any = SimpleNamespace(figures=RepairFigures(), waiting=list, fetching=list, kept="")
+    repairs: Any = SimpleNamespace(figures=RepairCounters(), waiting=list, fetching=list, kept="")
     node.register(NodeCollector(runtime, SnapshotMetrics(), space, lag, scrub, repairs))
-    dispatcher = cast("Any", _dispatcher())
+    dispatcher = cast("Any", _fake_dispatcher())
     router.register(DispatchCollector(lambda: dispatcher))
     client.register(DispatchCollector(lambda: dispatcher, "mailraft_client"))
     return [calls, node, router, gateway, client]
 
 
-def _dispatcher() -> SimpleNamespace:
-    balancer = SimpleNamespace(retries=Retries(), hedging=Hedging(), stale_routes=0)
+def _fake_dispatcher() -> SimpleNamespace:
+    balancer = SimpleNamespace(retries=RetryState(), hedging=HedgingPolicy(), stale_routes=0)
     return SimpleNamespace(
         nodes=SimpleNamespace(balancer=balancer),
         table=SimpleNamespace(epoch=0),
-        lanes=SimpleNamespace(counts=LaneCounts()),
+        lanes=SimpleNamespace(counts=BatchCounts()),
     )
 
 
-def names() -> set[str]:
+def list_series_names() -> set[str]:
     """Return every time series name that a PromQL query may use."""
-    return {sample for registry in chapters() for row in _rows(registry) for sample in row[0]}
+    return {
+        sample for registry in build_registries() for row in _rows(registry) for sample in row[0]
+    }
 
 
-def table(registry: CollectorRegistry) -> Iterator[tuple[str, ...]]:
+def list_rows(registry: CollectorRegistry) -> Iterator[tuple[str, ...]]:
     """Yield the name, type, labels and description of each metric in a registry."""
     for samples, kind, labels, meaning in _rows(registry):
-        shown = ", ".join(f"`{label}`" for label in labels)
-        yield f"`{samples[0]}`", kind, shown, meaning
+        label_list = ", ".join(f"`{label}`" for label in labels)
+        yield f"`{samples[0]}`", kind, label_list, meaning
 
 
 def _rows(registry: CollectorRegistry) -> Iterable[tuple[list[str], str, list[str], str]]:
@@ -89,5 +91,7 @@ def _rows(registry: CollectorRegistry) -> Iterable[tuple[list[str], str, list[st
 
 def _labels(registry: CollectorRegistry, metric: Any) -> list[str]:
     # For a stored metric, as opposed to one built at scrape time, the collector has the labels.
-    known = metric if hasattr(metric, "_labelnames") else registry._names_to_collectors[metric.name]
-    return list(getattr(known, "_labelnames", ()))
+    source = (
+        metric if hasattr(metric, "_labelnames") else registry._names_to_collectors[metric.name]
+    )
+    return list(getattr(source, "_labelnames", ()))

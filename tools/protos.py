@@ -18,7 +18,7 @@ from pathlib import Path
 
 import google.rpc
 
-from releases import CHANGELOG, last_released
+from releases import CHANGELOG, find_last_release
 
 ROOT = Path(__file__).parent.parent
 PROTO = ROOT / "proto"
@@ -43,12 +43,12 @@ def main(argv: list[str]) -> int:
 
 def generate() -> int:
     """Write the protobuf stubs, and remove those whose .proto file no longer exists."""
-    with tempfile.TemporaryDirectory() as folder:
-        made = _stubs_made_in(Path(folder))
-    for name in _stubs_found() - made.keys():
+    with tempfile.TemporaryDirectory() as directory:
+        generated = _generate_stubs(Path(directory))
+    for name in _list_stubs() - generated.keys():
         (PROTO / name).unlink()
         print(f"removed proto/{name}")
-    for name, content in sorted(made.items()):
+    for name, content in sorted(generated.items()):
         target = PROTO / name
         if not target.exists() or target.read_bytes() != content:
             target.write_bytes(content)
@@ -58,20 +58,22 @@ def generate() -> int:
 
 def check() -> int:
     """Compare the committed stubs with freshly generated ones, and return 1 if they differ."""
-    with tempfile.TemporaryDirectory() as folder:
-        made = _stubs_made_in(Path(folder))
-    found = _stubs_found()
+    with tempfile.TemporaryDirectory() as directory:
+        generated = _generate_stubs(Path(directory))
+    existing = _list_stubs()
     differing = [
         name
-        for name in sorted(made.keys() | found)
-        if name not in made or name not in found or (PROTO / name).read_bytes() != made[name]
+        for name in sorted(generated.keys() | existing)
+        if name not in generated
+        or name not in existing
+        or (PROTO / name).read_bytes() != generated[name]
     ]
     for name in differing:
-        now = (PROTO / name).read_text("utf-8") if name in found else ""
+        now = (PROTO / name).read_text("utf-8") if name in existing else ""
         sys.stdout.writelines(
             difflib.unified_diff(
                 now.splitlines(keepends=True),
-                made.get(name, b"").decode().splitlines(keepends=True),
+                generated.get(name, b"").decode().splitlines(keepends=True),
                 f"proto/{name} (current)",
                 f"proto/{name} (generated)",
             )
@@ -83,30 +85,30 @@ def check() -> int:
 
 def lint() -> int:
     """Check the .proto files against the lint rules in proto/buf.yaml."""
-    with tempfile.TemporaryDirectory() as folder:
-        return _buf("lint", compiled(PROTO, Path(folder) / "now.binpb"))
+    with tempfile.TemporaryDirectory() as directory:
+        return _run_buf("lint", compile_descriptors(PROTO, Path(directory) / "now.binpb"))
 
 
 def breaking() -> int:
     """Check that the .proto files are compatible with the peers and stored data of the last
     release.
     """
-    with tempfile.TemporaryDirectory() as folder:
-        version, before = last_release(Path(folder))
+    with tempfile.TemporaryDirectory() as directory:
+        version, before = compile_last_release(Path(directory))
         if before is None:
             return 0
-        now = compiled(PROTO, Path(folder) / "now.binpb")
+        now = compile_descriptors(PROTO, Path(directory) / "now.binpb")
         print(f"against {version}")
-        return _buf("breaking", now, "--against", str(before), "--against-config", str(_RULES))
+        return _run_buf("breaking", now, "--against", str(before), "--against-config", str(_RULES))
 
 
-def last_release(folder: Path) -> tuple[str, Path | None]:
+def compile_last_release(directory: Path) -> tuple[str, Path | None]:
     """Compile the .proto files of the last release, and return its version and descriptor set.
 
     The descriptor set is written into `directory`. Raises SystemExit if git lacks the release's
     commit.
     """
-    release = last_released(CHANGELOG.read_text("utf-8"))
+    release = find_last_release(CHANGELOG.read_text("utf-8"))
     if release is None:
         print("skipped: CHANGELOG.md records no released commit yet")
         return "", None
@@ -119,24 +121,24 @@ def last_release(folder: Path) -> tuple[str, Path | None]:
         reason = archive.stderr.decode().strip()
         raise SystemExit(f"cannot read release {release.version} from git: {reason}")
     # The tarfile module has a safe extraction filter only from Python 3.11.4.
-    subprocess.run(["tar", "-x", "-C", str(folder)], input=archive.stdout, check=True)
-    return release.version, compiled(folder / "proto", folder / "before.binpb")
+    subprocess.run(["tar", "-x", "-C", str(directory)], input=archive.stdout, check=True)
+    return release.version, compile_descriptors(directory / "proto", directory / "before.binpb")
 
 
 _RULES = PROTO / "buf.yaml"
 
 
-def _buf(command: str, contract: Path, *options: str) -> int:
+def _run_buf(command: str, descriptor_set: Path, *options: str) -> int:
     # The descriptor set includes third-party imports, which --path excludes from the checks.
-    arguments = [str(BIN / "buf"), command, str(contract), "--config", str(_RULES), *options]
+    arguments = [str(BIN / "buf"), command, str(descriptor_set), "--config", str(_RULES), *options]
     return subprocess.run([*arguments, "--path", "mailraft"], check=False).returncode
 
 
-def compiled(source: Path, target: Path) -> Path:
+def compile_descriptors(source: Path, target: Path) -> Path:
     """Compile all .proto files in `source` into one descriptor set with source positions for
     buf.
     """
-    _protoc(
+    _run_protoc(
         source,
         "--include_imports",
         "--include_source_info",
@@ -145,32 +147,32 @@ def compiled(source: Path, target: Path) -> Path:
     return target
 
 
-def _stubs_made_in(folder: Path) -> dict[str, bytes]:
-    _protoc(
+def _generate_stubs(directory: Path) -> dict[str, bytes]:
+    _run_protoc(
         PROTO,
-        f"--python_out={folder}",
-        f"--grpc_python_out={folder}",
-        f"--mypy_out=quiet:{folder}",
-        f"--mypy_grpc_out=quiet:{folder}",
+        f"--python_out={directory}",
+        f"--grpc_python_out={directory}",
+        f"--mypy_out=quiet:{directory}",
+        f"--mypy_grpc_out=quiet:{directory}",
         f"--plugin=protoc-gen-mypy={BIN / 'protoc-gen-mypy'}",
         f"--plugin=protoc-gen-mypy_grpc={BIN / 'protoc-gen-mypy_grpc'}",
     )
-    files = [path for path in folder.rglob("*") if path.is_file()]
-    return {path.relative_to(folder).as_posix(): path.read_bytes() for path in files}
+    files = [path for path in directory.rglob("*") if path.is_file()]
+    return {path.relative_to(directory).as_posix(): path.read_bytes() for path in files}
 
 
-def _stubs_found() -> set[str]:
+def _list_stubs() -> set[str]:
     paths = [path for pattern in STUB_PATTERNS for path in PROTO.rglob(pattern)]
     return {path.relative_to(PROTO).as_posix() for path in paths}
 
 
-def _protoc(source: Path, *options: str) -> None:
+def _run_protoc(source: Path, *options: str) -> None:
     names = sorted(path.relative_to(source).as_posix() for path in source.rglob("*.proto"))
     includes = [f"-I{source}", f"-I{SITE_PACKAGES}"]
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", "grpc_tools.protoc", *includes, *options, *names], check=False
     )
-    if done.returncode != 0:
+    if result.returncode != 0:
         raise SystemExit(f"protoc failed on {source}")
 
 

@@ -26,25 +26,25 @@ class Release:
     commit: str | None
 
 
-def releases(changelog: str) -> list[Release]:
+def parse_releases(changelog: str) -> list[Release]:
     """Return all releases that a changelog marks, newest first.
 
     Raises ValueError if a marker has neither a full commit hash nor the placeholder.
     """
-    found = []
+    result = []
     for mark in _MARK.finditer(changelog):
         commit = mark["commit"]
         if commit != PENDING and not _COMMIT.fullmatch(commit):
             raise ValueError(f"release {mark['version']}: {commit!r} is not a full commit hash")
-        found.append(Release(mark["version"], None if commit == PENDING else commit))
-    return found
+        result.append(Release(mark["version"], None if commit == PENDING else commit))
+    return result
 
 
-def last_released(changelog: str) -> Release | None:
+def find_last_release(changelog: str) -> Release | None:
     """Return the newest release whose commit is recorded, or None."""
-    return next((release for release in releases(changelog) if release.commit), None)
+    return next((release for release in parse_releases(changelog) if release.commit), None)
 
 
 if __name__ == "__main__":
-    for release in releases(CHANGELOG.read_text("utf-8")):
+    for release in parse_releases(CHANGELOG.read_text("utf-8")):
         print(release.version, release.commit or PENDING)

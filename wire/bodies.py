@@ -41,7 +41,7 @@ class _Compressors(threading.local):
 
     def __init__(self) -> None:
         text = zstandard.ZstdCompressionDict(
-            mail_dictionary(), dict_type=zstandard.DICT_TYPE_RAWCONTENT
+            load_mail_dictionary(), dict_type=zstandard.DICT_TYPE_RAWCONTENT
         )
         text.precompute_compress(level=DICTIONARY_LEVEL)
         # Both tuples are indexed by dictionary number.
@@ -56,7 +56,7 @@ class _Compressors(threading.local):
 
 
 @cache
-def mail_dictionary() -> bytes:
+def load_mail_dictionary() -> bytes:
     """Return the content of the zstd dictionary that has the number MAIL_DICTIONARY."""
     text = Path(__file__).with_name("mail_dictionary_1.txt").read_bytes()
     return text.replace(b"\n", b"\r\n")
@@ -69,7 +69,7 @@ class BodyCorruptError(Exception):
     """A message body failed its checksum, size or format check."""
 
 
-def dictionary_at(feature_level: int) -> int:
+def max_dictionary_for_level(feature_level: int) -> int:
     """Return the highest compression dictionary that every server supports at a feature level.
 
     Pass 0 if the feature level is unknown.
@@ -77,11 +77,11 @@ def dictionary_at(feature_level: int) -> int:
     return MAIL_DICTIONARY if feature_level >= feature_levels.MAIL_DICTIONARY else NO_DICTIONARY
 
 
-def suited(known: int, size_bytes: int) -> int:
+def choose_dictionary(max_dictionary: int, size_bytes: int) -> int:
     """Choose the compression dictionary for a body of this size, up to dictionary
     `max_dictionary`.
     """
-    return known if size_bytes <= MAIL_DICTIONARY_BYTES_MAX else NO_DICTIONARY
+    return max_dictionary if size_bytes <= MAIL_DICTIONARY_BYTES_MAX else NO_DICTIONARY
 
 
 def compress(raw: bytes, dictionary: int = NO_DICTIONARY) -> bytes:
@@ -89,23 +89,23 @@ def compress(raw: bytes, dictionary: int = NO_DICTIONARY) -> bytes:
     return _zstd.compress[dictionary](raw)
 
 
-def pack(raw: bytes, dictionary: int = NO_DICTIONARY) -> bytes:
+def encode(raw: bytes, dictionary: int = NO_DICTIONARY) -> bytes:
     """Encode a message in the storage format, compressing it if that makes it smaller."""
     compressed = _zstd.compress[dictionary](raw)
     if len(compressed) < len(raw):
-        return _frame(_ZSTD + dictionary, compressed)
-    return _frame(_IDENTITY, raw)
+        return _add_header(_ZSTD + dictionary, compressed)
+    return _add_header(_IDENTITY, raw)
 
 
-def pack_zstd(compressed: bytes, dictionary: int = NO_DICTIONARY) -> bytes:
+def encode_zstd(compressed: bytes, dictionary: int = NO_DICTIONARY) -> bytes:
     """Wrap a client's zstd frame in the storage format without compressing it again.
 
     The caller must first verify the frame with `decompress`.
     """
-    return _frame(_ZSTD + dictionary, compressed)
+    return _add_header(_ZSTD + dictionary, compressed)
 
 
-def open_zstd(compressed: bytes, size_bytes: int, dictionary: int = NO_DICTIONARY) -> bytes:
+def decompress(compressed: bytes, size_bytes: int, dictionary: int = NO_DICTIONARY) -> bytes:
     """Decompress a zstd frame, producing no more than `size_bytes` of output.
 
     Raises BodyCorruptError if the frame is invalid or does not hold exactly `size_bytes`.
@@ -130,42 +130,46 @@ def open_zstd(compressed: bytes, size_bytes: int, dictionary: int = NO_DICTIONAR
     return raw
 
 
-def unpack(packed: bytes, size_bytes: int) -> bytes:
+def decode(stored: bytes, size_bytes: int) -> bytes:
     """Decode a stored body into the raw message. Raise BodyCorruptError if it is corrupt."""
-    codec, payload = check(packed)
+    codec, payload = verify(stored)
     if codec != _IDENTITY:
-        return open_zstd(payload, size_bytes, codec - _ZSTD)
+        return decompress(payload, size_bytes, codec - _ZSTD)
     if len(payload) != size_bytes:
         raise BodyCorruptError(f"the body holds {len(payload)} bytes, expected {size_bytes}")
     return payload
 
 
-def zstd_payload(packed: bytes, known: int = NO_DICTIONARY) -> tuple[bytes, int] | None:
+def extract_zstd_frame(
+    stored: bytes, max_dictionary: int = NO_DICTIONARY
+) -> tuple[bytes, int] | None:
     """Return the zstd frame and dictionary number of a stored body, without decompressing it.
 
     Returns None if the body is uncompressed or needs a dictionary above `max_dictionary`.
     """
-    codec, payload = check(packed)
-    if codec == _IDENTITY or codec - _ZSTD > known:
+    codec, payload = verify(stored)
+    if codec == _IDENTITY or codec - _ZSTD > max_dictionary:
         return None
     return payload, codec - _ZSTD
 
 
-def _frame(codec: int, payload: bytes) -> bytes:
+def _add_header(codec: int, payload: bytes) -> bytes:
     return _HEADER.pack(_FORMAT, codec, 0, 0, google_crc32c.value(payload)) + payload
 
 
-def check(packed: bytes) -> tuple[int, bytes]:
+def verify(stored: bytes) -> tuple[int, bytes]:
     """Verify the header and checksum of a stored body, and return its codec and payload.
 
     The payload is not decompressed. Raises BodyCorruptError if the body is corrupt.
     """
-    if len(packed) < HEADER_BYTES:
+    if len(stored) < HEADER_BYTES:
         raise BodyCorruptError("body is shorter than its header")
-    form, codec, cipher, _, checksum = _HEADER.unpack_from(packed)
-    payload = packed[HEADER_BYTES:]
+    format_version, codec, cipher, _, checksum = _HEADER.unpack_from(stored)
+    payload = stored[HEADER_BYTES:]
     if google_crc32c.value(payload) != checksum:
         raise BodyCorruptError("body checksum does not match")
-    if form != _FORMAT or codec > _ZSTD + MAIL_DICTIONARY or cipher:
-        raise BodyCorruptError(f"unknown body format {form}, codec {codec}, cipher {cipher}")
+    if format_version != _FORMAT or codec > _ZSTD + MAIL_DICTIONARY or cipher:
+        raise BodyCorruptError(
+            f"unknown body format {format_version}, codec {codec}, cipher {cipher}"
+        )
     return codec, payload

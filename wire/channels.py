@@ -13,7 +13,7 @@ from mailraft.wire.credentials import AnyCredentials, Options, open_channel
 CALLS_END_S = 60.0
 
 
-class Channels:
+class ChannelCache:
     """A cache of open gRPC channels by address.
 
     Look up the channel before each call instead of keeping it, because channels are replaced when
@@ -23,17 +23,19 @@ class Channels:
     def __init__(self, credentials: AnyCredentials, options: Options = ()) -> None:
         self._credentials, self._options = credentials, options
         self._channels: dict[str, grpc.aio.Channel] = {}
-        self._stamp = credentials.stamp()
+        self._file_version = credentials.file_version()
         self._closing: set[asyncio.Task[None]] = set()
 
-    def to(self, address: str) -> grpc.aio.Channel:
+    def get(self, address: str) -> grpc.aio.Channel:
         """Return the channel to an address, opening it if necessary.
 
         Raises InsecureAddressError for a plaintext connection to a non-loopback address.
         """
-        stamp = self._credentials.stamp()
-        if stamp and stamp != self._stamp:  # The certificate files have changed.
-            self._stamp = stamp
+        file_version = self._credentials.file_version()
+        if (
+            file_version and file_version != self._file_version
+        ):  # The certificate files have changed.
+            self._file_version = file_version
             for old in self._channels.values():
                 task = asyncio.create_task(old.close(CALLS_END_S))
                 self._closing.add(task)
@@ -45,14 +47,14 @@ class Channels:
             self._channels[address] = channel
         return channel
 
-    async def keep(self, addresses: Iterable[str]) -> None:
+    async def retain(self, addresses: Iterable[str]) -> None:
         """Close the channels to all addresses except the given ones."""
-        gone = self._channels.keys() - set(addresses)
-        await asyncio.gather(*(self._channels.pop(address).close(None) for address in gone))
+        unused = self._channels.keys() - set(addresses)
+        await asyncio.gather(*(self._channels.pop(address).close(None) for address in unused))
 
     async def close(self) -> None:
         """Close all channels immediately."""
-        await self.keep(())
+        await self.retain(())
         for task in tuple(self._closing):
             task.cancel()
         await asyncio.gather(*self._closing, return_exceptions=True)

@@ -22,7 +22,7 @@ from mailraft.wire import limits
 
 TARGET_NAME = "mailraft"
 # This margin above the largest message covers the framing and the trailers of an error.
-MESSAGE_ROOM_BYTES = 64 * 1024
+MESSAGE_OVERHEAD_BYTES = 64 * 1024
 
 # A host that fails silently is detected after KEEPALIVE_MS + KEEPALIVE_TIMEOUT_MS.
 KEEPALIVE_MS = 10_000
@@ -50,8 +50,8 @@ PING_STRIKES_MAX = 2
 Options = Sequence[tuple[str, int | str]]
 
 _MESSAGE_SIZES: Options = (
-    ("grpc.max_receive_message_length", limits.RPC_MAX_BYTES + MESSAGE_ROOM_BYTES),
-    ("grpc.max_send_message_length", limits.RPC_MAX_BYTES + MESSAGE_ROOM_BYTES),
+    ("grpc.max_receive_message_length", limits.RPC_MAX_BYTES + MESSAGE_OVERHEAD_BYTES),
+    ("grpc.max_send_message_length", limits.RPC_MAX_BYTES + MESSAGE_OVERHEAD_BYTES),
     ("grpc.max_metadata_size", METADATA_MAX_BYTES),
     # By default, gRPC randomly rejects metadata between the soft limit and the absolute limit.
     ("grpc.absolute_max_metadata_size", METADATA_MAX_BYTES),
@@ -113,10 +113,10 @@ class CannotListenError(OSError):
 class Credentials:
     """A TLS identity: the certificate and key called `name` in a certificate directory."""
 
-    folder: Path | str
+    directory: Path | str
     name: str
 
-    def channel(self) -> grpc.ChannelCredentials:
+    def to_channel_credentials(self) -> grpc.ChannelCredentials:
         """Return client credentials that present this certificate and trust only ca.pem.
 
         During a rotation, ca.pem may hold two certificate authorities.
@@ -124,47 +124,47 @@ class Credentials:
         authority, certificate, key = self._read()
         return grpc.ssl_channel_credentials(authority, key, certificate)
 
-    def server(self) -> grpc.ServerCredentials:
+    def to_server_credentials(self) -> grpc.ServerCredentials:
         """Return mutual TLS server credentials that require a client certificate signed by ca.pem.
 
         Changed certificate files take effect with the next connection. While the files are
         unreadable or are being changed, the previous certificates stay in use.
         """
-        stamp = self.stamp()
-        first = self._configuration()
+        loaded_version = self.file_version()
+        initial = self._load_configuration()
 
         # gRPC calls this on its own thread.
-        def newer() -> grpc.ServerCertificateConfiguration | None:
-            nonlocal stamp
-            found = self.stamp()
-            if not found or found == stamp:
+        def reload_if_changed() -> grpc.ServerCertificateConfiguration | None:
+            nonlocal loaded_version
+            current_version = self.file_version()
+            if not current_version or current_version == loaded_version:
                 return None
             try:
-                configuration = self._configuration()
+                configuration = self._load_configuration()
             except OSError:
                 return None
-            if self.stamp() != found:
+            if self.file_version() != current_version:
                 return None
-            stamp = found
+            loaded_version = current_version
             return configuration
 
         return grpc.dynamic_ssl_server_credentials(
-            first,
-            newer,  # type: ignore[arg-type]  # None keeps the current certificates.
+            initial,
+            reload_if_changed,  # type: ignore[arg-type]  # None keeps the current certificates.
             require_client_authentication=True,
         )
 
-    def stamp(self) -> tuple[tuple[int, int], ...]:
+    def file_version(self) -> tuple[tuple[int, int], ...]:
         """Return a value that changes when a certificate file changes, or () if a file is
         missing.
         """
         try:
-            found = [path.stat() for path in self.paths()]
+            stats = [path.stat() for path in self.paths()]
         except OSError:
             return ()
-        return tuple((each.st_ino, each.st_mtime_ns) for each in found)
+        return tuple((each.st_ino, each.st_mtime_ns) for each in stats)
 
-    def _configuration(self) -> grpc.ServerCertificateConfiguration:
+    def _load_configuration(self) -> grpc.ServerCertificateConfiguration:
         authority, certificate, key = self._read()
         return grpc.ssl_server_certificate_configuration([(key, certificate)], authority)
 
@@ -176,8 +176,8 @@ class Credentials:
         """Return the paths of the CA certificate, this identity's certificate and its private
         key.
         """
-        folder = Path(self.folder)
-        return folder / "ca.pem", folder / f"{self.name}.pem", folder / f"{self.name}.key"
+        directory = Path(self.directory)
+        return directory / "ca.pem", directory / f"{self.name}.pem", directory / f"{self.name}.key"
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,7 +187,7 @@ class Insecure:
     They are limited to loopback addresses.
     """
 
-    def stamp(self) -> tuple[()]:
+    def file_version(self) -> tuple[()]:
         """Return a constant file version, because plaintext connections use no certificate
         files.
         """
@@ -221,13 +221,15 @@ def _open(library: Any, address: str, credentials: AnyCredentials, options: Opti
         _check_loopback(address)
         return library.insecure_channel(address, _merge(CHANNEL_OPTIONS, options))
     merged = _merge(_SECURE_CHANNEL_OPTIONS, options)
-    return library.secure_channel(address, credentials.channel(), merged)
+    return library.secure_channel(address, credentials.to_channel_credentials(), merged)
 
 
-def server_options(connections_max: int, more: Options = ()) -> list[tuple[str, int | str]]:
+def build_server_options(
+    connections_max: int, overrides: Options = ()
+) -> list[tuple[str, int | str]]:
     """Return SERVER_OPTIONS with a connection limit and the given overrides applied."""
-    accepted = ("grpc.max_allowed_incoming_connections", connections_max)
-    return _merge(SERVER_OPTIONS, [accepted, *more])
+    connection_limit = ("grpc.max_allowed_incoming_connections", connections_max)
+    return _merge(SERVER_OPTIONS, [connection_limit, *overrides])
 
 
 def add_port(
@@ -240,14 +242,16 @@ def add_port(
     The server should have been created with SERVER_OPTIONS. Raises InsecureAddressError for
     plaintext on a non-loopback address, and CannotListenError if the address cannot be bound.
     """
-    shown = None
+    server_credentials = None
     if isinstance(credentials, Insecure):
         _check_loopback(address)
     else:
-        shown = credentials.server()
+        server_credentials = credentials.to_server_credentials()
     try:
         port = (
-            server.add_secure_port(address, shown) if shown else server.add_insecure_port(address)
+            server.add_secure_port(address, server_credentials)
+            if server_credentials
+            else server.add_insecure_port(address)
         )
     except RuntimeError as error:  # gRPC raises RuntimeError if it cannot bind the address.
         raise CannotListenError(f"cannot listen on {address}") from error
@@ -262,9 +266,9 @@ _SECURE_CHANNEL_OPTIONS: Options = (
 )
 
 
-def _merge(base: Options, more: Options) -> list[tuple[str, int | str]]:
+def _merge(base: Options, overrides: Options) -> list[tuple[str, int | str]]:
     """Merge two lists of gRPC options. For the same name, the later value takes precedence."""
-    return list(dict([*base, *more]).items())
+    return list(dict([*base, *overrides]).items())
 
 
 def _check_loopback(address: str) -> None:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from mailraft.wire import limits
 
-MARGIN_S, MARGIN_SHARE = 0.1, 0.05
+MARGIN_S, MARGIN_FRACTION = 0.1, 0.05
 
 
-def passed_on(remaining_s: float | None) -> float:
+def compute_time_budget(remaining_s: float | None) -> float:
     """Return how long a server may spend on a call whose caller will wait `remaining_s` seconds.
 
     None means that the caller set no deadline. The result leaves a margin, so that the caller
@@ -16,5 +16,5 @@ def passed_on(remaining_s: float | None) -> float:
     """
     if remaining_s is None:
         remaining_s = limits.DEADLINE_DEFAULT_MS / 1000
-    margin_s = min(MARGIN_S, remaining_s * MARGIN_SHARE)
+    margin_s = min(MARGIN_S, remaining_s * MARGIN_FRACTION)
     return min(remaining_s - margin_s, limits.DEADLINE_MAX_MS / 1000)

@@ -63,8 +63,10 @@ class MailraftError(Exception):
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
         if "reason" in cls.__dict__:
-            taken = _by_reason.setdefault(cls.reason, cls)
-            assert taken is cls, f"{cls.__name__} and {taken.__name__} have the same reason"
+            registered = _by_reason.setdefault(cls.reason, cls)
+            assert registered is cls, (
+                f"{cls.__name__} and {registered.__name__} have the same reason"
+            )
         elif "code" in cls.__dict__:
             _by_code[cls.code] = cls
 
@@ -107,15 +109,15 @@ class MailraftError(Exception):
         if self.detail is not None:
             details.append(self.detail)
         if self.fields:
-            details.append(_bad_request(self.fields))
+            details.append(_build_bad_request(self.fields))
         if self.retry_after_ms is not None:
             delay = duration_pb2.Duration()
             delay.FromMilliseconds(self.retry_after_ms)
             details.append(error_details_pb2.RetryInfo(retry_delay=delay))
         for detail in details:
-            packed = any_pb2.Any()
-            packed.Pack(detail)
-            status.details.append(packed)
+            any_detail = any_pb2.Any()
+            any_detail.Pack(detail)
+            status.details.append(any_detail)
         return status
 
     def trailing_metadata(self) -> tuple[tuple[str, str | bytes], ...]:
@@ -151,13 +153,13 @@ def by_reason(
     Metadata entries that are named like fields of the reason's detail message are copied into the
     detail. If this release does not know the reason, `code` (a google.rpc.Code) selects the class.
     """
-    kind = _by_reason.get(number)
-    if kind is None:
-        return _of_code(_CODES.get(code, grpc.StatusCode.UNKNOWN), message, retry_after_ms)
+    error_class = _by_reason.get(number)
+    if error_class is None:
+        return _from_code(_CODES.get(code, grpc.StatusCode.UNKNOWN), message, retry_after_ms)
     texts = {name: str(value) for name, value in (metadata or {}).items()}
-    return kind(
+    return error_class(
         message,
-        detail=_detail_from(kind, metadata or {}),
+        detail=_build_detail(error_class, metadata or {}),
         metadata=texts,
         retry_after_ms=retry_after_ms,
     )
@@ -165,17 +167,17 @@ def by_reason(
 
 def from_status(status: status_pb2.Status) -> MailraftError:
     """Convert a google.rpc.Status to an exception. An unknown reason gets the class of its code."""
-    info, fields, retry_after_ms = _standard_details(status.details)
-    kind = None
+    info, fields, retry_after_ms = _parse_standard_details(status.details)
+    error_class = None
     if info is not None and info.domain == DOMAIN:
-        kind = _by_reason.get(_NUMBERS.get(_PREFIX + info.reason, -1))
-    if kind is None:
+        error_class = _by_reason.get(_NUMBERS.get(_PREFIX + info.reason, -1))
+    if error_class is None:
         code = _CODES.get(status.code, grpc.StatusCode.UNKNOWN)
-        error = _of_code(code, status.message, retry_after_ms)
+        error = _from_code(code, status.message, retry_after_ms)
     else:
-        error = kind(
+        error = error_class(
             status.message,
-            detail=_typed_detail(kind, status.details),
+            detail=_parse_reason_detail(error_class, status.details),
             fields=fields,
             metadata=info.metadata if info is not None else None,
             retry_after_ms=retry_after_ms,
@@ -197,10 +199,10 @@ def from_rpc_error(error: grpc.RpcError) -> MailraftError:
                 return from_status(status_pb2.Status.FromString(value))
             except DecodeError:
                 break
-    return _of_code(call.code() or grpc.StatusCode.UNKNOWN, call.details() or "")
+    return _from_code(call.code() or grpc.StatusCode.UNKNOWN, call.details() or "")
 
 
-def _of_code(
+def _from_code(
     code: grpc.StatusCode, message: str, retry_after_ms: int | None = None
 ) -> MailraftError:
     error = _by_code.get(code, MailraftError)(message, retry_after_ms=retry_after_ms)
@@ -208,49 +210,51 @@ def _of_code(
     return error
 
 
-def _bad_request(fields: Mapping[str, str]) -> error_details_pb2.BadRequest:
+def _build_bad_request(fields: Mapping[str, str]) -> error_details_pb2.BadRequest:
     return error_details_pb2.BadRequest(
         field_violations=[
-            error_details_pb2.BadRequest.FieldViolation(field=field, description=what)
-            for field, what in list(fields.items())[:FIELDS_MAX]
+            error_details_pb2.BadRequest.FieldViolation(field=field, description=description)
+            for field, description in list(fields.items())[:FIELDS_MAX]
         ]
     )
 
 
-def _standard_details(
+def _parse_standard_details(
     details: Iterable[any_pb2.Any],
 ) -> tuple[error_details_pb2.ErrorInfo | None, dict[str, str], int | None]:
     info: error_details_pb2.ErrorInfo | None = None
     fields: dict[str, str] = {}
     retry_after_ms: int | None = None
-    for packed in details:
-        if packed.TypeName() == error_details_pb2.ErrorInfo.DESCRIPTOR.full_name:
-            info = error_details_pb2.ErrorInfo.FromString(packed.value)
-        elif packed.TypeName() == error_details_pb2.BadRequest.DESCRIPTOR.full_name:
-            bad = error_details_pb2.BadRequest.FromString(packed.value)
+    for any_detail in details:
+        if any_detail.TypeName() == error_details_pb2.ErrorInfo.DESCRIPTOR.full_name:
+            info = error_details_pb2.ErrorInfo.FromString(any_detail.value)
+        elif any_detail.TypeName() == error_details_pb2.BadRequest.DESCRIPTOR.full_name:
+            bad = error_details_pb2.BadRequest.FromString(any_detail.value)
             fields = {each.field: each.description for each in bad.field_violations}
-        elif packed.TypeName() == error_details_pb2.RetryInfo.DESCRIPTOR.full_name:
-            retry = error_details_pb2.RetryInfo.FromString(packed.value)
+        elif any_detail.TypeName() == error_details_pb2.RetryInfo.DESCRIPTOR.full_name:
+            retry = error_details_pb2.RetryInfo.FromString(any_detail.value)
             retry_after_ms = retry.retry_delay.ToMilliseconds()
     return info, fields, retry_after_ms
 
 
-def _typed_detail(kind: type[MailraftError], details: Iterable[any_pb2.Any]) -> Message | None:
-    for packed in details:
+def _parse_reason_detail(
+    error_class: type[MailraftError], details: Iterable[any_pb2.Any]
+) -> Message | None:
+    for any_detail in details:
         if (
-            kind.detail_type is not None
-            and packed.TypeName() == kind.detail_type.DESCRIPTOR.full_name
+            error_class.detail_type is not None
+            and any_detail.TypeName() == error_class.detail_type.DESCRIPTOR.full_name
         ):
-            return kind.detail_type.FromString(packed.value)
+            return error_class.detail_type.FromString(any_detail.value)
     return None
 
 
-def _detail_from(kind: type[MailraftError], values: Mapping[str, object]) -> Message | None:
-    if kind.detail_type is None:
+def _build_detail(error_class: type[MailraftError], values: Mapping[str, object]) -> Message | None:
+    if error_class.detail_type is None:
         return None
-    detail = kind.detail_type()
+    detail = error_class.detail_type()
     filled = False
-    for field in kind.detail_type.DESCRIPTOR.fields:
+    for field in error_class.detail_type.DESCRIPTOR.fields:
         if field.name in values and not field.is_repeated:
             text = str(values[field.name])
             is_text = field.cpp_type == field.CPPTYPE_STRING

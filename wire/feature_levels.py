@@ -133,7 +133,7 @@ def level_of(command: Message, names: Iterable[str] = ()) -> int:
     `names` lists the full names of fields that the command refers to by name, as an update mask
     does.
     """
-    return max((_level(command), *(GATED.get(name, FIRST) for name in names)))
+    return max((_compute_message_level(command), *(GATED.get(name, FIRST) for name in names)))
 
 
 def check(command: object, enabled: int, names: Iterable[str] = ()) -> None:
@@ -160,47 +160,48 @@ def version_of(level: int) -> str:
     return VERSIONS.get(level, f"the version with feature level {level}")
 
 
-def _level(message: Message) -> int:
-    if not _may_hold(message.DESCRIPTOR):
+def _compute_message_level(message: Message) -> int:
+    if not _may_contain_gated(message.DESCRIPTOR):
         return FIRST
-    found = FIRST
+    level = FIRST
     for field, value in message.ListFields():
-        found = max(found, GATED.get(field.full_name, FIRST))
+        level = max(level, GATED.get(field.full_name, FIRST))
         values = value if field.is_repeated else (value,)
         if field.message_type is not None:
-            found = max(found, *map(_level, values), FIRST)
+            level = max(level, *map(_compute_message_level, values), FIRST)
         elif field.enum_type is not None:
-            found = max(found, *(_enum_level(field.enum_type, each) for each in values), FIRST)
-    return found
+            level = max(level, *(_get_enum_level(field.enum_type, each) for each in values), FIRST)
+    return level
 
 
-def _enum_level(kind: EnumDescriptor, number: int) -> int:
+def _get_enum_level(kind: EnumDescriptor, number: int) -> int:
     value = kind.values_by_number.get(number)
     return FIRST if value is None else GATED.get(f"{kind.full_name}.{value.name}", FIRST)
 
 
 @functools.cache
-def _may_hold(kind: Descriptor) -> bool:
+def _may_contain_gated(kind: Descriptor) -> bool:
     """Return whether a message type can contain a gated field, so that others need no scan."""
     return any(
-        field.full_name in GATED or (field.enum_type is not None and _gated_values(field.enum_type))
+        field.full_name in GATED
+        or (field.enum_type is not None and _has_gated_values(field.enum_type))
         for each in reachable(kind)
         for field in each.fields
     )
 
 
-def _gated_values(kind: EnumDescriptor) -> bool:
+def _has_gated_values(kind: EnumDescriptor) -> bool:
     return any(f"{kind.full_name}.{value.name}" in GATED for value in kind.values)
 
 
 def reachable(kind: Descriptor) -> list[Descriptor]:
     """Return a message type and all message types that it can contain, each once."""
-    found, waiting = {kind.full_name: kind}, [kind]
-    while waiting:
-        for field in waiting.pop().fields:
+    types, pending = {kind.full_name: kind}, [kind]
+    while pending:
+        for field in pending.pop().fields:
             assert isinstance(field, FieldDescriptor)
             inner = field.message_type
-            if inner is not None and inner.full_name not in found:
-                found[inner.full_name] = inner
-                waiting.append(inner)
-    return list(found.values())
+            if inner is not None and inner.full_name not in types:
+                types[inner.full_name] = inner
+                pending.append(inner)
+    return list(types.values())

@@ -13,12 +13,12 @@ EPOCH_KEY = "x-mailraft-epoch"
 
 # Printable ASCII is not escaped, except for %, which starts an escape, and spaces, which gRPC
 # strips from both ends.
-_PLAIN = "".join(sorted(set(string.punctuation) - {"%"}))
+_UNESCAPED = "".join(sorted(set(string.punctuation) - {"%"}))
 
 
 def encode_account(account_id: str) -> str:
     """Percent-encode an account ID as the value of the metadata key x-mailraft-account."""
-    return quote(account_id, safe=_PLAIN)
+    return quote(account_id, safe=_UNESCAPED)
 
 
 def decode_account(value: str) -> str:
@@ -27,7 +27,9 @@ def decode_account(value: str) -> str:
 
 
 def check_account(
-    sent: Iterable[tuple[str, str | bytes]] | None, account_id: str | None, field: str = ACCOUNT_KEY
+    metadata: Iterable[tuple[str, str | bytes]] | None,
+    account_id: str | None,
+    field: str = ACCOUNT_KEY,
 ) -> None:
     """Raise BadFieldError if x-mailraft-account differs from the account of the request.
 
@@ -35,13 +37,15 @@ def check_account(
     `account_id` is None for a request that covers several accounts. `field` is the field name to
     report in the error.
     """
-    for key, value in sent or ():
+    for key, value in metadata or ():
         if key != ACCOUNT_KEY:
             continue
         try:
-            named = decode_account(value if isinstance(value, str) else value.decode())
+            header_account = decode_account(value if isinstance(value, str) else value.decode())
         except ValueError:
-            named = None
-        if named is None or named != account_id:
-            what = f"{ACCOUNT_KEY} must equal account_id, and must be absent in multi-account calls"
-            raise errors.BadFieldError(what, fields={field: what})
+            header_account = None
+        if header_account is None or header_account != account_id:
+            reason = (
+                f"{ACCOUNT_KEY} must equal account_id, and must be absent in multi-account calls"
+            )
+            raise errors.BadFieldError(reason, fields={field: reason})

@@ -17,11 +17,11 @@ from mailraft.wire.tracing import TRACEPARENT_KEY, Attributes
 
 # A longer traceparent is invalid in every version of the format, and is not parsed.
 TRACEPARENT_MAX_CHARS = 128
-_FORMAT = TraceContextTextMapPropagator()
+_PROPAGATOR = TraceContextTextMapPropagator()
 # By OpenTelemetry's gRPC conventions, a client span fails with any code other than OK, but a server
 # span fails only with the codes below. The other codes are correct responses to bad requests.
-_RPC: Attributes = {"rpc.system.name": "grpc"}
-_FAULTS_OF_SERVERS = frozenset(
+_RPC_ATTRIBUTES: Attributes = {"rpc.system.name": "grpc"}
+_SERVER_ERROR_CODES = frozenset(
     {"UNKNOWN", "DEADLINE_EXCEEDED", "UNIMPLEMENTED", "INTERNAL", "UNAVAILABLE", "DATA_LOSS"}
 )
 
@@ -34,77 +34,79 @@ class Tracer:
 
     @contextmanager
     def span(
-        self, name: str, attributes: Attributes | None, parent: str, *, calls: bool = False
+        self, name: str, attributes: Attributes | None, parent: str, *, is_client: bool = False
     ) -> Iterator[None]:
         """Run a block within a new span.
 
         If `parent` is the traceparent of a remote caller, the span is a server span. Otherwise it
         is a client span if `is_client` is true, and an internal span if not.
         """
-        kind = SpanKind.SERVER if parent else SpanKind.CLIENT if calls else SpanKind.INTERNAL
+        kind = SpanKind.SERVER if parent else SpanKind.CLIENT if is_client else SpanKind.INTERNAL
         with self._tracer.start_as_current_span(
             name,
-            _context(parent) if parent else None,
+            _parse_traceparent(parent) if parent else None,
             kind,
-            {**_RPC, **(attributes or {})} if kind is not SpanKind.INTERNAL else attributes,
+            {**_RPC_ATTRIBUTES, **(attributes or {})}
+            if kind is not SpanKind.INTERNAL
+            else attributes,
             record_exception=False,
             set_status_on_exception=False,
-        ) as begun:
+        ) as span:
             try:
                 yield
             except BaseException as error:
-                _fail(begun, kind, error)
+                _record_failure(span, kind, error)
                 raise
 
     def traceparent(self) -> str:
         current = trace.get_current_span()
-        return _told(current) if current.get_span_context().is_valid else ""
+        return _format_traceparent(current) if current.get_span_context().is_valid else ""
 
-    def recorded(self) -> str:
+    def recorded_traceparent(self) -> str:
         current = trace.get_current_span()
-        return _told(current) if current.is_recording() else ""
+        return _format_traceparent(current) if current.is_recording() else ""
 
-    def past(
+    def record_finished_span(
         self,
         parent: str,
         name: str,
-        began_ago_s: float,
+        started_ago_s: float,
         ended_ago_s: float,
         attributes: Attributes | None,
     ) -> str:
         now_ns = time.time_ns()
-        made = self._tracer.start_span(
+        span = self._tracer.start_span(
             name,
-            _context(parent),
+            _parse_traceparent(parent),
             attributes=attributes,
-            start_time=now_ns - int(began_ago_s * 1e9),
+            start_time=now_ns - int(started_ago_s * 1e9),
         )
-        made.end(now_ns - int(ended_ago_s * 1e9))
-        return _told(made)
+        span.end(now_ns - int(ended_ago_s * 1e9))
+        return _format_traceparent(span)
 
 
-def _fail(span: trace.Span, kind: SpanKind, error: BaseException) -> None:
+def _record_failure(span: trace.Span, kind: SpanKind, error: BaseException) -> None:
     """Mark a span as failed. Only the error type is recorded, as the text may name an account."""
     code = "CANCELLED" if isinstance(error, asyncio.CancelledError) else ""
     if isinstance(error, MailraftError):
         code = error.code.name
     if code and kind is not SpanKind.INTERNAL:
         span.set_attribute("rpc.response.status_code", code)
-    if code and kind is SpanKind.SERVER and code not in _FAULTS_OF_SERVERS:
+    if code and kind is SpanKind.SERVER and code not in _SERVER_ERROR_CODES:
         return
     span.set_attribute("error.type", code or type(error).__name__)
     span.set_status(trace.StatusCode.ERROR)
 
 
-def _context(parent: str) -> Context:
+def _parse_traceparent(parent: str) -> Context:
     """Convert a traceparent to a context.
 
     An invalid value gives an empty context and a new trace.
     """
     usable = len(parent) <= TRACEPARENT_MAX_CHARS
-    return _FORMAT.extract({TRACEPARENT_KEY: parent} if usable else {}, Context())
+    return _PROPAGATOR.extract({TRACEPARENT_KEY: parent} if usable else {}, Context())
 
 
-def _told(span: trace.Span) -> str:
-    it = span.get_span_context()
-    return f"00-{it.trace_id:032x}-{it.span_id:016x}-{it.trace_flags:02x}"
+def _format_traceparent(span: trace.Span) -> str:
+    context = span.get_span_context()
+    return f"00-{context.trace_id:032x}-{context.span_id:016x}-{context.trace_flags:02x}"

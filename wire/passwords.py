@@ -20,7 +20,7 @@ from mailraft.wire.password_schemes.verifier import Verifier
 
 PASSWORD_MAX_BYTES: Final = 1_024
 # These are OWASP's minimum parameters for Argon2id, which use 19 MiB of memory.
-MEMORY_KIB, PASSES, LANES = 19_456, 2, 1
+MEMORY_KIB, PASSES, PARALLELISM = 19_456, 2, 1
 
 _PREFIX = re.compile(r"\{([\w-]{1,20})(?:\.(\w{1,20}))?\}(.*)", re.DOTALL | re.ASCII)
 _LEVEL_3_CRYPTS: Final = (
@@ -30,16 +30,16 @@ _CRYPTS: Final = (*_LEVEL_3_CRYPTS, "MD5-CRYPT", "DES-CRYPT")
 _PLAINTEXT: Final = ("PLAIN", "CLEAR", "CLEARTEXT", "PLAIN-TRUNC")
 SCHEMES: Final = (*_CRYPTS, *digests.SCHEMES, *iterated.SCHEMES, "DIGEST-MD5")
 
-Check = Callable[[bytes], bool]
+PasswordChecker = Callable[[bytes], bool]
 
 
-def hashed(password: str) -> str:
+def hash_password(password: str) -> str:
     """Hash a password with Argon2id. Raise ValueError if it is empty or too long."""
     derive = argon2.Argon2id(
         salt=os.urandom(16),
         length=32,
         iterations=PASSES,
-        lanes=LANES,  # private-word: fixed
+        lanes=PARALLELISM,  # private-word: fixed
         memory_cost=MEMORY_KIB,
     )
     return "{ARGON2ID}" + derive.derive_phc_encoded(_encode(password))
@@ -50,7 +50,7 @@ def matches(stored: str, password: str) -> bool:
     return _parse(stored).verify(_encode(password))
 
 
-def check_of(stored: str) -> Check:
+def create_checker(stored: str) -> PasswordChecker:
     """Return a function that verifies passwords against a hash.
 
     Raise ValueError if it is invalid.
@@ -88,7 +88,7 @@ def from_dovecot(field: str, user: str) -> str:
         raise ValueError("unknown password encoding: use HEX, B64 or BASE64")
     if scheme in _PLAINTEXT:
         text = _decode_text(encoding, data)
-        return hashed(_strip_length(text) if scheme == "PLAIN-TRUNC" else text)
+        return hash_password(_strip_length(text) if scheme == "PLAIN-TRUNC" else text)
     stored = field.rstrip()
     if scheme == "DIGEST-MD5":
         stored += f":{user}"

@@ -22,7 +22,7 @@ import google_crc32c
 import xxhash
 
 from mailraft.wire import errors
-from mailraft.wire.varints import UINT64_MAX, varint, varints
+from mailraft.wire.varints import UINT64_MAX, decode_varints, encode_varint
 
 TOKEN_MAX_CHARS = 1_024
 _VERSION = "1"
@@ -36,7 +36,7 @@ _DIGITS = "0123456789abcdefghijklmnopqrstuv"
 _PAIRS = [high + low for high in _DIGITS for low in _DIGITS]
 
 
-class State(NamedTuple):
+class StateToken(NamedTuple):
     """An account's state: its incarnation, its MODSEQ, and a position within that MODSEQ's
     changes.
     """
@@ -51,56 +51,56 @@ class State(NamedTuple):
         return self.restore_epoch, self.creation_index
 
     @property
-    def end(self) -> State:
+    def end(self) -> StateToken:
         """The state of this incarnation after its deletion.
 
         It sorts above all other states of this incarnation, and below those of every later one.
         """
-        return State(*self.incarnation, UINT64_MAX)
+        return StateToken(*self.incarnation, UINT64_MAX)
 
     @property
-    def ended(self) -> bool:
+    def is_end(self) -> bool:
         """Whether this is the final state of a deleted incarnation."""
         return self.modseq == UINT64_MAX
 
 
-def encode_state(state: State) -> str:
-    body = b"".join(map(_varint, state))
-    return _VERSION + _base64(body + _CHECK.pack(google_crc32c.value(body) & 0xFFFF))
+def encode_state(state: StateToken) -> str:
+    body = b"".join(map(_encode_varint, state))
+    return _VERSION + _encode_base64(body + _CHECK.pack(google_crc32c.value(body) & 0xFFFF))
 
 
 @functools.lru_cache(maxsize=4096)  # The same small numbers and account values recur often.
-def _varint(number: int) -> bytes:
+def _encode_varint(number: int) -> bytes:
     if not 0 <= number <= UINT64_MAX:
         raise ValueError(f"not an unsigned 64-bit number: {number}")
-    return varint(number)
+    return encode_varint(number)
 
 
-def decode_state(token: str) -> State:
+def decode_state(token: str) -> StateToken:
     """Decode a state token. Raise ValueError if `encode_state` did not produce it."""
-    body = _open(token, "state")
+    body = _decode_token(token, "state")
     body, check = body[: -_CHECK.size], body[-_CHECK.size :]
     if check != _CHECK.pack(google_crc32c.value(body) & 0xFFFF):
         raise ValueError(f"invalid state token: {token!r}")
-    numbers = varints(body)
+    numbers = decode_varints(body)
     if len(numbers) != 4:
         raise ValueError(f"invalid state token: {token!r}")
-    return State(*numbers)
+    return StateToken(*numbers)
 
 
-def etag(state: State) -> str:
+def encode_etag(state: StateToken) -> str:
     """Encode the state of an object's last change as an etag."""
     return _ETAG + encode_state(state)
 
 
-def decode_etag(text: str) -> State:
+def decode_etag(text: str) -> StateToken:
     """Decode an etag into a state. Raise ValueError if it is invalid."""
     return decode_state(text.removeprefix(_ETAG))
 
 
 def encode_incarnation(restore_epoch: int, creation_index: int) -> str:
     """Encode an account's incarnation as an opaque token."""
-    return _INCARNATION + encode_state(State(restore_epoch, creation_index, 0))
+    return _INCARNATION + encode_state(StateToken(restore_epoch, creation_index, 0))
 
 
 @functools.lru_cache(maxsize=4096)  # A connection sends the same token with every call.
@@ -114,72 +114,72 @@ def decode_incarnation(text: str) -> tuple[int, int]:
 # ---- Object IDs ----------------------------------------------------------------------------------
 
 
-def mailbox_id(number: int) -> str:
-    return "F" + _base32(number)
+def format_mailbox_id(number: int) -> str:
+    return "F" + _encode_base32(number)
 
 
 def parse_mailbox_id(text: str) -> int:
     """Return the number in a mailbox ID. Raise ValueError if the text is not a mailbox ID."""
-    return _number(text, "F", "mailbox")
+    return _parse_id(text, "F", "mailbox")
 
 
-def message_id(number: int) -> str:
-    return "M" + _base32(number)
+def format_message_id(number: int) -> str:
+    return "M" + _encode_base32(number)
 
 
 def parse_message_id(text: str) -> int:
-    return _number(text, "M", "message")
+    return _parse_id(text, "M", "message")
 
 
-def thread_id(number: int) -> str:
-    return "T" + _base32(number)
+def format_thread_id(number: int) -> str:
+    return "T" + _encode_base32(number)
 
 
 def parse_thread_id(text: str) -> int:
-    return _number(text, "T", "thread")
+    return _parse_id(text, "T", "thread")
 
 
-def blob_id(index: int, ordinal: int) -> str:
+def format_blob_id(index: int, ordinal: int) -> str:
     """Format the ID of the body that has position `ordinal` in the log entry at `index`."""
-    return f"B{_base32(index)}-{_base32(ordinal)}"
+    return f"B{_encode_base32(index)}-{_encode_base32(ordinal)}"
 
 
 def parse_blob_id(text: str) -> tuple[int, int]:
     index, dash, ordinal = text.partition("-")
     if not dash:
         raise ValueError(f"invalid blob id: {text!r}")
-    return _number(index, "B", "blob"), _number("B" + ordinal, "B", "blob")
+    return _parse_id(index, "B", "blob"), _parse_id("B" + ordinal, "B", "blob")
 
 
 # ---- Page tokens ---------------------------------------------------------------------------------
 
 
-def page_token(request: Sequence[str | int], position: bytes) -> str:
+def encode_page_token(request: Sequence[str | int], position: bytes) -> str:
     """Encode a page token that resumes at `position` and is valid only for these request
     parameters.
     """
-    bound = struct.pack(">Q", _hash(request)) + position
-    return _VERSION + _base64(struct.pack(">I", google_crc32c.value(bound)) + bound)
+    payload = struct.pack(">Q", _hash_request(request)) + position
+    return _VERSION + _encode_base64(struct.pack(">I", google_crc32c.value(payload)) + payload)
 
 
-def open_page_token(token: str, request: Sequence[str | int]) -> bytes:
+def decode_page_token(token: str, request: Sequence[str | int]) -> bytes:
     """Return the position in a page token.
 
     Raises BadPageTokenError if the token is malformed or belongs to a different request.
     """
     try:
-        body = _open(token, "page token")
-        checksum, bound_to = _PAGE.unpack_from(body)
+        body = _decode_token(token, "page token")
+        checksum, request_hash = _PAGE.unpack_from(body)
     except (ValueError, struct.error):
         raise errors.BadPageTokenError from None
     if google_crc32c.value(body[4:]) != checksum:
         raise errors.BadPageTokenError
-    if bound_to != _hash(request):
+    if request_hash != _hash_request(request):
         raise errors.BadPageTokenError("the page_token belongs to a different request")
     return body[_PAGE.size :]
 
 
-def _hash(parts: Sequence[str | int]) -> int:
+def _hash_request(parts: Sequence[str | int]) -> int:
     hasher = xxhash.xxh3_64()
     for part in parts:
         text = f"{type(part).__name__}:{part}".encode()
@@ -190,26 +190,26 @@ def _hash(parts: Sequence[str | int]) -> int:
 # ---- Text encodings ------------------------------------------------------------------------------
 
 
-def _base64(body: bytes) -> str:
+def _encode_base64(body: bytes) -> str:
     # This is a faster equivalent of base64.urlsafe_b64encode, since every delivery result needs it.
     return binascii.b2a_base64(body, newline=False).translate(_URL_SAFE).rstrip(b"=").decode()
 
 
-def _open(token: str, what: str) -> bytes:
+def _decode_token(token: str, token_type: str) -> bytes:
     if not token.startswith(_VERSION) or len(token) > TOKEN_MAX_CHARS:
-        raise ValueError(f"invalid {what}: {token[:TOKEN_MAX_CHARS]!r}")
+        raise ValueError(f"invalid {token_type}: {token[:TOKEN_MAX_CHARS]!r}")
     text = token[1:]
     try:
         plain = text.encode("ascii").translate(_PLAIN)
         body = binascii.a2b_base64(plain + b"=" * (-len(plain) % 4))
     except (binascii.Error, ValueError):
-        raise ValueError(f"invalid {what}: {token!r}") from None
-    if _base64(body) != text:  # The decoder ignores characters outside its alphabet.
-        raise ValueError(f"invalid {what}: {token!r}")
+        raise ValueError(f"invalid {token_type}: {token!r}") from None
+    if _encode_base64(body) != text:  # The decoder ignores characters outside its alphabet.
+        raise ValueError(f"invalid {token_type}: {token!r}")
     return body
 
 
-def _base32(number: int) -> str:
+def _encode_base32(number: int) -> str:
     if not 0 <= number <= UINT64_MAX:
         raise ValueError(f"not an unsigned 64-bit number: {number}")
     digits = ""
@@ -219,7 +219,7 @@ def _base32(number: int) -> str:
     return (_PAIRS[number] if number >= 32 else _DIGITS[number]) + digits
 
 
-def _number(text: str, letter: str, kind: str) -> int:
+def _parse_id(text: str, letter: str, kind: str) -> int:
     digits = text[1:]
     if text[:1] != letter or not digits or digits.strip(_DIGITS):
         raise ValueError(f"invalid {kind} id: {text!r}")

@@ -43,7 +43,7 @@ def disable() -> None:
     _tracer = None
 
 
-def enabled() -> bool:
+def is_enabled() -> bool:
     return _tracer is not None
 
 
@@ -59,21 +59,21 @@ def span(
     return _tracer.span(name, attributes, parent)
 
 
-def calling(name: str, attributes: Attributes | None = None) -> AbstractContextManager[None]:
+def client_span(name: str, attributes: Attributes | None = None) -> AbstractContextManager[None]:
     """Return a context manager for a client span around a call to another process."""
     if _tracer is None:
         return _OFF
-    return _tracer.span(name, attributes, "", calls=True)
+    return _tracer.span(name, attributes, "", is_client=True)
 
 
-def below(parent: str, name: str) -> AbstractContextManager[None]:
+def child_span(parent: str, name: str) -> AbstractContextManager[None]:
     """Return a context manager for a server span under a traceparent. An empty one disables it."""
     if _tracer is None or not parent:
         return _OFF
     return _tracer.span(name, None, parent)
 
 
-def served(method: str, context: Any) -> AbstractContextManager[None]:
+def server_span(method: str, context: Any) -> AbstractContextManager[None]:
     """Return a context manager for a server span, if the call's metadata has a traceparent."""
     if _tracer is None:
         return _OFF
@@ -91,26 +91,26 @@ def traceparent() -> str:
     return "" if _tracer is None else _tracer.traceparent()
 
 
-def recorded() -> str:
+def recorded_traceparent() -> str:
     """Return the traceparent of the current span, or "" if that span is not being recorded."""
-    return "" if _tracer is None else _tracer.recorded()
+    return "" if _tracer is None else _tracer.recorded_traceparent()
 
 
 def trace_id() -> str:
     """Return the trace ID of the current span, or "" if that span is not being recorded."""
-    return recorded()[3:35]
+    return recorded_traceparent()[3:35]
 
 
-def metadata() -> tuple[tuple[str, str], ...]:
+def build_metadata() -> tuple[tuple[str, str], ...]:
     """Return the gRPC metadata that propagates the current trace to a server."""
     parent = traceparent()
     return ((TRACEPARENT_KEY, parent),) if parent else ()
 
 
-def past(
+def record_finished_span(
     parent: str,
     name: str,
-    began_s: float,
+    started_s: float,
     ended_s: float,
     *,
     now_s: float,
@@ -122,4 +122,6 @@ def past(
     """
     if _tracer is None or not parent:
         return ""
-    return _tracer.past(parent, name, now_s - began_s, now_s - ended_s, attributes)
+    return _tracer.record_finished_span(
+        parent, name, now_s - started_s, now_s - ended_s, attributes
+    )

@@ -9,7 +9,7 @@ import functools
 UINT64_MAX = 2**64 - 1
 
 
-def varint(number: int) -> bytes:
+def encode_varint(number: int) -> bytes:
     """Encode a number from 0 to UINT64_MAX as a protobuf varint."""
     if 0 <= number <= 0x7F:
         return number.to_bytes()
@@ -23,17 +23,17 @@ def varint(number: int) -> bytes:
     return bytes(encoded)
 
 
-def data(field: int, value: bytes) -> bytes:
+def encode_bytes_field(field: int, value: bytes) -> bytes:
     """Encode a length-delimited protobuf field. An empty value is omitted and gives b""."""
-    return _head(field, len(value)) + value if value else b""
+    return _encode_field_header(field, len(value)) + value if value else b""
 
 
 @functools.lru_cache(maxsize=1_024)
-def _head(field: int, length: int) -> bytes:
-    return bytes((field << 3 | 2,)) + varint(length)
+def _encode_field_header(field: int, length: int) -> bytes:
+    return bytes((field << 3 | 2,)) + encode_varint(length)
 
 
-def varints(body: bytes) -> list[int]:
+def decode_varints(body: bytes) -> list[int]:
     """Decode a sequence of varints. Raise ValueError if one is truncated or exceeds 64 bits."""
     numbers: list[int] = []
     number = shift = 0

@@ -10,14 +10,14 @@ from pathlib import Path
 
 from bench import failover
 from bench.compare import disk, mails
-from bench.compare.daemon import make_folder
+from bench.compare.daemon import make_directory
 from bench.compare.etcd import EtcdServer
-from bench.compare.interface import MAILBOXES, Server
-from bench.compare.mailraft_peer import SHARDS, MailraftServer, account_of
-from bench.compare.results import Found, Scale
+from bench.compare.interface import MAILBOXES, PeerServer
+from bench.compare.mailraft_peer import SHARDS, MailraftServer, account_name
+from bench.compare.results import ComparisonScale, SampleTable
 from bench.compare.rows import OURS
 from bench.compare.worker import Worker
-from bench.harness import Work, percentile, run_units
+from bench.harness import Workload, percentile, run_units
 from mailraft.client import AsyncClient, Consistency, MailraftError
 from mailraft.cluster.control.topology.addresses import split_address
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
@@ -36,11 +36,11 @@ STORED = ("*.sst", "*.blob")
 
 
 @asynccontextmanager
-async def running(server: Server, folder: Path) -> AsyncIterator[Worker]:
+async def run_server(server: PeerServer, directory: Path) -> AsyncIterator[Worker]:
     """Start an additional server and its client, without the large mailbox."""
     worker = Worker(server.name)
     try:
-        await server.start(make_folder(folder))
+        await server.start(make_directory(directory))
         await worker.start(server.address, 0)
         yield worker
     finally:
@@ -48,27 +48,29 @@ async def running(server: Server, folder: Path) -> AsyncIterator[Worker]:
         await server.stop()
 
 
-async def device(server: Server, worker: Worker, folder: Path, scale: Scale) -> list[float]:
+async def measure_disk_writes(
+    server: PeerServer, worker: Worker, directory: Path, scale: ComparisonScale
+) -> list[float]:
     """Measure the bytes written to disk per message byte, including compaction."""
-    found: list[float] = []
+    samples: list[float] = []
     for _ in range(scale.device_rounds):
-        before = await _at_rest(server, folder)
+        before = await _wait_for_idle_disk(server, directory)
         units = await worker.run_units("bulk", scale.device_mails)
-        after = await _at_rest(server, folder)
+        after = await _wait_for_idle_disk(server, directory)
         if before is not None and after is not None:
-            found.append((after - before) / (units * mails.mean_bytes()))
-    return found
+            samples.append((after - before) / (units * mails.mean_bytes()))
+    return samples
 
 
-async def _at_rest(server: Server, folder: Path) -> int | None:
+async def _wait_for_idle_disk(server: PeerServer, directory: Path) -> int | None:
     """Wait for deferred writes, then return the total bytes written to the device."""
     await server.settle()
-    if not await disk.settled(folder):
+    if not await disk.wait_until_idle(directory):
         print("  the device is not becoming idle; writes of other processes are counted too")
-    return disk.written_bytes(folder)
+    return disk.written_bytes(directory)
 
 
-async def router(server: MailraftServer, scale: Scale) -> Found:
+async def measure_router(server: MailraftServer, scale: ComparisonScale) -> SampleTable:
     """Measure the latency that the router adds, alternating direct and routed deliveries."""
     target, mail = server.cluster.router_address, mails.load()
     direct_ms: list[float] = []
@@ -79,82 +81,84 @@ async def router(server: MailraftServer, scale: Scale) -> Found:
     ):
         for number in range(scale.calls):
             for client, took_ms in ((direct, direct_ms), (routed, routed_ms)):
-                raw, account = mail[number % len(mail)], account_of(number % MAILBOXES)
-                began_s = time.perf_counter()
+                raw, account = mail[number % len(mail)], account_name(number % MAILBOXES)
+                start_s = time.perf_counter()
                 await client.deliver(raw, to=[account])
-                took_ms.append(1000 * (time.perf_counter() - began_s))
+                took_ms.append(1000 * (time.perf_counter() - start_s))
     p50_ms = [percentile(each, 0.5) for each in (direct_ms, routed_ms)]
     return {"router": {OURS: [p50_ms[1] - p50_ms[0]], "direct": [p50_ms[0]]}}
 
 
-async def tls(plain: Worker, folder: Path, scale: Scale) -> Found:
+async def measure_tls(plain: Worker, directory: Path, scale: ComparisonScale) -> SampleTable:
     """Measure a cluster with TLS and a cluster without TLS alternately."""
     server = MailraftServer("mailraft-tls", tls=True)
-    found: Found = {"tls128": {OURS: [], "plain": []}, "tls1": {OURS: [], "plain": []}}
-    async with running(server, folder / server.name) as worker:
+    samples: SampleTable = {"tls128": {OURS: [], "plain": []}, "tls1": {OURS: [], "plain": []}}
+    async with run_server(server, directory / server.name) as worker:
         for _ in range(scale.rounds):
             for name, each in ((OURS, worker), ("plain", plain)):
                 done = await each.run("deliver128", scale.slice_s)
-                found["tls128"][name].append(done.units / done.took_s)
+                samples["tls128"][name].append(done.units / done.took_s)
                 done = await each.run("single", scale.slice_s)
-                found["tls1"][name].append(done.p50_ms)
-    return found
+                samples["tls1"][name].append(done.p50_ms)
+    return samples
 
 
-async def failovers(ours: MailraftServer, etcd: EtcdServer | None, scale: Scale) -> Found:
+async def measure_failovers(
+    ours: MailraftServer, etcd: EtcdServer | None, scale: ComparisonScale
+) -> SampleTable:
     """Kill each system's leader repeatedly, and time the next acknowledged write."""
-    found: dict[str, list[float]] = {OURS: []}
+    samples: dict[str, list[float]] = {OURS: []}
     cluster = ours.cluster
     async with cluster.client(deadline_s=failover.DEADLINE_S) as client:
-        account = await failover.account_of(client)
+        account = await failover.create_account(client)
         for _ in range(scale.failovers):
-            took_s, _terms = await failover.one_try(cluster, client, account)
-            found[OURS].append(took_s)
+            took_s, _terms = await failover.measure_failover(cluster, client, account)
+            samples[OURS].append(took_s)
             if etcd is not None:
-                found.setdefault("etcd", []).append(await etcd.fail_over())
+                samples.setdefault("etcd", []).append(await etcd.fail_over())
                 await asyncio.sleep(REST_S)
-    return {"failover": found}
+    return {"failover": samples}
 
 
-async def stored(folder: Path, scale: Scale) -> Found:
+async def measure_storage(directory: Path, scale: ComparisonScale) -> SampleTable:
     """Fill a cluster, then measure the stored bytes per message byte and the restart time."""
     options = LocalOptions(shards=SHARDS, insecure=True, log_level=LogLevel.WARNING)
-    found: Found = {"size": {OURS: []}, "restart": {OURS: []}}
-    async with LocalCluster(folder, options) as cluster:
+    samples: SampleTable = {"size": {OURS: []}, "restart": {OURS: []}}
+    async with LocalCluster(directory, options) as cluster:
         await cluster.wait_ready()
         async with cluster.client(deadline_s=DEADLINE_S) as client:
             for mailbox in range(MAILBOXES):
-                await client.create_account(account_of(mailbox))
-            filling = _Filling(client)
-            mail_bytes, count = await filling.mail(scale.stored_bytes)
+                await client.create_account(account_name(mailbox))
+            filling = _Filler(client)
+            mail_bytes, count = await filling.append_corpus(scale.stored_bytes)
             # A restart flushes the memtables and the write-ahead log into SST files.
             node = cluster.nodes[0]
             await _restart(cluster, client, node)
-            await disk.settled(folder)
-            found["size"][OURS].append(_stored_bytes(cluster.data_folder(node)) / mail_bytes)
-            await filling.small(scale.stored_messages - count)
-            await disk.settled(folder)
+            await disk.wait_until_idle(directory)
+            samples["size"][OURS].append(_stored_bytes(cluster.data_folder(node)) / mail_bytes)
+            await filling.append_small(scale.stored_messages - count)
+            await disk.wait_until_idle(directory)
             for number in range(scale.restarts):
                 node = cluster.nodes[number % len(cluster.nodes)]
-                found["restart"][OURS].append(await _restart(cluster, client, node))
-    return found
+                samples["restart"][OURS].append(await _restart(cluster, client, node))
+    return samples
 
 
 def _stored_bytes(data: Path) -> int:
-    found = sum(path.stat().st_size for each in STORED for path in data.rglob(each))
-    assert found > 0, "the node has no SST or blob files"
-    return found
+    total_bytes = sum(path.stat().st_size for each in STORED for path in data.rglob(each))
+    assert total_bytes > 0, "the node has no SST or blob files"
+    return total_bytes
 
 
-class _Filling:
+class _Filler:
     """Fills a cluster with large appends, which store the same data as deliveries."""
 
     def __init__(self, client: AsyncClient) -> None:
         self._client = client
-        self._mails = mails.Mails(mails.load(), MAILBOXES)
+        self._mails = mails.MessageSource(mails.load(), MAILBOXES)
         self._appends = 0
 
-    async def mail(self, least_bytes: int) -> tuple[int, int]:
+    async def append_corpus(self, least_bytes: int) -> tuple[int, int]:
         """Append at least `least_bytes` of corpus messages, and return their size and count."""
         done_bytes = count = 0
 
@@ -169,7 +173,7 @@ class _Filling:
         await self._all(call, least_bytes)
         return done_bytes, count
 
-    async def small(self, least: int) -> None:
+    async def append_small(self, least: int) -> None:
         """Append at least `least` small messages."""
         number = 0
 
@@ -188,19 +192,19 @@ class _Filling:
     async def _all(self, call: Callable[[int], Awaitable[int]], units: int) -> None:
         """Repeat `call` until `units` are done. Raise TimeoutError after FILL_S_MAX."""
         async with asyncio.timeout(FILL_S_MAX):
-            await run_units(Work(APPENDERS, call), units, (MailraftError,))
+            await run_units(Workload(APPENDERS, call), units, (MailraftError,))
 
     async def _append(self, batch: Sequence[bytes]) -> None:
         self._appends += 1
-        await self._client.append(account_of(self._appends % MAILBOXES), batch)
+        await self._client.append(account_name(self._appends % MAILBOXES), batch)
 
 
 async def _restart(cluster: LocalCluster, client: AsyncClient, node: int) -> float:
     """Restart a node, and return the seconds until each replica has served a linearizable read."""
     accounts: dict[int, str] = {}
     for mailbox in range(MAILBOXES):
-        place = await client.locate(account_of(mailbox))
-        accounts[place.shard.id] = account_of(mailbox)
+        location = await client.locate(account_name(mailbox))
+        accounts[location.shard.id] = account_name(mailbox)
     replicas = {
         shard.id: replica.replica_id
         for shard in cluster.map.shards
@@ -209,20 +213,22 @@ async def _restart(cluster: LocalCluster, client: AsyncClient, node: int) -> flo
     }
     cluster.terminate(node)
     await cluster.stopped(node)
-    began_s = time.monotonic()
+    start_s = time.monotonic()
     cluster.start(node)
     await _wait_ready(cluster.metrics_address(f"n{node}"))
     # Use a new client, because an existing one would still be in its reconnect backoff.
     async with cluster.client(deadline_s=DEADLINE_S) as new:
-        reads = [_served(new, accounts[shard], replica) for shard, replica in replicas.items()]
+        reads = [
+            _wait_for_read(new, accounts[shard], replica) for shard, replica in replicas.items()
+        ]
         await asyncio.gather(*reads)
-    took_s = time.monotonic() - began_s
+    took_s = time.monotonic() - start_s
     await cluster.wait_ready()
     await asyncio.sleep(REST_S)
     return took_s
 
 
-async def _served(client: AsyncClient, account: str, replica: int) -> None:
+async def _wait_for_read(client: AsyncClient, account: str, replica: int) -> None:
     """Wait until the given replica has served a linearizable read."""
     async with asyncio.timeout(DEADLINE_S):
         while True:
@@ -243,12 +249,12 @@ async def _wait_ready(address: str) -> None:
     """Wait until the /readyz endpoint at `address` returns status 200."""
     async with asyncio.timeout(DEADLINE_S):
         while True:
-            if await _ready(address):
+            if await _is_ready(address):
                 return
             await asyncio.sleep(READY_POLL_S)
 
 
-async def _ready(address: str) -> bool:
+async def _is_ready(address: str) -> bool:
     host, port = split_address(address)
     try:
         reader, writer = await asyncio.open_connection(host, port)

@@ -83,7 +83,7 @@ class Daemon:
             raise RuntimeError(f"{self._command[0]} has exited:\n" + "\n".join(tail))
 
 
-async def ready(daemons: Sequence[Daemon], check: Callable[[], Awaitable[bool]]) -> None:
+async def wait_until_ready(daemons: Sequence[Daemon], check: Callable[[], Awaitable[bool]]) -> None:
     """Wait until `check` returns True. An OSError from `check` means not ready yet."""
     until = time.monotonic() + READY_DEADLINE_S
     while True:
@@ -99,7 +99,7 @@ async def ready(daemons: Sequence[Daemon], check: Callable[[], Awaitable[bool]])
         await asyncio.sleep(READY_POLL_S)
 
 
-async def finished(command: Sequence[str], log: Path, *, user: str = "") -> None:
+async def run_to_completion(command: Sequence[str], log: Path, *, user: str = "") -> None:
     """Run a command to completion, and raise RuntimeError if it fails."""
     step = Daemon(command, log, user=user)
     step.start()
@@ -109,14 +109,14 @@ async def finished(command: Sequence[str], log: Path, *, user: str = "") -> None
         step.check_running()
 
 
-def make_folder(path: Path) -> Path:
+def make_directory(path: Path) -> Path:
     """Create a directory that servers running as another user can enter."""
     path.mkdir(mode=0o711)
     path.chmod(0o711)  # mkdir applies the umask.
     return path
 
 
-def own(folder: Path, user: str) -> None:
+def change_owner(directory: Path, user: str) -> None:
     """Change the owner of a directory to `user` if this process runs as root."""
     if os.geteuid() == 0:
-        shutil.chown(folder, user, user)
+        shutil.chown(directory, user, user)

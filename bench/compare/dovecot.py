@@ -16,9 +16,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from bench.compare import mails
-from bench.compare.daemon import Daemon, make_folder, own, ready
+from bench.compare.daemon import Daemon, change_owner, make_directory, wait_until_ready
 from bench.compare.interface import FAN_OUT, MAILBOXES, PAGE, Address
-from bench.harness import Work, run_units
+from bench.harness import Workload, run_units
 from mailraft.cluster.ops.local.ports import choose as choose_ports
 
 LARGE = "large"
@@ -99,16 +99,16 @@ class DovecotServer:
         return "" if os.geteuid() == 0 else "root privileges, which Dovecot needs to switch users"
 
     async def start(self, folder: Path) -> None:
-        own(make_folder(folder / "mail"), MAIL_USER)
+        change_owner(make_directory(folder / "mail"), MAIL_USER)
         self._lmtp, self._imap = choose_ports(2)
         path = folder / "dovecot.conf"
         text = CONFIG.format(folder=folder, user=MAIL_USER, lmtp=self._lmtp, imap=self._imap)
         path.write_text(text, "utf-8")
         self._server = Daemon(["dovecot", "-F", "-c", str(path)], folder / "dovecot.log")
         self._server.start()
-        await ready([self._server], self._serves)
+        await wait_until_ready([self._server], self._is_serving)
 
-    async def _serves(self) -> bool:
+    async def _is_serving(self) -> bool:
         for port in (self._lmtp, self._imap):
             _, writer = await asyncio.open_connection("127.0.0.1", port)
             writer.close()
@@ -129,7 +129,7 @@ class DovecotServer:
         return [] if self._server is None else [self._server.pid]
 
 
-class Lmtp:
+class LmtpConnection:
     """An LMTP client connection (RFC 2033) that pipelines commands."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -137,12 +137,12 @@ class Lmtp:
         self.used_s = time.monotonic()
 
     @classmethod
-    async def open(cls, port: int) -> Lmtp:
-        found = cls(*await asyncio.open_connection("127.0.0.1", port))
-        await found._expect(b"220")
-        found._writer.write(b"LHLO compare.example.org\r\n")
-        await found._expect(b"250")
-        return found
+    async def open(cls, port: int) -> LmtpConnection:
+        connection = cls(*await asyncio.open_connection("127.0.0.1", port))
+        await connection._expect(b"220")
+        connection._writer.write(b"LHLO compare.example.org\r\n")
+        await connection._expect(b"250")
+        return connection
 
     async def send(self, raw: bytes, to: Sequence[str]) -> None:
         """Deliver a message, and raise ValueError unless it is accepted for every recipient."""
@@ -169,7 +169,7 @@ class Lmtp:
             raise ValueError(f"LMTP: {line!r}")
 
 
-class Imap:
+class ImapConnection:
     """An IMAP client connection (RFC 3501) with INBOX selected."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -178,17 +178,17 @@ class Imap:
         self.uids: list[int] = []
 
     @classmethod
-    async def open(cls, port: int, user: str) -> Imap:
+    async def open(cls, port: int, user: str) -> ImapConnection:
         opened = await asyncio.open_connection("127.0.0.1", port, limit=LINE_BYTES_MAX)
-        found = cls(*opened)
-        await found._reader.readline()
-        await found.ask(f"LOGIN {user} x")
-        await found.ask("SELECT INBOX")
-        [line, *_], _ = await found.ask("UID SEARCH ALL")
-        found.uids = [int(uid) for uid in line.split()[2:]]
-        return found
+        connection = cls(*opened)
+        await connection._reader.readline()
+        await connection.run_command(f"LOGIN {user} x")
+        await connection.run_command("SELECT INBOX")
+        [line, *_], _ = await connection.run_command("UID SEARCH ALL")
+        connection.uids = [int(uid) for uid in line.split()[2:]]
+        return connection
 
-    async def ask(self, command: str) -> tuple[list[bytes], list[bytes]]:
+    async def run_command(self, command: str) -> tuple[list[bytes], list[bytes]]:
         """Run a command and return its untagged lines and literals, or raise ValueError."""
         self.used_s = time.monotonic()
         self._writer.write(f"a {command}\r\n".encode())
@@ -209,7 +209,7 @@ class Imap:
         self._writer.close()
 
 
-def _usable(connection: Lmtp | Imap | None) -> bool:
+def _is_usable(connection: LmtpConnection | ImapConnection | None) -> bool:
     """Return whether a connection can be reused, and close it if it was idle for too long.
 
     Dovecot disconnects idle clients after five minutes.
@@ -226,30 +226,30 @@ class DovecotClient:
     errors: tuple[type[Exception], ...] = (ValueError, OSError)
 
     def __init__(self) -> None:
-        self.works: Mapping[str, Work] = {
-            "deliver128": Work(SENDERS, self._deliver),
-            "single": Work(1, self._deliver),
-            "deliver64": Work(MANY_SENDERS, self._deliver),
-            "fetch": Work(MANY_READERS, self._get),
-            "fanout": Work(SENDERS, self._fan_out),
-            "get": Work(READERS, self._get),
-            "page": Work(READERS, self._page),
-            "keywords": Work(READERS, self._flag),
+        self.works: Mapping[str, Workload] = {
+            "deliver128": Workload(SENDERS, self._deliver),
+            "single": Workload(1, self._deliver),
+            "deliver64": Workload(MANY_SENDERS, self._deliver),
+            "fetch": Workload(MANY_READERS, self._get),
+            "fanout": Workload(SENDERS, self._fan_out),
+            "get": Workload(READERS, self._get),
+            "page": Workload(READERS, self._page),
+            "keywords": Workload(READERS, self._flag),
         }
-        self._mails = mails.Mails(mails.load(), MAILBOXES)
+        self._mails = mails.MessageSource(mails.load(), MAILBOXES)
         self._address: Address = {}
         # Connections are keyed by task number.
-        self._senders: dict[int, Lmtp] = {}
-        self._readers: dict[int, Imap] = {}
-        self._large_readers: dict[int, Imap] = {}
+        self._senders: dict[int, LmtpConnection] = {}
+        self._readers: dict[int, ImapConnection] = {}
+        self._large_readers: dict[int, ImapConnection] = {}
 
     async def open(self, address: Address, large_mailbox: int) -> None:
         self._address = address
         await run_units(self.works["deliver128"], max(self._mails.count, MAILBOXES), self.errors)
         if large_mailbox:
-            await run_units(Work(SENDERS, self._deliver_large), large_mailbox, self.errors)
+            await run_units(Workload(SENDERS, self._deliver_large), large_mailbox, self.errors)
             reader = await self._reader(self._large_readers, 0, LARGE)
-            await reader.ask(f"FETCH 1:* {SUMMARY}")  # This warms Dovecot's cache.
+            await reader.run_command(f"FETCH 1:* {SUMMARY}")  # This warms Dovecot's cache.
 
     async def close(self) -> None:
         for sender in self._senders.values():
@@ -257,14 +257,16 @@ class DovecotClient:
         for reader in (*self._readers.values(), *self._large_readers.values()):
             reader.close()
 
-    async def _sender(self, task: int) -> Lmtp:
-        if not _usable(self._senders.get(task)):
-            self._senders[task] = await Lmtp.open(self._address["lmtp"])
+    async def _sender(self, task: int) -> LmtpConnection:
+        if not _is_usable(self._senders.get(task)):
+            self._senders[task] = await LmtpConnection.open(self._address["lmtp"])
         return self._senders[task]
 
-    async def _reader(self, readers: dict[int, Imap], task: int, user: str) -> Imap:
-        if not _usable(readers.get(task)):
-            readers[task] = await Imap.open(self._address["imap"], user)
+    async def _reader(
+        self, readers: dict[int, ImapConnection], task: int, user: str
+    ) -> ImapConnection:
+        if not _is_usable(readers.get(task)):
+            readers[task] = await ImapConnection.open(self._address["imap"], user)
         return readers[task]
 
     async def _deliver(self, task: int) -> int:
@@ -285,19 +287,21 @@ class DovecotClient:
 
     async def _get(self, task: int) -> int:
         reader = await self._reader(self._readers, task, f"box-{task:03d}")
-        _, [body] = await reader.ask(f"UID FETCH {random.choice(reader.uids)} (BODY.PEEK[])")
-        assert len(body) >= mails.LEAST_BYTES
+        _, [body] = await reader.run_command(
+            f"UID FETCH {random.choice(reader.uids)} (BODY.PEEK[])"
+        )
+        assert len(body) >= mails.MIN_BYTES
         return 1
 
     async def _page(self, task: int) -> int:
         reader = await self._reader(self._large_readers, task, LARGE)
         first = random.randrange(1, len(reader.uids) - PAGE)
-        lines, _ = await reader.ask(f"FETCH {first}:{first + PAGE - 1} {SUMMARY}")
+        lines, _ = await reader.run_command(f"FETCH {first}:{first + PAGE - 1} {SUMMARY}")
         assert len(lines) >= PAGE
         return 1
 
     async def _flag(self, task: int) -> int:
         reader = await self._reader(self._readers, task, f"box-{task:03d}")
         uid, sign = random.choice(reader.uids), random.choice("+-")
-        await reader.ask(f"UID STORE {uid} {sign}FLAGS.SILENT (\\Flagged)")
+        await reader.run_command(f"UID STORE {uid} {sign}FLAGS.SILENT (\\Flagged)")
         return 1

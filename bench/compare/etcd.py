@@ -20,17 +20,17 @@ import grpc
 import grpc.aio
 
 from bench.compare import mails
-from bench.compare.daemon import Daemon, ready
+from bench.compare.daemon import Daemon, wait_until_ready
 from bench.compare.interface import BATCH, MAILBOXES, PAGE, Address
-from bench.harness import Work, run_units
+from bench.harness import Workload, run_units
 from mailraft.cluster.ops.local.ports import choose as choose_ports
-from mailraft.router.aio.batching import Lane
+from mailraft.router.aio.batching import BatchQueue
 
 MEMBERS = 3
 REQUEST_BYTES_MAX = 4 * 1024 * 1024
 QUOTA_BYTES = 8 * 1024**3
 DEADLINE_S = 20.0
-TRY_S, PAUSE_S = 0.1, 0.005
+ATTEMPT_TIMEOUT_S, PAUSE_S = 0.1, 0.005
 LARGE = b"large/"
 # The number of transactions in flight. More do not increase the throughput.
 TXNS = 10
@@ -38,11 +38,11 @@ TXNS = 10
 pb: Any = grpc.protos("bench/compare/etcd.proto")
 
 
-def keys_of(mailbox: int) -> bytes:
+def key_prefix(mailbox: int) -> bytes:
     return b"mail/%03d/" % mailbox
 
 
-class Calls:
+class MemberStub:
     """The gRPC methods of one etcd member."""
 
     def __init__(self, target: str) -> None:
@@ -98,10 +98,10 @@ class EtcdServer:
             self.members.append(Daemon(command, folder / f"m{number}.log"))
         for member in self.members:
             member.start()
-        await ready(self.members, self._serves)
+        await wait_until_ready(self.members, self._is_serving)
 
-    async def _serves(self) -> bool:
-        return await leader_of(self.targets) is not None
+    async def _is_serving(self) -> bool:
+        return await find_leader(self.targets) is not None
 
     async def stop(self) -> None:
         await asyncio.gather(*(member.stop() for member in self.members))
@@ -115,33 +115,35 @@ class EtcdServer:
         The write is retried on the remaining members after each error or 100 ms of silence, which
         is the best that a client can do. The killed member is restarted afterwards.
         """
-        leader = await leader_of(self.targets)
+        leader = await find_leader(self.targets)
         assert leader is not None
-        left = [Calls(target) for i, target in enumerate(self.targets) if i != leader]
+        survivors = [MemberStub(target) for i, target in enumerate(self.targets) if i != leader]
         try:
-            for calls in left:
+            for calls in survivors:
                 await calls.put(pb.PutRequest(key=b"before", value=b"x"), timeout=DEADLINE_S)
-            began_s = time.monotonic()
+            start_s = time.monotonic()
             self.members[leader].kill_soon()
-            for calls in itertools.cycle(left):
+            for calls in itertools.cycle(survivors):
                 try:
-                    await calls.put(pb.PutRequest(key=b"after", value=b"x"), timeout=TRY_S)
+                    await calls.put(
+                        pb.PutRequest(key=b"after", value=b"x"), timeout=ATTEMPT_TIMEOUT_S
+                    )
                     break
                 except grpc.aio.AioRpcError:
-                    assert time.monotonic() < began_s + DEADLINE_S, "no new leader"
+                    assert time.monotonic() < start_s + DEADLINE_S, "no new leader"
                     await asyncio.sleep(PAUSE_S)
-            took_s = time.monotonic() - began_s
+            took_s = time.monotonic() - start_s
         finally:
-            for calls in left:
+            for calls in survivors:
                 await calls.channel.close(None)
         self.members[leader].kill()
         self.members[leader].start()
-        await ready(self.members, self._all_answer)
+        await wait_until_ready(self.members, self._all_respond)
         return took_s
 
-    async def _all_answer(self) -> bool:
+    async def _all_respond(self) -> bool:
         for target in self.targets:
-            calls = Calls(target)
+            calls = MemberStub(target)
             try:
                 status = await calls.status(pb.StatusRequest(), timeout=1.0)
             except grpc.aio.AioRpcError:
@@ -160,10 +162,10 @@ class EtcdServer:
         return [member.pid for member in self.members]
 
 
-async def leader_of(targets: Sequence[str]) -> int | None:
+async def find_leader(targets: Sequence[str]) -> int | None:
     """Return the index of the leader in `targets`, or None if there is no leader."""
     for number, target in enumerate(targets):
-        calls = Calls(target)
+        calls = MemberStub(target)
         try:
             status = await calls.status(pb.StatusRequest(), timeout=1.0)
         except grpc.aio.AioRpcError:
@@ -181,25 +183,25 @@ class EtcdClient:
     errors: tuple[type[Exception], ...] = (grpc.aio.AioRpcError,)
 
     def __init__(self) -> None:
-        self.works: Mapping[str, Work] = {
-            "deliver128": Work(128, self._deliver),
-            "deliver128c": Work(128, self._deliver_together),
-            "bulk": Work(TXNS, self._bulk),
-            "single": Work(1, self._deliver),
-            "get": Work(32, self._get),
-            "page": Work(8, self._page),
+        self.works: Mapping[str, Workload] = {
+            "deliver128": Workload(128, self._deliver),
+            "deliver128c": Workload(128, self._deliver_batched),
+            "bulk": Workload(TXNS, self._bulk),
+            "single": Workload(1, self._deliver),
+            "get": Workload(32, self._get),
+            "page": Workload(8, self._page),
         }
-        self._mails = mails.Mails(mails.load(), MAILBOXES)
+        self._mails = mails.MessageSource(mails.load(), MAILBOXES)
         self._sent: list[tuple[bytes, int]] = []
-        self._calls: list[Calls] = []
-        self._leader: Calls | None = None
+        self._calls: list[MemberStub] = []
+        self._leader: MemberStub | None = None
         self._large: list[bytes] = []
-        self._turn = 0
-        self._together: Lane[Any, None] = Lane(self._send, items_max=BATCH)
+        self._next_member = 0
+        self._batch_queue: BatchQueue[Any, None] = BatchQueue(self._send, items_max=BATCH)
 
     async def open(self, address: Address, large_mailbox: int) -> None:
-        self._calls = [Calls(target) for target in address["targets"]]
-        leader = await leader_of(address["targets"])
+        self._calls = [MemberStub(target) for target in address["targets"]]
+        leader = await find_leader(address["targets"])
         assert leader is not None
         self._leader = self._calls[leader]
         await run_units(self.works["bulk"], self._mails.count, self.errors)
@@ -216,13 +218,13 @@ class EtcdClient:
             await calls.channel.close(None)
 
     @property
-    def leader(self) -> Calls:
+    def leader(self) -> MemberStub:
         assert self._leader is not None
         return self._leader
 
     def _put(self) -> Any:
         number, mailbox, raw = self._mails.next()
-        key = keys_of(mailbox) + b"%09d" % number
+        key = key_prefix(mailbox) + b"%09d" % number
         self._sent.append((key, len(raw)))
         return pb.PutRequest(key=key, value=raw)
 
@@ -230,10 +232,10 @@ class EtcdClient:
         await self.leader.put(self._put(), timeout=DEADLINE_S)
         return 1
 
-    async def _deliver_together(self, _: int) -> int:
+    async def _deliver_batched(self, _: int) -> int:
         put = self._put()
         until_s = asyncio.get_running_loop().time() + DEADLINE_S
-        await self._together.submit(put, len(put.value), until_s)
+        await self._batch_queue.submit(put, len(put.value), until_s)
         return 1
 
     async def _bulk(self, _: int) -> int:
@@ -254,12 +256,12 @@ class EtcdClient:
 
     async def _page(self, _: int) -> int:
         """Read one page of keys from the next member, which is etcd's cheapest listing."""
-        self._turn += 1
+        self._next_member += 1
         first = self._large[random.randrange(len(self._large) - PAGE)]
         request = pb.RangeRequest(
             key=first, range_end=LARGE + b"~", limit=PAGE, serializable=True, keys_only=True
         )
-        calls = self._calls[self._turn % len(self._calls)]
+        calls = self._calls[self._next_member % len(self._calls)]
         reply = await calls.range(request, timeout=DEADLINE_S)
         assert len(reply.kvs) == PAGE
         return 1

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
-from bench.harness import Work
+from bench.harness import Workload
 
 MAILBOXES = 64
 BATCH = 100
@@ -18,13 +18,13 @@ FAN_OUT = 20
 Address = Mapping[str, Any]  # It must be serializable as JSON.
 
 
-class Client(Protocol):
+class PeerClient(Protocol):
     """The client of a compared system, which runs in a worker process.
 
     `works` maps names to workloads. A call that raises one of `errors` is counted as failed.
     """
 
-    works: Mapping[str, Work]
+    works: Mapping[str, Workload]
     errors: tuple[type[Exception], ...]
 
     async def open(self, address: Address, large_mailbox: int) -> None:
@@ -35,7 +35,7 @@ class Client(Protocol):
     async def close(self) -> None: ...
 
 
-class Server(Protocol):
+class PeerServer(Protocol):
     """The servers of a compared system, which are children of the measuring process."""
 
     name: str

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from bench.compare import mails
 from bench.compare.interface import FAN_OUT, MAILBOXES, PAGE, Address
-from bench.harness import Work, run_units
+from bench.harness import Workload, run_units
 from mailraft.client import AsyncClient, Consistency, MailraftError, MessageView
 from mailraft.cluster.process.log_level import LogLevel
 
@@ -75,7 +75,7 @@ class MailraftServer:
         return [child.pid for child in self.cluster.children()]
 
 
-def account_of(mailbox: int) -> str:
+def account_name(mailbox: int) -> str:
     return f"box-{mailbox:03d}"
 
 
@@ -85,19 +85,19 @@ class MailraftClient:
     errors: tuple[type[Exception], ...] = (MailraftError,)
 
     def __init__(self) -> None:
-        self.works: Mapping[str, Work] = {
-            "deliver128": Work(128, self._deliver),
-            "deliver128c": Work(128, self._deliver),
-            "bulk": Work(BULK, self._deliver),
-            "single": Work(1, self._deliver),
-            "deliver64": Work(64, self._deliver),
-            "fetch": Work(32, self._fetch),
-            "fanout": Work(16, self._fan_out),
-            "get": Work(32, self._get),
-            "page": Work(8, self._page),
-            "keywords": Work(32, self._flag),
+        self.works: Mapping[str, Workload] = {
+            "deliver128": Workload(128, self._deliver),
+            "deliver128c": Workload(128, self._deliver),
+            "bulk": Workload(BULK, self._deliver),
+            "single": Workload(1, self._deliver),
+            "deliver64": Workload(64, self._deliver),
+            "fetch": Workload(32, self._fetch),
+            "fanout": Workload(16, self._fan_out),
+            "get": Workload(32, self._get),
+            "page": Workload(8, self._page),
+            "keywords": Workload(32, self._flag),
         }
-        self._mails = mails.Mails(mails.load(), MAILBOXES)
+        self._mails = mails.MessageSource(mails.load(), MAILBOXES)
         self._sent: list[tuple[str, str, int]] = []
         self._flagged: set[tuple[str, str]] = set()
         self._tokens: list[str] = []
@@ -109,14 +109,14 @@ class MailraftClient:
             address["target"], certs=certs, insecure=certs is None, deadline_s=DEADLINE_S
         )
         for mailbox in range(MAILBOXES):
-            await self.client.create_account(account_of(mailbox))
+            await self.client.create_account(account_name(mailbox))
         await run_units(self.works["deliver128"], self._mails.count, self.errors)
         if large_mailbox:
             await self.client.create_account(LARGE)
-            await run_units(Work(128, self._deliver_large), large_mailbox, self.errors)
-            await self._turn_pages(large_mailbox)
+            await run_units(Workload(128, self._deliver_large), large_mailbox, self.errors)
+            await self._collect_page_tokens(large_mailbox)
 
-    async def _turn_pages(self, size: int) -> None:
+    async def _collect_page_tokens(self, size: int) -> None:
         """Record the page token of each page of the large mailbox."""
         token = ""
         for _ in range(size // PAGE - 1):
@@ -134,8 +134,8 @@ class MailraftClient:
 
     async def _deliver(self, _: int) -> int:
         _, mailbox, raw = self._mails.next()
-        receipt = await self.client.deliver(raw, to=[account_of(mailbox)])
-        self._sent.append((account_of(mailbox), receipt.recipients[0].message_id, len(raw)))
+        receipt = await self.client.deliver(raw, to=[account_name(mailbox)])
+        self._sent.append((account_name(mailbox), receipt.recipients[0].message_id, len(raw)))
         return 1
 
     async def _deliver_large(self, _: int) -> int:
@@ -145,7 +145,7 @@ class MailraftClient:
 
     async def _fan_out(self, _: int) -> int:
         _, mailbox, raw = self._mails.next()
-        to = [account_of((mailbox + number) % MAILBOXES) for number in range(FAN_OUT)]
+        to = [account_name((mailbox + number) % MAILBOXES) for number in range(FAN_OUT)]
         (await self.client.deliver(raw, to=to)).raise_for_failures()
         return len(to)
 
@@ -173,9 +173,9 @@ class MailraftClient:
 
     async def _flag(self, _: int) -> int:
         account, message, _size = random.choice(self._sent)
-        there = (account, message) in self._flagged
-        (self._flagged.discard if there else self._flagged.add)((account, message))
-        if there:
+        is_flagged = (account, message) in self._flagged
+        (self._flagged.discard if is_flagged else self._flagged.add)((account, message))
+        if is_flagged:
             await self.client.modify_keywords(account, [message], remove=[FLAGGED])
         else:
             await self.client.modify_keywords(account, [message], add=[FLAGGED])

@@ -13,7 +13,7 @@ from bench.figures import ROOT
 # run under another release of mailraft, whose corpus reader has a different interface.
 FILE_VARIABLE = "BENCH_MESSAGES_FILE"
 _FIRST_LINE = b"Received: by compare with number %d\r\n"
-LEAST_BYTES, MOST_BYTES = 1024, 16 * 1024
+MIN_BYTES, MAX_BYTES = 1024, 16 * 1024
 
 
 def load() -> list[bytes]:
@@ -25,7 +25,7 @@ def load() -> list[bytes]:
     candidates = (ROOT.parent / "shared" / "corpus", corpus.default_path())
     directory = next(each for each in candidates if each.exists())
     messages = (_crlf(message.raw) for message in corpus.Corpus(directory))
-    return [raw for raw in messages if LEAST_BYTES <= len(raw) <= MOST_BYTES]
+    return [raw for raw in messages if MIN_BYTES <= len(raw) <= MAX_BYTES]
 
 
 def dump(path: Path) -> None:
@@ -42,7 +42,7 @@ def _crlf(raw: bytes) -> bytes:
     return raw.replace(b"\r\n", b"\n").replace(b"\r", b"\n").replace(b"\n", b"\r\n")
 
 
-class Mails:
+class MessageSource:
     """An endless source of unique messages that are spread evenly over the mailboxes."""
 
     def __init__(self, mails: list[bytes], mailboxes: int) -> None:

@@ -18,9 +18,9 @@ from nats.js.api import StorageType, StreamConfig
 from nats.js.errors import Error as JetStreamError
 
 from bench.compare import mails
-from bench.compare.daemon import Daemon, ready
+from bench.compare.daemon import Daemon, wait_until_ready
 from bench.compare.interface import MAILBOXES, Address
-from bench.harness import Work, run_units
+from bench.harness import Workload, run_units
 from mailraft.cluster.ops.local.ports import choose as choose_ports
 
 SERVERS = 3
@@ -70,14 +70,14 @@ class NatsServer:
             self._servers.append(Daemon(command, folder / f"n{number}.log"))
         for server in self._servers:
             server.start()
-        await ready(self._servers, self._has_stream)
+        await wait_until_ready(self._servers, self._has_stream)
 
     async def _has_stream(self) -> bool:
         """Create the stream and record its leader. Return False if it has none yet."""
         client = await nats.connect(
             [f"nats://127.0.0.1:{port}" for port in self._ports],
             max_reconnect_attempts=1,
-            error_cb=_quiet,
+            error_cb=_ignore_error,
         )
         try:
             stream = client.jetstream()
@@ -113,7 +113,7 @@ class NatsServer:
         return [server.pid for server in self._servers]
 
 
-async def _quiet(_: Exception) -> None:
+async def _ignore_error(_: Exception) -> None:
     """Ignore a connection error, because the affected calls raise it too."""
 
 
@@ -123,13 +123,13 @@ class NatsClient:
     errors: tuple[type[Exception], ...] = (NatsError, JetStreamError)
 
     def __init__(self) -> None:
-        self.works: Mapping[str, Work] = {
-            "deliver128": Work(128, self._deliver),
-            "bulk": Work(1_024, self._deliver),
-            "single": Work(1, self._deliver),
-            "get": Work(32, self._get),
+        self.works: Mapping[str, Workload] = {
+            "deliver128": Workload(128, self._deliver),
+            "bulk": Workload(1_024, self._deliver),
+            "single": Workload(1, self._deliver),
+            "get": Workload(32, self._get),
         }
-        self._mails = mails.Mails(mails.load(), MAILBOXES)
+        self._mails = mails.MessageSource(mails.load(), MAILBOXES)
         self._sent: list[tuple[int, int]] = []
         self._client: Any = None
         self._stream: Any = None

@@ -17,13 +17,13 @@ from typing import Any
 import asyncpg
 
 from bench.compare import mails
-from bench.compare.daemon import Daemon, finished, own, ready
+from bench.compare.daemon import Daemon, change_owner, run_to_completion, wait_until_ready
 from bench.compare.interface import BATCH, MAILBOXES, PAGE, Address
-from bench.harness import Work, run_units
+from bench.harness import Workload, run_units
 from mailraft.cluster.ops.local.ports import choose as choose_ports
-from mailraft.router.aio.batching import Lane
+from mailraft.router.aio.batching import BatchQueue
 
-Row = tuple[int, int, int, bytes]  # mailbox, UID, size, body
+MessageRow = tuple[int, int, int, bytes]  # mailbox, UID, size, body
 
 BINARIES = Path("/usr/lib/postgresql/15/bin")
 USER = "postgres"
@@ -61,7 +61,9 @@ INSERT_MANY = (
     "SELECT * FROM unnest($1::int[], $2::bigint[], $3::int[], $4::bytea[])"
 )
 GET = "SELECT body FROM mail WHERE mailbox = $1 AND uid = $2"
-PAGE_OF = "SELECT uid, flags, size FROM mail WHERE mailbox = $1 AND uid > $2 ORDER BY uid LIMIT $3"
+SELECT_PAGE = (
+    "SELECT uid, flags, size FROM mail WHERE mailbox = $1 AND uid > $2 ORDER BY uid LIMIT $3"
+)
 FLAG = "UPDATE mail SET flags = flags # 1 WHERE mailbox = $1 AND uid = $2"
 
 
@@ -79,24 +81,26 @@ class PostgresServer:
         return "" if (BINARIES / "postgres").exists() else "postgresql-15"
 
     async def start(self, folder: Path) -> None:
-        own(folder, USER)  # PostgreSQL does not run as root.
+        change_owner(folder, USER)  # PostgreSQL does not run as root.
         ports = choose_ports(1 + len(STANDBYS))
         self._port = ports[0]
         primary = folder / "primary"
         initdb = [BINARIES / "initdb", "-D", primary, "-U", USER, "-A", "trust", "-E", "UTF8"]
-        await finished([*map(str, initdb), "--no-sync"], folder / "initdb.log", user=USER)
+        await run_to_completion([*map(str, initdb), "--no-sync"], folder / "initdb.log", user=USER)
         await self._launch(folder, "primary", ports[0])
         for name, port in zip(STANDBYS, ports[1:], strict=True):
             source = f"host=127.0.0.1 port={self._port} user={USER} application_name={name}"
             copy = [BINARIES / "pg_basebackup", "-D", folder / name, "-R", "-c", "fast", "-d"]
-            await finished([*map(str, copy), source], folder / f"{name}.copy.log", user=USER)
+            await run_to_completion(
+                [*map(str, copy), source], folder / f"{name}.copy.log", user=USER
+            )
             await self._launch(folder, name, port)
         connection = await self._connect()
         await connection.execute(f"ALTER SYSTEM SET synchronous_standby_names = '{ANY_ONE}'")
         await connection.execute("SELECT pg_reload_conf()")
         await connection.execute(TABLE)
         await connection.close()
-        await ready(self._servers, self._replicates)
+        await wait_until_ready(self._servers, self._is_replicating)
 
     async def _launch(self, folder: Path, name: str, port: int) -> None:
         options = [f"-c{key}={value}" for key, value in {**SETTINGS, "port": port}.items()]
@@ -114,12 +118,12 @@ class PostgresServer:
             await connection.close()
             return True
 
-        await ready([server], serves)
+        await wait_until_ready([server], serves)
 
     async def _connect(self) -> Any:
         return await asyncpg.connect(host="127.0.0.1", port=self._port, user=USER)
 
-    async def _replicates(self) -> bool:
+    async def _is_replicating(self) -> bool:
         connection = await self._connect()
         count = await connection.fetchval(
             "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'"
@@ -150,29 +154,29 @@ class PostgresClient:
     errors: tuple[type[Exception], ...] = (asyncpg.PostgresError, OSError)
 
     def __init__(self) -> None:
-        self.works: Mapping[str, Work] = {
-            "deliver128": Work(128, self._deliver),
-            "deliver128c": Work(128, self._deliver_together),
-            "bulk": Work(10, self._bulk),
-            "single": Work(1, self._deliver),
-            "get": Work(32, self._get),
-            "page": Work(8, self._page),
-            "keywords": Work(32, self._flag),
+        self.works: Mapping[str, Workload] = {
+            "deliver128": Workload(128, self._deliver),
+            "deliver128c": Workload(128, self._deliver_batched),
+            "bulk": Workload(10, self._bulk),
+            "single": Workload(1, self._deliver),
+            "get": Workload(32, self._get),
+            "page": Workload(8, self._page),
+            "keywords": Workload(32, self._flag),
         }
-        self._mails = mails.Mails(mails.load(), MAILBOXES)
+        self._mails = mails.MessageSource(mails.load(), MAILBOXES)
         self._sent: list[tuple[int, int, int]] = []
         self._large = 0
         self._all: list[Any] = []
         self._idle: list[dict[str, Any]] = []
         # The semaphore serves tasks in arrival order, which asyncpg's pool does not guarantee.
-        self._turns = asyncio.Semaphore(CONNECTIONS)
-        self._together: Lane[Row, None] = Lane(self._send, items_max=BATCH)
+        self._semaphore = asyncio.Semaphore(CONNECTIONS)
+        self._batch_queue: BatchQueue[MessageRow, None] = BatchQueue(self._send, items_max=BATCH)
 
     async def open(self, address: Address, large_mailbox: int) -> None:
         for _ in range(CONNECTIONS):
             connection = await asyncpg.connect(host="127.0.0.1", port=address["port"], user=USER)
             self._all.append(connection)
-            texts = (INSERT, INSERT_MANY, GET, PAGE_OF, FLAG)
+            texts = (INSERT, INSERT_MANY, GET, SELECT_PAGE, FLAG)
             self._idle.append({text: await connection.prepare(text) for text in texts})
         await run_units(self.works["bulk"], self._mails.count, self.errors)
         while self._large < large_mailbox:
@@ -181,63 +185,63 @@ class PostgresClient:
                 self._large += 1
                 _, _, raw = self._mails.next()
                 rows.append((LARGE, self._large, len(raw), raw))
-            await self._many(rows)
+            await self._insert_many(rows)
         await self._all[0].execute("ANALYZE mail")
 
     async def close(self) -> None:
         for connection in self._all:
             await connection.close()
 
-    async def _ask(self, text: str, *values: Any) -> Any:
-        async with self._turns:
+    async def _execute(self, text: str, *values: Any) -> Any:
+        async with self._semaphore:
             statements = self._idle.pop()
             try:
                 return await statements[text].fetch(*values)
             finally:
                 self._idle.append(statements)
 
-    def _row(self) -> Row:
+    def _row(self) -> MessageRow:
         number, mailbox, raw = self._mails.next()
         return mailbox, number, len(raw), raw
 
     async def _deliver(self, _: int) -> int:
         row = self._row()
-        await self._ask(INSERT, *row)
+        await self._execute(INSERT, *row)
         self._sent.append(row[:3])
         return 1
 
-    async def _deliver_together(self, _: int) -> int:
+    async def _deliver_batched(self, _: int) -> int:
         row = self._row()
         until_s = asyncio.get_running_loop().time() + DEADLINE_S
-        await self._together.submit(row, row[2], until_s)
+        await self._batch_queue.submit(row, row[2], until_s)
         self._sent.append(row[:3])
         return 1
 
-    async def _send(self, rows: Sequence[Row], _: float) -> Sequence[None]:
-        await self._many(rows)
+    async def _send(self, rows: Sequence[MessageRow], _: float) -> Sequence[None]:
+        await self._insert_many(rows)
         return [None] * len(rows)
 
     async def _bulk(self, _: int) -> int:
         rows = [self._row() for _ in range(BATCH)]
-        await self._many(rows)
+        await self._insert_many(rows)
         self._sent += [row[:3] for row in rows]
         return len(rows)
 
-    async def _many(self, rows: Sequence[Row]) -> None:
-        await self._ask(INSERT_MANY, *(list(column) for column in zip(*rows, strict=True)))
+    async def _insert_many(self, rows: Sequence[MessageRow]) -> None:
+        await self._execute(INSERT_MANY, *(list(column) for column in zip(*rows, strict=True)))
 
     async def _get(self, _: int) -> int:
         mailbox, uid, size = random.choice(self._sent)
-        [row] = await self._ask(GET, mailbox, uid)
+        [row] = await self._execute(GET, mailbox, uid)
         assert len(row[0]) == size
         return 1
 
     async def _page(self, _: int) -> int:
         first = random.randrange(self._large - PAGE)
-        assert len(await self._ask(PAGE_OF, LARGE, first, PAGE)) == PAGE
+        assert len(await self._execute(SELECT_PAGE, LARGE, first, PAGE)) == PAGE
         return 1
 
     async def _flag(self, _: int) -> int:
         mailbox, uid, _size = random.choice(self._sent)
-        await self._ask(FLAG, mailbox, uid)
+        await self._execute(FLAG, mailbox, uid)
         return 1

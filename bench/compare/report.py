@@ -6,8 +6,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from statistics import median
 
 from bench import figures
-from bench.compare.results import Results, Scale, Slice
-from bench.compare.rows import OURS, PEERS, Row, Samples
+from bench.compare.results import ComparisonScale, Results, TimedRun
+from bench.compare.rows import OURS, PEERS, ComparisonRow, Samples
 
 NAMES = {
     "mailraft": "mailraft",
@@ -24,19 +24,19 @@ NOTHING = "–"
 OPAQUE = ("etcd", "postgres", "nats")
 
 
-def keep(rows: Sequence[Row], results: Results) -> None:
+def save(rows: Sequence[ComparisonRow], results: Results) -> None:
     """Write the results so far to build/compare.md."""
     folder = figures.ROOT / "build"
     folder.mkdir(exist_ok=True)
     (folder / "compare.md").write_text(markdown(rows, results), "utf-8")
 
 
-def publish(rows: Sequence[Row], results: Results) -> None:
+def publish(rows: Sequence[ComparisonRow], results: Results) -> None:
     """Replace the comparison section of docs/figures.md."""
     figures.write("compare", list(section(rows, results)))
 
 
-def section(rows: Sequence[Row], results: Results) -> Iterator[str]:
+def section(rows: Sequence[ComparisonRow], results: Results) -> Iterator[str]:
     """Yield the lines of the comparison section: all figures, then the ratios."""
     yield from _head(results)
     yield figures_table(rows, results.samples, (OURS, *PEERS))
@@ -45,7 +45,7 @@ def section(rows: Sequence[Row], results: Results) -> Iterator[str]:
     yield from ratios_table(rows, results.samples)
 
 
-def ratios_table(rows: Sequence[Row], samples: Samples) -> list[str]:
+def ratios_table(rows: Sequence[ComparisonRow], samples: Samples) -> list[str]:
     """Return a table of the ratio of mailraft to each row's baseline, if both were measured."""
     lines = []
     for row in rows:
@@ -58,17 +58,17 @@ def ratios_table(rows: Sequence[Row], samples: Samples) -> list[str]:
 
 
 def _head(results: Results) -> Iterator[str]:
-    yield figures.source("make bench NAME=compare")
+    yield figures.format_provenance("make bench NAME=compare")
     yield f"Systems: {'; '.join(results.peers.values())}."
     yield ""
 
 
-def markdown(rows: Sequence[Row], results: Results) -> str:
+def markdown(rows: Sequence[ComparisonRow], results: Results) -> str:
     parts = (
         *_head(results),
         *(
             []
-            if results.scale == Scale()
+            if results.scale == ComparisonScale()
             else ["**This was a quick run, which is too short to be reliable.**\n"]
         ),
         *ratios_table(rows, results.samples),
@@ -81,43 +81,51 @@ def markdown(rows: Sequence[Row], results: Results) -> str:
     return "\n".join(parts)
 
 
-def ratios(rows: Sequence[Row], samples: Samples) -> Iterator[str]:
+def ratios(rows: Sequence[ComparisonRow], samples: Samples) -> Iterator[str]:
     """Yield each row's ratio to the other checkout, with its range over the rounds."""
     for row in rows:
-        found = samples.get(row.name, {})
-        if OURS in found and "there" in found:
-            ours, theirs = found[OURS], found["there"]
+        samples_by_peer = samples.get(row.name, {})
+        if OURS in samples_by_peer and "there" in samples_by_peer:
+            ours, theirs = samples_by_peer[OURS], samples_by_peer["there"]
             rounds = [mine / other for mine, other in zip(ours, theirs, strict=False)]
-            told = f"{row.ratio(ours, theirs):.2f} ({min(rounds):.2f} to {max(rounds):.2f})"
-            yield f"{row.title}, {row.unit}: {told} times the other tree's"
+            ratio_text = f"{row.ratio(ours, theirs):.2f} ({min(rounds):.2f} to {max(rounds):.2f})"
+            yield f"{row.title}, {row.unit}: {ratio_text} times the other tree's"
 
 
-def figures_table(rows: Sequence[Row], samples: Samples, peers: Iterable[str]) -> str:
+def figures_table(rows: Sequence[ComparisonRow], samples: Samples, peers: Iterable[str]) -> str:
     """Return a table with one line per row and one column per measured peer.
 
     Any other baseline of a row is shown in parentheses after mailraft's figure.
     """
-    there = [name for name in peers if any(name in found for found in samples.values())]
+    columns = [
+        name
+        for name in peers
+        if any(name in samples_by_peer for samples_by_peer in samples.values())
+    ]
     lines = (
-        (f"{row.title}, {row.unit}", *_cells(row, found, there))
+        (f"{row.title}, {row.unit}", *_cells(row, samples_by_peer, columns))
         for row in rows
-        if (found := samples.get(row.name))
+        if (samples_by_peer := samples.get(row.name))
     )
-    return "\n".join(figures.table(["", *(NAMES[name] for name in there)], lines)) + "\n"
+    return "\n".join(figures.table(["", *(NAMES[name] for name in columns)], lines)) + "\n"
 
 
-def _cells(row: Row, found: Mapping[str, Sequence[float]], there: Sequence[str]) -> Iterator[str]:
-    besides = [name for name in found if name not in there]
-    for name in there:
-        bracket = "".join(f" ({NAMES[each]} {_shown(row, found[each])})" for each in besides)
-        yield _shown(row, found.get(name)) + (bracket if name == OURS else "")
+def _cells(
+    row: ComparisonRow, samples_by_peer: Mapping[str, Sequence[float]], columns: Sequence[str]
+) -> Iterator[str]:
+    baselines = [name for name in samples_by_peer if name not in columns]
+    for name in columns:
+        bracket = "".join(
+            f" ({NAMES[each]} {_format_samples(row, samples_by_peer[each])})" for each in baselines
+        )
+        yield _format_samples(row, samples_by_peer.get(name)) + (bracket if name == OURS else "")
 
 
-def _shown(row: Row, samples: Sequence[float] | None) -> str:
-    return f"{row.told(samples):,.{row.digits}f}" if samples else NOTHING
+def _format_samples(row: ComparisonRow, samples: Sequence[float] | None) -> str:
+    return f"{row.summarize(samples):,.{row.digits}f}" if samples else NOTHING
 
 
-def costs_table(slices: Mapping[str, Mapping[str, Sequence[Slice]]]) -> str:
+def costs_table(slices: Mapping[str, Mapping[str, Sequence[TimedRun]]]) -> str:
     """Return a table of the median costs for each workload and peer."""
     heads = (
         *(
@@ -131,14 +139,14 @@ def costs_table(slices: Mapping[str, Mapping[str, Sequence[Slice]]]) -> str:
     )
     lines = (
         (f"{name}, {NAMES[peer]}", *_costs(each))
-        for name, found in slices.items()
-        for peer, each in found.items()
+        for name, samples_by_peer in slices.items()
+        for peer, each in samples_by_peer.items()
         if each  # The client may have failed in its first slice.
     )
     return "\n".join(figures.table(heads, lines)) + "\n"
 
 
-def _costs(slices: Sequence[Slice]) -> Iterator[str]:
+def _costs(slices: Sequence[TimedRun]) -> Iterator[str]:
     rates = sorted(each.done.per_s for each in slices)
     yield f"{median(rates):,.0f} ({rates[0]:,.0f} to {rates[-1]:,.0f})"
     yield f"{median(each.done.p50_ms for each in slices):.2f} ms"

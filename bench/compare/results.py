@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from bench.harness import Done
+from bench.harness import WorkloadResult
 
 # Samples by row and peer.
-Found = dict[str, dict[str, list[float]]]
+SampleTable = dict[str, dict[str, list[float]]]
 
 
 @dataclass(frozen=True, slots=True)
-class Slice:
+class TimedRun:
     """One timed run of a workload and its costs. `written_bytes` is None if it is unknown."""
 
-    done: Done
+    done: WorkloadResult
     server_cpu_s: float
     written_bytes: int | None
 
@@ -28,7 +28,7 @@ class Slice:
 
 
 @dataclass(frozen=True, slots=True)
-class Scale:
+class ComparisonScale:
     """The sizes, durations and repetition counts of a comparison run."""
 
     rounds: int = 3
@@ -43,7 +43,7 @@ class Scale:
     restarts: int = 3
 
 
-QUICK = Scale(
+QUICK = ComparisonScale(
     rounds=1,
     slice_s=2.0,
     large_mailbox=1_000,
@@ -65,8 +65,8 @@ class Results:
     `failed` maps each failed measurement to its error.
     """
 
-    scale: Scale
+    scale: ComparisonScale
     peers: dict[str, str] = field(default_factory=dict)
-    samples: Found = field(default_factory=dict)
-    slices: dict[str, dict[str, list[Slice]]] = field(default_factory=dict)
+    samples: SampleTable = field(default_factory=dict)
+    slices: dict[str, dict[str, list[TimedRun]]] = field(default_factory=dict)
     failed: dict[str, str] = field(default_factory=dict)

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from statistics import median
 from typing import Final
 
-from bench.compare.results import Slice
+from bench.compare.results import TimedRun
 from bench.harness import percentile
 
 OURS: Final = "mailraft"
@@ -18,7 +18,7 @@ Samples = Mapping[str, Mapping[str, Sequence[float]]]
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
+class ComparisonRow:
     """One row of the comparison table.
 
     `baseline` is the peer with which mailraft is compared. `figure` extracts the value from a timed
@@ -31,12 +31,12 @@ class Row:
     unit: str
     baseline: str = ""
     work: str = ""
-    figure: Callable[[Slice], float] | None = None
+    figure: Callable[[TimedRun], float] | None = None
     digits: int = 0
     share: float = 0.5
     others: tuple[str, ...] = PEERS
 
-    def told(self, samples: Sequence[float]) -> float:
+    def summarize(self, samples: Sequence[float]) -> float:
         """Return the row's quantile of a peer's samples."""
         return median(samples) if self.share == 0.5 else percentile(samples, self.share)
 
@@ -48,23 +48,23 @@ class Row:
         """
         if self.share == 0.5 and len(ours) == len(theirs):
             return median(mine / other for mine, other in zip(ours, theirs, strict=True))
-        return self.told(ours) / self.told(theirs)
+        return self.summarize(ours) / self.summarize(theirs)
 
 
-def per_s(found: Slice) -> float:
-    return found.done.per_s
+def per_s(timed_run: TimedRun) -> float:
+    return timed_run.done.per_s
 
 
-def p50_ms(found: Slice) -> float:
-    return found.done.p50_ms
+def p50_ms(timed_run: TimedRun) -> float:
+    return timed_run.done.p50_ms
 
 
-def cpu_s_per_1000(found: Slice) -> float:
-    return found.cpu_s_per_1000
+def cpu_s_per_1000(timed_run: TimedRun) -> float:
+    return timed_run.cpu_s_per_1000
 
 
 ROWS: Final = (
-    Row(
+    ComparisonRow(
         "deliver128",
         "deliver, 128 tasks",
         "messages/s",
@@ -72,7 +72,7 @@ ROWS: Final = (
         "deliver128",
         per_s,
     ),
-    Row(
+    ComparisonRow(
         "deliver128c",
         "deliver, 128 tasks, all clients batching",
         "messages/s",
@@ -80,7 +80,7 @@ ROWS: Final = (
         "deliver128c",
         per_s,
     ),
-    Row(
+    ComparisonRow(
         "bulk",
         "deliver, 1,024 in flight",
         "messages/s",
@@ -88,7 +88,7 @@ ROWS: Final = (
         "bulk",
         per_s,
     ),
-    Row(
+    ComparisonRow(
         "single",
         "deliver, one in flight, p50",
         "ms",
@@ -97,7 +97,7 @@ ROWS: Final = (
         p50_ms,
         digits=2,
     ),
-    Row(
+    ComparisonRow(
         "deliver64",
         "deliver to one recipient, 64 in flight",
         "messages/s",
@@ -105,8 +105,8 @@ ROWS: Final = (
         "deliver64",
         per_s,
     ),
-    Row("fanout", "deliver to 20 recipients", "deliveries/s", "dovecot", "fanout", per_s),
-    Row(
+    ComparisonRow("fanout", "deliver to 20 recipients", "deliveries/s", "dovecot", "fanout", per_s),
+    ComparisonRow(
         "fetch",
         "fetch, default consistency, 32 tasks",
         "messages/s",
@@ -114,7 +114,7 @@ ROWS: Final = (
         "fetch",
         per_s,
     ),
-    Row(
+    ComparisonRow(
         "get",
         "fetch, linearizable, 32 tasks",
         "messages/s",
@@ -122,7 +122,7 @@ ROWS: Final = (
         "get",
         per_s,
     ),
-    Row(
+    ComparisonRow(
         "page",
         "list 50 from a large mailbox, 8 tasks",
         "pages/s",
@@ -130,7 +130,7 @@ ROWS: Final = (
         "page",
         per_s,
     ),
-    Row(
+    ComparisonRow(
         "keywords",
         "keyword change, 32 tasks",
         "changes/s",
@@ -138,7 +138,7 @@ ROWS: Final = (
         "keywords",
         per_s,
     ),
-    Row(
+    ComparisonRow(
         "cpu",
         "server CPU per 1,000 bulk deliveries",
         "s",
@@ -147,28 +147,28 @@ ROWS: Final = (
         cpu_s_per_1000,
         digits=3,
     ),
-    Row(
+    ComparisonRow(
         "device",
         "disk writes per message byte, after compaction",
         "bytes",
         "etcd",
         digits=2,
     ),
-    Row(
+    ComparisonRow(
         "size",
         "storage per message byte, one replica",
         "bytes",
         "",
         digits=3,
     ),
-    Row(
+    ComparisonRow(
         "restart",
         "restart time of a full node",
         "s",
         "",
         digits=2,
     ),
-    Row(
+    ComparisonRow(
         "router",
         "delivery latency added by a router, p50",
         "ms",
@@ -176,7 +176,7 @@ ROWS: Final = (
         digits=2,
         others=("direct",),
     ),
-    Row(
+    ComparisonRow(
         "failover",
         "leader failover time, p95",
         "s",
@@ -184,6 +184,8 @@ ROWS: Final = (
         digits=2,
         share=0.95,
     ),
-    Row("tls128", "deliver with TLS, 128 tasks", "messages/s", others=("plain",)),
-    Row("tls1", "deliver with TLS, one in flight, p50", "ms", digits=2, others=("plain",)),
+    ComparisonRow("tls128", "deliver with TLS, 128 tasks", "messages/s", others=("plain",)),
+    ComparisonRow(
+        "tls1", "deliver with TLS, one in flight, p50", "ms", digits=2, others=("plain",)
+    ),
 )

@@ -20,16 +20,16 @@ from functools import partial
 from pathlib import Path
 
 from bench.compare import alone, disk, report
-from bench.compare.daemon import make_folder
+from bench.compare.daemon import make_directory
 from bench.compare.dovecot import DovecotServer
 from bench.compare.etcd import EtcdServer
-from bench.compare.interface import Server
+from bench.compare.interface import PeerServer
 from bench.compare.mailraft_peer import MailraftServer
 from bench.compare.nats_jetstream import NatsServer
 from bench.compare.other_tree import OtherTree
 from bench.compare.postgres import PostgresServer
-from bench.compare.results import QUICK, Found, Results, Scale, Slice
-from bench.compare.rows import OURS, ROWS, Row
+from bench.compare.results import QUICK, ComparisonScale, Results, SampleTable, TimedRun
+from bench.compare.rows import OURS, ROWS, ComparisonRow
 from bench.compare.worker import Worker
 from bench.harness import cpu_s
 
@@ -39,96 +39,97 @@ START_BEFORE_S = 1_680.0
 VERSION_DEADLINE_S = 10.0
 
 
-def servers() -> list[Server]:
+def servers() -> list[PeerServer]:
     """Return the servers of all peers, starting with mailraft."""
     return [MailraftServer(), EtcdServer(), PostgresServer(), NatsServer(), DovecotServer()]
 
 
-class Run:
+class ComparisonRun:
     """One comparison run, which reports its results to a callback after each measurement."""
 
     def __init__(
         self,
-        folder: Path,
-        peers: Sequence[Server],
-        rows: Sequence[Row],
-        scale: Scale,
-        tell: Callable[[Results], None],
+        directory: Path,
+        peers: Sequence[PeerServer],
+        rows: Sequence[ComparisonRow],
+        scale: ComparisonScale,
+        on_progress: Callable[[Results], None],
     ) -> None:
-        self._folder, self._scale, self._tell = folder, scale, tell
+        self._directory, self._scale, self._on_progress = directory, scale, on_progress
         self._servers = {server.name: server for server in peers}
         self._rows = {row.name: row for row in rows}
         self._workers: dict[str, Worker] = {}
         self.results = Results(scale)
-        self._began_s = time.monotonic()
+        self._start_s = time.monotonic()
 
-    async def everything(self) -> Results:
+    async def measure_all(self) -> Results:
         """Measure all rows. A failed measurement is recorded and does not stop the others."""
         async with AsyncExitStack() as stack:
             await self._start(stack)
             # Failover is measured first, because etcd restarts slowly once it holds gigabytes.
-            await self._alone("failover")
+            await self._measure_standalone("failover")
             works = dict.fromkeys(row.work for row in self._rows.values() if row.work)
             for name in works:
                 await self._part(name, partial(self._slices, name))
-            await self._alone("router", "tls")
+            await self._measure_standalone("router", "tls")
         if "device" in self._rows:
             await self._part("device", self._device)
         if {"size", "restart"} & self._rows.keys():
-            folder = make_folder(self._folder / "stored")
-            await self._part("stored", lambda: alone.stored(folder, self._scale))
+            directory = make_directory(self._directory / "stored")
+            await self._part("stored", lambda: alone.measure_storage(directory, self._scale))
         return self.results
 
-    async def _part(self, name: str, measure: Callable[[], Awaitable[Found]]) -> None:
-        print(f"{name}, at {time.monotonic() - self._began_s:.0f} s", flush=True)
+    async def _part(self, name: str, measure: Callable[[], Awaitable[SampleTable]]) -> None:
+        print(f"{name}, at {time.monotonic() - self._start_s:.0f} s", flush=True)
         try:
-            if time.monotonic() > self._began_s + START_BEFORE_S:
+            if time.monotonic() > self._start_s + START_BEFORE_S:
                 raise TimeoutError("the time limit of the run was reached")
             self.results.samples.update(await measure())
         except Exception as error:  # noqa: BLE001  # The other rows are still useful.
             traceback.print_exc()
             self.results.failed[name] = f"{type(error).__name__}: {error}"
-        self._tell(self.results)
+        self._on_progress(self.results)
 
     async def _start(self, stack: AsyncExitStack) -> None:
         for name, server in self._servers.items():
-            began_s = time.monotonic()
+            start_s = time.monotonic()
             stack.push_async_callback(server.stop)
-            await server.start(make_folder(self._folder / name))
+            await server.start(make_directory(self._directory / name))
             worker = self._workers[name] = Worker(name)
             stack.push_async_callback(worker.stop)
             large = self._scale.large_mailbox if "page" in self._rows else 0
             await worker.start(server.address, large)
             version = await asyncio.to_thread(_version, server.version_command)
             self.results.peers[name] = f"{server.title} ({version})" if version else server.title
-            print(f"{name} is running and filled: {time.monotonic() - began_s:.0f} s", flush=True)
+            print(f"{name} is running and filled: {time.monotonic() - start_s:.0f} s", flush=True)
 
-    async def _slices(self, name: str) -> Found:
+    async def _slices(self, name: str) -> SampleTable:
         """Measure a workload on every peer in each round, rotating the first peer."""
         peers = [peer for peer in self._servers if name in self._workers[peer].works]
         for peer in peers:
             await self._workers[peer].run(name, min(WARM_UP_S, self._scale.slice_s))
-        found = self.results.slices.setdefault(name, {})
+        measurements = self.results.slices.setdefault(name, {})
         for number in range(self._scale.rounds):
             first = number % len(peers)
             for peer in (*peers[first:], *peers[:first]):
-                found.setdefault(peer, []).append(await self._slice(name, peer))
-        figures: Found = {}
+                measurements.setdefault(peer, []).append(await self._slice(name, peer))
+        figures: SampleTable = {}
         for row in self._rows.values():
             if row.work == name and row.figure is not None:
                 figures[row.name] = {
-                    peer: [row.figure(each) for each in slices] for peer, slices in found.items()
+                    peer: [row.figure(each) for each in slices]
+                    for peer, slices in measurements.items()
                 }
         return figures
 
-    async def _slice(self, name: str, peer: str) -> Slice:
+    async def _slice(self, name: str, peer: str) -> TimedRun:
         pids = self._servers[peer].pids()
-        written, used_s = disk.written_bytes(self._folder), cpu_s(pids)
+        written, used_s = disk.written_bytes(self._directory), cpu_s(pids)
         done = await self._workers[peer].run(name, self._scale.slice_s)
-        after = disk.written_bytes(self._folder)
+        after = disk.written_bytes(self._directory)
         used_s = cpu_s(pids) - used_s
         bytes_ = None if written is None or after is None else after - written
-        measured = Slice(done, used_s, bytes_)
+        measured = TimedRun(done, used_s, bytes_)
         print(
             f"  {name:12} {peer:9} {done.per_s:8,.0f}/s, p50 {done.p50_ms:.2f} ms,"
             f" CPU of 1,000 {measured.cpu_s_per_1000:.3f} s"
@@ -137,44 +138,46 @@ class Run:
         )
         return measured
 
-    async def _alone(self, *parts: str) -> None:
+    async def _measure_standalone(self, *parts: str) -> None:
         """Run the named measurements that have their own procedure and need running peers."""
         ours, etcd = self._servers[OURS], self._servers.get("etcd")
         assert isinstance(ours, MailraftServer)
         assert etcd is None or isinstance(etcd, EtcdServer)
-        scale, folder, workers = self._scale, self._folder, self._workers
-        measures: dict[str, Callable[[], Awaitable[Found]]] = {
-            "failover": lambda: alone.failovers(ours, etcd, scale),
-            "router": lambda: alone.router(ours, scale),
-            "tls": lambda: alone.tls(workers[OURS], folder, scale),
+        scale, directory, workers = self._scale, self._directory, self._workers
+        measures: dict[str, Callable[[], Awaitable[SampleTable]]] = {
+            "failover": lambda: alone.measure_failovers(ours, etcd, scale),
+            "router": lambda: alone.measure_router(ours, scale),
+            "tls": lambda: alone.measure_tls(workers[OURS], directory, scale),
         }
         for name in parts:
             if any(row.startswith(name) for row in self._rows):  # "tls" selects tls1 and tls128.
                 await self._part(name, measures[name])
 
-    async def _device(self) -> Found:
+    async def _device(self) -> SampleTable:
         """Measure the disk writes of each peer while it is empty and no other peer runs."""
-        found: dict[str, list[float]] = {}
+        measurements: dict[str, list[float]] = {}
         for name, known in self._servers.items():
             if "bulk" not in self._workers[name].works or isinstance(known, OtherTree):
                 continue
             server = type(known)()
-            async with alone.running(server, self._folder / f"{name}-alone") as worker:
-                found[name] = await alone.device(server, worker, self._folder, self._scale)
-        return {"device": found}
+            async with alone.run_server(server, self._directory / f"{name}-alone") as worker:
+                measurements[name] = await alone.measure_disk_writes(
+                    server, worker, self._directory, self._scale
+                )
+        return {"device": measurements}
 
 
 def _version(command: Sequence[str]) -> str:
     """Run a version command and return the first line of its output."""
     if not command:
         return ""
-    said = subprocess.run(
+    process = subprocess.run(
         command, capture_output=True, text=True, timeout=VERSION_DEADLINE_S, check=False
     )
-    return next(iter(said.stdout.splitlines()), "").strip()
+    return next(iter(process.stdout.splitlines()), "").strip()
 
 
-def options(arguments: Sequence[str]) -> argparse.Namespace:
+def parse_arguments(arguments: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="bench compare", description=__doc__)
     parser.add_argument("--quick", action="store_true", help="run a reduced comparison (5 minutes)")
     parser.add_argument("--only", default="", help="comma-separated peers besides mailraft")
@@ -188,15 +191,15 @@ def options(arguments: Sequence[str]) -> argparse.Namespace:
 
 def main(arguments: Sequence[str]) -> int:
     """Run the comparison, and return 1 if a row could not be measured."""
-    asked = options(arguments)
-    only, chosen = (set(filter(None, each.split(","))) for each in (asked.only, asked.rows))
+    parsed = parse_arguments(arguments)
+    only, chosen = (set(filter(None, each.split(","))) for each in (parsed.only, parsed.rows))
     known = servers()
     unknown = chosen - {row.name for row in ROWS} | only - {each.name for each in known}
     if unknown:
         print(f"unknown row or peer: {', '.join(sorted(unknown))}", file=sys.stderr)
         return 2
-    if asked.against:
-        known = [known[0], OtherTree(asked.against)]
+    if parsed.against:
+        known = [known[0], OtherTree(parsed.against)]
     elif only:
         known = [each for each in known if each.name in {OURS, *only}]
     for server in known:
@@ -206,12 +209,17 @@ def main(arguments: Sequence[str]) -> int:
     rows = [row for row in ROWS if not chosen or row.name in chosen]
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-    with tempfile.TemporaryDirectory(prefix="mailraft-compare-", dir=asked.dir) as folder:
-        Path(folder).chmod(0o711)
-        data, scale = make_folder(Path(folder) / "data"), QUICK if asked.quick else Scale()
-        run = Run(data, peers, rows, scale, lambda found: report.keep(rows, found))
-        results = asyncio.run(run.everything())
+    with tempfile.TemporaryDirectory(prefix="mailraft-compare-", dir=parsed.dir) as directory:
+        Path(directory).chmod(0o711)
+        data, scale = (
+            make_directory(Path(directory) / "data"),
+            QUICK if parsed.quick else ComparisonScale(),
+        )
+        run = ComparisonRun(
+            data, peers, rows, scale, lambda measurements: report.save(rows, measurements)
+        )
+        results = asyncio.run(run.measure_all())
     print("\n".join(report.ratios(rows, results.samples)) or report.markdown(rows, results))
-    if not (asked.quick or chosen or only or asked.against):
+    if not (parsed.quick or chosen or only or parsed.against):
         report.publish(rows, results)
     return 1 if results.failed else 0

@@ -23,8 +23,8 @@ from typing import Any, Self
 import uvloop
 
 from bench.compare import mails
-from bench.compare.interface import Address, Client
-from bench.harness import Done, run, run_units
+from bench.compare.interface import Address, PeerClient
+from bench.harness import WorkloadResult, run, run_units
 
 # The module and class of each peer's client. A worker imports only its own.
 CLIENTS = {
@@ -62,17 +62,17 @@ class Worker:
                 env={**os.environ, mails.FILE_VARIABLE: file.name},
                 limit=LINE_BYTES_MAX,
             )
-            self.works = (await self._ask({"open": address, "large_mailbox": large_mailbox}))[
+            self.works = (await self._request({"open": address, "large_mailbox": large_mailbox}))[
                 "works"
             ]
         return self
 
-    async def run(self, name: str, seconds: float) -> Done:
-        return Done(**await self._ask({"run": name, "seconds": seconds}))
+    async def run(self, name: str, seconds: float) -> WorkloadResult:
+        return WorkloadResult(**await self._request({"run": name, "seconds": seconds}))
 
     async def run_units(self, name: str, units: int) -> int:
         """Run a workload for at least `units` units, and return the number completed."""
-        return int((await self._ask({"units": units, "of": name}))["units"])
+        return int((await self._request({"units": units, "of": name}))["units"])
 
     async def stop(self) -> None:
         if self._process is None or self._process.stdin is None:
@@ -85,7 +85,7 @@ class Worker:
             self._process.kill()
             await self._process.wait()
 
-    async def _ask(self, request: dict[str, Any]) -> Any:
+    async def _request(self, request: dict[str, Any]) -> Any:
         process = self._process
         assert process is not None
         assert process.stdin is not None
@@ -94,27 +94,27 @@ class Worker:
         line = await process.stdout.readline()
         if not line:
             raise RuntimeError(f"the {self._peer} client has exited; see its output above")
-        answer = json.loads(line)
-        if "error" in answer:
-            raise RuntimeError(f"the client of {self._peer}: {answer['error']}")
-        return answer
+        response = json.loads(line)
+        if "error" in response:
+            raise RuntimeError(f"the client of {self._peer}: {response['error']}")
+        return response
 
 
-async def serve(client: Client) -> None:
+async def serve(client: PeerClient) -> None:
     """Serve the parent's requests until standard input is closed."""
-    answers = os.fdopen(os.dup(1), "w", buffering=1)
+    responses = os.fdopen(os.dup(1), "w", buffering=1)
     os.dup2(2, 1)  # Output from libraries must not be mistaken for a response.
     while line := await asyncio.to_thread(sys.stdin.readline):
         try:
-            answer = await _answer(client, json.loads(line))
+            response = await _handle_request(client, json.loads(line))
         except Exception as error:  # noqa: BLE001  # It is reported to the parent.
             traceback.print_exc()
-            answer = {"error": f"{type(error).__name__}: {error}"}
-        print(json.dumps(answer), file=answers, flush=True)
+            response = {"error": f"{type(error).__name__}: {error}"}
+        print(json.dumps(response), file=responses, flush=True)
     await client.close()
 
 
-async def _answer(client: Client, request: dict[str, Any]) -> dict[str, Any]:
+async def _handle_request(client: PeerClient, request: dict[str, Any]) -> dict[str, Any]:
     if "open" in request:
         await client.open(request["open"], request["large_mailbox"])
         gc.freeze()  # Exclude the long-lived objects from garbage collection.
@@ -128,7 +128,7 @@ async def _answer(client: Client, request: dict[str, Any]) -> dict[str, Any]:
 
 def main() -> None:
     module, name = CLIENTS[sys.argv[1]]
-    client: Client = getattr(import_module(f"bench.compare.{module}"), name)()
+    client: PeerClient = getattr(import_module(f"bench.compare.{module}"), name)()
     uvloop.run(serve(client))
 
 

@@ -24,8 +24,8 @@ import bcrypt
 from bench import figures
 from bench.imap import workloads
 from bench.imap.probe import ProbedGateway, Usage, probed_gateway
-from bench.imap.program import PASSWORD, Program
-from bench.imap.workloads import Session, Step
+from bench.imap.program import PASSWORD, RawImapClient
+from bench.imap.workloads import WorkloadSession, WorkloadStep
 from mailraft.client import AsyncClient
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 
@@ -40,7 +40,7 @@ _NOOP_INTERVAL_S = 0.02
 class Dimension(NamedTuple):
     """A quantity that grows, with its larger size in the full and in the quick run."""
 
-    workload: Callable[[Session, int], Iterator[Step]]
+    workload: Callable[[WorkloadSession, int], Iterator[WorkloadStep]]
     full_size: int
     quick_size: int
 
@@ -112,10 +112,12 @@ class GrowthCheck:
         tls = ssl.create_default_context(cafile=f"{cluster.certs_folder}/ca.pem")
         with (
             probed_gateway(config, log_path) as gateway,
-            closing(Program(cluster.imap_address, account)) as imap,
-            closing(Program(cluster.imap_address, other)) as neighbour,
+            closing(RawImapClient(cluster.imap_address, account)) as imap,
+            closing(RawImapClient(cluster.imap_address, other)) as neighbour,
         ):
-            session = Session(account, imap, cluster.imap_address, cluster.lmtp_address, tls)
+            session = WorkloadSession(
+                account, imap, cluster.imap_address, cluster.lmtp_address, tls
+            )
             steps = DIMENSIONS[dimension].workload(session, size)
             try:
                 return {step.name: _measure(step, gateway, neighbour) for step in steps}
@@ -138,7 +140,7 @@ async def growth_check() -> AsyncIterator[GrowthCheck]:
                 yield GrowthCheck(cluster, mail)
 
 
-def _measure(step: Step, gateway: ProbedGateway, neighbour: Program) -> Measurement:
+def _measure(step: WorkloadStep, gateway: ProbedGateway, neighbour: RawImapClient) -> Measurement:
     gateway.usage()
     with _repeat_noop(neighbour) as waits_ms:
         try:
@@ -150,14 +152,14 @@ def _measure(step: Step, gateway: ProbedGateway, neighbour: Program) -> Measurem
 
 
 @contextmanager
-def _repeat_noop(neighbour: Program) -> Iterator[list[float]]:
+def _repeat_noop(neighbour: RawImapClient) -> Iterator[list[float]]:
     waits_ms: list[float] = []
     finished = threading.Event()
 
     def repeat() -> None:
-        waits_ms.append(neighbour.took_ms("NOOP"))
+        waits_ms.append(neighbour.time_command_ms("NOOP"))
         while not finished.wait(_NOOP_INTERVAL_S):
-            waits_ms.append(neighbour.took_ms("NOOP"))
+            waits_ms.append(neighbour.time_command_ms("NOOP"))
 
     thread = threading.Thread(target=repeat)
     thread.start()
@@ -210,7 +212,7 @@ def main(arguments: Sequence[str]) -> int:
     }
     comparisons = asyncio.run(_compare_all(sizes))
     lines = [
-        figures.source("make bench NAME=imap-growth"),
+        figures.format_provenance("make bench NAME=imap-growth"),
         "",
         *_format_table(comparisons[: options.rows]),
     ]

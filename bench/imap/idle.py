@@ -15,7 +15,7 @@ import bcrypt
 from bench import figures
 from bench.harness import cpu_s, local_cluster, memory_mib
 from bench.imap import measure
-from bench.imap.program import PASSWORD, Program
+from bench.imap.program import PASSWORD, RawImapClient
 
 CONNECTIONS, AT_ONCE, WOKEN = 5_000, 50, 50
 QUIET_S = 120.0  # This covers one keepalive response per connection.
@@ -24,7 +24,9 @@ QUIET_S = 120.0  # This covers one keepalive response per connection.
 async def _table(connections: int) -> list[str]:
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-    cheap = bcrypt.hashpw(PASSWORD.encode(), bcrypt.gensalt(4)).decode()  # logins are not timed
+    cheap_hash = bcrypt.hashpw(
+        PASSWORD.encode(), bcrypt.gensalt(4)
+    ).decode()  # logins are not timed
     async with local_cluster(gateway=True) as cluster, cluster.client(deadline_s=60) as mail:
         tls = ssl.create_default_context(cafile=f"{cluster.certs_folder}/ca.pem")
         groups = [cluster.children()[-1].pid], [cluster.pid_of(each) for each in cluster.nodes]
@@ -38,39 +40,41 @@ async def _table(connections: int) -> list[str]:
                 row += [f"{sum(map(memory_mib, pids)):.0f}", f"{share * 100:.1f}"]
             return row
 
-        def waiting(account: str) -> Program:
-            program = Program(cluster.imap_address, account, tls)
-            program.ask("SELECT INBOX")
+        def open_idle_connection(account: str) -> RawImapClient:
+            program = RawImapClient(cluster.imap_address, account, tls)
+            program.run_command("SELECT INBOX")
             program.idle()
             return program
 
         accounts = [f"user-{number}" for number in range(connections)]
         for some in (accounts[at : at + AT_ONCE] for at in range(0, connections, AT_ONCE)):
             await asyncio.gather(*map(mail.create_account, some))
-            await asyncio.gather(*(mail.set_password(each, cheap) for each in some))
+            await asyncio.gather(*(mail.set_password(each, cheap_hash) for each in some))
         quiet_s = QUIET_S * connections / CONNECTIONS
         rows = [await cost("none", quiet_s / 8)]
-        programs = await asyncio.gather(*(asyncio.to_thread(waiting, each) for each in accounts))
+        programs = await asyncio.gather(
+            *(asyncio.to_thread(open_idle_connection, each) for each in accounts)
+        )
         await asyncio.sleep(quiet_s / 20)
         rows.append(await cost(f"{connections:,}", quiet_s))
 
-        async def told_ms() -> list[float]:
-            found = []
+        async def measure_notifications_ms() -> list[float]:
+            latencies_ms = []
             for number in random.sample(range(connections), WOKEN):
                 began_s = time.perf_counter()
                 await mail.deliver(b"Subject: new\r\n\r\nx\r\n", [accounts[number]])
-                programs[number].until(b" EXISTS")
-                found.append((time.perf_counter() - began_s) * 1000)
-            return found
+                programs[number].read_until(b" EXISTS")
+                latencies_ms.append((time.perf_counter() - began_s) * 1000)
+            return latencies_ms
 
-        usual_ms = median(await told_ms())
+        median_ms = median(await measure_notifications_ms())
         cluster.kill(await cluster.leader_of(cluster.map.shards[0].id) or 1)
-        worst_s = max(await told_ms()) / 1000
+        worst_s = max(await measure_notifications_ms()) / 1000
     heads = ["in IDLE", "gateway, MiB", "% of a core", "3 nodes, MiB", "% of a core"]
-    told = (
-        f"New messages are announced after {usual_ms:.0f} ms, and just after a node failure within"
+    summary = (
+        f"New messages are announced after {median_ms:.0f} ms, and just after a node failure within"
     )
-    return [*figures.table(heads, rows), "", f"{told} {worst_s:.1f} s."]
+    return [*figures.table(heads, rows), "", f"{summary} {worst_s:.1f} s."]
 
 
 def main(arguments: Sequence[str]) -> int:

@@ -25,7 +25,7 @@ def run(name: str, measure: Measure, size: int, arguments: Sequence[str]) -> int
     parser = argparse.ArgumentParser(prog=f"bench {name}")
     parser.add_argument("--quick", action="store_true", help="use a twentieth of the size")
     quick = parser.parse_args(arguments).quick
-    lines = [figures.source(f"make bench NAME={name}"), ""]
+    lines = [figures.format_provenance(f"make bench NAME={name}"), ""]
     lines += asyncio.run(measure(size // 20 if quick else size))
     print("\n".join(lines))
     if not quick:

@@ -11,7 +11,7 @@ from itertools import pairwise
 from bench import figures
 from bench.harness import local_cluster
 from bench.imap import measure
-from bench.imap.program import PASSWORD, Program
+from bench.imap.program import PASSWORD, RawImapClient
 from mailraft.client import NewMessage
 from mailraft.v1 import common_pb2
 from mailraft.wire import passwords
@@ -28,11 +28,11 @@ async def _table(messages: int) -> list[str]:
         cluster.client(deadline_s=60) as mail,
     ):
         await mail.create_account(ACCOUNT)
-        await mail.set_password(ACCOUNT, passwords.hashed(PASSWORD))
+        await mail.set_password(ACCOUNT, passwords.hash_password(PASSWORD))
         began_s = time.monotonic()
         inbox = await mail.get_mailbox(ACCOUNT, "INBOX")
 
-        def meant(ranges: list[int]) -> common_pb2.UidSet:
+        def uid_set(ranges: list[int]) -> common_pb2.UidSet:
             return common_pb2.UidSet(
                 mailbox_id=inbox.id, uid_validity=inbox.uid_validity, ranges=ranges
             )
@@ -40,21 +40,25 @@ async def _table(messages: int) -> list[str]:
         for first in range(0, COPIED, APPENDED):
             new = [b"Subject: %d\r\n\r\nx\r\n" % each for each in range(first, first + APPENDED)]
             await mail.append(ACCOUNT, [NewMessage(each, ["$seen"]) for each in new])
-        for there in range(COPIED, messages, COPIED):
-            await mail.copy_messages(ACCOUNT, meant([1, COPIED]), inbox.id, duplicate=True)
-            if not there % (messages // 10):
-                print(f"{there:,} messages, {time.monotonic() - began_s:.0f} s", file=sys.stderr)
+        for stored in range(COPIED, messages, COPIED):
+            await mail.copy_messages(ACCOUNT, uid_set([1, COPIED]), inbox.id, duplicate=True)
+            if not stored % (messages // 10):
+                print(f"{stored:,} messages, {time.monotonic() - began_s:.0f} s", file=sys.stderr)
         chosen = random.Random(1).sample(range(1, messages), messages // 10)
         for before, gaps in pairwise((0, 0, messages // 500, messages // 50, len(chosen))):
-            going = sorted(chosen[before:gaps])
-            for at in range(0, len(going), 1_000):
-                await mail.expunge_messages(ACCOUNT, meant(sorted(going[at : at + 1_000] * 2)))
+            expunged_uids = sorted(chosen[before:gaps])
+            for at in range(0, len(expunged_uids), 1_000):
+                await mail.expunge_messages(
+                    ACCOUNT, uid_set(sorted(expunged_uids[at : at + 1_000] * 2))
+                )
             await measure.restart_gateway(cluster)
-            program = Program(cluster.imap_address, ACCOUNT)
-            took_ms = [program.took_ms("SELECT INBOX")]
-            program.ask("APPEND INBOX", b"Subject: new\r\n\r\nx\r\n")
-            took_ms.append(program.took_ms("SELECT INBOX"))
-            took_ms.append(program.took_ms(f"FETCH {messages - gaps - 49}:* (FLAGS ENVELOPE)"))
+            program = RawImapClient(cluster.imap_address, ACCOUNT)
+            took_ms = [program.time_command_ms("SELECT INBOX")]
+            program.run_command("APPEND INBOX", b"Subject: new\r\n\r\nx\r\n")
+            took_ms.append(program.time_command_ms("SELECT INBOX"))
+            took_ms.append(
+                program.time_command_ms(f"FETCH {messages - gaps - 49}:* (FLAGS ENVELOPE)")
+            )
             program.close()
             rows.append((f"{gaps:,}", *(f"{each:,.0f}" for each in took_ms)))
     heads = ["expunged at random", "first SELECT, ms", "after an APPEND, ms", "newest 50, ms"]

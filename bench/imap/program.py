@@ -18,62 +18,62 @@ def _tail(data: bytes | bytearray) -> bytes:
     return bytes(data[max(data.rfind(b"\r\n", 0, -2) - 2_000, 0) :])
 
 
-class Program:
+class RawImapClient:
     """An IMAP connection that uses STARTTLS if `tls` is given, and logs in to any `account`."""
 
     def __init__(self, address: str, account: str, tls: ssl.SSLContext | None = None) -> None:
         host, port = split_address(address)
         self._socket = socket.create_connection((host, port), DEADLINE_S)
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self.until(b"* OK")
+        self.read_until(b"* OK")
         if tls is not None:
-            self.ask("STARTTLS")
+            self.run_command("STARTTLS")
             self._socket = tls.wrap_socket(self._socket, server_hostname=host)
         if account:
-            self.ask(f"LOGIN {account} {PASSWORD}")
+            self.run_command(f"LOGIN {account} {PASSWORD}")
 
     def send(self, command: str, *literals: bytes) -> None:
         behind = b"".join(b" {%d+}\r\n%b" % (len(each), each) for each in literals)
         self._socket.sendall(b"%b %b%b\r\n" % (_TAG, command.encode(), behind))
 
-    def until(self, words: bytes) -> bytes:
+    def read_until(self, words: bytes) -> bytes:
         """Read until the data ends with a complete line and its tail contains `words`."""
-        found = bytearray()
-        while not (found.endswith(b"\r\n") and words in _tail(found)):
+        received = bytearray()
+        while not (received.endswith(b"\r\n") and words in _tail(received)):
             some = self._socket.recv(1 << 16)
             if not some:
-                raise ConnectionError(bytes(found[-200:]))
-            found += some
-        return bytes(found)
+                raise ConnectionError(bytes(received[-200:]))
+            received += some
+        return bytes(received)
 
-    def answer(self) -> bytes:
+    def read_response(self) -> bytes:
         """Read up to the tagged response, and raise ValueError unless its status is OK."""
-        found = self.until(_TAG + b" ")
-        if _TAG + b" OK" not in _tail(found):
-            raise ValueError(found[-200:])
-        return found
+        received = self.read_until(_TAG + b" ")
+        if _TAG + b" OK" not in _tail(received):
+            raise ValueError(received[-200:])
+        return received
 
-    def ask(self, command: str, *literals: bytes) -> bytes:
+    def run_command(self, command: str, *literals: bytes) -> bytes:
         self.send(command, *literals)
-        return self.answer()
+        return self.read_response()
 
-    def ask_any(self, command: str) -> bytes:
+    def run_unchecked(self, command: str) -> bytes:
         """Return the response, whether its status is OK, NO or BAD."""
         self.send(command)
-        return self.until(_TAG + b" ")
+        return self.read_until(_TAG + b" ")
 
-    def took_ms(self, command: str, *literals: bytes) -> float:
-        began_s = time.perf_counter()
-        self.ask(command, *literals)
-        return (time.perf_counter() - began_s) * 1000
+    def time_command_ms(self, command: str, *literals: bytes) -> float:
+        start_s = time.perf_counter()
+        self.run_command(command, *literals)
+        return (time.perf_counter() - start_s) * 1000
 
     def idle(self) -> None:
         self.send("IDLE")
-        self.until(b"+ ")
+        self.read_until(b"+ ")
 
     def done(self) -> None:
         self._socket.sendall(b"DONE\r\n")
-        self.answer()
+        self.read_response()
 
     def close(self) -> None:
         self._socket.close()

@@ -16,13 +16,13 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
-from bench.imap.program import DEADLINE_S, PASSWORD, Program
+from bench.imap.program import DEADLINE_S, PASSWORD, RawImapClient
 from mailraft.cluster.control.topology.addresses import split_address
 
 _APPEND_BATCH = 250
 
 
-class Step(NamedTuple):
+class WorkloadStep(NamedTuple):
     """One measured action. Its name begins with the command and is the same at every size."""
 
     name: str
@@ -30,24 +30,24 @@ class Step(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Session:
+class WorkloadSession:
     """A new account with a connection that is logged in."""
 
     account: str
-    imap: Program
+    imap: RawImapClient
     imap_address: str
     lmtp_address: str
     tls: ssl.SSLContext
 
-    def step(self, command: str, *literals: bytes, name: str = "") -> Step:
+    def step(self, command: str, *literals: bytes, name: str = "") -> WorkloadStep:
         """Return a step for a command that has to succeed."""
-        return Step(name or command, partial(self.imap.ask, command, *literals))
+        return WorkloadStep(name or command, partial(self.imap.run_command, command, *literals))
 
-    def steps(self, *commands: str) -> Iterator[Step]:
+    def steps(self, *commands: str) -> Iterator[WorkloadStep]:
         return map(self.step, commands)
 
-    def connect(self, *, log_in: bool = True) -> closing[Program]:
-        return closing(Program(self.imap_address, self.account if log_in else ""))
+    def connect(self, *, log_in: bool = True) -> closing[RawImapClient]:
+        return closing(RawImapClient(self.imap_address, self.account if log_in else ""))
 
     def deliver(self, raw: bytes, *, chunked: bool = False, recipients: int = 1) -> None:
         """Deliver a message over LMTP with DATA or BDAT. No line of it may begin with a dot."""
@@ -85,7 +85,7 @@ def _small_message(number: int) -> bytes:
     ).encode()
 
 
-def _fill_inbox(session: Session, count: int) -> None:
+def _fill_inbox(session: WorkloadSession, count: int) -> None:
     """Mark every other message as seen, so that the results of searches are not contiguous."""
     for first in range(0, count, _APPEND_BATCH):
         numbers = range(first, min(first + _APPEND_BATCH, count))
@@ -93,15 +93,15 @@ def _fill_inbox(session: Session, count: int) -> None:
         arguments = " ".join(
             f"({flag.decode()}) {{{len(raw)}+}}\r\n{raw.decode()}" for flag, raw in messages
         )
-        session.imap.ask(f"APPEND INBOX {arguments}")
+        session.imap.run_command(f"APPEND INBOX {arguments}")
 
 
-def messages(session: Session, count: int) -> Iterator[Step]:
+def messages(session: WorkloadSession, count: int) -> Iterator[WorkloadStep]:
     """Run the commands in a mailbox of `count` messages."""
     imap = session.imap
     _fill_inbox(session, count)
     for mailbox in ("Copies", "Moved"):
-        imap.ask(f"CREATE {mailbox}")
+        imap.run_command(f"CREATE {mailbox}")
     yield from session.steps(
         *("STATUS INBOX (MESSAGES UNSEEN SIZE DELETED)", "EXAMINE INBOX", "SELECT INBOX"),
         *("FETCH 1:* (FLAGS)", "UID FETCH 1:* (RFC822.SIZE INTERNALDATE ENVELOPE)"),
@@ -113,24 +113,27 @@ def messages(session: Session, count: int) -> Iterator[Step]:
         "THREAD ORDEREDSUBJECT UTF-8 ALL",
     )
     with session.connect() as other:
-        other.ask("ENABLE QRESYNC")
-        validity = other.ask("SELECT INBOX").partition(b"[UIDVALIDITY ")[2].partition(b"]")[0]
+        other.run_command("ENABLE QRESYNC")
+        validity = (
+            other.run_command("SELECT INBOX").partition(b"[UIDVALIDITY ")[2].partition(b"]")[0]
+        )
         yield session.step("STORE 1:* +FLAGS (\\Flagged)")
-        yield Step("NOOP after all flags changed", partial(other.ask, "NOOP"))
-        yield Step(
-            "SELECT (QRESYNC)", partial(other.ask, f"SELECT INBOX (QRESYNC ({int(validity)} 1))")
+        yield WorkloadStep("NOOP after all flags changed", partial(other.run_command, "NOOP"))
+        yield WorkloadStep(
+            "SELECT (QRESYNC)",
+            partial(other.run_command, f"SELECT INBOX (QRESYNC ({int(validity)} 1))"),
         )
         yield from session.steps("SEARCH MODSEQ 1", "UID FETCH 1:* (FLAGS) (CHANGEDSINCE 1)")
         yield from session.steps("COPY 1:* Copies", "SEARCH RETURN (SAVE UPDATE) SEEN")
         yield session.step("UID STORE $ (UNCHANGEDSINCE 99999999) +FLAGS.SILENT (\\Deleted)")
         yield session.step("EXPUNGE")
-        yield Step("IDLE after half were expunged", lambda: (other.idle(), other.done()))
-    yield Step("LMTP DATA", partial(session.deliver, _small_message(count)))
+        yield WorkloadStep("IDLE after half were expunged", lambda: (other.idle(), other.done()))
+    yield WorkloadStep("LMTP DATA", partial(session.deliver, _small_message(count)))
     yield session.step("APPEND INBOX", _small_message(count + 1))
     yield session.step("REPLACE 1 INBOX", _small_message(count + 2))
     yield from session.steps("CHECK", "UID COPY 1:* Moved", "UID MOVE 1:* Moved", "UNSELECT")
-    imap.ask("SELECT Moved")
-    imap.ask("STORE 1:* +FLAGS.SILENT (\\Deleted)")
+    imap.run_command("SELECT Moved")
+    imap.run_command("STORE 1:* +FLAGS.SILENT (\\Deleted)")
     yield session.step(f"UID EXPUNGE 1:{count // 2}", name="UID EXPUNGE")
     yield from session.steps("CLOSE", "RENAME Copies Renamed", "DELETE Renamed")
 
@@ -157,12 +160,12 @@ _SHAPES: dict[str, Callable[[int], bytes]] = {
 }
 
 
-def message_bytes(session: Session, size_bytes: int) -> Iterator[Step]:
+def message_bytes(session: WorkloadSession, size_bytes: int) -> Iterator[WorkloadStep]:
     """Store and read messages of about `size_bytes`, in shapes that are hard to parse."""
-    session.imap.ask("SELECT INBOX")
+    session.imap.run_command("SELECT INBOX")
     for shape, build in _SHAPES.items():
         raw = build(size_bytes)
-        yield Step(f"LMTP DATA of {shape}", partial(session.deliver, raw))
+        yield WorkloadStep(f"LMTP DATA of {shape}", partial(session.deliver, raw))
         yield session.step("APPEND INBOX", raw, name=f"APPEND of {shape}")
         for items in (
             "RFC822.SIZE ENVELOPE BODYSTRUCTURE",
@@ -173,24 +176,30 @@ def message_bytes(session: Session, size_bytes: int) -> Iterator[Step]:
         ):
             yield session.step(f"FETCH * ({items})", name=f"FETCH {items} of {shape}")
     raw = b"Subject: other\r\n" + _attachment(size_bytes)
-    yield Step("LMTP BDAT", partial(session.deliver, raw, chunked=True))
+    yield WorkloadStep("LMTP BDAT", partial(session.deliver, raw, chunked=True))
     yield session.step("UID REPLACE 1 INBOX", raw)
     yield session.step('APPEND INBOX CATENATE (URL "/INBOX/;UID=2")', name="APPEND CATENATE")
     yield from session.steps("SEARCH 1 TEXT absent", "COPY 1 INBOX")
 
 
-def mailboxes(session: Session, count: int) -> Iterator[Step]:
+def mailboxes(session: WorkloadSession, count: int) -> Iterator[WorkloadStep]:
     """Run the commands in an account of `count` mailboxes."""
     for number in range(count // 10):  # Each command also creates nine parents.
-        session.imap.ask(f"CREATE Tree/{number}/0/1/2/3/4/5/6/7/8")
+        session.imap.run_command(f"CREATE Tree/{number}/0/1/2/3/4/5/6/7/8")
     with session.connect(log_in=False) as other:
-        yield Step("LOGIN", partial(other.ask, f"LOGIN {session.account} {PASSWORD}"))
-        yield Step("COMPRESS DEFLATE", partial(other.ask, "COMPRESS DEFLATE"))
+        yield WorkloadStep(
+            "LOGIN", partial(other.run_command, f"LOGIN {session.account} {PASSWORD}")
+        )
+        yield WorkloadStep("COMPRESS DEFLATE", partial(other.run_command, "COMPRESS DEFLATE"))
     with session.connect(log_in=False) as other:
         response = base64.b64encode(f"\0{session.account}\0{PASSWORD}".encode()).decode()
-        yield Step("AUTHENTICATE", partial(other.ask, f"AUTHENTICATE PLAIN {response}"))
-        yield Step("LOGOUT", partial(other.ask, "LOGOUT"))
-    yield Step("STARTTLS", lambda: Program(session.imap_address, "", session.tls).close())
+        yield WorkloadStep(
+            "AUTHENTICATE", partial(other.run_command, f"AUTHENTICATE PLAIN {response}")
+        )
+        yield WorkloadStep("LOGOUT", partial(other.run_command, "LOGOUT"))
+    yield WorkloadStep(
+        "STARTTLS", lambda: RawImapClient(session.imap_address, "", session.tls).close()
+    )
     yield from session.steps(
         *("CAPABILITY", "NAMESPACE", "SUBSCRIBE Tree/0/0", 'LIST "" *', 'LIST "" %/%', 'LSUB "" *'),
         'LIST (SUBSCRIBED RECURSIVEMATCH) "" * RETURN (CHILDREN)',
@@ -199,10 +208,10 @@ def mailboxes(session: Session, count: int) -> Iterator[Step]:
         *("NOTIFY SET STATUS (personal (MessageNew MessageExpunge MailboxName))", "NOTIFY NONE"),
         *("RENAME Tree Other", "DELETE New/Child"),
     )
-    yield Step("LMTP DATA", partial(session.deliver, _small_message(0)))
+    yield WorkloadStep("LMTP DATA", partial(session.deliver, _small_message(0)))
 
 
-def command_bytes(session: Session, size_bytes: int) -> Iterator[Step]:
+def command_bytes(session: WorkloadSession, size_bytes: int) -> Iterator[WorkloadStep]:
     """Send commands of about `size_bytes`. Rejecting one with NO or BAD is acceptable."""
 
     def join(pattern: str, separator: str = " ", item_bytes: int = 0) -> str:
@@ -210,8 +219,8 @@ def command_bytes(session: Session, size_bytes: int) -> Iterator[Step]:
         return separator.join(pattern.format(2 * each + 1) for each in range(count))
 
     _fill_inbox(session, 100)
-    session.imap.ask(f"CREATE {'a' * 200}")
-    session.imap.ask("SELECT INBOX")
+    session.imap.run_command(f"CREATE {'a' * 200}")
+    session.imap.run_command("SELECT INBOX")
     numbers, name, depth = join("{}", ","), "a" * size_bytes, size_bytes // 60
     commands = {
         "ID": "ID (" + join('"k{}" "v"') + ")",
@@ -246,7 +255,11 @@ def command_bytes(session: Session, size_bytes: int) -> Iterator[Step]:
         "SELECT": f"SELECT {name}",
     }
     for step_name, command in commands.items():
-        yield Step(step_name, partial(session.imap.ask_any, command))
-        session.imap.ask("NOOP")  # Too many BAD responses in a row would end the connection.
+        yield WorkloadStep(step_name, partial(session.imap.run_unchecked, command))
+        session.imap.run_command(
+            "NOOP"
+        )  # Too many BAD responses in a row would end the connection.
     recipients = size_bytes // 100
-    yield Step("LMTP RCPT", partial(session.deliver, _small_message(0), recipients=recipients))
+    yield WorkloadStep(
+        "LMTP RCPT", partial(session.deliver, _small_message(0), recipients=recipients)
+    )

@@ -20,14 +20,14 @@ from mailraft.node.common.interfaces import (
     Proposal,
     replica_id,
 )
-from mailraft.node.consensus.host import Host
-from mailraft.node.consensus.messages import AppliedUpTo, Event, PeerUp, Propose, Received
+from mailraft.node.consensus.host import RaftHost
+from mailraft.node.consensus.messages import AppliedUpTo, Event, FrameReceived, PeerUp, Propose
 from mailraft.node.engine.store import Store
 from mailraft.node.mailstore.machine import MailStateMachine
-from mailraft.node.replica.proposals import Committed
+from mailraft.node.replica.proposals import CommitResult
 from mailraft.node.replica.shard import Leadership
-from mailraft.node.services.base import Call
-from mailraft.node.services.writing.content import Budget, prepare
+from mailraft.node.services.base import HandlerCall
+from mailraft.node.services.writing.content import DecompressionBudget, prepare
 from mailraft.node.services.writing.delivery import DeliverMessages
 from mailraft.v1 import cluster_pb2, delivery_pb2
 from mailraft.wire import bodies, feature_levels
@@ -37,7 +37,7 @@ NODES = (1, 2, 3)
 _START_MS = time.time_ns() // 1_000_000
 
 
-class Prepare:
+class PrepareLayer:
     """Measures decompressing and hashing incoming messages and parsing their headers."""
 
     def __init__(self) -> None:
@@ -45,20 +45,20 @@ class Prepare:
 
     async def run(self) -> int:
         request = delivery_pb2.DeliverMessagesRequest.FromString(next(self._requests))
-        budget = Budget()
+        budget = DecompressionBudget()
         for delivery in request.deliveries:
             await prepare(delivery.content, None, budget, "content", bodies.MAIL_DICTIONARY)
         return BATCH
 
 
-class Handler:
+class HandlerLayer:
     """Measures the DeliverMessages handler with a trivial message and a shard that commits at
     once.
     """
 
     def __init__(self) -> None:
         self._requests = requests()
-        shards: Any = _Shards()
+        shards: Any = _FakeNode()
         self._node = shards
         self._plain = delivery_pb2.Content(raw=b"Subject: nothing\r\n\r\n")
 
@@ -66,12 +66,12 @@ class Handler:
         request = delivery_pb2.DeliverMessagesRequest.FromString(next(self._requests))
         for delivery in request.deliveries:
             delivery.content.CopyFrom(self._plain)
-        answer = await DeliverMessages(request, Call(self._node, time.monotonic() + 10.0))
-        assert not answer.results[0].recipients[0].code, answer.results[0]
+        response = await DeliverMessages(request, HandlerCall(self._node, time.monotonic() + 10.0))
+        assert not response.results[0].recipients[0].code, response.results[0]
         return BATCH
 
 
-class _Shards:
+class _FakeNode:
     """A fake that stands in for both the node and its replica in the request handlers."""
 
     node_name, group, replica, epoch = "n1", GROUP, replica_id(1, 1), 1
@@ -81,12 +81,12 @@ class _Shards:
         self.cluster = self
         self._policy = cluster_pb2.LevelPolicy()
         self.feature_level = feature_levels.LEVEL
-        self._answer = command_pb2.Reply()
-        one = self._answer.deliver.recipients.add()
+        self._reply = command_pb2.Reply()
+        one = self._reply.deliver.recipients.add()
         one.message.message, one.state.modseq = 7, 9
         one.message.memberships.add(mailbox=1, uid=7, uid_validity=1)
 
-    def replica_for_account(self, _: str) -> _Shards:
+    def replica_for_account(self, _: str) -> _FakeNode:
         return self
 
     def policy(self) -> cluster_pb2.LevelPolicy:
@@ -101,17 +101,19 @@ class _Shards:
     def settle(self, command: object) -> None:
         """Leave the command unchanged."""
 
-    async def propose_all(self, asked: Sequence[Proposal], *, deadline_s: float) -> list[Committed]:
+    async def propose_all(
+        self, asked: Sequence[Proposal], *, deadline_s: float
+    ) -> list[CommitResult]:
         assert deadline_s
-        return [Committed(self._answer, 7) for _ in asked]
+        return [CommitResult(self._reply, 7) for _ in asked]
 
 
 async def proposals() -> list[list[Proposal]]:
     """Return batches of BATCH delivery proposals, as the handlers would build them."""
-    made = []
+    batches = []
     for encoded in itertools.islice(requests(), 8):
         request = delivery_pb2.DeliverMessagesRequest.FromString(encoded)
-        budget, batch = Budget(), []
+        budget, batch = DecompressionBudget(), []
         for delivery in request.deliveries:
             content = await prepare(
                 delivery.content, None, budget, "content", bodies.MAIL_DICTIONARY
@@ -122,12 +124,12 @@ async def proposals() -> list[list[Proposal]]:
             content.fill(command.deliver, ordinal=0)
             for each in delivery.recipients:
                 command.deliver.recipients.add(account_id=each.account_id)
-            batch.append(Proposal(command, (content.packed,)))
-        made.append(batch)
-    return made
+            batch.append(Proposal(command, (content.compressed,)))
+        batches.append(batch)
+    return batches
 
 
-class Apply:
+class ApplyLayer:
     """Measures how the state machine computes the effects of a log entry."""
 
     def __init__(self, store: Store, batches: Sequence[Sequence[Proposal]]) -> None:
@@ -135,7 +137,7 @@ class Apply:
         self._view = store.view(GROUP)
         self._batches = itertools.cycle(batches)
         self._index = _last(store)
-        self._fresh(create_accounts())
+        self._commit(create_accounts())
 
     async def run(self) -> int:
         index, batch = self._index + 1, next(self._batches)
@@ -148,7 +150,7 @@ class Apply:
         self._machine.apply(self._view, entry)
         return BATCH
 
-    def _fresh(self, commands: Sequence[Proposal]) -> None:
+    def _commit(self, commands: Sequence[Proposal]) -> None:
         payload, bodies = self._machine.encode(commands)
         self._index += 1
         entry = Entry(self._index, 1, EntryKind.COMMAND, payload, bodies)
@@ -157,20 +159,20 @@ class Apply:
         self._store.write([ApplyWrite(GROUP, entry.index, entry.term, done.effects)])
 
 
-class Engine:
+class EngineLayer:
     """Measures writing and flushing a log entry with its bodies, and writing its effects."""
 
     def __init__(self, store: Store, batches: Sequence[Sequence[Proposal]]) -> None:
         self._store = store
-        apply = Apply(store, batches)
+        apply = ApplyLayer(store, batches)
         self._index = apply._index
         machine = MailStateMachine()
-        self._made = []
+        self._entries = []
         for batch in batches:
             payload, bodies = machine.encode(batch)
             entry = Entry(self._index + 1, 1, EntryKind.COMMAND, payload, bodies)
-            self._made.append((payload, bodies, machine.apply(store.view(GROUP), entry).effects))
-        self._next = itertools.cycle(self._made)
+            self._entries.append((payload, bodies, machine.apply(store.view(GROUP), entry).effects))
+        self._next = itertools.cycle(self._entries)
 
     async def run(self) -> int:
         self._index += 1
@@ -200,9 +202,9 @@ def _last(store: Store) -> int:
     return store.load(GROUP).last_index
 
 
-def new_store(folder: Path, node: int = 1) -> Store:
+def new_store(directory: Path, node: int = 1) -> Store:
     """Open a store that contains one new Raft group with three voters."""
-    store = Store.open(folder / f"n{node}", cluster_id="bench", node=node)
+    store = Store.open(directory / f"n{node}", cluster_id="bench", node=node)
     voters = tuple(replica_id(each, 1) for each in NODES)
     store.create_group(GROUP, replica_id(node, 1), Configuration(1, voters))
     return store
@@ -213,7 +215,7 @@ class _Terms:
     entry.
     """
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: RaftHost) -> None:
         self._host = host
 
     def entries(self, first: int, last: int, max_bytes: int) -> Sequence[Entry]:
@@ -224,38 +226,38 @@ class _Terms:
         return found.term if found is not None else None
 
 
-class Consensus:
+class ConsensusLayer:
     """Measures replicating and committing an entry among three in-process hosts without disks."""
 
-    def __init__(self, folder: Path, batches: Sequence[Sequence[Proposal]]) -> None:
+    def __init__(self, directory: Path, batches: Sequence[Sequence[Proposal]]) -> None:
         machine = MailStateMachine()
-        self._made = itertools.cycle([machine.encode(batch) for batch in batches])
+        self._entries = itertools.cycle([machine.encode(batch) for batch in batches])
         self._now_s = 1_000.0
-        self._hosts: dict[int, Host] = {}
+        self._hosts: dict[int, RaftHost] = {}
         self._inboxes: dict[int, list[Event]] = {each: [] for each in NODES}
         self._durable = dict.fromkeys(NODES, 0)
-        self._stores = [new_store(folder, node) for node in NODES]
+        self._stores = [new_store(directory, node) for node in NODES]
         self._token = 0
         self.leader = 0
         for node, store in zip(NODES, self._stores, strict=True):
-            host = self._hosts[node] = Host(node, seed=node)
+            host = self._hosts[node] = RaftHost(node, seed=node)
             host.add_group(self._now_s, GROUP, store.load(GROUP), _Terms(host))
             self._inboxes[node] += [PeerUp(peer) for peer in NODES if peer != node]
         while not self.leader:
             self._now_s += 0.05
-            self._turn()
+            self._step_hosts()
 
     async def run(self) -> int:
         self._token += 1
-        payload, bodies = next(self._made)
+        payload, bodies = next(self._entries)
         self._inboxes[self.leader].append(
             Propose(GROUP, self._token, EntryKind.COMMAND, payload, bodies)
         )
-        while self.leader not in self._turn():
+        while self.leader not in self._step_hosts():
             self._now_s += 0.001
         return BATCH  # The followers learn of the commit with the next entry.
 
-    def _turn(self) -> set[int]:
+    def _step_hosts(self) -> set[int]:
         """Step each host once, and return the nodes that committed a command."""
         found: set[int] = set()
         for node in NODES:
@@ -264,7 +266,7 @@ class Consensus:
             self._durable[node] = ready.sequence
             for peer, frame in ready.messages:
                 sent = raft_pb2.ExchangeRequest.FromString(frame.SerializeToString())
-                self._inboxes[peer].append(Received(node, 1, sent))
+                self._inboxes[peer].append(FrameReceived(node, 1, sent))
             for each in ready.committed:
                 self._inboxes[node].append(AppliedUpTo(GROUP, each.entries[-1].index))
                 if any(entry.kind is EntryKind.COMMAND for entry in each.entries):

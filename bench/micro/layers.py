@@ -13,8 +13,16 @@ from pathlib import Path
 from typing import Protocol
 
 from bench.micro import seeing
-from bench.micro.inside import Apply, Consensus, Engine, Handler, Prepare, new_store, proposals
-from bench.micro.outside import Client, RouterHop, rpc
+from bench.micro.inside import (
+    ApplyLayer,
+    ConsensusLayer,
+    EngineLayer,
+    HandlerLayer,
+    PrepareLayer,
+    new_store,
+    proposals,
+)
+from bench.micro.outside import ClientLayer, RouterHop, rpc
 from bench.micro.work import BATCH
 from mailraft.node.engine.store import Store
 from mailraft.node.native.library import core
@@ -32,11 +40,11 @@ NATIVE_LAYERS = ("prepare", "handler", "apply", "engine")
 
 @contextmanager
 def _core_off() -> Iterator[None]:
-    why_not, core.why_not = core.why_not, "disabled for this measurement"
+    why_not, core.unavailable_reason = core.unavailable_reason, "disabled for this measurement"
     try:
         yield
     finally:
-        core.why_not = why_not
+        core.unavailable_reason = why_not
 
 
 class _InPython:
@@ -55,28 +63,28 @@ class _InPython:
 async def layers() -> AsyncIterator[dict[str, Layer]]:
     """Yield all layers by name, in the order in which a delivery passes through them."""
     async with AsyncExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="mailraft-micro-")))
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="mailraft-micro-")))
         batches = await proposals()
-        made: dict[str, Layer] = {"client": Client(), "router hop": RouterHop()}
-        made["rpc, 1 a call"] = await stack.enter_async_context(rpc(1))
-        made[f"rpc, {BATCH} a call"] = await stack.enter_async_context(rpc(BATCH))
+        by_name: dict[str, Layer] = {"client": ClientLayer(), "router hop": RouterHop()}
+        by_name["rpc, 1 a call"] = await stack.enter_async_context(rpc(1))
+        by_name[f"rpc, {BATCH} a call"] = await stack.enter_async_context(rpc(BATCH))
 
         def store() -> Store:
-            opened = new_store(folder / str(len(made)))
+            opened = new_store(directory / str(len(by_name)))
             stack.callback(opened.close)
             return opened
 
-        def both_ways(name: str, make: Callable[[], Layer]) -> None:
-            if not core.why_not:
-                made[name] = make()
-            made[f"{name}, Python"] = _InPython(make)
+        def add_native_and_python(name: str, make: Callable[[], Layer]) -> None:
+            if not core.unavailable_reason:
+                by_name[name] = make()
+            by_name[f"{name}, Python"] = _InPython(make)
 
-        both_ways("prepare", Prepare)
-        both_ways("handler", Handler)
-        consensus = Consensus(folder, batches)
+        add_native_and_python("prepare", PrepareLayer)
+        add_native_and_python("handler", HandlerLayer)
+        consensus = ConsensusLayer(directory, batches)
         stack.callback(consensus.close)
-        made["consensus"] = consensus
-        both_ways("apply", lambda: Apply(store(), batches))
-        both_ways("engine", lambda: Engine(store(), batches))
-        made.update(seeing.layers())
-        yield made
+        by_name["consensus"] = consensus
+        add_native_and_python("apply", lambda: ApplyLayer(store(), batches))
+        add_native_and_python("engine", lambda: EngineLayer(store(), batches))
+        by_name.update(seeing.layers())
+        yield by_name

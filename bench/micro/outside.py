@@ -11,16 +11,16 @@ import grpc
 from google.protobuf.message import Message
 from prometheus_client import CollectorRegistry
 
-from bench.micro.work import BATCH, account, mails, requests
+from bench.micro.work import BATCH, account, requests, sample_messages
 from mailraft.client import AsyncClient
 from mailraft.cluster.control.topology import mapfile
 from mailraft.router.aio.dispatch import Dispatcher
 from mailraft.router.core.methods import METHODS
-from mailraft.router.server.service import handlers
+from mailraft.router.server.service import make_handlers
 from mailraft.v1 import cluster_pb2, common_pb2, delivery_pb2
 from mailraft.wire import tokens
 from mailraft.wire.credentials import SERVER_OPTIONS, Insecure, add_port, open_channel
-from mailraft.wire.server.callers import Admission, CallerLimits, Callers
+from mailraft.wire.server.callers import AdmissionControl, CallerLimiter, CallerLimits
 from mailraft.wire.server.interceptor import Interceptor
 from mailraft.wire.server.rpc_metrics import RpcMetrics
 from mailraft.wire.server.slow_log import SlowLog
@@ -28,7 +28,7 @@ from mailraft.wire.server.slow_log import SlowLog
 NODES = (1, 2, 3)
 
 
-class _Answering:
+class _FakeConnection:
     """A fake node connection that responds immediately."""
 
     address = "127.0.0.1:1"
@@ -38,23 +38,25 @@ class _Answering:
         if isinstance(request, cluster_pb2.GetClusterMapRequest):
             return cluster_pb2.GetClusterMapResponse(map=cluster_map())
         assert isinstance(request, delivery_pb2.DeliverMessagesRequest)
-        return answered(request)
+        return build_response(request)
 
     async def close(self, grace_s: float | None = None) -> None:
         """Do nothing, because the fake has no connection."""
 
 
-def answered(request: delivery_pb2.DeliverMessagesRequest) -> delivery_pb2.DeliverMessagesResponse:
+def build_response(
+    request: delivery_pb2.DeliverMessagesRequest,
+) -> delivery_pb2.DeliverMessagesResponse:
     """Build a response that reports success for every recipient."""
     response = delivery_pb2.DeliverMessagesResponse()
     for number, delivery in enumerate(request.deliveries):
         results = response.results.add().recipients
         for _ in delivery.recipients:
             results.add(
-                message_id=tokens.message_id(number),
-                state=tokens.encode_state(tokens.State(0, 7, number + 1)),
-                blob_id=tokens.blob_id(number, 1),
-                thread_id=tokens.thread_id(number),
+                message_id=tokens.format_message_id(number),
+                state=tokens.encode_state(tokens.StateToken(0, 7, number + 1)),
+                blob_id=tokens.format_blob_id(number, 1),
+                thread_id=tokens.format_thread_id(number),
                 served=common_pb2.Served(shard=1, index=number, committed=True),
             )
     return response
@@ -69,20 +71,20 @@ def cluster_map() -> cluster_pb2.ClusterMap:
     return mapfile.make(nodes, 1)
 
 
-def _cut_off(dispatcher: Dispatcher) -> Dispatcher:
-    node: Any = _Answering()
+def _use_fake_nodes(dispatcher: Dispatcher) -> Dispatcher:
+    node: Any = _FakeConnection()
     pool: Any = dispatcher.nodes.pool
-    pool.node = lambda _address, **_kind: node
+    pool.get_connection = lambda _address, **_kind: node
     return dispatcher
 
 
-class Client:
+class ClientLayer:
     """Measures concurrent AsyncClient.deliver calls, including compression and batching."""
 
     def __init__(self) -> None:
-        self._mails = mails()
+        self._mails = sample_messages()
         self._client = AsyncClient("127.0.0.1:1", insecure=True)
-        self._client._transport.dispatcher = _cut_off(Dispatcher(cluster_map(), Insecure()))
+        self._client._transport.dispatcher = _use_fake_nodes(Dispatcher(cluster_map(), Insecure()))
 
     async def run(self) -> int:
         deliveries = (
@@ -97,19 +99,19 @@ class RouterHop:
 
     def __init__(self) -> None:
         self._requests = requests()
-        dispatcher = _cut_off(Dispatcher(cluster_map(), Insecure()))
+        dispatcher = _use_fake_nodes(Dispatcher(cluster_map(), Insecure()))
         path = "/mailraft.v1.MessageService/DeliverMessages"
         details: Any = _Details(path)
-        found = [each.service(details) for each in handlers(dispatcher, asyncio.Event())]
+        found = [each.service(details) for each in make_handlers(dispatcher, asyncio.Event())]
         found_one: Any = next(each for each in found if each is not None)
         self._handler = found_one.unary_unary
         self._method = METHODS[path]
 
     async def run(self) -> int:
         received = self._method.request.FromString(next(self._requests))
-        answer = await self._handler(received, _Context())
-        assert answer.results[0].recipients[0].message_id
-        self._method.response.SerializeToString(answer)
+        response = await self._handler(received, _Context())
+        assert response.results[0].recipients[0].message_id
+        self._method.response.SerializeToString(response)
         return BATCH
 
 
@@ -131,7 +133,7 @@ class _Context:
         return {}
 
 
-class Rpc:
+class RpcLayer:
     """Measures a loopback gRPC call through the server interceptor, with both ends in one
     process.
     """
@@ -154,21 +156,21 @@ class Rpc:
 
 
 @asynccontextmanager
-async def rpc(size: int) -> AsyncIterator[Rpc]:
+async def rpc(size: int) -> AsyncIterator[RpcLayer]:
     """Start a gRPC server, and yield a layer that sends it `size` deliveries per call."""
 
     async def deliver(
         request: delivery_pb2.DeliverMessagesRequest, _: object
     ) -> delivery_pb2.DeliverMessagesResponse:
-        return answered(request)
+        return build_response(request)
 
     calls = RpcMetrics(CollectorRegistry())
     interceptor = Interceptor(
         lambda _: None,
-        Callers(CallerLimits()),
-        (calls.ended, SlowLog(1_000, "handler").ended),
-        (calls.stream_began,),
-        admission=Admission(1_000, 1_000),
+        CallerLimiter(CallerLimits()),
+        (calls.on_call_end, SlowLog(1_000, "handler").on_call_end),
+        (calls.on_stream_start,),
+        admission=AdmissionControl(1_000, 1_000),
     )
     server = grpc.aio.server(options=list(SERVER_OPTIONS), interceptors=[interceptor])
     handler = grpc.unary_unary_rpc_method_handler(
@@ -182,7 +184,7 @@ async def rpc(size: int) -> AsyncIterator[Rpc]:
     )
     port = add_port(server, "127.0.0.1:0", Insecure())
     await server.start()
-    layer = Rpc(port, size)
+    layer = RpcLayer(port, size)
     try:
         yield layer
     finally:

@@ -6,27 +6,27 @@ import itertools
 from collections.abc import Iterator
 from random import Random
 
-from mailraft.client.content import Packing, encode
+from mailraft.client.content import BodyCompression, encode
 from mailraft.client.ids import request_ids
 from mailraft.v1 import delivery_pb2
 from mailraft.wire import bodies
 
 BATCH = 64  # deliveries per call and per log entry
 ACCOUNTS = 64
-_PACKING = Packing(compress=True, dictionary=bodies.MAIL_DICTIONARY)
+_PACKING = BodyCompression(compress=True, dictionary=bodies.MAIL_DICTIONARY)
 
 
-def mails() -> Iterator[bytes]:
+def sample_messages() -> Iterator[bytes]:
     """Cycle through 40 synthetic messages of 1 to 7 KiB with typical header fields."""
-    chance = Random(8)
-    words = [f"{chance.choice(_SYLLABLES)}{chance.choice(_SYLLABLES)}" for _ in range(2_000)]
-    made = []
+    rng = Random(8)
+    words = [f"{rng.choice(_SYLLABLES)}{rng.choice(_SYLLABLES)}" for _ in range(2_000)]
+    messages = []
     for number in range(40):
         lines = _HEADER.format(number=number, parent=number // 3).splitlines()
         while sum(map(len, lines)) < 1_024 + number * 160:
-            lines.append(" ".join(chance.choices(words, k=11)))
-        made.append("\r\n".join(lines).encode())
-    return itertools.cycle(made)
+            lines.append(" ".join(rng.choices(words, k=11)))
+        messages.append("\r\n".join(lines).encode())
+    return itertools.cycle(messages)
 
 
 _SYLLABLES = [
@@ -74,13 +74,13 @@ def account(number: int) -> str:
 
 def requests(size: int = BATCH) -> Iterator[bytes]:
     """Cycle through prebuilt, serialized DeliverMessages requests of `size` deliveries."""
-    raws = mails()
-    made = []
+    raws = sample_messages()
+    encoded = []
     for _ in range(8):
         request = delivery_pb2.DeliverMessagesRequest()
         for number in range(size):
             one = request.deliveries.add(request_id=request_ids.next())
             one.content.CopyFrom(encode(next(raws), _PACKING))
             one.recipients.add(account_id=account(number))
-        made.append(request.SerializeToString())
-    return itertools.cycle(made)
+        encoded.append(request.SerializeToString())
+    return itertools.cycle(encoded)

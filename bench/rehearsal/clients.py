@@ -17,8 +17,8 @@ from random import Random
 from types import TracebackType
 from typing import Self
 
-from tests.system.faults.checker import Broken, Stored, check
-from tests.system.faults.history import History, Kind, Operation, Outcome
+from tests.system.faults.checker import FinalMessage, ViolationKind, check
+from tests.system.faults.history import History, Operation, OperationKind, OperationOutcome
 
 from mailraft.client import AsyncClient, Consistency, MailraftError
 from mailraft.client.options import MessageOrder
@@ -34,7 +34,7 @@ CALL_DEADLINE_S = 10.0
 REACH_DEADLINE_S = 60.0
 FINAL_DEADLINE_S = 60.0
 FINAL_CONCURRENCY = 16
-PAGE, WHOLE_PAGE = 8, 500
+PAGE, FINAL_PAGE = 8, 500
 BODY_BYTES, LARGE_BODY_BYTES, LARGE_EVERY = 1_024, 16_384, 8
 KEYWORD = "$rehearsed"
 # Delivery n has the internal date EPOCH + n milliseconds, which identifies its message.
@@ -43,7 +43,7 @@ EPOCH_MS = int(EPOCH.timestamp() * 1000)
 
 
 @dataclass(frozen=True, slots=True)
-class Call:
+class CallRecord:
     """One recorded client call. `error` is empty unless it failed after all retries."""
 
     kind: str
@@ -60,25 +60,25 @@ class Call:
     def __str__(self) -> str:
         way = "direct" if self.direct else "through the router"
         due = datetime.now(UTC) - timedelta(seconds=time.monotonic() - self.due_s)
-        told = f"{self.kind} of {self.account}, {way}, due {due:%H:%M:%S.%f} UTC"
-        return f"{told}, {self.took_s:.2f} s{': ' if self.error else ''}{self.error}"
+        description = f"{self.kind} of {self.account}, {way}, due {due:%H:%M:%S.%f} UTC"
+        return f"{description}, {self.took_s:.2f} s{': ' if self.error else ''}{self.error}"
 
 
 @dataclass(slots=True)
-class Verdict:
+class VerificationResult:
     """The result of comparing the acknowledged writes with the final state."""
 
     messages: int = 0
     lost: int = 0
-    doubled: int = 0
+    duplicated: int = 0
     wrong: list[str] = field(default_factory=list)
 
 
-class Clients:
+class LoadClients:
     """An async context manager that generates the rehearsal's load and records every call."""
 
     def __init__(self, cluster: LocalCluster, *, seed: int) -> None:
-        self.calls: list[Call] = []
+        self.calls: list[CallRecord] = []
         self._history = History()
         self._cluster, self._seed = cluster, seed
         self._accounts = [f"account-{number}" for number in range(ACCOUNTS)]
@@ -141,7 +141,7 @@ class Clients:
         """Return the uncompressed bytes that have been delivered to a shard."""
         return self._bytes[shard]
 
-    async def reached(self, due_s: float) -> None:
+    async def wait_for_calls(self, due_s: float) -> None:
         """Wait for all calls scheduled up to `due_s`, and raise any unexpected worker error."""
         async with asyncio.timeout(REACH_DEADLINE_S):
             while min(self._due_s) <= due_s:
@@ -155,32 +155,34 @@ class Clients:
         self._stopping = True
         await asyncio.gather(*self._tasks)
 
-    async def verdict(self) -> Verdict:
+    async def verify(self) -> VerificationResult:
         """Read all messages, bodies and keywords linearizably, and compare them with the
         history.
         """
-        found, final = Verdict(), dict[str, list[Stored]]()
+        verification, final = VerificationResult(), dict[str, list[FinalMessage]]()
         for account in self._accounts:
             final[account] = []
             async for message in self._clients[0].iter_messages(
                 account,
-                page_size=WHOLE_PAGE,
+                page_size=FINAL_PAGE,
                 consistency=Consistency.LINEARIZABLE,
                 deadline_s=FINAL_DEADLINE_S,
             ):
                 number = message.internal_time_ms - EPOCH_MS
                 place = message.memberships[0].uid, message.created_modseq, message.id
-                final[account].append(Stored(number, *place))
+                final[account].append(FinalMessage(number, *place))
                 flagged = self._flagged.get((account, message.id), False)
                 if flagged is not None and flagged != (KEYWORD in message.keywords):
-                    found.wrong.append(f"{message.id} of {account}: expected {KEYWORD} = {flagged}")
-        found.messages = sum(map(len, final.values()))
+                    verification.wrong.append(
+                        f"{message.id} of {account}: expected {KEYWORD} = {flagged}"
+                    )
+        verification.messages = sum(map(len, final.values()))
         for violation in check(self._history, final):
-            found.lost += violation.what is Broken.LOST
-            found.doubled += violation.what is Broken.DOUBLED
-            found.wrong.append(f"{violation.what.value}: {violation.text}")
-        found.wrong += await self._wrong_bodies()
-        return found
+            verification.lost += violation.kind is ViolationKind.LOST
+            verification.duplicated += violation.kind is ViolationKind.DOUBLED
+            verification.wrong.append(f"{violation.kind.value}: {violation.text}")
+        verification.wrong += await self._wrong_bodies()
+        return verification
 
     async def _wrong_bodies(self) -> list[str]:
         delivered = iter([each for many in self._delivered for each in many])
@@ -194,7 +196,7 @@ class Clients:
                     consistency=Consistency.LINEARIZABLE,
                     deadline_s=FINAL_DEADLINE_S,
                 )
-                if body != raw_of(each.number):
+                if body != build_message(each.number):
                     wrong.append(f"{each.message_id} of {each.account} has different content")
 
         await asyncio.gather(*(compare(delivered) for _ in range(FINAL_CONCURRENCY)))
@@ -205,53 +207,53 @@ class Clients:
 
         Every second call is a delivery, so that write outages are always seen.
         """
-        chance = Random(self._seed * 1_000 + worker)
-        due_s = time.monotonic() + chance.random() * PERIOD_S
-        for turn in itertools.count():
+        rng = Random(self._seed * 1_000 + worker)
+        due_s = time.monotonic() + rng.random() * PERIOD_S
+        for iteration in itertools.count():
             self._due_s[worker] = due_s
             await asyncio.sleep(max(0.0, due_s - time.monotonic()))
             if self._stopping:
                 return
-            kind = chance.choice(("list", "list", "fetch", "flag")) if turn % 2 else "deliver"
+            kind = rng.choice(("list", "list", "fetch", "flag")) if iteration % 2 else "deliver"
             error = ""
             try:
-                await self._call(worker, kind, chance)
+                await self._call(worker, kind, rng)
             except MailraftError as failed:
                 error = repr(failed)
             account, direct = self._accounts[worker % ACCOUNTS], DIRECT[worker % len(DIRECT)]
-            self.calls.append(Call(kind, account, direct, due_s, time.monotonic(), error))
+            self.calls.append(CallRecord(kind, account, direct, due_s, time.monotonic(), error))
             due_s += PERIOD_S
 
-    async def _call(self, worker: int, kind: str, chance: Random) -> None:
+    async def _call(self, worker: int, kind: str, rng: Random) -> None:
         match kind:
             case "deliver":
                 await self._deliver(worker)
             case "list":
-                await self._list(worker, linearizable=chance.random() < 0.5)
+                await self._list(worker, linearizable=rng.random() < 0.5)
             case "fetch":
-                await self._fetch(worker, chance)
+                await self._fetch(worker, rng)
             case _:
-                await self._flag(worker, chance)
+                await self._flag(worker, rng)
 
-    def _begin(self, worker: int, kind: Kind, *, linearizable: bool = False) -> Operation:
+    def _begin(self, worker: int, kind: OperationKind, *, linearizable: bool = False) -> Operation:
         account, session = self._accounts[worker % ACCOUNTS], worker % len(DIRECT)
         return self._history.begin(kind, account, session, level=_level(linearizable))
 
     async def _deliver(self, worker: int) -> None:
-        operation = self._begin(worker, Kind.DELIVER)
+        operation = self._begin(worker, OperationKind.DELIVER)
         received = EPOCH + timedelta(milliseconds=operation.number)
-        raw = raw_of(operation.number)
+        raw = build_message(operation.number)
         receipt = await self._clients[operation.session].deliver(
             raw, to=[operation.account], internal_time=received
         )
         self._bytes[self._shard_of[operation.account]] += len(raw)
-        answer = receipt.recipients[0]
-        _seen(operation, answer.state)
-        operation.uid, operation.message_id = answer.memberships[0].uid, answer.message_id
+        result = receipt.recipients[0]
+        _record_state(operation, result.state)
+        operation.uid, operation.message_id = result.memberships[0].uid, result.message_id
         self._delivered[worker].append(operation)
 
     async def _list(self, worker: int, *, linearizable: bool) -> None:
-        operation = self._begin(worker, Kind.LIST, linearizable=linearizable)
+        operation = self._begin(worker, OperationKind.LIST, linearizable=linearizable)
         page = await self._clients[operation.session].list_messages(
             operation.account,
             order=MessageOrder.UID_DESC,
@@ -260,27 +262,27 @@ class Clients:
         )
         operation.newest_uids = [message.memberships[0].uid for message in page.messages]
         operation.total = page.total_messages
-        _seen(operation, page.state)
+        _record_state(operation, page.state)
 
-    async def _fetch(self, worker: int, chance: Random) -> None:
+    async def _fetch(self, worker: int, rng: Random) -> None:
         """Fetch one of the worker's acknowledged messages, choosing the newest half of the time."""
-        delivered, linearizable = self._delivered[worker], chance.random() < 0.5
-        wanted = delivered[-1] if chance.random() < 0.5 else chance.choice(delivered)
-        operation = self._begin(worker, Kind.FETCH, linearizable=linearizable)
+        delivered, linearizable = self._delivered[worker], rng.random() < 0.5
+        wanted = delivered[-1] if rng.random() < 0.5 else rng.choice(delivered)
+        operation = self._begin(worker, OperationKind.FETCH, linearizable=linearizable)
         try:
             body = await self._clients[operation.session].fetch_body(
                 wanted.account, wanted.message_id, consistency=_level(linearizable)
             )
         except errors.NotFoundError:
-            operation.outcome, operation.end_s = Outcome.MISSING, time.monotonic()
+            operation.outcome, operation.end_s = OperationOutcome.MISSING, time.monotonic()
             raise
-        right = body == raw_of(wanted.number)
-        operation.outcome = Outcome.DONE if right else Outcome.WRONG
+        right = body == build_message(wanted.number)
+        operation.outcome = OperationOutcome.DONE if right else OperationOutcome.WRONG
         operation.end_s = time.monotonic()
 
-    async def _flag(self, worker: int, chance: Random) -> None:
+    async def _flag(self, worker: int, rng: Random) -> None:
         """Toggle the keyword of one of the worker's messages."""
-        wanted = chance.choice(self._delivered[worker])
+        wanted = rng.choice(self._delivered[worker])
         name = wanted.account, wanted.message_id
         is_set = not self._flagged.get(name, False)
         self._flagged[name] = None
@@ -293,7 +295,7 @@ class Clients:
         self._flagged[name] = is_set
 
 
-def raw_of(number: int) -> bytes:
+def build_message(number: int) -> bytes:
     """Return the deterministic message of delivery `number`."""
     size_bytes = BODY_BYTES if number % LARGE_EVERY else LARGE_BODY_BYTES
     text = Random(number).randbytes(size_bytes // 2).hex()
@@ -304,8 +306,8 @@ def _level(linearizable: bool) -> Consistency:
     return Consistency.LINEARIZABLE if linearizable else Consistency.SESSION
 
 
-def _seen(operation: Operation, state: str) -> None:
+def _record_state(operation: Operation, state: str) -> None:
     operation.end_s = time.monotonic()
     decoded = tokens.decode_state(state)
     operation.incarnation, operation.modseq = decoded.incarnation, decoded.modseq
-    operation.outcome = Outcome.DONE
+    operation.outcome = OperationOutcome.DONE

@@ -21,12 +21,12 @@ from pathlib import Path
 
 from bench import figures
 from bench.harness import MIB, percentile
-from bench.rehearsal.clients import Call, Clients
-from bench.rehearsal.watcher import Look, Watcher, groups, present
+from bench.rehearsal.clients import CallRecord, LoadClients
+from bench.rehearsal.watcher import ClusterInspector, Inspection, active_nodes, groups
 from mailraft.cluster.errors import ClusterError
-from mailraft.cluster.ops.checks import Checks
+from mailraft.cluster.ops.checks import IntegrityChecker
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
-from mailraft.cluster.ops.operator import Operator
+from mailraft.cluster.ops.operator import AdminClient
 from mailraft.v1 import job_pb2
 from mailraft.wire import errors
 
@@ -34,15 +34,15 @@ LIMIT_S = 28 * 60.0
 JOB_DEADLINE_S = 240.0
 SETTLE_DEADLINE_S = 60.0
 # A process must exit within this time after its removal or SIGTERM.
-ENDS_DEADLINE_S = 20.0
+EXIT_DEADLINE_S = 20.0
 HOLD_S = 5.0  # how long a drained node stays drained
 JOIN_TOLERANCE = 0.05
-TOLD_MAX = 10
+REPORTED_MAX = 10
 SLOW_S = 1.0  # Slower calls are reported.
 
 
 @dataclass(frozen=True, slots=True)
-class Scale:
+class RehearsalScale:
     """The size of a rehearsal.
 
     `fill` is the initial number of messages per worker. `zones` lists the zones of the replacement
@@ -51,26 +51,26 @@ class Scale:
 
     shards: int
     fill: int
-    calm_s: float
+    quiet_s: float
     zones: tuple[str, ...]
 
 
-FULL = Scale(shards=8, fill=150, calm_s=15.0, zones=("a", "b", "c", "a"))
-QUICK = Scale(shards=4, fill=20, calm_s=4.0, zones=())
+FULL = RehearsalScale(shards=8, fill=150, quiet_s=15.0, zones=("a", "b", "c", "a"))
+QUICK = RehearsalScale(shards=4, fill=20, quiet_s=4.0, zones=())
 
 
 @dataclass(slots=True)
-class Row:
+class StepResult:
     """The client calls before and during one step, and the cluster's state after it."""
 
     name: str
     planned: bool = True
     took_s: float = 0.0
-    before: list[Call] = field(default_factory=list)
-    during: list[Call] = field(default_factory=list)
+    before: list[CallRecord] = field(default_factory=list)
+    during: list[CallRecord] = field(default_factory=list)
     moved: int = 0
     moved_bytes: int = 0
-    end: Look = field(default_factory=Look)
+    end: Inspection = field(default_factory=Inspection)
     notes: list[str] = field(default_factory=list)
 
     HEADER = (
@@ -79,7 +79,7 @@ class Row:
     )
 
     @property
-    def failed(self) -> list[Call]:
+    def failed(self) -> list[CallRecord]:
         return [each for each in self.during if each.error]
 
     def cells(self) -> tuple[str, ...]:
@@ -108,21 +108,21 @@ class Rehearsal:
     def __init__(
         self,
         cluster: LocalCluster,
-        operator: Operator,
-        clients: Clients,
-        scale: Scale,
-        say: Callable[[str], None],
+        operator: AdminClient,
+        clients: LoadClients,
+        scale: RehearsalScale,
+        log: Callable[[str], None],
     ) -> None:
-        self.rows: list[Row] = []
-        self.broken: list[str] = []
+        self.rows: list[StepResult] = []
+        self.violations: list[str] = []
         self._cluster, self._operator, self._clients = cluster, operator, clients
-        self._watcher = Watcher(cluster, operator)
-        self._scale, self._say = scale, say
+        self._watcher = ClusterInspector(cluster, operator)
+        self._scale, self._log = scale, log
 
     async def run(self) -> None:
         """Run all steps in order."""
         async with self._step("baseline"):
-            await asyncio.sleep(self._scale.calm_s)
+            await asyncio.sleep(self._scale.quiet_s)
         for _ in range(2):
             await self._join()
         await self._drain(2)
@@ -135,26 +135,30 @@ class Rehearsal:
             await self._cluster.restart_router()
             await self._cluster.wait_ready()
 
-    async def judge(self) -> None:
+    async def verify(self) -> None:
         """Stop the load, verify all data, and compare the replicas."""
         await self._clients.stop()
-        verdict = await self._clients.verdict()
-        self._say(
+        verdict = await self._clients.verify()
+        self._log(
             f"read back: {verdict.messages} messages, {verdict.lost} lost, "
-            f"{verdict.doubled} duplicated, {len(verdict.wrong)} wrong"
+            f"{verdict.duplicated} duplicated, {len(verdict.wrong)} wrong"
         )
-        self._break("read back: ", verdict.wrong)
+        self._record_violations("read back: ", verdict.wrong)
         cluster_map = await self._operator.newest_map()
-        async with Checks(cluster_map, self._cluster.credentials()) as checks:
+        async with IntegrityChecker(cluster_map, self._cluster.credentials()) as checks:
             compared, bodies = await checks.compare(), await checks.audit()
         equal = sum(len(each.matching) for each in compared)
         stored = sum(each.stored for each in bodies)
-        self._say(f"replicas: {equal} of {sum(each.replicas for each in compared)} match")
-        self._say(f"bodies: {stored} on {len(bodies)} replicas")
-        self._break("hash: ", [str(each) for each in compared if each.differing or each.missing])
-        self._break("bodies: ", [str(each) for each in bodies if each.wrong or each.error])
+        self._log(f"replicas: {equal} of {sum(each.replicas for each in compared)} match")
+        self._log(f"bodies: {stored} on {len(bodies)} replicas")
+        self._record_violations(
+            "hash: ", [str(each) for each in compared if each.differing or each.missing]
+        )
+        self._record_violations(
+            "bodies: ", [str(each) for each in bodies if each.has_errors or each.error]
+        )
         alarms = [each.message for each in (await self._operator.status()).alarms]
-        self._break("alarm: ", alarms)
+        self._record_violations("alarm: ", alarms)
 
     async def _join(self) -> None:
         """Add a node, and check that no more than its share of the replicas moves."""
@@ -162,10 +166,10 @@ class Rehearsal:
         async with self._step(name) as row:
             joined = await self._grow()
             planned = await self._operator.rebalance()
-            await self._succeeded(planned.job)
-            told = await self._operator.newest_map()
-            nodes = len(present(told))
-            replicas = [each for shard in groups(told) for each in shard.replicas]
+            await self._wait_for_job(planned.job)
+            cluster_map = await self._operator.newest_map()
+            nodes = len(active_nodes(cluster_map))
+            replicas = [each for shard in groups(cluster_map) for each in shard.replicas]
             share = len(planned.moves) / len(replicas)
             took = sum(each.node_id == joined for each in replicas)
             row.notes.append(
@@ -173,18 +177,18 @@ class Rehearsal:
                 f"({share:.0%}, 1/{nodes} is {1 / nodes:.0%})"
             )
             if share > 1 / nodes + JOIN_TOLERANCE:
-                self._break(f"{name}: ", row.notes)
+                self._record_violations(f"{name}: ", row.notes)
 
     async def _drain(self, node: int) -> None:
         """Drain a node, check that it leads no shard, and undrain it."""
         async with self._step(f"drain n{node}, undrain it") as row:
-            began_s = time.monotonic()
-            await self._succeeded(await self._operator.drain(node))
-            row.notes.append(f"drained in {time.monotonic() - began_s:.1f} s")
+            start_s = time.monotonic()
+            await self._wait_for_job(await self._operator.drain(node))
+            row.notes.append(f"drained in {time.monotonic() - start_s:.1f} s")
             until_s = time.monotonic() + HOLD_S
             while time.monotonic() < until_s:
                 led = [s for s, leader in (await self._cluster.leaders()).items() if leader == node]
-                self._break(f"n{node} is drained and leads ", map(str, led))
+                self._record_violations(f"n{node} is drained and leads ", map(str, led))
                 await asyncio.sleep(0.5)
             await self._operator.undrain(node)
 
@@ -195,31 +199,33 @@ class Rehearsal:
 
     async def _leave(self, node: int) -> None:
         """Decommission a node, and check that it exits and keeps no replica on disk."""
-        await self._succeeded(await self._operator.decommission(node))
-        await self._ended(node)
+        await self._wait_for_job(await self._operator.decommission(node))
+        await self._wait_for_exit(node)
         left = self._watcher.on_disk(node)
-        self._break(f"n{node} was removed and has on its disk ", map(str, left))
+        self._record_violations(f"n{node} was removed and has on its disk ", map(str, left))
 
-    async def _ended(self, node: int) -> None:
+    async def _wait_for_exit(self, node: int) -> None:
         """Wait for a node's process to exit, and record a violation unless it exits cleanly."""
-        in_time = await self._cluster.stopped(node, ENDS_DEADLINE_S)
+        in_time = await self._cluster.stopped(node, EXIT_DEADLINE_S)
         if not in_time or any(each.name == f"n{node}" for each in self._cluster.ended()):
-            self._break(f"n{node} ", ["did not exit cleanly" if in_time else "did not exit"])
+            self._record_violations(
+                f"n{node} ", ["did not exit cleanly" if in_time else "did not exit"]
+            )
 
     async def _replace_killed(self) -> None:
         """Kill the node that runs the controller, remove it, and add a replacement."""
         number = await self._watcher.meta_leader()
         async with self._step(f"kill n{number} permanently, remove it", planned=False) as row:
-            began_s = time.monotonic()
+            start_s = time.monotonic()
             self._cluster.kill(number)
             self._cluster.forget(number)
-            await self._removed(number)
-            row.notes.append(f"three replicas everywhere after {time.monotonic() - began_s:.1f} s")
+            await self._remove_dead_node(number)
+            row.notes.append(f"three replicas everywhere after {time.monotonic() - start_s:.1f} s")
         async with self._step(f"add n{_next_number(self._cluster)} as its replacement"):
             await self._grow()
-            await self._succeeded((await self._operator.rebalance()).job)
+            await self._wait_for_job((await self._operator.rebalance()).job)
 
-    async def _removed(self, number: int) -> None:
+    async def _remove_dead_node(self, number: int) -> None:
         """Remove a dead node as soon as it counts as unreachable, and wait for the job."""
         until_s = time.monotonic() + JOB_DEADLINE_S
         while True:
@@ -233,11 +239,11 @@ class Rehearsal:
         [job] = [
             each for each in await self._operator.jobs() if each.spec.decommission.node_id == number
         ]
-        await self._succeeded(job)
+        await self._wait_for_job(job)
 
     async def _move_into_zones(self) -> None:
         """Replace each node with one that has a zone, because a zone is fixed at admission."""
-        old = sorted(each.id for each in present(await self._operator.newest_map()))
+        old = sorted(each.id for each in active_nodes(await self._operator.newest_map()))
         for node, zone in itertools.zip_longest(old, self._scale.zones):
             if zone is None:
                 async with self._step(f"decommission n{node}"):
@@ -248,56 +254,56 @@ class Rehearsal:
                 await self._grow(zone=zone)
                 await self._leave(node)
         async with self._step("rebalance over the zones") as row:
-            await self._succeeded((await self._operator.rebalance()).job)
-            told = await self._operator.newest_map()
-            zones = {each.id: each.zone for each in present(told)}
-            for shard in groups(told):
+            await self._wait_for_job((await self._operator.rebalance()).job)
+            cluster_map = await self._operator.newest_map()
+            zones = {each.id: each.zone for each in active_nodes(cluster_map)}
+            for shard in groups(cluster_map):
                 apart = {zones[each.node_id] for each in shard.replicas}
                 if len(apart) < len(shard.replicas):
-                    self._break("zones: ", [f"s{shard.id} is in {sorted(apart)} only"])
+                    self._record_violations("zones: ", [f"s{shard.id} is in {sorted(apart)} only"])
             row.notes.append(f"every group has its replicas in {len(set(zones.values()))} zones")
 
     async def _restart_nodes(self) -> None:
         """Restart the nodes one at a time, waiting for full replication after each."""
         async with self._step("rolling restart of all nodes") as row:
-            for node in sorted(each.id for each in present(await self._operator.newest_map())):
-                began_s = time.monotonic()
+            for node in sorted(each.id for each in active_nodes(await self._operator.newest_map())):
+                start_s = time.monotonic()
                 self._cluster.terminate(node)
-                await self._ended(node)
+                await self._wait_for_exit(node)
                 self._cluster.start(node)
                 await self._cluster.wait_ready()
-                end = await self._settled()
-                self._break(f"n{node} was restarted: ", end.complaints())
-                row.notes.append(f"n{node} {time.monotonic() - began_s:.1f} s")
+                end = await self._wait_until_settled()
+                self._record_violations(f"n{node} was restarted: ", end.problems())
+                row.notes.append(f"n{node} {time.monotonic() - start_s:.1f} s")
 
     async def _grow(self, *, zone: str = "") -> int:
         """Add a node, and wait until the controller reaches it and can assign replicas to it."""
         joined = await self._cluster.grow(zone=zone)
         await self._cluster.wait_ready()
-        await self._watcher.wait_heard(joined)
+        await self._watcher.wait_reachable(joined)
         return joined
 
-    async def _succeeded(self, job: job_pb2.Job) -> None:
-        ended = await self._operator.finished(job.id, deadline_s=JOB_DEADLINE_S)
+    async def _wait_for_job(self, job: job_pb2.Job) -> None:
+        ended = await self._operator.wait_for_job(job.id, deadline_s=JOB_DEADLINE_S)
         if ended.state != job_pb2.JOB_STATE_SUCCEEDED:
-            self._break("job: ", [" ".join(str(ended).split())])
+            self._record_violations("job: ", [" ".join(str(ended).split())])
 
     @asynccontextmanager
-    async def _step(self, name: str, *, planned: bool = True) -> AsyncIterator[Row]:
+    async def _step(self, name: str, *, planned: bool = True) -> AsyncIterator[StepResult]:
         """Wrap a step: observe a quiet period first, then wait for recovery and report the
         result.
         """
-        row = Row(name, planned)
-        await asyncio.sleep(self._scale.calm_s)
+        row = StepResult(name, planned)
+        await asyncio.sleep(self._scale.quiet_s)
         known = await self._watcher.finished_moves()
-        began_s = time.monotonic()
+        start_s = time.monotonic()
         yield row
-        row.end = await self._settled()
+        row.end = await self._wait_until_settled()
         ended_s = time.monotonic()
-        row.took_s = ended_s - began_s
-        await self._clients.reached(ended_s)
-        row.before = _due(self._clients.calls, began_s - self._scale.calm_s, began_s)
-        row.during = _due(self._clients.calls, began_s, ended_s)
+        row.took_s = ended_s - start_s
+        await self._clients.wait_for_calls(ended_s)
+        row.before = _scheduled_between(self._clients.calls, start_s - self._scale.quiet_s, start_s)
+        row.during = _scheduled_between(self._clients.calls, start_s, ended_s)
         moves = {
             key: spec
             for key, spec in (await self._watcher.finished_moves()).items()
@@ -307,108 +313,113 @@ class Rehearsal:
         row.moved_bytes = sum(self._clients.bytes_in(each.shard) for each in moves.values())
         self._report(row)
 
-    async def _settled(self) -> Look:
+    async def _wait_until_settled(self) -> Inspection:
         """Wait until no job is open and the replicas match the cluster map, or until the
         timeout.
         """
         until_s = time.monotonic() + SETTLE_DEADLINE_S
         while True:
-            look = await self._watcher.look()
-            if not look.complaints() or time.monotonic() > until_s:
+            look = await self._watcher.inspect()
+            if not look.problems() or time.monotonic() > until_s:
                 return look
             await asyncio.sleep(0.5)
 
-    def _report(self, row: Row) -> None:
+    def _report(self, row: StepResult) -> None:
         self.rows.append(row)
-        cells = dict(zip(Row.HEADER, row.cells(), strict=True))
-        self._say("{step}: {s} s".format(**cells))
-        self._say(
+        cells = dict(zip(StepResult.HEADER, row.cells(), strict=True))
+        self._log("{step}: {s} s".format(**cells))
+        self._log(
             "  {calls} calls, {failed} failed, longest write {longest write s} s".format(**cells)
         )
-        self._say("  p50 {p50 ms} ms, p99 {p99 ms} ms (before: {before})".format(**cells))
-        self._say("  {moved} replicas moved, with {MiB of mail} MiB of mail".format(**cells))
+        self._log("  p50 {p50 ms} ms, p99 {p99 ms} ms (before: {before})".format(**cells))
+        self._log("  {moved} replicas moved, with {MiB of mail} MiB of mail".format(**cells))
         for note in row.notes:
-            self._say(f"  {note}")
+            self._log(f"  {note}")
         slowest = max(row.during, key=lambda each: each.took_s, default=None)
         if slowest is not None and slowest.took_s > SLOW_S:
-            self._say(f"  slowest: {slowest}")
-        for call in row.failed[:TOLD_MAX]:
-            self._say(f"  failed: {call}")
+            self._log(f"  slowest: {slowest}")
+        for call in row.failed[:REPORTED_MAX]:
+            self._log(f"  failed: {call}")
         if row.planned and row.failed:
-            self._break(f"{row.name}: ", [f"{len(row.failed)} calls failed"])
-        self._break(f"{row.name}: ", row.end.complaints())
+            self._record_violations(f"{row.name}: ", [f"{len(row.failed)} calls failed"])
+        self._record_violations(f"{row.name}: ", row.end.problems())
 
-    def _break(self, what: str, complaints: Iterable[str]) -> None:
-        found = [what + complaint for complaint in complaints]
-        if len(found) > TOLD_MAX:
-            found[TOLD_MAX:] = [f"{what}{len(found) - TOLD_MAX} more like these"]
+    def _record_violations(self, prefix: str, complaints: Iterable[str]) -> None:
+        found = [prefix + complaint for complaint in complaints]
+        if len(found) > REPORTED_MAX:
+            found[REPORTED_MAX:] = [f"{prefix}{len(found) - REPORTED_MAX} more like these"]
         for complaint in found:
-            self._say(f"  VIOLATION: {complaint}")
-        self.broken += found
+            self._log(f"  VIOLATION: {complaint}")
+        self.violations += found
 
 
 def _next_number(cluster: LocalCluster) -> int:
     return max(node.id for node in cluster.map.nodes) + 1
 
 
-def _due(calls: Sequence[Call], start_s: float, end_s: float) -> list[Call]:
+def _scheduled_between(
+    calls: Sequence[CallRecord], start_s: float, end_s: float
+) -> list[CallRecord]:
     return [each for each in calls if start_s <= each.due_s < end_s]
 
 
-def _latencies_ms(calls: Sequence[Call]) -> tuple[float, float]:
+def _latencies_ms(calls: Sequence[CallRecord]) -> tuple[float, float]:
     """Return the p50 and p99 latency of the calls in milliseconds."""
     times_s = [each.took_s for each in calls]
     return percentile(times_s, 0.5) * 1000, percentile(times_s, 0.99) * 1000
 
 
-def _table(rows: Sequence[Row]) -> Iterable[str]:
-    lines = [Row.HEADER, *(row.cells() for row in rows)]
+def _table(rows: Sequence[StepResult]) -> Iterable[str]:
+    lines = [StepResult.HEADER, *(row.cells() for row in rows)]
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
     for name, *cells in lines:
         aligned = map(str.rjust, cells, widths[1:])
         yield "  ".join([name.ljust(widths[0]), *aligned])
 
 
-def summary(rows: Iterable[Row]) -> list[str]:
+def summary(rows: Iterable[StepResult]) -> list[str]:
     """Return the summary table for docs/figures.md."""
     shown = ("step", "s", "calls", "failed", "p99 ms", "longest write s")
-    cells = (dict(zip(Row.HEADER, row.cells(), strict=True)) for row in rows)
+    cells = (dict(zip(StepResult.HEADER, row.cells(), strict=True)) for row in rows)
     return figures.table(shown, ([each[name] for name in shown] for each in cells))
 
 
-async def rehearse(folder: Path, scale: Scale, seed: int, say: Callable[[str], None]) -> bool:
+async def rehearse(
+    folder: Path, scale: RehearsalScale, seed: int, log: Callable[[str], None]
+) -> bool:
     """Run the rehearsal on a new cluster, stop the cluster, and return whether it passed."""
-    began_s = time.monotonic()
+    start_s = time.monotonic()
     async with LocalCluster(folder, LocalOptions(nodes=3, shards=scale.shards)) as cluster:
         await cluster.wait_ready()
         async with (
-            Operator(cluster.router_address, cluster.credentials()) as operator,
-            Clients(cluster, seed=seed) as clients,
+            AdminClient(cluster.router_address, cluster.credentials()) as operator,
+            LoadClients(cluster, seed=seed) as clients,
         ):
             await clients.fill(scale.fill)
             clients.start()
-            rehearsal = Rehearsal(cluster, operator, clients, scale, say)
+            rehearsal = Rehearsal(cluster, operator, clients, scale, log)
             try:
                 await rehearsal.run()
             except (errors.MailraftError, ClusterError, TimeoutError) as error:
-                rehearsal.broken.append(f"the rehearsal ended early: {error!r}")
-            await rehearsal.judge()
-    took_s = time.monotonic() - began_s
+                rehearsal.violations.append(f"the rehearsal ended early: {error!r}")
+            await rehearsal.verify()
+    took_s = time.monotonic() - start_s
     for line in ("", *_table(rehearsal.rows), ""):
-        say(line)
+        log(line)
     if took_s > LIMIT_S:
-        rehearsal.broken.append(f"it took more than {LIMIT_S / 60:.0f} minutes")
-    for each in rehearsal.broken:
-        say(f"VIOLATION: {each}")
+        rehearsal.violations.append(f"it took more than {LIMIT_S / 60:.0f} minutes")
+    for each in rehearsal.violations:
+        log(f"VIOLATION: {each}")
     calls = len(clients.calls)
     failed = sum(bool(each.error) for each in clients.calls)
-    kept = "all guarantees held" if not rehearsal.broken else "guarantees were violated"
-    say(f"{kept}: {calls} calls, {failed} failed, in {took_s / 60:.1f} minutes, seed {seed}")
-    if scale is FULL and not rehearsal.broken:
+    kept = "all guarantees held" if not rehearsal.violations else "guarantees were violated"
+    log(f"{kept}: {calls} calls, {failed} failed, in {took_s / 60:.1f} minutes, seed {seed}")
+    if scale is FULL and not rehearsal.violations:
         figures.write(
-            "rehearse", [figures.source("make bench NAME=rehearse"), "", *summary(rehearsal.rows)]
+            "rehearse",
+            [figures.format_provenance("make bench NAME=rehearse"), "", *summary(rehearsal.rows)],
         )
-    return not rehearsal.broken
+    return not rehearsal.violations
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -419,11 +430,11 @@ def main(arguments: Sequence[str]) -> int:
         "--quick", action="store_true", help="use less data and skip the zone steps"
     )
     parser.add_argument("--folder", type=Path, help="new directory that keeps the data and logs")
-    asked = parser.parse_args(arguments)
+    parsed = parser.parse_args(arguments)
     with tempfile.TemporaryDirectory(prefix="mailraft-rehearsal-") as name:
-        folder = asked.folder or Path(name) / "cluster"
-        scale = QUICK if asked.quick else FULL
+        folder = parsed.folder or Path(name) / "cluster"
+        scale = QUICK if parsed.quick else FULL
         kept = asyncio.run(
-            rehearse(folder, scale, asked.seed, lambda line: print(line, flush=True))
+            rehearse(folder, scale, parsed.seed, lambda line: print(line, flush=True))
         )
     return 0 if kept else 1

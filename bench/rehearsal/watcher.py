@@ -9,20 +9,20 @@ from dataclasses import dataclass, field
 import grpc
 
 from mailraft.cluster.ops.local.cluster import LocalCluster
-from mailraft.cluster.ops.operator import Operator
+from mailraft.cluster.ops.operator import AdminClient
 from mailraft.internal.v1 import control_pb2, control_pb2_grpc
 from mailraft.node.common.interfaces import META_GROUP
 from mailraft.node.engine.store import Store
 from mailraft.v1 import cluster_pb2, job_pb2
 from mailraft.wire.credentials import open_channel
 
-ASK_S_MAX = 2.0
+REPORT_TIMEOUT_S = 2.0
 HEARD_DEADLINE_S = 20.0
 POLL_S = 0.2
 
 
 @dataclass(frozen=True, slots=True)
-class Look:
+class Inspection:
     """The problems that one inspection of a cluster found, and each node's report."""
 
     under_replicated: list[str] = field(default_factory=list)
@@ -30,12 +30,12 @@ class Look:
     other: list[str] = field(default_factory=list)  # open jobs and unreachable nodes
     reports: Mapping[int, control_pb2.ReportResponse] = field(default_factory=dict)
 
-    def complaints(self) -> list[str]:
+    def problems(self) -> list[str]:
         """Return all problems, or an empty list if the cluster is healthy."""
         return [*self.under_replicated, *self.left_over, *self.other]
 
 
-def present(cluster_map: cluster_pb2.ClusterMap) -> list[cluster_pb2.Node]:
+def active_nodes(cluster_map: cluster_pb2.ClusterMap) -> list[cluster_pb2.Node]:
     """Return the nodes that have not been removed."""
     return [each for each in cluster_map.nodes if each.state != cluster_pb2.NODE_STATE_REMOVED]
 
@@ -45,13 +45,13 @@ def groups(cluster_map: cluster_pb2.ClusterMap) -> list[cluster_pb2.Shard]:
     return [cluster_map.meta, *cluster_map.shards]
 
 
-class Watcher:
+class ClusterInspector:
     """Inspects a running cluster and the data directories of stopped nodes."""
 
-    def __init__(self, cluster: LocalCluster, operator: Operator) -> None:
+    def __init__(self, cluster: LocalCluster, operator: AdminClient) -> None:
         self._cluster, self._operator = cluster, operator
 
-    async def look(self) -> Look:
+    async def inspect(self) -> Inspection:
         """Inspect the cluster. Raise MailraftError if the meta group does not respond in time."""
         status = await self._operator.status()
         under = [
@@ -72,22 +72,22 @@ class Watcher:
             for replica in report.replicas
             if replica.replica_id not in wanted
         ]
-        silent = {each.id for each in present(cluster_map)} - reports.keys()
+        silent = {each.id for each in active_nodes(cluster_map)} - reports.keys()
         other += [f"n{node} does not respond" for node in sorted(silent)]
-        return Look(under, left, other, reports)
+        return Inspection(under, left, other, reports)
 
-    async def wait_heard(self, node: int) -> None:
+    async def wait_reachable(self, node: int) -> None:
         """Wait until the controller reports a node as reachable."""
         async with asyncio.timeout(HEARD_DEADLINE_S):
             while True:
-                told = (await self._operator.status()).nodes
-                if any(each.node.id == node and each.reachable for each in told):
+                response = (await self._operator.status()).nodes
+                if any(each.node.id == node and each.reachable for each in response):
                     return
                 await asyncio.sleep(POLL_S)
 
     async def meta_leader(self) -> int:
         """Return the node that leads the meta group and runs the controller."""
-        reports = (await self.look()).reports
+        reports = (await self.inspect()).reports
         [number] = [
             node
             for node, report in reports.items()
@@ -115,10 +115,14 @@ class Watcher:
     async def _reports(
         self, cluster_map: cluster_pb2.ClusterMap
     ) -> dict[int, control_pb2.ReportResponse]:
-        nodes = present(cluster_map)
-        told = await asyncio.gather(*(self._report(cluster_map.cluster_id, each) for each in nodes))
+        nodes = active_nodes(cluster_map)
+        response = await asyncio.gather(
+            *(self._report(cluster_map.cluster_id, each) for each in nodes)
+        )
         return {
-            node.id: report for node, report in zip(nodes, told, strict=True) if report is not None
+            node.id: report
+            for node, report in zip(nodes, response, strict=True)
+            if report is not None
         }
 
     async def _report(
@@ -128,11 +132,11 @@ class Watcher:
         channel = open_channel(node.address, self._cluster.credentials(f"node-{node.id}"))
         try:
             request = control_pb2.ReportRequest(cluster_id=cluster_id)
-            told: control_pb2.ReportResponse = await control_pb2_grpc.ControlServiceStub(
+            response: control_pb2.ReportResponse = await control_pb2_grpc.ControlServiceStub(
                 channel
-            ).Report(request, timeout=ASK_S_MAX)
+            ).Report(request, timeout=REPORT_TIMEOUT_S)
         except grpc.aio.AioRpcError:
             return None
         finally:
             await channel.close(None)
-        return told
+        return response

@@ -12,15 +12,15 @@ from mailraft.client.aio.logins import LoginCalls
 from mailraft.client.aio.mailboxes import MailboxCalls
 from mailraft.client.aio.messages import MessageCalls
 from mailraft.client.aio.search import SearchCalls
-from mailraft.client.incarnations import Guard
-from mailraft.client.options import ReadLevel, WriteLevel, checks_options
+from mailraft.client.incarnations import IncarnationGuard
+from mailraft.client.options import ReadLevel, WriteLevel, validate_keywords
 from mailraft.client.session import Session
-from mailraft.client.settings import PathLike, Settings
+from mailraft.client.settings import ClientSettings, PathLike
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import tokens
 
 
-@checks_options
+@validate_keywords
 class AsyncClient(AccountCalls, ChangeCalls, LoginCalls, MailboxCalls, MessageCalls, SearchCalls):
     """A client for the accounts, mailboxes and messages of a mailraft cluster.
 
@@ -78,7 +78,7 @@ class AsyncClient(AccountCalls, ChangeCalls, LoginCalls, MailboxCalls, MessageCa
         writes: WriteLevel | None = None,
         zone: str = "",
     ) -> None:
-        settings = Settings.of(
+        settings = ClientSettings.from_arguments(
             target, certs, name, insecure, deadline_s, direct, reads, writes, zone
         )
         super().__init__(settings, Session() if session is None else session, compress)
@@ -106,7 +106,7 @@ class AsyncClient(AccountCalls, ChangeCalls, LoginCalls, MailboxCalls, MessageCa
         """
         tokens.decode_incarnation(incarnation)
         view = copy.copy(self)
-        view._guard = Guard(account_id, incarnation)
+        view._guard = IncarnationGuard(account_id, incarnation)
         return view
 
     @property
@@ -119,21 +119,21 @@ class AsyncClient(AccountCalls, ChangeCalls, LoginCalls, MailboxCalls, MessageCa
         exists.
         """
         request = cluster_pb2.LocateRequest(account_id=account_id)
-        reply: cluster_pb2.LocateResponse = await self._send(request, self._settings.deadline_s)
-        return reply
+        response: cluster_pb2.LocateResponse = await self._send(request, self._settings.deadline_s)
+        return response
 
     async def cluster_map(self) -> cluster_pb2.ClusterMap:
         """Return the cluster map, which lists the nodes, the shards and their known leaders."""
         request = cluster_pb2.GetClusterMapRequest()
-        reply: cluster_pb2.GetClusterMapResponse = await self._send(
+        response: cluster_pb2.GetClusterMapResponse = await self._send(
             request, self._settings.deadline_s
         )
-        return reply.map
+        return response.map
 
     async def capabilities(self) -> cluster_pb2.GetCapabilitiesResponse:
         """Return the cluster's limits, its read and write levels, and its supported features."""
         request = cluster_pb2.GetCapabilitiesRequest()
-        reply: cluster_pb2.GetCapabilitiesResponse = await self._send(
+        response: cluster_pb2.GetCapabilitiesResponse = await self._send(
             request, self._settings.deadline_s
         )
-        return reply
+        return response

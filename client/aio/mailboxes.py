@@ -6,13 +6,13 @@ from collections.abc import Mapping, Sequence
 from typing import Unpack
 
 from mailraft.client import calls, paths
-from mailraft.client.aio.base import Base
+from mailraft.client.aio.base import ClientBase
 from mailraft.client.calls import Mailbox
 from mailraft.client.options import MailboxRole, ReadArgs, WriteArgs
 from mailraft.v1 import common_pb2, mailbox_pb2
 
 
-class MailboxCalls(Base):
+class MailboxCalls(ClientBase):
     """The part of the client API that manages the mailboxes of an account."""
 
     async def create_mailbox(
@@ -41,17 +41,17 @@ class MailboxCalls(Base):
             attributes=attributes,
         )
         request = mailbox_pb2.CreateMailboxRequest(account_id=account_id, mailbox=mailbox)
-        reply: mailbox_pb2.CreateMailboxResponse = await self._write(request, args)
-        return calls.met(reply.served, reply.mailbox)
+        response: mailbox_pb2.CreateMailboxResponse = await self._write(request, args)
+        return calls.require_level_met(response.served, response.mailbox)
 
     async def get_mailbox(
         self, account_id: str, mailbox: Mailbox, **args: Unpack[ReadArgs]
     ) -> mailbox_pb2.Mailbox:
         """Return a mailbox with its message counts. Raises MailboxNotFoundError."""
         request = mailbox_pb2.GetMailboxRequest(account_id=account_id)
-        calls.name_mailbox(request, mailbox)
-        reply: mailbox_pb2.GetMailboxResponse = await self._read(request, args)
-        return reply.mailbox
+        calls.set_mailbox(request, mailbox)
+        response: mailbox_pb2.GetMailboxResponse = await self._read(request, args)
+        return response.mailbox
 
     async def get_mailbox_by_path(
         self, account_id: str, names: Sequence[str], **args: Unpack[ReadArgs]
@@ -60,26 +60,26 @@ class MailboxCalls(Base):
 
         This takes one call, regardless of the number of mailboxes. Raises MailboxNotFoundError.
         """
-        path = mailbox_pb2.MailboxPath(names=calls.listed(names, "names"))
+        path = mailbox_pb2.MailboxPath(names=calls.require_list(names, "names"))
         request = mailbox_pb2.GetMailboxRequest(account_id=account_id, mailbox_path=path)
-        reply: mailbox_pb2.GetMailboxResponse = await self._read(request, args)
-        return reply.mailbox
+        response: mailbox_pb2.GetMailboxResponse = await self._read(request, args)
+        return response.mailbox
 
     async def list_mailboxes(
         self, account_id: str, **args: Unpack[ReadArgs]
     ) -> list[mailbox_pb2.Mailbox]:
         """Return all mailboxes of an account with their message counts, ordered by id."""
-        found: list[mailbox_pb2.Mailbox] = []
+        mailboxes: list[mailbox_pb2.Mailbox] = []
         page_token = ""
         while True:
             request = mailbox_pb2.ListMailboxesRequest(
                 account_id=account_id, page_size=calls.MAILBOXES_PAGE, page_token=page_token
             )
-            reply: mailbox_pb2.ListMailboxesResponse = await self._read(request, args)
-            found += reply.mailboxes
-            page_token = reply.next_page_token
+            response: mailbox_pb2.ListMailboxesResponse = await self._read(request, args)
+            mailboxes += response.mailboxes
+            page_token = response.next_page_token
             if not page_token:
-                return found
+                return mailboxes
 
     async def find_mailbox(
         self, account_id: str, path: str, **args: Unpack[ReadArgs]
@@ -90,7 +90,7 @@ class MailboxCalls(Base):
         Case is ignored if the match is unambiguous. This method lists all mailboxes of the account.
         Raises MailboxNotFoundError, or BadFieldError if several mailboxes match.
         """
-        if calls.role_of(path) is not None:
+        if calls.parse_role(path) is not None:
             return await self.get_mailbox(account_id, path, **args)
         return paths.find(await self.list_mailboxes(account_id, **args), path)
 
@@ -139,10 +139,10 @@ class MailboxCalls(Base):
             "uid_next": uid_next,
             "highest_modseq": highest_modseq,
         }
-        found_id = await self._mailbox_id(account_id, mailbox_id, args)
-        request = calls.update_mailbox(account_id, found_id, values, etag)
-        reply: mailbox_pb2.UpdateMailboxResponse = await self._write(request, args)
-        return calls.met(reply.served, reply.mailbox)
+        resolved_id = await self._resolve_mailbox_id(account_id, mailbox_id, args)
+        request = calls.build_update_mailbox_request(account_id, resolved_id, values, etag)
+        response: mailbox_pb2.UpdateMailboxResponse = await self._write(request, args)
+        return calls.require_level_met(response.served, response.mailbox)
 
     async def delete_mailbox(
         self,
@@ -162,9 +162,9 @@ class MailboxCalls(Base):
         """
         request = mailbox_pb2.DeleteMailboxRequest(
             account_id=account_id,
-            mailbox_id=await self._mailbox_id(account_id, mailbox_id, args),
+            mailbox_id=await self._resolve_mailbox_id(account_id, mailbox_id, args),
             force=force,
             etag=etag,
         )
-        reply: mailbox_pb2.DeleteMailboxResponse = await self._write(request, args)
-        calls.met(reply.served, None)
+        response: mailbox_pb2.DeleteMailboxResponse = await self._write(request, args)
+        calls.require_level_met(response.served, None)

@@ -10,9 +10,16 @@ from typing import Unpack
 from mailraft.client import calls
 from mailraft.client.aio.bodies import BodyCalls
 from mailraft.client.calls import Mailbox, Messages
-from mailraft.client.incarnations import Guard
+from mailraft.client.incarnations import IncarnationGuard
 from mailraft.client.options import ListArgs, MessageView, ReadArgs, WriteArgs
-from mailraft.client.results import NewMessage, Page, Receipt, Recipient, receipt_of, with_refused
+from mailraft.client.results import (
+    NewMessage,
+    Page,
+    Receipt,
+    Recipient,
+    build_receipt,
+    merge_rejections,
+)
 from mailraft.v1 import common_pb2, delivery_pb2, message_pb2, message_service_pb2
 from mailraft.wire import errors, limits
 
@@ -49,30 +56,32 @@ class MessageCalls(BodyCalls):
         rejected: dict[str, errors.MailraftError] = {}
         requested = receipt = None
         if len(raw) > limits.UPLOAD_ABOVE_BYTES:
-            args["request_id"], requested = calls.request_id(args), calls.recipients(to)
-            to, rejected = await self._upload_for(raw, requested, args)
+            args["request_id"], requested = calls.get_request_id(args), calls.to_recipients(to)
+            to, rejected = await self._upload_to_recipients(raw, requested, args)
             raw = b""
         if to or not rejected:
-            delivery = calls.delivery(raw, to, keywords, internal_time, args, self._packing())
+            delivery = calls.build_delivery(
+                raw, to, keywords, internal_time, args, self._get_compression()
+            )
             if self._guard is not None:
                 await self._guard_recipient(self._guard, delivery, args)
-            transport, options = self._transport, self._write_options(args)
-            end_s = time.monotonic() + self._deadline_s(args)
+            transport, options = self._transport, self._build_write_options(args)
+            end_s = time.monotonic() + self._get_deadline_s(args)
             with transport.abort_on_close():
                 dispatcher = transport.dispatcher or await transport.connect(end_s)
                 result = await dispatcher.deliver(delivery, options, end_s)
-            receipt = receipt_of(delivery, result)
+            receipt = build_receipt(delivery, result)
             for recipient in receipt.recipients:
                 self._session.observe(recipient.account_id, recipient.state)
         if requested is not None:
-            receipt = with_refused(args["request_id"], requested, receipt, rejected)
+            receipt = merge_rejections(args["request_id"], requested, receipt, rejected)
         assert receipt is not None
         if len(receipt.recipients) == 1:
             receipt.raise_for_failures()
         return receipt
 
     async def _guard_recipient(
-        self, guard: Guard, delivery: delivery_pb2.Delivery, args: WriteArgs
+        self, guard: IncarnationGuard, delivery: delivery_pb2.Delivery, args: WriteArgs
     ) -> None:
         for each in delivery.recipients:
             if each.account_id == guard.account_id:
@@ -94,13 +103,13 @@ class MessageCalls(BodyCalls):
 
         Raises MailboxNotFoundError, OverQuotaError or MessageTooLargeError.
         """
-        args["request_id"] = calls.request_id(args)
+        args["request_id"] = calls.get_request_id(args)
         messages = await self._upload_large(account_id, messages, args)
-        packing = self._packing()
-        items = [calls.append_item(each, mailbox, packing) for each in messages]
+        packing = self._get_compression()
+        items = [calls.build_append_item(each, mailbox, packing) for each in messages]
         request = delivery_pb2.AppendMessagesRequest(account_id=account_id, messages=items)
-        reply: delivery_pb2.AppendMessagesResponse = await self._write(request, args)
-        return calls.met(reply.served, reply.messages)
+        response: delivery_pb2.AppendMessagesResponse = await self._write(request, args)
+        return calls.require_level_met(response.served, response.messages)
 
     async def get_message(
         self,
@@ -116,8 +125,8 @@ class MessageCalls(BodyCalls):
             message_id=message_id,
             view=message_pb2.MessageView.ValueType(view),
         )
-        reply: message_service_pb2.GetMessageResponse = await self._read(request, args)
-        return reply.message
+        response: message_service_pb2.GetMessageResponse = await self._read(request, args)
+        return response.message
 
     async def get_messages(
         self,
@@ -138,13 +147,17 @@ class MessageCalls(BodyCalls):
         """
         request = message_service_pb2.BatchGetMessagesRequest(
             account_id=account_id,
-            messages=calls.selector(messages),
+            messages=calls.to_selector(messages),
             view=message_pb2.MessageView.ValueType(view),
             page_token=page_token,
         )
-        reply: message_service_pb2.BatchGetMessagesResponse = await self._read(request, args)
+        response: message_service_pb2.BatchGetMessagesResponse = await self._read(request, args)
         return Page(
-            reply.messages, reply.next_page_token, reply.state, reply.served, reply.not_found_ids
+            response.messages,
+            response.next_page_token,
+            response.state,
+            response.served,
+            response.not_found_ids,
         )
 
     async def list_messages(
@@ -164,9 +177,9 @@ class MessageCalls(BodyCalls):
 
         Raises MailboxNotFoundError, UidValidityMismatchError or FilterUnsupportedError.
         """
-        request = calls.list_messages(account_id, mailbox, page_token, args)
-        reply: message_service_pb2.ListMessagesResponse = await self._read(request, args)
-        return calls.page_of(reply)
+        request = calls.build_list_messages_request(account_id, mailbox, page_token, args)
+        response: message_service_pb2.ListMessagesResponse = await self._read(request, args)
+        return calls.to_page(response)
 
     async def iter_messages(
         self, account_id: str, mailbox: Mailbox = calls.INBOX, **args: Unpack[ListArgs]
@@ -192,18 +205,18 @@ class MessageCalls(BodyCalls):
 
         The result is not an atomic snapshot.
         """
-        found: list[tuple[int, int]] = []
+        ranges: list[tuple[int, int]] = []
         page_token = ""
         while True:
             request = message_service_pb2.ListUidsRequest(
                 account_id=account_id, page_token=page_token
             )
-            calls.name_mailbox(request, mailbox)
-            reply: message_service_pb2.ListUidsResponse = await self._read(request, args)
-            found += zip(reply.ranges[::2], reply.ranges[1::2], strict=True)
-            page_token = reply.next_page_token
+            calls.set_mailbox(request, mailbox)
+            response: message_service_pb2.ListUidsResponse = await self._read(request, args)
+            ranges += zip(response.ranges[::2], response.ranges[1::2], strict=True)
+            page_token = response.next_page_token
             if not page_token:
-                return found
+                return ranges
 
     async def get_threads(
         self, account_id: str, thread_ids: Sequence[str], **args: Unpack[ReadArgs]
@@ -213,10 +226,10 @@ class MessageCalls(BodyCalls):
         Unknown threads are omitted.
         """
         request = message_service_pb2.BatchGetThreadsRequest(
-            account_id=account_id, thread_ids=calls.listed(thread_ids, "thread_ids")
+            account_id=account_id, thread_ids=calls.require_list(thread_ids, "thread_ids")
         )
-        reply: message_service_pb2.BatchGetThreadsResponse = await self._read(request, args)
-        return reply.threads
+        response: message_service_pb2.BatchGetThreadsResponse = await self._read(request, args)
+        return response.threads
 
     async def modify_keywords(
         self,
@@ -242,17 +255,19 @@ class MessageCalls(BodyCalls):
         """
         request = message_service_pb2.ModifyKeywordsRequest(
             account_id=account_id,
-            messages=calls.selector(messages),
-            add=calls.listed(add, "add"),
-            remove=calls.listed(remove, "remove"),
+            messages=calls.to_selector(messages),
+            add=calls.require_list(add, "add"),
+            remove=calls.require_list(remove, "remove"),
             replace=None
             if replace is None
-            else message_service_pb2.KeywordSet(keywords=calls.listed(replace, "replace")),
+            else message_service_pb2.KeywordSet(keywords=calls.require_list(replace, "replace")),
             unchanged_since=unchanged_since,
             deleted=deleted,
         )
-        reply: message_service_pb2.ModifyKeywordsResponse = await self._write_all(request, args)
-        return reply
+        response: message_service_pb2.ModifyKeywordsResponse = await self._write_in_steps(
+            request, args
+        )
+        return response
 
     async def update_memberships(
         self,
@@ -272,23 +287,23 @@ class MessageCalls(BodyCalls):
         """
         request = message_service_pb2.UpdateMembershipsRequest(
             account_id=account_id,
-            messages=calls.selector(messages),
-            add=[calls.target(each) for each in calls.listed(add, "add")],
+            messages=calls.to_selector(messages),
+            add=[calls.to_mailbox_target(each) for each in calls.require_list(add, "add")],
             remove_mailbox_ids=[
-                await self._mailbox_id(account_id, each, args)
-                for each in calls.listed(remove, "remove")
+                await self._resolve_mailbox_id(account_id, each, args)
+                for each in calls.require_list(remove, "remove")
             ],
             deleted=[
                 message_service_pb2.DeletedMark(
-                    mailbox_id=await self._mailbox_id(account_id, each, args), deleted=flag
+                    mailbox_id=await self._resolve_mailbox_id(account_id, each, args), deleted=flag
                 )
                 for each, flag in (deleted or {}).items()
             ],
             unchanged_since=unchanged_since,
         )
-        reply: message_service_pb2.UpdateMembershipsResponse
-        reply = await self._write_all(request, args)
-        return reply
+        response: message_service_pb2.UpdateMembershipsResponse
+        response = await self._write_in_steps(request, args)
+        return response
 
     async def move_messages(
         self,
@@ -312,13 +327,15 @@ class MessageCalls(BodyCalls):
         """
         request = message_service_pb2.MoveMessagesRequest(
             account_id=account_id,
-            messages=calls.selector(messages),
-            source_mailbox_id=await self._mailbox_id(account_id, source, args),
-            target=calls.target(to),
+            messages=calls.to_selector(messages),
+            source_mailbox_id=await self._resolve_mailbox_id(account_id, source, args),
+            target=calls.to_mailbox_target(to),
             duplicate=duplicate,
         )
-        reply: message_service_pb2.MoveMessagesResponse = await self._write_all(request, args)
-        return reply
+        response: message_service_pb2.MoveMessagesResponse = await self._write_in_steps(
+            request, args
+        )
+        return response
 
     async def copy_messages(
         self,
@@ -341,13 +358,15 @@ class MessageCalls(BodyCalls):
         )
         request = message_service_pb2.CopyMessagesRequest(
             account_id=account_id,
-            messages=calls.selector(messages),
-            target=calls.target(to),
+            messages=calls.to_selector(messages),
+            target=calls.to_mailbox_target(to),
             mode=duplicates if duplicate else links,
             exceed_quota=exceed_quota,
         )
-        reply: message_service_pb2.CopyMessagesResponse = await self._write_all(request, args)
-        return reply
+        response: message_service_pb2.CopyMessagesResponse = await self._write_in_steps(
+            request, args
+        )
+        return response
 
     async def expunge_messages(
         self,
@@ -365,10 +384,12 @@ class MessageCalls(BodyCalls):
         Raises MailboxNotFoundError or UidValidityMismatchError.
         """
         request = message_service_pb2.ExpungeMessagesRequest(
-            account_id=account_id, messages=calls.selector(messages), only_deleted=only_deleted
+            account_id=account_id, messages=calls.to_selector(messages), only_deleted=only_deleted
         )
-        reply: message_service_pb2.ExpungeMessagesResponse = await self._write_all(request, args)
-        return reply
+        response: message_service_pb2.ExpungeMessagesResponse = await self._write_in_steps(
+            request, args
+        )
+        return response
 
     async def undelete_messages(
         self,
@@ -390,18 +411,22 @@ class MessageCalls(BodyCalls):
         """
         request = message_service_pb2.UndeleteMessagesRequest(
             account_id=account_id,
-            target=None if to is None else calls.target(to),
+            target=None if to is None else calls.to_mailbox_target(to),
             validate_only=validate_only,
         )
         if isinstance(messages, message_service_pb2.ExpungedSince):
             request.expunged.CopyFrom(messages)
         else:
-            request.ids.CopyFrom(calls.message_ids(messages))
-        reply: message_service_pb2.UndeleteMessagesResponse = await self._write(request, args)
-        return calls.met(reply.served, reply)
+            request.ids.CopyFrom(calls.to_message_ids(messages))
+        response: message_service_pb2.UndeleteMessagesResponse = await self._write(request, args)
+        return calls.require_level_met(response.served, response)
 
     async def wait_committed(
-        self, account_id: str, request_id: bytes, *, deadline_s: float = calls.WAIT_S
+        self,
+        account_id: str,
+        request_id: bytes,
+        *,
+        deadline_s: float = calls.WAIT_COMMITTED_DEADLINE_S,
     ) -> bool:
         """Wait until the outcome of a mutation is certain, and return True if it was committed.
 
@@ -416,9 +441,9 @@ class MessageCalls(BodyCalls):
             ),
             request_id=request_id,
         )
-        if guard := self._guard_of(account_id):
+        if guard := self._find_guard(account_id):
             request.read_options.incarnation = guard.incarnation
-        reply: message_service_pb2.WaitCommittedResponse
-        reply = await self._send(request, deadline_s)
-        self._session.observe(account_id, reply.state)
-        return reply.outcome == message_service_pb2.WAIT_OUTCOME_COMMITTED
+        response: message_service_pb2.WaitCommittedResponse
+        response = await self._send(request, deadline_s)
+        self._session.observe(account_id, response.state)
+        return response.outcome == message_service_pb2.WAIT_OUTCOME_COMMITTED

@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator, Sequence
 from typing import Unpack
 
 from mailraft.client import calls
-from mailraft.client.aio.base import Base
+from mailraft.client.aio.base import ClientBase
 from mailraft.client.calls import Mailbox
 from mailraft.client.options import ReadArgs, SearchArgs
 from mailraft.client.results import Page
@@ -14,7 +14,7 @@ from mailraft.v1 import message_pb2, search_pb2
 from mailraft.wire import limits
 
 
-class SearchCalls(Base):
+class SearchCalls(ClientBase):
     """The part of the client API that searches the messages of an account."""
 
     async def search_messages(
@@ -31,10 +31,10 @@ class SearchCalls(Base):
         A page can be empty even though more pages follow. Raises FilterUnsupportedError,
         MailboxNotFoundError or BadPageTokenError.
         """
-        found_id = await self._mailbox_id(account_id, mailbox_id, args)
-        request = calls.search(account_id, only, found_id, page_token, args)
-        reply: search_pb2.SearchMessagesResponse = await self._read(request, args)
-        return Page(reply.messages, reply.next_page_token, reply.state, reply.served)
+        resolved_id = await self._resolve_mailbox_id(account_id, mailbox_id, args)
+        request = calls.build_search_request(account_id, only, resolved_id, page_token, args)
+        response: search_pb2.SearchMessagesResponse = await self._read(request, args)
+        return Page(response.messages, response.next_page_token, response.state, response.served)
 
     async def iter_search(
         self,
@@ -47,7 +47,7 @@ class SearchCalls(Base):
         """Yield every message that matches the filter `only`, fetching pages with
         search_messages.
         """
-        mailbox_id = await self._mailbox_id(account_id, mailbox_id, args)
+        mailbox_id = await self._resolve_mailbox_id(account_id, mailbox_id, args)
         page_token = ""
         while True:
             page = await self.search_messages(
@@ -72,16 +72,16 @@ class SearchCalls(Base):
         """
         request = search_pb2.SearchMessagesRequest(
             account_id=account_id,
-            mailbox_id=await self._mailbox_id(account_id, mailbox, args),
+            mailbox_id=await self._resolve_mailbox_id(account_id, mailbox, args),
             filter=only,
             sort=[search_pb2.SortKey(property=search_pb2.SORT_PROPERTY_UID)],
             page_size=limits.PAGE_SIZE_MAX,
             uids_only=True,
         )
-        found: list[tuple[int, int]] = []
+        ranges: list[tuple[int, int]] = []
         while True:
-            reply: search_pb2.SearchMessagesResponse = await self._read(request, args)
-            calls.add_uids(found, reply, request.mailbox_id)
-            request.page_token = reply.next_page_token
+            response: search_pb2.SearchMessagesResponse = await self._read(request, args)
+            calls.add_uids(ranges, response, request.mailbox_id)
+            request.page_token = response.next_page_token
             if not request.page_token:
-                return found
+                return ranges

@@ -13,17 +13,17 @@ from contextlib import aclosing
 from typing import Any
 
 from mailraft.client.content import Upload
-from mailraft.client.settings import Settings
-from mailraft.client.watching import Watching
+from mailraft.client.settings import ClientSettings
+from mailraft.client.watching import AccountWatchProgress
 from mailraft.router.aio import uploads
 from mailraft.router.aio.dispatch import Dispatcher
-from mailraft.router.aio.interrupt import Interrupt
+from mailraft.router.aio.interrupt import InterruptibleWait
 from mailraft.router.aio.watch import Watches
 from mailraft.router.core.failures import CLIENT_CLOSED
-from mailraft.router.core.methods import method_of
+from mailraft.router.core.methods import get_method
 from mailraft.v1 import blob_pb2, change_pb2
 from mailraft.wire import bodies, errors, feature_levels, tracing
-from mailraft.wire.greeting import WrongServerError, greet_all
+from mailraft.wire.greeting import WrongServerError, probe_servers
 
 CONNECT_PAUSE_S = 0.1
 
@@ -34,14 +34,14 @@ class Transport:
     # The dispatcher opens a client span for each attempt, so the span of a call is internal.
     trace = staticmethod(tracing.span)
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: ClientSettings) -> None:
         self._settings = settings
         self.dispatcher: Dispatcher | None = None
         self._watches: Watches | None = None
         self._connecting: asyncio.Task[None] | None = None
         self._loop: asyncio.AbstractEventLoop | None = None  # The connections belong to this loop.
         self._closed = False
-        self._waiting: dict[Interrupt, float] = {}  # `close` interrupts these waits.
+        self._waiting: dict[InterruptibleWait, float] = {}  # `close` interrupts these waits.
 
     @property
     def dictionary(self) -> int:
@@ -59,20 +59,22 @@ class Transport:
             return feature_levels.FIRST
         return self.dispatcher.table.topology.feature_level
 
-    def abort_on_close(self) -> Interrupt:
+    def abort_on_close(self) -> InterruptibleWait:
         """Return a context in which a wait raises FailedPreconditionError if the client closes."""
-        return Interrupt(self._waiting, 0.0, self._loop)
+        return InterruptibleWait(self._waiting, 0.0, self._loop)
 
     async def stream(self, request: Any, deadline_s: float) -> AsyncGenerator[Any, None]:
         """Yield the responses of a server-streaming call, retrying only before the first one."""
         end_s = time.monotonic() + deadline_s
         with self.abort_on_close():
             dispatcher = await self.connect(end_s)
-        async with aclosing(dispatcher.stream(method_of(request), request, end_s)) as parts:
-            while (part := await self._next(parts)) is not None:
+        async with aclosing(dispatcher.stream(get_method(request), request, end_s)) as parts:
+            while (part := await self._read_next(parts)) is not None:
                 yield part
 
-    async def watch(self, watching: Watching) -> AsyncGenerator[change_pb2.WatchResponse, None]:
+    async def watch(
+        self, progress: AccountWatchProgress
+    ) -> AsyncGenerator[change_pb2.WatchResponse, None]:
         """Yield the events of the watched accounts until the generator is closed."""
         with self.abort_on_close():
             dispatcher = await self.connect(time.monotonic() + self._settings.deadline_s)
@@ -81,18 +83,18 @@ class Transport:
             self._watches = Watches(dispatcher)
         loop, changed = asyncio.get_running_loop(), asyncio.Event()
 
-        async def asked() -> AsyncGenerator[change_pb2.WatchRequest, None]:
-            requests = watching.requests()
+        async def generate_requests() -> AsyncGenerator[change_pb2.WatchRequest, None]:
+            requests = progress.build_initial_requests()
             while True:
                 for request in requests:
                     yield request
                 await changed.wait()
                 changed.clear()
-                requests = watching.more_requests()
+                requests = progress.poll_requests()
 
-        with watching.waking(lambda: loop.call_soon_threadsafe(changed.set)):
-            async with aclosing(self._watches.watch(asked())) as responses:
-                while (response := await self._next(responses)) is not None:
+        with progress.notify_on_change(lambda: loop.call_soon_threadsafe(changed.set)):
+            async with aclosing(self._watches.watch(generate_requests())) as responses:
+                while (response := await self._read_next(responses)) is not None:
                     yield response
 
     async def upload(self, upload: Upload, deadline_s: float) -> blob_pb2.UploadBlobResponse:
@@ -100,12 +102,12 @@ class Transport:
         end_s = time.monotonic() + deadline_s
 
         async def chunks() -> AsyncGenerator[blob_pb2.UploadBlobRequest, None]:
-            for chunk in upload.chunks():
+            for chunk in upload.read_chunks():
                 yield chunk
 
         with self.abort_on_close():
             dispatcher = await self.connect(end_s)
-            return await uploads.upload(dispatcher, upload.header(), chunks(), end_s)
+            return await uploads.upload(dispatcher, upload.build_header(), chunks(), end_s)
 
     async def run_blocking(self, work: Callable[[], None]) -> None:
         """Run slow work in a thread, so that it does not block the event loop."""
@@ -120,7 +122,7 @@ class Transport:
         """Cancel all calls and close all connections."""
         self._closed = True
         for each in self._waiting:
-            each.end(errors.FailedPreconditionError(CLIENT_CLOSED))
+            each.interrupt(errors.FailedPreconditionError(CLIENT_CLOSED))
         if self._connecting is not None:
             self._connecting.cancel()
             await asyncio.wait([self._connecting])
@@ -128,7 +130,7 @@ class Transport:
         if dispatcher is not None:
             await dispatcher.close()
 
-    async def _next(self, parts: AsyncGenerator[Any, None]) -> Any:
+    async def _read_next(self, parts: AsyncGenerator[Any, None]) -> Any:
         with self.abort_on_close():
             return await anext(parts, None)
 
@@ -170,7 +172,7 @@ class Transport:
                 settings.targets, settings.credentials, zone=settings.zone, direct=settings.direct
             )
         except errors.UnavailableError:
-            await asyncio.to_thread(greet_all, settings.targets, settings.credentials)
+            await asyncio.to_thread(probe_servers, settings.targets, settings.credentials)
             raise
         finally:
             self._connecting = None

@@ -11,11 +11,11 @@ from typing import Unpack
 from mailraft.client import calls, noting
 from mailraft.client.incarnations import with_incarnation
 from mailraft.client.options import ReadArgs, WriteArgs
-from mailraft.client.sync.base import Base
+from mailraft.client.sync.base import ClientBase
 from mailraft.v1 import account_pb2
 
 
-class AccountCalls(Base):
+class AccountCalls(ClientBase):
     """The part of the client API that manages accounts."""
 
     def create_account(
@@ -36,16 +36,16 @@ class AccountCalls(Base):
 
         Raises AccountExistsError.
         """
-        account = calls.account(max_bytes, max_messages, attributes, undelete_window_ms)
+        account = calls.build_account(max_bytes, max_messages, attributes, undelete_window_ms)
         request = account_pb2.CreateAccountRequest(account_id=account_id, account=account)
-        reply: account_pb2.CreateAccountResponse = self._write(request, args)
-        return calls.met(reply.served, with_incarnation(reply.account))
+        response: account_pb2.CreateAccountResponse = self._write(request, args)
+        return calls.require_level_met(response.served, with_incarnation(response.account))
 
     def get_account(self, account_id: str, **args: Unpack[ReadArgs]) -> account_pb2.Account:
         """Return an account with its quota and usage. Raises AccountNotFoundError."""
         request = account_pb2.GetAccountRequest(account_id=account_id)
-        reply: account_pb2.GetAccountResponse = self._read(request, args)
-        return with_incarnation(reply.account)
+        response: account_pb2.GetAccountResponse = self._read(request, args)
+        return with_incarnation(response.account)
 
     def list_accounts(
         self, *, shards: Sequence[int] = (), page_size: int = 0, **args: Unpack[ReadArgs]
@@ -61,15 +61,17 @@ class AccountCalls(Base):
         while True:
             request = account_pb2.ListAccountsRequest(
                 shards=shards,
-                read_options=self._read_options("", args),
+                read_options=self._build_read_options("", args),
                 page_size=page_size,
                 page_token=page_token,
             )
-            reply: account_pb2.ListAccountsResponse = self._send(request, self._deadline_s(args))
-            for account in reply.accounts:
-                noting.listed(self._session, account)
+            response: account_pb2.ListAccountsResponse = self._send(
+                request, self._get_deadline_s(args)
+            )
+            for account in response.accounts:
+                noting.record_listed_account(self._session, account)
                 yield with_incarnation(account)
-            page_token = reply.next_page_token
+            page_token = response.next_page_token
             if not page_token:
                 return
 
@@ -92,11 +94,11 @@ class AccountCalls(Base):
         values = (max_bytes, max_messages, attributes, undelete_window_ms)
         request = account_pb2.UpdateAccountRequest(
             account_id=account_id,
-            account=calls.account(*values, etag=etag),
-            update_mask=calls.account_mask(*values),
+            account=calls.build_account(*values, etag=etag),
+            update_mask=calls.build_account_mask(*values),
         )
-        reply: account_pb2.UpdateAccountResponse = self._write(request, args)
-        return calls.met(reply.served, with_incarnation(reply.account))
+        response: account_pb2.UpdateAccountResponse = self._write(request, args)
+        return calls.require_level_met(response.served, with_incarnation(response.account))
 
     def delete_account(
         self, account_id: str, *, force: bool = False, etag: str = "", **args: Unpack[WriteArgs]
@@ -108,6 +110,6 @@ class AccountCalls(Base):
         Raises AccountNotFoundError, AccountNotEmptyError or EtagMismatchError.
         """
         request = account_pb2.DeleteAccountRequest(account_id=account_id, force=force, etag=etag)
-        reply: account_pb2.DeleteAccountResponse = self._write(request, args)
-        self._session.deleted(account_id, reply.state)
-        calls.met(reply.served, None)
+        response: account_pb2.DeleteAccountResponse = self._write(request, args)
+        self._session.deleted(account_id, response.state)
+        calls.require_level_met(response.served, None)

@@ -10,47 +10,51 @@ import time
 from typing import Any
 
 from mailraft.client import calls, noting
-from mailraft.client.content import Packing
-from mailraft.client.failures import LevelNotMetError, of_call
-from mailraft.client.ids import following_id
-from mailraft.client.incarnations import Guard
+from mailraft.client.content import BodyCompression
+from mailraft.client.failures import LevelNotMetError, to_call_error
+from mailraft.client.ids import derive_step_id
+from mailraft.client.incarnations import IncarnationGuard
 from mailraft.client.options import Consistency, ReadArgs, WriteArgs
 from mailraft.client.session import Session
-from mailraft.client.settings import Settings
+from mailraft.client.settings import ClientSettings
 from mailraft.client.sync.transport import Transport
-from mailraft.router.core.methods import method_of
+from mailraft.router.core.methods import get_method
 from mailraft.v1 import account_pb2, common_pb2, mailbox_pb2
 from mailraft.wire import errors, feature_levels
 
-_packing = functools.cache(Packing)
+_make_compression = functools.cache(BodyCompression)
 
 
-class Base:
+class ClientBase:
     """The base class of the client's method groups, which holds the transport and the session."""
 
-    def __init__(self, settings: Settings, session: Session, compress: bool) -> None:
+    def __init__(self, settings: ClientSettings, session: Session, compress: bool) -> None:
         self._settings, self._session, self._compress = settings, session, compress
         self._transport = Transport(settings)
-        self._guard: Guard | None = None  # Only views from for_incarnation() set this.
+        self._guard: IncarnationGuard | None = None  # Only views from for_incarnation() set this.
 
-    def _guard_of(self, account_id: str) -> Guard | None:
+    def _find_guard(self, account_id: str) -> IncarnationGuard | None:
         guard = self._guard
         return guard if guard is not None and guard.account_id == account_id else None
 
-    def _deadline_s(self, args: ReadArgs | WriteArgs) -> float:
+    def _get_deadline_s(self, args: ReadArgs | WriteArgs) -> float:
         return args.get("deadline_s", self._settings.deadline_s)
 
-    def _read_options(
+    def _build_read_options(
         self, account_id: str, args: ReadArgs, into: common_pb2.ReadOptions | None = None
     ) -> common_pb2.ReadOptions:
-        options = calls.read_options(account_id, self._session, args, self._settings.reads, into)
-        if self._guard is not None and (guard := self._guard_of(account_id)):
+        options = calls.build_read_options(
+            account_id, self._session, args, self._settings.reads, into
+        )
+        if self._guard is not None and (guard := self._find_guard(account_id)):
             guard.apply(options, explicit_min_state=bool(args.get("min_state")))
         return options
 
-    def _write_options(self, args: WriteArgs, account_id: str = "") -> common_pb2.WriteOptions:
-        options = calls.write_options(args, self._settings.writes)
-        if self._guard is not None and (guard := self._guard_of(account_id)):
+    def _build_write_options(
+        self, args: WriteArgs, account_id: str = ""
+    ) -> common_pb2.WriteOptions:
+        options = calls.build_write_options(args, self._settings.writes)
+        if self._guard is not None and (guard := self._find_guard(account_id)):
             shared, options = options, common_pb2.WriteOptions(incarnation=guard.incarnation)
             options.MergeFrom(shared)
         return options
@@ -60,48 +64,48 @@ class Base:
 
         Such a leader would ignore the incarnation precondition of the write.
         """
-        if self._guard_of(account_id) and (
+        if self._find_guard(account_id) and (
             self._transport.feature_level < feature_levels.INCARNATIONS
         ):
             read: ReadArgs = {
                 "consistency": Consistency.LINEARIZABLE,
-                "deadline_s": self._deadline_s(args),
+                "deadline_s": self._get_deadline_s(args),
             }
             self._read(account_pb2.GetAccountRequest(account_id=account_id), read)
 
-    def _packing(self) -> Packing:
-        return _packing(self._compress, self._transport.dictionary)
+    def _get_compression(self) -> BodyCompression:
+        return _make_compression(self._compress, self._transport.dictionary)
 
-    def _mailbox_id(
+    def _resolve_mailbox_id(
         self, account_id: str, mailbox: calls.Mailbox, args: ReadArgs | WriteArgs
     ) -> str:
         """Return the id of a mailbox that is given by id or by role, looking up the role if
         needed.
         """
-        role = calls.role_of(mailbox)
+        role = calls.parse_role(mailbox)
         if role is None:
             return str(mailbox)
         if role == common_pb2.MAILBOX_ROLE_INBOX:
             return calls.INBOX_ID
         request = mailbox_pb2.GetMailboxRequest(account_id=account_id, mailbox_role=role)
-        reply = self._read(request, {"deadline_s": self._deadline_s(args)})
-        return str(reply.mailbox.id)
+        response = self._read(request, {"deadline_s": self._get_deadline_s(args)})
+        return str(response.mailbox.id)
 
     def _send(self, request: Any, deadline_s: float) -> Any:
         """Send a unary request and return its response, retrying for up to `deadline_s` seconds."""
-        transport, method = self._transport, method_of(request)
+        transport, method = self._transport, get_method(request)
         end_s = time.monotonic() + deadline_s
         with transport.abort_on_close(), transport.trace(method.name):
             dispatcher = transport.dispatcher
             return dispatcher.unary(method, request, end_s)
 
     def _read(self, request: Any, args: ReadArgs) -> Any:
-        options = self._read_options(request.account_id, args, request.read_options)
+        options = self._build_read_options(request.account_id, args, request.read_options)
         return self._call(request, options.min_state, args)
 
     def _write(self, request: Any, args: WriteArgs) -> Any:
-        request.request_id = calls.request_id(args)
-        request.write_options.CopyFrom(self._write_options(args, request.account_id))
+        request.request_id = calls.get_request_id(args)
+        request.write_options.CopyFrom(self._build_write_options(args, request.account_id))
         self._check_before_write(request.account_id, args)
         # The leader is at least as up to date as any state in the session.
         return self._call(request, self._session.state_of(request.account_id), args)
@@ -112,20 +116,20 @@ class Base:
         `since` is an account state that the serving replica must have reached. It allows an
         AccountNotFoundError to be recorded as a deletion.
         """
-        guard = self._guard and self._guard_of(request.account_id)
+        guard = self._guard and self._find_guard(request.account_id)
         try:
-            reply = self._send(request, self._deadline_s(args))
+            response = self._send(request, self._get_deadline_s(args))
         except errors.MailraftError as error:
             if guard is not None:  # The error applies only to the guarded incarnation.
                 since = guard.first_state
-            noting.failed(self._session, request.account_id, since, error)
-            raise of_call(error, getattr(request, "request_id", b"")) from None
-        self._session.observe(request.account_id, reply.state)
+            noting.record_error(self._session, request.account_id, since, error)
+            raise to_call_error(error, getattr(request, "request_id", b"")) from None
+        self._session.observe(request.account_id, response.state)
         if guard is not None:
-            guard.check(reply.state)
-        return reply
+            guard.check(response.state)
+        return response
 
-    def _write_all(self, request: Any, args: WriteArgs) -> Any:
+    def _write_in_steps(self, request: Any, args: WriteArgs) -> Any:
         """Run a mutation that may need several steps for a large UID set, and merge the responses.
 
         Each step uses a request id that is derived from the first one. A retry of the whole call
@@ -133,30 +137,32 @@ class Base:
         the remaining UIDs, and the other steps are executed. Raises LevelNotMetError if any step
         did not reach the requested write acknowledgement level.
         """
-        first, whole, unmet = calls.request_id(args), None, False
+        first_id, merged, level_not_met = calls.get_request_id(args), None, False
         for number in range(calls.COMMANDS_MAX):
-            request.request_id = following_id(first, number)
-            request.write_options.CopyFrom(self._write_options(args, request.account_id))
+            request.request_id = derive_step_id(first_id, number)
+            request.write_options.CopyFrom(self._build_write_options(args, request.account_id))
             if number:
                 # The first step has checked this precondition.
                 request.write_options.if_in_state = ""
             try:
                 self._check_before_write(request.account_id, args)
                 since = self._session.state_of(request.account_id)
-                reply = self._call(request, since, args)
+                response = self._call(request, since, args)
             except errors.MailraftError as error:
-                raise of_call(error, first, begun=number > 0) from None
-            unmet = unmet or reply.served.level_met == common_pb2.LEVEL_MET_NO
-            if whole is None and not reply.HasField("remaining"):  # Most calls need only one step.
-                whole = reply
+                raise to_call_error(error, first_id, partly_applied=number > 0) from None
+            level_not_met = level_not_met or response.served.level_met == common_pb2.LEVEL_MET_NO
+            if merged is None and not response.HasField(
+                "remaining"
+            ):  # Most calls need only one step.
+                merged = response
                 break
-            if whole is None:
-                whole = type(reply)()
-            whole.ClearField("remaining")
-            whole.MergeFrom(reply)
-            if not reply.HasField("remaining"):
+            if merged is None:
+                merged = type(response)()
+            merged.ClearField("remaining")
+            merged.MergeFrom(response)
+            if not response.HasField("remaining"):
                 break
-            request.messages.uid_set.CopyFrom(reply.remaining)
-        if unmet:
-            raise LevelNotMetError(result=whole)
-        return whole
+            request.messages.uid_set.CopyFrom(response.remaining)
+        if level_not_met:
+            raise LevelNotMetError(result=merged)
+        return merged

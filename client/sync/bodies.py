@@ -13,12 +13,12 @@ from dataclasses import replace
 from typing import BinaryIO, Unpack
 
 from mailraft.client import calls, content, noting
-from mailraft.client.failures import of_call
-from mailraft.client.ids import following_id
+from mailraft.client.failures import to_call_error
+from mailraft.client.ids import derive_step_id
 from mailraft.client.options import ReadArgs, WriteArgs
 from mailraft.client.results import NewMessage, Recipient
 from mailraft.client.settings import STREAM_DEADLINE_S
-from mailraft.client.sync.base import Base
+from mailraft.client.sync.base import ClientBase
 from mailraft.v1 import blob_pb2
 from mailraft.wire import errors, limits
 
@@ -27,7 +27,7 @@ _PAUSE_S = 0.2
 _TRANSIENT = (errors.UnavailableError, errors.OverloadedError, errors.DeadlineExceededError)
 
 
-class BodyCalls(Base):
+class BodyCalls(ClientBase):
     """The part of the client API that transfers the raw bytes of messages."""
 
     def fetch_body(
@@ -46,18 +46,18 @@ class BodyCalls(Base):
         """
         if length == 0:
             return b""
-        request = calls.get_blob(account_id, message_id, offset, length)
-        reply: blob_pb2.GetBlobResponse = self._read(request, args)
-        came, size_bytes = reply.content, reply.size_bytes
-        data = content.decode(came)
-        if len(data) == size_bytes and came.HasField("raw"):
-            content.verify_sha256(hashlib.sha256(data).digest(), reply.sha256)
-        missing = calls.missing_bytes(size_bytes, offset, length, len(data))
+        request = calls.build_get_blob_request(account_id, message_id, offset, length)
+        response: blob_pb2.GetBlobResponse = self._read(request, args)
+        encoded, size_bytes = response.content, response.size_bytes
+        data = content.decode(encoded)
+        if len(data) == size_bytes and encoded.HasField("raw"):
+            content.verify_sha256(hashlib.sha256(data).digest(), response.sha256)
+        missing = calls.count_missing_bytes(size_bytes, offset, length, len(data))
         if not missing:
             return data
         body = bytearray(data)
-        rest = calls.download(account_id, message_id, offset + len(data), missing)
-        with closing(self._chunks(rest, args, before=data)) as chunks:
+        rest = calls.build_download_request(account_id, message_id, offset + len(data), missing)
+        with closing(self._download_chunks(rest, args, before=data)) as chunks:
             for chunk in chunks:
                 body += chunk
         return bytes(body)
@@ -81,24 +81,24 @@ class BodyCalls(Base):
         """
         if length == 0:
             return
-        request = calls.download(account_id, message_id, offset, length)
+        request = calls.build_download_request(account_id, message_id, offset, length)
         if blob_id:
             request.blob_id = blob_id
-        with closing(self._chunks(request, args)) as chunks:
+        with closing(self._download_chunks(request, args)) as chunks:
             yield from chunks
 
-    def _chunks(
+    def _download_chunks(
         self, request: blob_pb2.DownloadBlobRequest, args: ReadArgs, before: bytes = b""
     ) -> Generator[bytes, None, None]:
         end_s = time.monotonic() + args.get("deadline_s", STREAM_DEADLINE_S)
         download = content.Download(request, before)
-        while not download.complete:
-            got_bytes, left_s = download.received_bytes, end_s - time.monotonic()
+        while not download.is_complete:
+            received_before, remaining_s = download.received_bytes, end_s - time.monotonic()
             # The options are rebuilt each time, because the download may resume at a replica that
             # lags behind the first one.
-            request.read_options.CopyFrom(self._read_options(request.account_id, args))
+            request.read_options.CopyFrom(self._build_read_options(request.account_id, args))
             try:
-                stream = self._transport.stream(download.request(), left_s)
+                stream = self._transport.stream(download.build_request(), remaining_s)
                 with closing(stream) as parts:
                     for part in parts:
                         if data := download.feed(part):
@@ -109,11 +109,11 @@ class BodyCalls(Base):
             except errors.UnavailableError:
                 if time.monotonic() >= end_s:
                     raise errors.DeadlineExceededError from None
-                if download.received_bytes == got_bytes:
+                if download.received_bytes == received_before:
                     raise
             except errors.MailraftError as error:
                 since = request.read_options.min_state
-                noting.failed(self._session, request.account_id, since, error)
+                noting.record_error(self._session, request.account_id, since, error)
                 raise
         download.finish()
 
@@ -126,8 +126,8 @@ class BodyCalls(Base):
         Raises MessageNotFoundError or BlobCorruptError.
         """
         request = blob_pb2.GetStructureRequest(account_id=account_id, message_id=message_id)
-        reply: blob_pb2.GetStructureResponse = self._read(request, args)
-        return reply
+        response: blob_pb2.GetStructureResponse = self._read(request, args)
+        return response
 
     def upload(
         self,
@@ -154,27 +154,29 @@ class BodyCalls(Base):
         Raises MessageTooLargeError or OverQuotaError.
         """
         self._check_before_write(account_id, args)
-        options = self._write_options(args, account_id)
-        upload = content.Upload(account_id, data, calls.request_id(args), options, for_request_id)
+        options = self._build_write_options(args, account_id)
+        upload = content.Upload(
+            account_id, data, calls.get_request_id(args), options, for_request_id
+        )
         end_s = time.monotonic() + args.get("deadline_s", STREAM_DEADLINE_S)
         self._transport.run_blocking(upload.measure)
         while True:
             try:
-                reply: blob_pb2.UploadBlobResponse = self._transport.upload(
+                response: blob_pb2.UploadBlobResponse = self._transport.upload(
                     upload, end_s - time.monotonic()
                 )
             except errors.UploadOffsetMismatchError as error:
-                upload.go_on(error)
+                upload.resume(error)
             except _TRANSIENT as error:
                 pause_s = max(_PAUSE_S, (error.retry_after_ms or 0) / 1000)
                 if time.monotonic() + pause_s >= end_s:
-                    raise of_call(error, upload.request_id) from None
+                    raise to_call_error(error, upload.request_id) from None
                 self._transport.pause(pause_s)
             else:
-                self._session.observe(account_id, reply.state)
-                return calls.met(reply.served, reply.blob_id)
+                self._session.observe(account_id, response.state)
+                return calls.require_level_met(response.served, response.blob_id)
 
-    def _upload_for(
+    def _upload_to_recipients(
         self, raw: bytes, to: Sequence[Recipient], args: WriteArgs
     ) -> tuple[list[Recipient], dict[str, errors.MailraftError]]:
         """Upload a message to each recipient's account, and return the successes and the failures.
@@ -183,19 +185,19 @@ class BodyCalls(Base):
         to errors. Each account needs its own upload, because no account may read another account's
         blobs.
         """
-        first = calls.request_id(args)
-        taken: list[Recipient] = []
-        refused: dict[str, errors.MailraftError] = {}
+        first_id = calls.get_request_id(args)
+        accepted: list[Recipient] = []
+        rejected: dict[str, errors.MailraftError] = {}
         for each in to:
             blob_id = each.blob_id
             if not blob_id:
                 try:
-                    blob_id = self._upload_part_of(each.account_id, raw, first, 1, args)
+                    blob_id = self._upload_for_call(each.account_id, raw, first_id, 1, args)
                 except errors.MailraftError as error:
-                    refused[each.account_id] = error
+                    rejected[each.account_id] = error
                     continue
-            taken.append(Recipient(each.account_id, each.mailboxes, each.keywords, blob_id))
-        return taken, refused
+            accepted.append(Recipient(each.account_id, each.mailboxes, each.keywords, blob_id))
+        return accepted, rejected
 
     def _upload_large(
         self, account_id: str, messages: Sequence[bytes | NewMessage], args: WriteArgs
@@ -203,25 +205,25 @@ class BodyCalls(Base):
         """Upload the large messages of an append, and return all messages, the large ones by blob
         id.
         """
-        first = calls.request_id(args)
-        found: list[bytes | NewMessage] = []
+        first_id = calls.get_request_id(args)
+        prepared: list[bytes | NewMessage] = []
         for number, each in enumerate(messages, 1):
-            one = each if isinstance(each, NewMessage) else NewMessage(each)
-            if len(one.raw) <= limits.UPLOAD_ABOVE_BYTES:
-                found.append(each)
+            message = each if isinstance(each, NewMessage) else NewMessage(each)
+            if len(message.raw) <= limits.UPLOAD_ABOVE_BYTES:
+                prepared.append(each)
                 continue
             try:
-                blob_id = self._upload_part_of(account_id, one.raw, first, number, args)
+                blob_id = self._upload_for_call(account_id, message.raw, first_id, number, args)
             except errors.MailraftError as error:
-                raise of_call(error, first) from None
-            found.append(replace(one, raw=b"", blob_id=blob_id))
-        return found
+                raise to_call_error(error, first_id) from None
+            prepared.append(replace(message, raw=b"", blob_id=blob_id))
+        return prepared
 
-    def _upload_part_of(
-        self, account_id: str, raw: bytes, first: bytes, number: int, args: WriteArgs
+    def _upload_for_call(
+        self, account_id: str, raw: bytes, first_id: bytes, number: int, args: WriteArgs
     ) -> str:
         """Upload one body for a larger call, with that call's deadline and a derived request id."""
-        own: WriteArgs = {"request_id": following_id(first, number)}
+        upload_args: WriteArgs = {"request_id": derive_step_id(first_id, number)}
         if "deadline_s" in args:
-            own["deadline_s"] = args["deadline_s"]
-        return self.upload(account_id, raw, for_request_id=first, **own)
+            upload_args["deadline_s"] = args["deadline_s"]
+        return self.upload(account_id, raw, for_request_id=first_id, **upload_args)

@@ -13,13 +13,13 @@ from mailraft.client import calls, noting
 from mailraft.client.calls import Mailbox
 from mailraft.client.options import ObjectType, ReadArgs
 from mailraft.client.settings import STREAM_DEADLINE_S
-from mailraft.client.sync.base import Base
-from mailraft.client.watching import Watching, WatchingShard, WatchList
+from mailraft.client.sync.base import ClientBase
+from mailraft.client.watching import AccountWatchProgress, ShardWatchProgress, WatchList
 from mailraft.v1 import change_pb2
 from mailraft.wire import errors
 
 
-class ChangeCalls(Base):
+class ChangeCalls(ClientBase):
     """The part of the client API that keeps a caller synchronized with accounts and shards."""
 
     def list_changes(
@@ -42,11 +42,11 @@ class ChangeCalls(Base):
         request = change_pb2.ListChangesRequest(
             account_id=account_id,
             since_state=since_state,
-            types=calls.object_types(types),
+            types=calls.to_object_types(types),
             page_size=page_size,
         )
-        reply: change_pb2.ListChangesResponse = self._read(request, args)
-        return reply
+        response: change_pb2.ListChangesResponse = self._read(request, args)
+        return response
 
     def list_mailbox_changes(
         self,
@@ -68,14 +68,14 @@ class ChangeCalls(Base):
         """
         request = change_pb2.ListMailboxChangesRequest(
             account_id=account_id,
-            mailbox_id=self._mailbox_id(account_id, mailbox_id, args),
+            mailbox_id=self._resolve_mailbox_id(account_id, mailbox_id, args),
             uid_validity=uid_validity,
             since_modseq=since_modseq,
             known_ranges=known_ranges,
             page_size=page_size,
         )
-        reply: change_pb2.ListMailboxChangesResponse = self._read(request, args)
-        return reply
+        response: change_pb2.ListMailboxChangesResponse = self._read(request, args)
+        return response
 
     def watch(
         self,
@@ -98,25 +98,25 @@ class ChangeCalls(Base):
         gives the reason. After STATE_TOO_OLD, the caller must resynchronize that account from
         scratch.
         """
-        watching = Watching(accounts, calls.object_types(types))
+        progress = AccountWatchProgress(accounts, calls.to_object_types(types))
         while True:
             try:
-                stream = self._transport.watch(watching)
+                stream = self._transport.watch(progress)
                 with closing(stream) as responses:
                     for event in responses:
                         response = event if self._guard is None else self._guard.filter(event)
-                        since = watching.accounts.get(response.account_id, "")
-                        if watching.take(response):
-                            noting.watched(self._session, since, response)
+                        since = progress.accounts.get(response.account_id, "")
+                        if progress.process(response):
+                            noting.record_watch_event(self._session, since, response)
                             yield response
-                        if watching.broken or watching.over:
+                        if progress.broken or progress.is_finished:
                             break
-                watching.ended()
+                progress.record_end()
             except errors.MailraftError as error:
-                watching.failed(error)
-            if watching.over:
+                progress.record_failure(error)
+            if progress.is_finished:
                 return
-            self._transport.pause(watching.pause_s())
+            self._transport.pause(progress.compute_pause_s())
 
     def watch_shard(
         self, shard: int, cursor: str = ""
@@ -132,16 +132,16 @@ class ChangeCalls(Base):
 
         Raises ShardNotFoundError, or StateTooOldError if the shard must be indexed from scratch.
         """
-        watching = WatchingShard(shard, cursor)
+        progress = ShardWatchProgress(shard, cursor)
         while True:
             try:
-                stream = self._transport.stream(watching.request(), STREAM_DEADLINE_S)
+                stream = self._transport.stream(progress.build_request(), STREAM_DEADLINE_S)
                 with closing(stream) as responses:
                     for response in responses:
-                        watching.take(response)
-                        noting.followed(self._session, response)
+                        progress.process(response)
+                        noting.record_shard_changes(self._session, response)
                         yield response
-                watching.ended()
+                progress.record_end()
             except errors.MailraftError as error:
-                watching.failed(error)
-            self._transport.pause(watching.pause_s())
+                progress.record_failure(error)
+            self._transport.pause(progress.compute_pause_s())

@@ -9,10 +9,10 @@ import copy
 from collections.abc import Sequence
 from typing import Self
 
-from mailraft.client.incarnations import Guard
-from mailraft.client.options import ReadLevel, WriteLevel, checks_options
+from mailraft.client.incarnations import IncarnationGuard
+from mailraft.client.options import ReadLevel, WriteLevel, validate_keywords
 from mailraft.client.session import Session
-from mailraft.client.settings import PathLike, Settings
+from mailraft.client.settings import ClientSettings, PathLike
 from mailraft.client.sync.accounts import AccountCalls
 from mailraft.client.sync.changes import ChangeCalls
 from mailraft.client.sync.logins import LoginCalls
@@ -23,7 +23,7 @@ from mailraft.v1 import cluster_pb2
 from mailraft.wire import tokens
 
 
-@checks_options
+@validate_keywords
 class Client(AccountCalls, ChangeCalls, LoginCalls, MailboxCalls, MessageCalls, SearchCalls):
     """A client for the accounts, mailboxes and messages of a mailraft cluster.
 
@@ -81,7 +81,7 @@ class Client(AccountCalls, ChangeCalls, LoginCalls, MailboxCalls, MessageCalls, 
         writes: WriteLevel | None = None,
         zone: str = "",
     ) -> None:
-        settings = Settings.of(
+        settings = ClientSettings.from_arguments(
             target, certs, name, insecure, deadline_s, direct, reads, writes, zone
         )
         super().__init__(settings, Session() if session is None else session, compress)
@@ -109,7 +109,7 @@ class Client(AccountCalls, ChangeCalls, LoginCalls, MailboxCalls, MessageCalls, 
         """
         tokens.decode_incarnation(incarnation)
         view = copy.copy(self)
-        view._guard = Guard(account_id, incarnation)
+        view._guard = IncarnationGuard(account_id, incarnation)
         return view
 
     @property
@@ -122,17 +122,19 @@ class Client(AccountCalls, ChangeCalls, LoginCalls, MailboxCalls, MessageCalls, 
         exists.
         """
         request = cluster_pb2.LocateRequest(account_id=account_id)
-        reply: cluster_pb2.LocateResponse = self._send(request, self._settings.deadline_s)
-        return reply
+        response: cluster_pb2.LocateResponse = self._send(request, self._settings.deadline_s)
+        return response
 
     def cluster_map(self) -> cluster_pb2.ClusterMap:
         """Return the cluster map, which lists the nodes, the shards and their known leaders."""
         request = cluster_pb2.GetClusterMapRequest()
-        reply: cluster_pb2.GetClusterMapResponse = self._send(request, self._settings.deadline_s)
-        return reply.map
+        response: cluster_pb2.GetClusterMapResponse = self._send(request, self._settings.deadline_s)
+        return response.map
 
     def capabilities(self) -> cluster_pb2.GetCapabilitiesResponse:
         """Return the cluster's limits, its read and write levels, and its supported features."""
         request = cluster_pb2.GetCapabilitiesRequest()
-        reply: cluster_pb2.GetCapabilitiesResponse = self._send(request, self._settings.deadline_s)
-        return reply
+        response: cluster_pb2.GetCapabilitiesResponse = self._send(
+            request, self._settings.deadline_s
+        )
+        return response

@@ -10,11 +10,11 @@ from typing import Any, Unpack
 
 from mailraft.client import calls
 from mailraft.client.options import Consistency, ReadArgs, WriteArgs
-from mailraft.client.sync.base import Base
+from mailraft.client.sync.base import ClientBase
 from mailraft.v1 import cluster_pb2, common_pb2, login_pb2
 
 
-def _fresh(args: ReadArgs) -> ReadArgs:
+def _default_to_linearizable(args: ReadArgs) -> ReadArgs:
     """Return the read options with LINEARIZABLE consistency, unless the caller chose other options.
 
     A password change does not advance the account state, so a session read could miss the caller's
@@ -25,7 +25,7 @@ def _fresh(args: ReadArgs) -> ReadArgs:
     return {**args, "consistency": Consistency.LINEARIZABLE}
 
 
-class LoginCalls(Base):
+class LoginCalls(ClientBase):
     """The part of the client API that manages the passwords of accounts, and aliases."""
 
     def set_password(
@@ -39,28 +39,32 @@ class LoginCalls(Base):
         Raises AccountNotFoundError, or BadFieldError if the hash is not in a supported format.
         """
         request = login_pb2.SetPasswordRequest(account_id=account_id, name=name, hash=password_hash)
-        reply: login_pb2.SetPasswordResponse = self._write(request, args)
-        calls.met(reply.served, None)
+        response: login_pb2.SetPasswordResponse = self._write(request, args)
+        calls.require_level_met(response.served, None)
 
     def delete_password(self, account_id: str, name: str = "", **args: Unpack[WriteArgs]) -> None:
         """Delete the password with the given name from an account. Raises PasswordNotFoundError."""
         request = login_pb2.DeletePasswordRequest(account_id=account_id, name=name)
-        reply: login_pb2.DeletePasswordResponse = self._write(request, args)
-        calls.met(reply.served, None)
+        response: login_pb2.DeletePasswordResponse = self._write(request, args)
+        calls.require_level_met(response.served, None)
 
     def list_passwords(
         self, account_id: str, **args: Unpack[ReadArgs]
     ) -> Sequence[login_pb2.Password]:
         """Return the names and creation times of an account's passwords, without their hashes."""
         request = login_pb2.ListPasswordsRequest(account_id=account_id)
-        reply: login_pb2.ListPasswordsResponse = self._read(request, _fresh(args))
-        return reply.passwords
+        response: login_pb2.ListPasswordsResponse = self._read(
+            request, _default_to_linearizable(args)
+        )
+        return response.passwords
 
     def export_passwords(self, account_id: str, **args: Unpack[ReadArgs]) -> dict[str, str]:
         """Return an account's password hashes by name. This requires an operator's certificate."""
         request = login_pb2.ExportPasswordsRequest(account_id=account_id)
-        reply: login_pb2.ExportPasswordsResponse = self._read(request, _fresh(args))
-        return dict(reply.hashes)
+        response: login_pb2.ExportPasswordsResponse = self._read(
+            request, _default_to_linearizable(args)
+        )
+        return dict(response.hashes)
 
     def check_password(
         self, account_id: str, password: str, *, deadline_s: float | None = None
@@ -69,8 +73,8 @@ class LoginCalls(Base):
 
         Raises LoginFailedError or OverloadedError.
         """
-        reply = self.verify_login(account_id, password, deadline_s=deadline_s)
-        return reply.name
+        response = self.verify_login(account_id, password, deadline_s=deadline_s)
+        return response.name
 
     def verify_login(
         self, account_id: str, password: str, *, deadline_s: float | None = None
@@ -81,10 +85,10 @@ class LoginCalls(Base):
         The state is empty if the node is older than 0.5.0.
         """
         request = login_pb2.CheckPasswordRequest(account_id=account_id, password=password)
-        if guard := self._guard_of(account_id):
+        if guard := self._find_guard(account_id):
             request.read_options.incarnation = guard.incarnation
-        reply: login_pb2.CheckPasswordResponse = self._of_name(request, deadline_s)
-        return reply
+        response: login_pb2.CheckPasswordResponse = self._read_by_name(request, deadline_s)
+        return response
 
     def set_alias(self, name: str, targets: Sequence[str], **args: Unpack[WriteArgs]) -> None:
         """Create or replace an alias.
@@ -94,17 +98,17 @@ class LoginCalls(Base):
         Raises AccountExistsError if an account has the same name.
         """
         request = login_pb2.SetAliasRequest(account_id=name, targets=targets)
-        self._change_name(request, args)
+        self._write_by_name(request, args)
 
     def delete_alias(self, name: str, **args: Unpack[WriteArgs]) -> None:
         """Delete an alias. Raises AliasNotFoundError."""
-        self._change_name(login_pb2.DeleteAliasRequest(account_id=name), args)
+        self._write_by_name(login_pb2.DeleteAliasRequest(account_id=name), args)
 
     def get_alias(self, name: str, *, deadline_s: float | None = None) -> login_pb2.Alias:
         """Return an alias with its targets. Raises AliasNotFoundError."""
         request = login_pb2.GetAliasRequest(account_id=name)
-        reply: login_pb2.GetAliasResponse = self._of_name(request, deadline_s)
-        return reply.alias
+        response: login_pb2.GetAliasResponse = self._read_by_name(request, deadline_s)
+        return response.alias
 
     def list_aliases(
         self, *, page_size: int = 0, deadline_s: float | None = None
@@ -113,30 +117,30 @@ class LoginCalls(Base):
 
         `deadline_s` applies to each page.
         """
-        known: cluster_pb2.GetClusterMapResponse = self._send(
+        map_response: cluster_pb2.GetClusterMapResponse = self._send(
             cluster_pb2.GetClusterMapRequest(), self._settings.deadline_s
         )
-        for shard in sorted(each.id for each in known.map.shards):
+        for shard in sorted(each.id for each in map_response.map.shards):
             page_token = ""
             while True:
                 request = login_pb2.ListAliasesRequest(
                     shard=shard, page_size=page_size, page_token=page_token
                 )
-                reply: login_pb2.ListAliasesResponse = self._of_name(request, deadline_s)
-                yield from reply.aliases
-                page_token = reply.next_page_token
+                response: login_pb2.ListAliasesResponse = self._read_by_name(request, deadline_s)
+                yield from response.aliases
+                page_token = response.next_page_token
                 if not page_token:
                     break
 
-    def _of_name(self, request: Any, deadline_s: float | None) -> Any:
+    def _read_by_name(self, request: Any, deadline_s: float | None) -> Any:
         """Send a linearizable read about a name that may not be an account, bypassing the
         session.
         """
         request.read_options.consistency = common_pb2.CONSISTENCY_LINEARIZABLE
         return self._send(request, deadline_s or self._settings.deadline_s)
 
-    def _change_name(self, request: Any, args: WriteArgs) -> None:
-        request.request_id = calls.request_id(args)
-        request.write_options.CopyFrom(self._write_options(args))
-        reply = self._send(request, self._deadline_s(args))
-        calls.met(reply.served, None)
+    def _write_by_name(self, request: Any, args: WriteArgs) -> None:
+        request.request_id = calls.get_request_id(args)
+        request.write_options.CopyFrom(self._build_write_options(args))
+        response = self._send(request, self._get_deadline_s(args))
+        calls.require_level_met(response.served, None)

@@ -13,11 +13,11 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from mailraft.client.content import Upload
-from mailraft.client.settings import Settings
-from mailraft.client.watching import Watching
+from mailraft.client.settings import ClientSettings
+from mailraft.client.watching import AccountWatchProgress
 from mailraft.router.blocking.dispatch import BlockingDispatcher
 from mailraft.router.blocking.watch import BlockingWatches
-from mailraft.router.core.methods import method_of
+from mailraft.router.core.methods import get_method
 from mailraft.v1 import blob_pb2, change_pb2
 from mailraft.wire import bodies, feature_levels, tracing
 
@@ -28,9 +28,9 @@ class Transport:
     """The owner of a blocking client's dispatcher. Threads and greenlets can share it."""
 
     # The blocking dispatcher has no span per attempt, so the span of a call is the client span.
-    trace = staticmethod(tracing.calling)
+    trace = staticmethod(tracing.client_span)
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: ClientSettings) -> None:
         self.dispatcher = BlockingDispatcher(
             settings.targets, settings.credentials, zone=settings.zone, direct=settings.direct
         )
@@ -54,17 +54,23 @@ class Transport:
 
     def stream(self, request: Any, deadline_s: float) -> Generator[Any, None, None]:
         """Yield the responses of a server-streaming call, retrying only before the first one."""
-        return self.dispatcher.stream(method_of(request), request, time.monotonic() + deadline_s)
+        return self.dispatcher.stream(get_method(request), request, time.monotonic() + deadline_s)
 
-    def watch(self, watching: Watching) -> Generator[change_pb2.WatchResponse, None, None]:
+    def watch(
+        self, progress: AccountWatchProgress
+    ) -> Generator[change_pb2.WatchResponse, None, None]:
         """Yield the events of the watched accounts until the generator is closed."""
         changed = threading.Event()
-        with watching.waking(changed.set):
-            yield from self._watches.watch(watching.requests(), watching.more_requests, changed)
+        with progress.notify_on_change(changed.set):
+            yield from self._watches.watch(
+                progress.build_initial_requests(), progress.poll_requests, changed
+            )
 
     def upload(self, upload: Upload, deadline_s: float) -> blob_pb2.UploadBlobResponse:
         """Stream a blob to the leader. If the stream breaks midway, the caller resumes it."""
-        return self.dispatcher.upload(upload.header(), upload.chunks, time.monotonic() + deadline_s)
+        return self.dispatcher.upload(
+            upload.build_header(), upload.read_chunks, time.monotonic() + deadline_s
+        )
 
     def run_blocking(self, work: Callable[[], None]) -> None:
         """Run slow work in the calling thread."""

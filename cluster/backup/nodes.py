@@ -13,17 +13,17 @@ from typing import TYPE_CHECKING, Self, TypeVar
 import google_crc32c
 import grpc
 
-from mailraft.cluster.backup.format.chunks import Row, rows_in
+from mailraft.cluster.backup.format.chunks import Row, decode_rows
 from mailraft.cluster.backup.format.sealed import DamagedBackupError
 from mailraft.internal.v1 import backup_service_pb2 as pb
 from mailraft.internal.v1 import backup_service_pb2_grpc, raft_pb2, snapshot_pb2
 from mailraft.node.consensus.forcing import times_forced
 from mailraft.node.engine.records import AppliedPosition
-from mailraft.node.engine.snapshot import Pack
+from mailraft.node.engine.snapshot import SnapshotPack
 from mailraft.node.peers.streams import PEER_OPTIONS
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors
-from mailraft.wire.channels import Channels
+from mailraft.wire.channels import ChannelCache
 from mailraft.wire.credentials import AnyCredentials
 
 # The timeout for reading one shard, which allows for the lowest plausible rate limit.
@@ -34,7 +34,7 @@ READ_STEP_S_MAX = 6.0
 CREATE_S_MAX = 15.0
 CONTENTS_S_MAX = 600.0
 # How long a restore retries while no replica can respond, and the delay between attempts.
-ANSWER_S_MAX, PAUSE_S = 30.0, 0.5
+RETRY_S_MAX, RETRY_DELAY_S = 30.0, 0.5
 
 T = TypeVar("T")
 if TYPE_CHECKING:  # This class exists only in the type stubs.
@@ -68,12 +68,12 @@ class ShardRead:
     async def begin(self) -> None:
         first = await self._call.read()
         if not isinstance(first, pb.ReadShardResponse) or not first.HasField("begin"):
-            raise await self._broken()
+            raise await self._build_stream_error()
         begin = first.begin
         self.applied = AppliedPosition(begin.index, begin.term, begin.digest)
         self.configuration_version = begin.configuration_version
 
-    async def rows(self) -> AsyncIterator[tuple[int, Sequence[Row]]]:
+    async def iter_rows(self) -> AsyncIterator[tuple[int, Sequence[Row]]]:
         """Yield (family, rows) for each pack, verifying checksums and the final totals.
 
         Raises DamagedBackupError or MailraftError.
@@ -82,21 +82,23 @@ class ShardRead:
         while True:
             response = await self._call.read()
             if not isinstance(response, pb.ReadShardResponse):
-                raise await self._broken()
+                raise await self._build_stream_error()
             if response.HasField("end"):
-                found = snapshot_pb2.SnapshotEnd(
+                totals = snapshot_pb2.SnapshotEnd(
                     pack_count=count, row_count=row_count, crc32c=checksum
                 )
-                if found != response.end:
+                if totals != response.end:
                     raise DamagedBackupError(f"{self._name}: rows are missing")
                 return
             sent = response.pack
-            pack = Pack(sent.number, int(sent.family), sent.row_count, sent.rows, sent.crc32c)
+            pack = SnapshotPack(
+                sent.number, int(sent.family), sent.row_count, sent.rows, sent.crc32c
+            )
             if sent.number != count:
                 raise DamagedBackupError(
                     f"{self._name}: received pack {sent.number}, expected pack {count}"
                 )
-            yield pack.family, rows_in(self._name, pack)
+            yield pack.family, decode_rows(self._name, pack)
             count += 1
             row_count += sent.row_count
             checksum = google_crc32c.extend(checksum, sent.crc32c.to_bytes(4, "little"))
@@ -104,29 +106,29 @@ class ShardRead:
     def cancel(self) -> None:
         self._call.cancel()
 
-    async def _broken(self) -> errors.MailraftError:
+    async def _build_stream_error(self) -> errors.MailraftError:
         code, details = await self._call.code(), await self._call.details()
         return errors.UnavailableError(f"{self._name}: {code.name} {details}")
 
 
-class Nodes:
+class BackupNodeClient:
     """Calls the BackupService of the nodes in a cluster map. Use it as an async context manager."""
 
     def __init__(
         self,
         cluster_map: cluster_pb2.ClusterMap,
         credentials: AnyCredentials,
-        look: Callable[[], Awaitable[cluster_pb2.ClusterMap]] | None = None,
+        fetch_map: Callable[[], Awaitable[cluster_pb2.ClusterMap]] | None = None,
     ) -> None:
         """Create the client.
 
         Long-running users pass `fetch_map`, which `refresh_map` calls to follow membership changes.
         """
-        self.map, self._look = cluster_map, look
-        self._channels = Channels(credentials, PEER_OPTIONS)
-        self._silent: set[int] = set()  # The nodes whose last log read failed.
+        self.map, self._fetch_map = cluster_map, fetch_map
+        self._channels = ChannelCache(credentials, PEER_OPTIONS)
+        self._unresponsive: set[int] = set()  # The nodes whose last log read failed.
         # A node serves only one backup read at a time.
-        self.turns = defaultdict[int, asyncio.Lock](asyncio.Lock)
+        self.read_locks = defaultdict[int, asyncio.Lock](asyncio.Lock)
 
     async def __aenter__(self) -> Self:
         return self
@@ -134,25 +136,25 @@ class Nodes:
     async def __aexit__(self, *_: object) -> None:
         await self._channels.close()
 
-    async def renew(self) -> None:
+    async def refresh_map(self) -> None:
         """Fetch the cluster map again, keeping the current one if that fails."""
-        if self._look is None:
+        if self._fetch_map is None:
             return
         with suppress(errors.MailraftError):
-            self.map = await self._look()
-            await self._channels.keep(node.address for node in self.map.nodes)
+            self.map = await self._fetch_map()
+            await self._channels.retain(node.address for node in self.map.nodes)
 
     @property
     def groups(self) -> list[int]:
         """The numbers of the mail shards, excluding the meta group."""
         return [shard.id for shard in self.map.shards if shard.id]
 
-    def replicas(self, group: int, *, leader_first: bool) -> list[int]:
+    def list_replica_nodes(self, group: int, *, leader_first: bool) -> list[int]:
         """Return the nodes that have a voting replica of the shard, with the leader first or last.
 
         The leader is the most up-to-date, whereas a follower is less busy.
         """
-        shard = self._shard(group)
+        shard = self._get_shard(group)
         leader, known = shard.leader.node_id, {node.id for node in self.map.nodes}
         nodes = sorted(
             each.node_id
@@ -160,17 +162,17 @@ class Nodes:
             if each.role != cluster_pb2.REPLICA_ROLE_LEARNER and each.node_id in known
         )
         # Rotate the list to spread the shards over the followers.
-        turn = group % max(1, len(nodes))
-        nodes = nodes[turn:] + nodes[:turn]
+        offset = group % max(1, len(nodes))
+        nodes = nodes[offset:] + nodes[:offset]
         return sorted(nodes, key=lambda node: (node == leader) != leader_first)
 
-    def version(self, group: int, node: int, reported: int) -> int:
+    def resolve_version(self, group: int, node: int, reported: int) -> int:
         """Return the membership version of a node's response: the higher of `reported` and the
         map's.
 
         Raises UnavailableError if the replica was abandoned in a forced recovery.
         """
-        known = self._shard(group).configuration_version
+        known = self._get_shard(group).configuration_version
         if reported and times_forced(reported) < times_forced(known):
             raise errors.UnavailableError(
                 f"the replica of shard {group} on node {node} was abandoned in a forced recovery"
@@ -178,7 +180,7 @@ class Nodes:
         return max(reported, known)
 
     def read_shard(self, node: int, request: pb.ReadShardRequest) -> ShardRead:
-        call = self._stub(node).ReadShard(request, timeout=READ_SHARD_S_MAX)
+        call = self._get_stub(node).ReadShard(request, timeout=READ_SHARD_S_MAX)
         return ShardRead(call, f"shard {request.group} from node {node}")
 
     async def read_log(self, group: int, after_index: int, bytes_per_s: int) -> LogRead:
@@ -187,30 +189,30 @@ class Nodes:
         Raises MailraftError if no replica responds.
         """
         request = pb.ReadLogRequest(group=group, after_index=after_index, bytes_per_s=bytes_per_s)
-        failed: errors.MailraftError | None = None
+        failure: errors.MailraftError | None = None
         gap: LogRead | None = None
-        nodes = self.replicas(group, leader_first=True)
-        for node in sorted(nodes, key=self._silent.__contains__):
-            self._silent.add(node)  # Removed again if the node responds.
+        nodes = self.list_replica_nodes(group, leader_first=True)
+        for node in sorted(nodes, key=self._unresponsive.__contains__):
+            self._unresponsive.add(node)  # Removed again if the node responds.
             try:
-                found = await self._read_log(node, request)
+                result = await self._read_log(node, request)
             except grpc.aio.AioRpcError as error:
-                failed = errors.from_rpc_error(error)
+                failure = errors.from_rpc_error(error)
                 continue
             except errors.MailraftError as error:
-                failed = error
+                failure = error
                 continue
-            self._silent.discard(node)
-            if not found.gap:
-                return found
-            gap = found
-        if gap is not None and failed is None:
+            self._unresponsive.discard(node)
+            if not result.gap:
+                return result
+            gap = result
+        if gap is not None and failure is None:
             return gap
-        raise failed or errors.UnavailableError(f"shard {group} has no replica")
+        raise failure or errors.UnavailableError(f"shard {group} has no replica")
 
     async def _read_log(self, node: int, request: pb.ReadLogRequest) -> LogRead:
-        found = LogRead()
-        call = self._stub(node).ReadLog(request, timeout=READ_LOG_S_MAX)
+        result = LogRead()
+        call = self._get_stub(node).ReadLog(request, timeout=READ_LOG_S_MAX)
         while True:
             try:
                 async with asyncio.timeout(READ_STEP_S_MAX):
@@ -220,76 +222,76 @@ class Nodes:
                 raise errors.UnavailableError(f"node {node} does not respond") from None
             if not isinstance(response, pb.ReadLogResponse):
                 break
-            found.entries += response.entries
+            result.entries += response.entries
             if response.complete:
-                found.applied_index, found.time_ms = response.applied_index, response.time_ms
-                found.gap = response.gap
+                result.applied_index, result.time_ms = response.applied_index, response.time_ms
+                result.gap = response.gap
                 reported = response.configuration_version
-                found.configuration_version = self.version(request.group, node, reported)
-                return found
+                result.configuration_version = self.resolve_version(request.group, node, reported)
+                return result
         raise errors.UnavailableError(f"node {node} ended the log of shard {request.group} early")
 
-    def _shard(self, group: int) -> cluster_pb2.Shard:
+    def _get_shard(self, group: int) -> cluster_pb2.Shard:
         return next(each for each in self.map.shards if each.id == group)
 
-    def _stub(self, node: int) -> Stub:
+    def _get_stub(self, node: int) -> Stub:
         address = next(each.address for each in self.map.nodes if each.id == node)
-        return backup_service_pb2_grpc.BackupServiceStub(self._channels.to(address))
+        return backup_service_pb2_grpc.BackupServiceStub(self._channels.get(address))
 
     # ---- restoring
 
-    async def know_restoring(self) -> None:
+    async def check_restore_support(self) -> None:
         """Raise MailraftError unless every node supports the CreateRestored RPC."""
         request = pb.CreateRestoredRequest(validate_only=True)
         for node in [each.id for each in self.map.nodes]:
             try:
-                await self._stub(node).CreateRestored(request, timeout=CREATE_S_MAX)
+                await self._get_stub(node).CreateRestored(request, timeout=CREATE_S_MAX)
             except grpc.aio.AioRpcError as error:
-                failed = errors.from_rpc_error(error)
-                raise type(failed)(f"node {node} cannot restore accounts: {failed}") from error
+                failure = errors.from_rpc_error(error)
+                raise type(failure)(f"node {node} cannot restore accounts: {failure}") from error
 
-    async def contents(self, group: int, account_id: str) -> list[pb.MessageContent] | None:
+    async def fetch_contents(self, group: int, account_id: str) -> list[pb.MessageContent] | None:
         """Return the hashes of an account's current messages, or None if the node is too old to
         report them.
         """
         request = pb.ReadContentsRequest(group=group, account_id=account_id)
 
-        async def ask(stub: Stub) -> list[pb.MessageContent] | None:
-            found: list[pb.MessageContent] = []
+        async def send(stub: Stub) -> list[pb.MessageContent] | None:
+            messages: list[pb.MessageContent] = []
             try:
                 async for response in stub.ReadContents(request, timeout=CONTENTS_S_MAX):
-                    found += response.messages
+                    messages += response.messages
             except grpc.aio.AioRpcError as error:
                 if error.code() == grpc.StatusCode.UNIMPLEMENTED:
                     return None
                 raise
-            return found
+            return messages
 
-        return await self._answer(group, ask)
+        return await self._call_with_retries(group, send)
 
     async def create_restored(self, group: int, request: pb.CreateRestoredRequest) -> None:
         """Create a restored account on the shard's current leader. Raises MailraftError."""
 
-        async def ask(stub: Stub) -> None:
+        async def send(stub: Stub) -> None:
             await stub.CreateRestored(request, timeout=CREATE_S_MAX)
 
-        await self._answer(group, ask)
+        await self._call_with_retries(group, send)
 
-    async def _answer(self, group: int, ask: Callable[[Stub], Awaitable[T]]) -> T:
+    async def _call_with_retries(self, group: int, send: Callable[[Stub], Awaitable[T]]) -> T:
         """Send a request to each replica in turn until one succeeds, retrying during a leader
         election.
         """
-        until_s = time.monotonic() + ANSWER_S_MAX
+        deadline_s = time.monotonic() + RETRY_S_MAX
         while True:
-            failed: errors.MailraftError = errors.NoLeaderError(f"shard {group}")
-            for node in self.replicas(group, leader_first=True):
+            failure: errors.MailraftError = errors.NoLeaderError(f"shard {group}")
+            for node in self.list_replica_nodes(group, leader_first=True):
                 try:
-                    return await ask(self._stub(node))
+                    return await send(self._get_stub(node))
                 except grpc.aio.AioRpcError as error:
-                    failed = errors.from_rpc_error(error)
-                    if not failed.retryable:
-                        raise failed from error
-            if time.monotonic() > until_s:
-                raise failed
-            await asyncio.sleep(PAUSE_S)
-            await self.renew()
+                    failure = errors.from_rpc_error(error)
+                    if not failure.retryable:
+                        raise failure from error
+            if time.monotonic() > deadline_s:
+                raise failure
+            await asyncio.sleep(RETRY_DELAY_S)
+            await self.refresh_map()

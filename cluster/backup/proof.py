@@ -8,24 +8,24 @@ from dataclasses import dataclass, field
 
 from google.protobuf.message import DecodeError
 
-from mailraft.cluster.backup.format.chunks import rows_in
+from mailraft.cluster.backup.format.chunks import decode_rows
 from mailraft.cluster.backup.format.manifest import ShardBackup
 from mailraft.cluster.backup.format.sealed import DamagedBackupError
-from mailraft.cluster.backup.restoring.account import account_at, account_ids, raw_of
-from mailraft.cluster.backup.restoring.replay import ShardAt
+from mailraft.cluster.backup.restoring.account import iter_account_ids, read_account, read_body
+from mailraft.cluster.backup.restoring.replay import RestoredShard
 from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.common.interfaces import Entry, EntryKind
 from mailraft.node.engine import keys
-from mailraft.node.engine.snapshot import BODY_FAMILY, Pack
+from mailraft.node.engine.snapshot import BODY_FAMILY, SnapshotPack
 from mailraft.wire import bodies
 
 # The number of affected accounts to list by name; the rest are only counted.
-NAMED_MAX = 5
+LISTED_ACCOUNTS_MAX = 5
 _ORDINAL_END = 2**32 - 1
 
 
 @dataclass(slots=True)
-class Rows:
+class RowCounter:
     """Counts the rows of a shard as they are loaded, and checks their order and totals."""
 
     rows: int = 0
@@ -37,13 +37,13 @@ class Rows:
     _messages: int = 0
     _last: tuple[int, bytes] = (0, b"")
 
-    def add(self, pack: Pack) -> None:
+    def add(self, pack: SnapshotPack) -> None:
         """Count the rows of one pack.
 
         Raises DamagedBackupError if they are damaged or out of order.
         """
         self.size_bytes += pack.size_bytes
-        for key, _ in rows_in(f"pack {pack.number}", pack):
+        for key, _ in decode_rows(f"pack {pack.number}", pack):
             if (pack.family, key) <= self._last:
                 raise DamagedBackupError(f"row {key.hex()} is out of order")
             self._last = (pack.family, key)
@@ -55,17 +55,17 @@ class Rows:
                 self._messages += keys.is_message_record(key)
                 self._live += keys.is_blob(key)
 
-    def end(self, shard: ShardBackup) -> None:
+    def finish(self, shard: ShardBackup) -> None:
         """Compare the final counts with the manifest, and record a problem if they differ."""
         counted = self._accounts, self._messages, self._live
-        said = shard.accounts, shard.messages, shard.bodies
-        if counted != said:
+        recorded = shard.accounts, shard.messages, shard.bodies
+        if counted != recorded:
             self.problems.append(
-                f"(accounts, messages, bodies) are {counted}, but the manifest records {said}"
+                f"(accounts, messages, bodies) are {counted}, but the manifest records {recorded}"
             )
 
 
-def unreadable(shard: ShardAt, above: int = 0) -> Iterator[str]:
+def find_unreadable(shard: RestoredShard, above: int = 0) -> Iterator[str]:
     """Yield a description of each problem that would prevent a full restore of the shard.
 
     Only the bodies of log entries after the index `above` are read.
@@ -74,41 +74,46 @@ def unreadable(shard: ShardAt, above: int = 0) -> Iterator[str]:
     first = ""
     end = keys.blob(keys.INDEX_END, _ORDINAL_END)
     for key, value in shard.view.scan(keys.blob(above + 1, 0), end):
-        at = keys.blob_of(key)
+        position = keys.parse_blob(key)
         try:
-            raw_of(shard, at, record_pb2.BlobRecord.FromString(value))
+            read_body(shard, position, record_pb2.BlobRecord.FromString(value))
         except DamagedBackupError as error:
-            bad.add(at)
+            bad.add(position)
             first = first or str(error)
-    hit: list[str] = []
-    for account_id in account_ids(shard):
+    affected: list[str] = []
+    for account_id in iter_account_ids(shard):
         try:
-            if not _is_whole(shard, account_id, bad):
-                hit.append(account_id)
+            if not _is_intact(shard, account_id, bad):
+                affected.append(account_id)
         except DecodeError as error:
             yield f"account {account_id!r} cannot be read: {error}"
-    if bad or hit:
-        named = ", ".join(hit[:NAMED_MAX]) + f" and {len(hit) - NAMED_MAX} more" * (
-            len(hit) > NAMED_MAX
+    if bad or affected:
+        names = ", ".join(
+            affected[:LISTED_ACCOUNTS_MAX]
+        ) + f" and {len(affected) - LISTED_ACCOUNTS_MAX} more" * (
+            len(affected) > LISTED_ACCOUNTS_MAX
         )
         first = first or "the sha256 or size of a message does not match its body"
         yield (
             f"{len(bad)} bodies cannot be restored, the first: {first} (accounts: "
-            f"{named or 'none'})"
+            f"{names or 'none'})"
         )
 
 
-def _is_whole(shard: ShardAt, account_id: str, bad: set[tuple[int, int]]) -> bool:
+def _is_intact(shard: RestoredShard, account_id: str, bad: set[tuple[int, int]]) -> bool:
     """Return whether every message of the account has an undamaged body with the right hash and
     size.
     """
-    was = account_at(shard, account_id)
-    assert was is not None, "the account was just listed"
-    for message in was.messages:
-        at = message.body.index, message.body.ordinal
-        row = shard.view.get(keys.blob(*at))
+    account = read_account(shard, account_id)
+    assert account is not None, "the account was just listed"
+    for message in account.messages:
+        position = message.body.index, message.body.ordinal
+        row = shard.view.get(keys.blob(*position))
         blob = record_pb2.BlobRecord.FromString(row or b"")
-        if at in bad or (blob.sha256, blob.size_bytes) != (message.sha256, message.size_bytes):
+        if position in bad or (blob.sha256, blob.size_bytes) != (
+            message.sha256,
+            message.size_bytes,
+        ):
             return False
     return True
 
@@ -121,20 +126,20 @@ def check_bodies(entry: Entry) -> None:
     if entry.kind is not EntryKind.COMMAND:
         return
     for command in command_pb2.CommandBatch.FromString(entry.payload).commands:
-        for body in _new_bodies(command):
+        for body in _iter_new_bodies(command):
             ordinal = command.body_base + body.ordinal
-            where = f"body {entry.index}-{ordinal} of the log"
+            label = f"body {entry.index}-{ordinal} of the log"
             if ordinal >= len(entry.bodies):
-                raise DamagedBackupError(f"{where} is missing")
+                raise DamagedBackupError(f"{label} is missing")
             try:
-                raw = bodies.unpack(entry.bodies[ordinal], body.size_bytes)
+                raw = bodies.decode(entry.bodies[ordinal], body.size_bytes)
             except bodies.BodyCorruptError as error:
-                raise DamagedBackupError(f"{where}: {error}") from error
+                raise DamagedBackupError(f"{label}: {error}") from error
             if hashlib.sha256(raw).digest() != body.sha256:
-                raise DamagedBackupError(f"{where} has the wrong sha256")
+                raise DamagedBackupError(f"{label} has the wrong sha256")
 
 
-def _new_bodies(command: command_pb2.Command) -> Iterator[command_pb2.NewBody]:
+def _iter_new_bodies(command: command_pb2.Command) -> Iterator[command_pb2.NewBody]:
     if command.HasField("deliver") and command.deliver.HasField("body"):
         yield command.deliver.body
     yield from (each.body for each in command.append.items if each.HasField("body"))

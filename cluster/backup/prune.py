@@ -4,15 +4,20 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from mailraft.cluster.backup.format.archive import Reach, reach_of, read_segment, segment_names
-from mailraft.cluster.backup.format.manifest import Manifest, backups
+from mailraft.cluster.backup.format.archive import (
+    ArchivePosition,
+    get_position,
+    list_segment_names,
+    read_segment,
+)
+from mailraft.cluster.backup.format.manifest import BackupManifest, list_backups
 from mailraft.cluster.backup.format.sealed import DamagedBackupError
 from mailraft.cluster.backup.format.store import BackupStore, NotStoredError
 from mailraft.internal.v1 import backup_service_pb2 as pb
 
 
 @dataclass(frozen=True, slots=True)
-class Pruned:
+class PruneResult:
     """What a prune removed, or would remove in a dry run."""
 
     backups: tuple[str, ...]
@@ -22,7 +27,7 @@ class Pruned:
     kept: int
 
 
-def prune(store: BackupStore, cluster_id: str, keep: int, *, dry_run: bool = False) -> Pruned:
+def prune(store: BackupStore, cluster_id: str, keep: int, *, dry_run: bool = False) -> PruneResult:
     """Remove everything except the newest `keep` backups, their chunks, and the log after the
     oldest.
 
@@ -31,28 +36,36 @@ def prune(store: BackupStore, cluster_id: str, keep: int, *, dry_run: bool = Fal
     then unknown.
     """
     with store.lock():
-        everything = backups(store)  # Chunks are shared between clusters.
+        everything = list_backups(store)  # Chunks are shared between clusters.
         own = [each for each in everything if each.cluster_id == cluster_id]
-        gone = own[: -max(1, keep)]
-        kept = [each for each in everything if each not in gone]
+        removed = own[: -max(1, keep)]
+        kept = [each for each in everything if each not in removed]
         sizes = dict(store.list("chunks/"))
         needed = {chunk.name for each in kept for chunk in each.chunks()}
         chunks = [name for name in sizes if name not in needed]
-        segments = _segments(store, cluster_id, [each for each in own if each not in gone])
+        segments = _find_obsolete_segments(
+            store, cluster_id, [each for each in own if each not in removed]
+        )
         manifest_sizes = dict(store.list("clusters/"))
         freed = sum(sizes[name] for name in chunks)
-        freed += sum(manifest_sizes[name] for name in [*segments, *(each.name for each in gone)])
+        freed += sum(manifest_sizes[name] for name in [*segments, *(each.name for each in removed)])
         if not dry_run:
             # Delete manifests first. If the prune is interrupted, the next one removes the orphaned
             # files.
-            for name in [*(each.name for each in gone), *segments, *chunks]:
+            for name in [*(each.name for each in removed), *segments, *chunks]:
                 store.delete(name)
-    return Pruned(
-        tuple(each.id for each in gone), len(chunks), len(segments), freed, len(own) - len(gone)
+    return PruneResult(
+        tuple(each.id for each in removed),
+        len(chunks),
+        len(segments),
+        freed,
+        len(own) - len(removed),
     )
 
 
-def _segments(store: BackupStore, cluster_id: str, kept: list[Manifest]) -> list[str]:
+def _find_obsolete_segments(
+    store: BackupStore, cluster_id: str, kept: list[BackupManifest]
+) -> list[str]:
     """Return the segments that lie entirely before the oldest kept backup.
 
     The last segment is always kept, because it records how far each shard is archived.
@@ -60,27 +73,30 @@ def _segments(store: BackupStore, cluster_id: str, kept: list[Manifest]) -> list
     if not kept:
         return []
     floor = {
-        shard.group: Reach(shard.index, 0, kept[0].configuration_version(shard.group))
+        shard.group: ArchivePosition(shard.index, 0, kept[0].configuration_version(shard.group))
         for shard in kept[0].shards
     }
-    found = []
-    for name in segment_names(store, cluster_id)[:-1]:
+    obsolete = []
+    for name in list_segment_names(store, cluster_id)[:-1]:
         try:
             segment = read_segment(store, name)
         except (DamagedBackupError, NotStoredError):
             break
-        if not all(_below(shard, floor.get(shard.group, Reach(0))) for shard in segment.shards):
+        if not all(
+            _is_obsolete(shard, floor.get(shard.group, ArchivePosition(0)))
+            for shard in segment.shards
+        ):
             break
-        found.append(name)
-    return found
+        obsolete.append(name)
+    return obsolete
 
 
-def _below(shard: pb.ShardLog, floor: Reach) -> bool:
+def _is_obsolete(shard: pb.ShardLog, floor: ArchivePosition) -> bool:
     """Return whether no kept backup needs this part of a segment.
 
     Histories are compared first, because a forced recovery may reuse indexes.
     """
-    reach = reach_of(shard)
-    if shard.configuration_version and reach.history != floor.history:
-        return reach.history < floor.history
+    position = get_position(shard)
+    if shard.configuration_version and position.history != floor.history:
+        return position.history < floor.history
     return not shard.entries or shard.last_index <= floor.index

@@ -9,13 +9,13 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
 
-from mailraft.cluster.backup.format.archive import Archive, Reach
-from mailraft.cluster.backup.format.history import history_of
-from mailraft.cluster.backup.format.manifest import Manifest, ShardBackup, backups
+from mailraft.cluster.backup.format.archive import ArchivePosition, LogArchive
+from mailraft.cluster.backup.format.history import compute_history
+from mailraft.cluster.backup.format.manifest import BackupManifest, ShardBackup, list_backups
 from mailraft.cluster.backup.format.store import BackupStore, StoreBusyError
-from mailraft.cluster.backup.nodes import LogRead, Nodes
+from mailraft.cluster.backup.nodes import BackupNodeClient, LogRead
 from mailraft.cluster.backup.prune import prune
-from mailraft.cluster.backup.together import together
+from mailraft.cluster.backup.together import run_concurrently
 from mailraft.internal.v1 import raft_pb2
 from mailraft.wire import errors
 
@@ -28,7 +28,7 @@ SEGMENT_BYTES = 16 * 1024 * 1024
 # The number of shards that are polled concurrently.
 CONCURRENT = 8
 # The reasons for taking a base backup, as reported to the user.
-BEGIN, GAP, DUE = (
+BEGIN, GAP, SCHEDULED = (
     "initial backup",
     "the log was compacted before it was archived",
     "scheduled backup",
@@ -40,7 +40,7 @@ FORCED = (
 
 
 @dataclass(frozen=True, slots=True)
-class Put:
+class ArchiveProgress:
     """A progress report that is sent after each write to the archive."""
 
     entries: int
@@ -50,7 +50,7 @@ class Put:
 
 
 @dataclass(frozen=True, slots=True)
-class Schedule:
+class BackupSchedule:
     """The interval between scheduled base backups, and the number of backups to keep."""
 
     every_s: float = 0.0  # 0 disables scheduled backups.
@@ -58,30 +58,34 @@ class Schedule:
 
 
 @dataclass(slots=True)
-class Stream:
+class LogArchiver:
     """Archives the log of all shards.
 
     `run` continues until it is cancelled, and then writes the buffered entries.
     """
 
-    nodes: Nodes
+    nodes: BackupNodeClient
     store: BackupStore
-    take: Callable[[], Awaitable[Manifest]]  # Takes a base backup.
-    told: Callable[[Put], None] = lambda _: None
-    took: Callable[[Manifest, str], None] = lambda *_: None  # Receives a new backup and its reason.
-    schedule: Schedule = field(default_factory=Schedule)
+    take_backup: Callable[[], Awaitable[BackupManifest]]  # Takes a base backup.
+    on_progress: Callable[[ArchiveProgress], None] = lambda _: None
+    on_backup: Callable[[BackupManifest, str], None] = lambda *_: (
+        None
+    )  # Receives a new backup and its reason.
+    schedule: BackupSchedule = field(default_factory=BackupSchedule)
     poll_s: float = POLL_S
     segment_s: float = SEGMENT_S
     bytes_per_s: int = 0
-    _archive: Archive = field(init=False)
-    _held: dict[int, list[raft_pb2.LogEntry]] = field(default_factory=dict)
-    _reach: dict[int, Reach] = field(default_factory=dict)  # Includes the buffered entries.
+    _archive: LogArchive = field(init=False)
+    _buffered: dict[int, list[raft_pb2.LogEntry]] = field(default_factory=dict)
+    _positions: dict[int, ArchivePosition] = field(
+        default_factory=dict
+    )  # Includes the buffered entries.
     _failed: dict[int, str] = field(default_factory=dict)
-    _held_bytes: int = 0
-    _put_s: float = 0.0
+    _buffered_bytes: int = 0
+    _last_write_s: float = 0.0
 
     def __post_init__(self) -> None:
-        self._archive = Archive(self.store, self.nodes.map.cluster_id)
+        self._archive = LogArchive(self.store, self.nodes.map.cluster_id)
 
     async def run(self) -> None:
         """Archive the log until cancelled.
@@ -93,64 +97,70 @@ class Stream:
         await self.begin()
         try:
             while True:
-                began_s = time.monotonic()
+                start_s = time.monotonic()
                 await self.step()
-                await asyncio.sleep(max(0.0, began_s + self.poll_s - time.monotonic()))
+                await asyncio.sleep(max(0.0, start_s + self.poll_s - time.monotonic()))
         finally:
-            self.finish()
+            self.flush()
 
     async def begin(self) -> None:
         """Resume at the end of the archive or after the newest backup, taking a first backup if
         needed.
         """
         self._archive.open()
-        self._reach = dict(self._archive.reach)
-        self._put_s = time.monotonic()
-        known = backups(self.store, self.nodes.map.cluster_id)
+        self._positions = dict(self._archive.positions)
+        self._last_write_s = time.monotonic()
+        manifests = list_backups(self.store, self.nodes.map.cluster_id)
         # A shard that is not yet archived starts after the newest backup.
-        for shard in known[-1].shards if known else ():
-            self._reach.setdefault(shard.group, _behind(known[-1], shard))
-        missing = set(self.nodes.groups) - self._reach.keys()
-        if missing or not known:
-            await self._base(BEGIN, missing or set(self.nodes.groups))
+        for shard in manifests[-1].shards if manifests else ():
+            self._positions.setdefault(shard.group, _get_backup_position(manifests[-1], shard))
+        missing = set(self.nodes.groups) - self._positions.keys()
+        if missing or not manifests:
+            await self._take_base_backup(BEGIN, missing or set(self.nodes.groups))
 
     async def step(self) -> None:
         """Poll every shard once, then write a segment or take a backup if one is needed."""
 
-        async def ask(group: int) -> tuple[int, LogRead | None]:
+        async def poll(group: int) -> tuple[int, LogRead | None]:
             return group, await self._read(group)
 
         if self._failed:
-            await self.nodes.renew()
-        found = await together((partial(ask, each) for each in self.nodes.groups), CONCURRENT)
-        reads = {group: read for group, read in found if read is not None}
-        forced = {group for group, read in reads.items() if _history(read) > self._history(group)}
+            await self.nodes.refresh_map()
+        results = await run_concurrently(
+            (partial(poll, each) for each in self.nodes.groups), CONCURRENT
+        )
+        reads = {group: read for group, read in results if read is not None}
+        forced = {
+            group
+            for group, read in reads.items()
+            if _get_read_history(read) > self._get_archived_history(group)
+        }
         gaps = {group for group, read in reads.items() if read.gap} - forced
         for group in reads.keys() - forced - gaps:
-            self._hold(group, reads[group])
-        late = time.monotonic() - self._put_s >= self.segment_s
-        if late or self._held_bytes >= SEGMENT_BYTES:
-            self.finish()
+            self._buffer(group, reads[group])
+        is_segment_due = time.monotonic() - self._last_write_s >= self.segment_s
+        if is_segment_due or self._buffered_bytes >= SEGMENT_BYTES:
+            self.flush()
         if forced or gaps:
-            self.finish()
-            await self._base(FORCED if forced else GAP, forced | gaps)
-        elif self._due():
-            await self._base(DUE, set())
+            self.flush()
+            await self._take_base_backup(FORCED if forced else GAP, forced | gaps)
+        elif self._is_backup_due():
+            await self._take_base_backup(SCHEDULED, set())
 
-    def finish(self) -> None:
+    def flush(self) -> None:
         """Write the buffered entries to the archive and report progress."""
-        count = sum(map(len, self._held.values()))
-        stored = self._archive.add(self._held, self._reach)
-        self._held, self._held_bytes, self._put_s = {}, 0, time.monotonic()
-        self.told(Put(count, stored, self._behind_s(), dict(self._failed)))
+        count = sum(map(len, self._buffered.values()))
+        stored = self._archive.add(self._buffered, self._positions)
+        self._buffered, self._buffered_bytes, self._last_write_s = {}, 0, time.monotonic()
+        self.on_progress(ArchiveProgress(count, stored, self._compute_lag_s(), dict(self._failed)))
 
     async def _read(self, group: int) -> LogRead | None:
         try:
-            read = await self.nodes.read_log(group, self._reach[group].index, self.bytes_per_s)
+            read = await self.nodes.read_log(group, self._positions[group].index, self.bytes_per_s)
         except errors.MailraftError as error:
             self._failed[group] = str(error)
             return None
-        if _history(read) < self._history(group):
+        if _get_read_history(read) < self._get_archived_history(group):
             self._failed[group] = (
                 "the response came from a replica that was abandoned in a forced recovery"
             )
@@ -158,59 +168,63 @@ class Stream:
         self._failed.pop(group, None)
         return read
 
-    def _history(self, group: int) -> int:
+    def _get_archived_history(self, group: int) -> int:
         """Return the history number of the shard's archived position."""
-        return self._reach[group].history
+        return self._positions[group].history
 
-    def _hold(self, group: int, read: LogRead) -> None:
-        at = self._reach[group].index
+    def _buffer(self, group: int, read: LogRead) -> None:
+        index = self._positions[group].index
         if read.entries and [each.index for each in read.entries] != list(
-            range(at + 1, at + 1 + len(read.entries))
+            range(index + 1, index + 1 + len(read.entries))
         ):
-            raise AssertionError(f"shard {group}: entries do not follow {at}")
+            raise AssertionError(f"shard {group}: entries do not follow {index}")
         if read.entries:
-            self._held.setdefault(group, []).extend(read.entries)
-            self._held_bytes += sum(each.ByteSize() for each in read.entries)
-            at = read.entries[-1].index
+            self._buffered.setdefault(group, []).extend(read.entries)
+            self._buffered_bytes += sum(each.ByteSize() for each in read.entries)
+            index = read.entries[-1].index
         # A replica that lags behind the archive cannot show that the archive is current.
-        if read.applied_index >= at:
-            self._reach[group] = Reach(at, read.time_ms, read.configuration_version)
+        if read.applied_index >= index:
+            self._positions[group] = ArchivePosition(
+                index, read.time_ms, read.configuration_version
+            )
 
-    async def _base(self, why: str, groups: set[int]) -> None:
+    async def _take_base_backup(self, reason: str, groups: set[int]) -> None:
         """Take a base backup, and restart the archive of the given shards from its position."""
         try:
-            manifest = await self.take()
+            manifest = await self.take_backup()
         except (StoreBusyError, errors.MailraftError) as error:
-            if not self._reach.keys() >= set(self.nodes.groups):
+            if not self._positions.keys() >= set(self.nodes.groups):
                 raise  # There is no earlier position to continue from.
             log.warning("could not take a backup: %s", error)
             return
-        if why == FORCED:
+        if reason == FORCED:
             # Record how far the previous history is complete, because the next head file will not.
-            self._archive.add({}, self._reach, times=True)
+            self._archive.add({}, self._positions, force_segment=True)
         for group in groups:
             shard = manifest.shard(group)
             if shard is not None:
-                self._reach[group] = _behind(manifest, shard)
-        self._archive.add({}, self._reach, times=bool(groups))
-        self.took(manifest, why)
+                self._positions[group] = _get_backup_position(manifest, shard)
+        self._archive.add({}, self._positions, force_segment=bool(groups))
+        self.on_backup(manifest, reason)
         if self.schedule.keep:
             prune(self.store, manifest.cluster_id, self.schedule.keep)
 
-    def _due(self) -> bool:
+    def _is_backup_due(self) -> bool:
         if not self.schedule.every_s:
             return False
-        newest = backups(self.store, self.nodes.map.cluster_id)[-1]
+        newest = list_backups(self.store, self.nodes.map.cluster_id)[-1]
         return time.time() - newest.began_ms / 1000 >= self.schedule.every_s
 
-    def _behind_s(self) -> float:
-        oldest_ms = min((each.time_ms for each in self._reach.values()), default=0)
+    def _compute_lag_s(self) -> float:
+        oldest_ms = min((each.time_ms for each in self._positions.values()), default=0)
         return max(0.0, time.time() - oldest_ms / 1000) if oldest_ms else float("inf")
 
 
-def _behind(manifest: Manifest, shard: ShardBackup) -> Reach:
-    return Reach(shard.index, manifest.began_ms, manifest.configuration_version(shard.group))
+def _get_backup_position(manifest: BackupManifest, shard: ShardBackup) -> ArchivePosition:
+    return ArchivePosition(
+        shard.index, manifest.began_ms, manifest.configuration_version(shard.group)
+    )
 
 
-def _history(read: LogRead) -> int:
-    return history_of(read.applied_index, read.configuration_version)
+def _get_read_history(read: LogRead) -> int:
+    return compute_history(read.applied_index, read.configuration_version)

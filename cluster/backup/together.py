@@ -9,22 +9,22 @@ from typing import TypeVar
 T = TypeVar("T")
 
 
-async def together(work: Iterable[Callable[[], Awaitable[T]]], at_a_time: int) -> list[T]:
+async def run_concurrently(work: Iterable[Callable[[], Awaitable[T]]], limit: int) -> list[T]:
     """Run the functions, at most `limit` at a time, and return their results in completion order.
 
     `work` is consumed lazily, so it may be long.
     """
-    todo, answers = iter(work), list[T]()
+    pending, results = iter(work), list[T]()
 
     async def worker() -> None:
-        for each in todo:
-            answers.append(await each())
+        for each in pending:
+            results.append(await each())
 
-    workers = [asyncio.create_task(worker()) for _ in range(at_a_time)]
+    workers = [asyncio.create_task(worker()) for _ in range(limit)]
     try:
         await asyncio.gather(*workers)
     finally:
         for each in workers:
             each.cancel()
         await asyncio.wait(workers)
-    return answers
+    return results

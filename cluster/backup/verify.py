@@ -14,22 +14,32 @@ from pathlib import Path
 from google.protobuf.json_format import ParseDict, ParseError
 from google.protobuf.message import DecodeError
 
-from mailraft.cluster.backup.format.archive import proven, read_head, read_segment, segment_names
-from mailraft.cluster.backup.format.manifest import Manifest, ShardBackup, decode, manifest_names
+from mailraft.cluster.backup.format.archive import (
+    list_segment_names,
+    read_head,
+    read_segment,
+    verify_entries,
+)
+from mailraft.cluster.backup.format.manifest import (
+    BackupManifest,
+    ShardBackup,
+    decode,
+    list_manifest_names,
+)
 from mailraft.cluster.backup.format.sealed import DamagedBackupError, NewerBackupError
 from mailraft.cluster.backup.format.store import BackupStore, NotStoredError
-from mailraft.cluster.backup.proof import Rows, check_bodies, unreadable
-from mailraft.cluster.backup.restoring.archived_log import LogBehind
-from mailraft.cluster.backup.restoring.bases import Bases
-from mailraft.cluster.backup.restoring.replay import ShardAt, leads_to, loaded
-from mailraft.cluster.backup.when import when
+from mailraft.cluster.backup.proof import RowCounter, check_bodies, find_unreadable
+from mailraft.cluster.backup.restoring.archived_log import LogAfterBackup
+from mailraft.cluster.backup.restoring.bases import BaseBackups
+from mailraft.cluster.backup.restoring.replay import RestoredShard, load_shard, replay_and_compare
+from mailraft.cluster.backup.when import format_time
 from mailraft.v1 import cluster_pb2
 
-_WRONG = (DamagedBackupError, NewerBackupError, NotStoredError, DecodeError)
+_DAMAGE_ERRORS = (DamagedBackupError, NewerBackupError, NotStoredError, DecodeError)
 
 
 @dataclass(slots=True)
-class Verified:
+class VerificationResult:
     """The amounts of data that a verification read, and the problems that it found."""
 
     backups: int = 0
@@ -46,150 +56,156 @@ def verify(
     store: BackupStore,
     cluster_id: str,
     ids: tuple[str, ...] = (),
-    tell: Callable[[int], None] = lambda _: None,
+    on_progress: Callable[[int], None] = lambda _: None,
     *,
     folder: Path | None = None,
-) -> Verified:
+) -> VerificationResult:
     """Verify the backups with the given IDs, or all of them, and the entire archived log.
 
     Verification continues after damage is found. Temporary engines are created in `folder`, one
     shard at a time.
     """
-    return _Verifier(store, cluster_id, tell, folder).run(ids)
+    return _BackupVerifier(store, cluster_id, on_progress, folder).run(ids)
 
 
-class _Verifier:
+class _BackupVerifier:
     def __init__(
         self,
         store: BackupStore,
         cluster_id: str,
-        tell: Callable[[int], None],
+        on_progress: Callable[[int], None],
         folder: Path | None,
     ) -> None:
         self._store, self._cluster_id = store, cluster_id
-        self._tell, self._folder = tell, folder
-        self._found = Verified()
+        self._on_progress, self._folder = on_progress, folder
+        self._result = VerificationResult()
         # For each intact segment, the last archived index of each shard.
-        self._last: dict[str, dict[int, int]] = {}
+        self._last_indexes: dict[str, dict[int, int]] = {}
 
-    def run(self, ids: tuple[str, ...]) -> Verified:
-        found = self._found
-        self._log()
-        known = list(self._manifests())
-        chosen = [each for each in known if not ids or each.id in ids]
-        found.backups = len(chosen)
-        if not known and not found.problems:
-            found.problems.append("there is no backup, and the log cannot be restored without one")
-        groups = {shard.group for each in chosen for shard in each.shards}
+    def run(self, ids: tuple[str, ...]) -> VerificationResult:
+        result = self._result
+        self._verify_log()
+        manifests = list(self._read_manifests())
+        selected = [each for each in manifests if not ids or each.id in ids]
+        result.backups = len(selected)
+        if not manifests and not result.problems:
+            result.problems.append("there is no backup, and the log cannot be restored without one")
+        groups = {shard.group for each in selected for shard in each.shards}
         for group in sorted(groups):
-            bases = Bases(known, self._store, group)
-            for manifest in chosen:
+            bases = BaseBackups(manifests, self._store, group)
+            for manifest in selected:
                 shard = manifest.shard(group)
                 if shard is not None:
-                    self._shard(bases, manifest, shard)
-        return found
+                    self._verify_shard(bases, manifest, shard)
+        return result
 
-    def _manifests(self) -> Iterator[Manifest]:
+    def _read_manifests(self) -> Iterator[BackupManifest]:
         """Yield the readable manifests, oldest first, and record problems with the others."""
         readable = []
-        for name in manifest_names(self._store, self._cluster_id):
+        for name in list_manifest_names(self._store, self._cluster_id):
             try:
                 manifest = decode(name, self._store.get(name))
                 cluster_map = cluster_pb2.ClusterMap()
                 ParseDict(manifest.cluster_map, cluster_map, ignore_unknown_fields=True)
-            except (*_WRONG, ParseError) as error:
-                self._found.problems.append(str(error))
+            except (*_DAMAGE_ERRORS, ParseError) as error:
+                self._result.problems.append(str(error))
                 continue
             groups = {each.group for each in manifest.shards}
             missing = {each.id for each in cluster_map.shards} - groups
             if missing - {0}:
-                self._found.problems.append(f"{manifest.id}: shards {sorted(missing)} are missing")
+                self._result.problems.append(f"{manifest.id}: shards {sorted(missing)} are missing")
             readable.append(manifest)
-        yield from sorted(readable, key=Manifest.order)
+        yield from sorted(readable, key=BackupManifest.sort_key)
 
-    def _log(self) -> None:
+    def _verify_log(self) -> None:
         """Verify every log segment, with its entries and their bodies, and the head file."""
-        for name in segment_names(self._store, self._cluster_id):
+        for name in list_segment_names(self._store, self._cluster_id):
             try:
                 shards = read_segment(self._store, name).shards
                 for shard in shards:
-                    for entry in proven(name, shard):
+                    for entry in verify_entries(name, shard):
                         check_bodies(entry)
-                        self._found.entries += 1
-                        self._found.size_bytes += entry.size_bytes
-            except _WRONG as error:
-                self._found.problems.append(
+                        self._result.entries += 1
+                        self._result.size_bytes += entry.size_bytes
+            except _DAMAGE_ERRORS as error:
+                self._result.problems.append(
                     f"{error}" if name in str(error) else f"{name}: {error}"
                 )
             else:
-                self._last[name] = {each.group: each.last_index for each in shards}
-                self._found.segments += 1
+                self._last_indexes[name] = {each.group: each.last_index for each in shards}
+                self._result.segments += 1
         try:
             read_head(self._store, self._cluster_id)
-        except _WRONG as error:
-            self._found.problems.append(str(error))
+        except _DAMAGE_ERRORS as error:
+            self._result.problems.append(str(error))
 
-    def _shard(self, bases: Bases, manifest: Manifest, shard: ShardBackup) -> None:
+    def _verify_shard(
+        self, bases: BaseBackups, manifest: BackupManifest, shard: ShardBackup
+    ) -> None:
         """Verify one shard of a backup, then replay the log up to the next backup or to its end."""
-        found, rows, problems = self._found, Rows(), list[str]()
-        found.shards += 1
-        load = partial(loaded, self._store, manifest, shard.group, folder=self._folder)
+        result, rows, problems = self._result, RowCounter(), list[str]()
+        result.shards += 1
+        load = partial(load_shard, self._store, manifest, shard.group, folder=self._folder)
         try:
-            with load(tell=self._tell, look=rows.add) as state:
-                rows.end(shard)
-                problems += [*rows.problems, *unreadable(state)]
-                behind = self._behind(manifest, state)
-                leads_on = self._is_right(bases, manifest, state, behind)
-                problems += unreadable(state, shard.index)
+            with load(on_progress=self._on_progress, on_pack=rows.add) as state:
+                rows.finish(shard)
+                problems += [*rows.problems, *find_unreadable(state)]
+                log = self._open_log(manifest, state)
+                matches_next = self._replay_matches(bases, manifest, state, log)
+                problems += find_unreadable(state, shard.index)
                 clock_ms = state.clock_ms
-            if not leads_on and behind.is_doubtful:
+            if not matches_next and log.is_doubtful:
                 with load() as state:
-                    behind = self._behind(manifest, state, trust=False)
-                    leads_on = self._is_right(bases, manifest, state, behind)
+                    log = self._open_log(manifest, state, trust=False)
+                    matches_next = self._replay_matches(bases, manifest, state, log)
                     clock_ms = state.clock_ms
-            if behind.is_mixed:
-                problems.append(_mixed(bases, behind, clock_ms))
-            elif not leads_on:
+            if log.is_mixed:
+                problems.append(_describe_mixed_history(bases, log, clock_ms))
+            elif not matches_next:
                 problems.append("replaying the log after it does not lead to the next backup")
-        except _WRONG as error:
+        except _DAMAGE_ERRORS as error:
             problems.append(str(error))
-        found.problems += [f"{manifest.id} shard {shard.group}: {why}" for why in problems]
-        found.rows += rows.rows
-        found.bodies += rows.bodies
-        found.size_bytes += rows.size_bytes
+        result.problems += [f"{manifest.id} shard {shard.group}: {problem}" for problem in problems]
+        result.rows += rows.rows
+        result.bodies += rows.bodies
+        result.size_bytes += rows.size_bytes
 
-    def _behind(self, base: Manifest, state: ShardAt, *, trust: bool = True) -> LogBehind:
-        names = self._names_behind(state.group, state.position[0])
-        return LogBehind(self._store, base, state.group, trust=trust, names=names)
+    def _open_log(
+        self, base: BackupManifest, state: RestoredShard, *, trust: bool = True
+    ) -> LogAfterBackup:
+        names = self._iter_later_segments(state.group, state.position[0])
+        return LogAfterBackup(self._store, base, state.group, trust=trust, names=names)
 
-    def _is_right(self, bases: Bases, base: Manifest, state: ShardAt, behind: LogBehind) -> bool:
+    def _replay_matches(
+        self, bases: BaseBackups, base: BackupManifest, state: RestoredShard, log: LogAfterBackup
+    ) -> bool:
         """Replay the log, and return whether the result matches the next backup, if there is
         one.
         """
-        following = bases.after(base)
-        if following is not None:
-            return leads_to(state, behind, following)
-        state.apply(behind, None)
+        next_backup = bases.find_next(base)
+        if next_backup is not None:
+            return replay_and_compare(state, log, next_backup)
+        state.apply(log, None)
         return True
 
-    def _names_behind(self, group: int, index: int) -> Iterator[str]:
+    def _iter_later_segments(self, group: int, index: int) -> Iterator[str]:
         """Yield the segments with entries of the shard after `index`, up to the first damaged
         segment.
         """
-        for name in segment_names(self._store, self._cluster_id):
-            if name not in self._last:
+        for name in list_segment_names(self._store, self._cluster_id):
+            if name not in self._last_indexes:
                 return
-            if self._last[name].get(group, 0) > index:
+            if self._last_indexes[name].get(group, 0) > index:
                 yield name
 
 
-def _mixed(bases: Bases, behind: LogBehind, clock_ms: int) -> str:
-    again = bases.clocks_above(clock_ms)
+def _describe_mixed_history(bases: BaseBackups, log: LogAfterBackup, clock_ms: int) -> str:
+    later_clocks = bases.list_later_clocks(clock_ms)
     return (
         (
             "the archive continued in another history after a forced recovery under release "
-            f"0.3.0: times up to {when(clock_ms)} can be restored, later ones"
+            f"0.3.0: times up to {format_time(clock_ms)} can be restored, later ones"
         )
-        + (f" only from {when(again[0])} on" if again else " cannot")
-        + f" ({behind.why})"
+        + (f" only from {format_time(later_clocks[0])} on" if later_clocks else " cannot")
+        + f" ({log.stop_reason})"
     )

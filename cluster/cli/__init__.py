@@ -57,17 +57,17 @@ EXTRAS = {"up": "cli,node", "node": "cli,node", "router": "cli,router", "gateway
 
 def main() -> None:
     """Run the `mailraft` console script."""
-    words = sys.argv if sys.argv[1:] else _completed()
+    words = sys.argv if sys.argv[1:] else _get_completion_words()
     # Stripping "--" makes --version load only the version command.
-    named = [word for each in words[1:2] if (word := each.removeprefix("--")) in COMMANDS]
+    invoked = [word for each in words[1:2] if (word := each.removeprefix("--")) in COMMANDS]
     try:
-        _made(named or COMMANDS)()
+        _build_app(invoked or COMMANDS)()
     except KeyboardInterrupt:
         sys.exit(130)  # The exit codes here are literals because ExitCode may not be imported yet.
     except ModuleNotFoundError as error:
         if (error.name or "").startswith("mailraft"):
             raise
-        extras = EXTRAS.get("".join(named), "cli")
+        extras = EXTRAS.get("".join(invoked), "cli")
         print(f"error: {error.name} is missing: install mailraft[{extras}]", file=sys.stderr)
         sys.exit(2)
     finally:
@@ -75,7 +75,7 @@ def main() -> None:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
 
 
-def _completed() -> list[str]:
+def _get_completion_words() -> list[str]:
     """Return the words that the shell is completing, or [] if the subcommand is still
     incomplete.
     """
@@ -88,31 +88,31 @@ def __getattr__(name: str) -> Any:
     """Build the module attribute `app`, which contains all subcommands, on first access."""
     if name != "app":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    globals()["app"] = made = _made(COMMANDS)
-    return made
+    globals()["app"] = root = _build_app(COMMANDS)
+    return root
 
 
-def _made(names: Iterable[str]) -> typer.Typer:
+def _build_app(names: Iterable[str]) -> typer.Typer:
     import typer
 
-    from mailraft.cluster.cli.panels import Panels, options
+    from mailraft.cluster.cli.panels import SectionedGroup, declare_root_options
 
-    made = typer.Typer(
+    root = typer.Typer(
         name="mailraft",
         help="Replicated mailbox store. To start a local cluster, run: mailraft up",
         no_args_is_help=True,
-        cls=Panels,
+        cls=SectionedGroup,
         # Without Rich, errors take one line and help looks the same in a pipe as on a terminal.
         rich_markup_mode=None,
         pretty_exceptions_enable=False,
         context_settings={"help_option_names": ["-h", "--help"]},
     )
-    made.callback()(options)
+    root.callback()(declare_root_options)
     for name in names:
         module, attribute, panel = COMMANDS[name]
-        found = getattr(importlib.import_module(module), attribute)
-        if isinstance(found, typer.Typer):
-            made.add_typer(found, name=name, rich_help_panel=panel)
+        command = getattr(importlib.import_module(module), attribute)
+        if isinstance(command, typer.Typer):
+            root.add_typer(command, name=name, rich_help_panel=panel)
         else:
-            made.command(name, rich_help_panel=panel)(found)
-    return made
+            root.command(name, rich_help_panel=panel)(command)
+    return root

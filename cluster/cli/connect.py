@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from mailraft.cluster.cli.output import COMMON
+from mailraft.cluster.cli.output import COMMON_PANEL
 from mailraft.cluster.control.topology.addresses import is_loopback, split_address
 from mailraft.cluster.errors import CertificateError, NotReadyError, SettingsError
 from mailraft.cluster.ops.local import runfile
@@ -17,7 +17,7 @@ from mailraft.wire.credentials import AnyCredentials, Credentials, Insecure
 if TYPE_CHECKING:
     from mailraft.client import AsyncClient
 
-LOCAL_FOLDER = Path(".mailraft")
+LOCAL_DIRECTORY = Path(".mailraft")
 DEADLINE_S = 10.0
 
 ServerOption = Annotated[
@@ -28,7 +28,7 @@ ServerOption = Annotated[
         metavar="HOST:PORT",
         help="Address of a router or node. Default: the cluster running in ./.mailraft.",
         show_default=False,
-        rich_help_panel=COMMON,
+        rich_help_panel=COMMON_PANEL,
     ),
 ]
 CertsOption = Annotated[
@@ -40,7 +40,7 @@ CertsOption = Annotated[
         help="Certificate directory, or one certificate in it. Default: the certificates in "
         "./.mailraft.",
         show_default=False,
-        rich_help_panel=COMMON,
+        rich_help_panel=COMMON_PANEL,
     ),
 ]
 InsecureOption = Annotated[
@@ -49,13 +49,13 @@ InsecureOption = Annotated[
         "--insecure",
         envvar="MAILRAFT_INSECURE",
         help="Connect without TLS (loopback addresses only).",
-        rich_help_panel=COMMON,
+        rich_help_panel=COMMON_PANEL,
     ),
 ]
 
 
 @dataclass(frozen=True, slots=True)
-class Connection:
+class ClusterConnection:
     """A server address and the client certificate to use. If `certs` is None, TLS is not used."""
 
     target: str
@@ -78,21 +78,23 @@ class Connection:
         )
 
 
-def find(server: str | None, certs: Path | None, insecure: bool, name: str) -> Connection:
+def resolve_connection(
+    server: str | None, certs: Path | None, insecure: bool, name: str
+) -> ClusterConnection:
     """Build a Connection from the CLI options, using the local cluster for those left unset.
 
     Raises ClusterError if no cluster or no certificates can be found.
     """
     if server is None:
-        running = runfile.read(LOCAL_FOLDER)
+        running = runfile.read(LOCAL_DIRECTORY)
         if running is None:
             raise NotReadyError(
-                f"no cluster is running in {LOCAL_FOLDER}",
+                f"no cluster is running in {LOCAL_DIRECTORY}",
                 "start one with `mailraft up`, or specify a router or node with --server",
             )
         server = running.router.address
         insecure = insecure or not running.certs
-        certs = certs or running.certs_folder(LOCAL_FOLDER)
+        certs = certs or running.certs_folder(LOCAL_DIRECTORY)
     try:
         split_address(server)
     except ValueError as error:
@@ -102,15 +104,15 @@ def find(server: str | None, certs: Path | None, insecure: bool, name: str) -> C
             raise SettingsError(
                 f"--insecure is allowed only for loopback addresses, not for {server}"
             )
-        return Connection(server, None, name)
-    folder = certs or LOCAL_FOLDER / "certs"
-    if folder.suffix == ".pem":  # An explicit certificate overrides the default for the role.
-        folder, name = folder.parent, folder.stem
+        return ClusterConnection(server, None, name)
+    directory = certs or LOCAL_DIRECTORY / "certs"
+    if directory.suffix == ".pem":  # An explicit certificate overrides the default for the role.
+        directory, name = directory.parent, directory.stem
     for file in ("ca.pem", f"{name}.pem", f"{name}.key"):
-        if not (folder / file).is_file():
+        if not (directory / file).is_file():
             raise CertificateError(
-                f"{folder / file} does not exist",
+                f"{directory / file} does not exist",
                 "specify a certificate with --certs FOLDER/NAME.pem, or create one: "
                 "mailraft certs init",
             )
-    return Connection(server, folder, name)
+    return ClusterConnection(server, directory, name)

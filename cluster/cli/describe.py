@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 from mailraft.cluster.ops.status import ClusterStatus
-from mailraft.node.consensus.forcing import history_of
+from mailraft.node.consensus.forcing import history_number
 from mailraft.v1 import admin_pb2, cluster_pb2, job_pb2
 
 _FINISHED = ("succeeded", "failed", "cancelled")
 
 
-def word(name: str, prefix: str) -> str:
+def format_enum(name: str, prefix: str) -> str:
     """Convert an enum name to its display form: NODE_STATE_ACTIVE becomes "active"."""
     return name.removeprefix(prefix).lower().replace("_", "-")
 
 
-def size(count: int) -> str:
+def format_size(count: int) -> str:
     """Format a number of bytes with a binary unit, for example "4.1 GiB"."""
     number = float(count)
     for unit in ("B", "KiB", "MiB", "GiB"):
@@ -24,7 +24,7 @@ def size(count: int) -> str:
     return f"{number:.1f} TiB"
 
 
-def duration(milliseconds: int) -> str:
+def format_duration(milliseconds: int) -> str:
     """Format milliseconds in the largest unit that divides them: 90000 is "90s", and 0 is "0"."""
     for unit, length in (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000)):
         if milliseconds and milliseconds % length == 0:
@@ -35,22 +35,22 @@ def duration(milliseconds: int) -> str:
 # ---- nodes -----------------------------------------------------------------------------------
 
 
-def node_state(status: cluster_pb2.NodeStatus) -> str:
+def format_node_state(status: cluster_pb2.NodeStatus) -> str:
     state = status.node.state or cluster_pb2.NODE_STATE_ACTIVE
-    return word(cluster_pb2.NodeState.Name(state), "NODE_STATE_")
+    return format_enum(cluster_pb2.NodeState.Name(state), "NODE_STATE_")
 
 
-def node(status: cluster_pb2.NodeStatus) -> dict[str, object]:
-    it = status.node
+def node_to_json(status: cluster_pb2.NodeStatus) -> dict[str, object]:
+    member = status.node
     return {
-        "node": it.id,
-        "name": it.name,
-        "address": it.address,
-        "zone": it.zone,
-        "host": it.host,
-        "weight_milli": it.weight_milli,
-        "version": it.version,
-        "state": node_state(status),
+        "node": member.id,
+        "name": member.name,
+        "address": member.address,
+        "zone": member.zone,
+        "host": member.host,
+        "weight_milli": member.weight_milli,
+        "version": member.version,
+        "state": format_node_state(status),
         "reachable": status.reachable,
         "heard_age_ms": status.heard_age_ms,
         "replicas": status.replicas,
@@ -67,78 +67,86 @@ def node(status: cluster_pb2.NodeStatus) -> dict[str, object]:
 NODE_HEADERS = ("NODE", "STATE", "ADDRESS", "VERSION", "REPLICAS", "LEADS", "DISK")
 
 
-def node_row(status: cluster_pb2.NodeStatus) -> tuple[object, ...]:
-    it, state = status.node, node_state(status)
+def format_node_row(status: cluster_pb2.NodeStatus) -> tuple[object, ...]:
+    member, state = status.node, format_node_state(status)
     if not status.reachable:
         state = "UNREACHABLE" if state == "active" else f"{state}, UNREACHABLE"
-    used = size(status.disk_used_bytes) if status.disk_total_bytes else "-"
-    return it.name, state, it.address, it.version or "-", status.replicas, status.leaders, used
+    used = format_size(status.disk_used_bytes) if status.disk_total_bytes else "-"
+    return (
+        member.name,
+        state,
+        member.address,
+        member.version or "-",
+        status.replicas,
+        status.leaders,
+        used,
+    )
 
 
 # ---- shards ----------------------------------------------------------------------------------
 
 
-def shard_name(number: int) -> str:
+def format_shard_name(number: int) -> str:
     return f"s{number}" if number else "meta"
 
 
-def shard_state(status: cluster_pb2.ShardStatus) -> str:
+def format_shard_state(status: cluster_pb2.ShardStatus) -> str:
     if not status.available:
         return "NO LEADER"
     return "under-replicated" if status.under_replicated else "ok"
 
 
-def replica_state(status: cluster_pb2.ReplicaStatus) -> str:
+def format_replica_state(status: cluster_pb2.ReplicaStatus) -> str:
     name = cluster_pb2.ReplicaState.Name(status.state)
-    return word(name, "REPLICA_STATE_").replace("unspecified", "unknown")
+    return format_enum(name, "REPLICA_STATE_").replace("unspecified", "unknown")
 
 
-def role(replica: cluster_pb2.Replica) -> str:
-    return word(cluster_pb2.ReplicaRole.Name(replica.role), "REPLICA_ROLE_")
+def format_role(replica: cluster_pb2.Replica) -> str:
+    return format_enum(cluster_pb2.ReplicaRole.Name(replica.role), "REPLICA_ROLE_")
 
 
-def behind(status: cluster_pb2.ShardStatus) -> dict[int, int | None]:
+def compute_replica_lag(status: cluster_pb2.ShardStatus) -> dict[int, int | None]:
     """Return, for each replica ID, the number of log entries that the replica has yet to persist.
 
     The lag is relative to the most advanced replica. It is None if it is unknown.
     """
     last = max((each.durable_index for each in status.replicas), default=0)
 
-    def lacks(index: int) -> int | None:
+    def compute_lag(index: int) -> int | None:
         # Log indexes jump after a forced recovery, so they cannot be compared across histories.
-        return last - index if index and history_of(index) == history_of(last) else None
+        return last - index if index and history_number(index) == history_number(last) else None
 
-    return {each.replica_id: lacks(each.durable_index) for each in status.replicas}
+    return {each.replica_id: compute_lag(each.durable_index) for each in status.replicas}
 
 
-def live(status: cluster_pb2.ShardStatus) -> str:
+def format_live_replicas(status: cluster_pb2.ShardStatus) -> str:
     """Format the numbers of live and of configured replicas of a shard, for example "3/3"."""
     states = (cluster_pb2.REPLICA_STATE_LEADING, cluster_pb2.REPLICA_STATE_FOLLOWING)
     return f"{sum(each.state in states for each in status.replicas)}/{len(status.shard.replicas)}"
 
 
-def shard(cluster: ClusterStatus, status: cluster_pb2.ShardStatus) -> dict[str, object]:
-    it = status.shard
+def shard_to_json(cluster: ClusterStatus, status: cluster_pb2.ShardStatus) -> dict[str, object]:
+    shard = status.shard
     states = {each.replica_id: each for each in status.replicas}
     return {
-        "shard": it.id,
-        "state": shard_state(status).lower().replace(" ", "-"),
-        "leader": it.leader.node_id,
-        "term": it.leader.term,
-        "configuration_version": it.configuration_version,
+        "shard": shard.id,
+        "state": format_shard_state(status).lower().replace(" ", "-"),
+        "leader": shard.leader.node_id,
+        "term": shard.leader.term,
+        "configuration_version": shard.configuration_version,
         "commit_index": status.commit_index,
         "replicas": [
             {
                 "replica_id": each.replica_id,
                 "node": each.node_id,
                 "name": cluster.name(each.node_id),
-                "role": role(each),
-                "state": replica_state(states[each.replica_id]),
+                "role": format_role(each),
+                "state": format_replica_state(states[each.replica_id]),
                 "applied_index": states[each.replica_id].applied_index,
                 "durable_index": states[each.replica_id].durable_index,
-                "behind": behind(status)[each.replica_id],
+                "behind": compute_replica_lag(status)[each.replica_id],
             }
-            for each in it.replicas
+            for each in shard.replicas
         ],
     }
 
@@ -146,19 +154,19 @@ def shard(cluster: ClusterStatus, status: cluster_pb2.ShardStatus) -> dict[str, 
 # ---- jobs ------------------------------------------------------------------------------------
 
 
-def job_state(job: job_pb2.Job) -> str:
-    return word(job_pb2.JobState.Name(job.state), "JOB_STATE_")
+def format_job_state(job: job_pb2.Job) -> str:
+    return format_enum(job_pb2.JobState.Name(job.state), "JOB_STATE_")
 
 
-def job_is_open(job: job_pb2.Job) -> bool:
-    return job_state(job) not in _FINISHED
+def is_job_unfinished(job: job_pb2.Job) -> bool:
+    return format_job_state(job) not in _FINISHED
 
 
-def job_what(cluster: ClusterStatus, spec: job_pb2.JobSpec) -> str:
+def describe_job(cluster: ClusterStatus, spec: job_pb2.JobSpec) -> str:
     """Return a short description of a job, for example "move s17 n1→n4"."""
     match spec.WhichOneof("spec"):
         case "move":
-            return f"move {move(cluster, spec.move)}"
+            return f"move {describe_move(cluster, spec.move)}"
         case "drain":
             return f"drain {cluster.name(spec.drain.node_id)}"
         case "decommission":
@@ -169,46 +177,46 @@ def job_what(cluster: ClusterStatus, spec: job_pb2.JobSpec) -> str:
             return kind
 
 
-def move(cluster: ClusterStatus, spec: job_pb2.MoveSpec) -> str:
+def describe_move(cluster: ClusterStatus, spec: job_pb2.MoveSpec) -> str:
     source = cluster.name(spec.from_node_id) if spec.from_node_id else "(new)"
     target = cluster.name(spec.to_node_id) if spec.to_node_id else "(gone)"
-    return f"{shard_name(spec.shard)} {source}→{target}"
+    return f"{format_shard_name(spec.shard)} {source}→{target}"
 
 
-def took_s(job: job_pb2.Job) -> float:
+def compute_elapsed_s(job: job_pb2.Job) -> float:
     """Return the seconds from a job's creation to its end, or 0 if the job has not finished."""
     return max(0, job.finished_time_ms - job.created_time_ms) / 1000
 
 
-def job(cluster: ClusterStatus, it: job_pb2.Job) -> dict[str, object]:
+def job_to_json(cluster: ClusterStatus, job: job_pb2.Job) -> dict[str, object]:
     return {
-        "job": it.id,
-        "what": job_what(cluster, it.spec),
-        "state": job_state(it),
-        "steps_done": it.progress.steps_done,
-        "steps_total": it.progress.steps_total,
-        "activity": it.activity,
-        "error": it.error.message,
-        "parent": it.parent_job_id,
-        "created_time_ms": it.created_time_ms,
-        "started_time_ms": it.started_time_ms,
-        "finished_time_ms": it.finished_time_ms,
-        "findings": [each.message for each in it.findings],
+        "job": job.id,
+        "what": describe_job(cluster, job.spec),
+        "state": format_job_state(job),
+        "steps_done": job.progress.steps_done,
+        "steps_total": job.progress.steps_total,
+        "activity": job.activity,
+        "error": job.error.message,
+        "parent": job.parent_job_id,
+        "created_time_ms": job.created_time_ms,
+        "started_time_ms": job.started_time_ms,
+        "finished_time_ms": job.finished_time_ms,
+        "findings": [each.message for each in job.findings],
     }
 
 
 # ---- alarms ----------------------------------------------------------------------------------
 
 
-def severity(alarm: admin_pb2.Alarm) -> str:
-    return word(admin_pb2.AlarmSeverity.Name(alarm.severity), "ALARM_SEVERITY_")
+def format_severity(alarm: admin_pb2.Alarm) -> str:
+    return format_enum(admin_pb2.AlarmSeverity.Name(alarm.severity), "ALARM_SEVERITY_")
 
 
-def alarm(it: admin_pb2.Alarm) -> dict[str, object]:
+def alarm_to_json(alarm: admin_pb2.Alarm) -> dict[str, object]:
     return {
-        "alarm": it.id,
-        "severity": severity(it),
-        "message": it.message,
-        "node": it.node_id,
-        "shards": list(it.shards),
+        "alarm": alarm.id,
+        "severity": format_severity(alarm),
+        "message": alarm.message,
+        "node": alarm.node_id,
+        "shards": list(alarm.shards),
     }

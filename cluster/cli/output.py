@@ -26,10 +26,10 @@ class Output(enum.StrEnum):
 
 
 # The help section of the options that many commands share. docs/cli.md describes them once.
-COMMON = "Common options"
+COMMON_PANEL = "Common options"
 OutputOption = Annotated[
     Output,
-    typer.Option("-o", "--output", help="Output format.", rich_help_panel=COMMON),
+    typer.Option("-o", "--output", help="Output format.", rich_help_panel=COMMON_PANEL),
 ]
 
 _HINTS: tuple[tuple[type[errors.MailraftError], str], ...] = (
@@ -51,25 +51,27 @@ _HINTS: tuple[tuple[type[errors.MailraftError], str], ...] = (
 
 def emit_json(value: object) -> None:
     """Print a value as one JSON document."""
-    typer.echo(_json(value, indent=1))
+    typer.echo(_encode_json(value, indent=1))
 
 
-def _json(value: object, indent: int | None = None) -> str:
+def _encode_json(value: object, indent: int | None = None) -> str:
     """Encode a value as JSON, keeping Unicode text but escaping terminal control characters."""
     lines = json.dumps(value, indent=indent, ensure_ascii=False).split("\n")
-    return "\n".join(line if line.isprintable() else _escaped(line) for line in lines)
+    return "\n".join(
+        line if line.isprintable() else _escape_control_characters(line) for line in lines
+    )
 
 
-def _escaped(line: str) -> str:
+def _escape_control_characters(line: str) -> str:
     return "".join(char if char.isprintable() else json.dumps(char)[1:-1] for char in line)
 
 
-def say(text: str, *, err: bool = False) -> None:
+def print_text(text: str, *, err: bool = False) -> None:
     """Print human-readable text, replacing control characters that untrusted input may contain."""
-    typer.echo(printable(text, keep="\n"), err=err)
+    typer.echo(sanitize(text, keep="\n"), err=err)
 
 
-def tell(output: Output, line: str, value: object, *, dry: bool = False) -> None:
+def print_result(output: Output, line: str, value: object, *, dry: bool = False) -> None:
     """Print a command's result: `value` in JSON mode, otherwise `line`.
 
     With `dry`, the line is marked as a dry run.
@@ -77,7 +79,7 @@ def tell(output: Output, line: str, value: object, *, dry: bool = False) -> None
     if output is Output.JSON:
         emit_json(value)
     else:
-        say(f"dry run: {line}" if dry else line)
+        print_text(f"dry run: {line}" if dry else line)
 
 
 def emit(
@@ -92,7 +94,7 @@ def emit(
 
 def emit_table(headers: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
     """Print a table with columns sized to their contents and numbers aligned to the right."""
-    lines = [list(headers), *([printable(str(cell)) for cell in row] for row in rows)]
+    lines = [list(headers), *([sanitize(str(cell)) for cell in row] for row in rows)]
     widths = [max(len(line[column]) for line in lines) for column in range(len(headers))]
     numeric = [
         bool(rows) and all(isinstance(row[c], int) for row in rows) for c in range(len(headers))
@@ -105,7 +107,7 @@ def emit_table(headers: Sequence[str], rows: Sequence[Sequence[object]]) -> None
         typer.echo("  ".join(cells).rstrip())
 
 
-def printable(text: str, *, keep: str = "") -> str:
+def sanitize(text: str, *, keep: str = "") -> str:
     """Replace non-printable characters, except those in `keep`, so that untrusted text such as a
     message header cannot control the terminal.
     """
@@ -115,7 +117,7 @@ def printable(text: str, *, keep: str = "") -> str:
 
 
 @contextmanager
-def guarded(output: Output) -> Iterator[None]:
+def report_errors(output: Output) -> Iterator[None]:
     """Convert an expected failure in the block into an error line and an exit status.
 
     Other exceptions are bugs and propagate with their traceback.
@@ -125,12 +127,12 @@ def guarded(output: Output) -> Iterator[None]:
     except ClusterError as error:
         fail(output, error.reason, error.message, error.hint, error.exit_code)
     except errors.MailraftError as error:
-        fail(output, error.name, error.message, _hint(error), _exit_code(error))
+        fail(output, error.name, error.message, _find_hint(error), _choose_exit_code(error))
     except OSError as error:
         if error.filename is None:  # The error does not concern a file that the user specified.
             raise
-        what = f"cannot use {os.fsdecode(error.filename)}: {error.strerror}"
-        fail(output, FileError.reason, what, "", FileError.exit_code)
+        message = f"cannot use {os.fsdecode(error.filename)}: {error.strerror}"
+        fail(output, FileError.reason, message, "", FileError.exit_code)
     except KeyboardInterrupt:
         raise typer.Exit(ExitCode.INTERRUPTED) from None
 
@@ -138,21 +140,21 @@ def guarded(output: Output) -> Iterator[None]:
 def fail(output: Output, reason: str, message: str, hint: str, code: ExitCode) -> None:
     """Print an error and exit with the given status."""
     if output is Output.JSON:
-        described = {"reason": reason, "message": message, "hint": hint}
-        typer.echo(_json({"error": described}), err=True)
+        document = {"reason": reason, "message": message, "hint": hint}
+        typer.echo(_encode_json({"error": document}), err=True)
     else:
-        named = "" if reason == "UNSPECIFIED" else f" ({reason})"
-        line = f"error: {message}{named}" + (f": {hint}" if hint else "")
-        say(line, err=True)
+        suffix = "" if reason == "UNSPECIFIED" else f" ({reason})"
+        line = f"error: {message}{suffix}" + (f": {hint}" if hint else "")
+        print_text(line, err=True)
     sys.stdout.flush()
     raise typer.Exit(code)
 
 
-def _hint(error: errors.MailraftError) -> str:
+def _find_hint(error: errors.MailraftError) -> str:
     return next((hint for kind, hint in _HINTS if isinstance(error, kind)), "")
 
 
-def _exit_code(error: errors.MailraftError) -> ExitCode:
+def _choose_exit_code(error: errors.MailraftError) -> ExitCode:
     if isinstance(error, errors.NotFoundError):
         return ExitCode.NOT_FOUND
     if isinstance(error, errors.UnavailableError | errors.TimedOutError):

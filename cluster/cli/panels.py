@@ -10,7 +10,7 @@ from typer.core import TyperGroup
 END_OF_OPTIONS = "--"
 
 
-class Panels(TyperGroup):
+class SectionedGroup(TyperGroup):
     """A command group whose help lists the commands in sections, by `rich_help_panel`.
 
     Commands without a section come last. Help is plain text, so it looks the same in a pipe as on a
@@ -25,10 +25,10 @@ class Panels(TyperGroup):
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
         """Write the command list in sections, instead of the single list that typer writes."""
-        shown = {name: command for name, command in self.commands.items() if not command.hidden}
-        width = max(map(len, shown), default=0)
+        visible = {name: command for name, command in self.commands.items() if not command.hidden}
+        width = max(map(len, visible), default=0)
         panels: dict[str, list[tuple[str, str]]] = {}
-        for name, command in shown.items():
+        for name, command in visible.items():
             panel = getattr(command, "rich_help_panel", None) or "Others"
             text = command.get_short_help_str(formatter.width - width - 6)
             panels.setdefault(panel, []).append((name.ljust(width), text))
@@ -37,19 +37,19 @@ class Panels(TyperGroup):
                 formatter.write_dl(panels[panel])
 
 
-def _version(wanted: bool) -> None:
-    if wanted:
+def _print_version(requested: bool) -> None:
+    if requested:
         from mailraft.cluster.cli.observe.status import version
 
         version()
         raise typer.Exit
 
 
-def options(
+def declare_root_options(
     version: Annotated[
         bool,
         typer.Option(
-            "--version", callback=_version, is_eager=True, help="Show the version and exit."
+            "--version", callback=_print_version, is_eager=True, help="Show the version and exit."
         ),
     ] = False,
 ) -> None:

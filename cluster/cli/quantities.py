@@ -12,44 +12,44 @@ _UNITS_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000, 
 _UNITS_BYTES = {"": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30, "t": 1 << 40}
 
 
-def duration_ms(text: str) -> int:
+def parse_duration_ms(text: str) -> int:
     """Parse a duration with a unit, such as "10m", into milliseconds. Raises ValueError."""
-    found = re.fullmatch(r"(\d{1,9})(ms|s|m|h|d|w)|0", text)
-    if found is None:
+    match = re.fullmatch(r"(\d{1,9})(ms|s|m|h|d|w)|0", text)
+    if match is None:
         raise ValueError("expected a duration with a unit (ms, s, m, h, d, w), for example 10m")
-    return int(found[1]) * _UNITS_MS[found[2]] if found[1] else 0
+    return int(match[1]) * _UNITS_MS[match[2]] if match[1] else 0
 
 
-def duration(text: str) -> int:
+def parse_duration_argument(text: str) -> int:
     """Parse a duration argument into milliseconds. Raises typer.BadParameter if it is invalid."""
     try:
-        return duration_ms(text)
+        return parse_duration_ms(text)
     except ValueError as error:
         raise typer.BadParameter(f"{text!r}: {error}") from None
 
 
-def time_ms(text: str) -> int:
+def parse_time_ms(text: str) -> int:
     """Parse a time argument into milliseconds since the Unix epoch.
 
     The text is an ISO 8601 time, a date (meaning midnight), or an age such as "30d". A time without
     a zone is in UTC.
     """
     try:
-        return round(time.time() * 1000) - duration_ms(text)
+        return round(time.time() * 1000) - parse_duration_ms(text)
     except ValueError:
         pass
     try:
-        at = dt.datetime.fromisoformat(text)
+        moment = dt.datetime.fromisoformat(text)
     except ValueError:
         raise typer.BadParameter(f"{text!r} is not a time such as 2026-11-24T12:00:00Z") from None
-    return round((at if at.tzinfo else at.replace(tzinfo=dt.UTC)).timestamp() * 1000)
+    return round((moment if moment.tzinfo else moment.replace(tzinfo=dt.UTC)).timestamp() * 1000)
 
 
-def size_bytes(text: str) -> int:
+def parse_size_bytes(text: str) -> int:
     """Parse a size in bytes, with an optional binary suffix K, M, G or T, such as "5G"."""
-    found = re.fullmatch(r"(\d{1,15})([kmgt]?)(i?b)?", text.lower())
-    if found is None or (found[3] == "ib" and not found[2]):
+    match = re.fullmatch(r"(\d{1,15})([kmgt]?)(i?b)?", text.lower())
+    if match is None or (match[3] == "ib" and not match[2]):
         raise typer.BadParameter(
             f"{text!r} is not a size: use bytes, or a number such as 500M or 5G"
         )
-    return int(found[1]) * _UNITS_BYTES[found[2]]
+    return int(match[1]) * _UNITS_BYTES[match[2]]

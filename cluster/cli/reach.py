@@ -10,11 +10,11 @@ import time
 from mailraft.cluster.errors import CertificateError, UnreachableError
 from mailraft.wire.credentials import AnyCredentials
 from mailraft.wire.errors import FailedPreconditionError
-from mailraft.wire.greeting import WrongServerError, greet
+from mailraft.wire.greeting import WrongServerError, probe_server
 
 # How long to retry a connection. This is long enough for a server to restart.
-CONNECT_S = 2.0
-PAUSE_S = 0.1
+CONNECT_TIMEOUT_S = 2.0
+RETRY_DELAY_S = 0.1
 _HINT = "check that a router or node is running at this address"
 
 
@@ -23,10 +23,10 @@ def check(address: str, credentials: AnyCredentials) -> None:
 
     Raises UnreachableError or CertificateError otherwise. A server that is merely slow passes.
     """
-    end_s = time.monotonic() + CONNECT_S
+    deadline_s = time.monotonic() + CONNECT_TIMEOUT_S
     while True:
         try:
-            greet(address, credentials)
+            probe_server(address, credentials)
             return
         except TimeoutError:
             return
@@ -39,13 +39,13 @@ def check(address: str, credentials: AnyCredentials) -> None:
         except OSError as error:
             if error.filename is not None:  # A certificate file cannot be read.
                 raise
-            if time.monotonic() + PAUSE_S > end_s or isinstance(error, socket.gaierror):
-                raise _unreachable(address, error) from None
-        time.sleep(PAUSE_S)
+            if time.monotonic() + RETRY_DELAY_S > deadline_s or isinstance(error, socket.gaierror):
+                raise _build_unreachable_error(address, error) from None
+        time.sleep(RETRY_DELAY_S)
 
 
-def _unreachable(address: str, error: OSError) -> UnreachableError:
+def _build_unreachable_error(address: str, error: OSError) -> UnreachableError:
     if isinstance(error, ConnectionRefusedError):
         return UnreachableError(f"connection to {address} refused", _HINT)
-    why = error.strerror or "the server closed the connection"
-    return UnreachableError(f"{address} cannot be reached: {why}", _HINT)
+    reason = error.strerror or "the server closed the connection"
+    return UnreachableError(f"{address} cannot be reached: {reason}", _HINT)

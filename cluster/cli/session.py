@@ -16,25 +16,32 @@ import typer
 from mailraft.cluster.cli import reach
 from mailraft.cluster.cli.connect import (
     CertsOption,
-    Connection,
+    ClusterConnection,
     InsecureOption,
     ServerOption,
-    find,
+    resolve_connection,
 )
-from mailraft.cluster.cli.output import Output, OutputOption, emit, fail, guarded, tell
+from mailraft.cluster.cli.output import (
+    Output,
+    OutputOption,
+    emit,
+    fail,
+    print_result,
+    report_errors,
+)
 from mailraft.cluster.errors import ExitCode, NotConfirmedError
-from mailraft.cluster.progress import steps
+from mailraft.cluster.progress import show_steps
 
 if TYPE_CHECKING:
     from mailraft.client import AsyncClient
-    from mailraft.cluster.ops.operator import Operator
+    from mailraft.cluster.ops.operator import AdminClient
     from mailraft.cluster.ops.status import ClusterStatus
     from mailraft.v1 import job_pb2
 
 JOB_DEADLINE_S = 3600.0
 
 
-def shard_number(text: str) -> int:
+def parse_shard_number(text: str) -> int:
     """Parse a shard argument: "s17", "17" or "meta"."""
     digits = "0" if text == "meta" else text.removeprefix("s")
     if not (digits.isascii() and digits.isdecimal() and len(digits) < 10):
@@ -46,7 +53,7 @@ NodeArgument = Annotated[str, typer.Argument(metavar="NODE", help="Node name or 
 ShardArgument = Annotated[
     int,
     typer.Argument(
-        metavar="SHARD", parser=shard_number, help="Shard name, for example s17 or meta."
+        metavar="SHARD", parser=parse_shard_number, help="Shard name, for example s17 or meta."
     ),
 ]
 DryRunOption = Annotated[
@@ -64,7 +71,7 @@ TimeoutOption = Annotated[
 P = ParamSpec("P")
 
 
-class Session:
+class CommandSession:
     """The connection and output context of one CLI command.
 
     It connects lazily, so that invalid arguments are reported before connection errors. `role`
@@ -75,23 +82,23 @@ class Session:
         self, role: str, server: str | None, certs: Path | None, insecure: bool, output: Output
     ) -> None:
         self.server, self.output = server, output
-        self._find = partial(find, server, certs, insecure, role)
-        self._find_admin = partial(find, server, certs, insecure, "admin")
-        self._opened = AsyncExitStack()
+        self._resolve = partial(resolve_connection, server, certs, insecure, role)
+        self._resolve_admin = partial(resolve_connection, server, certs, insecure, "admin")
+        self._exit_stack = AsyncExitStack()
 
     async def close(self) -> None:
-        await self._opened.aclose()
+        await self._exit_stack.aclose()
 
     @cached_property
-    def connection(self) -> Connection:
+    def connection(self) -> ClusterConnection:
         """The server address and certificate to use.
 
         Raises ClusterError if either cannot be found.
         """
-        return self._find()
+        return self._resolve()
 
     @cached_property
-    def reached(self) -> Connection:
+    def checked_connection(self) -> ClusterConnection:
         """The connection settings, after checking that the server is reachable.
 
         Raises ClusterError if it is not.
@@ -101,9 +108,9 @@ class Session:
 
     @cached_property
     def client(self) -> AsyncClient:
-        made = self.reached.client()
-        self._opened.push_async_exit(made)
-        return made
+        client = self.checked_connection.client()
+        self._exit_stack.push_async_exit(client)
+        return client
 
     @cached_property
     def admin_client(self) -> AsyncClient:
@@ -111,29 +118,29 @@ class Session:
 
         Raises ClusterError if that certificate is missing.
         """
-        made = self._find_admin().client()
-        self._opened.push_async_exit(made)
-        return made
+        client = self._resolve_admin().client()
+        self._exit_stack.push_async_exit(client)
+        return client
 
     @cached_property
-    def operator(self) -> Operator:
-        from mailraft.cluster.ops.operator import Operator
+    def operator(self) -> AdminClient:
+        from mailraft.cluster.ops.operator import AdminClient
 
-        made = Operator(self.reached.target, self.reached.credentials)
-        self._opened.push_async_exit(made)
-        return made
+        operator = AdminClient(self.checked_connection.target, self.checked_connection.credentials)
+        self._exit_stack.push_async_exit(operator)
+        return operator
 
-    async def status(self) -> ClusterStatus:
+    async def fetch_status(self) -> ClusterStatus:
         """Fetch the cluster status from the leader of the meta group."""
         from mailraft.cluster.ops.status import ClusterStatus
 
         return ClusterStatus(await self.operator.status())
 
-    def tell(self, line: str, described: object, *, dry: bool = False) -> None:
+    def print_result(self, line: str, document: object, *, dry: bool = False) -> None:
         """Print the command's result as one line of text or as one JSON document."""
-        tell(self.output, line, described, dry=dry)
+        print_result(self.output, line, document, dry=dry)
 
-    def table(self, headers: tuple[str, ...], rows: list[tuple[object, ...]]) -> None:
+    def print_table(self, headers: tuple[str, ...], rows: list[tuple[object, ...]]) -> None:
         """Print a table below the result line. Nothing is printed in JSON mode or without rows."""
         if self.output is Output.TABLE and rows:
             typer.echo()
@@ -147,7 +154,9 @@ class Session:
         if not yes and not (sys.stdin.isatty() and typer.confirm(question, err=True)):
             raise NotConfirmedError("nothing was done", "add --yes to proceed without confirmation")
 
-    async def begun(self, begin: Awaitable[job_pb2.Job], spec: job_pb2.JobSpec) -> job_pb2.Job:
+    async def start_or_join_job(
+        self, start: Awaitable[job_pb2.Job], spec: job_pb2.JobSpec
+    ) -> job_pb2.Job:
         """Await `start` and return the job that it created.
 
         If an identical job is already running, return that job instead.
@@ -155,26 +164,26 @@ class Session:
         from mailraft.wire import errors
 
         try:
-            return await begin
+            return await start
         except errors.JobConflictError:
             for job in await self.operator.jobs(open_only=True):
                 if job.spec == spec:
                     return job
             raise
 
-    async def ended(self, job: job_pb2.Job, what: str, timeout_s: float) -> job_pb2.Job:
+    async def wait_for_job(self, job: job_pb2.Job, label: str, timeout_s: float) -> job_pb2.Job:
         """Wait for a job while displaying its progress.
 
         Exit with an error if it does not succeed.
         """
         from mailraft.v1 import job_pb2
 
-        now = job
+        latest = job
         try:
-            with steps(what) as shown:
-                async for now in self.operator.watch(job.id, deadline_s=timeout_s):
-                    at = now.progress
-                    shown.at(at.steps_done, at.steps_total, now.activity)
+            with show_steps(label) as display:
+                async for latest in self.operator.watch(job.id, deadline_s=timeout_s):
+                    progress = latest.progress
+                    display.update(progress.steps_done, progress.steps_total, latest.activity)
         except asyncio.CancelledError:
             typer.echo(
                 f"\njob {job.id} continues in the cluster: `mailraft job show {job.id}` "
@@ -182,35 +191,37 @@ class Session:
                 err=True,
             )
             raise
-        if now.state != job_pb2.JOB_STATE_SUCCEEDED:
-            how = job_pb2.JobState.Name(now.state).removeprefix("JOB_STATE_").lower()
-            why = now.error.message or now.activity
-            message = f"job {job.id} ({what}) ended as {how}" + (f": {why}" if why else "")
+        if latest.state != job_pb2.JOB_STATE_SUCCEEDED:
+            outcome = job_pb2.JobState.Name(latest.state).removeprefix("JOB_STATE_").lower()
+            reason = latest.error.message or latest.activity
+            message = f"job {job.id} ({label}) ended as {outcome}" + (
+                f": {reason}" if reason else ""
+            )
             hint = f"see: mailraft job show {job.id}"
-            fail(self.output, f"JOB_{how.upper()}", message, hint, ExitCode.FAILED)
-        return now
+            fail(self.output, f"JOB_{outcome.upper()}", message, hint, ExitCode.FAILED)
+        return latest
 
 
-Work = Callable[Concatenate[Session, P], Awaitable[None]]
+CommandFunction = Callable[Concatenate[CommandSession, P], Awaitable[None]]
 
 
-def _command(role: str, work: Work[P]) -> Callable[..., None]:
+def _build_command(role: str, function: CommandFunction[P]) -> Callable[..., None]:
     """Wrap an async function whose first parameter is a Session as a typer command.
 
     The command gains the common options --server, --certs, --insecure and --output.
     """
 
     def command(
-        *, server: str | None, certs: Path | None, insecure: bool, output: Output, **own: Any
+        *, server: str | None, certs: Path | None, insecure: bool, output: Output, **parameters: Any
     ) -> None:
         async def run() -> None:
-            session = Session(role, server, certs, insecure, output)
+            session = CommandSession(role, server, certs, insecure, output)
             try:
-                await cast("Any", work)(session, **own)
+                await cast("Any", function)(session, **parameters)
             finally:
                 await session.close()
 
-        with guarded(output):
+        with report_errors(output):
             asyncio.run(run())
 
     common = {
@@ -219,20 +230,24 @@ def _command(role: str, work: Work[P]) -> Callable[..., None]:
         "insecure": (InsecureOption, False),
         "output": (OutputOption, Output.TABLE),
     }
-    session, *own = inspect.signature(work).parameters.values()
-    kinds = get_type_hints(work, include_extras=True) | {
+    session, *parameters = inspect.signature(function).parameters.values()
+    annotations = get_type_hints(function, include_extras=True) | {
         name: kind for name, (kind, _) in common.items()
     }
-    del kinds[session.name]
+    del annotations[session.name]
     # Typer derives the command's options from these attributes.
-    command.__name__, command.__doc__, command.__annotations__ = work.__name__, work.__doc__, kinds
-    defaults = {each.name: each.default for each in own} | {
+    command.__name__, command.__doc__, command.__annotations__ = (
+        function.__name__,
+        function.__doc__,
+        annotations,
+    )
+    defaults = {each.name: each.default for each in parameters} | {
         name: default for name, (_, default) in common.items()
     }
     command.__signature__ = inspect.Signature(  # type: ignore[attr-defined]
         [
             inspect.Parameter(
-                name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=kinds[name]
+                name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=annotations[name]
             )
             for name, default in defaults.items()
         ]
@@ -240,11 +255,11 @@ def _command(role: str, work: Work[P]) -> Callable[..., None]:
     return command
 
 
-def admin_command(work: Work[P]) -> Callable[..., None]:
+def admin_command(function: CommandFunction[P]) -> Callable[..., None]:
     """Turn an async function into a CLI command that connects with the admin certificate."""
-    return _command("admin", work)
+    return _build_command("admin", function)
 
 
-def client_command(work: Work[P]) -> Callable[..., None]:
+def client_command(function: CommandFunction[P]) -> Callable[..., None]:
     """Turn an async function into a CLI command that connects with the client certificate."""
-    return _command("client", work)
+    return _build_command("client", function)

@@ -16,16 +16,16 @@ import grpc
 from mailraft.cluster.control.meta import settings, state
 from mailraft.cluster.control.metagroup import MetaGroup
 from mailraft.cluster.control.observed import (
-    Action,
-    Advance,
-    Begin,
-    Change,
-    Describe,
-    HandOver,
-    Observed,
-    Record,
-    RecordForced,
-    SetState,
+    AdvanceJobAction,
+    ChangeMembersAction,
+    ClusterObservation,
+    ControlAction,
+    DescribeNodeAction,
+    RecordForcedAction,
+    RecordShardAction,
+    SetNodeStateAction,
+    StartJobAction,
+    TransferLeaderAction,
 )
 from mailraft.cluster.control.plan import plan
 from mailraft.cluster.control.topology.maps import ClusterMaps
@@ -33,7 +33,7 @@ from mailraft.internal.v1 import control_pb2, control_pb2_grpc, meta_pb2
 from mailraft.node.common.interfaces import Peer, View
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors
-from mailraft.wire.channels import Channels
+from mailraft.wire.channels import ChannelCache
 from mailraft.wire.credentials import AnyCredentials
 
 log = logging.getLogger(__name__)
@@ -42,7 +42,7 @@ TICK_S = 0.5
 REPORT_DEADLINE_S = 1.0
 ACTION_DEADLINE_S = 3.0
 PROPOSE_DEADLINE_S = 5.0
-LOOK_DEADLINE_S = 6.0  # The remainder of a tick that executes actions, plus one full tick.
+OBSERVE_DEADLINE_S = 6.0  # The remainder of a tick that executes actions, plus one full tick.
 BALANCE_TICKS = 4  # The number of ticks between two checks of the leader balance.
 
 
@@ -64,48 +64,48 @@ class Controller:
         now_s: Callable[[], float],
     ) -> None:
         self._maps, self._meta, self._now_s = maps, meta, now_s
-        self._channels = Channels(credentials)
-        self.seen: Observed | None = None
-        self._looks = 0  # The number of observations that have been started.
-        self._looked = asyncio.Condition()
-        self._seen_in = 0  # The number of the observation that is current.
+        self._channels = ChannelCache(credentials)
+        self.observation: ClusterObservation | None = None
+        self._observations_started = 0  # The number of observations that have been started.
+        self._observed = asyncio.Condition()
+        self._observation_number = 0  # The number of the observation that is current.
         self._reports: dict[int, control_pb2.ReportResponse] = {}
-        self._heard_s: dict[int, float] = {}
+        self._last_report_s: dict[int, float] = {}
         self._term = 0
         self._ticks = 0
 
-    async def look(self, *, deadline_s: float) -> Observed | None:
+    async def observe(self, *, deadline_s: float) -> ClusterObservation | None:
         """Wait for an observation that started after this call, so that it includes all earlier
         changes.
 
         Returns None on timeout, which means that this node is not the leader or the meta group has
         no quorum.
         """
-        next_one = self._looks + 1
-        wait_s = min(deadline_s - self._now_s(), LOOK_DEADLINE_S)
+        required = self._observations_started + 1
+        wait_s = min(deadline_s - self._now_s(), OBSERVE_DEADLINE_S)
         try:
-            async with asyncio.timeout(wait_s), self._looked:
-                await self._looked.wait_for(lambda: self._seen_in >= next_one)
+            async with asyncio.timeout(wait_s), self._observed:
+                await self._observed.wait_for(lambda: self._observation_number >= required)
         except TimeoutError:
             return None
-        return self.seen
+        return self.observation
 
     def stub(self, node: int) -> Any:
         """Return a stub for a node's ControlService. Raises NodeNotFoundError."""
         peer = next((each for each in self._maps.peers() if each.node == node), None)
         if peer is None:
             raise errors.NodeNotFoundError(f"there is no node {node}")
-        return self._stub(peer)
+        return self._create_stub(peer)
 
-    def _stub(self, peer: Peer) -> Any:
-        return control_pb2_grpc.ControlServiceStub(self._channels.to(peer.address))
+    def _create_stub(self, peer: Peer) -> Any:
+        return control_pb2_grpc.ControlServiceStub(self._channels.get(peer.address))
 
     async def run(self) -> None:
         try:
             while True:
                 await asyncio.sleep(TICK_S)
-                if not self._meta.leads:
-                    self.seen = None
+                if not self._meta.is_leader:
+                    self.observation = None
                     self._reports.clear()
                     continue
                 try:
@@ -119,79 +119,85 @@ class Controller:
         if self._term != self._meta.term:
             # A new controller must not count the time before it started as node downtime.
             self._term, self._reports = self._meta.term, {}
-            self._heard_s.clear()
-        self._looks += 1
-        await self._ask_nodes()
+            self._last_report_s.clear()
+        self._observations_started += 1
+        await self._poll_nodes()
         # Read the meta state after polling the nodes, so that it is at least as new as their
         # reports.
         view = await self._meta.read(deadline_s=self._now_s() + PROPOSE_DEADLINE_S)
-        seen = self._look(view)
-        if seen is None:
+        observed = self._build_observation(view)
+        if observed is None:
             first = meta_pb2.BootstrapMeta(map=self._maps.current())
             await self._propose(meta_pb2.MetaCommand(bootstrap=first))
             log.info(
                 "bootstrapped the meta group from the cluster map of epoch %d", first.map.epoch
             )
             return
-        async with self._looked:
-            self.seen, self._seen_in = seen, self._looks
-            self._looked.notify_all()
+        async with self._observed:
+            self.observation, self._observation_number = observed, self._observations_started
+            self._observed.notify_all()
         self._ticks += 1
-        actions = plan(seen, balance=self._ticks % BALANCE_TICKS == 0)
-        await asyncio.gather(*(self._carry_out(action) for action in actions))
+        actions = plan(observed, balance=self._ticks % BALANCE_TICKS == 0)
+        await asyncio.gather(*(self._execute(action) for action in actions))
 
-    async def _ask_nodes(self) -> None:
+    async def _poll_nodes(self) -> None:
         peers = self._maps.peers()
-        await self._channels.keep(peer.address for peer in peers)
-        await asyncio.gather(*(self._ask(peer) for peer in peers))
+        await self._channels.retain(peer.address for peer in peers)
+        await asyncio.gather(*(self._poll_node(peer) for peer in peers))
 
-    async def _ask(self, peer: Peer) -> None:
-        self._heard_s.setdefault(peer.node, self._now_s())
+    async def _poll_node(self, peer: Peer) -> None:
+        self._last_report_s.setdefault(peer.node, self._now_s())
         request = control_pb2.ReportRequest(cluster_id=self._maps.cluster_id)
         try:
-            report = await self._stub(peer).Report(request, timeout=REPORT_DEADLINE_S)
+            report = await self._create_stub(peer).Report(request, timeout=REPORT_DEADLINE_S)
         except grpc.aio.AioRpcError as error:
             log.debug("no report from node %s: %s", peer.name, error.code().name)
             return
         if report.node_id == peer.node:
-            self._reports[peer.node], self._heard_s[peer.node] = report, self._now_s()
+            self._reports[peer.node], self._last_report_s[peer.node] = report, self._now_s()
 
-    def _look(self, view: View) -> Observed | None:
+    def _build_observation(self, view: View) -> ClusterObservation | None:
         """Combine the meta state with the nodes' reports. Returns None before the bootstrap."""
-        head, current = state.head(view), state.cluster_map(view)
+        head, current = state.read_head(view), state.build_cluster_map(view)
         if head is None or current is None:
             return None
         now_s = self._now_s()
-        return Observed(
+        return ClusterObservation(
             map=current,
-            settings=settings.in_force(head),
-            jobs=state.open_jobs(view),
+            settings=settings.get_current(head),
+            jobs=state.list_open_jobs(view),
             reports=dict(self._reports),
-            silent_s={node: now_s - heard_s for node, heard_s in self._heard_s.items()},
+            report_age_s={
+                node: now_s - last_report_s for node, last_report_s in self._last_report_s.items()
+            },
         )
 
-    async def _carry_out(self, action: Action) -> None:
+    async def _execute(self, action: ControlAction) -> None:
         try:
             match action:
-                case Change() | HandOver():
-                    await self._ask_leader(action)
+                case ChangeMembersAction() | TransferLeaderAction():
+                    await self._send_to_leader(action)
                 case _:
-                    await self._propose(command_of(action))
+                    await self._propose(build_command(action))
         except errors.MailraftError as error:
-            log.info("action failed and will be replanned: %s: %s", _named(action), error.message)
+            log.info(
+                "action failed and will be replanned: %s: %s",
+                _describe_action(action),
+                error.message,
+            )
         else:
-            log.info("action completed: %s", _named(action))
+            log.info("action completed: %s", _describe_action(action))
 
-    async def _ask_leader(self, action: Change | HandOver) -> None:
+    async def _send_to_leader(self, action: ChangeMembersAction | TransferLeaderAction) -> None:
         stub = self.stub(action.node)
         try:
             match action:
-                case Change(_, group, version, voters, learners):
+                case ChangeMembersAction(_, group, version, voters, learners):
                     change = control_pb2.ChangeMembersRequest(
                         group=group, expected_version=version, voters=voters, learners=learners
                     )
                     await stub.ChangeMembers(change, timeout=ACTION_DEADLINE_S)
-                case HandOver(_, group, to):
+                case TransferLeaderAction(_, group, to):
                     hand_over = control_pb2.HandOverRequest(group=group, replica_id=to)
                     await stub.HandOver(hand_over, timeout=ACTION_DEADLINE_S)
         except grpc.aio.AioRpcError as error:
@@ -201,44 +207,49 @@ class Controller:
         await self._meta.propose(command, deadline_s=self._now_s() + PROPOSE_DEADLINE_S)
 
 
-def command_of(
-    action: Record | RecordForced | Begin | Advance | SetState | Describe,
+def build_command(
+    action: RecordShardAction
+    | RecordForcedAction
+    | StartJobAction
+    | AdvanceJobAction
+    | SetNodeStateAction
+    | DescribeNodeAction,
 ) -> meta_pb2.MetaCommand:
     match action:
-        case RecordForced(shard):
+        case RecordForcedAction(shard):
             return meta_pb2.MetaCommand(record_forced=meta_pb2.RecordShard(shard=shard))
-        case Record(shard):
+        case RecordShardAction(shard):
             return meta_pb2.MetaCommand(record_shard=meta_pb2.RecordShard(shard=shard))
-        case Begin(spec, parent):
+        case StartJobAction(spec, parent):
             begin = meta_pb2.BeginJob(spec=spec, parent_job_id=parent)
             return meta_pb2.MetaCommand(begin_job=begin)
-        case Advance(job, seen):
-            advance = meta_pb2.AdvanceJob(job_id=job.id, expected_version=seen, job=job)
+        case AdvanceJobAction(job, expected_version):
+            advance = meta_pb2.AdvanceJob(job_id=job.id, expected_version=expected_version, job=job)
             return meta_pb2.MetaCommand(advance_job=advance)
-        case SetState(node, wanted):
-            set_state = meta_pb2.SetNodeState(node_id=node, state=wanted)
+        case SetNodeStateAction(node, new_state):
+            set_state = meta_pb2.SetNodeState(node_id=node, state=new_state)
             return meta_pb2.MetaCommand(set_node_state=set_state)
-        case Describe(node, version, address):
+        case DescribeNodeAction(node, version, address):
             describe = meta_pb2.DescribeNode(node_id=node, version=version, address=address)
             return meta_pb2.MetaCommand(describe_node=describe)
 
 
-def _named(action: Action) -> str:
+def _describe_action(action: ControlAction) -> str:
     match action:
-        case Record(shard) | RecordForced(shard):
+        case RecordShardAction(shard) | RecordForcedAction(shard):
             return f"record shard {shard.id} at version {shard.configuration_version}"
-        case Change(_, group, version, voters, learners):
+        case ChangeMembersAction(_, group, version, voters, learners):
             return (
                 f"change shard {group} from version {version} to voters {voters} and learners "
                 f"{learners}"
             )
-        case HandOver(node, group, to):
+        case TransferLeaderAction(node, group, to):
             return f"transfer the leadership of shard {group} from node {node} to replica {to:#x}"
-        case Begin(spec, _):
+        case StartJobAction(spec, _):
             return f"start job {' '.join(str(spec).split())}"
-        case Advance(job, _):
+        case AdvanceJobAction(job, _):
             return f"job {job.id}: {job.activity or job.state}"
-        case SetState(node, wanted):
-            return f"node {node} {cluster_pb2.NodeState.Name(wanted)}"
-        case Describe(node, version, address):
+        case SetNodeStateAction(node, new_state):
+            return f"node {node} {cluster_pb2.NodeState.Name(new_state)}"
+        case DescribeNodeAction(node, version, address):
             return f"node {node} runs {version} at {address}"

@@ -40,15 +40,15 @@ class MapFollower:
         credentials: AnyCredentials,
         *,
         now_s: Callable[[], float],
-        ended: Callable[[TooOldError | None], None],
+        on_exit: Callable[[TooOldError | None], None],
     ) -> None:
         self._maps, self._credentials = maps, credentials
-        self._now_s, self._ended = now_s, ended
+        self._now_s, self._on_exit = now_s, on_exit
 
     async def run(self, meta: MetaGroup) -> None:
-        async with asyncio.TaskGroup() as both:
-            both.create_task(self._own(meta))
-            both.create_task(self._others())
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._follow_local_replica(meta))
+            tasks.create_task(self._follow_peers())
 
     async def catch_up(self) -> None:
         """Install the newest map that any other node has.
@@ -59,35 +59,35 @@ class MapFollower:
         respond promptly are skipped.
         """
         others = [peer for peer in self._maps.peers() if peer.node != self._maps.node]
-        maps = await asyncio.gather(*(self._map_of(peer) for peer in others))
-        known = [each for each in maps if each is not None]
-        if known:
-            self._install(max(known, key=lambda each: each.epoch))
+        maps = await asyncio.gather(*(self._fetch_map(peer) for peer in others))
+        received = [each for each in maps if each is not None]
+        if received:
+            self._install(max(received, key=lambda each: each.epoch))
 
-    async def _map_of(self, peer: Peer) -> cluster_pb2.ClusterMap | None:
+    async def _fetch_map(self, peer: Peer) -> cluster_pb2.ClusterMap | None:
         request = cluster_pb2.GetClusterMapRequest(known_epoch=self._maps.epoch)
         async with open_channel(peer.address, self._credentials) as channel:
             stub = cluster_pb2_grpc.ClusterServiceStub(channel)
             try:
-                answer = await stub.GetClusterMap(request, timeout=CATCH_UP_S)
+                response = await stub.GetClusterMap(request, timeout=CATCH_UP_S)
             except grpc.aio.AioRpcError:
                 return None
-        found: cluster_pb2.ClusterMap = answer.map
-        return found
+        cluster_map: cluster_pb2.ClusterMap = response.map
+        return cluster_map
 
-    async def _own(self, meta: MetaGroup) -> None:
+    async def _follow_local_replica(self, meta: MetaGroup) -> None:
         while True:
-            view = meta.local()
-            head = state.head(view) if view is not None else None
+            view = meta.get_local_view()
+            head = state.read_head(view) if view is not None else None
             if view is not None and head is not None and head.epoch > self._maps.epoch:
-                newest = state.cluster_map(view)
+                newest = state.build_cluster_map(view)
                 assert newest is not None
                 self._install(newest)
             applied = await meta.wait_applied(deadline_s=self._now_s() + APPLIED_WAIT_S)
-            if not applied and meta.local() is None:
+            if not applied and meta.get_local_view() is None:
                 await asyncio.sleep(APPLIED_WAIT_S)
 
-    async def _others(self) -> None:
+    async def _follow_peers(self) -> None:
         """Watch another node's map.
 
         This runs even if the node has its own meta replica, because that replica may be partitioned
@@ -124,24 +124,24 @@ class MapFollower:
 
     def _install(self, cluster_map: cluster_pb2.ClusterMap) -> None:
         """Install a map without its leader hints, which are only momentary."""
-        bare = cluster_pb2.ClusterMap()
-        bare.CopyFrom(cluster_map)
-        for shard in bare.shards:
+        without_hints = cluster_pb2.ClusterMap()
+        without_hints.CopyFrom(cluster_map)
+        for shard in without_hints.shards:
             shard.ClearField("leader")
-        mine = next((each for each in bare.nodes if each.id == self._maps.node), None)
+        this_node = next((each for each in without_hints.nodes if each.id == self._maps.node), None)
         if (
-            bare.epoch > self._maps.epoch
-            and bare.cluster_id == self._maps.cluster_id
-            and mine is not None
-            and mine.state == cluster_pb2.NODE_STATE_REMOVED
+            without_hints.epoch > self._maps.epoch
+            and without_hints.cluster_id == self._maps.cluster_id
+            and this_node is not None
+            and this_node.state == cluster_pb2.NODE_STATE_REMOVED
         ):
             log.warning("node %d was removed from the cluster", self._maps.node)
-            self._ended(None)
+            self._on_exit(None)
             return
         try:
-            if self._maps.install(bare):
-                log.info("installed the cluster map of epoch %d", bare.epoch)
+            if self._maps.install(without_hints):
+                log.info("installed the cluster map of epoch %d", without_hints.epoch)
         except TooOldError as error:
-            self._ended(error)
+            self._on_exit(error)
         except MapFileError as error:
             log.error("rejected a cluster map from another node: %s", error)  # noqa: TRY400 - not a bug

@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import Coroutine, Mapping
 from typing import Any
 
-from mailraft.cluster.control.admin import Admin
+from mailraft.cluster.control.admin import AdminHandlers
 from mailraft.cluster.control.controller import Controller
-from mailraft.cluster.control.jobs import Jobs
+from mailraft.cluster.control.jobs import JobHandlers
 from mailraft.cluster.control.map_follower import MapFollower
 from mailraft.cluster.control.meta.machine import MetaStateMachine
 from mailraft.cluster.control.metagroup import MetaGroup
@@ -18,7 +18,7 @@ from mailraft.node.runtime.loop import now_s
 from mailraft.node.server import NodeOptions, NodeServer
 
 
-class Member:
+class ClusterMember:
     """A node as a compose.ManagedServer.
 
     If the node is removed from the cluster, `failed` completes without an exception.
@@ -37,7 +37,7 @@ class Member:
 
     async def start(self) -> str:
         maps, credentials = self._maps, self._options.credentials
-        follower = MapFollower(maps, credentials, now_s=now_s, ended=self._leave)
+        follower = MapFollower(maps, credentials, now_s=now_s, on_exit=self._exit)
         await follower.catch_up()
         if self.failed.done():  # The node was removed or is too old, so it must not serve.
             return self._options.listen_address
@@ -46,9 +46,11 @@ class Member:
         )
         meta = MetaGroup(maps, lambda: node.meta, stamp_ms=node.stamp_ms)
         controller = Controller(maps, meta, credentials, now_s=now_s)
-        jobs = Jobs(meta, controller, now_s=now_s)
-        address = await node.start([Admin(meta, controller, jobs).service(), jobs.service()])
-        self._tasks = [self._begin(follower.run(meta)), self._begin(controller.run())]
+        jobs = JobHandlers(meta, controller, now_s=now_s)
+        address = await node.start(
+            [AdminHandlers(meta, controller, jobs).service(), jobs.service()]
+        )
+        self._tasks = [self._start_task(follower.run(meta)), self._start_task(controller.run())]
         return address
 
     async def stop(self, grace_s: float) -> None:
@@ -58,12 +60,12 @@ class Member:
         if self._node is not None:
             await self._node.stop(grace_s)
 
-    def _begin(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    def _start_task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.create_task(work)
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._on_task_done)
         return task
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         """Fail the process if a background task raised an exception, so that a bug cannot go
         unnoticed.
         """
@@ -71,7 +73,7 @@ class Member:
         if error is not None and not self.failed.done():
             self.failed.set_exception(error)
 
-    def _leave(self, error: TooOldError | None) -> None:
+    def _exit(self, error: TooOldError | None) -> None:
         if self.failed.done():
             return
         if error is None:

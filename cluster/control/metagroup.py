@@ -10,7 +10,7 @@ from google.protobuf.message import Message
 from mailraft.cluster.control.meta import machine
 from mailraft.cluster.control.topology.maps import ClusterMaps
 from mailraft.internal.v1 import meta_pb2
-from mailraft.node.common.interfaces import META_GROUP, View, node_of
+from mailraft.node.common.interfaces import META_GROUP, View, get_node_number
 from mailraft.node.mailstore.transaction import Transaction
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services import convert
@@ -35,13 +35,13 @@ class MetaGroup:
         self._maps, self._meta, self._stamp_ms = maps, meta, stamp_ms
 
     @property
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         replica = self._meta()
         return replica is not None and not replica.stopped and replica.leadership.leading
 
-    def check_leads(self) -> None:
+    def check_leader(self) -> None:
         """Raise NotLeaderError, with a leader hint, unless this node leads the meta group."""
-        self._leader()
+        self._require_leader()
 
     @property
     def term(self) -> int:
@@ -55,11 +55,11 @@ class MetaGroup:
 
         Raises NotLeaderError, or the command's rejection.
         """
-        replica = self._leader()
+        replica = self._require_leader()
         self._check_level(command)
         command.time_ms = self._stamp_ms()
         committed = await replica.propose(command, deadline_s=deadline_s)
-        return _accepted(committed.reply)
+        return _unwrap_reply(committed.reply)
 
     async def preview(
         self, command: meta_pb2.MetaCommand, *, deadline_s: float
@@ -68,15 +68,15 @@ class MetaGroup:
         view = await self.read(deadline_s=deadline_s)
         self._check_level(command)
         command.time_ms = self._stamp_ms()
-        return _accepted(machine.run(Transaction(view), command))
+        return _unwrap_reply(machine.run(Transaction(view), command))
 
     async def read(self, *, deadline_s: float) -> View:
         """Return a linearizable view of the meta state. It is valid only until the next await."""
-        replica = self._leader()
+        replica = self._require_leader()
         point = await replica.read(common_pb2.CONSISTENCY_LINEARIZABLE, deadline_s=deadline_s)
         return point.view
 
-    def local(self) -> View | None:
+    def get_local_view(self) -> View | None:
         """Return the locally applied state, which may be stale, or None without a running
         replica.
         """
@@ -97,37 +97,37 @@ class MetaGroup:
         settings = (f"mailraft.v1.Settings.{each}" for each in command.change_settings.fields)
         feature_levels.check(command, self._maps.feature_level, settings)
 
-    def _leader(self) -> Replica:
+    def _require_leader(self) -> Replica:
         replica = self._meta()
         if replica is not None and not replica.stopped:
             if replica.leadership.leading:
                 return replica
-            raise replica.not_leader()
+            raise replica.not_leader_error()
         members = self._maps.current().meta.replicas
         if not members:
             raise errors.UnimplementedError(
                 "this cluster has no meta group, because its map is a static file"
             )
-        somebody = members[0].replica_id  # Any member can redirect to the leader.
+        member = members[0].replica_id  # Any member can redirect to the leader.
         raise errors.NotLeaderError(
             "this node has no replica of the meta group",
             detail=error_pb2.NotLeader(
-                shard=META_GROUP, leader_replica_id=somebody, leader_node_id=node_of(somebody)
+                shard=META_GROUP, leader_replica_id=member, leader_node_id=get_node_number(member)
             ),
         )
 
 
-def fingerprint(request: Message) -> bytes:
+def compute_fingerprint(request: Message) -> bytes:
     """Hash a request without its request_id and validate_only fields, to recognize retries."""
-    asked = type(request)()
-    asked.CopyFrom(request)
-    for name in {"request_id", "validate_only"} & set(asked.DESCRIPTOR.fields_by_name):
-        asked.ClearField(name)
-    return hashlib.sha256(asked.SerializeToString(deterministic=True)).digest()
+    canonical = type(request)()
+    canonical.CopyFrom(request)
+    for name in {"request_id", "validate_only"} & set(canonical.DESCRIPTOR.fields_by_name):
+        canonical.ClearField(name)
+    return hashlib.sha256(canonical.SerializeToString(deterministic=True)).digest()
 
 
-def _accepted(reply: object) -> meta_pb2.MetaReply:
+def _unwrap_reply(reply: object) -> meta_pb2.MetaReply:
     assert isinstance(reply, meta_pb2.MetaReply)
     if reply.HasField("refusal"):
-        raise convert.refusal(reply.refusal)
+        raise convert.to_api_error(reply.refusal)
     return reply

@@ -8,10 +8,16 @@ because of its configuration version.
 
 from __future__ import annotations
 
-from mailraft.cluster.control.observed import Action, Advance, Change, HandOver, Observed
-from mailraft.cluster.control.progress import advanced, cancelling, finished
+from mailraft.cluster.control.observed import (
+    AdvanceJobAction,
+    ChangeMembersAction,
+    ClusterObservation,
+    ControlAction,
+    TransferLeaderAction,
+)
+from mailraft.cluster.control.progress import record_cancelling, record_finished, record_progress
 from mailraft.internal.v1 import control_pb2, meta_pb2
-from mailraft.node.common.interfaces import GroupId, ReplicaId, node_of
+from mailraft.node.common.interfaces import GroupId, ReplicaId, get_node_number
 from mailraft.v1 import cluster_pb2, job_pb2
 
 # Equal to node.consensus.membership.PROMOTION_LAG_ENTRIES: a leader does not promote a learner that
@@ -20,81 +26,87 @@ CAUGHT_UP_ENTRIES = 64
 _STEPS = 4
 
 
-def next_step(seen: Observed, record: meta_pb2.MetaJobRecord) -> Action | None:
+def plan_next_step(
+    observed: ClusterObservation, record: meta_pb2.MetaJobRecord
+) -> ControlAction | None:
     """Return the next action for a move job, or None if the controller must wait."""
     group = record.job.spec.move.shard
-    leader = seen.leader(group)
+    leader = observed.find_leader(group)
     if leader is None:
-        return _progress(record, record.job.progress.steps_done, "waiting for a leader")
+        return _report_progress(record, record.job.progress.steps_done, "waiting for a leader")
     if not leader.configuration_committed:
         return None
     if record.job.state == job_pb2.JOB_STATE_CANCELLING and _can_cancel(record, leader):
         return _cancel(record, leader, record.job.activity)
-    step = _add(seen, record, leader) if record.new_replica_id else None
-    return step or _remove(seen, record, leader)
+    step = _add(observed, record, leader) if record.new_replica_id else None
+    return step or _remove(observed, record, leader)
 
 
 def _add(
-    seen: Observed, record: meta_pb2.MetaJobRecord, leader: control_pb2.ReplicaReport
-) -> Action | None:
+    observed: ClusterObservation, record: meta_pb2.MetaJobRecord, leader: control_pb2.ReplicaReport
+) -> ControlAction | None:
     """Return the next action toward making the new replica a voter.
 
     Returns None if it already is one, or if there is nothing to do or record.
     """
-    new, (voters, learners) = record.new_replica_id, _members(leader)
+    new, (voters, learners) = record.new_replica_id, _get_members(leader)
     if new in voters:
         return None
-    if _obsolete(seen, record):
+    if _is_obsolete(observed, record):
         return _cancel(record, leader, "the destination node no longer accepts replicas")
     if new not in learners:
-        if any(node_of(each) == node_of(new) for each in learners):
+        if any(get_node_number(each) == get_node_number(new) for each in learners):
             return None  # Another job left a learner there; plan.py removes it.
-        return change(leader, voters, learners | {new})
-    if _report_of(seen, leader.group, new).amnesic:
+        return build_change(leader, voters, learners | {new})
+    if _get_report(observed, leader.group, new).amnesic:
         # This is permanent: a learner that restarts after losing its disk cannot find out what it
         # had promised.
-        return cancelling(record.job, "the new replica lost its data and can never become a voter")
-    if not is_current(seen, leader, new):
-        return _progress(record, 1, "the new replica is catching up")
-    if not _have_majority(seen, leader, voters | {new}):
-        return _progress(record, 1, "waiting for a majority of the voters to catch up")
-    return change(leader, voters | {new}, learners - {new})
+        return record_cancelling(
+            record.job, "the new replica lost its data and can never become a voter"
+        )
+    if not is_caught_up(observed, leader, new):
+        return _report_progress(record, 1, "the new replica is catching up")
+    if not _have_majority(observed, leader, voters | {new}):
+        return _report_progress(record, 1, "waiting for a majority of the voters to catch up")
+    return build_change(leader, voters | {new}, learners - {new})
 
 
 def _remove(
-    seen: Observed, record: meta_pb2.MetaJobRecord, leader: control_pb2.ReplicaReport
-) -> Action | None:
+    observed: ClusterObservation, record: meta_pb2.MetaJobRecord, leader: control_pb2.ReplicaReport
+) -> ControlAction | None:
     """Return the next action toward removing the old replica, once the new one is a voter."""
-    old, (voters, learners) = record.old_replica_id, _members(leader)
+    old, (voters, learners) = record.old_replica_id, _get_members(leader)
     if record.new_replica_id and record.new_replica_id not in voters:
         return None
     if old in voters:
-        return _remove_voter(seen, record, leader, voters, learners)
+        return _remove_voter(observed, record, leader, voters, learners)
     if old in learners:
-        return change(leader, voters, learners - {old})
-    if _is_left_over(seen, record, leader):
-        return _progress(record, 3, "removing the old replica")
-    return _finished(record, job_pb2.JOB_STATE_SUCCEEDED, "")
+        return build_change(leader, voters, learners - {old})
+    if _is_left_over(observed, record, leader):
+        return _report_progress(record, 3, "removing the old replica")
+    return _finish(record, job_pb2.JOB_STATE_SUCCEEDED, "")
 
 
 def _remove_voter(
-    seen: Observed,
+    observed: ClusterObservation,
     record: meta_pb2.MetaJobRecord,
     leader: control_pb2.ReplicaReport,
     voters: set[ReplicaId],
     learners: set[ReplicaId],
-) -> Action | None:
+) -> ControlAction | None:
     old = record.old_replica_id
-    rest = voters - {old}
-    if not _have_majority(seen, leader, rest):
-        return _progress(record, 2, "waiting for a majority of the remaining voters to catch up")
-    if old == leader.replica_id:
-        heir = max(
-            (each for each in sorted(rest) if is_current(seen, leader, each)),
-            key=lambda each: _match(leader, each),
+    remaining = voters - {old}
+    if not _have_majority(observed, leader, remaining):
+        return _report_progress(
+            record, 2, "waiting for a majority of the remaining voters to catch up"
         )
-        return HandOver(node_of(old), leader.group, heir)
-    return change(leader, rest, learners)
+    if old == leader.replica_id:
+        transfer_target = max(
+            (each for each in sorted(remaining) if is_caught_up(observed, leader, each)),
+            key=lambda each: _get_match_index(leader, each),
+        )
+        return TransferLeaderAction(get_node_number(old), leader.group, transfer_target)
+    return build_change(leader, remaining, learners)
 
 
 def _can_cancel(record: meta_pb2.MetaJobRecord, leader: control_pb2.ReplicaReport) -> bool:
@@ -102,89 +114,101 @@ def _can_cancel(record: meta_pb2.MetaJobRecord, leader: control_pb2.ReplicaRepor
     return record.new_replica_id not in leader.configuration.voters or not record.new_replica_id
 
 
-def _cancel(record: meta_pb2.MetaJobRecord, leader: control_pb2.ReplicaReport, why: str) -> Action:
-    voters, learners = _members(leader)
+def _cancel(
+    record: meta_pb2.MetaJobRecord, leader: control_pb2.ReplicaReport, reason: str
+) -> ControlAction:
+    voters, learners = _get_members(leader)
     if record.new_replica_id in learners:
-        return change(leader, voters, learners - {record.new_replica_id})
-    return _finished(record, job_pb2.JOB_STATE_CANCELLED, why)
+        return build_change(leader, voters, learners - {record.new_replica_id})
+    return _finish(record, job_pb2.JOB_STATE_CANCELLED, reason)
 
 
-def _obsolete(seen: Observed, record: meta_pb2.MetaJobRecord) -> bool:
+def _is_obsolete(observed: ClusterObservation, record: meta_pb2.MetaJobRecord) -> bool:
     """Return whether the destination node is removed, inactive or dead, so that the move must be
     cancelled.
     """
-    target = seen.node(node_of(record.new_replica_id))
-    return target is None or target.state != cluster_pb2.NODE_STATE_ACTIVE or seen.dead(target.id)
+    target = observed.node(get_node_number(record.new_replica_id))
+    return (
+        target is None
+        or target.state != cluster_pb2.NODE_STATE_ACTIVE
+        or observed.is_dead(target.id)
+    )
 
 
 def _is_left_over(
-    seen: Observed, record: meta_pb2.MetaJobRecord, leader: control_pb2.ReplicaReport
+    observed: ClusterObservation, record: meta_pb2.MetaJobRecord, leader: control_pb2.ReplicaReport
 ) -> bool:
     """Return whether the map is outdated, or the old replica may still exist on a reachable
     node.
     """
-    known = seen.group(leader.group)
-    if known is None or known.configuration_version < leader.configuration.version:
+    mapped = observed.group(leader.group)
+    if mapped is None or mapped.configuration_version < leader.configuration.version:
         return True
     old = record.old_replica_id
-    if not old or seen.silent(node_of(old)):
+    if not old or observed.is_unreachable(get_node_number(old)):
         return False
-    if not seen.heard(node_of(old)):
+    if not observed.is_reachable(get_node_number(old)):
         return True
-    left = seen.replica(node_of(old), leader.group)
-    return left is not None and left.replica_id == old
+    report = observed.find_replica(get_node_number(old), leader.group)
+    return report is not None and report.replica_id == old
 
 
-def is_current(seen: Observed, leader: control_pb2.ReplicaReport, replica: ReplicaId) -> bool:
+def is_caught_up(
+    observed: ClusterObservation, leader: control_pb2.ReplicaReport, replica: ReplicaId
+) -> bool:
     """Return whether a replica is reachable, healthy and caught up with its leader.
 
     Even with a short log, it must have acknowledged an entry. Otherwise it might not exist yet, and
     promoting it while another voter is down would leave the group without the quorum that is needed
     to create it.
     """
-    report = _report_of(seen, leader.group, replica)
+    report = _get_report(observed, leader.group, replica)
     return (
-        seen.heard(node_of(replica))
+        observed.is_reachable(get_node_number(replica))
         and not (report.stopped or report.amnesic)
-        and _match(leader, replica) > 0
-        and _behind(leader, replica) <= CAUGHT_UP_ENTRIES
+        and _get_match_index(leader, replica) > 0
+        and _compute_lag(leader, replica) <= CAUGHT_UP_ENTRIES
     )
 
 
-def _report_of(seen: Observed, group: GroupId, replica: ReplicaId) -> control_pb2.ReplicaReport:
+def _get_report(
+    observed: ClusterObservation, group: GroupId, replica: ReplicaId
+) -> control_pb2.ReplicaReport:
     """Return a replica's latest report, or an empty report if there is none."""
-    report = seen.replica(node_of(replica), group)
+    report = observed.find_replica(get_node_number(replica), group)
     if report is None or report.replica_id != replica:
         return control_pb2.ReplicaReport()
     return report
 
 
 def _have_majority(
-    seen: Observed, leader: control_pb2.ReplicaReport, voters: set[ReplicaId]
+    observed: ClusterObservation, leader: control_pb2.ReplicaReport, voters: set[ReplicaId]
 ) -> bool:
     """Return whether these replicas would have an up-to-date majority if they were the voters."""
-    return sum(is_current(seen, leader, each) for each in voters) > len(voters) // 2
+    return sum(is_caught_up(observed, leader, each) for each in voters) > len(voters) // 2
 
 
-def _members(leader: control_pb2.ReplicaReport) -> tuple[set[ReplicaId], set[ReplicaId]]:
+def _get_members(leader: control_pb2.ReplicaReport) -> tuple[set[ReplicaId], set[ReplicaId]]:
     return set(leader.configuration.voters), set(leader.configuration.learners)
 
 
-def _match(leader: control_pb2.ReplicaReport, replica: ReplicaId) -> int:
+def _get_match_index(leader: control_pb2.ReplicaReport, replica: ReplicaId) -> int:
     if replica == leader.replica_id:
         return leader.last_index
-    return next((at.match_index for at in leader.progress if at.replica_id == replica), 0)
+    return next(
+        (progress.match_index for progress in leader.progress if progress.replica_id == replica), 0
+    )
 
 
-def _behind(leader: control_pb2.ReplicaReport, replica: ReplicaId) -> int:
-    return max(0, leader.last_index - _match(leader, replica))
+def _compute_lag(leader: control_pb2.ReplicaReport, replica: ReplicaId) -> int:
+    return max(0, leader.last_index - _get_match_index(leader, replica))
 
 
-def change(
+def build_change(
     leader: control_pb2.ReplicaReport, voters: set[ReplicaId], learners: set[ReplicaId]
-) -> Change:
-    return Change(
-        node_of(leader.replica_id),
+) -> ChangeMembersAction:
+    return ChangeMembersAction(
+        get_node_number(leader.replica_id),
         leader.group,
         leader.configuration.version,
         tuple(sorted(voters)),
@@ -192,11 +216,13 @@ def change(
     )
 
 
-def _progress(record: meta_pb2.MetaJobRecord, done: int, activity: str) -> Advance | None:
-    return advanced(record.job, done, _STEPS, activity)
+def _report_progress(
+    record: meta_pb2.MetaJobRecord, done: int, activity: str
+) -> AdvanceJobAction | None:
+    return record_progress(record.job, done, _STEPS, activity)
 
 
-def _finished(
+def _finish(
     record: meta_pb2.MetaJobRecord, state: job_pb2.JobState.ValueType, activity: str
-) -> Advance:
-    return finished(record.job, state, activity, total=_STEPS)
+) -> AdvanceJobAction:
+    return record_finished(record.job, state, activity, total=_STEPS)

@@ -8,51 +8,66 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
-from mailraft.cluster.control.observed import Action, Advance, Begin, Observed, SetState
-from mailraft.cluster.control.progress import advanced, finished
-from mailraft.cluster.control.topology.placement import Move, Placement, moves, target
-from mailraft.cluster.control.topology.zones import Node, PlacementError
+from mailraft.cluster.control.observed import (
+    AdvanceJobAction,
+    ClusterObservation,
+    ControlAction,
+    SetNodeStateAction,
+    StartJobAction,
+)
+from mailraft.cluster.control.progress import record_finished, record_progress
+from mailraft.cluster.control.topology.placement import (
+    Placement,
+    ReplicaMove,
+    compute_moves,
+    compute_target,
+)
+from mailraft.cluster.control.topology.zones import PlacementError, PlacementNode
 from mailraft.internal.v1 import meta_pb2
-from mailraft.node.common.interfaces import META_GROUP, GroupId, node_of
+from mailraft.node.common.interfaces import META_GROUP, GroupId, get_node_number
 from mailraft.v1 import cluster_pb2, job_pb2
 
 META_REPLICATION = 3
 _DRAINS = (cluster_pb2.NODE_STATE_DRAINING, cluster_pb2.NODE_STATE_DRAINED)
 
 
-def next_steps(seen: Observed, record: meta_pb2.MetaJobRecord, room: int) -> Iterator[Action]:
+def plan_next_steps(
+    observed: ClusterObservation, record: meta_pb2.MetaJobRecord, capacity: int
+) -> Iterator[ControlAction]:
     """Yield the next actions for a job other than a move, starting at most `capacity` moves."""
     job = record.job
     match job.spec.WhichOneof("spec"):
         case "drain":
-            yield from _drain(seen, job)
+            yield from _drain(observed, job)
         case "decommission":
-            yield from _decommission(seen, job, room)
+            yield from _decommission(observed, job, capacity)
         case "rebalance":
-            yield from _rebalance(seen, job, room)
+            yield from _rebalance(observed, job, capacity)
         case _:  # Moves are handled in moves.py.
             return
 
 
-def replacements(seen: Observed, room: int) -> Iterator[Begin]:
+def plan_replacements(observed: ClusterObservation, capacity: int) -> Iterator[StartJobAction]:
     """Yield the moves that replace the replicas of nodes that have been unreachable for too long.
 
     Such a node may return later, but then holds no replicas.
     """
-    there = [node for node in seen.map.nodes if node.state != cluster_pb2.NODE_STATE_REMOVED]
+    members = [node for node in observed.map.nodes if node.state != cluster_pb2.NODE_STATE_REMOVED]
     dead = {
         node.id
-        for node in there
-        if node.state == cluster_pb2.NODE_STATE_ACTIVE and seen.dead(node.id)
+        for node in members
+        if node.state == cluster_pb2.NODE_STATE_ACTIVE and observed.is_dead(node.id)
     }
-    if not dead or len(dead) > len(there) // 2:
+    if not dead or len(dead) > len(members) // 2:
         return  # If most nodes look dead, the problem is more likely this node's network.
-    if room > 0:
-        wanted = [each for each in wanted_moves(seen, without=dead) if each.remove in dead]
-        yield from _begin(seen, wanted, room, parent="")
+    if capacity > 0:
+        wanted = [each for each in plan_moves(observed, without=dead) if each.remove in dead]
+        yield from _start_moves(observed, wanted, capacity, parent="")
 
 
-def wanted_moves(seen: Observed, *, without: set[int] | None = None) -> list[Move]:
+def plan_moves(
+    observed: ClusterObservation, *, without: set[int] | None = None
+) -> list[ReplicaMove]:
     """Return the moves that the placement rules call for now, including the meta group as shard 0.
 
     Unreachable nodes keep their replicas but receive no new ones. No shard is left with too few
@@ -60,34 +75,34 @@ def wanted_moves(seen: Observed, *, without: set[int] | None = None) -> list[Mov
     allow no valid placement.
     """
     nodes = [
-        replace(Node.of(each), state=cluster_pb2.NODE_STATE_DRAINED)
-        if seen.silent(each.id) and each.state == cluster_pb2.NODE_STATE_ACTIVE
-        else Node.of(each)
-        for each in seen.map.nodes
+        replace(PlacementNode.from_proto(each), state=cluster_pb2.NODE_STATE_DRAINED)
+        if observed.is_unreachable(each.id) and each.state == cluster_pb2.NODE_STATE_ACTIVE
+        else PlacementNode.from_proto(each)
+        for each in observed.map.nodes
         if each.id not in (without or set())
     ]
-    taking = {node.id for node in nodes if node.takes}
-    shards: Placement = {shard.id: _voting(shard) for shard in seen.map.shards}
-    meta: Placement = {META_GROUP: _voting(seen.map.meta)}
-    hosts = len({node.host_key for node in nodes if node.holds})
-    found: list[Move] = []
+    accepting = {node.id for node in nodes if node.can_accept}
+    shards: Placement = {shard.id: _get_voter_nodes(shard) for shard in observed.map.shards}
+    meta: Placement = {META_GROUP: _get_voter_nodes(observed.map.meta)}
+    hosts = len({node.host_key for node in nodes if node.can_hold})
+    planned: list[ReplicaMove] = []
     for current, replication in (
         (meta, META_REPLICATION),
-        (shards, seen.settings.replicas_per_shard),
+        (shards, observed.settings.replicas_per_shard),
     ):
         try:
-            wanted = target(current, nodes, max(1, min(replication, hosts)))
+            wanted = compute_target(current, nodes, max(1, min(replication, hosts)))
         except PlacementError:
             continue
-        found.extend(
+        planned.extend(
             move
-            for move in moves(current, wanted, nodes)
-            if (move.add in taking if move.add else len(current[move.shard]) > replication)
+            for move in compute_moves(current, wanted, nodes)
+            if (move.add in accepting if move.add else len(current[move.shard]) > replication)
         )
-    return found
+    return planned
 
 
-def _voting(shard: cluster_pb2.Shard) -> tuple[int, ...]:
+def _get_voter_nodes(shard: cluster_pb2.Shard) -> tuple[int, ...]:
     """Return the nodes of a shard's voters.
 
     Learners are excluded, because their move may be cancelled.
@@ -97,7 +112,7 @@ def _voting(shard: cluster_pb2.Shard) -> tuple[int, ...]:
     )
 
 
-def spec_of(move: Move) -> job_pb2.JobSpec:
+def build_job_spec(move: ReplicaMove) -> job_pb2.JobSpec:
     """Build the job specification for a move."""
     return job_pb2.JobSpec(
         move=job_pb2.MoveSpec(
@@ -106,104 +121,118 @@ def spec_of(move: Move) -> job_pb2.JobSpec:
     )
 
 
-def _drain(seen: Observed, job: job_pb2.Job) -> Iterator[Action]:
+def _drain(observed: ClusterObservation, job: job_pb2.Job) -> Iterator[ControlAction]:
     """Track the progress of a drain job. plan.py transfers the leaderships while the node is
     draining or drained.
     """
-    node = seen.node(job.spec.drain.node_id)
+    node = observed.node(job.spec.drain.node_id)
     if node is None or node.state not in _DRAINS:
-        yield finished(job, job_pb2.JOB_STATE_CANCELLED)
+        yield record_finished(job, job_pb2.JOB_STATE_CANCELLED)
         return
     if job.state == job_pb2.JOB_STATE_CANCELLING:
-        yield SetState(node.id, cluster_pb2.NODE_STATE_ACTIVE)
+        yield SetNodeStateAction(node.id, cluster_pb2.NODE_STATE_ACTIVE)
         return
     if node.state == cluster_pb2.NODE_STATE_DRAINED:
-        yield finished(job, job_pb2.JOB_STATE_SUCCEEDED)
+        yield record_finished(job, job_pb2.JOB_STATE_SUCCEEDED)
         return
-    report = seen.reports.get(node.id)
+    report = observed.reports.get(node.id)
     led = {each.group for each in report.replicas if each.leading} if report is not None else set()
-    if seen.silent(node.id) or (report is not None and not led):
-        yield SetState(node.id, cluster_pb2.NODE_STATE_DRAINED)
+    if observed.is_unreachable(node.id) or (report is not None and not led):
+        yield SetNodeStateAction(node.id, cluster_pb2.NODE_STATE_DRAINED)
         return
     total = max(job.progress.steps_total, len(led))
-    stuck = not all(_may_be_led_elsewhere(seen, group) for group in led)
+    stuck = not all(_may_be_led_elsewhere(observed, group) for group in led)
     activity = "waiting for other nodes that can lead" if stuck else "transferring leaderships"
-    yield from _news(job, total - len(led), total, activity)
+    yield from _report_progress(job, total - len(led), total, activity)
 
 
-def _may_be_led_elsewhere(seen: Observed, number: GroupId) -> bool:
-    group = seen.group(number)
-    nodes = [seen.node(node) for node in (_voting(group) if group is not None else ())]
-    return any(node is not None and Node.of(node).takes for node in nodes)
+def _may_be_led_elsewhere(observed: ClusterObservation, number: GroupId) -> bool:
+    group = observed.group(number)
+    nodes = [observed.node(node) for node in (_get_voter_nodes(group) if group is not None else ())]
+    return any(node is not None and PlacementNode.from_proto(node).can_accept for node in nodes)
 
 
-def _decommission(seen: Observed, job: job_pb2.Job, room: int) -> Iterator[Action]:
-    node = seen.node(job.spec.decommission.node_id)
+def _decommission(
+    observed: ClusterObservation, job: job_pb2.Job, capacity: int
+) -> Iterator[ControlAction]:
+    node = observed.node(job.spec.decommission.node_id)
     if node is None or node.state == cluster_pb2.NODE_STATE_REMOVED:
-        yield finished(job, job_pb2.JOB_STATE_SUCCEEDED)
+        yield record_finished(job, job_pb2.JOB_STATE_SUCCEEDED)
         return
     if node.state != cluster_pb2.NODE_STATE_DECOMMISSIONING:
-        yield finished(job, job_pb2.JOB_STATE_CANCELLED)  # The node was reactivated.
+        yield record_finished(job, job_pb2.JOB_STATE_CANCELLED)  # The node was reactivated.
         return
     if job.state == job_pb2.JOB_STATE_CANCELLING:
-        yield SetState(node.id, cluster_pb2.NODE_STATE_ACTIVE)
+        yield SetNodeStateAction(node.id, cluster_pb2.NODE_STATE_ACTIVE)
         return
-    held = {
+    hosted = {
         group.id
-        for group in seen.groups
+        for group in observed.groups
         if any(replica.node_id == node.id for replica in group.replicas)
     }
-    coming = {
-        each.job.spec.move.shard for each in seen.moving if node_of(each.new_replica_id) == node.id
+    incoming = {
+        each.job.spec.move.shard
+        for each in observed.move_jobs
+        if get_node_number(each.new_replica_id) == node.id
     }
-    if not held | coming:
-        yield SetState(node.id, cluster_pb2.NODE_STATE_REMOVED)
+    if not hosted | incoming:
+        yield SetNodeStateAction(node.id, cluster_pb2.NODE_STATE_REMOVED)
         return
-    wanted = [each for each in wanted_moves(seen) if each.remove == node.id] if room > 0 else []
-    stuck = room > 0 and not wanted and not seen.moving
-    total = max(job.progress.steps_total, len(held))
+    wanted = (
+        [each for each in plan_moves(observed) if each.remove == node.id] if capacity > 0 else []
+    )
+    stuck = capacity > 0 and not wanted and not observed.move_jobs
+    total = max(job.progress.steps_total, len(hosted))
     activity = "waiting for nodes that can accept its replicas" if stuck else "moving replicas"
-    yield from _news(job, total - len(held), total, activity)
-    yield from _begin(seen, wanted, room, parent=job.id)
+    yield from _report_progress(job, total - len(hosted), total, activity)
+    yield from _start_moves(observed, wanted, capacity, parent=job.id)
 
 
-def _rebalance(seen: Observed, job: job_pb2.Job, room: int) -> Iterator[Action]:
+def _rebalance(
+    observed: ClusterObservation, job: job_pb2.Job, capacity: int
+) -> Iterator[ControlAction]:
     """Yield the next actions of a rebalance.
 
     The moves are recomputed each time, because nodes may join or leave while it runs.
     """
     if job.state == job_pb2.JOB_STATE_CANCELLING:
-        yield finished(job, job_pb2.JOB_STATE_CANCELLED)
+        yield record_finished(job, job_pb2.JOB_STATE_CANCELLED)
         return
-    mine = [each for each in seen.moving if each.job.parent_job_id == job.id]
+    children = [each for each in observed.move_jobs if each.job.parent_job_id == job.id]
     limit = job.spec.rebalance.concurrent_moves
     if limit:
-        room = min(room, limit - len(mine))
-    if mine and room <= 0:
+        capacity = min(capacity, limit - len(children))
+    if children and capacity <= 0:
         return
-    wanted = [] if job.spec.rebalance.leaders_only else wanted_moves(seen)
-    left = len({move.shard for move in wanted} | {each.job.spec.move.shard for each in mine})
-    if not left:
-        yield finished(job, job_pb2.JOB_STATE_SUCCEEDED)
+    wanted = [] if job.spec.rebalance.leaders_only else plan_moves(observed)
+    remaining = len(
+        {move.shard for move in wanted} | {each.job.spec.move.shard for each in children}
+    )
+    if not remaining:
+        yield record_finished(job, job_pb2.JOB_STATE_SUCCEEDED)
         return
-    total = max(job.progress.steps_total, left)
-    yield from _news(job, total - left, total, "moving replicas")
-    yield from _begin(seen, wanted, room, parent=job.id)
+    total = max(job.progress.steps_total, remaining)
+    yield from _report_progress(job, total - remaining, total, "moving replicas")
+    yield from _start_moves(observed, wanted, capacity, parent=job.id)
 
 
-def _news(job: job_pb2.Job, done: int, total: int, activity: str) -> Iterator[Advance]:
-    step = advanced(job, done, total, activity)
+def _report_progress(
+    job: job_pb2.Job, done: int, total: int, activity: str
+) -> Iterator[AdvanceJobAction]:
+    step = record_progress(job, done, total, activity)
     if step is not None:
         yield step
 
 
-def _begin(seen: Observed, wanted: list[Move], room: int, *, parent: str) -> Iterator[Begin]:
+def _start_moves(
+    observed: ClusterObservation, wanted: list[ReplicaMove], capacity: int, *, parent: str
+) -> Iterator[StartJobAction]:
     """Start up to `capacity` of the moves, with at most one running per shard."""
-    busy = {each.job.spec.move.shard for each in seen.moving}
+    busy = {each.job.spec.move.shard for each in observed.move_jobs}
     for move in wanted:
-        if room <= 0:
+        if capacity <= 0:
             return
         if move.shard not in busy:
             busy.add(move.shard)
-            room -= 1
-            yield Begin(spec_of(move), parent)
+            capacity -= 1
+            yield StartJobAction(build_job_spec(move), parent)

@@ -11,13 +11,13 @@ from mailraft.node.common.interfaces import GroupId, ReplicaId
 from mailraft.v1 import admin_pb2, cluster_pb2, job_pb2
 
 # Nodes report twice a second, so a node whose last report is this old counts as unreachable.
-HEARD_LATELY_S = 3.0
+UNREACHABLE_AFTER_S = 3.0
 # The median flush time above which a disk counts as slow: about 100 times that of a healthy disk.
 FLUSH_SLOW_MS = 250
 
 
 @dataclass(frozen=True)  # No slots, because cached_property needs a __dict__.
-class Observed:
+class ClusterObservation:
     """The controller's view of the cluster: the meta group's state and the nodes' reports.
 
     `reports` holds the latest report of each node that has ever responded. `report_age_s` holds the
@@ -28,7 +28,7 @@ class Observed:
     settings: admin_pb2.Settings
     jobs: Sequence[meta_pb2.MetaJobRecord]  # Unfinished jobs, oldest first.
     reports: Mapping[int, control_pb2.ReportResponse]
-    silent_s: Mapping[int, float]
+    report_age_s: Mapping[int, float]
 
     @cached_property
     def groups(self) -> list[cluster_pb2.Shard]:
@@ -36,7 +36,7 @@ class Observed:
         return [self.map.meta, *self.map.shards]
 
     @cached_property
-    def moving(self) -> list[meta_pb2.MetaJobRecord]:
+    def move_jobs(self) -> list[meta_pb2.MetaJobRecord]:
         """The unfinished jobs that move a replica."""
         return [each for each in self.jobs if each.job.spec.HasField("move")]
 
@@ -46,43 +46,43 @@ class Observed:
     def node(self, number: int) -> cluster_pb2.Node | None:
         return next((each for each in self.map.nodes if each.id == number), None)
 
-    def heard(self, number: int) -> bool:
+    def is_reachable(self, number: int) -> bool:
         """Return whether the node has reported recently."""
-        return number in self.reports and not self.silent(number)
+        return number in self.reports and not self.is_unreachable(number)
 
-    def silent(self, number: int) -> bool:
+    def is_unreachable(self, number: int) -> bool:
         """Return whether the node has failed to report for a while.
 
         Just after the controller starts, a node may be neither reachable nor unreachable.
         """
-        return self.silent_s.get(number, 0.0) >= HEARD_LATELY_S
+        return self.report_age_s.get(number, 0.0) >= UNREACHABLE_AFTER_S
 
-    def slow_disk(self, number: int) -> bool:
+    def has_slow_disk(self, number: int) -> bool:
         """Return whether the node's disk is so slow that it should not lead any shard."""
         report = self.reports.get(number)
         return report is not None and report.flush_ms > FLUSH_SLOW_MS
 
-    def dead(self, number: int) -> bool:
+    def is_dead(self, number: int) -> bool:
         """Return whether the node has been unreachable for so long that its replicas are
         replaced.
         """
         after_s = self.settings.replace_after_ms / 1000
-        return bool(after_s) and self.silent_s.get(number, 0.0) > after_s
+        return bool(after_s) and self.report_age_s.get(number, 0.0) > after_s
 
-    def leader(self, group: GroupId) -> control_pb2.ReplicaReport | None:
+    def find_leader(self, group: GroupId) -> control_pb2.ReplicaReport | None:
         """Return the report of a group's leader, or None if no reachable node reports leading
         it.
         """
         return self._leaders.get(group)
 
-    def settled(self, group: GroupId) -> control_pb2.ReplicaReport | None:
+    def find_stable_leader(self, group: GroupId) -> control_pb2.ReplicaReport | None:
         """Return the report of a group's leader, or None if it has none or is changing its
         membership.
         """
-        leader = self.leader(group)
+        leader = self.find_leader(group)
         return leader if leader is not None and leader.configuration_committed else None
 
-    def replica(self, node: int, group: GroupId) -> control_pb2.ReplicaReport | None:
+    def find_replica(self, node: int, group: GroupId) -> control_pb2.ReplicaReport | None:
         """Return a node's report about its replica of a group, if there is one."""
         return self._replicas.get((node, group))
 
@@ -100,27 +100,31 @@ class Observed:
 
     @cached_property
     def _leaders(self) -> dict[GroupId, control_pb2.ReplicaReport]:
-        found: dict[GroupId, control_pb2.ReplicaReport] = {}
+        leaders: dict[GroupId, control_pb2.ReplicaReport] = {}
         for number, report in self.reports.items():
-            for each in report.replicas if self.heard(number) else ():
-                known = found.get(each.group)
-                if each.leading and not each.stopped and (known is None or each.term > known.term):
-                    found[each.group] = each
-        return found
+            for each in report.replicas if self.is_reachable(number) else ():
+                current = leaders.get(each.group)
+                if (
+                    each.leading
+                    and not each.stopped
+                    and (current is None or each.term > current.term)
+                ):
+                    leaders[each.group] = each
+        return leaders
 
 
 # ---- actions ---------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
-class Record:
+class RecordShardAction:
     """The action of recording a group's current configuration in the cluster map."""
 
     shard: cluster_pb2.Shard
 
 
 @dataclass(frozen=True, slots=True)
-class RecordForced:
+class RecordForcedAction:
     """The action of recording the meta group's configuration after a forced recovery, when the map
     may have lost recent changes.
     """
@@ -129,7 +133,7 @@ class RecordForced:
 
 
 @dataclass(frozen=True, slots=True)
-class Change:
+class ChangeMembersAction:
     """The action of asking a group's leader to change its membership."""
 
     node: int
@@ -140,7 +144,7 @@ class Change:
 
 
 @dataclass(frozen=True, slots=True)
-class HandOver:
+class TransferLeaderAction:
     """The action of asking a group's leader to transfer its leadership to another replica."""
 
     node: int
@@ -149,13 +153,13 @@ class HandOver:
 
 
 @dataclass(frozen=True, slots=True)
-class Begin:
+class StartJobAction:
     spec: job_pb2.JobSpec
     parent: str = ""
 
 
 @dataclass(frozen=True, slots=True)
-class Advance:
+class AdvanceJobAction:
     """The action of recording a job's progress or outcome."""
 
     job: job_pb2.Job  # The new state of the job.
@@ -163,13 +167,13 @@ class Advance:
 
 
 @dataclass(frozen=True, slots=True)
-class SetState:
+class SetNodeStateAction:
     node: int
     state: cluster_pb2.NodeState.ValueType
 
 
 @dataclass(frozen=True, slots=True)
-class Describe:
+class DescribeNodeAction:
     """The action of recording a node's reported version and address in the cluster map."""
 
     node: int
@@ -177,15 +181,24 @@ class Describe:
     address: str
 
 
-Action = Record | RecordForced | Change | HandOver | Begin | Advance | SetState | Describe
+ControlAction = (
+    RecordShardAction
+    | RecordForcedAction
+    | ChangeMembersAction
+    | TransferLeaderAction
+    | StartJobAction
+    | AdvanceJobAction
+    | SetNodeStateAction
+    | DescribeNodeAction
+)
 
 
 @dataclass(slots=True)
-class Plan:
+class ActionPlan:
     """The actions of one planning round, in the order found. They are independent of each other."""
 
-    actions: list[Action] = field(default_factory=list)
+    actions: list[ControlAction] = field(default_factory=list)
 
-    def add(self, action: Action | None) -> None:
+    def add(self, action: ControlAction | None) -> None:
         if action is not None:
             self.actions.append(action)

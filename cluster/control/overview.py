@@ -6,57 +6,66 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from mailraft.cluster.control.node_jobs import META_REPLICATION
-from mailraft.cluster.control.observed import Observed
-from mailraft.cluster.control.topology.zones import Node
-from mailraft.cluster.control.upgrades import enabled
+from mailraft.cluster.control.observed import ClusterObservation
+from mailraft.cluster.control.topology.zones import PlacementNode
+from mailraft.cluster.control.upgrades import get_enabled_level
 from mailraft.internal.v1 import control_pb2
-from mailraft.node.common.interfaces import META_GROUP, node_of
+from mailraft.node.common.interfaces import META_GROUP, get_node_number
 from mailraft.node.engine.backend import DiskUsage
-from mailraft.node.engine.disk_space import nearly_full
+from mailraft.node.engine.disk_space import is_nearly_full
 from mailraft.v1 import admin_pb2, cluster_pb2
 
 # This warns long before a leader stops accepting writes because of clock skew (SKEW_MS_MAX).
 CLOCK_OFF_MS_MAX = 10_000
 # The event loop lag that raises an alarm: about 100 times that of a healthy node.
-LOOP_LATE_MS = 1_000
-SHARDS_NAMED_MAX = 5
+LOOP_LAG_ALARM_MS = 1_000
+LISTED_SHARDS_MAX = 5
 # Keyed by group and replica ID, because a node may still hold an earlier incarnation of a replica.
 Reports = Mapping[tuple[int, int], control_pb2.ReplicaReport]
 _LIVE = (cluster_pb2.REPLICA_STATE_LEADING, cluster_pb2.REPLICA_STATE_FOLLOWING)
 _WARNING, _CRITICAL = admin_pb2.ALARM_SEVERITY_WARNING, admin_pb2.ALARM_SEVERITY_CRITICAL
 
 
-def overview(seen: Observed) -> admin_pb2.GetClusterStatusResponse:
+def build_overview(observed: ClusterObservation) -> admin_pb2.GetClusterStatusResponse:
     """Return the status of all nodes and shards, and the active alarms."""
     replicas = {
         (each.group, each.replica_id): each
-        for report in seen.reports.values()
+        for report in observed.reports.values()
         for each in report.replicas
     }
-    hosts = len({node.host_key for node in map(Node.of, seen.map.nodes) if node.holds})
-    shards = [_shard(seen, group, replicas, hosts) for group in seen.groups]
+    hosts = len(
+        {
+            node.host_key
+            for node in map(PlacementNode.from_proto, observed.map.nodes)
+            if node.can_hold
+        }
+    )
+    shards = [_build_shard_status(observed, group, replicas, hosts) for group in observed.groups]
     # The per-node counts are about mail, so they exclude the meta group.
     mail = [each.shard for each in shards if each.shard.id != META_GROUP]
-    held = Counter(each.node_id for shard in mail for each in shard.replicas)
-    led = Counter(shard.leader.node_id for shard in mail)
+    replica_counts = Counter(each.node_id for shard in mail for each in shard.replicas)
+    leader_counts = Counter(shard.leader.node_id for shard in mail)
     return admin_pb2.GetClusterStatusResponse(
-        cluster_id=seen.map.cluster_id,
-        epoch=seen.map.epoch,
-        nodes=[_node(seen, each, held[each.id], led[each.id]) for each in seen.map.nodes],
+        cluster_id=observed.map.cluster_id,
+        epoch=observed.map.epoch,
+        nodes=[
+            _build_node_status(observed, each, replica_counts[each.id], leader_counts[each.id])
+            for each in observed.map.nodes
+        ],
         shards=shards,
-        alarms=sorted(_alarms(seen, shards), key=lambda each: -each.severity),
-        feature_level=enabled(seen),
+        alarms=sorted(_iter_alarms(observed, shards), key=lambda each: -each.severity),
+        feature_level=get_enabled_level(observed),
     )
 
 
-def _node(
-    seen: Observed, node: cluster_pb2.Node, replicas: int, leaders: int
+def _build_node_status(
+    observed: ClusterObservation, node: cluster_pb2.Node, replicas: int, leaders: int
 ) -> cluster_pb2.NodeStatus:
-    report = seen.reports.get(node.id, control_pb2.ReportResponse())
+    report = observed.reports.get(node.id, control_pb2.ReportResponse())
     return cluster_pb2.NodeStatus(
         node=node,
-        reachable=seen.heard(node.id),
-        heard_age_ms=int(seen.silent_s.get(node.id, 0.0) * 1000),
+        reachable=observed.is_reachable(node.id),
+        heard_age_ms=int(observed.report_age_s.get(node.id, 0.0) * 1000),
         replicas=replicas,
         leaders=leaders,
         disk_used_bytes=report.disk_used_bytes,
@@ -69,10 +78,10 @@ def _node(
     )
 
 
-def _shard(
-    seen: Observed, group: cluster_pb2.Shard, reports: Reports, hosts: int
+def _build_shard_status(
+    observed: ClusterObservation, group: cluster_pb2.Shard, reports: Reports, hosts: int
 ) -> cluster_pb2.ShardStatus:
-    leader = seen.leader(group.id)
+    leader = observed.find_leader(group.id)
     status = cluster_pb2.ShardStatus(shard=group)
     durable: dict[int, int] = {}
     if leader is not None:
@@ -80,7 +89,7 @@ def _shard(
         durable[leader.replica_id] = leader.last_index
         hint = cluster_pb2.LeaderHint(
             shard=group.id,
-            node_id=node_of(leader.replica_id),
+            node_id=get_node_number(leader.replica_id),
             replica_id=leader.replica_id,
             term=leader.term,
         )
@@ -89,13 +98,13 @@ def _shard(
     live = voters = 0
     for replica in group.replicas:
         report = reports.get((group.id, replica.replica_id))
-        state = _state(seen, replica, report)
+        state = _get_replica_state(observed, replica, report)
         status.replicas.add(
             replica_id=replica.replica_id,
             state=state,
             applied_index=report.applied_index if report is not None else 0,
             durable_index=durable.get(replica.replica_id, 0),
-            heard_age_ms=int(seen.silent_s.get(replica.node_id, 0.0) * 1000),
+            heard_age_ms=int(observed.report_age_s.get(replica.node_id, 0.0) * 1000),
         )
         # Each replica measures its own size, and a new one may not have yet.
         if report is not None:
@@ -104,15 +113,17 @@ def _shard(
             voters += 1
             live += state in _LIVE
     status.available = leader is not None and live > voters // 2
-    wanted = META_REPLICATION if group.id == META_GROUP else seen.settings.replicas_per_shard
+    wanted = META_REPLICATION if group.id == META_GROUP else observed.settings.replicas_per_shard
     status.under_replicated = live < max(1, min(wanted, hosts))  # A host holds at most one replica.
     return status
 
 
-def _state(
-    seen: Observed, replica: cluster_pb2.Replica, report: control_pb2.ReplicaReport | None
+def _get_replica_state(
+    observed: ClusterObservation,
+    replica: cluster_pb2.Replica,
+    report: control_pb2.ReplicaReport | None,
 ) -> cluster_pb2.ReplicaState.ValueType:
-    if not seen.heard(replica.node_id):
+    if not observed.is_reachable(replica.node_id):
         return cluster_pb2.REPLICA_STATE_UNREACHABLE
     if report is None:
         return cluster_pb2.REPLICA_STATE_UNSPECIFIED
@@ -128,14 +139,16 @@ def _state(
 # ---- alarms ----------------------------------------------------------------------------------
 
 
-def _alarms(seen: Observed, shards: Iterable[cluster_pb2.ShardStatus]) -> Iterator[admin_pb2.Alarm]:
-    yield from _about_shards(
+def _iter_alarms(
+    observed: ClusterObservation, shards: Iterable[cluster_pb2.ShardStatus]
+) -> Iterator[admin_pb2.Alarm]:
+    yield from _iter_shard_alarms(
         "no-leader",
         _CRITICAL,
         [each.shard.id for each in shards if not each.available],
         "have no leader with a quorum",
     )
-    yield from _about_shards(
+    yield from _iter_shard_alarms(
         "under-replicated",
         _WARNING,
         [each.shard.id for each in shards if each.under_replicated],
@@ -143,25 +156,25 @@ def _alarms(seen: Observed, shards: Iterable[cluster_pb2.ShardStatus]) -> Iterat
     )
     differing = {
         (each.group, replica)
-        for report in seen.reports.values()
+        for report in observed.reports.values()
         for each in report.replicas
         for replica in each.differing
     }
-    for node in seen.map.nodes:
+    for node in observed.map.nodes:
         if node.state != cluster_pb2.NODE_STATE_REMOVED:
-            yield from _about_node(seen, node, differing)
+            yield from _iter_node_alarms(observed, node, differing)
 
 
-def _about_shards(
-    kind: str, severity: admin_pb2.AlarmSeverity.ValueType, shards: list[int], what: str
+def _iter_shard_alarms(
+    kind: str, severity: admin_pb2.AlarmSeverity.ValueType, shards: list[int], problem: str
 ) -> Iterator[admin_pb2.Alarm]:
     if shards:
-        message = f"{len(shards)} shards {what}: {_named(shards)}"
+        message = f"{len(shards)} shards {problem}: {_format_shards(shards)}"
         yield admin_pb2.Alarm(id=kind, severity=severity, message=message, shards=shards)
 
 
-def _about_node(
-    seen: Observed, node: cluster_pb2.Node, differing: set[tuple[int, int]]
+def _iter_node_alarms(
+    observed: ClusterObservation, node: cluster_pb2.Node, differing: set[tuple[int, int]]
 ) -> Iterator[admin_pb2.Alarm]:
     def alarm(kind: str, message: str, shards: Iterable[int] = ()) -> admin_pb2.Alarm:
         return admin_pb2.Alarm(
@@ -172,27 +185,30 @@ def _about_node(
             shards=shards,
         )
 
-    if not seen.heard(node.id):
-        yield alarm("node-silent", f"has not responded for {seen.silent_s.get(node.id, 0.0):.0f} s")
+    if not observed.is_reachable(node.id):
+        yield alarm(
+            "node-silent", f"has not responded for {observed.report_age_s.get(node.id, 0.0):.0f} s"
+        )
         return
-    report = seen.reports.get(node.id)
+    report = observed.reports.get(node.id)
     if report is None:
         return
-    if report.feature_level < enabled(seen):
-        knows = f"{report.version}, which supports feature level {report.feature_level}"
+    if report.feature_level < get_enabled_level(observed):
+        version = f"{report.version}, which supports feature level {report.feature_level}"
         yield alarm(
-            "node-too-old", f"runs {knows}: at level {enabled(seen)} the other nodes reject it"
+            "node-too-old",
+            f"runs {version}: at level {get_enabled_level(observed)} the other nodes reject it",
         )
-    for kind, message, shards in _about_data(report, differing):
+    for kind, message, shards in _iter_data_alarms(report, differing):
         yield alarm(kind, message, shards)
     usage = DiskUsage(report.disk_total_bytes, report.disk_free_bytes)
     if report.disk_full:
         yield alarm("disk-full", "has a full disk: it rejects new mail and accepts only deletions")
-    elif nearly_full(usage):
+    elif is_nearly_full(usage):
         yield alarm("disk-nearly-full", f"has {usage.used_ratio:.0%} of its disk used")
-    if seen.slow_disk(node.id):
+    if observed.has_slow_disk(node.id):
         yield alarm("disk-slow", f"has a slow disk: a flush takes {report.flush_ms} ms")
-    if report.loop_lag_ms > LOOP_LATE_MS:
+    if report.loop_lag_ms > LOOP_LAG_ALARM_MS:
         yield alarm("node-slow", f"is slow: its event loop lags by up to {report.loop_lag_ms} ms")
     if abs(report.clock_ahead_ms) > CLOCK_OFF_MS_MAX:
         yield alarm(
@@ -200,38 +216,42 @@ def _about_node(
         )
 
 
-def _about_data(
+def _iter_data_alarms(
     report: control_pb2.ReportResponse, differing: set[tuple[int, int]]
 ) -> Iterator[tuple[str, str, list[int]]]:
     """Yield the (kind, message, shards) of each alarm about the data that a node stores."""
     if report.damage:
         yield "damaged", f"has damaged data of which there is no other copy: {report.damage}", []
     if report.repairing:
-        fetching = _groups(report, lambda each: each.fetching)
+        fetching = _filter_groups(report, lambda each: each.fetching)
         text = f"is fetching {len(fetching)} replicas again from its peers: {report.repairing}"
         yield "repairing", text, fetching
     if report.kept_copies:
         text = f"keeps {len(report.kept_copies)} copies from before a forced recovery"
         yield "copies-kept", f"{text}: run mailraft unsafe drop-copies once no mail is missing", []
-    stopped = _groups(report, lambda each: each.stopped)
+    stopped = _filter_groups(report, lambda each: each.stopped)
     if stopped:
-        yield "replica-stopped", f"has stopped its replicas of {_named(stopped)}", stopped
-    differs = _groups(
+        yield "replica-stopped", f"has stopped its replicas of {_format_shards(stopped)}", stopped
+    differs = _filter_groups(
         report, lambda each: (each.group, each.replica_id) in differing and not each.stopped
     )
     if differs:
-        yield "replica-differs", f"has diverged from its peers in {_named(differs)}", differs
+        yield (
+            "replica-differs",
+            f"has diverged from its peers in {_format_shards(differs)}",
+            differs,
+        )
 
 
-def _groups(
-    report: control_pb2.ReportResponse, which: Callable[[control_pb2.ReplicaReport], bool]
+def _filter_groups(
+    report: control_pb2.ReportResponse, predicate: Callable[[control_pb2.ReplicaReport], bool]
 ) -> list[int]:
-    return [each.group for each in report.replicas if which(each)]
+    return [each.group for each in report.replicas if predicate(each)]
 
 
-def _named(shards: list[int]) -> str:
+def _format_shards(shards: list[int]) -> str:
     """Format a list of shards for an alarm message, naming only the first few."""
-    first = shards[:SHARDS_NAMED_MAX]
-    named = " ".join("meta" if each == META_GROUP else f"s{each}" for each in first)
-    more = len(shards) - SHARDS_NAMED_MAX
-    return f"{named} and {more} more" if more > 0 else named
+    first = shards[:LISTED_SHARDS_MAX]
+    names = " ".join("meta" if each == META_GROUP else f"s{each}" for each in first)
+    more = len(shards) - LISTED_SHARDS_MAX
+    return f"{names} and {more} more" if more > 0 else names

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from mailraft.cluster.control.observed import Advance
+from mailraft.cluster.control.observed import AdvanceJobAction
 from mailraft.v1 import job_pb2
 
 
-def advanced(job: job_pb2.Job, done: int, total: int, activity: str) -> Advance | None:
+def record_progress(
+    job: job_pb2.Job, done: int, total: int, activity: str
+) -> AdvanceJobAction | None:
     """Return an action that marks a job as running at the given step, or None if that is
     recorded.
     """
-    at = job.progress
-    says = (at.steps_done, at.steps_total, job.activity)
-    if job.state != job_pb2.JOB_STATE_PENDING and says == (done, total, activity):
+    progress = job.progress
+    recorded = (progress.steps_done, progress.steps_total, job.activity)
+    if job.state != job_pb2.JOB_STATE_PENDING and recorded == (done, total, activity):
         return None
     changed = job_pb2.Job()
     changed.CopyFrom(job)
@@ -20,20 +22,20 @@ def advanced(job: job_pb2.Job, done: int, total: int, activity: str) -> Advance 
         changed.state = job_pb2.JOB_STATE_RUNNING
     changed.progress.steps_done, changed.progress.steps_total = done, total
     changed.activity = activity
-    return Advance(changed, job.version)
+    return AdvanceJobAction(changed, job.version)
 
 
-def cancelling(job: job_pb2.Job, why: str) -> Advance:
+def record_cancelling(job: job_pb2.Job, reason: str) -> AdvanceJobAction:
     """Return an action that marks a job as cancelling, so that its current step is wound down."""
     changed = job_pb2.Job()
     changed.CopyFrom(job)
-    changed.state, changed.activity = job_pb2.JOB_STATE_CANCELLING, why
-    return Advance(changed, job.version)
+    changed.state, changed.activity = job_pb2.JOB_STATE_CANCELLING, reason
+    return AdvanceJobAction(changed, job.version)
 
 
-def finished(
+def record_finished(
     job: job_pb2.Job, state: job_pb2.JobState.ValueType, activity: str = "", *, total: int = 0
-) -> Advance:
+) -> AdvanceJobAction:
     """Return an action that records a job's final state.
 
     `total` gives its number of steps in case it ends before it has reported any.
@@ -44,4 +46,4 @@ def finished(
     if state == job_pb2.JOB_STATE_SUCCEEDED:
         steps = total or changed.progress.steps_total
         changed.progress.steps_done = changed.progress.steps_total = steps
-    return Advance(changed, job.version)
+    return AdvanceJobAction(changed, job.version)

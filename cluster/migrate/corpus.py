@@ -17,13 +17,13 @@ from typing import IO
 import zstandard
 
 from mailraft.cluster.errors import CorpusError
-from mailraft.cluster.migrate.files import Dialect
+from mailraft.cluster.migrate.files import MboxDialect
 from mailraft.cluster.migrate.sources import mbox
 from mailraft.wire.limits import UPLOAD_MAX_BYTES
 
-PACKED_SUFFIX = ".tar.zst"
+ARCHIVE_SUFFIX = ".tar.zst"
 MESSAGE_SUFFIX = ".eml"
-LEADS_OUT = "is a symbolic link that points outside its directory"
+ESCAPES_DIRECTORY = "is a symbolic link that points outside its directory"
 # This limits the tar headers between two archive members, because they are held in memory.
 _HEADERS_MAX_BYTES = 1024 * 1024
 
@@ -36,7 +36,7 @@ class CorpusMessage:
     raw: bytes
 
 
-Reader = Callable[[Path, int], Iterator[CorpusMessage]]
+CorpusReader = Callable[[Path, int], Iterator[CorpusMessage]]
 
 
 class Corpus:
@@ -49,7 +49,7 @@ class Corpus:
 
     def __init__(self, path: Path, max_bytes: int = UPLOAD_MAX_BYTES) -> None:
         self.path, self._max_bytes = path, max_bytes
-        self.kind, self._read = _reader(path)
+        self.kind, self._read = _choose_reader(path)
 
     def __iter__(self) -> Iterator[CorpusMessage]:
         """Yield the messages. Raises CorpusError for a corrupt archive or an unreadable file."""
@@ -59,9 +59,9 @@ class Corpus:
             raise CorpusError(f"cannot read the corpus {self.path}: {error}") from error
 
 
-def leads_out(folder: Path, path: Path) -> bool:
+def escapes_directory(directory: Path, path: Path) -> bool:
     """Return whether a path resolves, through symbolic links, to a location outside a directory."""
-    return not path.resolve().is_relative_to(folder.resolve())
+    return not path.resolve().is_relative_to(directory.resolve())
 
 
 def default_path() -> Path:
@@ -69,43 +69,43 @@ def default_path() -> Path:
     return Path(__file__).resolve().parents[2] / "tests" / "data"
 
 
-def _reader(path: Path) -> tuple[str, Reader]:
+def _choose_reader(path: Path) -> tuple[str, CorpusReader]:
     if not path.exists():
         raise CorpusError(f"there is no corpus at {path}", "specify a directory or an mbox file")
     if path.is_file():
-        if path.name.endswith(PACKED_SUFFIX):
+        if path.name.endswith(ARCHIVE_SUFFIX):
             return "compressed corpus", _read_archive
         with path.open("rb") as file:
             if mbox.is_mbox(file.read(mbox.CONTEXT_BYTES)):
                 return "mbox file", _read_mbox
-        raise CorpusError(f"{path} is neither a {PACKED_SUFFIX} archive nor an mbox file")
-    if any(path.glob(f"*{PACKED_SUFFIX}")):
-        return "compressed corpus", _read_packed
+        raise CorpusError(f"{path} is neither a {ARCHIVE_SUFFIX} archive nor an mbox file")
+    if any(path.glob(f"*{ARCHIVE_SUFFIX}")):
+        return "compressed corpus", _read_archives
     if (path / "cur").is_dir() and (path / "new").is_dir():
         return "Maildir", _read_maildir
     if next(path.rglob(f"*{MESSAGE_SUFFIX}"), None) is not None:
         return "directory of .eml files", _read_tree
     raise CorpusError(
         f"there is no mail in {path}",
-        f"expected *{PACKED_SUFFIX}, *{MESSAGE_SUFFIX} at any depth, a Maildir or an mbox file",
+        f"expected *{ARCHIVE_SUFFIX}, *{MESSAGE_SUFFIX} at any depth, a Maildir or an mbox file",
     )
 
 
-def _read_packed(folder: Path, max_bytes: int) -> Iterator[CorpusMessage]:
-    for path in sorted(folder.glob(f"*{PACKED_SUFFIX}")):
-        _check_link(folder, path)
+def _read_archives(directory: Path, max_bytes: int) -> Iterator[CorpusMessage]:
+    for path in sorted(directory.glob(f"*{ARCHIVE_SUFFIX}")):
+        _check_link(directory, path)
         yield from _read_archive(path, max_bytes)
 
 
-def _check_link(folder: Path, path: Path) -> None:
-    if leads_out(folder, path):
+def _check_link(directory: Path, path: Path) -> None:
+    if escapes_directory(directory, path):
         raise CorpusError(
-            f"{path} {LEADS_OUT}",
+            f"{path} {ESCAPES_DIRECTORY}",
             "copy the file into the directory, or specify the directory that contains it",
         )
 
 
-class _Unpacked(io.RawIOBase):
+class _LimitedTarStream(io.RawIOBase):
     """A decompressed tar stream that limits the size of the headers between two members.
 
     Reading raises CorpusError if the limit is exceeded.
@@ -114,16 +114,16 @@ class _Unpacked(io.RawIOBase):
     def __init__(self, stream: IO[bytes], path: Path) -> None:
         super().__init__()
         self._stream, self._path = stream, path
-        self._left_bytes = _HEADERS_MAX_BYTES
+        self._remaining_bytes = _HEADERS_MAX_BYTES
 
     def expect(self, member: tarfile.TarInfo) -> None:
         """Allow reading the content of this archive member and the headers of the next one."""
-        self._left_bytes = member.size + _HEADERS_MAX_BYTES
+        self._remaining_bytes = member.size + _HEADERS_MAX_BYTES
 
     def read(self, size: int = -1, /) -> bytes:
         data = self._stream.read(size)
-        self._left_bytes -= len(data)
-        if self._left_bytes < 0:
+        self._remaining_bytes -= len(data)
+        if self._remaining_bytes < 0:
             raise CorpusError(f"{self._path} is corrupt: a tar header in it is larger than 1 MiB")
         return data
 
@@ -135,38 +135,38 @@ def _read_archive(path: Path, max_bytes: int) -> Iterator[CorpusMessage]:
     """
     with (
         zstandard.open(path, "rb") as stream,
-        tarfile.open(fileobj=(unpacked := _Unpacked(stream, path)), mode="r|") as archive,
+        tarfile.open(fileobj=(tar_stream := _LimitedTarStream(stream, path)), mode="r|") as archive,
     ):
         for member in archive:
-            unpacked.expect(member)
+            tar_stream.expect(member)
             if member.isfile() and member.name.endswith(MESSAGE_SUFFIX):
                 content = archive.extractfile(member)
                 assert content is not None  # Only a member that is not a file has no content.
                 yield CorpusMessage(member.name, content.read(max_bytes + 1))
 
 
-def _read_tree(folder: Path, _max_bytes: int) -> Iterator[CorpusMessage]:
-    yield from _read_files(folder, folder.rglob(f"*{MESSAGE_SUFFIX}"))
+def _read_tree(directory: Path, _max_bytes: int) -> Iterator[CorpusMessage]:
+    yield from _read_files(directory, directory.rglob(f"*{MESSAGE_SUFFIX}"))
 
 
-def _read_maildir(folder: Path, _max_bytes: int) -> Iterator[CorpusMessage]:
+def _read_maildir(directory: Path, _max_bytes: int) -> Iterator[CorpusMessage]:
     """Yield the messages in new and cur of a Maildir and of its Maildir++ subfolders."""
     yield from _read_files(
-        folder, (path for state in ("new", "cur") for path in folder.rglob(f"{state}/*"))
+        directory, (path for state in ("new", "cur") for path in directory.rglob(f"{state}/*"))
     )
 
 
-def _read_files(folder: Path, paths: Iterator[Path]) -> Iterator[CorpusMessage]:
+def _read_files(directory: Path, paths: Iterator[Path]) -> Iterator[CorpusMessage]:
     for path in sorted(paths):
         if path.is_file():
-            _check_link(folder, path)
-            yield CorpusMessage(path.relative_to(folder).as_posix(), path.read_bytes())
+            _check_link(directory, path)
+            yield CorpusMessage(path.relative_to(directory).as_posix(), path.read_bytes())
 
 
 def _read_mbox(path: Path, _max_bytes: int) -> Iterator[CorpusMessage]:
     """Yield the messages of an mbox file without their "From " line and trailing empty line."""
     with path.open("rb") as file:
         # The dialect mboxcl2 quotes nothing, so the reader leaves ">From " lines unchanged.
-        messages = mbox.read(file, path.stat().st_size, Dialect.MBOXCL2)
+        messages = mbox.read(file, path.stat().st_size, MboxDialect.MBOXCL2)
         for number, message in enumerate(messages, start=1):
             yield CorpusMessage(f"{path.name}#{number}", message.raw)

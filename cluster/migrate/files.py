@@ -38,7 +38,7 @@ _TO_QUOTE = re.compile(rb"^(?=>*From )", re.MULTILINE)
 _QUOTED = re.compile(rb"^>(?=>*From )", re.MULTILINE)
 # See https://cr.yp.to/proto/maildir.html. The letter T stands for the Deleted flag.
 _FLAGS = {"D": "$draft", "F": "$flagged", "P": "$forwarded", "R": "$answered", "S": "$seen"}
-INFO = ":2,"
+MAILDIR_INFO = ":2,"
 # Each keyword maps to its X-Status letter and its X-Mozilla-Status bit in an mbox file.
 _STATUS = {
     "$answered": ("A", 0x0002),
@@ -56,10 +56,10 @@ _MAILDIR_UNSAFE = re.compile(r"[./\\]|^~")
 _HIDDEN_FROM_THUNDERBIRD = re.compile(
     r"^\.|\.(?:|msf|sbd|snm|toc|dat|html|json|rdf|mozmsgs|emlx?|tar\.zst)$", re.IGNORECASE
 )
-_CUT_ESCAPE = re.compile(r"(%.?|&[^-]*|\\.?)$")
+_PARTIAL_ESCAPE = re.compile(r"(%.?|&[^-]*|\\.?)$")
 
 
-class Dialect(enum.StrEnum):
+class MboxDialect(enum.StrEnum):
     """An mbox variant. Variants differ in how they protect body lines that start with "From "."""
 
     MBOXO = "mboxo"  # Prefixes ">" to such lines.
@@ -68,7 +68,7 @@ class Dialect(enum.StrEnum):
     MBOXCL2 = "mboxcl2"  # Uses only a Content-Length field.
 
 
-class Format(enum.StrEnum):
+class ExportFormat(enum.StrEnum):
     """A file format in which mail can be exported."""
 
     MBOX = "mbox"
@@ -78,7 +78,7 @@ class Format(enum.StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class IndexEntry:
     """One line of an export index, with the metadata of a message or a mailbox.
 
     `file` is relative to the directory of the index. In an mbox file, `number` is the position of
@@ -112,15 +112,15 @@ class Entry:
         )
 
     @classmethod
-    def from_line(cls, line: str) -> Entry:
+    def from_line(cls, line: str) -> IndexEntry:
         """Parse a line of an export index, ignoring fields that a later version has added.
 
         Raises ValueError or TypeError if the line is malformed.
         """
-        read = json.loads(line)
-        if not isinstance(read, dict):
+        parsed = json.loads(line)
+        if not isinstance(parsed, dict):
             raise TypeError("the line is not a JSON object")
-        values = {name: value for name, value in read.items() if name in _FIELDS}
+        values = {name: value for name, value in parsed.items() if name in _FIELDS}
         for name in ("mailbox", "keywords"):
             values[name] = tuple(map(str, values.get(name, ())))
         for name in ("file", "sha256", "message_id", "mailbox_id", "account"):
@@ -134,25 +134,25 @@ class Entry:
         return cls(**values)
 
 
-_FIELDS = {each.name: each for each in dataclasses.fields(Entry)}
+_FIELDS = {each.name: each for each in dataclasses.fields(IndexEntry)}
 
 
 # ---- mbox ----------------------------------------------------------------------------------------
 
 
-def mbox_message(raw: bytes, internal_time_ms: int, flags: bytes = b"") -> bytes:
+def format_mbox_message(raw: bytes, internal_time_ms: int, flags: bytes = b"") -> bytes:
     """Format a message for an mbox file, with its "From " line and mboxrd quoting.
 
     `flags` holds header lines from `format_mbox_flags`, which are inserted before the message.
     """
-    when = time.asctime(time.gmtime(max(0, internal_time_ms) // 1000))
-    separator = b"From %b %b\n" % (SEPARATOR_SENDER.encode(), when.encode())
+    timestamp = time.asctime(time.gmtime(max(0, internal_time_ms) // 1000))
+    separator = b"From %b %b\n" % (SEPARATOR_SENDER.encode(), timestamp.encode())
     if b"\r\n" in raw[: raw.find(b"\n") + 1]:
         flags = flags.replace(b"\n", b"\r\n")
-    return separator + flags + quoted(raw) + b"\n"
+    return separator + flags + quote_from_lines(raw) + b"\n"
 
 
-def mbox_flags(keywords: tuple[str, ...], deleted: bool) -> bytes:
+def format_mbox_flags(keywords: tuple[str, ...], deleted: bool) -> bytes:
     """Return the header lines from which mutt, Dovecot and Thunderbird read flags in an mbox.
 
     The result is empty if the message has no flags. The Deleted flag is not set for Thunderbird,
@@ -163,7 +163,7 @@ def mbox_flags(keywords: tuple[str, ...], deleted: bool) -> bytes:
     others = " ".join(each for each in keywords if each not in _STATUS)
     letters = "".join(_STATUS[each][0] for each in keywords if each in _STATUS)
     mozilla = sum(_STATUS[each][1] for each in keywords if each in _STATUS)
-    found = {
+    header_values = {
         "Status": "RO" if "$seen" in keywords else "O",
         "X-Status": letters + "D" * deleted,
         "X-Keywords": others,
@@ -171,45 +171,49 @@ def mbox_flags(keywords: tuple[str, ...], deleted: bool) -> bytes:
         "X-Mozilla-Status2": f"{0:08x}",
         "X-Mozilla-Keys": others,
     }
-    return "".join(f"{name}: {value}\n" for name, value in found.items() if value).encode()
+    return "".join(f"{name}: {value}\n" for name, value in header_values.items() if value).encode()
 
 
-def without_old_flags(raw: bytes, keywords: tuple[str, ...], deleted: bool) -> bytes:
+def mask_stale_flags(raw: bytes, keywords: tuple[str, ...], deleted: bool) -> bytes:
     """Rename the flag header fields of a message if they contradict its current flags.
 
     A message that was imported from an mbox file still contains the flags that it had there.
     """
-    fields = header.fields(raw)
+    fields = header.read_fields(raw)
     fields.pop(b"x-gmail-labels", None)  # No mail client reads this field.
-    told = marks.read(fields)
-    stale = {each.lower() for each in told.keywords}.difference(keywords)
-    return marks.masked(raw) if stale or told.left_out or told.deleted > deleted else raw
+    embedded = marks.read_flags(fields)
+    stale = {each.lower() for each in embedded.keywords}.difference(keywords)
+    return (
+        marks.mask_flag_fields(raw)
+        if stale or embedded.left_out or embedded.deleted > deleted
+        else raw
+    )
 
 
-def as_delivered(found: bytes, entry: Entry) -> bytes | None:
+def restore_original(exported: bytes, entry: IndexEntry) -> bytes | None:
     """Undo the changes that an mbox export made to a message, and return the original bytes.
 
     Return None if the result does not match the SHA-256 in the index entry.
     """
-    for each in (found, marks.unmasked(found)):
+    for each in (exported, marks.unmask_flag_fields(exported)):
         raw = each[max(0, len(each) - entry.size_bytes) :]
         if hashlib.sha256(raw).hexdigest() == entry.sha256:
             return raw
     return None
 
 
-def quoted(raw: bytes) -> bytes:
+def quote_from_lines(raw: bytes) -> bytes:
     return _TO_QUOTE.sub(b">", raw)
 
 
-def unquoted(raw: bytes) -> bytes:
+def unquote_from_lines(raw: bytes) -> bytes:
     return _QUOTED.sub(b"", raw) if b">From " in raw else raw
 
 
 # ---- Maildir -------------------------------------------------------------------------------------
 
 
-def maildir_name(
+def format_maildir_name(
     unique: str,
     internal_time_ms: int,
     keywords: tuple[str, ...],
@@ -223,51 +227,55 @@ def maildir_name(
     flags = "".join(flag for flag, keyword in _FLAGS.items() if keyword in keywords)
     if deleted:
         flags += "T"
-    flags += "".join(chr(ord("a") + at) for at, each in enumerate(letters) if each in keywords)
-    return f"{max(0, internal_time_ms) // 1000}.{unique}.mailraft{INFO}{flags}"
+    flags += "".join(
+        chr(ord("a") + index) for index, each in enumerate(letters) if each in keywords
+    )
+    return f"{max(0, internal_time_ms) // 1000}.{unique}.mailraft{MAILDIR_INFO}{flags}"
 
 
-def maildir_folder(mailbox: tuple[str, ...]) -> str:
+def format_maildir_directory(mailbox: tuple[str, ...]) -> str:
     """Return the Maildir++ directory name of a mailbox. INBOX is the top-level directory, "."."""
     if mailbox == (INBOX,):
         return "."
     parts = (_MAILDIR_UNSAFE.sub(lambda it: f"\\{ord(it[0]):02x}", each) for each in mailbox)
-    return _fitting("." + ".".join(folders.encoded(part) for part in parts), mailbox)
+    return _shorten_name("." + ".".join(folders.encoded(part) for part in parts), mailbox)
 
 
-def file_name(mailbox: tuple[str, ...]) -> str:
+def format_file_name(mailbox: tuple[str, ...]) -> str:
     """Return a readable file name for a mailbox path, with its components joined by dots."""
     parts = (_UNSAFE.sub(lambda it: f"%{ord(it[0]):02X}", each) for each in mailbox)
-    return _fitting(".".join(parts), mailbox)
+    return _shorten_name(".".join(parts), mailbox)
 
 
-def thunderbird_name(name: str) -> str:
+def format_thunderbird_name(name: str) -> str:
     """Return the file name of a mailbox in Thunderbird's layout.
 
     Thunderbird displays the file name, so dots are only escaped if they would make it ignore the
     file.
     """
-    safe = file_name((name,))
+    safe = format_file_name((name,))
     return safe if _HIDDEN_FROM_THUNDERBIRD.search(name) else safe.replace("%2E", ".")
 
 
-def account_folder(account: str) -> str:
+def format_account_directory(account: str) -> str:
     """Return the directory name of an account in an export of several accounts.
 
     Dots are kept, because most account names are email addresses.
     """
     return (
-        file_name((account,)).replace("%2E", ".") if account.strip(".") else file_name((account,))
+        format_file_name((account,)).replace("%2E", ".")
+        if account.strip(".")
+        else format_file_name((account,))
     )
 
 
-def _fitting(name: str, mailbox: tuple[str, ...]) -> str:
+def _shorten_name(name: str, mailbox: tuple[str, ...]) -> str:
     """Return a file name unchanged, or truncated with a hash of the mailbox if it is too long."""
     if len(name.encode()) <= NAME_MAX_CHARS:
         return name
     digest = hashlib.sha256(repr(mailbox).encode()).hexdigest()[:16]
     start = name.encode()[: NAME_MAX_CHARS - 20].decode(errors="ignore")
-    return f"{_CUT_ESCAPE.sub('', start)}_{digest}"
+    return f"{_PARTIAL_ESCAPE.sub('', start)}_{digest}"
 
 
 def write_file(path: Path, raw: bytes, temporary: Path, time_ms: int | None = None) -> None:
@@ -275,8 +283,8 @@ def write_file(path: Path, raw: bytes, temporary: Path, time_ms: int | None = No
 
     `time_ms` becomes the modification time, which Dovecot and others use as the received date.
     """
-    private.make_folder(temporary.parent)
-    private.make_folder(path.parent)
+    private.make_directory(temporary.parent)
+    private.make_directory(path.parent)
     with open(temporary, "wb", opener=private.opener) as file:
         file.write(raw)
     if time_ms is not None:
@@ -294,28 +302,30 @@ def set_time(path: Path, time_ms: int) -> None:
 # ---- The index -----------------------------------------------------------------------------------
 
 
-def entries_of(path: Path, problems: list[str]) -> Iterator[Entry]:
+def read_entries(path: Path, problems: list[str]) -> Iterator[IndexEntry]:
     """Yield the entries of an index file if it exists, and report invalid lines in `problems`."""
     if path.is_file():
         with path.open(encoding="utf-8", errors="replace") as file:
             for number, line in enumerate(file, start=1):
                 try:
-                    yield Entry.from_line(line)
+                    yield IndexEntry.from_line(line)
                 except (ValueError, TypeError) as error:
                     problems.append(f"{path.name}:{number}: {error}")
 
 
 @dataclass(slots=True)
-class Index:
+class ExportIndex:
     """The parsed content of an export's index.jsonl. `problems` describes its invalid lines."""
 
-    entries: dict[tuple[str, int], Entry] = field(default_factory=dict)  # Keyed by file and number.
+    entries: dict[tuple[str, int], IndexEntry] = field(
+        default_factory=dict
+    )  # Keyed by file and number.
     problems: list[str] = field(default_factory=list)
 
     @classmethod
-    def read(cls, path: Path) -> Index:
+    def read(cls, path: Path) -> ExportIndex:
         index = cls()
-        for entry in entries_of(path, index.problems):
+        for entry in read_entries(path, index.problems):
             if entry.number == 1:
                 index.forget(entry.file)
             index.entries[entry.file, entry.number] = entry

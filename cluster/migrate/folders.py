@@ -5,12 +5,12 @@ from __future__ import annotations
 import re
 import unicodedata
 
-from mailraft.gateway.common.special_use import INBOX, role_of
+from mailraft.gateway.common.special_use import INBOX, infer_role
 from mailraft.mime import utf7
 
-__all__ = ["INBOX", "decoded", "encoded", "readable", "role_of"]
+__all__ = ["INBOX", "decoded", "encoded", "infer_role", "readable"]
 
-_NO_UTF_8 = re.compile("[\udc80-\udcff]")
+_SURROGATE_ESCAPE = re.compile("[\udc80-\udcff]")
 
 
 def decoded(name: str) -> str:
@@ -23,7 +23,7 @@ def decoded(name: str) -> str:
 
 def readable(name: str) -> str:
     """Return a file name with its invalid UTF-8 bytes read as Latin-1, which older systems used."""
-    return _NO_UTF_8.sub(lambda byte: chr(ord(byte[0]) & 0xFF), name)
+    return _SURROGATE_ESCAPE.sub(lambda byte: chr(ord(byte[0]) & 0xFF), name)
 
 
 def encoded(name: str) -> str:

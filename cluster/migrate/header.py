@@ -10,7 +10,7 @@ HEADER_MAX_BYTES = 256 * 1024  # Only this much of a header is read.
 DATE_MAX_CHARS = 256
 
 
-def end_of(data: bytes, start: int = 0) -> int:
+def find_header_end(data: bytes, start: int = 0) -> int:
     """Return the offset after the first empty line of the message that begins at `start`.
 
     Without an empty line, all data up to HEADER_MAX_BYTES counts as header.
@@ -19,18 +19,18 @@ def end_of(data: bytes, start: int = 0) -> int:
     return end or min(len(data), start + HEADER_MAX_BYTES)
 
 
-def fields(raw: bytes) -> dict[bytes, bytes]:
+def read_fields(raw: bytes) -> dict[bytes, bytes]:
     """Return the first unfolded value of each header field of a message, by lower-case name."""
     if b"\n" not in raw:
         raw = raw[:HEADER_MAX_BYTES].replace(b"\r", b"\n")
-    values = run_steps(read_first_values(raw[: end_of(raw)]))
+    values = run_steps(read_first_values(raw[: find_header_end(raw)]))
     return {name: value.replace(b"\r", b"") for name, value in values.items()}
 
 
-def received_ms(header: dict[bytes, bytes]) -> int | None:
+def find_received_ms(header: dict[bytes, bytes]) -> int | None:
     """Return the time in the newest Received field, or else in the Date field, or else None."""
     for name in (b"received", b"date"):
         text = header.get(name, b"").rpartition(b";")[2].decode("latin-1")
-        if (time_ms := dates.time_ms(text[:DATE_MAX_CHARS])) is not None:
+        if (time_ms := dates.parse_time_ms(text[:DATE_MAX_CHARS])) is not None:
             return time_ms
     return None

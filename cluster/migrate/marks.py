@@ -19,7 +19,7 @@ from mailraft.cluster.migrate import folders, header
 LABELS_MAX_CHARS = 64 * 1024
 
 # Mail software modifies these fields in a stored message.
-_CHANGING = re.compile(
+_VOLATILE_FIELDS = re.compile(
     rb"^(?:content-length|lines|status|x-(?:status|keywords|uid|imap|imapbase|evolution|gmail-labels"
     rb"|mozilla-status2?|mozilla-keys))[ \t]*:.*(?:\n[ \t].*)*(?:\n|\Z)",
     re.IGNORECASE | re.MULTILINE,
@@ -58,7 +58,7 @@ _CATEGORY = ("category ", "kategorie", "catégorie", "categoría", "categoria", 
 
 
 @dataclass(frozen=True, slots=True)
-class Marks:
+class MboxFlags:
     """The flags and folders that the header fields of a message in an mbox file record.
 
     `left_out` is the reason why the mail client hides the message, or empty if it shows it.
@@ -71,111 +71,115 @@ class Marks:
     folders: tuple[tuple[str, ...], ...] = ()
 
 
-def digest(raw: bytes) -> bytes:
+def compute_digest(raw: bytes) -> bytes:
     """Hash a message without the header fields and "From " quoting that mail software modifies.
 
     The result is the same in every version of the file that contains the message.
     """
-    end = header.end_of(raw)
-    lasting = _CHANGING.sub(b"", raw[:end]) + raw[end:]
-    if b">From " in lasting:
-        lasting = _QUOTES.sub(b"", lasting)
-    return hashlib.sha256(lasting).digest()[:16]
+    end = header.find_header_end(raw)
+    stable = _VOLATILE_FIELDS.sub(b"", raw[:end]) + raw[end:]
+    if b">From " in stable:
+        stable = _QUOTES.sub(b"", stable)
+    return hashlib.sha256(stable).digest()[:16]
 
 
-def masked(raw: bytes) -> bytes:
+def mask_flag_fields(raw: bytes) -> bytes:
     """Prefix the flag header fields of a message with "X-Former-", so that clients ignore them."""
-    end = header.end_of(raw)
+    end = header.find_header_end(raw)
     return _TO_MASK.sub(b"X-Former-", raw[:end]) + raw[end:]
 
 
-def unmasked(raw: bytes) -> bytes:
-    end = header.end_of(raw)
+def unmask_flag_fields(raw: bytes) -> bytes:
+    end = header.find_header_end(raw)
     return _MASKED.sub(b"", raw[:end]) + raw[end:]
 
 
-def uids(fields: dict[bytes, bytes]) -> tuple[int, int]:
+def read_uid_base(fields: dict[bytes, bytes]) -> tuple[int, int]:
     """Return the UIDVALIDITY and UIDNEXT that Dovecot and Pine store in an mbox's first message.
 
     Both are 0 if the header has neither X-IMAPbase nor X-IMAP.
     """
     base = (fields.get(b"x-imapbase") or fields.get(b"x-imap", b"")).split()
-    return (uid_of(base[0]), uid_of(base[1]) + 1) if len(base) > 1 else (0, 0)
+    return (parse_uid(base[0]), parse_uid(base[1]) + 1) if len(base) > 1 else (0, 0)
 
 
-def uid_of(text: str | bytes) -> int:
+def parse_uid(text: str | bytes) -> int:
     """Parse a UID or UIDVALIDITY, and return 0 if it is invalid."""
     number = int(text) if text.isascii() and text.isdigit() and len(text) <= 10 else 0
     return number if number < 2**32 - 1 else 0
 
 
-def read(fields: dict[bytes, bytes]) -> Marks:
+def read_flags(fields: dict[bytes, bytes]) -> MboxFlags:
     """Return the flags and labels recorded in header fields, which are given by lower-case name."""
     if fields.get(b"subject", b"") == _PINE_SUBJECT or _IMAP_BASE.match(fields.get(b"x-imap", b"")):
-        return Marks(left_out="internal folder data of a mail client")
-    told = (_text(fields, b"status"), _text(fields, b"x-status"))
-    status = "".join(filter(_STATUS.fullmatch, told))
+        return MboxFlags(left_out="internal folder data of a mail client")
+    status_values = (_read_text_field(fields, b"status"), _read_text_field(fields, b"x-status"))
+    status = "".join(filter(_STATUS.fullmatch, status_values))
     keywords = {keyword for letter, keyword in _LETTERS.items() if letter in status}
-    mozilla = _number(fields, b"x-mozilla-status")
+    mozilla = _read_hex_field(fields, b"x-mozilla-status")
     if mozilla & _MOZILLA_EXPUNGED:
-        return Marks(left_out="deleted in Thunderbird")
+        return MboxFlags(left_out="deleted in Thunderbird")
     keywords |= {keyword for bit, keyword in _MOZILLA.items() if mozilla & bit}
-    label = _number(fields, b"x-mozilla-status2") >> 25 & 7
-    named = f"{_text(fields, b'x-keywords')} {_text(fields, b'x-mozilla-keys')}"
-    keywords |= {keyword_of(name) for name in named.replace(",", " ").split()}
+    label = _read_hex_field(fields, b"x-mozilla-status2") >> 25 & 7
+    keyword_names = (
+        f"{_read_text_field(fields, b'x-keywords')} {_read_text_field(fields, b'x-mozilla-keys')}"
+    )
+    keywords |= {to_keyword(name) for name in keyword_names.replace(",", " ").split()}
     keywords |= {f"$label{label}"} if label else set()
-    found: tuple[tuple[str, ...], ...] = ()
+    paths: tuple[tuple[str, ...], ...] = ()
     if b"x-gmail-labels" in fields:
-        more, found = _labels(_text(fields, b"x-gmail-labels"))
-        keywords |= more
-    deleted = "D" in status or bool(_number(fields, b"x-mozilla-status2") & _MOZILLA_DELETED)
-    return Marks(tuple(sorted(keywords)), deleted, folders=found)
+        label_keywords, paths = _parse_gmail_labels(_read_text_field(fields, b"x-gmail-labels"))
+        keywords |= label_keywords
+    deleted = "D" in status or bool(
+        _read_hex_field(fields, b"x-mozilla-status2") & _MOZILLA_DELETED
+    )
+    return MboxFlags(tuple(sorted(keywords)), deleted, folders=paths)
 
 
-def keyword_of(name: str) -> str:
+def to_keyword(name: str) -> str:
     """Convert a tag name into an IMAP keyword, replacing the characters that IMAP does not
     allow.
     """
     return _NOT_IN_KEYWORDS.sub("_", folders.encoded(name))
 
 
-def _labels(text: str) -> tuple[set[str], tuple[tuple[str, ...], ...]]:
+def _parse_gmail_labels(text: str) -> tuple[set[str], tuple[tuple[str, ...], ...]]:
     """Convert an X-Gmail-Labels value into keywords and mailbox paths. Slashes separate levels."""
     labels = [
         each.strip() for each in next(csv.reader([" ".join(text.split())[:LABELS_MAX_CHARS]]), [])
     ]
     lower = {each.lower() for each in labels}
-    keywords = set() if lower & _set(_UNREAD) else {"$seen"}
-    keywords |= {"$flagged"} if lower & _set(_STARRED) else set()
-    keywords |= {"$important"} if lower & _set(_IMPORTANT) else set()
-    marks = _set(f"{_OPENED};{_UNREAD};{_STARRED};{_IMPORTANT};{_ARCHIVED}")
-    found: dict[tuple[str, ...], None] = {}
+    keywords = set() if lower & _split_names(_UNREAD) else {"$seen"}
+    keywords |= {"$flagged"} if lower & _split_names(_STARRED) else set()
+    keywords |= {"$important"} if lower & _split_names(_IMPORTANT) else set()
+    non_folder_labels = _split_names(f"{_OPENED};{_UNREAD};{_STARRED};{_IMPORTANT};{_ARCHIVED}")
+    paths: dict[tuple[str, ...], None] = {}
     for label in labels:
-        if label.lower() in _set(_INBOX):
-            found[folders.INBOX,] = None
+        if label.lower() in _split_names(_INBOX):
+            paths[folders.INBOX,] = None
         elif (
             label.strip("/")
-            and label.lower() not in marks
+            and label.lower() not in non_folder_labels
             and not label.lower().startswith(_CATEGORY)
         ):
-            found[tuple(part for part in label.split("/") if part)] = None
-    if any(folders.role_of(path) is MailboxRole.DRAFTS for path in found):
+            paths[tuple(part for part in label.split("/") if part)] = None
+    if any(folders.infer_role(path) is MailboxRole.DRAFTS for path in paths):
         keywords.add("$draft")
-    return keywords, tuple(found) or (("Archive",),)
+    return keywords, tuple(paths) or (("Archive",),)
 
 
-def _set(names: str) -> set[str]:
+def _split_names(names: str) -> set[str]:
     return {each.strip() for each in names.split(";")}
 
 
-def _number(fields: dict[bytes, bytes], name: bytes) -> int:
+def _read_hex_field(fields: dict[bytes, bytes], name: bytes) -> int:
     try:
         return int(fields.get(name, b"0"), 16)
     except ValueError:
         return 0
 
 
-def _text(fields: dict[bytes, bytes], name: bytes) -> str:
+def _read_text_field(fields: dict[bytes, bytes], name: bytes) -> str:
     text = fields.get(name, b"").decode("utf-8", "replace")
     try:
         return str(make_header(decode_header(text))) if "=?" in text else text

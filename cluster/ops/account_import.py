@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from mailraft.client import AsyncClient, Consistency
-from mailraft.cluster.ops.passwd_file import Entry
+from mailraft.cluster.ops.passwd_file import PasswdEntry
 from mailraft.wire import errors, feature_levels, limits, passwords
 
 # These errors concern one line. Any other, such as an unreachable cluster, ends the import.
@@ -26,7 +26,7 @@ _LINE_ERRORS = (
 )
 
 
-class Remark(NamedTuple):
+class LineRemark(NamedTuple):
     """A rejection or notice about one line of the passwd-file."""
 
     line: int
@@ -35,14 +35,14 @@ class Remark(NamedTuple):
 
 
 @dataclass(slots=True)
-class Report:
+class AccountImportReport:
     """The result of importing a passwd-file."""
 
     passwords: int = 0
     created: list[str] = field(default_factory=list)
-    refused: list[Remark] = field(default_factory=list)
+    refused: list[LineRemark] = field(default_factory=list)
     # Lines that were handled as Dovecot handles them, but in a way that may surprise the operator.
-    notices: list[Remark] = field(default_factory=list)
+    notices: list[LineRemark] = field(default_factory=list)
 
 
 class AccountImport:
@@ -50,10 +50,10 @@ class AccountImport:
 
     def __init__(self, client: AsyncClient, *, create: bool, dry_run: bool) -> None:
         self._client, self._create, self._dry_run = client, create, dry_run
-        self._report = Report()
+        self._report = AccountImportReport()
         self._level = feature_levels.FIRST
 
-    async def run(self, entries: Iterable[Entry]) -> Report:
+    async def run(self, entries: Iterable[PasswdEntry]) -> AccountImportReport:
         """Import all entries. Raises MailraftError if the cluster fails."""
         self._level = (await self._client.capabilities()).feature_level
         first_lines: dict[str, int] = {}
@@ -72,7 +72,7 @@ class AccountImport:
                 else:
                     self._notice(entry, f"ignored, because line {first} has the same user")
             except _LINE_ERRORS as error:
-                self._report.refused.append(Remark(entry.line, entry.user, str(error)))
+                self._report.refused.append(LineRemark(entry.line, entry.user, str(error)))
         self._report.refused.sort()
         self._report.notices.sort()
         return self._report
@@ -81,7 +81,7 @@ class AccountImport:
         """Return the account with exactly this name if it exists, or else the lower-case name."""
         return user if user == user.lower() or await self._exists(user) else user.lower()
 
-    async def _import(self, entry: Entry, account: str) -> None:
+    async def _import(self, entry: PasswdEntry, account: str) -> None:
         if entry.error:
             raise ValueError(entry.error)
         stored = "" if entry.locked else self._convert_password(entry)
@@ -100,7 +100,7 @@ class AccountImport:
         if account != entry.user:
             self._notice(entry, f"imported in lower case as {account}")
 
-    def _convert_password(self, entry: Entry) -> str:
+    def _convert_password(self, entry: PasswdEntry) -> str:
         stored = passwords.from_dovecot(entry.password, entry.user)
         if len(stored.encode()) > limits.PASSWORD_HASH_MAX_BYTES:
             raise ValueError(f"the hash is longer than {limits.PASSWORD_HASH_MAX_BYTES} bytes")
@@ -111,15 +111,17 @@ class AccountImport:
             )
         return stored
 
-    async def _check_existing(self, entry: Entry, account: str) -> None:
-        found = await self._client.list_passwords(account, consistency=Consistency.LINEARIZABLE)
-        if entry.locked and found:
+    async def _check_existing(self, entry: PasswdEntry, account: str) -> None:
+        existing = await self._client.list_passwords(account, consistency=Consistency.LINEARIZABLE)
+        if entry.locked and existing:
             raise ValueError(
                 f"{entry.locked}, but the account has a password here: "
                 "remove it with `mailraft account password --delete`"
             )
-        if len(found) >= limits.PASSWORDS_PER_ACCOUNT_MAX and all(each.name for each in found):
-            raise ValueError(f"the account already has {len(found)} passwords")
+        if len(existing) >= limits.PASSWORDS_PER_ACCOUNT_MAX and all(
+            each.name for each in existing
+        ):
+            raise ValueError(f"the account already has {len(existing)} passwords")
 
     async def _check_new(self, account: str) -> None:
         if not self._create:
@@ -130,7 +132,7 @@ class AccountImport:
             return
         raise ValueError("an alias of that name exists")
 
-    async def _write(self, entry: Entry, account: str, stored: str, *, exists: bool) -> None:
+    async def _write(self, entry: PasswdEntry, account: str, stored: str, *, exists: bool) -> None:
         if not exists:
             await self._client.create_account(
                 account, max_bytes=entry.max_bytes or 0, max_messages=entry.max_messages or 0
@@ -149,5 +151,5 @@ class AccountImport:
             return False
         return True
 
-    def _notice(self, entry: Entry, text: str) -> None:
-        self._report.notices.append(Remark(entry.line, entry.user, text))
+    def _notice(self, entry: PasswdEntry, text: str) -> None:
+        self._report.notices.append(LineRemark(entry.line, entry.user, text))

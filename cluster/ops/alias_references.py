@@ -13,13 +13,13 @@ from typing import NamedTuple, Self
 
 from mailraft.client import AsyncClient, Consistency
 from mailraft.gateway.common.address_syntax import (
-    Address,
+    MailAddress,
     ascii_domain,
     folded_user,
 )
 from mailraft.gateway.common.directory import (
-    Directory,
-    Entry,
+    AddressDirectory,
+    DirectoryEntry,
     forwarding_targets,
     with_forwarding,
 )
@@ -27,10 +27,10 @@ from mailraft.gateway.common.name_index import NameIndex
 from mailraft.wire import errors, limits
 
 
-class Reference(NamedTuple):
+class AliasReference(NamedTuple):
     """One target of an alias, or one forwarding address of an account."""
 
-    holder: Entry
+    holder: DirectoryEntry
     target: str
     extension: str = ""
 
@@ -38,7 +38,7 @@ class Reference(NamedTuple):
 class AliasChange(NamedTuple):
     """The replacement of targets in one alias. An empty replacement removes the target."""
 
-    holder: Entry
+    holder: DirectoryEntry
     replacements: Mapping[str, str]
 
     @property
@@ -78,44 +78,47 @@ class AliasReferences:
     counts as local if the caller names it, or if it occurs in the name of an alias or an account.
     """
 
-    def __init__(self, client: AsyncClient, entries: Sequence[Entry], domains: Iterable[str]):
-        named = {Address.parse(each.name).domain for each in entries}
+    def __init__(
+        self, client: AsyncClient, entries: Sequence[DirectoryEntry], domains: Iterable[str]
+    ):
+        name_domains = {MailAddress.parse(each.name).domain for each in entries}
         # The empty domain keeps the list from being empty, which would make every domain local.
-        local = sorted({ascii_domain(each) for each in (*named, *domains, "")})
-        self._directory = Directory(client, NameIndex(client), local)
-        self._by_user: defaultdict[str, list[Reference]] = defaultdict(list)
+        local = sorted({ascii_domain(each) for each in (*name_domains, *domains, "")})
+        self._directory = AddressDirectory(client, NameIndex(client), local)
+        self._by_user: defaultdict[str, list[AliasReference]] = defaultdict(list)
         for entry in entries:
             for target in entry.targets:
-                self._by_user[folded_user(target)].append(Reference(entry, target))
+                self._by_user[folded_user(target)].append(AliasReference(entry, target))
 
     @classmethod
     async def load(cls, client: AsyncClient, domains: Iterable[str] = ()) -> Self:
         """Read all aliases and accounts. Raises MailraftError."""
         page_size = limits.PAGE_SIZE_MAX
         entries = [
-            Entry.from_alias(alias) async for alias in client.list_aliases(page_size=page_size)
+            DirectoryEntry.from_alias(alias)
+            async for alias in client.list_aliases(page_size=page_size)
         ]
         entries += [
-            Entry.from_account(account)
+            DirectoryEntry.from_account(account)
             async for account in client.list_accounts(
                 page_size=page_size, consistency=Consistency.LINEARIZABLE
             )
         ]
         return cls(client, sorted(entries), domains)
 
-    async def find(self, name: str) -> list[Reference]:
+    async def find(self, name: str) -> list[AliasReference]:
         """Return the targets that deliver to the account or alias of this name."""
-        found = []
+        references = []
         for reference in self._by_user.get(folded_user(name), ()):
             holder, target, _ = reference
             entry = await self._directory.find_target(holder, target, _domain(holder))
             if entry is None or entry.name != name or holder.name == name:
                 continue
             if not await self._directory.is_stale(holder, target, _domain(holder)):
-                found.append(reference._replace(extension=entry.extension))
-        return found
+                references.append(reference._replace(extension=entry.extension))
+        return references
 
-    async def find_for_new_account(self, account_id: str) -> list[Reference]:
+    async def find_for_new_account(self, account_id: str) -> list[AliasReference]:
         """Return the targets that deliver to an account once it exists."""
         existing = (
             await self._directory.find_name(account_id)
@@ -123,28 +126,28 @@ class AliasReferences:
             else None
         )
         if existing is None or existing.name != account_id:
-            self._directory.assume(Entry(account_id, is_account=True))
+            self._directory.assume(DirectoryEntry(account_id, is_account=True))
         return await self.find(account_id)
 
-    async def find_ambiguous(self, account_id: str) -> list[Reference]:
+    async def find_ambiguous(self, account_id: str) -> list[AliasReference]:
         """Return the targets that refer to the account only if a gateway treats their domain as
         local.
         """
-        if Address.parse(account_id).domain:
+        if MailAddress.parse(account_id).domain:
             return []
         return [
             reference
             for reference in self._by_user.get(folded_user(account_id), ())
-            if not self._directory.is_local(Address.parse(reference.target).domain)
+            if not self._directory.is_local(MailAddress.parse(reference.target).domain)
         ]
 
     async def plan_rename(self, old: str, new: str) -> list[AliasChange]:
         """Return the changes that point targets at the renamed account, keeping their address
         extensions.
         """
-        changes: defaultdict[Entry, dict[str, str]] = defaultdict(dict)
+        changes: defaultdict[DirectoryEntry, dict[str, str]] = defaultdict(dict)
         for holder, target, extension in await self.find(old):
-            tagged = Address.parse(new).with_extension(extension).unquoted()
+            tagged = MailAddress.parse(new).with_extension(extension).to_unquoted()
             changes[holder][target] = tagged if extension else new
         return await self._to_changes(changes)
 
@@ -152,7 +155,7 @@ class AliasReferences:
         """Return the changes that remove an account from all aliases, and each alias that becomes
         empty from the others.
         """
-        changes: defaultdict[Entry, dict[str, str]] = defaultdict(dict)
+        changes: defaultdict[DirectoryEntry, dict[str, str]] = defaultdict(dict)
         removed = [account_id]
         for name in removed:  # The list grows in the loop.
             for holder, target, _ in await self.find(name):
@@ -161,7 +164,9 @@ class AliasReferences:
                     removed.append(holder.name)
         return [each for each in await self._to_changes(changes) if each.holder.name != account_id]
 
-    async def _to_changes(self, changes: Mapping[Entry, dict[str, str]]) -> list[AliasChange]:
+    async def _to_changes(
+        self, changes: Mapping[DirectoryEntry, dict[str, str]]
+    ) -> list[AliasChange]:
         """Return the alias changes, extended to remove the targets meant for deleted accounts.
 
         Rewriting an alias renews its timestamp, which would make such targets valid again.
@@ -173,5 +178,5 @@ class AliasReferences:
         return [AliasChange(*each) for each in changes.items()]
 
 
-def _domain(holder: Entry) -> str:
-    return Address.parse(holder.name).domain
+def _domain(holder: DirectoryEntry) -> str:
+    return MailAddress.parse(holder.name).domain

@@ -8,13 +8,13 @@ from mailraft.client import AsyncClient, Consistency
 from mailraft.cluster.errors import ClusterError, ExitCode
 from mailraft.gateway.common.address_syntax import (
     RECIPIENT_DELIMITER,
-    Address,
+    MailAddress,
     ascii_domain,
     fold,
     is_valid_domain,
 )
-from mailraft.gateway.common.addresses import Addresses, AliasLoopError
-from mailraft.gateway.common.directory import Entry, forwarding_targets, with_forwarding
+from mailraft.gateway.common.addresses import AddressResolver, AliasLoopError
+from mailraft.gateway.common.directory import DirectoryEntry, forwarding_targets, with_forwarding
 from mailraft.gateway.postfix.maps import REPLY_MAX_BYTES
 from mailraft.wire import errors, limits
 
@@ -34,10 +34,12 @@ async def set_alias(
     Raises InvalidAliasError, or AccountExistsError if the alias would shadow an account.
     """
     _check_syntax(name, targets)
-    domain = Address.parse(name).domain
-    addresses = Addresses(client, [domain] if domain else [])
+    domain = MailAddress.parse(name).domain
+    addresses = AddressResolver(client, [domain] if domain else [])
     existing = await addresses.find_name(name)
-    entry = Entry(existing.name if existing else name, is_account=False, targets=tuple(targets))
+    entry = DirectoryEntry(
+        existing.name if existing else name, is_account=False, targets=tuple(targets)
+    )
     if existing is not None and existing.is_account:
         others = tuple(each for each in targets if fold(each) != fold(name))
         if len(others) == len(targets):
@@ -58,7 +60,7 @@ async def delete_alias(
     client: AsyncClient, name: str, *, dry_run: bool = False
 ) -> tuple[str, list[str]]:
     """Delete an alias, and return its stored name and its targets. Raises AliasNotFoundError."""
-    entry = await Addresses(client).find_name(name)
+    entry = await AddressResolver(client).find_name(name)
     if entry is not None and entry.is_account and entry.targets:
         if not dry_run:
             await _set_forwarding(client, entry.name, ())
@@ -71,11 +73,11 @@ async def delete_alias(
 
 async def list_aliases(client: AsyncClient, target: str = "") -> list[tuple[str, list[str]]]:
     """Return the sorted aliases with their targets: all, or those that have the given target."""
-    found = [
+    aliases = [
         (alias.name, list(alias.targets))
         async for alias in client.list_aliases(page_size=limits.PAGE_SIZE_MAX)
     ]
-    found += [
+    aliases += [
         (account.account_id, [account.account_id, *forwarding_targets(account)])
         async for account in client.list_accounts(
             page_size=limits.PAGE_SIZE_MAX, consistency=Consistency.LINEARIZABLE
@@ -84,24 +86,24 @@ async def list_aliases(client: AsyncClient, target: str = "") -> list[tuple[str,
     ]
     return sorted(
         (name, targets)
-        for name, targets in found
+        for name, targets in aliases
         if not target or any(_matches(each, target) for each in targets)
     )
 
 
 def _matches(target: str, name: str) -> bool:
-    local_part, domain = Address.parse(target)
-    untagged = Address(local_part.partition(RECIPIENT_DELIMITER)[0], domain).unquoted()
+    local_part, domain = MailAddress.parse(target)
+    untagged = MailAddress(local_part.partition(RECIPIENT_DELIMITER)[0], domain).to_unquoted()
     return fold(name) in {fold(target), fold(untagged)}
 
 
 def _check_syntax(name: str, targets: Sequence[str]) -> None:
     for text in (name, *targets):
-        address = Address.parse(text)
+        address = MailAddress.parse(text)
         if not address.local_part and is_valid_domain(address.domain):
             continue
         try:
-            address.quoted()
+            address.to_quoted()
         except ValueError as error:
             raise InvalidAliasError(
                 f"{text!r} is not a valid address: {error}",
@@ -111,7 +113,7 @@ def _check_syntax(name: str, targets: Sequence[str]) -> None:
             raise InvalidAliasError(
                 f"{text!r} contains more than one @", "pass each address as a separate argument"
             )
-    domain_bytes = len(Address.parse(name).domain.encode()) + 1
+    domain_bytes = len(MailAddress.parse(name).domain.encode()) + 1
     size = sum(len(each.encode()) + 2 + (0 if "@" in each else domain_bytes) for each in targets)
     if size > REPLY_MAX_BYTES:
         raise InvalidAliasError(
@@ -120,15 +122,15 @@ def _check_syntax(name: str, targets: Sequence[str]) -> None:
         )
 
 
-async def _check_targets(addresses: Addresses, entry: Entry) -> None:
+async def _check_targets(addresses: AddressResolver, entry: DirectoryEntry) -> None:
     try:
-        unresolved = await addresses.unresolved_targets(entry)
+        unresolved = await addresses.find_unresolved_targets(entry)
     except AliasLoopError as error:
         raise InvalidAliasError(str(error), "change the targets, or add --force") from None
     # Only gateways know all local domains, so a target in another domain counts as external.
-    local_domains = {"", ascii_domain(Address.parse(entry.name).domain)}
+    local_domains = {"", ascii_domain(MailAddress.parse(entry.name).domain)}
     unknown = [
-        each for each in unresolved if ascii_domain(Address.parse(each).domain) in local_domains
+        each for each in unresolved if ascii_domain(MailAddress.parse(each).domain) in local_domains
     ]
     if unknown:
         raise InvalidAliasError(

@@ -28,16 +28,16 @@ from mailraft.wire.server.slow_log import EVENT
 LOG_LINES_MAX, LINE_CHARS_MAX = 5_000, 16_384
 SLOW_LINES_MAX, AUDIT_LINES_MAX = 1_000, 2_000
 LIBRARIES = ("grpcio", "protobuf", "rocksdict", "pysyncobj", "zstandard", "uvloop")
-SLOW = f'"event": "{EVENT}"'  # Marks the log line of a slow call.
+SLOW_CALL_MARKER = f'"event": "{EVENT}"'  # Marks the log line of a slow call.
 # Files with these names are identified by their directory. Any other file is named after its
 # process.
-_OF_THEIR_FOLDERS = frozenset({"node.toml", "router.toml", "audit.jsonl"})
+_NAMED_BY_DIRECTORY = frozenset({"node.toml", "router.toml", "audit.jsonl"})
 # Settings that hold paths, which could identify the operator.
-_FILES = frozenset({"map_file", "certs_folder", "data_dir", "audit_file", "log_key_file"})
+_PATH_SETTINGS = frozenset({"map_file", "certs_folder", "data_dir", "audit_file", "log_key_file"})
 
 
 @dataclass(slots=True)
-class Bundle:
+class DebugBundle:
     """The contents of a debug bundle, by file name. If `redactor` is None, nothing is redacted."""
 
     redactor: Redactor | None
@@ -45,70 +45,78 @@ class Bundle:
     # The files that could not be collected, with the reasons, which are diagnostic information too.
     missing: dict[str, str] = field(default_factory=dict)
 
-    def document(self, name: str, value: Any) -> None:
+    def add_json(self, name: str, value: Any) -> None:
         """Add a value to the bundle as a JSON file."""
-        content = value if self.redactor is None else self.redactor.value(value)
+        content = value if self.redactor is None else self.redactor.redact_value(value)
         self.files[name] = json.dumps(content, indent=1, ensure_ascii=False) + "\n"
 
-    def lines(self, name: str, lines: Iterable[str], *, audit: bool = False) -> None:
+    def add_log(self, name: str, add_log: Iterable[str], *, audit: bool = False) -> None:
         """Add the lines of a log, or of an audit log, to the bundle."""
         if self.redactor is not None:
-            lines = self.redactor.audit(lines) if audit else self.redactor.lines(lines)
-        self.files[name] = "".join(f"{line}\n" for line in lines)
+            add_log = (
+                self.redactor.redact_audit_log(add_log)
+                if audit
+                else self.redactor.redact_log(add_log)
+            )
+        self.files[name] = "".join(f"{line}\n" for line in add_log)
 
-    def text(self, name: str, text: str) -> None:
+    def add_text(self, name: str, add_text: str) -> None:
         """Add a plain text file to the bundle."""
-        self.files[name] = text if self.redactor is None else self.redactor.text(text)
+        self.files[name] = (
+            add_text if self.redactor is None else self.redactor.redact_text(add_text)
+        )
 
     def write(self, path: Path) -> int:
         """Write the archive with mode 0600 and return its size in bytes.
 
         Raises OSError, including FileExistsError if the path already exists.
         """
-        folder = path.name.removesuffix(".tar.gz")
-        self.document("missing.json", self.missing)
+        directory = path.name.removesuffix(".tar.gz")
+        self.add_json("missing.json", self.missing)
         with (
             open(path, "xb", opener=private.opener) as file,
             tarfile.open(fileobj=file, mode="w:gz") as archive,
         ):
-            for name, text in sorted(self.files.items()):
-                content = text.encode("utf-8", "replace")
-                entry = tarfile.TarInfo(f"{folder}/{name}")
+            for name, add_text in sorted(self.files.items()):
+                content = add_text.encode("utf-8", "replace")
+                entry = tarfile.TarInfo(f"{directory}/{name}")
                 entry.size, entry.mtime, entry.mode = len(content), int(time.time()), 0o600
                 archive.addfile(entry, io.BytesIO(content))
         return path.stat().st_size
 
 
-def versions() -> dict[str, str]:
+def collect_versions() -> dict[str, str]:
     """Return the versions of mailraft, Python, the operating system and the main libraries."""
-    found = {"mailraft": metadata.version("mailraft"), "python": platform.python_version()}
-    found |= {"system": f"{platform.system()} {platform.release()} {platform.machine()}"}
+    versions = {"mailraft": metadata.version("mailraft"), "python": platform.python_version()}
+    versions |= {"system": f"{platform.system()} {platform.release()} {platform.machine()}"}
     for name in LIBRARIES:
         try:
-            found[name] = metadata.version(name)
+            versions[name] = metadata.version(name)
         except metadata.PackageNotFoundError:
-            found[name] = "not installed"
-    return found
+            versions[name] = "not installed"
+    return versions
 
 
-def configuration(file: Path, *, redacted: bool) -> dict[str, object]:
+def read_configuration(file: Path, *, redacted: bool) -> dict[str, object]:
     """Return the effective settings that a configuration file yields. Raises SettingsError."""
-    loaded = settings.load(settings.kind_of(file), file)
+    loaded = settings.load(settings.infer_settings_class(file), file)
     return {
         each.name: {
-            "value": "a path" if redacted and each.value and each.name in _FILES else each.value,
+            "value": "a path"
+            if redacted and each.value and each.name in _PATH_SETTINGS
+            else each.value,
             "from": each.origin,
         }
-        for each in settings.effective(loaded, file)
+        for each in settings.list_effective(loaded, file)
     }
 
 
-def audit_file_of(file: Path) -> Path | None:
+def find_audit_file(file: Path) -> Path | None:
     """Return the audit log path of the node or router that a configuration file describes.
 
     Returns None for a gateway, or if the process has no audit file. Raises SettingsError.
     """
-    loaded = settings.load(settings.kind_of(file), file)
+    loaded = settings.load(settings.infer_settings_class(file), file)
     if isinstance(loaded, settings.GatewaySettings):
         return None
     if loaded.audit_file is not None:
@@ -116,44 +124,44 @@ def audit_file_of(file: Path) -> Path | None:
     return loaded.data_dir / "audit.jsonl" if isinstance(loaded, settings.NodeSettings) else None
 
 
-def name_of(file: Path) -> str:
+def get_process_name(file: Path) -> str:
     """Return the name of the process that a file belongs to, such as node-1 or n1."""
-    if file.name in _OF_THEIR_FOLDERS:
+    if file.name in _NAMED_BY_DIRECTORY:
         return file.absolute().parent.name
     return file.name.partition(".")[0]
 
 
-def add_configurations(bundle: Bundle, files: Sequence[Path]) -> None:
+def add_configurations(bundle: DebugBundle, files: Sequence[Path]) -> None:
     for file in files:
-        name = f"configuration/{name_of(file)}.json"
+        name = f"configuration/{get_process_name(file)}.json"
         try:
-            bundle.document(name, configuration(file, redacted=bundle.redactor is not None))
+            bundle.add_json(name, read_configuration(file, redacted=bundle.redactor is not None))
         except SettingsError as error:
             bundle.missing[name] = error.message
 
 
-def add_logs(bundle: Bundle, files: Sequence[Path]) -> None:
+def add_logs(bundle: DebugBundle, files: Sequence[Path]) -> None:
     """Add the last lines and the slow calls of each log file to the bundle."""
     for file in files:
-        name, slow = f"logs/{name_of(file)}.log", deque[str](maxlen=SLOW_LINES_MAX)
+        name, slow = f"logs/{get_process_name(file)}.log", deque[str](maxlen=SLOW_LINES_MAX)
         latest = deque[str](maxlen=LOG_LINES_MAX)
         try:
             with file.open(encoding="utf-8", errors="replace") as lines:
                 for line in lines:
                     latest.append(line.rstrip("\n")[:LINE_CHARS_MAX])
-                    if SLOW in line:
+                    if SLOW_CALL_MARKER in line:
                         slow.append(latest[-1])
         except OSError as error:
             bundle.missing[name] = str(error.strerror)
             continue
-        bundle.lines(name, latest)
+        bundle.add_log(name, latest)
         if slow:
-            bundle.lines(f"slow-log/{name_of(file)}.log", slow)
+            bundle.add_log(f"slow-log/{get_process_name(file)}.log", slow)
 
 
-def add_audits(bundle: Bundle, files: Sequence[Path]) -> None:
+def add_audits(bundle: DebugBundle, files: Sequence[Path]) -> None:
     for file in files:
-        name = f"audit/{name_of(file)}.jsonl"
+        name = f"audit/{get_process_name(file)}.jsonl"
         try:
             with file.open(encoding="utf-8", errors="replace") as lines:
                 latest = deque((each.rstrip("\n") for each in lines), maxlen=AUDIT_LINES_MAX)
@@ -162,14 +170,14 @@ def add_audits(bundle: Bundle, files: Sequence[Path]) -> None:
         except OSError as error:
             bundle.missing[name] = str(error.strerror)
             continue
-        bundle.lines(name, latest, audit=True)
+        bundle.add_log(name, latest, audit=True)
 
 
-def add_metrics(bundle: Bundle, pages: Mapping[str, str | None]) -> None:
+def add_metrics(bundle: DebugBundle, pages: Mapping[str, str | None]) -> None:
     """Add /metrics pages, keyed by process name. None means that the process did not respond."""
     for process, page in pages.items():
         name = f"metrics/{process}.txt"
         if page is None:
             bundle.missing[name] = "no response"
         else:
-            bundle.text(name, page)
+            bundle.add_text(name, page)

@@ -31,38 +31,38 @@ class Scrape:
         """Return the sum of all series of the metric that have the given labels."""
         wanted = labels.items()
         series = self.samples.get(name, {})
-        return sum(value for found, value in series.items() if wanted <= found)
+        return sum(value for series_labels, value in series.items() if wanted <= series_labels)
 
-    def by(self, name: str, label: str) -> dict[str, float]:
+    def sum_by(self, name: str, label: str) -> dict[str, float]:
         """Return the sums of a metric's series, grouped by the values of one label."""
-        found: dict[str, float] = defaultdict(float)
+        sums: dict[str, float] = defaultdict(float)
         for labels, value in self.samples.get(name, {}).items():
-            found[dict(labels)[label]] += value
-        return found
+            sums[dict(labels)[label]] += value
+        return sums
 
 
 @dataclass(frozen=True, slots=True)
-class Between:
+class ScrapeInterval:
     """Two scrapes of the same process, from which rates and quantiles are computed."""
 
     before: Scrape
     after: Scrape
 
     @property
-    def known(self) -> bool:
+    def is_complete(self) -> bool:
         return bool(self.before.samples and self.after.samples)
 
     def rate(self, name: str, **labels: str) -> float:
         """Return a counter's increase per second, or 0 after a restart or if a scrape failed."""
         elapsed_s = self.after.at_s - self.before.at_s
-        if not self.known or elapsed_s <= 0:
+        if not self.is_complete or elapsed_s <= 0:
             return 0.0
-        more = self.after.total(name, **labels) - self.before.total(name, **labels)
-        return max(0.0, more) / elapsed_s
+        increase = self.after.total(name, **labels) - self.before.total(name, **labels)
+        return max(0.0, increase) / elapsed_s
 
     def quantile_s(self, name: str, share: float) -> float:
         """Estimate a histogram's quantile as the upper bound of the bucket that it falls into."""
-        before, after = (each.by(f"{name}_bucket", "le") for each in (self.before, self.after))
+        before, after = (each.sum_by(f"{name}_bucket", "le") for each in (self.before, self.after))
         counts = sorted((float(le), after[le] - before.get(le, 0.0)) for le in after)
         if not counts or counts[-1][1] <= 0:
             return 0.0
@@ -72,19 +72,19 @@ class Between:
 
 async def scrape_all(addresses: Iterable[str]) -> dict[str, Scrape]:
     """Scrape all addresses concurrently and return the results by address."""
-    asked = list(addresses)
-    return dict(zip(asked, await asyncio.gather(*map(scrape, asked)), strict=True))
+    targets = list(addresses)
+    return dict(zip(targets, await asyncio.gather(*map(scrape, targets)), strict=True))
 
 
 async def scrape(address: str) -> Scrape:
     """Scrape the /metrics endpoint at HOST:PORT. The result is empty if the request fails."""
-    page = await page_of(address)
+    page = await fetch_page(address)
     if page is None:
         return Scrape()
     return Scrape(asyncio.get_running_loop().time(), parse(page))
 
 
-async def page_of(address: str) -> str | None:
+async def fetch_page(address: str) -> str | None:
     """Fetch the text of the /metrics page, or return None if the request fails."""
     host, port = split_address(address)
     try:
@@ -92,7 +92,7 @@ async def page_of(address: str) -> str | None:
             reader, writer = await asyncio.open_connection(host, port)
             try:
                 writer.write(f"GET /metrics HTTP/1.1\r\nHost: {address}\r\n\r\n".encode())
-                page = await _all(reader)
+                page = await _read_page(reader)
             finally:
                 writer.close()
     except (OSError, TimeoutError):
@@ -109,10 +109,10 @@ def parse(page: str) -> dict[str, dict[Labels, float]]:
     return samples
 
 
-async def _all(reader: asyncio.StreamReader) -> bytes:
+async def _read_page(reader: asyncio.StreamReader) -> bytes:
     page = b""
-    while more := await reader.read(64 * 1024):
-        page += more
+    while chunk := await reader.read(64 * 1024):
+        page += chunk
         if len(page) > PAGE_BYTES_MAX:
             raise OSError("the metrics page is too large")
     return page

@@ -11,21 +11,21 @@ import grpc
 
 from mailraft.v1 import cluster_pb2, cluster_pb2_grpc
 from mailraft.wire import errors
-from mailraft.wire.channels import Channels
+from mailraft.wire.channels import ChannelCache
 from mailraft.wire.credentials import AnyCredentials, Options
 
-ASK_S_MAX = 5.0
-MAP_S_MAX = 2.0
+QUERY_TIMEOUT_S = 5.0
+MAP_TIMEOUT_S = 2.0
 ROUTER = 0  # The pseudo node number of the router; real nodes are numbered from 1.
 
-Answer = TypeVar("Answer")
+Response = TypeVar("Response")
 
 
 @dataclass(frozen=True, slots=True)
-class Answers(Generic[Answer]):
+class NodeResponses(Generic[Response]):
     """The responses and errors of a call to several nodes, by node number and in request order."""
 
-    answers: dict[int, Answer] = field(default_factory=dict)
+    responses: dict[int, Response] = field(default_factory=dict)
     errors: dict[int, errors.MailraftError] = field(default_factory=dict)
 
     def check(self) -> None:
@@ -38,7 +38,7 @@ class Answers(Generic[Answer]):
                 raise error
 
 
-class Nodes:
+class NodePool:
     """A pool of channels to the nodes of a cluster map. Use it as an async context manager."""
 
     def __init__(
@@ -51,10 +51,12 @@ class Nodes:
     ) -> None:
         """Create the pool. If `router` is an address, it can be called as node number ROUTER."""
         self.map = cluster_map
-        there = [each for each in cluster_map.nodes if each.state != cluster_pb2.NODE_STATE_REMOVED]
-        self.names = {node.id: node.name for node in there}  # Removed nodes are excluded.
+        members = [
+            each for each in cluster_map.nodes if each.state != cluster_pb2.NODE_STATE_REMOVED
+        ]
+        self.names = {node.id: node.name for node in members}  # Removed nodes are excluded.
         self._addresses = {ROUTER: router} | {node.id: node.address for node in cluster_map.nodes}
-        self._channels = Channels(credentials, options)
+        self._channels = ChannelCache(credentials, options)
 
     async def __aenter__(self) -> Self:
         return self
@@ -66,50 +68,54 @@ class Nodes:
         await self._channels.close()
 
     def channel(self, node: int) -> grpc.aio.Channel:
-        return self._channels.to(self._addresses[node])
+        return self._channels.get(self._addresses[node])
 
-    async def ask(
+    async def call_all(
         self,
-        call: Callable[[int], Awaitable[Answer]],
+        call: Callable[[int], Awaitable[Response]],
         nodes: Iterable[int] | None = None,
-    ) -> Answers[Answer]:
+    ) -> NodeResponses[Response]:
         """Run `call(node)` concurrently for the given nodes, by default all that were not
         removed.
         """
-        found: Answers[Answer] = Answers()
+        results: NodeResponses[Response] = NodeResponses()
 
-        async def one(node: int) -> Any:
+        async def call_one(node: int) -> Any:
             try:
                 return await call(node)
             except grpc.aio.AioRpcError as error:
                 return errors.from_rpc_error(error)
 
-        asked = list(self.names if nodes is None else nodes)
-        for node, answer in zip(asked, await asyncio.gather(*map(one, asked)), strict=True):
-            if isinstance(answer, errors.MailraftError):
-                found.errors[node] = answer
+        targets = list(self.names if nodes is None else nodes)
+        for node, response in zip(
+            targets, await asyncio.gather(*map(call_one, targets)), strict=True
+        ):
+            if isinstance(response, errors.MailraftError):
+                results.errors[node] = response
             else:
-                found.answers[node] = answer
-        return found
+                results.responses[node] = response
+        return results
 
-    async def map_of(self, node: int, timeout_s: float = MAP_S_MAX) -> cluster_pb2.ClusterMap:
+    async def fetch_map(
+        self, node: int, timeout_s: float = MAP_TIMEOUT_S
+    ) -> cluster_pb2.ClusterMap:
         """Fetch a node's view of the cluster map, including the known leaders.
 
         Raises AioRpcError.
         """
         stub = cluster_pb2_grpc.ClusterServiceStub(self.channel(node))
-        answer = await stub.GetClusterMap(cluster_pb2.GetClusterMapRequest(), timeout=timeout_s)
-        found: cluster_pb2.ClusterMap = answer.map
-        return found
+        response = await stub.GetClusterMap(cluster_pb2.GetClusterMapRequest(), timeout=timeout_s)
+        cluster_map: cluster_pb2.ClusterMap = response.map
+        return cluster_map
 
-    async def maps(
+    async def fetch_maps(
         self, nodes: Iterable[int] | None = None
     ) -> Mapping[int, cluster_pb2.ClusterMap]:
         """Fetch the cluster map from each node, omitting the nodes that do not respond."""
-        return (await self.ask(self.map_of, nodes)).answers
+        return (await self.call_all(self.fetch_map, nodes)).responses
 
 
-def leaders(maps: Mapping[int, cluster_pb2.ClusterMap]) -> dict[int, cluster_pb2.LeaderHint]:
+def find_leaders(maps: Mapping[int, cluster_pb2.ClusterMap]) -> dict[int, cluster_pb2.LeaderHint]:
     """Return, for each shard, the leader with the highest term in any of the maps.
 
     A shard is omitted if that leader's own map is missing, because it did not respond.
@@ -117,7 +123,7 @@ def leaders(maps: Mapping[int, cluster_pb2.ClusterMap]) -> dict[int, cluster_pb2
     newest: dict[int, cluster_pb2.LeaderHint] = {}
     for cluster_map in maps.values():
         for shard in cluster_map.shards:
-            known, hint = newest.get(shard.id), shard.leader
-            if hint.node_id and (known is None or hint.term > known.term):
+            current, hint = newest.get(shard.id), shard.leader
+            if hint.node_id and (current is None or hint.term > current.term):
                 newest[shard.id] = hint
     return {shard: hint for shard, hint in newest.items() if hint.node_id in maps}

@@ -15,7 +15,7 @@ import grpc
 from google.protobuf.field_mask_pb2 import FieldMask
 from google.protobuf.message import Message
 
-from mailraft.client.ids import RequestIds
+from mailraft.client.ids import RequestIdGenerator
 from mailraft.v1 import (
     admin_pb2,
     admin_pb2_grpc,
@@ -26,22 +26,22 @@ from mailraft.v1 import (
     job_pb2_grpc,
 )
 from mailraft.wire import errors
-from mailraft.wire.channels import Channels
+from mailraft.wire.channels import ChannelCache
 from mailraft.wire.credentials import AnyCredentials
 
 DEADLINE_S = 10.0
-TRY_S = 3.0
-PAUSE_S = 0.2
+ATTEMPT_TIMEOUT_S = 3.0
+RETRY_DELAY_S = 0.2
 FINISHED = (job_pb2.JOB_STATE_SUCCEEDED, job_pb2.JOB_STATE_FAILED, job_pb2.JOB_STATE_CANCELLED)
-_PAGE = 1_000
+_PAGE_SIZE = 1_000
 
-Answer = TypeVar("Answer")
+Response = TypeVar("Response")
 Request = TypeVar("Request", bound=Message)
 _Cluster, _Admin = cluster_pb2_grpc.ClusterServiceStub, admin_pb2_grpc.AdminServiceStub
 _Jobs = job_pb2_grpc.JobServiceStub
 
 
-class Operator:
+class AdminClient:
     """A client for cluster administration.
 
     Use it as an async context manager.
@@ -54,8 +54,8 @@ class Operator:
         self, address: str, credentials: AnyCredentials, *, deadline_s: float = DEADLINE_S
     ) -> None:
         self._deadline_s = deadline_s
-        self._address, self._channels = address, Channels(credentials)
-        self._ids = RequestIds()
+        self._address, self._channels = address, ChannelCache(credentials)
+        self._ids = RequestIdGenerator()
 
     async def __aenter__(self) -> Self:
         return self
@@ -77,15 +77,15 @@ class Operator:
 
     async def newest_map(self, *, deadline_s: float = DEADLINE_S) -> cluster_pb2.ClusterMap:
         """Fetch a cluster map that includes every change committed before this call."""
-        epoch = (await self._settings()).epoch
-        until_s = time.monotonic() + deadline_s
-        while (found := await self.map()).epoch < epoch:
-            if time.monotonic() > until_s:
+        epoch = (await self._fetch_settings()).epoch
+        deadline = time.monotonic() + deadline_s
+        while (cluster_map := await self.map()).epoch < epoch:
+            if time.monotonic() > deadline:
                 raise errors.DeadlineExceededError(
-                    f"the cluster map is still at epoch {found.epoch}, expected {epoch}"
+                    f"the cluster map is still at epoch {cluster_map.epoch}, expected {epoch}"
                 )
-            await asyncio.sleep(PAUSE_S)
-        return found
+            await asyncio.sleep(RETRY_DELAY_S)
+        return cluster_map
 
     # ---- nodes
 
@@ -94,24 +94,24 @@ class Operator:
 
         Repeating the call with the same name and address returns the same node.
         """
-        request = self._change(admin_pb2.AddNodeRequest(node=node), validate)
+        request = self._prepare_mutation(admin_pb2.AddNodeRequest(node=node), validate)
         return (await self._call(lambda to: _Admin(to).AddNode, request)).node
 
     async def drain(self, node: int, *, validate: bool = False) -> job_pb2.Job:
-        request = self._change(admin_pb2.DrainNodeRequest(node_id=node), validate)
+        request = self._prepare_mutation(admin_pb2.DrainNodeRequest(node_id=node), validate)
         return (await self._call(lambda to: _Admin(to).DrainNode, request)).job
 
     async def undrain(self, node: int, *, validate: bool = False) -> cluster_pb2.Node:
-        request = self._change(admin_pb2.UndrainNodeRequest(node_id=node), validate)
+        request = self._prepare_mutation(admin_pb2.UndrainNodeRequest(node_id=node), validate)
         return (await self._call(lambda to: _Admin(to).UndrainNode, request)).node
 
     async def decommission(self, node: int, *, validate: bool = False) -> job_pb2.Job:
-        request = self._change(admin_pb2.DecommissionNodeRequest(node_id=node), validate)
+        request = self._prepare_mutation(admin_pb2.DecommissionNodeRequest(node_id=node), validate)
         return (await self._call(lambda to: _Admin(to).DecommissionNode, request)).job
 
     async def remove(self, node: int, *, validate: bool = False) -> cluster_pb2.Node:
         """Remove a node that is permanently lost."""
-        request = self._change(admin_pb2.RemoveNodeRequest(node_id=node), validate)
+        request = self._prepare_mutation(admin_pb2.RemoveNodeRequest(node_id=node), validate)
         return (await self._call(lambda to: _Admin(to).RemoveNode, request)).node
 
     # ---- shards
@@ -124,7 +124,7 @@ class Operator:
         If `to` is 0, the placement rules choose the destination.
         """
         spec = job_pb2.MoveSpec(shard=shard, from_node_id=source, to_node_id=to)
-        request = self._change(admin_pb2.MoveShardRequest(move=spec), validate)
+        request = self._prepare_mutation(admin_pb2.MoveShardRequest(move=spec), validate)
         return (await self._call(lambda to: _Admin(to).MoveShard, request)).job
 
     async def transfer(self, shard: int, replica: int = 0, *, validate: bool = False) -> None:
@@ -132,14 +132,14 @@ class Operator:
         0.
         """
         request = admin_pb2.TransferLeadershipRequest(shard=shard, to_replica_id=replica)
-        self._change(request, validate)
+        self._prepare_mutation(request, validate)
         await self._call(lambda to: _Admin(to).TransferLeadership, request)
 
     async def rebalance(
         self, *, concurrent: int = 0, leaders_only: bool = False, validate: bool = False
     ) -> admin_pb2.RebalanceResponse:
         spec = job_pb2.RebalanceSpec(concurrent_moves=concurrent, leaders_only=leaders_only)
-        request = self._change(admin_pb2.RebalanceRequest(rebalance=spec), validate)
+        request = self._prepare_mutation(admin_pb2.RebalanceRequest(rebalance=spec), validate)
         return await self._call(lambda to: _Admin(to).Rebalance, request)
 
     # ---- versions
@@ -150,20 +150,20 @@ class Operator:
         The value 0 selects the highest level that all nodes support.
         """
         request = admin_pb2.FinalizeUpgradeRequest(feature_level=feature_level)
-        self._change(request, validate)
+        self._prepare_mutation(request, validate)
         return (await self._call(lambda to: _Admin(to).FinalizeUpgrade, request)).feature_level
 
     # ---- settings
 
     async def settings(self) -> admin_pb2.Settings:
-        return (await self._settings()).settings
+        return (await self._fetch_settings()).settings
 
     async def change_settings(
         self, wanted: admin_pb2.Settings, fields: list[str], *, validate: bool = False
     ) -> admin_pb2.Settings:
         mask = FieldMask(paths=fields)
         request = admin_pb2.UpdateSettingsRequest(settings=wanted, update_mask=mask)
-        self._change(request, validate)
+        self._prepare_mutation(request, validate)
         return (await self._call(lambda to: _Admin(to).UpdateSettings, request)).settings
 
     # ---- jobs
@@ -178,14 +178,14 @@ class Operator:
         """
         states = [each for each in job_pb2.JobState.values() if each and each not in FINISHED]
         request = job_pb2.ListJobsRequest(
-            page_size=_PAGE, states=states if open_only else [], parent_job_id=parent
+            page_size=_PAGE_SIZE, states=states if open_only else [], parent_job_id=parent
         )
-        found: list[job_pb2.Job] = []
+        jobs: list[job_pb2.Job] = []
         while True:
             page = await self._call(lambda to: _Jobs(to).ListJobs, request)
-            found += page.jobs
+            jobs += page.jobs
             if not page.next_page_token:
-                return found
+                return jobs
             request.page_token = page.next_page_token
 
     async def cancel(self, job_id: str) -> job_pb2.Job:
@@ -197,25 +197,25 @@ class Operator:
 
         The watch survives leader changes. Raises DeadlineExceededError after `deadline_s`.
         """
-        until_s, seen = time.monotonic() + deadline_s, -1
+        deadline, last_version = time.monotonic() + deadline_s, -1
         while True:
             job = await self.job(job_id)
-            if job.version > seen:
-                seen = job.version
+            if job.version > last_version:
+                last_version = job.version
                 yield job
             if job.state in FINISHED:
                 return
-            if time.monotonic() > until_s:
+            if time.monotonic() > deadline:
                 raise errors.DeadlineExceededError(f"job {job_id} is still running: {job.activity}")
-            await asyncio.sleep(PAUSE_S)
+            await asyncio.sleep(RETRY_DELAY_S)
 
-    async def finished(self, job_id: str, *, deadline_s: float) -> job_pb2.Job:
+    async def wait_for_job(self, job_id: str, *, deadline_s: float) -> job_pb2.Job:
         """Wait for a job to finish and return its final state. Raises DeadlineExceededError."""
         return [job async for job in self.watch(job_id, deadline_s=deadline_s)][-1]
 
     # ---- helpers ---------------------------------------------------------------------------------
 
-    def _change(self, request: Request, validate: bool) -> Request:
+    def _prepare_mutation(self, request: Request, validate: bool) -> Request:
         """Set a new request ID, which makes retries of the request idempotent, and
         `validate_only`.
         """
@@ -223,45 +223,45 @@ class Operator:
         change.request_id, change.validate_only = self._ids.next(), validate
         return request
 
-    async def _settings(self) -> admin_pb2.GetSettingsResponse:
+    async def _fetch_settings(self) -> admin_pb2.GetSettingsResponse:
         request = admin_pb2.GetSettingsRequest()
         return await self._call(lambda to: _Admin(to).GetSettings, request)
 
     async def _call(
         self,
-        method: Callable[[grpc.aio.Channel], Callable[..., Awaitable[Answer]]],
+        method: Callable[[grpc.aio.Channel], Callable[..., Awaitable[Response]]],
         request: Message,
-    ) -> Answer:
+    ) -> Response:
         """Make an RPC, and retry it after temporary errors until the deadline."""
-        until_s, address = time.monotonic() + self._deadline_s, self._address
+        deadline, address = time.monotonic() + self._deadline_s, self._address
         while True:
-            call = method(self._channels.to(address))
-            left_s = until_s - time.monotonic()
+            call = method(self._channels.get(address))
+            remaining_s = deadline - time.monotonic()
             try:
-                return await call(request, timeout=max(0.1, min(left_s, TRY_S)))
+                return await call(request, timeout=max(0.1, min(remaining_s, ATTEMPT_TIMEOUT_S)))
             except grpc.aio.AioRpcError as error:
-                failed = errors.from_rpc_error(error)
-            if not _passes(failed):
-                raise failed
-            if time.monotonic() + PAUSE_S > until_s:
-                raise _late(failed, self._deadline_s)
-            address = await self._next_address(failed)
-            await asyncio.sleep(PAUSE_S)
+                failure = errors.from_rpc_error(error)
+            if not _is_retryable(failure):
+                raise failure
+            if time.monotonic() + RETRY_DELAY_S > deadline:
+                raise _explain_timeout(failure, self._deadline_s)
+            address = await self._choose_next_address(failure)
+            await asyncio.sleep(RETRY_DELAY_S)
 
-    async def _next_address(self, failed: errors.MailraftError) -> str:
+    async def _choose_next_address(self, failure: errors.MailraftError) -> str:
         """Return the address for the next attempt.
 
         A router forwards calls to the leader itself, but a node only identifies the leader in its
         error.
         """
-        if isinstance(failed.detail, error_pb2.NotLeader):
+        if isinstance(failure.detail, error_pb2.NotLeader):
             for node in (await self.map()).nodes:
-                if node.id == failed.detail.leader_node_id:
+                if node.id == failure.detail.leader_node_id:
                     return node.address
         return self._address
 
 
-def _passes(error: errors.MailraftError) -> bool:
+def _is_retryable(error: errors.MailraftError) -> bool:
     """Return whether a call may be retried after this error.
 
     Retries are safe because every mutation has a request ID.
@@ -271,7 +271,7 @@ def _passes(error: errors.MailraftError) -> bool:
     )
 
 
-def _late(error: errors.MailraftError, deadline_s: float) -> errors.MailraftError:
+def _explain_timeout(error: errors.MailraftError, deadline_s: float) -> errors.MailraftError:
     """Replace gRPC's uninformative timeout error with one that states the deadline."""
     if isinstance(error, errors.TimedOutError) and not error.reason:
         return errors.DeadlineExceededError(f"no response within {deadline_s:.0f} s")

@@ -28,7 +28,7 @@ _ALL_NETWORKS: Final = frozenset(map(ipaddress.ip_network, ("0.0.0.0/0", "::/0")
 
 
 @dataclass(slots=True)
-class Entry:
+class PasswdEntry:
     """One parsed line of a passwd-file that is neither blank nor a comment."""
 
     line: int
@@ -44,12 +44,12 @@ class Entry:
     error: str = ""
 
 
-def parse(content: bytes) -> Iterator[Entry]:
+def parse(content: bytes) -> Iterator[PasswdEntry]:
     """Yield the entries of a file in order, including invalid and duplicate ones."""
     for number, raw in enumerate(content.removeprefix(codecs.BOM_UTF8).split(b"\n"), 1):
         if not raw.strip() or raw.lstrip().startswith(b"#"):
             continue
-        entry = Entry(number)
+        entry = PasswdEntry(number)
         try:
             # Dovecot reads bytes, so comments and unused fields may be in any encoding.
             _parse_line(raw.removesuffix(b"\r").decode("utf-8", "surrogateescape"), entry)
@@ -58,7 +58,7 @@ def parse(content: bytes) -> Iterator[Entry]:
         yield entry
 
 
-def _parse_line(line: str, entry: Entry) -> None:
+def _parse_line(line: str, entry: PasswdEntry) -> None:
     if "|" in line.partition(":")[0]:
         user, password, extra, *_ = (*line.split("|", 2), "")
     elif ":" in line:
@@ -79,7 +79,7 @@ def _parse_line(line: str, entry: Entry) -> None:
     _apply_quota_rules(options, entry)
 
 
-def _apply_login_rules(options: Mapping[str, str], entry: Entry) -> None:
+def _apply_login_rules(options: Mapping[str, str], entry: PasswdEntry) -> None:
     # A key can be conditional, as in `nologin:protected` or `nologin:protocol=imap`.
     keys = {key.partition(":")[0]: value for key, value in options.items()}
     # Dovecot checks only whether these two fields are present, so `nologin=n` also locks the user.
@@ -103,7 +103,7 @@ def _allows_all_networks(value: str) -> bool:
     return listed >= _ALL_NETWORKS
 
 
-def _apply_quota_rules(options: Mapping[str, str], entry: Entry) -> None:
+def _apply_quota_rules(options: Mapping[str, str], entry: PasswdEntry) -> None:
     for key, value in options.items():
         name = key.removeprefix("userdb_")
         if re.fullmatch(r"quota\d*", name) and re.search("(storage|bytes|messages)=", value):
@@ -119,7 +119,7 @@ def _apply_quota_rules(options: Mapping[str, str], entry: Entry) -> None:
             _apply_quota_limit(rule, entry)
 
 
-def _apply_quota_limit(rule: str, entry: Entry) -> None:
+def _apply_quota_limit(rule: str, entry: PasswdEntry) -> None:
     match = _QUOTA_LIMIT.fullmatch(rule)
     if match is None:
         raise ValueError("a quota rule must be storage=SIZE, bytes=SIZE or messages=COUNT")

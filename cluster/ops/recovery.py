@@ -18,11 +18,11 @@ from dataclasses import dataclass, replace
 import grpc
 
 from mailraft.cluster.errors import ClusterError, ExitCode
-from mailraft.cluster.ops.nodes import ASK_S_MAX, Nodes
-from mailraft.cluster.ops.operator import Operator
+from mailraft.cluster.ops.nodes import QUERY_TIMEOUT_S, NodePool
+from mailraft.cluster.ops.operator import AdminClient
 from mailraft.internal.v1 import recovery_service_pb2 as pb
 from mailraft.internal.v1 import recovery_service_pb2_grpc
-from mailraft.node.common.interfaces import META_GROUP, GroupId, ReplicaId, node_of
+from mailraft.node.common.interfaces import META_GROUP, GroupId, ReplicaId, get_node_number
 from mailraft.node.consensus import forcing
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors
@@ -31,15 +31,15 @@ from mailraft.wire.credentials import AnyCredentials
 FORCE_S_MAX = 20.0
 DROP_S_MAX = 60.0
 # The assumed speed of importing a quarantined copy, by which the timeout is extended.
-BROUGHT_BYTES_PER_S = 4 * 1024 * 1024
+IMPORT_BYTES_PER_S = 4 * 1024 * 1024
 # How long to wait for nodes that are still reading their copies.
 READ_S_MAX = 150.0
 # How long to wait for the single-replica group to elect itself and appear in the cluster map.
 SETTLED_S_MAX = 60.0
-LOOK_EVERY_S = 0.5
+POLL_INTERVAL_S = 0.5
 
 # The survey responses by node number.
-Surveyed = Mapping[int, pb.SurveyResponse]
+Surveys = Mapping[int, pb.SurveyResponse]
 
 
 class NotRecoveredError(ClusterError):
@@ -68,17 +68,17 @@ class NoSuchCopyError(ClusterError):
 
 
 @dataclass(frozen=True, slots=True)
-class Lost:
+class LostGroup:
     """A Raft group that cannot elect a leader. `survivor` is None if no usable copy remains."""
 
     group: GroupId
     voters: tuple[ReplicaId, ...]
-    able: int  # The number of voters that can still vote.
+    available_voters: int  # The number of voters that can still vote.
     survivor: pb.SurveyedReplica | None  # The replica or quarantined copy to continue from.
     # All remaining replicas and copies, the most up-to-date first.
     copies: Sequence[pb.SurveyedReplica]
     committed: int  # The highest index that any remaining copy knows to be committed.
-    line: int = 0  # The number of earlier forced recoveries of the group.
+    generation: int = 0  # The number of earlier forced recoveries of the group.
 
     @property
     def others(self) -> Mapping[ReplicaId, int]:
@@ -93,15 +93,15 @@ class Lost:
         }
 
     @property
-    def given_up(self) -> list[int]:
+    def abandoned_nodes(self) -> list[int]:
         """The nodes whose replicas are excluded permanently, even if those nodes still respond."""
-        kept = node_of(self.survivor.replica_id) if self.survivor is not None else 0
-        members = {node_of(each) for each in (*self.voters, *self.others)}
+        kept = get_node_number(self.survivor.replica_id) if self.survivor is not None else 0
+        members = {get_node_number(each) for each in (*self.voters, *self.others)}
         return sorted(members - {kept})
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class RecoveryPlan:
     """A recovery plan.
 
     The meta group comes first in `lost`, because the recovery of the other groups is recorded in
@@ -109,62 +109,62 @@ class Plan:
     """
 
     map: cluster_pb2.ClusterMap
-    lost: Sequence[Lost]
-    silent: Sequence[int]  # The nodes that did not respond.
+    lost: Sequence[LostGroup]
+    unreachable: Sequence[int]  # The nodes that did not respond.
     # The copies that could not be read, with their nodes.
     unread: Sequence[tuple[int, pb.UnreadCopies]] = ()
     kept: Sequence[tuple[int, str]] = ()  # The copies that nodes keep until an operator drops them.
 
     @property
-    def recoverable(self) -> list[Lost]:
+    def recoverable(self) -> list[LostGroup]:
         return [each for each in self.lost if each.survivor is not None]
 
     @property
-    def given_up(self) -> list[int]:
+    def abandoned_nodes(self) -> list[int]:
         """The nodes whose replicas this plan abandons."""
-        return sorted({node for each in self.recoverable for node in each.given_up})
+        return sorted({node for each in self.recoverable for node in each.abandoned_nodes})
 
-    def choose(self, group: GroupId, node: int, copy: str) -> Plan:
+    def choose(self, group: GroupId, node: int, copy: str) -> RecoveryPlan:
         """Return a plan that recovers the group from the given copy instead of the most up-to-date
         one.
 
         Raises NoSuchCopyError if the group needs no recovery or the copy is unusable.
         """
-        for at, lost in enumerate(self.lost):
+        for index, lost in enumerate(self.lost):
             for each in lost.copies if lost.group == group else ():
-                if (node_of(each.replica_id), each.copy) == (node, copy) and each.last_term:
+                if (get_node_number(each.replica_id), each.copy) == (node, copy) and each.last_term:
                     chosen = replace(lost, survivor=each)
-                    return replace(self, lost=[*self.lost[:at], chosen, *self.lost[at + 1 :]])
+                    return replace(self, lost=[*self.lost[:index], chosen, *self.lost[index + 1 :]])
         raise NoSuchCopyError(
             f"{f's{group}' if group else 'meta'} has not lost its majority, or "
-            f"{self.place(node, copy)} has no usable copy of it",
+            f"{self.format_location(node, copy)} has no usable copy of it",
             "list the copies: mailraft unsafe recover --dry-run",
         )
 
-    def place(self, node: int, copy: str) -> str:
+    def format_location(self, node: int, copy: str) -> str:
         """Format the location of a copy as --copy accepts it: n1, or n1:quarantine."""
         return f"{self.name(node)}:{copy}" if copy else self.name(node)
 
     def name(self, node: int) -> str:
-        found = (each.name for each in self.map.nodes if each.id == node)
-        return next(found, f"node {node}")
+        names = (each.name for each in self.map.nodes if each.id == node)
+        return next(names, f"node {node}")
 
 
-def plan(cluster_map: cluster_pb2.ClusterMap, surveys: Surveyed) -> Plan:
+def plan(cluster_map: cluster_pb2.ClusterMap, surveys: Surveys) -> RecoveryPlan:
     """Compute a recovery plan from the newest surviving cluster map and the nodes' surveys."""
-    there = [each for each in cluster_map.nodes if each.state != cluster_pb2.NODE_STATE_REMOVED]
+    members = [each for each in cluster_map.nodes if each.state != cluster_pb2.NODE_STATE_REMOVED]
     groups = [cluster_map.meta, *cluster_map.shards]
-    found = [_judged(shard, surveys) for shard in groups]
-    return Plan(
+    assessments = [_assess_group(shard, surveys) for shard in groups]
+    return RecoveryPlan(
         cluster_map,
-        [each for each in found if each is not None],
-        [node.id for node in there if node.id not in surveys],
+        [each for each in assessments if each is not None],
+        [node.id for node in members if node.id not in surveys],
         [(node, each) for node in sorted(surveys) for each in surveys[node].unread],
         [(node, each) for node in sorted(surveys) for each in surveys[node].kept],
     )
 
 
-def _judged(shard: cluster_pb2.Shard, surveys: Surveyed) -> Lost | None:
+def _assess_group(shard: cluster_pb2.Shard, surveys: Surveys) -> LostGroup | None:
     """Assess one group, and return None if it has a leader or can elect one."""
     replicas = [
         each
@@ -179,23 +179,25 @@ def _judged(shard: cluster_pb2.Shard, surveys: Surveyed) -> Lost | None:
     version, voters = shard.configuration_version, [each.replica_id for each in shard.replicas]
     if newest is not None and newest.configuration.version >= version:
         version, voters = newest.configuration.version, list(newest.configuration.voters)
-    able = [each for each in running if each.replica_id in voters and not each.amnesic]
-    if len(able) > len(voters) // 2:
+    available_voters = [each for each in running if each.replica_id in voters and not each.amnesic]
+    if len(available_voters) > len(voters) // 2:
         return None
-    aside = [
+    quarantined = [
         each for node in sorted(surveys) for each in surveys[node].copies if each.group == shard.id
     ]
-    left = sorted([*replicas, *aside], key=_worth, reverse=True)
+    remaining = sorted([*replicas, *quarantined], key=_rank_copy, reverse=True)
     # A copy that missed an earlier forced recovery belongs to an abandoned history. A copy whose
     # log was always empty comes from an empty disk. Neither can be the survivor.
-    line = forcing.times_forced(version)
-    able_to_go_on = [e for e in left if e.last_term and is_of(e, line)]
-    committed = max((max(e.commit_index, e.applied_index) for e in able_to_go_on), default=0)
-    best = next(iter(able_to_go_on), None)
-    return Lost(shard.id, tuple(voters), len(able), best, left, committed, line)
+    generation = forcing.times_forced(version)
+    candidates = [e for e in remaining if e.last_term and is_from_generation(e, generation)]
+    committed = max((max(e.commit_index, e.applied_index) for e in candidates), default=0)
+    best = next(iter(candidates), None)
+    return LostGroup(
+        shard.id, tuple(voters), len(available_voters), best, remaining, committed, generation
+    )
 
 
-def condition(copy: pb.SurveyedReplica, line: int) -> str:
+def describe_condition(copy: pb.SurveyedReplica, generation: int) -> str:
     """Describe the condition of a copy.
 
     `generation` is the number of forced recoveries that its group has had.
@@ -208,54 +210,54 @@ def condition(copy: pb.SurveyedReplica, line: int) -> str:
         words = ["is being rebuilt after damage"]
     else:
         words = ["started with an empty disk" if copy.amnesic else "runs"]
-    if copy.last_term and not is_of(copy, line):
+    if copy.last_term and not is_from_generation(copy, generation):
         words.append("abandoned in an earlier recovery")
     if not copy.last_term and not copy.damage:
         words.append("has no log")
     return ", ".join(words) + (f": {copy.damage}" if copy.damage else "")
 
 
-def is_of(copy: pb.SurveyedReplica, line: int) -> bool:
+def is_from_generation(copy: pb.SurveyedReplica, generation: int) -> bool:
     """Return whether the copy was written after exactly `generation` forced recoveries of its
     group.
     """
-    return forcing.times_forced(copy.configuration.version) == line
+    return forcing.times_forced(copy.configuration.version) == generation
 
 
-def _worth(copy: pb.SurveyedReplica) -> tuple[int, int, bool, bool, int]:
+def _rank_copy(copy: pb.SurveyedReplica) -> tuple[int, int, bool, bool, int]:
     """Return the sort key of a copy.
 
     Among equally up-to-date logs, a running and intact replica ranks above one that was damaged or
     must be imported.
     """
-    whole = not copy.amnesic and not copy.refilling
-    return copy.last_term, copy.last_index, not copy.stopped, whole, -copy.replica_id
+    intact = not copy.amnesic and not copy.refilling
+    return copy.last_term, copy.last_index, not copy.stopped, intact, -copy.replica_id
 
 
 # ---- surveying and forcing -----------------------------------------------------------------------
 
 
-class Recovery:
+class ForcedRecovery:
     """Surveys the surviving nodes of a cluster and forces groups to continue without a quorum."""
 
-    def __init__(self, nodes: Nodes) -> None:
+    def __init__(self, nodes: NodePool) -> None:
         self._nodes, self._map = nodes, nodes.map
 
-    async def look(self) -> Plan:
+    async def make_plan(self) -> RecoveryPlan:
         """Survey every node and compute a recovery plan from the newest cluster map among them."""
-        until_s = time.monotonic() + READ_S_MAX
-        found = await self._survey()
-        while _reads(found) and time.monotonic() < until_s:
-            await asyncio.sleep(LOOK_EVERY_S)
-            found = await self._survey()
-        newest = max(found.values(), key=lambda each: each.epoch, default=None)
+        deadline_s = time.monotonic() + READ_S_MAX
+        surveys = await self._survey()
+        while _is_still_reading(surveys) and time.monotonic() < deadline_s:
+            await asyncio.sleep(POLL_INTERVAL_S)
+            surveys = await self._survey()
+        newest = max(surveys.values(), key=lambda each: each.epoch, default=None)
         if newest is None:
             raise errors.QuorumUnavailableError("no node responds")
         if newest.epoch > self._map.epoch:
-            self._map = await self._nodes.map_of(newest.node_id, ASK_S_MAX)
-        return plan(self._map, found)
+            self._map = await self._nodes.fetch_map(newest.node_id, QUERY_TIMEOUT_S)
+        return plan(self._map, surveys)
 
-    async def force(self, lost: Lost) -> int:
+    async def force(self, lost: LostGroup) -> int:
         """Make the group's survivor its only voter, and wait until it leads and is in the cluster
         map.
 
@@ -264,7 +266,7 @@ class Recovery:
         cannot be read.
         """
         assert lost.survivor is not None
-        node = node_of(lost.survivor.replica_id)
+        node = get_node_number(lost.survivor.replica_id)
         request = pb.ForceRequest(
             cluster_id=self._map.cluster_id,
             group=lost.group,
@@ -273,25 +275,25 @@ class Recovery:
             last_term=lost.survivor.last_term,
             copy=lost.survivor.copy,
         )
-        timeout_s = FORCE_S_MAX + lost.survivor.store_bytes / BROUGHT_BYTES_PER_S
+        timeout_s = FORCE_S_MAX + lost.survivor.store_bytes / IMPORT_BYTES_PER_S
         stub = recovery_service_pb2_grpc.RecoveryServiceStub(self._nodes.channel(node))
         try:
-            answer: pb.ForceResponse = await stub.Force(request, timeout=timeout_s)
+            response: pb.ForceResponse = await stub.Force(request, timeout=timeout_s)
         except grpc.aio.AioRpcError as error:
-            refused = errors.from_rpc_error(error)
-            if isinstance(refused, errors.DataLossError):
-                raise UnreadableError(str(refused), "choose another copy with --copy") from None
-            raise refused from None
-        until_s = time.monotonic() + SETTLED_S_MAX
-        while not await self._settled(node, lost.group, answer.replica_id):
-            if time.monotonic() > until_s:
+            rejection = errors.from_rpc_error(error)
+            if isinstance(rejection, errors.DataLossError):
+                raise UnreadableError(str(rejection), "choose another copy with --copy") from None
+            raise rejection from None
+        deadline_s = time.monotonic() + SETTLED_S_MAX
+        while not await self._is_recovered(node, lost.group, response.replica_id):
+            if time.monotonic() > deadline_s:
                 raise NotRecoveredError(
                     f"shard {lost.group} was forced to one replica, but the cluster map does "
                     f"not show it after {SETTLED_S_MAX:.0f} s",
                     "check the log of its node, and run the command again",
                 )
-            await asyncio.sleep(LOOK_EVERY_S)
-        return answer.lost_bodies
+            await asyncio.sleep(POLL_INTERVAL_S)
+        return response.lost_bodies
 
     async def drop(self, kept: Sequence[tuple[int, str]]) -> None:
         """Make nodes delete the copies that they kept from before a recovery.
@@ -300,7 +302,8 @@ class Recovery:
         """
         for node in sorted({node for node, _ in kept}):
             request = pb.DropCopiesRequest(
-                cluster_id=self._map.cluster_id, copies=[name for at, name in kept if at == node]
+                cluster_id=self._map.cluster_id,
+                copies=[name for index, name in kept if index == node],
             )
             stub = recovery_service_pb2_grpc.RecoveryServiceStub(self._nodes.channel(node))
             try:
@@ -308,49 +311,51 @@ class Recovery:
             except grpc.aio.AioRpcError as error:
                 raise errors.from_rpc_error(error) from None
 
-    async def _settled(self, node: int, group: GroupId, replica: ReplicaId) -> bool:
+    async def _is_recovered(self, node: int, group: GroupId, replica: ReplicaId) -> bool:
         """Return whether the node's cluster map lists the replica as a member and leader of the
         group.
         """
         try:
-            current = await self._nodes.map_of(node, ASK_S_MAX)
+            current = await self._nodes.fetch_map(node, QUERY_TIMEOUT_S)
         except grpc.aio.AioRpcError:
             return False
-        shard = current.meta if group == META_GROUP else _shard(current.shards, group)
+        shard = current.meta if group == META_GROUP else _find_shard(current.shards, group)
         leads = shard.leader.replica_id == replica
         return leads and replica in {each.replica_id for each in shard.replicas}
 
-    async def _survey(self) -> Surveyed:
+    async def _survey(self) -> Surveys:
         request = pb.SurveyRequest(cluster_id=self._map.cluster_id)
 
         async def survey(node: int) -> pb.SurveyResponse:
             stub = recovery_service_pb2_grpc.RecoveryServiceStub(self._nodes.channel(node))
-            answer: pb.SurveyResponse = await stub.Survey(request, timeout=ASK_S_MAX)
-            return answer
+            response: pb.SurveyResponse = await stub.Survey(request, timeout=QUERY_TIMEOUT_S)
+            return response
 
-        found = await self._nodes.ask(survey)
-        for node, error in found.errors.items():
+        results = await self._nodes.call_all(survey)
+        for node, error in results.errors.items():
             if isinstance(error, errors.UnimplementedError):
                 raise ClusterError(
                     f"node {node} runs a version that does not support this command",
                     "upgrade it to this version first",
                 )
         # A node that rejects the call is alive, and must not be abandoned as if it were dead.
-        found.check()
-        return {each.node_id: each for each in found.answers.values()}
+        results.check()
+        return {each.node_id: each for each in results.responses.values()}
 
 
 @asynccontextmanager
-async def opened(operator: Operator, credentials: AnyCredentials) -> AsyncIterator[Recovery]:
+async def open_recovery(
+    operator: AdminClient, credentials: AnyCredentials
+) -> AsyncIterator[ForcedRecovery]:
     """Open a ForcedRecovery for the nodes in the cluster map that `operator` returns."""
-    async with Nodes(await operator.map(), credentials) as nodes:
-        yield Recovery(nodes)
+    async with NodePool(await operator.map(), credentials) as nodes:
+        yield ForcedRecovery(nodes)
 
 
-def _reads(surveys: Surveyed) -> bool:
+def _is_still_reading(surveys: Surveys) -> bool:
     """Return whether any node is still reading its copies."""
     return any(each.pending for node in surveys.values() for each in node.unread)  # tidy: a dict
 
 
-def _shard(shards: Sequence[cluster_pb2.Shard], number: GroupId) -> cluster_pb2.Shard:
+def _find_shard(shards: Sequence[cluster_pb2.Shard], number: GroupId) -> cluster_pb2.Shard:
     return next(each for each in shards if each.id == number)

@@ -14,7 +14,7 @@ import secrets
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from mailraft.wire.server.observed import pseudonym
+from mailraft.wire.server.observed import pseudonymize
 
 _MAIL_ADDRESS = re.compile(r"[^\s\"'<>()\[\],;:=/]+@[^\s\"'<>()\[\],;:=/]+")
 _IPV4 = re.compile(r"(?<![\d.])(?:\d{1,3}\.){3}\d{1,3}(?![\d.])")
@@ -24,9 +24,17 @@ _IPV6 = re.compile(
     r"|(?<![\w:])(?:[0-9a-fA-F]{1,4}:)+:[0-9a-fA-F:]*"
 )
 # The exception fields that are kept, because they hold only numbers and names from the source code.
-_WORDS = ("exc_type", "exc_notes", "filename", "lineno", "name", "is_cause", "syntax_error")
+_SAFE_EXCEPTION_FIELDS = (
+    "exc_type",
+    "exc_notes",
+    "filename",
+    "lineno",
+    "name",
+    "is_cause",
+    "syntax_error",
+)
 # The audit log fields that identify a caller and are replaced with pseudonyms.
-_CALLERS = ("caller", "peer")
+_CALLER_FIELDS = ("caller", "peer")
 KEY_BYTES = 32
 
 
@@ -37,73 +45,79 @@ class Redactor:
         self._names = {host: name for host, name in names.items() if host}
         self._key = key or secrets.token_bytes(KEY_BYTES)
 
-    def text(self, text: str) -> str:
+    def redact_text(self, text: str) -> str:
         """Return the text with all host, email and IP addresses replaced by pseudonyms."""
         for host in sorted(self._names, key=len, reverse=True):
             text = text.replace(host, self._names[host])
-        text = _MAIL_ADDRESS.sub(lambda found: self._stand_in("address", found[0]), text)
-        text = _IPV6.sub(lambda found: self._stand_in("ip", found[0]), text)
-        return _IPV4.sub(lambda found: self._stand_in("ip", found[0]), text)
+        text = _MAIL_ADDRESS.sub(lambda match: self._make_pseudonym("address", match[0]), text)
+        text = _IPV6.sub(lambda match: self._make_pseudonym("ip", match[0]), text)
+        return _IPV4.sub(lambda match: self._make_pseudonym("ip", match[0]), text)
 
-    def value(self, value: Any) -> Any:
+    def redact_value(self, value: Any) -> Any:
         """Redact any JSON value recursively, and remove the messages of exceptions."""
         match value:
             case str():
-                return self.text(value)
+                return self.redact_text(value)
             case list():
-                return [self.value(each) for each in value]
+                return [self.redact_value(each) for each in value]
             case dict():
                 return {
-                    name: self._exceptions(each) if name == "exception" else self.value(each)
+                    name: self._redact_exceptions(each)
+                    if name == "exception"
+                    else self.redact_value(each)
                     for name, each in value.items()
                 }
             case _:
                 return value
 
-    def lines(self, lines: Iterable[str]) -> Iterator[str]:
+    def redact_log(self, lines: Iterable[str]) -> Iterator[str]:
         """Redact the lines of a log.
 
         Lines that are not JSON objects, such as the traceback of a crash, are omitted and only
         counted.
         """
-        left_out = 0
+        omitted = 0
         for line in lines:
             try:
                 entry = json.loads(line)
             except ValueError:
                 entry = None
             if isinstance(entry, dict):
-                yield json.dumps(self.value(entry), ensure_ascii=False)
+                yield json.dumps(self.redact_value(entry), ensure_ascii=False)
             else:
-                left_out += bool(line.strip())
-        if left_out:
-            yield json.dumps({"left_out": left_out, "why": "lines that are not JSON objects"})
+                omitted += bool(line.strip())
+        if omitted:
+            yield json.dumps({"left_out": omitted, "why": "lines that are not JSON objects"})
 
-    def audit(self, lines: Iterable[str]) -> Iterator[str]:
+    def redact_audit_log(self, redact_log: Iterable[str]) -> Iterator[str]:
         """Redact the lines of an audit log, replacing callers and omitting the rejection
         reasons.
         """
-        for line in self.lines(lines):
+        for line in self.redact_log(redact_log):
             entry = json.loads(line)
             entry.pop("reason", None)
-            for name in _CALLERS:
+            for name in _CALLER_FIELDS:
                 if entry.get(name):
                     role, _, rest = str(entry[name]).partition("/")
-                    entry[name] = f"{role}/{self._stand_in('', rest)}" if rest else role
+                    entry[name] = f"{role}/{self._make_pseudonym('', rest)}" if rest else role
             yield json.dumps(entry)
 
-    def _exceptions(self, entry: Any) -> Any:
+    def _redact_exceptions(self, entry: Any) -> Any:
         """Keep only the types and locations of exceptions, because their messages may quote user
         data.
         """
         if isinstance(entry, list):
-            return [self._exceptions(each) for each in entry]
+            return [self._redact_exceptions(each) for each in entry]
         if not isinstance(entry, dict):
             return "left out"
-        kept = {name: value for name, value in entry.items() if name in _WORDS}
+        kept = {
+            name: redact_value
+            for name, redact_value in entry.items()
+            if name in _SAFE_EXCEPTION_FIELDS
+        }
         if "frames" in entry:
-            kept["frames"] = self._exceptions(entry["frames"])
+            kept["frames"] = self._redact_exceptions(entry["frames"])
         return kept
 
-    def _stand_in(self, what: str, name: str) -> str:
-        return f"{what}-{pseudonym(name, self._key)[:8]}".strip("-")
+    def _make_pseudonym(self, prefix: str, name: str) -> str:
+        return f"{prefix}-{pseudonymize(name, self._key)[:8]}".strip("-")

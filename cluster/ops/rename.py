@@ -17,14 +17,14 @@ from mailraft.client import AsyncClient, Consistency, MailboxRole, NewMessage
 from mailraft.client.calls import INBOX_ID
 from mailraft.cluster.errors import ClusterError
 from mailraft.cluster.ops.alias_references import AliasChange
-from mailraft.cluster.progress import Progress
+from mailraft.cluster.progress import ProgressBar
 from mailraft.v1 import common_pb2, mailbox_pb2, message_pb2
 from mailraft.wire import errors
 from mailraft.wire.limits import PAGE_SIZE_MAX
 
 BATCH_MESSAGES_MAX, BATCH_MAX_BYTES = 50, 1024 * 1024
 # The maximum number of catch-up rounds for an account that keeps changing.
-FOLLOWS_MAX = 1_000
+CATCH_UP_ROUNDS_MAX = 1_000
 UID_VALIDITY_LEAD_MAX = 1_000_000
 _MAILBOX, _MESSAGE = common_pb2.OBJECT_TYPE_MAILBOX, common_pb2.OBJECT_TYPE_MESSAGE
 _EPOCH = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
@@ -36,7 +36,7 @@ class BusyAccountError(ClusterError):
     reason = "ACCOUNT_BUSY"
 
 
-class Renaming:
+class AccountRename:
     """One account rename.
 
     Messages and mailboxes get new IDs and UIDs, and expunged messages are dropped.
@@ -50,7 +50,7 @@ class Renaming:
         client: AsyncClient,
         old: str,
         new: str,
-        bar: Progress,
+        bar: ProgressBar,
         operator: AsyncClient,
         plan_aliases: Callable[[], Awaitable[Sequence[AliasChange]]],
     ) -> None:
@@ -90,22 +90,22 @@ class Renaming:
             undelete_window_ms=account.undelete_window_ms,
         )
         self._created = True
-        now = await self._client.list_messages(
+        first_page = await self._client.list_messages(
             self._old, page_size=1, consistency=Consistency.LINEARIZABLE
         )
-        state = now.state
+        state = first_page.state
         await self._copy_mailboxes()
         for mailbox_id in list(self._mailboxes):
             # The mailbox was deleted in the meantime.
             with contextlib.suppress(errors.MailboxNotFoundError):
                 await self._copy_all(mailbox_id)
-        state = await self._follow(state)
+        state = await self._catch_up(state)
         # The aliases move while both accounts exist, so that their mail never bounces.
         for change in await self._plan_aliases():
             self.alias_changes.append(change)
             await change.apply(self._client)
-        for _ in range(FOLLOWS_MAX):
-            state = await self._follow(state)
+        for _ in range(CATCH_UP_ROUNDS_MAX):
+            state = await self._catch_up(state)
             account = await self._client.get_account(self._old)
             # A password change does not advance the state, so passwords are copied last.
             await self._copy_passwords()
@@ -156,7 +156,10 @@ class Renaming:
         inbox = await self._client.get_mailbox(self._new, MailboxRole.INBOX)
         # A value far in the future came from another server, and the copy will not reach it.
         horizon = inbox.uid_validity + UID_VALIDITY_LEAD_MAX
-        highest = max((it.uid_validity for it in mailboxes if it.uid_validity < horizon), default=0)
+        highest = max(
+            (mailbox.uid_validity for mailbox in mailboxes if mailbox.uid_validity < horizon),
+            default=0,
+        )
         if highest >= inbox.uid_validity:
             # The store numbers all later mailboxes from this value. It rejects the change below
             # feature level 3, and once mail for the new name has arrived.
@@ -165,16 +168,20 @@ class Renaming:
 
     async def _copy_mailboxes(self) -> None:
         """Create, update and delete mailboxes of the copy to match those of the old account."""
-        there = await self._client.list_mailboxes(self._old, consistency=Consistency.LINEARIZABLE)
-        await self._raise_uid_validity(there)
-        for each in _parents_first(there):
+        originals = await self._client.list_mailboxes(
+            self._old, consistency=Consistency.LINEARIZABLE
+        )
+        await self._raise_uid_validity(originals)
+        for each in _sort_parents_first(originals):
             is_inbox = each.role == common_pb2.MAILBOX_ROLE_INBOX
             parent_id = self._mailboxes[each.parent_id] if each.parent_id else ""
             if is_inbox:
                 self._mailboxes[each.id] = INBOX_ID
             elif each.id not in self._mailboxes:
-                made = await self._client.create_mailbox(self._new, each.name, parent_id=parent_id)
-                self._mailboxes[each.id] = made.id
+                created = await self._client.create_mailbox(
+                    self._new, each.name, parent_id=parent_id
+                )
+                self._mailboxes[each.id] = created.id
             await self._client.update_mailbox(
                 self._new,
                 self._mailboxes[each.id],
@@ -186,13 +193,13 @@ class Renaming:
                 retention=each.retention,
                 attributes=each.attributes,
             )
-        gone = self._mailboxes.keys() - {each.id for each in there}
-        copies = await self._client.list_mailboxes(self._new) if gone else []
-        for each in reversed(_parents_first(copies)):
-            if each.id in {self._mailboxes[one] for one in gone}:
+        deleted_ids = self._mailboxes.keys() - {each.id for each in originals}
+        copies = await self._client.list_mailboxes(self._new) if deleted_ids else []
+        for each in reversed(_sort_parents_first(copies)):
+            if each.id in {self._mailboxes[item] for item in deleted_ids}:
                 await self._client.delete_mailbox(self._new, each.id, force=True)
-        for one in gone:
-            del self._mailboxes[one]
+        for item in deleted_ids:
+            del self._mailboxes[item]
 
     # ---- messages
 
@@ -220,30 +227,35 @@ class Renaming:
         # The mailbox was deleted, which the next catch-up will handle.
         if mailbox_id not in self._mailboxes:
             return
-        raws = await asyncio.gather(*(self._raw(each) for each in messages))
+        raws = await asyncio.gather(*(self._fetch_body(each) for each in messages))
         # Skip the messages that were expunged in the meantime; the next catch-up will handle them.
         new = [(each, raw) for each, raw in zip(messages, raws, strict=True) if raw is not None]
         if not new:
             return
-        made = await self._client.append(
+        created = await self._client.append(
             self._new,
-            [NewMessage(raw, each.keywords, _time(each.internal_time_ms)) for each, raw in new],
+            [
+                NewMessage(raw, each.keywords, _to_datetime(each.internal_time_ms))
+                for each, raw in new
+            ],
             self._mailboxes[mailbox_id],
         )
-        for (each, _), answer in zip(new, made, strict=True):
-            self._messages[each.id] = answer.message_id
-            places = {self._mailboxes.get(one.mailbox_id): one.deleted for one in each.memberships}
-            if places != {self._mailboxes[mailbox_id]: False}:
-                await self._place(each)
+        for (each, _), appended in zip(new, created, strict=True):
+            self._messages[each.id] = appended.message_id
+            memberships = {
+                self._mailboxes.get(item.mailbox_id): item.deleted for item in each.memberships
+            }
+            if memberships != {self._mailboxes[mailbox_id]: False}:
+                await self._sync_memberships(each)
             self._bar.advance(1)
 
-    async def _raw(self, message: message_pb2.Message) -> bytes | None:
+    async def _fetch_body(self, message: message_pb2.Message) -> bytes | None:
         try:
             return await self._client.fetch_body(self._old, message.id)
         except errors.MessageNotFoundError:
             return None
 
-    async def _place(self, message: message_pb2.Message) -> None:
+    async def _sync_memberships(self, message: message_pb2.Message) -> None:
         """Make the mailbox memberships of a copied message match those of the original.
 
         If the original is no longer in any mailbox, the next catch-up expunges the copy.
@@ -257,19 +269,19 @@ class Renaming:
             if each.mailbox_id in self._mailboxes
         }
         copy = await self._client.get_message(self._new, copy_id)
-        now = [each.mailbox_id for each in copy.memberships]
+        current = [each.mailbox_id for each in copy.memberships]
         if wanted:
             await self._client.update_memberships(
                 self._new,
                 [copy_id],
-                add=[each for each in wanted if each not in now],
-                remove=[each for each in now if each not in wanted],
+                add=[each for each in wanted if each not in current],
+                remove=[each for each in current if each not in wanted],
                 deleted=wanted,
             )
 
     # ---- catching up -----------------------------------------------------------------------------
 
-    async def _follow(self, state: str) -> str:
+    async def _catch_up(self, state: str) -> str:
         """Apply the old account's changes since `state` to the copy, and return the new state."""
         more = True
         while more:
@@ -280,14 +292,14 @@ class Renaming:
                 if each.type == _MAILBOX and (each.created or each.destroyed or renamed):
                     await self._copy_mailboxes()
                 if each.type == _MESSAGE:
-                    await self._change([*each.created, *each.updated])
-                    known = [one for one in each.destroyed if one in self._messages]
-                    if gone := [self._messages.pop(one) for one in known]:
-                        await self._client.expunge_messages(self._new, gone)
+                    await self._sync_messages([*each.created, *each.updated])
+                    known = [item for item in each.destroyed if item in self._messages]
+                    if deleted_ids := [self._messages.pop(item) for item in known]:
+                        await self._client.expunge_messages(self._new, deleted_ids)
             state, more = reply.new_state, reply.more
         return state
 
-    async def _change(self, ids: Sequence[str]) -> None:
+    async def _sync_messages(self, ids: Sequence[str]) -> None:
         page_token = ""
         while ids:
             page = await self._client.get_messages(self._old, ids, page_token=page_token)
@@ -296,7 +308,7 @@ class Renaming:
                     await self._client.modify_keywords(
                         self._new, [self._messages[each.id]], replace=each.keywords
                     )
-                    await self._place(each)
+                    await self._sync_memberships(each)
                 elif each.memberships:
                     await self._copy([each], each.memberships[0].mailbox_id)
             page_token = page.next_page_token
@@ -304,13 +316,13 @@ class Renaming:
                 return
 
 
-def _time(ms: int) -> dt.datetime:
+def _to_datetime(ms: int) -> dt.datetime:
     return _EPOCH + dt.timedelta(milliseconds=ms)
 
 
-def _parents_first(mailboxes: Sequence[mailbox_pb2.Mailbox]) -> list[mailbox_pb2.Mailbox]:
+def _sort_parents_first(mailboxes: Sequence[mailbox_pb2.Mailbox]) -> list[mailbox_pb2.Mailbox]:
     """Sort mailboxes so that parents precede their children. All ancestors must be in the list."""
-    found = [each for each in mailboxes if not each.parent_id]
-    for above in found:  # The list grows during the iteration.
-        found += [each for each in mailboxes if each.parent_id == above.id]
-    return found
+    ordered = [each for each in mailboxes if not each.parent_id]
+    for parent in ordered:  # The list grows during the iteration.
+        ordered += [each for each in mailboxes if each.parent_id == parent.id]
+    return ordered

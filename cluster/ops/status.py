@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from functools import cached_property
 
 from mailraft.cluster.errors import ClusterError, ExitCode
-from mailraft.cluster.ops.nodes import Nodes, leaders
-from mailraft.cluster.ops.operator import Operator
+from mailraft.cluster.ops.nodes import NodePool, find_leaders
+from mailraft.cluster.ops.operator import AdminClient
 from mailraft.node.common.interfaces import META_GROUP
 from mailraft.v1 import admin_pb2, cluster_pb2
 from mailraft.wire import errors
@@ -39,7 +39,7 @@ class ClusterStatus:
     reply: admin_pb2.GetClusterStatusResponse
 
     @property
-    def word(self) -> str:
+    def health(self) -> str:
         """The overall health: OK, DEGRADED (all mail is available, but an alarm is active) or
         UNAVAILABLE (some mail is not available).
         """
@@ -50,18 +50,18 @@ class ClusterStatus:
     @property
     def exit_code(self) -> ExitCode:
         codes = {"OK": ExitCode.OK, "DEGRADED": ExitCode.FAILED}
-        return codes.get(self.word, ExitCode.UNAVAILABLE)
+        return codes.get(self.health, ExitCode.UNAVAILABLE)
 
     @property
     def summary(self) -> str:
         nodes = f"{sum(each.reachable for each in self.nodes)}/{len(self.nodes)}"
-        return f"{self.word} epoch={self.reply.epoch} nodes={nodes} {self.shard_counts}"
+        return f"{self.health} epoch={self.reply.epoch} nodes={nodes} {self.shard_counts}"
 
     @property
     def shard_counts(self) -> str:
         under = sum(each.under_replicated for each in self.shards)
-        headless = sum(not each.available for each in self.shards)
-        return f"shards={len(self.shards)} under_replicated={under} no_leader={headless}"
+        leaderless = sum(not each.available for each in self.shards)
+        return f"shards={len(self.shards)} under_replicated={under} no_leader={leaderless}"
 
     @cached_property
     def nodes(self) -> list[cluster_pb2.NodeStatus]:
@@ -80,11 +80,11 @@ class ClusterStatus:
         """Find a node by its name or number. Raises NoSuchThingError."""
         by_name = {each.node.name: each for each in self.nodes}
         by_number = {str(each.node.id): each for each in self.nodes}
-        found = by_name.get(text) or by_number.get(text)
-        if found is None:
-            there = " ".join(by_name) or "none"
-            raise NoSuchThingError(f"no such node {text!r}", f"the nodes are {there}")
-        return found
+        status = by_name.get(text) or by_number.get(text)
+        if status is None:
+            names = " ".join(by_name) or "none"
+            raise NoSuchThingError(f"no such node {text!r}", f"the nodes are {names}")
+        return status
 
     def shard(self, number: int) -> cluster_pb2.ShardStatus:
         """Find a shard by its number, where 0 is the meta group. Raises NoSuchThingError."""
@@ -98,38 +98,45 @@ class ClusterStatus:
         return {each.node.id: each.node.name for each in self.reply.nodes}
 
 
-async def cluster_status(server: str, credentials: AnyCredentials) -> ClusterStatus:
+async def fetch_cluster_status(server: str, credentials: AnyCredentials) -> ClusterStatus:
     """Fetch the cluster status from the leader of the meta group, or from each node if there is
     none.
     """
-    async with Operator(server, credentials, deadline_s=OVERVIEW_DEADLINE_S) as operator:
+    async with AdminClient(server, credentials, deadline_s=OVERVIEW_DEADLINE_S) as operator:
         try:
             return ClusterStatus(await operator.status())
         except (errors.UnavailableError, errors.TimedOutError) as error:
             cluster_map, reason = await operator.map(), error.message
-    async with Nodes(cluster_map, credentials) as nodes:
-        return ClusterStatus(_gathered(cluster_map, await nodes.maps(), reason))
+    async with NodePool(cluster_map, credentials) as nodes:
+        return ClusterStatus(_assemble_status(cluster_map, await nodes.fetch_maps(), reason))
 
 
-def _gathered(
+def _assemble_status(
     cluster_map: cluster_pb2.ClusterMap, maps: Mapping[int, cluster_pb2.ClusterMap], reason: str
 ) -> admin_pb2.GetClusterStatusResponse:
-    led_by = leaders(maps)
-    led = Counter(hint.node_id for hint in led_by.values())
-    held = Counter(each.node_id for shard in cluster_map.shards for each in shard.replicas)
+    led_by = find_leaders(maps)
+    leader_counts = Counter(hint.node_id for hint in led_by.values())
+    replica_counts = Counter(
+        each.node_id for shard in cluster_map.shards for each in shard.replicas
+    )
     reply = admin_pb2.GetClusterStatusResponse(
         cluster_id=cluster_map.cluster_id, epoch=cluster_map.epoch
     )
     if cluster_map.HasField("meta"):
         text = f"the meta group has no leader: {reason}"
         reply.alarms.add(id="no-meta-leader", severity=_WARNING, message=text, shards=[META_GROUP])
-    headless = [shard.id for shard in cluster_map.shards if shard.id not in led_by]
-    if headless:
-        text = f"{len(headless)} shards have no leader"
-        reply.alarms.add(id="no-leader", severity=_CRITICAL, message=text, shards=headless)
+    leaderless = [shard.id for shard in cluster_map.shards if shard.id not in led_by]
+    if leaderless:
+        text = f"{len(leaderless)} shards have no leader"
+        reply.alarms.add(id="no-leader", severity=_CRITICAL, message=text, shards=leaderless)
     for node in cluster_map.nodes:
         up = node.id in maps
-        reply.nodes.add(node=node, reachable=up, replicas=held[node.id], leaders=led[node.id])
+        reply.nodes.add(
+            node=node,
+            reachable=up,
+            replicas=replica_counts[node.id],
+            leaders=leader_counts[node.id],
+        )
         if not up and node.state != _REMOVED:
             reply.alarms.add(
                 id=f"node-silent/{node.id}",

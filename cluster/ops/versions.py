@@ -15,60 +15,62 @@ from mailraft.wire import feature_levels
 _ALARMS = ("no-leader", "under-replicated", "replica-stopped", "replica-differs")
 
 
-def enabled(cluster: ClusterStatus) -> int:
+def get_enabled_level(cluster: ClusterStatus) -> int:
     """Return the cluster's feature level. A version that reports none supports only the first."""
     return cluster.reply.feature_level or feature_levels.FIRST
 
 
-def understood(node: cluster_pb2.NodeStatus) -> int | None:
+def get_supported_level(node: cluster_pb2.NodeStatus) -> int | None:
     """Return the highest feature level that a node supports, or None if it is not reported."""
     return node.feature_level or None
 
 
-def versions(cluster: ClusterStatus) -> str:
+def summarize_versions(cluster: ClusterStatus) -> str:
     """Summarize how many nodes run each version, for example "0.3.0 on 2, 0.2.0 on 1"."""
     counts = Counter(each.node.version or "unknown" for each in cluster.nodes)
     return ", ".join(f"{version} on {count}" for version, count in counts.most_common())
 
 
-def next_step(cluster: ClusterStatus) -> str:
+def describe_next_step(cluster: ClusterStatus) -> str:
     """Describe the next step of an upgrade, or return "" if nothing remains to be done."""
-    now = enabled(cluster)
-    levels = [understood(each) for each in cluster.nodes]
+    level = get_enabled_level(cluster)
+    levels = [get_supported_level(each) for each in cluster.nodes]
     highest = max((each for each in levels if each), default=None)
     if highest is None:
         return (
             "upgrade the other nodes: the leader of the meta group is too old to support "
             "feature levels"
         )
-    silent = [each.node.name for each in cluster.nodes if not each.reachable]
+    unreachable = [each.node.name for each in cluster.nodes if not each.reachable]
     behind = [
         each.node.name
         for each in cluster.nodes
-        if each.reachable and (understood(each) or feature_levels.FIRST) < highest
+        if each.reachable and (get_supported_level(each) or feature_levels.FIRST) < highest
     ]
     if behind:
-        return f"upgrade {_listed(behind)} to {feature_levels.version_of(highest)} or newer"
+        return f"upgrade {_join_names(behind)} to {feature_levels.version_of(highest)} or newer"
     if len({each.node.version for each in cluster.nodes if each.reachable}) > 1:
         return "upgrade all nodes to the same version"
-    if highest <= now:
+    if highest <= level:
         return ""
-    if silent:
-        return f"{_listed(silent)} is unreachable: start it, or remove it from the cluster"
+    if unreachable:
+        return f"{_join_names(unreachable)} is unreachable: start it, or remove it from the cluster"
     return f"mailraft upgrade finalize: enables feature level {highest}"
 
 
-def obstacles(cluster: ClusterStatus) -> Sequence[str]:
+def list_downgrade_obstacles(cluster: ClusterStatus) -> Sequence[str]:
     """Return the reasons why nodes cannot be downgraded to the previous version now, if any."""
-    now = enabled(cluster)
-    if now >= feature_levels.LEVEL:
-        since = feature_levels.version_of(now)
-        return [f"feature level {now} is enabled, and no version before {since} supports it"]
-    silent = [f"{each.node.name} is unreachable" for each in cluster.nodes if not each.reachable]
-    wrong = [each.message for each in cluster.reply.alarms if each.id.partition("/")[0] in _ALARMS]
+    level = get_enabled_level(cluster)
+    if level >= feature_levels.LEVEL:
+        since = feature_levels.version_of(level)
+        return [f"feature level {level} is enabled, and no version before {since} supports it"]
+    unreachable = [
+        f"{each.node.name} is unreachable" for each in cluster.nodes if not each.reachable
+    ]
+    alarms = [each.message for each in cluster.reply.alarms if each.id.partition("/")[0] in _ALARMS]
     # A downgrade stops one node at a time, so every shard must have all its replicas first.
-    return [*silent, *wrong]
+    return [*unreachable, *alarms]
 
 
-def _listed(names: Iterable[str]) -> str:
+def _join_names(names: Iterable[str]) -> str:
     return ", ".join(names)

@@ -45,7 +45,7 @@ LOG_KEY_BYTES_MIN, LOG_KEY_BYTES_NEW = 16, 32
 log = structlog.get_logger(__name__)
 
 
-class Server(Protocol):
+class ManagedServer(Protocol):
     """The interface through which the composition root runs a node, a router or a gateway."""
 
     @property
@@ -70,14 +70,14 @@ def run_node(settings: NodeSettings) -> int:
     from mailraft.node.common.interfaces import LogCorruptError
     from mailraft.node.engine.errors import EngineError
 
-    refusals = (OSError, EngineError, LogCorruptError)
-    return _run(_serve(lambda: _build_node(settings, key), settings, refusals))
+    expected_errors = (OSError, EngineError, LogCorruptError)
+    return _run(_serve(lambda: _build_node(settings, key), settings, expected_errors))
 
 
 def run_router(settings: RouterSettings) -> int:
     """Run a router until it receives a stop signal, and return the exit status."""
     _configure_logs(settings, process="router")
-    return _run(_serve(lambda: _Router(settings), settings))
+    return _run(_serve(lambda: _RouterProcess(settings), settings))
 
 
 def run_gateway(settings: GatewaySettings) -> int:
@@ -85,8 +85,8 @@ def run_gateway(settings: GatewaySettings) -> int:
     key = _configure_logs(settings, process="gateway")
     from mailraft.cluster.process.gateway import GatewayProcess
 
-    certificate = gateway_certificate(settings)
-    credentials_of(settings, certificate)  # Fail early with the name of any missing file.
+    certificate = choose_gateway_certificate(settings)
+    load_credentials(settings, certificate)  # Fail early with the name of any missing file.
     return _run(_serve(lambda: GatewayProcess(settings, certificate, key), settings))
 
 
@@ -94,12 +94,12 @@ def _configure_logs(settings: ProcessSettings, **context: str | int) -> bytes:
     """Configure logging and return the key with which account names are hashed in logs."""
     level, log_format = settings.log_level, settings.log_format
     file = settings.log_key_file
-    key = secrets.token_bytes(LOG_KEY_BYTES_NEW) if file is None else log_key(file)
+    key = secrets.token_bytes(LOG_KEY_BYTES_NEW) if file is None else read_log_key(file)
     logs.configure(level, log_format, levels=settings.log_levels, account_key=key, context=context)
     return key
 
 
-def log_key(path: Path) -> bytes:
+def read_log_key(path: Path) -> bytes:
     """Read the key with which account names are hashed in logs. Raises SettingsError."""
     try:
         key = path.read_bytes().strip()
@@ -112,23 +112,23 @@ def log_key(path: Path) -> bytes:
     return key
 
 
-def credentials_of(settings: ProcessSettings, default_name: str) -> AnyCredentials:
+def load_credentials(settings: ProcessSettings, default_name: str) -> AnyCredentials:
     """Load the TLS credentials of this process. Raises SettingsError or CertificateError."""
     if settings.insecure:
         return Insecure()
-    folder, name = settings.certs_folder, settings.certificate or default_name
-    assert folder is not None  # Guaranteed by the validation of the settings.
+    directory, name = settings.certs_folder, settings.certificate or default_name
+    assert directory is not None  # Guaranteed by the validation of the settings.
     for file in ("ca.pem", f"{name}.pem", f"{name}.key"):
-        if not (folder / file).is_file():
+        if not (directory / file).is_file():
             raise SettingsError(
-                f"bad setting certs_folder: {folder / file} does not exist",
-                f"create it: mailraft certs init --dir {folder}",
+                f"bad setting certs_folder: {directory / file} does not exist",
+                f"create it: mailraft certs init --dir {directory}",
             )
-    authority.check(folder, name)
-    return Credentials(folder, name)
+    authority.check(directory, name)
+    return Credentials(directory, name)
 
 
-def gateway_certificate(settings: GatewaySettings) -> str:
+def choose_gateway_certificate(settings: GatewaySettings) -> str:
     """Return the name of the certificate that a gateway presents to the cluster.
 
     Installations that predate the gateway role have only the `client` certificate, and keep using
@@ -136,12 +136,12 @@ def gateway_certificate(settings: GatewaySettings) -> str:
     """
     if settings.certificate or settings.insecure or settings.certs_folder is None:
         return settings.certificate or "gateway"
-    folder = settings.certs_folder
-    has_own = authority.role_in(folder, "gateway") is Role.GATEWAY
-    return "client" if not has_own and (folder / "client.pem").exists() else "gateway"
+    directory = settings.certs_folder
+    has_own = authority.read_role(directory, "gateway") is Role.GATEWAY
+    return "client" if not has_own and (directory / "client.pem").exists() else "gateway"
 
 
-def caller_limits(settings: ServerSettings) -> CallerLimits:
+def build_caller_limits(settings: ServerSettings) -> CallerLimits:
     """Build the per-caller rate and concurrency limits from the settings."""
     return CallerLimits(
         calls_per_s=settings.caller_calls_per_s,
@@ -152,48 +152,48 @@ def caller_limits(settings: ServerSettings) -> CallerLimits:
     )
 
 
-def _build_node(settings: NodeSettings, account_key: bytes) -> Server:
-    from mailraft.cluster.control.member import Member
-    from mailraft.node.engine.disk_space import Reserve
+def _build_node(settings: NodeSettings, account_key: bytes) -> ManagedServer:
+    from mailraft.cluster.control.member import ClusterMember
+    from mailraft.node.engine.disk_space import DiskReserve
     from mailraft.node.engine.options import StoreOptions
     from mailraft.node.native.library import core
     from mailraft.node.server import NodeOptions
 
     if not settings.native_core:
-        core.why_not = "native_core is off"
-    if core.why_not:
-        log.info("running without the native core", core=core.name, reason=core.why_not)
+        core.unavailable_reason = "native_core is off"
+    if core.unavailable_reason:
+        log.info("running without the native core", core=core.name, reason=core.unavailable_reason)
     else:
         log.info("running with the native core", core=core.name)
     options = NodeOptions(
         data_dir=settings.data_dir,
         listen_address=settings.listen_address,
-        credentials=credentials_of(settings, f"node-{settings.node}"),
+        credentials=load_credentials(settings, f"node-{settings.node}"),
         store=StoreOptions(
             block_cache_bytes=settings.block_cache_bytes, memtable_bytes=settings.memtable_bytes
         ),
-        reserve=Reserve(settings.disk_reserve_bytes, settings.disk_reserve_ratio),
+        reserve=DiskReserve(settings.disk_reserve_bytes, settings.disk_reserve_ratio),
         slow_call_ms=settings.slow_call_ms,
         account_key=account_key,
         audit_file=settings.audit_file or settings.data_dir / "audit.jsonl",
         scrub_bytes_per_s=settings.scrub_bytes_per_s,
         connections_max=settings.connections_max,
-        caller_limits=caller_limits(settings),
+        caller_limits=build_caller_limits(settings),
     )
     maps = ClusterMaps.open(
         settings.map_file, settings.node, settings.data_dir, reach=settings.reach
     )
-    return Member(options, maps)
+    return ClusterMember(options, maps)
 
 
-class _Router:
+class _RouterProcess:
     """Adapts a router to the ManagedServer interface."""
 
     def __init__(self, settings: RouterSettings) -> None:
         self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._settings = settings
         self._map = mapfile.load(settings.map_file)
-        self._credentials = credentials_of(settings, "router")
+        self._credentials = load_credentials(settings, "router")
         self._running: RouterServer | None = None
 
     def checks(self) -> Mapping[str, str]:
@@ -216,7 +216,7 @@ class _Router:
             calls_max=self._settings.calls_max,
             audit_file=self._settings.audit_file,
             connections_max=self._settings.connections_max,
-            caller_limits=caller_limits(self._settings),
+            caller_limits=build_caller_limits(self._settings),
         )
         return f"{address.rpartition(':')[0]}:{self._running.port}"
 
@@ -226,9 +226,9 @@ class _Router:
 
 
 async def _serve(
-    build: Callable[[], Server],
+    build: Callable[[], ManagedServer],
     settings: ProcessSettings,
-    refusals: tuple[type[Exception], ...] = (OSError,),
+    expected_errors: tuple[type[Exception], ...] = (OSError,),
 ) -> int:
     """Build and run a server until a stop signal or a failure, and return the exit status.
 
@@ -245,19 +245,19 @@ async def _serve(
     def checks() -> Mapping[str, str]:
         return server.checks() if serving else {"serving": "the process is starting or stopping"}
 
-    async with _probes(settings, checks), _traced(settings):
+    async with _serve_probes(settings, checks), _export_traces(settings):
         try:
             address = await server.start()
         except CannotListenError as error:
             # Only nodes and routers have a gRPC port.
             address = cast("ServerSettings", settings).listen_address
-            raise _cannot_listen("listen_address", address) from error
-        except refusals as error:
+            raise _build_listen_error("listen_address", address) from error
+        except expected_errors as error:
             raise ClusterError(f"cannot start: {error} ({type(error).__name__})") from error
-        _shorten_collections()
+        _freeze_startup_objects()
         serving = True
         log.info("serving", address=address)
-        failure = await _stop_or_failure(stop, server.failed)
+        failure = await _wait_for_stop_or_failure(stop, server.failed)
         serving = False
         if failure is not None:
             expected = isinstance(failure, ClusterError)
@@ -268,7 +268,7 @@ async def _serve(
     return ExitCode.OK if stopped and failure is None else ExitCode.FAILED
 
 
-def _shorten_collections() -> None:
+def _freeze_startup_objects() -> None:
     """Freeze the objects loaded at startup, so that garbage collections block the loop less.
 
     The collection thresholds stay unchanged. They count objects, and a rejected 4 MiB request
@@ -279,7 +279,7 @@ def _shorten_collections() -> None:
 
 
 @asynccontextmanager
-async def _traced(settings: ProcessSettings) -> AsyncIterator[None]:
+async def _export_traces(settings: ProcessSettings) -> AsyncIterator[None]:
     """Export traces to the collector for the duration of the block, if one is configured."""
     if settings.trace_address is None:
         yield
@@ -292,7 +292,7 @@ async def _traced(settings: ProcessSettings) -> AsyncIterator[None]:
         ) from None
     kind = "gateway" if isinstance(settings, GatewaySettings) else "router"
     service = f"mailraft-{getattr(settings, 'node', kind)}"
-    provider = traces.provider(settings.trace_address, settings.trace_share, service)
+    provider = traces.create_provider(settings.trace_address, settings.trace_share, service)
     tracing.enable(provider)
     try:
         yield
@@ -302,7 +302,7 @@ async def _traced(settings: ProcessSettings) -> AsyncIterator[None]:
 
 
 @asynccontextmanager
-async def _probes(
+async def _serve_probes(
     settings: ProcessSettings, checks: Callable[[], Mapping[str, str]]
 ) -> AsyncIterator[None]:
     """Serve metrics and health probes during the block, if `metrics_address` is set."""
@@ -310,24 +310,24 @@ async def _probes(
     if address is None:
         yield
         return
-    from mailraft.cluster.process.probes import Probes
+    from mailraft.cluster.process.probes import ProbeServer
 
     if isinstance(settings, GatewaySettings):
-        default_name = gateway_certificate(settings)
+        default_name = choose_gateway_certificate(settings)
     else:
         default_name = f"node-{settings.node}" if isinstance(settings, NodeSettings) else "router"
-    probes = Probes(checks)
+    probes = ProbeServer(checks)
     try:
-        await probes.start(address, credentials_of(settings, default_name))
+        await probes.start(address, load_credentials(settings, default_name))
     except OSError as error:
-        raise _cannot_listen("metrics_address", address, error.strerror) from error
+        raise _build_listen_error("metrics_address", address, error.strerror) from error
     try:
         yield
     finally:
         await probes.stop()
 
 
-async def _stop_or_failure(
+async def _wait_for_stop_or_failure(
     stop: asyncio.Event, failed: asyncio.Future[None]
 ) -> BaseException | None:
     """Wait for a stop signal or a failure. Return the failure, or None after a signal."""
@@ -337,7 +337,7 @@ async def _stop_or_failure(
     return failed.exception() if failed.done() and not failed.cancelled() else None
 
 
-async def _stop(server: Server, settings: ProcessSettings) -> bool:
+async def _stop(server: ManagedServer, settings: ProcessSettings) -> bool:
     log.info("stopping")
     try:
         async with asyncio.timeout(settings.stop_grace_s + STOP_MARGIN_S):
@@ -349,9 +349,9 @@ async def _stop(server: Server, settings: ProcessSettings) -> bool:
     return True
 
 
-def _cannot_listen(name: str, address: str, why: str | None = None) -> ListenError:
-    why = why or "the port is in use, or this host does not have the address"
-    return ListenError(f"{name}: cannot listen on {address}: {why}")
+def _build_listen_error(name: str, address: str, reason: str | None = None) -> ListenError:
+    reason = reason or "the port is in use, or this host does not have the address"
+    return ListenError(f"{name}: cannot listen on {address}: {reason}")
 
 
 def _run(main: Coroutine[Any, Any, int]) -> int:

@@ -9,17 +9,21 @@ from collections.abc import Mapping
 from mailraft.client import AsyncClient, metrics
 from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.process.settings import GatewaySettings
-from mailraft.gateway.auth.logins import Attempt
+from mailraft.gateway.auth.logins import LoginAttempt
 from mailraft.gateway.common.tls import ServerTls
 from mailraft.gateway.server import Gateway, GatewayOptions
-from mailraft.wire.server.access import Decision
+from mailraft.wire.server.access import AuditEntry
 from mailraft.wire.server.audit import AuditLog
-from mailraft.wire.server.observed import pseudonym
+from mailraft.wire.server.observed import pseudonymize
 
 # Mail clients wait a minute or more and show errors to the user, so this outlasts a leader
 # election.
 DEADLINE_S = 20.0
-_REFUSED = {"ok": "", "wrong": "wrong name or password", "limited": "too many wrong passwords"}
+_REJECTION_REASONS = {
+    "ok": "",
+    "wrong": "wrong name or password",
+    "limited": "too many wrong passwords",
+}
 
 
 class GatewayProcess:
@@ -32,18 +36,18 @@ class GatewayProcess:
         self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._audit = AuditLog(settings.audit_file)
         self._log_key = None if settings.audit_file else log_key
-        self._mail = AsyncClient(
+        self._client = AsyncClient(
             [each.strip() for each in settings.server.split(",")],
             certs=settings.certs_folder,
             name=certificate,
             insecure=settings.insecure,
             deadline_s=DEADLINE_S,
         )
-        metrics.register(self._mail)
+        metrics.register(self._client)
         options = GatewayOptions(
             imap=settings.imap_address,
             imaps=settings.imaps_address,
-            tls=tls_of(settings),
+            tls=load_server_tls(settings),
             plain_login=settings.plain_login,
             imap_cache_bytes=settings.imap_cache_bytes,
             name=settings.name,
@@ -57,33 +61,35 @@ class GatewayProcess:
             imap_connections_per_address_max=settings.imap_connections_per_address_max,
             default_mailboxes=settings.default_mailboxes,
             mails_max=settings.mails_max,
-            audit=self._record,
+            audit=self._audit_login,
         )
-        self._gateway = Gateway(self._mail, options)
+        self._gateway = Gateway(self._client, options)
 
     def checks(self) -> Mapping[str, str]:
         return self._gateway.checks()
 
     async def start(self) -> str:
         # A shell's default soft limit of 1,024 open files is too low for many connections.
-        allowed, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-        if allowed < most:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-        return " ".join(f"{name}={at}" for name, at in (await self._gateway.start()).items())
+        soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+        if soft_limit < hard_limit:
+            resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+        return " ".join(
+            f"{name}={address}" for name, address in (await self._gateway.start()).items()
+        )
 
     async def stop(self, grace_s: float) -> None:
         await self._gateway.stop(grace_s)
-        await self._mail.close()
+        await self._client.close()
 
-    def _record(self, attempt: Attempt) -> None:
-        who = attempt.account
-        if who and self._log_key is not None:
-            who = pseudonym(who, self._log_key)
-        refused = _REFUSED[attempt.outcome]
-        self._audit.record(Decision(f"{attempt.door}/login", who, attempt.peer, refused))
+    def _audit_login(self, attempt: LoginAttempt) -> None:
+        account = attempt.account
+        if account and self._log_key is not None:
+            account = pseudonymize(account, self._log_key)
+        refused = _REJECTION_REASONS[attempt.outcome]
+        self._audit.record(AuditEntry(f"{attempt.listener}/login", account, attempt.peer, refused))
 
 
-def tls_of(settings: GatewaySettings) -> ServerTls | None:
+def load_server_tls(settings: GatewaySettings) -> ServerTls | None:
     """Load the TLS certificate for mail clients, or return None if none is configured.
 
     Raises SettingsError if the certificate or key cannot be loaded.

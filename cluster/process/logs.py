@@ -12,7 +12,7 @@ from typing import TextIO
 import structlog
 
 from mailraft.cluster.process.log_level import LogLevel
-from mailraft.cluster.process.settings import LogFormat, Room
+from mailraft.cluster.process.settings import Component, LogFormat
 from mailraft.wire.server import observed
 
 # Tracebacks omit local variables, which structlog includes by default, because they may contain
@@ -26,7 +26,7 @@ def configure(
     level: LogLevel,
     log_format: LogFormat,
     *,
-    levels: Mapping[Room, LogLevel] | None = None,
+    levels: Mapping[Component, LogLevel] | None = None,
     stream: TextIO | None = None,
     account_key: bytes | None = None,
     context: Mapping[str, str | int] = MappingProxyType({}),
@@ -47,7 +47,7 @@ def configure(
     on_terminal = log_format == "console" or (log_format == "auto" and stream.isatty())
     before: list[structlog.typing.Processor] = [
         structlog.contextvars.merge_contextvars,
-        _CallIds(account_key or secrets.token_bytes(32)),
+        _CallIdProcessor(account_key or secrets.token_bytes(32)),
         structlog.stdlib.ExtraAdder(),
         structlog.stdlib.add_log_level,
         structlog.stdlib.add_logger_name,
@@ -79,12 +79,12 @@ def configure(
     root = logging.getLogger()
     root.handlers[:] = [handler]
     root.setLevel(level.upper())
-    for room, its_level in (levels or {}).items():
-        logging.getLogger(f"mailraft.{room}").setLevel(its_level.upper())
+    for component, component_level in (levels or {}).items():
+        logging.getLogger(f"mailraft.{component}").setLevel(component_level.upper())
     structlog.contextvars.bind_contextvars(**context)
 
 
-class _CallIds:
+class _CallIdProcessor:
     """A structlog processor that adds the identifiers of the current RPC to each log line."""
 
     def __init__(self, account_key: bytes) -> None:
@@ -93,10 +93,10 @@ class _CallIds:
     def __call__(
         self, _logger: object, _method: str, event: structlog.typing.EventDict
     ) -> structlog.typing.EventDict:
-        call = observed.current()
+        call = observed.get_current_call()
         if call is None:
             return event
-        account = call.account_id and observed.pseudonym(call.account_id, self._account_key)
+        account = call.account_id and observed.pseudonymize(call.account_id, self._account_key)
         ids = {"request_id": call.request_id, "trace_id": call.trace_id, "account": account}
         event.setdefault("method", call.method)
         for name, value in ids.items():

@@ -23,19 +23,19 @@ TEXT = "text/plain; charset=utf-8"
 
 
 # Readiness checks by name: "" if a check passes, otherwise the reason for its failure.
-Checks = Mapping[str, str]
+ReadinessChecks = Mapping[str, str]
 
 
-class Probes:
+class ProbeServer:
     """An HTTP server for /metrics, /livez and /readyz that handles one request per connection.
 
     The process is ready if all checks pass. /readyz?verbose lists the checks.
     """
 
-    def __init__(self, checks: Callable[[], Checks]) -> None:
+    def __init__(self, checks: Callable[[], ReadinessChecks]) -> None:
         self._checks = checks
         self._server: asyncio.Server | None = None
-        self._open = 0
+        self._connection_count = 0
 
     async def start(self, address: str, credentials: AnyCredentials) -> None:
         """Start listening on the address.
@@ -44,18 +44,18 @@ class Probes:
         would be served without TLS.
         """
         host, port = split_address(address)
-        session = None
+        tls_context = None
         if not is_loopback(address):
             if not isinstance(credentials, Credentials):
                 raise InsecureAddressError(f"{address} is not a loopback address: use TLS")
-            session = _following(credentials)
+            tls_context = _create_reloading_context(credentials)
         self._server = await asyncio.start_server(
             self._serve,
             host,
             port,
             limit=REQUEST_MAX_BYTES,
-            ssl=session,
-            ssl_handshake_timeout=REQUEST_DEADLINE_S if session else None,
+            ssl=tls_context,
+            ssl_handshake_timeout=REQUEST_DEADLINE_S if tls_context else None,
         )
 
     @property
@@ -71,57 +71,57 @@ class Probes:
             await self._server.wait_closed()
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._open += 1
+        self._connection_count += 1
         try:
-            if self._open <= CONNECTIONS_MAX:
+            if self._connection_count <= CONNECTIONS_MAX:
                 async with asyncio.timeout(REQUEST_DEADLINE_S):
                     head = await reader.readuntil(b"\r\n\r\n")
-                    writer.write(self._answer(head))
+                    writer.write(self._handle_request(head))
                     await writer.drain()
         except (OSError, TimeoutError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):
             pass  # The client disconnected or does not speak HTTP.
         finally:
-            self._open -= 1
+            self._connection_count -= 1
             writer.close()
 
-    def _answer(self, head: bytes) -> bytes:
+    def _handle_request(self, head: bytes) -> bytes:
         method, _, rest = head.partition(b" ")
         path, _, query = rest.partition(b" ")[0].partition(b"?")
         if method not in (b"GET", b"HEAD"):
-            return _response("405 Method Not Allowed", b"only GET and HEAD are supported\n")
+            return _build_response("405 Method Not Allowed", b"only GET and HEAD are supported\n")
         match path:
             case b"/metrics":
-                return _response("200 OK", generate_latest(), CONTENT_TYPE_LATEST)
+                return _build_response("200 OK", generate_latest(), CONTENT_TYPE_LATEST)
             case b"/livez":
-                return _response("200 OK", b"alive\n")
+                return _build_response("200 OK", b"alive\n")
             case b"/readyz":
-                return _ready(self._checks(), verbose=query == b"verbose")
+                return _build_readiness_response(self._checks(), verbose=query == b"verbose")
             case _:
-                return _response("404 Not Found", b"/metrics, /livez, /readyz\n")
+                return _build_response("404 Not Found", b"/metrics, /livez, /readyz\n")
 
 
-def _following(credentials: Credentials) -> ssl.SSLContext:
+def _create_reloading_context(credentials: Credentials) -> ssl.SSLContext:
     """Create a mutual TLS context that reloads the certificate files when they change.
 
     The files are checked on each connection. While they are only partly replaced, the previous
     certificates stay in use.
     """
-    stamp, current = credentials.stamp(), _context(credentials)
+    stamp, current = credentials.file_version(), _create_context(credentials)
 
-    def newest(session: ssl.SSLObject, _name: str | None, _first: ssl.SSLContext) -> None:
+    def select_context(session: ssl.SSLObject, _name: str | None, _first: ssl.SSLContext) -> None:
         nonlocal stamp, current
-        found = credentials.stamp()
-        if found and found != stamp:
+        new_stamp = credentials.file_version()
+        if new_stamp and new_stamp != stamp:
             with suppress(OSError, ssl.SSLError):  # The files are only partly written.
-                current, stamp = _context(credentials), found
+                current, stamp = _create_context(credentials), new_stamp
         session.context = current
 
-    first = _context(credentials)
-    first.sni_callback = newest
+    first = _create_context(credentials)
+    first.sni_callback = select_context
     return first
 
 
-def _context(credentials: Credentials) -> ssl.SSLContext:
+def _create_context(credentials: Credentials) -> ssl.SSLContext:
     authority, certificate, key = credentials.paths()
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.verify_mode = ssl.CERT_REQUIRED
@@ -130,15 +130,15 @@ def _context(credentials: Credentials) -> ssl.SSLContext:
     return context
 
 
-def _ready(checks: Checks, *, verbose: bool) -> bytes:
+def _build_readiness_response(checks: ReadinessChecks, *, verbose: bool) -> bytes:
     ready = not any(checks.values())
-    lines = [f"{name}: {why or 'ok'}" for name, why in checks.items()] if verbose else []
+    lines = [f"{name}: {reason or 'ok'}" for name, reason in checks.items()] if verbose else []
     lines.append("ready" if ready else "not ready")
     status = "200 OK" if ready else "503 Service Unavailable"
-    return _response(status, "".join(f"{line}\n" for line in lines).encode())
+    return _build_response(status, "".join(f"{line}\n" for line in lines).encode())
 
 
-def _response(status: str, body: bytes, content_type: str = TEXT) -> bytes:
+def _build_response(status: str, body: bytes, content_type: str = TEXT) -> bytes:
     head = (
         f"HTTP/1.1 {status}\r\nContent-Type: {content_type}\r\n"
         f"Content-Length: {len(body)}\r\nConnection: close\r\n\r\n"

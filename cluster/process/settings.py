@@ -30,26 +30,26 @@ MIB = 1024 * 1024
 _DOMAIN = re.compile(r"(?:(?:[\w-]|[^\s\x00-\x7f])++\.?)++|\[[\w.:]+\]")
 
 
-def _checked_address(address: str) -> str:
+def _validate_address(address: str) -> str:
     split_address(address)
     return address
 
 
-def _checked_door(door: str) -> str:
-    return door if not door or door.startswith("/") else _checked_address(door)
+def _validate_listener(address: str) -> str:
+    return address if not address or address.startswith("/") else _validate_address(address)
 
 
-def _checked_domain(domain: str) -> str:
+def _validate_domain(domain: str) -> str:
     if not _DOMAIN.fullmatch(domain):
         raise ValueError('each entry must be one domain, as in ["example.org", "example.com"]')
     return domain
 
 
-Domain = Annotated[str, AfterValidator(_checked_domain)]
-Address = Annotated[str, AfterValidator(_checked_address)]
-Door = Annotated[str, AfterValidator(_checked_door)]
+Domain = Annotated[str, AfterValidator(_validate_domain)]
+Address = Annotated[str, AfterValidator(_validate_address)]
+ListenerAddress = Annotated[str, AfterValidator(_validate_listener)]
 LogFormat = Literal["auto", "json", "console"]
-Room = Literal["node", "router", "client", "gateway", "cluster", "wire"]
+Component = Literal["node", "router", "client", "gateway", "cluster", "wire"]
 
 
 class ProcessSettings(BaseSettings):
@@ -84,7 +84,7 @@ class ProcessSettings(BaseSettings):
     """
     log_level: LogLevel = LogLevel.INFO
     """Minimum severity of the messages that are logged to standard error."""
-    log_levels: dict[Room, LogLevel] = Field(default_factory=dict)
+    log_levels: dict[Component, LogLevel] = Field(default_factory=dict)
     """Log level per component (node, router, client, gateway, cluster, wire), overriding
     `log_level`.
     """
@@ -121,7 +121,7 @@ class ProcessSettings(BaseSettings):
     """Seconds that running calls may continue after the process receives a stop signal."""
 
     @model_validator(mode="after")
-    def _tls_unless_insecure(self) -> Self:
+    def _require_tls_unless_insecure(self) -> Self:
         if self.insecure and self.metrics_address and not is_loopback(self.metrics_address):
             raise ValueError("metrics_address: must be a loopback address if insecure is set")
         if not self.insecure and self.certs_folder is None:
@@ -131,7 +131,7 @@ class ProcessSettings(BaseSettings):
         return self
 
     @model_validator(mode="after")
-    def _traces_stay_on_this_host(self) -> Self:
+    def _require_local_collector(self) -> Self:
         if self.trace_address is not None and not is_loopback(self.trace_address):
             raise ValueError(
                 "trace_address: must be a loopback address (run a collector on this host)"
@@ -190,7 +190,7 @@ class ServerSettings(ProcessSettings):
     """
 
     @model_validator(mode="after")
-    def _others_need_tls(self) -> Self:
+    def _require_tls_off_loopback(self) -> Self:
         if self.insecure and not is_loopback(self.listen_address):
             raise ValueError("insecure: allowed only if listen_address is a loopback address")
         return self
@@ -274,17 +274,17 @@ class GatewaySettings(ProcessSettings):
     With example.org, mail for alice@example.org goes to the account alice, unless an account is
     named after the full address. If empty, this applies to every domain.
     """
-    lmtp_address: Door = ""
+    lmtp_address: ListenerAddress = ""
     """HOST:PORT or Unix socket path on which to accept LMTP deliveries; disabled if empty.
 
     There is no TLS or authentication, so anyone who can connect can deliver mail.
     """
-    imap_address: Door = ""
+    imap_address: ListenerAddress = ""
     """HOST:PORT or Unix socket path on which to serve IMAP with STARTTLS; disabled if empty.
 
     `[::]:143` listens on all IPv6 and IPv4 addresses.
     """
-    imaps_address: Door = ""
+    imaps_address: ListenerAddress = ""
     """HOST:PORT or Unix socket path on which to serve IMAP with implicit TLS; disabled if empty."""
     imap_cache_bytes: int = Field(default=128 * MIB, ge=0)
     """Size of the cache for flags, envelopes and other metadata of recently read mailboxes, in
@@ -297,11 +297,11 @@ class GatewaySettings(ProcessSettings):
     """
     tls_key: Path | None = None
     """File with the private key for `tls_certificate`."""
-    postfix_maps_address: Door = ""
+    postfix_maps_address: ListenerAddress = ""
     """HOST:PORT or Unix socket path on which to answer Postfix address lookups (`socketmap`);
     disabled if empty.
     """
-    postfix_sasl_address: Door = ""
+    postfix_sasl_address: ListenerAddress = ""
     """HOST:PORT or Unix socket path on which to authenticate users for Postfix (`smtpd_sasl_type =
     dovecot`); disabled if empty.
     """
@@ -357,7 +357,7 @@ Origin = Literal["default", "file", "environment"]
 
 
 @dataclass(frozen=True, slots=True)
-class Effective:
+class EffectiveSetting:
     """The effective value of one setting and its source.
 
     No setting holds a secret, because keys and certificates are referenced by file name.
@@ -377,36 +377,40 @@ def load(kind: type[S], path: Path | None) -> S:
     try:
         return kind(**_read(path))  # type: ignore[arg-type]  # pydantic checks them
     except ValidationError as error:
-        raise SettingsError(_one_line(error, path, kind)) from None
+        raise SettingsError(_format_validation_error(error, path, kind)) from None
 
 
-def kind_of(path: Path | None) -> type[NodeSettings | RouterSettings | GatewaySettings]:
+def infer_settings_class(
+    path: Path | None,
+) -> type[NodeSettings | RouterSettings | GatewaySettings]:
     """Infer from a configuration file and the environment which settings class they are for.
 
     A node has `node` or `data_dir`, a gateway has a mail protocol listener, and anything else is a
     router. Raises SettingsError if the file cannot be read.
     """
-    names = _read(path).keys() | environment()
+    names = _read(path).keys() | list_environment_names()
     if {"node", "data_dir"} & names:
         return NodeSettings
-    doors = {name for name, field in GatewaySettings.model_fields.items() if field.default == ""}
-    doors -= ServerSettings.model_fields.keys() | RouterSettings.model_fields.keys()
-    return GatewaySettings if doors & names else RouterSettings
+    listeners = {
+        name for name, field in GatewaySettings.model_fields.items() if field.default == ""
+    }
+    listeners -= ServerSettings.model_fields.keys() | RouterSettings.model_fields.keys()
+    return GatewaySettings if listeners & names else RouterSettings
 
 
-def effective(loaded: ProcessSettings, path: Path | None) -> list[Effective]:
+def list_effective(loaded: ProcessSettings, path: Path | None) -> list[EffectiveSetting]:
     """Return the value and source of every setting that `load` produced from the file at `path`."""
     values = loaded.model_dump(mode="json")
-    in_file, in_environment = _read(path).keys(), environment()
+    in_file, in_environment = _read(path).keys(), list_environment_names()
     origins: dict[str, Origin] = {
         **dict.fromkeys(values, "default"),
         **dict.fromkeys(in_file, "file"),
         **dict.fromkeys(in_environment, "environment"),
     }
-    return [Effective(name, value, origins[name]) for name, value in values.items()]
+    return [EffectiveSetting(name, value, origins[name]) for name, value in values.items()]
 
 
-def environment() -> set[str]:
+def list_environment_names() -> set[str]:
     """Return the lower-case names of all MAILRAFT_* environment variables, without the prefix."""
     names = {name.lower() for name in os.environ}
     prefix = ENV_PREFIX.lower()
@@ -438,11 +442,11 @@ def _read(path: Path | None) -> Mapping[str, object]:
 
 def dump(path: Path, values: dict[str, str | int | float | bool | Path]) -> None:
     """Write settings as a flat TOML file that `load` can read."""
-    lines = [f"{name} = {_toml(value)}" for name, value in values.items()]
+    lines = [f"{name} = {_format_toml_value(value)}" for name, value in values.items()]
     path.write_text("\n".join([*lines, ""]), "utf-8")
 
 
-def _toml(value: str | int | float | bool | Path) -> str:
+def _format_toml_value(value: str | int | float | bool | Path) -> str:
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, int | float):
@@ -454,29 +458,35 @@ def _toml(value: str | int | float | bool | Path) -> str:
     return f'"{escaped}"'
 
 
-def _one_line(error: ValidationError, path: Path | None, kind: type[ProcessSettings]) -> str:
+def _format_validation_error(
+    error: ValidationError, path: Path | None, kind: type[ProcessSettings]
+) -> str:
     # Report a misspelled name first, because it also explains why the correct one is missing.
-    found = error.errors(include_url=False)
-    first, *others = sorted(found, key=lambda each: each["type"] != "extra_forbidden")
+    problems = error.errors(include_url=False)
+    first, *others = sorted(problems, key=lambda each: each["type"] != "extra_forbidden")
     name = ".".join(str(part) for part in first["loc"])
-    what = first["msg"].removeprefix("Value error, ")
+    problem = first["msg"].removeprefix("Value error, ")
     if not name:  # A validator of several fields names the field in its message.
-        name, _, what = what.partition(": ")
+        name, _, problem = problem.partition(": ")
     match first["type"]:
         case "missing":
-            what = f"is not set (in the file, or as {ENV_PREFIX}{name.upper()})"
+            problem = f"is not set (in the file, or as {ENV_PREFIX}{name.upper()})"
         case "extra_forbidden":
-            near = difflib.get_close_matches(name, kind.model_fields, 1)
-            what = "unknown setting" + "".join(f": did you mean {each}?" for each in near)
+            suggestions = difflib.get_close_matches(name, kind.model_fields, 1)
+            problem = "unknown setting" + "".join(f": did you mean {each}?" for each in suggestions)
         case "value_error":
             pass
         case _:
-            what = f"{what[0].lower()}{what[1:]}"
-    given = "" if first["type"] in ("missing", "extra_forbidden") else _given(first["input"])
-    where = f" in {path}" if path is not None else ""
+            problem = f"{problem[0].lower()}{problem[1:]}"
+    actual = (
+        ""
+        if first["type"] in ("missing", "extra_forbidden")
+        else _format_actual_value(first["input"])
+    )
+    location = f" in {path}" if path is not None else ""
     more = f" ({len(others)} more)" if others else ""
-    return f"bad setting {name}{where}: {what}{given}{more}"
+    return f"bad setting {name}{location}: {problem}{actual}{more}"
 
 
-def _given(value: object) -> str:
+def _format_actual_value(value: object) -> str:
     return f", not {value!r}" if isinstance(value, str | int | float | bool) else ""

@@ -14,17 +14,17 @@ QUEUE_SPANS_MAX = 4_096
 EXPORT_TIMEOUT_S = 2
 
 
-def provider(address: str, share: float, service: str) -> TracerProvider:
+def create_provider(address: str, share: float, service: str) -> TracerProvider:
     """Create a tracer provider that exports spans to the collector at `address`.
 
     `share` is the sampling rate for traces that start in this process. A trace that a caller
     started follows the caller's sampling decision.
     """
-    made = TracerProvider(
+    provider = TracerProvider(
         sampler=ParentBased(TraceIdRatioBased(share)),
         resource=Resource.create({"service.name": service}),
         shutdown_on_exit=False,
     )
     exporter = OTLPSpanExporter(endpoint=address, insecure=True, timeout=EXPORT_TIMEOUT_S)
-    made.add_span_processor(BatchSpanProcessor(exporter, max_queue_size=QUEUE_SPANS_MAX))
-    return made
+    provider.add_span_processor(BatchSpanProcessor(exporter, max_queue_size=QUEUE_SPANS_MAX))
+    return provider

@@ -21,10 +21,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from examples.demo.delivery import Deliveries, Plan
+from examples.demo.delivery import Deliveries, DeliveryPlan
 from examples.demo.imap import read_over_imap
-from examples.demo.narrator import Narrator
-from examples.demo.readback import Comparison, read_back
+from examples.demo.narrator import ProgressReporter
+from examples.demo.readback import ReadBackResult, read_back
 from mailraft.client import MailraftError
 from mailraft.cluster.errors import ClusterError, ExitCode
 from mailraft.cluster.migrate import corpus
@@ -41,50 +41,50 @@ BLOCK_BYTES = 512  # st_blocks uses this unit on every file system.
 
 
 @dataclass(frozen=True, slots=True)
-class Options:
+class DemoOptions:
     corpus: Path | None
     seed: int
-    folder: Path | None
+    directory: Path | None
 
 
 @dataclass(slots=True)
-class Outcome:
+class DemoResult:
     """The results of one demo run."""
 
     deliveries: Deliveries
-    comparison: Comparison
+    comparison: ReadBackResult
     disk_bytes: int
-    over_imap: Comparison
+    over_imap: ReadBackResult
 
     def problems(self) -> list[str]:
         """Return the reasons why the run failed, or an empty list if it passed."""
         ledger, kill = self.deliveries.ledger, self.deliveries.kill
         part = kill.acknowledged / max(self.deliveries.plan.messages, 1)
-        found = []
+        failures = []
         if not self.comparison.clean:
-            found.append("messages were lost, duplicated or changed")
+            failures.append("messages were lost, duplicated or changed")
         elif self.comparison.identical != ledger.acknowledged * NODES:
-            found.append(f"only {self.comparison.identical} messages were read back")
+            failures.append(f"only {self.comparison.identical} messages were read back")
         elif not self.over_imap.clean:
-            found.append(
-                f"IMAP returned different messages than the replicas: {self.over_imap.first_bad}"
+            failures.append(
+                f"IMAP returned different messages than the replicas: {self.over_imap.first_failure}"
             )
         if ledger.unacknowledged:
             sent, why = ledger.unacknowledged[0]
             count = len(ledger.unacknowledged)
-            found.append(f"{count} deliveries were not acknowledged, first {sent.name}: {why}")
+            failures.append(f"{count} deliveries were not acknowledged, first {sent.name}: {why}")
         if not kill.at_s:
-            found.append("no node was killed because the deliveries finished too early")
+            failures.append("no node was killed because the deliveries finished too early")
         elif not KILL_FROM <= part <= KILL_TO:
-            found.append(
+            failures.append(
                 f"the kill came at {part:.0%}, not between {KILL_FROM:.0%} and {KILL_TO:.0%}"
             )
-        return found
+        return failures
 
     def rows(self) -> list[tuple[str, str]]:
         """Return the labels and values of the summary table."""
         ledger, kill, compared = self.deliveries.ledger, self.deliveries.kill, self.comparison
-        silence_s = ledger.silence_s(kill.shards, kill.at_s) if kill.at_s else None
+        silence_s = ledger.longest_gap_s(kill.shards, kill.at_s) if kill.at_s else None
         ratio = self.disk_bytes / max(ledger.size_bytes, 1)
         return [
             ("delivered", f"{ledger.sent:,} ({ledger.size_bytes / 1e6:.1f} MB)"),
@@ -112,14 +112,14 @@ class Outcome:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the demo and return its exit status."""
     options = _parse(arguments)
-    narrator = Narrator()
+    narrator = ProgressReporter()
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)  # Handle the signal like Ctrl-C.
-    made = options.folder is None
-    folder = options.folder or Path(tempfile.mkdtemp(prefix="mailraft-demo-"))
+    is_temporary = options.directory is None
+    directory = options.directory or Path(tempfile.mkdtemp(prefix="mailraft-demo-"))
     status = ExitCode.FAILED
     try:
-        status = asyncio.run(_run(narrator, options, folder))
+        status = asyncio.run(_run(narrator, options, directory))
     except KeyboardInterrupt:
         narrator.line("interrupted; nothing is left running")
         status = ExitCode.INTERRUPTED
@@ -128,16 +128,16 @@ def main(arguments: Sequence[str] | None = None) -> int:
         status = error.exit_code
     except MailraftError as error:
         narrator.line(f"error: {error.message} ({error.name})")
-    if made and status in (ExitCode.OK, ExitCode.INTERRUPTED):
-        shutil.rmtree(folder, ignore_errors=True)
+    if is_temporary and status in (ExitCode.OK, ExitCode.INTERRUPTED):
+        shutil.rmtree(directory, ignore_errors=True)
     if status == ExitCode.OK:
-        _tell_more(narrator)
+        _print_next_steps(narrator)
     elif status != ExitCode.INTERRUPTED:
-        narrator.line(f"seed {options.seed}; logs in {folder / 'logs'}, data in {folder}")
+        narrator.line(f"seed {options.seed}; logs in {directory / 'logs'}, data in {directory}")
     return status
 
 
-def _parse(arguments: Sequence[str] | None) -> Options:
+def _parse(arguments: Sequence[str] | None) -> DemoOptions:
     parser = argparse.ArgumentParser(
         prog="python -m examples.demo", description=(__doc__ or "").partition("\n")[0]
     )
@@ -148,29 +148,29 @@ def _parse(arguments: Sequence[str] | None) -> Options:
     )
     parser.add_argument("--seed", type=int, default=None, help="seed for choosing recipients")
     parser.add_argument("--dir", type=Path, help="empty directory, kept after the run")
-    given = parser.parse_args(arguments)
-    if given.dir is not None and given.dir.exists() and any(given.dir.iterdir()):
-        parser.error(f"--dir {given.dir} is not empty")
-    seed = random.randrange(1, SEED_MAX) if given.seed is None else given.seed
-    return Options(given.corpus, seed, given.dir)
+    parsed = parser.parse_args(arguments)
+    if parsed.dir is not None and parsed.dir.exists() and any(parsed.dir.iterdir()):
+        parser.error(f"--dir {parsed.dir} is not empty")
+    seed = random.randrange(1, SEED_MAX) if parsed.seed is None else parsed.seed
+    return DemoOptions(parsed.corpus, seed, parsed.dir)
 
 
-async def _run(narrator: Narrator, options: Options, folder: Path) -> ExitCode:
-    began = time.monotonic()
-    narrator.line(f"mailraft demo, seed {options.seed}, in {folder}")
+async def _run(narrator: ProgressReporter, options: DemoOptions, directory: Path) -> ExitCode:
+    start_s = time.monotonic()
+    narrator.line(f"mailraft demo, seed {options.seed}, in {directory}")
     source = corpus.Corpus(options.corpus or corpus.default_path())
     with narrator.step(f"read the {source.kind} {source.path}"):
-        plan = Plan.of(source, 1 if options.corpus else DEFAULT_MESSAGES)
-    _tell_plan(narrator, plan)
-    outcome = await _through_a_cluster(narrator, options, folder, plan)
+        plan = DeliveryPlan.from_corpus(source, 1 if options.corpus else DEFAULT_MESSAGES)
+    _print_plan(narrator, plan)
+    outcome = await _run_on_cluster(narrator, options, directory, plan)
     problems = outcome.problems()
     narrator.line()
     for name, value in outcome.rows():
         narrator.line(f"  {name:<26}{value}")
-    narrator.line(f"  {'total time':<26}{time.monotonic() - began:.1f} s")
+    narrator.line(f"  {'total time':<26}{time.monotonic() - start_s:.1f} s")
     narrator.line()
-    if outcome.comparison.first_bad:
-        narrator.line(f"first bad message: {outcome.comparison.first_bad}")
+    if outcome.comparison.first_failure:
+        narrator.line(f"first bad message: {outcome.comparison.first_failure}")
     for problem in problems:
         narrator.line(f"FAILED: {problem}")
     if not problems:
@@ -178,19 +178,19 @@ async def _run(narrator: Narrator, options: Options, folder: Path) -> ExitCode:
     return ExitCode.FAILED if problems else ExitCode.OK
 
 
-def _tell_plan(narrator: Narrator, plan: Plan) -> None:
+def _print_plan(narrator: ProgressReporter, plan: DeliveryPlan) -> None:
     times = f", each {plan.repeats} times" if plan.repeats > 1 else ""
     narrator.note(f"{plan.messages:,} deliveries, {plan.size_bytes / 1e6:.1f} MB{times}")
-    if plan.left_out:
+    if plan.skipped:
         limit = f"empty or larger than {MESSAGE_MAX_BYTES:,} bytes"
-        narrator.note(f"{len(plan.left_out)} skipped, {limit}, first {plan.left_out[0]}")
+        narrator.note(f"{len(plan.skipped)} skipped, {limit}, first {plan.skipped[0]}")
 
 
-async def _through_a_cluster(
-    narrator: Narrator, options: Options, folder: Path, plan: Plan
-) -> Outcome:
+async def _run_on_cluster(
+    narrator: ProgressReporter, options: DemoOptions, directory: Path, plan: DeliveryPlan
+) -> DemoResult:
     rng = random.Random(options.seed)
-    cluster = LocalCluster(folder, LocalOptions(nodes=NODES, shards=SHARDS, imap_port=0))
+    cluster = LocalCluster(directory, LocalOptions(nodes=NODES, shards=SHARDS, imap_port=0))
     accounts = [f"demo-{number:02}" for number in range(1, ACCOUNTS + 1)]
     try:
         with narrator.step(f"start {NODES} nodes, a router and a gateway, {SHARDS} shards"):
@@ -199,7 +199,9 @@ async def _through_a_cluster(
         async with cluster.client() as client:
             with narrator.step(f"create {len(accounts)} accounts"):
                 await asyncio.gather(*(client.create_account(account) for account in accounts))
-            with narrator.counted(f"deliver {plan.messages:,} messages", plan.messages) as progress:
+            with narrator.counted_step(
+                f"deliver {plan.messages:,} messages", plan.messages
+            ) as progress:
                 deliveries = Deliveries(
                     plan, accounts, cluster, rng, progress=progress, note=narrator.note
                 )
@@ -214,13 +216,13 @@ async def _through_a_cluster(
     finally:
         with narrator.step("stop the cluster"):
             await cluster.stop()
-    return Outcome(deliveries, compared, disk_bytes, over_imap)
+    return DemoResult(deliveries, compared, disk_bytes, over_imap)
 
 
-def _bytes_on_disk(folder: Path) -> int:
+def _bytes_on_disk(directory: Path) -> int:
     """Return the disk usage of a directory, ignoring files that are deleted during the scan."""
     total = 0
-    for path, _, files in os.walk(folder):
+    for path, _, files in os.walk(directory):
         for file in files:
             try:
                 total += (Path(path) / file).stat().st_blocks * BLOCK_BYTES
@@ -229,9 +231,9 @@ def _bytes_on_disk(folder: Path) -> int:
     return total
 
 
-def _tell_more(narrator: Narrator) -> None:
-    command = _shown(Path(sys.executable).parent / "mailraft")
-    message = _shown(corpus.default_path() / "plain.eml")
+def _print_next_steps(narrator: ProgressReporter) -> None:
+    command = _format_path(Path(sys.executable).parent / "mailraft")
+    message = _format_path(corpus.default_path() / "plain.eml")
     narrator.line("to try such a cluster yourself:")
     narrator.line(
         f"  {command} up                  # runs until Ctrl-C; use a second terminal for the rest"
@@ -240,7 +242,7 @@ def _tell_more(narrator: Narrator) -> None:
     narrator.line(f"  {command} mail list alice")
 
 
-def _shown(path: Path) -> str:
+def _format_path(path: Path) -> str:
     """Format a path relative to the working directory if it lies below that directory."""
     try:
         return str(path.relative_to(Path.cwd()))

@@ -29,45 +29,45 @@ STILL_UNDER_WAY_S = 0.25
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class DeliveryPlan:
     """A corpus with its repeat count, its totals, and the messages that must be skipped."""
 
     corpus: Corpus
     repeats: int
     messages: int
     size_bytes: int
-    left_out: tuple[str, ...]
+    skipped: tuple[str, ...]
 
     @classmethod
-    def of(cls, corpus: Corpus, at_least: int) -> Plan:
+    def from_corpus(cls, corpus: Corpus, at_least: int) -> DeliveryPlan:
         """Build a plan for at least `at_least` deliveries, or raise CorpusError if there are
         none.
         """
         count = size_bytes = 0
-        left_out = []
+        skipped = []
         for message in corpus:
-            if fits(message):
+            if is_deliverable(message):
                 count += 1
                 size_bytes += len(message.raw)
             else:
-                left_out.append(f"{message.name} ({len(message.raw)} bytes)")
+                skipped.append(f"{message.name} ({len(message.raw)} bytes)")
         if not count:
             raise CorpusError(f"there is no message in {corpus.path} that can be delivered")
         repeats = max(1, -(-at_least // count))
-        return cls(corpus, repeats, count * repeats, size_bytes * repeats, tuple(left_out))
+        return cls(corpus, repeats, count * repeats, size_bytes * repeats, tuple(skipped))
 
     def __iter__(self) -> Iterator[CorpusMessage]:
         for _ in range(self.repeats):
-            yield from filter(fits, self.corpus)
+            yield from filter(is_deliverable, self.corpus)
 
 
-def fits(message: CorpusMessage) -> bool:
+def is_deliverable(message: CorpusMessage) -> bool:
     """Return whether a message is non-empty and within the size limit."""
     return 0 < len(message.raw) <= MESSAGE_MAX_BYTES
 
 
 @dataclass(frozen=True, slots=True)
-class Sent:
+class SentMessage:
     """One delivery. A corpus message may be delivered several times."""
 
     name: str
@@ -77,36 +77,38 @@ class Sent:
 
 
 @dataclass(slots=True)
-class Ledger:
+class DeliveryLog:
     """The record of all deliveries and their outcomes."""
 
     sent: int = 0
     size_bytes: int = 0
     acknowledged: int = 0
     # The acknowledged deliveries, by account and message ID.
-    stored: defaultdict[str, dict[str, Sent]] = field(default_factory=lambda: defaultdict(dict))
-    unacknowledged: list[tuple[Sent, str]] = field(default_factory=list)
+    stored: defaultdict[str, dict[str, SentMessage]] = field(
+        default_factory=lambda: defaultdict(dict)
+    )
+    unacknowledged: list[tuple[SentMessage, str]] = field(default_factory=list)
     # Deliveries that received the message ID of an earlier one, which means that one was lost.
-    collided: list[Sent] = field(default_factory=list)
+    collided: list[SentMessage] = field(default_factory=list)
     # The acknowledgement times in ascending order and the highest log index, by shard.
     times_s: defaultdict[int, list[float]] = field(default_factory=lambda: defaultdict(list))
     last_index: Counter[int] = field(default_factory=Counter)
-    began_s: float = 0.0
-    ended_s: float = 0.0
-    _with_crlf: dict[Sent, Sent] = field(default_factory=dict)
+    start_s: float = 0.0
+    end_s: float = 0.0
+    _with_crlf: dict[SentMessage, SentMessage] = field(default_factory=dict)
 
-    def send(self, name: str, account: str, raw: bytes) -> Sent:
+    def send(self, name: str, account: str, raw: bytes) -> SentMessage:
         """Record the start of a delivery."""
         self.sent += 1
         self.size_bytes += len(raw)
         sent, with_crlf = (
-            Sent(name, account, len(each), hashlib.sha256(each).digest())
+            SentMessage(name, account, len(each), hashlib.sha256(each).digest())
             for each in (raw, raw.replace(b"\r\n", b"\n").replace(b"\n", b"\r\n"))
         )
         self._with_crlf[sent] = with_crlf
         return sent
 
-    def with_crlf(self) -> Ledger:
+    def with_crlf(self) -> DeliveryLog:
         """Return a copy in which each bare LF is CRLF, as IMAP must return the messages."""
         stored = self.stored.copy()
         for account, by_id in self.stored.items():
@@ -115,18 +117,18 @@ class Ledger:
         return replace(self, stored=stored, unacknowledged=unacknowledged)
 
     @property
-    def answered(self) -> int:
+    def completed(self) -> int:
         return self.acknowledged + len(self.unacknowledged)
 
     @property
     def per_second(self) -> float:
-        return self.acknowledged / max(self.ended_s - self.began_s, 1e-9)
+        return self.acknowledged / max(self.end_s - self.start_s, 1e-9)
 
     def busiest_shard(self) -> int:
         """Return the shard with the most acknowledgements so far."""
         return max(self.times_s, key=lambda shard: (len(self.times_s[shard]), shard))
 
-    def silence_s(self, shards: list[int], since_s: float) -> float | None:
+    def longest_gap_s(self, shards: list[int], since_s: float) -> float | None:
         """Return the longest gap between acknowledgements on any of `shards` around `since_s`.
 
         Return None if none of the shards acknowledged a delivery afterwards.
@@ -136,14 +138,14 @@ class Ledger:
             times = self.times_s[shard]
             gaps += [
                 after - before
-                for before, after in zip([self.began_s, *times], times, strict=False)
+                for before, after in zip([self.start_s, *times], times, strict=False)
                 if after > since_s and before < since_s + STILL_UNDER_WAY_S
             ]
         return max(gaps, default=None)
 
 
 @dataclass(slots=True)
-class Kill:
+class LeaderKill:
     """The record of the injected fault, in which a shard leader is killed and later restarted."""
 
     node: int = 0
@@ -159,7 +161,7 @@ class Deliveries:
 
     def __init__(
         self,
-        plan: Plan,
+        plan: DeliveryPlan,
         accounts: list[str],
         cluster: LocalCluster,
         rng: random.Random,
@@ -168,7 +170,7 @@ class Deliveries:
         note: Callable[[str], None],
     ) -> None:
         self.plan, self.accounts, self.cluster, self.rng = plan, accounts, cluster, rng
-        self.ledger, self.kill = Ledger(), Kill()
+        self.ledger, self.kill = DeliveryLog(), LeaderKill()
         self._progress, self._note = progress, note
         self._choosing: asyncio.Task[None] | None = None
 
@@ -176,14 +178,14 @@ class Deliveries:
         """Deliver all messages, and return when all have completed and the node is restarted."""
         messages = iter(self.plan)
         workers = max(1, min(IN_FLIGHT_MAX, self.plan.messages // IN_FLIGHT_SHARE))
-        self.ledger.began_s = time.monotonic()
+        self.ledger.start_s = time.monotonic()
         async with asyncio.TaskGroup() as group:
             for _ in range(workers):
                 group.create_task(self._work(client, messages))
-        self.ledger.ended_s = time.monotonic()
+        self.ledger.end_s = time.monotonic()
         if self._choosing is not None:
             await self._choosing
-        self._bring_back()
+        self._restart_node()
 
     async def _work(self, client: AsyncClient, messages: Iterator[CorpusMessage]) -> None:
         for message in messages:
@@ -196,27 +198,27 @@ class Deliveries:
             except MailraftError as error:
                 self.ledger.unacknowledged.append((sent, f"{error.name or error.code}: {error}"))
             else:
-                told = receipt.recipients[0]
-                self._acknowledge(sent, told.message_id, told.served.shard, told.served.index)
-            self._progress(self.ledger.answered)
+                result = receipt.recipients[0]
+                self._acknowledge(sent, result.message_id, result.served.shard, result.served.index)
+            self._progress(self.ledger.completed)
 
-    def _acknowledge(self, sent: Sent, message_id: str, shard: int, index: int) -> None:
+    def _acknowledge(self, sent: SentMessage, message_id: str, shard: int, index: int) -> None:
         ledger = self.ledger
         ledger.acknowledged += 1
         if ledger.stored[sent.account].setdefault(message_id, sent) is not sent:
             ledger.collided.append(sent)
         ledger.times_s[shard].append(time.monotonic())
         ledger.last_index[shard] = max(ledger.last_index[shard], index)
-        self._take_its_turn(ledger.acknowledged / self.plan.messages)
+        self._advance_fault(ledger.acknowledged / self.plan.messages)
 
-    def _take_its_turn(self, part: float) -> None:
+    def _advance_fault(self, part: float) -> None:
         """Choose, kill or restart the leader once the fraction `part` has been acknowledged."""
         if part >= CHOOSE_AT and self._choosing is None:
             self._choosing = asyncio.create_task(self._choose())
         if part >= KILL_AT and self.kill.node and not self.kill.at_s:
             self._kill()
         if part >= RESTART_AT and self.kill.at_s:
-            self._bring_back()
+            self._restart_node()
 
     async def _choose(self) -> None:
         while not self.kill.node:
@@ -236,7 +238,7 @@ class Deliveries:
             f" after {self.kill.acknowledged / self.plan.messages:.0%} of the acknowledgements"
         )
 
-    def _bring_back(self) -> None:
+    def _restart_node(self) -> None:
         if self.kill.at_s and not self.kill.restarted:
             self.kill.restarted = True
             self.cluster.kill(self.kill.node)  # The process is already dead, and this reaps it.

@@ -12,29 +12,29 @@ from contextlib import contextmanager
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
-from mailraft.cluster.cli.output import printable
+from mailraft.cluster.cli.output import sanitize
 
 # Without a terminal, progress is printed in this many increments.
 PLAIN_PARTS = 5
 
 
-class Narrator:
+class ProgressReporter:
     """Prints the progress of one run. Lines are not wrapped, so they can be copied and searched."""
 
     def __init__(self, console: Console | None = None) -> None:
         self.console = console or Console(highlight=False, markup=False, soft_wrap=True)
 
     def line(self, text: str = "") -> None:
-        self.console.print(printable(text, keep="\n"))
+        self.console.print(sanitize(text, keep="\n"))
 
     def note(self, text: str) -> None:
         """Print an indented remark within the current step."""
-        self.console.print(f"         {printable(text)}")
+        self.console.print(f"         {sanitize(text)}")
 
     @contextmanager
     def step(self, name: str) -> Iterator[None]:
         """Run a step, and print its name and duration when it completes or fails."""
-        began = time.monotonic()
+        start_s = time.monotonic()
         done = False
         try:
             if self.console.is_terminal:
@@ -44,12 +44,12 @@ class Narrator:
                 yield
             done = True
         finally:
-            self._finished(name, began, done=done)
+            self._print_result(name, start_s, done=done)
 
     @contextmanager
-    def counted(self, name: str, total: int) -> Iterator[Callable[[int], None]]:
+    def counted_step(self, name: str, total: int) -> Iterator[Callable[[int], None]]:
         """Run a step with a progress bar, and yield a function that sets the completed count."""
-        began = time.monotonic()
+        start_s = time.monotonic()
         done = False
         try:
             if self.console.is_terminal:
@@ -60,7 +60,7 @@ class Narrator:
                 yield self._plain(name, total)
             done = True
         finally:
-            self._finished(name, began, done=done)
+            self._print_result(name, start_s, done=done)
 
     def _bar(self) -> Progress:
         return Progress(
@@ -73,17 +73,17 @@ class Narrator:
         )
 
     def _plain(self, name: str, total: int) -> Callable[[int], None]:
-        told = 0
+        last_part = 0
 
         def progress(count: int) -> None:
-            nonlocal told
+            nonlocal last_part
             part = count * PLAIN_PARTS // max(total, 1)
-            if part > told and count < total:
-                told = part
+            if part > last_part and count < total:
+                last_part = part
                 self.note(f"{name}: {count} of {total}")
 
         return progress
 
-    def _finished(self, name: str, began: float, *, done: bool) -> None:
-        took = f"{time.monotonic() - began:7.2f}s"
+    def _print_result(self, name: str, start_s: float, *, done: bool) -> None:
+        took = f"{time.monotonic() - start_s:7.2f}s"
         self.console.print(f"{took} {name}" + ("" if done else ": stopped here"))

@@ -13,11 +13,11 @@ from dataclasses import dataclass, field
 
 import grpc
 
-from examples.demo.delivery import Ledger
-from examples.demo.replica import Body, Replica
+from examples.demo.delivery import DeliveryLog
+from examples.demo.replica import BodyDigest, ReplicaReader
 from mailraft.client import MailraftError
 from mailraft.cluster.errors import ClusterError
-from mailraft.router.core.table import Topology
+from mailraft.router.core.table import ClusterTopology
 from mailraft.v1 import cluster_pb2
 from mailraft.wire.credentials import AnyCredentials, open_channel
 
@@ -25,7 +25,7 @@ ACCOUNTS_AT_ONCE = 4  # This limit applies per node.
 
 
 @dataclass(slots=True)
-class Comparison:
+class ReadBackResult:
     """The result of comparing the messages on all replicas with the deliveries."""
 
     read: int = 0
@@ -35,31 +35,35 @@ class Comparison:
     duplicates: set[tuple[str, str]] = field(default_factory=set)
     # An unacknowledged delivery may still have been stored.
     unacknowledged_stored: set[tuple[str, str]] = field(default_factory=set)
-    first_bad: str = ""
+    first_failure: str = ""
 
     @property
     def clean(self) -> bool:
         return not (self.lost or self.different or self.duplicates)
 
-    def bad(self, what: set[tuple[str, str]], key: tuple[str, str], why: str) -> None:
-        what.add(key)
-        self.first_bad = self.first_bad or why
+    def record_failure(
+        self, category: set[tuple[str, str]], key: tuple[str, str], reason: str
+    ) -> None:
+        category.add(key)
+        self.first_failure = self.first_failure or reason
 
 
 async def read_back(
     cluster_map: cluster_pb2.ClusterMap,
     credentials: AnyCredentials,
     accounts: Sequence[str],
-    ledger: Ledger,
-) -> Comparison:
+    ledger: DeliveryLog,
+) -> ReadBackResult:
     """Wait until every replica has caught up, then read and compare all its messages."""
-    topology = Topology(cluster_map)
+    topology = ClusterTopology(cluster_map)
     by_shard: defaultdict[int, list[str]] = defaultdict(list)
     for account in accounts:
-        by_shard[topology.shard_of(account)].append(account)
-    comparison = Comparison()
+        by_shard[topology.find_shard(account)].append(account)
+    comparison = ReadBackResult()
     for sent in ledger.collided:
-        comparison.bad(comparison.lost, (sent.account, sent.name), f"{sent.name}: same id twice")
+        comparison.record_failure(
+            comparison.lost, (sent.account, sent.name), f"{sent.name}: same id twice"
+        )
     channels = {node.id: open_channel(node.address, credentials) for node in cluster_map.nodes}
     try:
         async with asyncio.TaskGroup() as group:
@@ -79,22 +83,22 @@ async def _read_node(
     node: int,
     channel: grpc.aio.Channel,
     accounts: dict[int, list[str]],
-    ledger: Ledger,
-    comparison: Comparison,
+    ledger: DeliveryLog,
+    comparison: ReadBackResult,
 ) -> None:
     gate = asyncio.Semaphore(ACCOUNTS_AT_ONCE)
 
-    async def read(replica: Replica, account: str) -> None:
+    async def read(replica: ReplicaReader, account: str) -> None:
         async with gate:
-            listed = await replica.listing(account)
-            bodies = await replica.bodies(account, listed)
+            listed = await replica.list_inbox(account)
+            bodies = await replica.fetch_bodies(account, listed)
             ids = [message.id for message in listed]
             compare(f"n{node}", account, ids, bodies, ledger, comparison)
 
     for shard in cluster_map.shards:
         for placed in shard.replicas:
             if placed.node_id == node and accounts.get(shard.id):
-                replica = Replica(channel, f"n{node}", placed.replica_id)
+                replica = ReplicaReader(channel, f"n{node}", placed.replica_id)
                 last_index = max(1, ledger.last_index[shard.id])
                 await replica.catch_up(accounts[shard.id][0], last_index)
                 await asyncio.gather(*(read(replica, each) for each in accounts[shard.id]))
@@ -106,33 +110,33 @@ def _first(failures: BaseExceptionGroup[Exception]) -> Exception:
 
 
 def compare(
-    place: str,
+    source: str,
     account: str,
     listed: list[str],
-    bodies: dict[str, Body | str],
-    ledger: Ledger,
-    comparison: Comparison,
+    bodies: dict[str, BodyDigest | str],
+    ledger: DeliveryLog,
+    comparison: ReadBackResult,
 ) -> None:
     """Compare one replica's copy of an INBOX with the deliveries, and update `comparison`."""
-    where = f"on {place}, account {account}"
+    where = f"on {source}, account {account}"
     comparison.read += len(listed)
     for message_id, times in Counter(listed).items():
         if times > 1:
-            why = f"message {message_id} is listed {times} times {where}"
-            comparison.bad(comparison.duplicates, (account, message_id), why)
+            reason = f"message {message_id} is listed {times} times {where}"
+            comparison.record_failure(comparison.duplicates, (account, message_id), reason)
     stored = ledger.stored[account]
     for message_id, sent in stored.items():
         body, key = bodies.get(message_id), (account, message_id)
-        why = f"{sent.name} ({message_id}, {sent.size_bytes} bytes) {where}"
+        reason = f"{sent.name} ({message_id}, {sent.size_bytes} bytes) {where}"
         if body is None:
-            comparison.bad(comparison.lost, key, f"{why}: not there")
+            comparison.record_failure(comparison.lost, key, f"{reason}: not there")
         elif isinstance(body, str):
-            comparison.bad(comparison.lost, key, f"{why}: {body}")
-        elif body == Body(sent.size_bytes, sent.sha256):
+            comparison.record_failure(comparison.lost, key, f"{reason}: {body}")
+        elif body == BodyDigest(sent.size_bytes, sent.sha256):
             comparison.identical += 1
         else:
-            comparison.bad(
-                comparison.different, key, f"{why}: content differs, {body.size_bytes} bytes"
+            comparison.record_failure(
+                comparison.different, key, f"{reason}: content differs, {body.size_bytes} bytes"
             )
     surplus = {each: body for each, body in bodies.items() if each not in stored}
     _compare_surplus(account, where, surplus, ledger, comparison)
@@ -141,9 +145,9 @@ def compare(
 def _compare_surplus(
     account: str,
     where: str,
-    surplus: dict[str, Body | str],
-    ledger: Ledger,
-    comparison: Comparison,
+    surplus: dict[str, BodyDigest | str],
+    ledger: DeliveryLog,
+    comparison: ReadBackResult,
 ) -> None:
     """Classify each unexpected message as an unacknowledged delivery or as a duplicate."""
     pending = Counter(
@@ -152,10 +156,10 @@ def _compare_surplus(
         if sent.account == account
     )
     for message_id, body in surplus.items():
-        key = (body.size_bytes, body.sha256) if isinstance(body, Body) else (0, b"")
+        key = (body.size_bytes, body.sha256) if isinstance(body, BodyDigest) else (0, b"")
         if pending[key] > 0:
             pending[key] -= 1
             comparison.unacknowledged_stored.add((account, message_id))
         else:
-            why = f"message {message_id} {where} was not delivered under this id"
-            comparison.bad(comparison.duplicates, (account, message_id), why)
+            reason = f"message {message_id} {where} was not delivered under this id"
+            comparison.record_failure(comparison.duplicates, (account, message_id), reason)

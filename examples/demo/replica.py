@@ -37,18 +37,18 @@ class ReadBackError(ClusterError):
 
 
 @dataclass(frozen=True, slots=True)
-class Body:
+class BodyDigest:
     """The size and hash of a message body that was read back."""
 
     size_bytes: int
     sha256: bytes
 
 
-class Replica:
+class ReplicaReader:
     """Reads an account's messages from one specific replica."""
 
-    def __init__(self, channel: grpc.aio.Channel, place: str, replica_id: int) -> None:
-        self.place, self.replica_id = place, replica_id
+    def __init__(self, channel: grpc.aio.Channel, node_name: str, replica_id: int) -> None:
+        self.node_name, self.replica_id = node_name, replica_id
         self._batch = batch_pb2_grpc.BatchServiceStub(channel)
         self._options = common_pb2.ReadOptions(
             consistency=common_pb2.CONSISTENCY_LOCAL, require_replica=replica_id
@@ -65,33 +65,33 @@ class Replica:
                 problem = f": {error.message}"
             if time.monotonic() > until_s:
                 raise NotReadyError(
-                    f"{self.place} has applied {applied} of {index} log entries of a shard"
+                    f"{self.node_name} has applied {applied} of {index} log entries of a shard"
                     f" after {CATCH_UP_DEADLINE_S:.0f} s{problem}"
                 )
             if applied < index:
                 await asyncio.sleep(CATCH_UP_POLL_S)
 
-    async def listing(self, account: str) -> list[message_pb2.Message]:
+    async def list_inbox(self, account: str) -> list[message_pb2.Message]:
         """Return every message in the account's INBOX."""
-        found: list[message_pb2.Message] = []
+        listed: list[message_pb2.Message] = []
         token = ""
         while True:
             page = await self._page(account, token, PAGE_SIZE)
-            found += page.messages
+            listed += page.messages
             token = page.next_page_token
             if not token:
-                return found
+                return listed
 
-    async def bodies(
+    async def fetch_bodies(
         self, account: str, messages: Sequence[message_pb2.Message]
-    ) -> dict[str, Body | str]:
+    ) -> dict[str, BodyDigest | str]:
         """Return the size and hash of each message's body, or an error text, by message ID."""
-        found: dict[str, Body | str] = {}
+        digests: dict[str, BodyDigest | str] = {}
         for batch in _batches(messages):
             parts = await self._get(account, [(message.id, 0) for message in batch])
             for message, part in zip(batch, parts, strict=True):
-                found[message.id] = await self._whole(account, message.id, part)
-        return found
+                digests[message.id] = await self._read_remaining(account, message.id, part)
+        return digests
 
     async def _page(
         self, account: str, token: str, size: int
@@ -141,30 +141,30 @@ class Replica:
             raise errors.from_rpc_error(error) from error
         return reply.results
 
-    async def _whole(
+    async def _read_remaining(
         self, account: str, message_id: str, piece: blob_pb2.GetBlobResponse | str
-    ) -> Body | str:
+    ) -> BodyDigest | str:
         """Read and hash the remaining chunks of a body. A response holds at most 1 MiB."""
         digest, size_bytes = hashlib.sha256(), 0
         while isinstance(piece, blob_pb2.GetBlobResponse):
-            data = _opened(piece)
+            data = _decompress(piece)
             digest.update(data)
             size_bytes += len(data)
             if size_bytes >= piece.size_bytes or not data:
-                return Body(size_bytes, digest.digest())
+                return BodyDigest(size_bytes, digest.digest())
             (piece,) = await self._get(account, [(message_id, size_bytes)])
         return piece
 
     def _check(self, served: common_pb2.Served) -> None:
         if served.replica_id != self.replica_id:
             raise ReadBackError(
-                f"{self.place}: expected replica {self.replica_id}, got {served.replica_id}"
+                f"{self.node_name}: expected replica {self.replica_id}, got {served.replica_id}"
             )
         if served.consistency_met != common_pb2.CONSISTENCY_LOCAL:
-            raise ReadBackError(f"{self.place} did not serve the read at LOCAL")
+            raise ReadBackError(f"{self.node_name} did not serve the read at LOCAL")
 
 
-def _opened(part: blob_pb2.GetBlobResponse) -> bytes:
+def _decompress(part: blob_pb2.GetBlobResponse) -> bytes:
     if part.content.WhichOneof("encoding") == "zstd":
         frame = part.content.zstd
         return zstandard.ZstdDecompressor().decompress(frame.data, max_output_size=frame.size_bytes)

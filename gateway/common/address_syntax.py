@@ -20,7 +20,7 @@ _CONTROL_OR_SURROGATE = re.compile(r"[\x00-\x1f\x7f\ud800-\udfff]")
 _LIST_SEPARATOR = re.compile(r"[\x00-\x20\x7f,%]")
 
 
-class Address(NamedTuple):
+class MailAddress(NamedTuple):
     """A mail address, split into its unquoted local part and its domain.
 
     A bare account name has an empty domain, and a catch-all address has an empty local part.
@@ -30,20 +30,20 @@ class Address(NamedTuple):
     domain: str = ""
 
     @classmethod
-    def parse(cls, text: str) -> Address:
+    def parse(cls, text: str) -> MailAddress:
         """Parse an address whose local part may or may not be quoted."""
         local_part, at, domain = text.rpartition("@")
         if not at or not domain or _QUOTED_STRING.fullmatch(text):
             local_part, domain = text, ""
-        if quoted := _QUOTED_STRING.fullmatch(local_part):
-            local_part = re.sub(r"\\(.)", r"\1", quoted[1])
+        if quoted_match := _QUOTED_STRING.fullmatch(local_part):
+            local_part = re.sub(r"\\(.)", r"\1", quoted_match[1])
         return cls(local_part, domain)
 
-    def unquoted(self) -> str:
+    def to_unquoted(self) -> str:
         """Return the address without quoting, as it appears in an account id or an alias name."""
         return f"{self.local_part}@{self.domain}" if self.domain else self.local_part
 
-    def quoted(self) -> str:
+    def to_quoted(self) -> str:
         """Return the address with its local part quoted where necessary, as SMTP requires.
 
         Raises ValueError if no quoting can make it a single valid address.
@@ -55,16 +55,16 @@ class Address(NamedTuple):
             raise ValueError("the domain is not valid")
         if not _DOT_STRING.fullmatch(local_part):
             local_part = '"' + re.sub(r'["\\]', r"\\\g<0>", local_part) + '"'
-        return Address(local_part, self.domain).unquoted()
+        return MailAddress(local_part, self.domain).to_unquoted()
 
-    def with_extension(self, extension: str) -> Address:
+    def with_extension(self, extension: str) -> MailAddress:
         """Return the address with `+extension` appended to its local part.
 
         Postfix's propagate_unmatched_extensions does the same. An empty extension changes nothing.
         """
         if not extension:
             return self
-        return Address(self.local_part + RECIPIENT_DELIMITER + extension, self.domain)
+        return MailAddress(self.local_part + RECIPIENT_DELIMITER + extension, self.domain)
 
 
 def has_control_characters(text: str) -> bool:
@@ -93,9 +93,9 @@ def fold(name: str) -> str:
     Names that differ only in letter case, Unicode normalization, quoting or the encoding of an
     international domain have the same canonical form.
     """
-    local_part, domain = Address.parse(name)
+    local_part, domain = MailAddress.parse(name)
     local_part = unicodedata.normalize("NFC", local_part.casefold())
-    return Address(local_part, ascii_domain(domain)).unquoted()
+    return MailAddress(local_part, ascii_domain(domain)).to_unquoted()
 
 
 def sasl_username(account_id: str) -> str:
@@ -109,4 +109,4 @@ def sasl_username(account_id: str) -> str:
 
 def folded_user(name: str) -> str:
     """Return the local part of an address or account name, case-folded and without its `+tag`."""
-    return Address.parse(fold(name)).local_part.partition(RECIPIENT_DELIMITER)[0]
+    return MailAddress.parse(fold(name)).local_part.partition(RECIPIENT_DELIMITER)[0]

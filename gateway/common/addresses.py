@@ -12,8 +12,13 @@ from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
 from mailraft.client import AsyncClient
-from mailraft.gateway.common.address_syntax import RECIPIENT_DELIMITER, Address, ascii_domain, fold
-from mailraft.gateway.common.directory import Directory, Entry
+from mailraft.gateway.common.address_syntax import (
+    RECIPIENT_DELIMITER,
+    MailAddress,
+    ascii_domain,
+    fold,
+)
+from mailraft.gateway.common.directory import AddressDirectory, DirectoryEntry
 from mailraft.gateway.common.name_index import NameIndex
 from mailraft.gateway.common.pacing import Pacer
 from mailraft.wire import errors, limits
@@ -25,40 +30,40 @@ TARGETS_MAX: Final = 2 * limits.ALIAS_TARGETS_MAX
 DIRECT_CHECK_TARGETS_MAX: Final = 20
 
 
-class Place(NamedTuple):
+class DeliveryTarget(NamedTuple):
     """A delivery destination: an account, and the mailbox that the address extension names.
 
     For `alice+lists`, the account is `alice` and the mailbox is `lists`.
     """
 
     account_id: str
-    folder: str = ""
+    mailbox: str = ""
 
 
-class LeadsElsewhereError(Exception):
+class ExternalTargetError(Exception):
     """The gateway cannot deliver to an alias by itself, usually because a target is external.
 
     The MTA has to expand such an alias.
     """
 
 
-class AliasLoopError(LeadsElsewhereError):
+class AliasLoopError(ExternalTargetError):
     """An alias refers back to itself, is nested too deeply or has too many targets."""
 
 
-class _Target(NamedTuple):
+class _AliasTarget(NamedTuple):
     """One target of an alias, with the local account or alias that it matches, if any.
 
     `is_self` is true if the target is the account that owns the alias address, which is how users
     keep a copy of forwarded mail.
     """
 
-    address: Address
-    entry: Entry | None
+    address: MailAddress
+    entry: DirectoryEntry | None
     is_self: bool = False
 
 
-class Addresses:
+class AddressResolver:
     """Resolves mail addresses and login names to accounts, following aliases.
 
     In the given domains, `user@domain` maps to the account `user`. If no domains are given, this
@@ -66,62 +71,71 @@ class Addresses:
     """
 
     def __init__(self, mail: AsyncClient, domains: Sequence[str] = ()) -> None:
-        self._mail, self._domains = mail, tuple(domains)
+        self._client, self._domains = mail, tuple(domains)
         self._index = NameIndex(mail)
 
-    async def places(self, address: str) -> Sequence[Place]:
+    async def find_destinations(self, address: str) -> Sequence[DeliveryTarget]:
         """Return the accounts and mailboxes to which LMTP delivers the mail for an address."""
         return tuple(await self.resolve(address))
 
-    async def resolve(self, address: str) -> Mapping[Place, str]:
+    async def resolve(self, address: str) -> Mapping[DeliveryTarget, str]:
         """Return the LMTP destinations of an address, each with the incarnation of its account.
 
         The result is empty for an unknown user. Raises ExternalTargetError for an alias that the
         MTA has to expand.
         """
-        expansion, parsed = self._expansion(catch_all=True), Address.parse(address)
+        expansion, parsed = self._new_expansion(catch_all=True), MailAddress.parse(address)
         entry = await expansion.find(parsed)
         if entry is None or await expansion.is_dangling(parsed, entry):
             self._index.check_available()
             return {}
         await expansion.expand(parsed, entry)
         if expansion.external and not await expansion.is_retained(parsed, entry):
-            target = next(iter(expansion.external)).unquoted()
-            raise LeadsElsewhereError(f"{address} has the external target {target!r}")
-        return expansion.places
+            target = next(iter(expansion.external)).to_unquoted()
+            raise ExternalTargetError(f"{address} has the external target {target!r}")
+        return expansion.destinations
 
-    async def login_account(self, name: str) -> str:
+    async def find_login_account(self, name: str) -> str:
         """Return the id of the one account that a login name identifies, or "" if there is none."""
         expansion = await self._expand_owners(name)
-        accounts = {place.account_id for place in expansion.places}
+        accounts = {destination.account_id for destination in expansion.destinations}
         if expansion.own_account:
             return expansion.own_account
         return accounts.pop() if len(accounts) == 1 and not expansion.external else ""
 
-    async def senders(self, address: str) -> Sequence[str]:
+    async def find_senders(self, address: str) -> Sequence[str]:
         """Return the ids of the accounts that may use the address as their envelope sender."""
         expansion = await self._expand_owners(address)
-        accounts = {expansion.own_account, *(place.account_id for place in expansion.places)}
+        accounts = {
+            expansion.own_account,
+            *(destination.account_id for destination in expansion.destinations),
+        }
         return sorted(accounts - {""})
 
     async def is_known(self, address: str) -> bool:
         """Return whether the address reaches an account or an alias, so that its mail is
         accepted.
         """
-        expansion, parsed = self._expansion(catch_all=True, shallow=True), Address.parse(address)
+        expansion, parsed = (
+            self._new_expansion(catch_all=True, shallow=True),
+            MailAddress.parse(address),
+        )
         entry = await expansion.find(parsed)
         known = entry is not None and not await expansion.is_dangling(parsed, entry)
         if not known:
             self._index.check_available()
         return known
 
-    async def targets_of(self, address: str) -> Sequence[str]:
+    async def expand_alias(self, address: str) -> Sequence[str]:
         """Return the quoted addresses that Postfix substitutes for an alias address.
 
         The result is empty if the address is not an alias. Raises AliasLoopError, and ValueError if
         a target is not a valid address.
         """
-        expansion, parsed = self._expansion(catch_all=True, shallow=True), Address.parse(address)
+        expansion, parsed = (
+            self._new_expansion(catch_all=True, shallow=True),
+            MailAddress.parse(address),
+        )
         entry = await expansion.find(parsed)
         if entry is None or not entry.targets or await expansion.is_dangling(parsed, entry):
             return []
@@ -131,53 +145,57 @@ class Addresses:
         else:
             results = [
                 await expansion.qualify(target, parsed.domain) or parsed
-                for target in await expansion.shallow_targets(parsed, entry)
+                for target in await expansion.resolve_shallow_targets(parsed, entry)
             ]
-        return list(dict.fromkeys(each.quoted() for each in results))
+        return list(dict.fromkeys(each.to_quoted() for each in results))
 
-    async def find_name(self, name: str) -> Entry | None:
+    async def find_name(self, name: str) -> DirectoryEntry | None:
         """Return the account or alias with this name, in any letter case or encoding, or None."""
-        return await self._directory().find_name(name)
+        return await self._new_directory().find_name(name)
 
-    async def unresolved_targets(self, entry: Entry) -> Sequence[str]:
+    async def find_unresolved_targets(self, entry: DirectoryEntry) -> Sequence[str]:
         """Return the targets of a proposed alias that would match no account or alias.
 
         Raises AliasLoopError if storing the alias would create a loop.
         """
-        directory, address = self._directory(), Address.parse(entry.name)
+        directory, address = self._new_directory(), MailAddress.parse(entry.name)
         directory.assume(entry)
         # A catch-all would hide every mistyped target.
         expansion = _Expansion(directory, self._domains, catch_all=False)
         await expansion.expand(address, entry)
-        targets = await expansion.targets(address, entry)
+        targets = await expansion.resolve_targets(address, entry)
         return [text for text, each in zip(entry.targets, targets, strict=True) if not each.entry]
 
     async def _expand_owners(self, name: str) -> _Expansion:
-        expansion, parsed = self._expansion(catch_all=False), Address.parse(name)
+        expansion, parsed = self._new_expansion(catch_all=False), MailAddress.parse(name)
         entry = await expansion.find(parsed)
         if entry is None:
             return expansion
         try:
             await expansion.expand(parsed, entry)
         except AliasLoopError:
-            expansion.places.clear()
+            expansion.destinations.clear()
         # Users keep their own address when they forward their mail, with or without a copy.
         try:
             own = await expansion.directory.find(parsed, accounts_only=True)
         except errors.AccountNotAllowedError:  # This gateway could not serve such an account.
             own = None
-        if own and (not expansion.places or own.name in {each[0] for each in expansion.places}):
+        if own and (
+            not expansion.destinations or own.name in {each[0] for each in expansion.destinations}
+        ):
             expansion.own_account = own.name
         return expansion
 
-    def _directory(self) -> Directory:
-        return Directory(self._mail, self._index, self._domains)
+    def _new_directory(self) -> AddressDirectory:
+        return AddressDirectory(self._client, self._index, self._domains)
 
-    def _expansion(self, *, catch_all: bool, shallow: bool = False) -> _Expansion:
-        return _Expansion(self._directory(), self._domains, catch_all=catch_all, shallow=shallow)
+    def _new_expansion(self, *, catch_all: bool, shallow: bool = False) -> _Expansion:
+        return _Expansion(
+            self._new_directory(), self._domains, catch_all=catch_all, shallow=shallow
+        )
 
 
-def _user_of(address: Address) -> str:
+def _folded_user(address: MailAddress) -> str:
     return fold(address.local_part.partition(RECIPIENT_DELIMITER)[0])
 
 
@@ -190,24 +208,24 @@ class _Expansion:
 
     def __init__(
         self,
-        directory: Directory,
+        directory: AddressDirectory,
         domains: Sequence[str],
         *,
         catch_all: bool,
         shallow: bool = False,
     ) -> None:
         self.directory, self._domains, self._catch_all = directory, domains, catch_all
-        self.places: dict[Place, str] = {}
-        self.external: dict[Address, None] = {}
+        self.destinations: dict[DeliveryTarget, str] = {}
+        self.external: dict[MailAddress, None] = {}
         self.own_account = ""
         self._shallow = shallow
         self._current_targets: dict[tuple[str, str], tuple[str, ...]] = {}
-        self._expanded: set[Entry] = set()
-        self._targets: dict[tuple[Address, str], Sequence[_Target]] = {}
+        self._expanded: set[DirectoryEntry] = set()
+        self._targets: dict[tuple[MailAddress, str], Sequence[_AliasTarget]] = {}
         self._target_count = 0
         self._pacer = Pacer()
 
-    async def find(self, address: Address) -> Entry | None:
+    async def find(self, address: MailAddress) -> DirectoryEntry | None:
         """Return the account or alias that matches the address, or None.
 
         Targets that were meant for a deleted account are removed from the result.
@@ -227,19 +245,21 @@ class _Expansion:
             # An alias that has only stale targets counts as deleted.
             self.directory.hide(entry.name)
 
-    async def _drop_stale_targets(self, entry: Entry, domain: str) -> tuple[str, ...]:
-        candidates: Sequence[str] = entry.targets
-        if self._shallow and len(candidates) > DIRECT_CHECK_TARGETS_MAX:
-            candidates = await self.directory.with_reused_names(candidates)
-        domain = self._with_domain(Address("", ""), domain).domain
+    async def _drop_stale_targets(self, entry: DirectoryEntry, domain: str) -> tuple[str, ...]:
+        candidate_targets: Sequence[str] = entry.targets
+        if self._shallow and len(candidate_targets) > DIRECT_CHECK_TARGETS_MAX:
+            candidate_targets = await self.directory.filter_reused_names(candidate_targets)
+        domain = self._with_domain(MailAddress("", ""), domain).domain
         stale = set()
-        for target in candidates:
+        for target in candidate_targets:
             await self._pacer.checkpoint()
             if await self.directory.is_stale(entry, target, domain):
                 stale.add(target)
         return tuple(target for target in entry.targets if target not in stale)
 
-    async def targets(self, address: Address, entry: Entry) -> Sequence[_Target]:
+    async def resolve_targets(
+        self, address: MailAddress, entry: DirectoryEntry
+    ) -> Sequence[_AliasTarget]:
         """Look up the direct targets of the alias or forwarding account that matched the
         address.
         """
@@ -248,81 +268,89 @@ class _Expansion:
             self._targets[key] = [await self._resolve(address, entry, t) for t in entry.targets]
         return self._targets[key]
 
-    async def shallow_targets(self, address: Address, entry: Entry) -> Sequence[_Target]:
+    async def resolve_shallow_targets(
+        self, address: MailAddress, entry: DirectoryEntry
+    ) -> Sequence[_AliasTarget]:
         """Return the direct targets of an alias, without looking up other users' full addresses.
 
         Postfix receives such addresses unchanged, and looks each of them up itself.
         """
-        found, user = [], _user_of(address)
+        targets, user = [], _folded_user(address)
         for text in entry.targets:
             await self._pacer.checkpoint()
-            written = Address.parse(text)
-            if written.local_part and written.domain and _user_of(written) != user:
-                found.append(_Target(written.with_extension(entry.extension), None))
+            target_address = MailAddress.parse(text)
+            if (
+                target_address.local_part
+                and target_address.domain
+                and _folded_user(target_address) != user
+            ):
+                targets.append(_AliasTarget(target_address.with_extension(entry.extension), None))
             else:
-                found.append(await self._resolve(address, entry, text))
-        return found
+                targets.append(await self._resolve(address, entry, text))
+        return targets
 
-    async def expand(self, address: Address, entry: Entry, path: tuple[str, ...] = ()) -> None:
+    async def expand(
+        self, address: MailAddress, entry: DirectoryEntry, path: tuple[str, ...] = ()
+    ) -> None:
         """Add the final recipients of an account or alias to this expansion, recursively.
 
         `path` holds the names of the aliases that led to the entry, so that loops can be detected.
         """
         if entry.is_account:
-            self.places[Place(entry.name, entry.extension)] = entry.incarnation
+            self.destinations[DeliveryTarget(entry.name, entry.extension)] = entry.incarnation
         if not entry.targets:
             return
-        targets = await self.targets(address, entry)
+        direct_targets = await self.resolve_targets(address, entry)
         if entry.name in path:
             # Users who keep a copy may forward to each other.
-            if entry.is_account or any(target.is_self for target in targets):
+            if entry.is_account or any(target.is_self for target in direct_targets):
                 return
             raise AliasLoopError(f"the alias {entry.name!r} refers back to itself")
         # The result of a catch-all can depend on the address.
         if entry in self._expanded and not entry.name.startswith("@"):
             return
         self._expanded.add(entry)
-        self._target_count += len(targets)
+        self._target_count += len(direct_targets)
         if len(path) >= DEPTH_MAX or self._target_count > TARGETS_MAX:
             raise AliasLoopError(
                 f"aliases are nested more than {DEPTH_MAX} deep or have more than {TARGETS_MAX}"
                 f" targets at {entry.name!r}"
             )
-        for target in targets:
+        for target in direct_targets:
             if target.entry is None:
                 self.external[self._with_domain(target.address, address.domain)] = None
             else:
                 await self.expand(target.address, target.entry, (*path, entry.name))
 
-    async def is_dangling(self, address: Address, entry: Entry) -> bool:
+    async def is_dangling(self, address: MailAddress, entry: DirectoryEntry) -> bool:
         """Return whether none of the targets of an alias exist, so that its mail would only
         bounce.
         """
         if entry.is_account:
             return False
         for text in entry.targets:
-            written = Address.parse(text)
+            target_address = MailAddress.parse(text)
             # Another Postfix table may know a complete address, even in a local domain.
-            if written.domain and (
-                written.local_part or not self.directory.is_local(written.domain)
+            if target_address.domain and (
+                target_address.local_part or not self.directory.is_local(target_address.domain)
             ):
                 return False
             if (await self._resolve(address, entry, text)).entry is not None:
                 return False
         return True
 
-    async def is_retained(self, address: Address, entry: Entry) -> bool:
+    async def is_retained(self, address: MailAddress, entry: DirectoryEntry) -> bool:
         """Return whether an alias address remains a recipient after Postfix has expanded the
         alias.
         """
         if entry.is_account:
             return True
-        for target in await self.shallow_targets(address, entry):
+        for target in await self.resolve_shallow_targets(address, entry):
             if target.is_self or await self.qualify(target, address.domain) is None:
                 return True
         return False
 
-    async def qualify(self, target: _Target, domain: str) -> Address | None:
+    async def qualify(self, target: _AliasTarget, domain: str) -> MailAddress | None:
         """Return a fully qualified address that reaches an alias target, or None if there is none.
 
         `carol@example.net` may be a different account from `carol`, so each local domain is tried.
@@ -337,16 +365,18 @@ class _Expansion:
             if entry is None or entry.name == target.entry.name:
                 return candidate
             if not entry.is_account:
-                if any(other.is_self for other in await self.targets(candidate, entry)):
+                if any(other.is_self for other in await self.resolve_targets(candidate, entry)):
                     return candidate
                 redirected = redirected or candidate
         # The user has redirected all mail, which also applies to mail that comes through an alias.
         return redirected
 
-    async def _resolve(self, address: Address, alias: Entry, text: str) -> _Target:
-        target = Address.parse(text)
+    async def _resolve(
+        self, address: MailAddress, alias: DirectoryEntry, text: str
+    ) -> _AliasTarget:
+        target = MailAddress.parse(text)
         if not target.local_part:  # In virtual(5), `@domain` is the same user in that domain.
-            target = Address(address.local_part, target.domain)
+            target = MailAddress(address.local_part, target.domain)
         else:
             target = target.with_extension(alias.extension)
         try:
@@ -363,9 +393,9 @@ class _Expansion:
         if entry is not None and entry.name == alias.name:
             entry = await self.directory.find(target, accounts_only=True) or entry
         is_self = entry is not None and self.directory.is_own_account(address, entry)
-        return _Target(target, entry, is_self)
+        return _AliasTarget(target, entry, is_self)
 
-    def _with_domain(self, address: Address, domain: str) -> Address:
+    def _with_domain(self, address: MailAddress, domain: str) -> MailAddress:
         if address.domain:
             return address
         if self._domains and not self.directory.is_local(domain):

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple, Self
 from mailraft.client import AsyncClient, Consistency
 from mailraft.gateway.common.address_syntax import (
     RECIPIENT_DELIMITER,
-    Address,
+    MailAddress,
     ascii_domain,
     fold,
     has_control_characters,
@@ -28,7 +28,7 @@ FORWARD_TIME_ATTRIBUTE: Final = "mailraft.forward.time_ms"
 INDEX_MAX_AGE_S: Final = 5.0
 
 
-class Entry(NamedTuple):
+class DirectoryEntry(NamedTuple):
     """An account or an alias that an address lookup has found.
 
     `targets` holds the targets of an alias or the forwarding addresses of an account, and
@@ -82,7 +82,7 @@ def with_forwarding(account: account_pb2.Account, targets: Sequence[str]) -> dic
     return attributes
 
 
-class Directory:
+class AddressDirectory:
     """Looks up accounts and aliases for one request, and reads each name at most once.
 
     In the given domains, `user@domain` maps to the name `user`. If no domains are given, this
@@ -90,13 +90,13 @@ class Directory:
     """
 
     def __init__(self, mail: AsyncClient, index: NameIndex, domains: Sequence[str]) -> None:
-        self._mail, self._index = mail, index
+        self._client, self._index = mail, index
         self._domains = [ascii_domain(each) for each in domains]
-        self._entries: dict[str, Entry | None] = {}
-        self._assumed: dict[str, Entry] = {}
+        self._entries: dict[str, DirectoryEntry | None] = {}
+        self._assumed: dict[str, DirectoryEntry] = {}
         self._index_refreshed = False
 
-    def assume(self, entry: Entry) -> None:
+    def assume(self, entry: DirectoryEntry) -> None:
         """Make later lookups treat the entry as stored, so that it can be validated before a
         write.
         """
@@ -110,7 +110,7 @@ class Directory:
         """Return whether the domain is local, which means that `user@domain` maps to `user`."""
         return not self._domains or ascii_domain(domain) in self._domains
 
-    def is_own_account(self, address: Address, entry: Entry) -> bool:
+    def is_own_account(self, address: MailAddress, entry: DirectoryEntry) -> bool:
         """Return whether the entry is an account that the address names directly, without an
         alias.
         """
@@ -118,26 +118,30 @@ class Directory:
             fold(key) == fold(entry.name) for key, _ in self._search_keys(address)
         )
 
-    async def find(self, address: Address, *, accounts_only: bool = False) -> Entry | None:
+    async def find(
+        self, address: MailAddress, *, accounts_only: bool = False
+    ) -> DirectoryEntry | None:
         """Return the most specific account or alias that matches the address, ignoring
         catch-alls.
         """
         return await self._search(list(self._search_keys(address)), accounts_only=accounts_only)
 
-    async def find_name(self, name: str) -> Entry | None:
+    async def find_name(self, name: str) -> DirectoryEntry | None:
         """Return the account or alias with this name, in any letter case or encoding, or None."""
         return await self._search([(name, "")])
 
-    async def find_catch_all(self, domain: str) -> Entry | None:
+    async def find_catch_all(self, domain: str) -> DirectoryEntry | None:
         """Return the catch-all alias `@domain`, or None if the domain has none."""
         return await self.find_name(f"@{domain}") if domain else None
 
-    async def find_target(self, holder: Entry, target: str, domain: str) -> Entry | None:
+    async def find_target(
+        self, holder: DirectoryEntry, target: str, domain: str
+    ) -> DirectoryEntry | None:
         """Return the account or alias that one target of the alias `holder` refers to, or None.
 
         A target without a domain is also looked up in `domain`. Catch-all aliases are ignored.
         """
-        address = Address.parse(target)
+        address = MailAddress.parse(target)
         entry = await self.find(address)
         if entry is None and not address.domain:
             address = address._replace(domain=domain)
@@ -147,7 +151,7 @@ class Directory:
             return await self.find(address, accounts_only=True)
         return entry
 
-    async def is_stale(self, holder: Entry, target: str, domain: str) -> bool:
+    async def is_stale(self, holder: DirectoryEntry, target: str, domain: str) -> bool:
         """Return whether an alias target was meant for a deleted account whose name is reused.
 
         Aliases and accounts are in different shards, so DeleteAccount cannot remove the target.
@@ -160,7 +164,7 @@ class Directory:
             return False
         return entry is not None and holder.targets_set_ms <= entry.predecessor_deleted_ms
 
-    async def with_reused_names(self, targets: Sequence[str]) -> list[str]:
+    async def filter_reused_names(self, targets: Sequence[str]) -> list[str]:
         """Return the alias targets that may name an account that was deleted and created again.
 
         The name index provides the result, so the targets are not looked up individually.
@@ -168,7 +172,7 @@ class Directory:
         await self._index.refresh()
         return [each for each in targets if self._index.is_reused(each)]
 
-    def _search_keys(self, address: Address) -> Iterator[tuple[str, str]]:
+    def _search_keys(self, address: MailAddress) -> Iterator[tuple[str, str]]:
         if not address.local_part:
             return
         user, delimiter, extension = address.local_part.partition(RECIPIENT_DELIMITER)
@@ -176,17 +180,17 @@ class Directory:
         if address.domain and self.is_local(address.domain):
             domains.append("")
         for domain in domains:
-            yield Address(address.local_part, domain).unquoted(), ""
+            yield MailAddress(address.local_part, domain).to_unquoted(), ""
             if user and delimiter:
-                yield Address(user, domain).unquoted(), extension
+                yield MailAddress(user, domain).to_unquoted(), extension
 
     async def _search(
         self, keys: Sequence[tuple[str, str]], *, accounts_only: bool = False
-    ) -> Entry | None:
+    ) -> DirectoryEntry | None:
         for position, (key, extension) in enumerate(keys):
             if position == 1:
                 await self._index.refresh(INDEX_MAX_AGE_S)
-            for name in self._spellings(key):
+            for name in self._candidate_names(key):
                 entry = await self._read(name)
                 if entry is not None and (entry.is_account or not accounts_only):
                     return entry._replace(extension=extension)
@@ -199,28 +203,28 @@ class Directory:
             raise errors.UnavailableError("the list of accounts and aliases is not loaded yet")
         return None
 
-    def _spellings(self, key: str) -> Iterator[str]:
+    def _candidate_names(self, key: str) -> Iterator[str]:
         if len(key) > limits.ALIAS_TARGET_MAX_BYTES or has_control_characters(key):
             return
         folded = fold(key)
         assumed = [self._assumed[folded].name] if folded in self._assumed else []
-        for name in (key, key.lower(), folded, *assumed, *self._index.spellings(folded)):
+        for name in (key, key.lower(), folded, *assumed, *self._index.get_spellings(folded)):
             if 1 <= len(name.encode()) <= limits.ACCOUNT_ID_MAX_BYTES:
                 yield name
 
-    async def _read(self, name: str) -> Entry | None:
+    async def _read(self, name: str) -> DirectoryEntry | None:
         if name not in self._entries:
             self._entries[name] = await self._read_from_store(name)
         return self._entries[name]
 
-    async def _read_from_store(self, name: str) -> Entry | None:
+    async def _read_from_store(self, name: str) -> DirectoryEntry | None:
         try:
             # A lagging replica does not know a new account, and mail for it would bounce.
-            account = await self._mail.get_account(name, consistency=Consistency.LINEARIZABLE)
+            account = await self._client.get_account(name, consistency=Consistency.LINEARIZABLE)
         except errors.AccountNotFoundError:
             try:
-                alias = await self._mail.get_alias(name)
+                alias = await self._client.get_alias(name)
             except errors.AliasNotFoundError:
                 return None
-            return Entry.from_alias(alias)
-        return Entry.from_account(account)
+            return DirectoryEntry.from_alias(alias)
+        return DirectoryEntry.from_account(account)

@@ -34,17 +34,17 @@ class KeywordSpellings:
     """A cache of the original letter case of one account's keywords, loaded from the store."""
 
     def __init__(self, mail: AsyncClient, account_id: str) -> None:
-        self._mail, self._account_id = mail, account_id
+        self._client, self._account_id = mail, account_id
         self._spellings: dict[str, str] = {}  # The key is the keyword in lower case.
         self._unspelled: set[str] = set()
 
-    def spell(self, flags: Iterable[str]) -> list[str]:
+    def restore_case(self, flags: Iterable[str]) -> list[str]:
         """Return the flags with each keyword in its stored letter case, if that is known."""
         return [self._spellings.get(each.lower(), each) for each in flags]
 
     async def load(self, flags: Iterable[str]) -> None:
         """Load the stored letter case of keywords, unless all these flags were looked up before."""
-        if unknown := self._unknown(flags):
+        if unknown := self._find_unknown(flags):
             await self._read_inbox()
             self._note_unspelled(unknown)
 
@@ -55,15 +55,15 @@ class KeywordSpellings:
         also finds its spelling.
         """
         flags = list(dict.fromkeys(flags))
-        if not self._unknown(flags):
+        if not self._find_unknown(flags):
             return
         for _ in range(ATTEMPTS_MAX):
             inbox = await self._read_inbox()
-            new = self._unknown(flags)
+            new = self._find_unknown(flags)
             attributes = _add_spellings(inbox.attributes, new.values())
             try:
                 if attributes != dict(inbox.attributes):
-                    await self._mail.update_mailbox(
+                    await self._client.update_mailbox(
                         self._account_id, inbox.id, attributes=attributes, etag=inbox.etag
                     )
             except (errors.EtagMismatchError, errors.CommitUnknownError, LevelNotMetError):
@@ -73,33 +73,33 @@ class KeywordSpellings:
             self._spellings = _parse_spellings(attributes)
             break
         # If the spelling cannot be stored, the keyword is still accepted, and works in lower case.
-        if left := self._unknown(flags):
+        if unstored := self._find_unknown(flags):
             log.warning(
                 "the letter case of %d keywords of account %r could not be stored",
-                len(left),
+                len(unstored),
                 self._account_id,
             )
-            self._note_unspelled(left)
+            self._note_unspelled(unstored)
 
     async def _read_inbox(self) -> mailbox_pb2.Mailbox:
-        inbox = await self._mail.get_mailbox(
+        inbox = await self._client.get_mailbox(
             self._account_id, MailboxRole.INBOX, consistency=Consistency.LINEARIZABLE
         )
         self._spellings = _parse_spellings(inbox.attributes)
         return inbox
 
-    def _unknown(self, flags: Iterable[str]) -> dict[str, str]:
+    def _find_unknown(self, flags: Iterable[str]) -> dict[str, str]:
         """Return the keywords among the flags that have not been looked up yet.
 
         The result maps each keyword in lower case to its first spelling in `flags`.
         """
-        found: dict[str, str] = {}
+        keywords: dict[str, str] = {}
         for flag in flags:
             key = flag.lower()
             known = key in _SYSTEM_KEYWORDS or key in self._spellings or key in self._unspelled
             if not known and _VALID_KEYWORD.fullmatch(flag):
-                found.setdefault(key, flag)
-        return found
+                keywords.setdefault(key, flag)
+        return keywords
 
     def _note_unspelled(self, keywords: Iterable[str]) -> None:
         if len(self._unspelled) > UNSPELLED_MAX:

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
-_SECONDS = (0.002, 0.01, 0.05, 0.25, 1.0, 5.0, 30.0)
+_DURATION_BUCKETS_S = (0.002, 0.01, 0.05, 0.25, 1.0, 5.0, 30.0)
 
 
 class GatewayMetrics:
     """The Prometheus metrics of one gateway. If `registry` is None, they are not exported."""
 
     def __init__(self, registry: CollectorRegistry | None = None) -> None:
-        def counter(name: str, meaning: str, *labels: str) -> Counter:
-            return Counter(f"mailraft_gateway_{name}", meaning, labels, registry=registry)
+        def create_counter(name: str, description: str, *labels: str) -> Counter:
+            return Counter(f"mailraft_gateway_{name}", description, labels, registry=registry)
 
         self.connections = Gauge(
             "mailraft_gateway_connections",
@@ -20,29 +20,29 @@ class GatewayMetrics:
             ["door"],
             registry=registry,
         )
-        self.refused = counter(
+        self.refused = create_counter(
             "connections_refused",
             "Connections that were rejected because the limit was reached.",
             "door",
         )
-        self.logins = counter(
+        self.logins = create_counter(
             "logins",
             "Login attempts by outcome: ok, wrong, or limited (throttled after too many failures).",
             "door",
             "outcome",
         )
-        self.recipients = counter(
+        self.recipients = create_counter(
             "lmtp_recipients",
             "LMTP recipients by outcome: delivered, deferred or refused.",
             "outcome",
         )
-        self.answers = counter(
+        self.responses = create_counter(
             "imap_answers", "IMAP commands by result: OK, NO, BAD or UNAVAILABLE.", "outcome"
         )
         self.commands = Histogram(
             "mailraft_gateway_imap_command_seconds",
             "Duration of IMAP commands other than IDLE.",
             ["command"],
-            buckets=_SECONDS,
+            buckets=_DURATION_BUCKETS_S,
             registry=registry,
         )

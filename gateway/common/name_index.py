@@ -37,7 +37,7 @@ class NameIndex:
     """
 
     def __init__(self, mail: AsyncClient, now: Callable[[], float] = time.monotonic) -> None:
-        self._mail, self._now = mail, now
+        self._client, self._now = mail, now
         self._spellings: dict[str, list[tuple[int, str]]] = {}
         self._reused_users: set[str] = set()
         self._as_of_s = -math.inf
@@ -56,7 +56,7 @@ class NameIndex:
         if self._listing_failed:
             raise errors.UnavailableError("the list of accounts and aliases is out of date")
 
-    def spellings(self, folded: str) -> Sequence[str]:
+    def get_spellings(self, folded: str) -> Sequence[str]:
         """Return the stored names that have the given canonical form, oldest first.
 
         The order ensures that a new account never takes over the mail of an older one.
@@ -95,7 +95,7 @@ class NameIndex:
         return self._scan
 
     async def _rebuild(self) -> None:
-        spellings: dict[str, list[tuple[int, str]]] = {}
+        names_by_folded: dict[str, list[tuple[int, str]]] = {}
         reused_users: set[str] = set()
         pacer = Pacer()
         try:
@@ -104,8 +104,8 @@ class NameIndex:
                     reused_users.add(folded_user(name))
                 self._budget_names -= 1
                 if (folded := fold(name)) != name:
-                    spellings.setdefault(folded, []).append((created_time_ms, name))
-                if len(spellings) >= ENTRIES_MAX:
+                    names_by_folded.setdefault(folded, []).append((created_time_ms, name))
+                if len(names_by_folded) >= ENTRIES_MAX:
                     log.warning(
                         "too many account and alias names contain upper-case letters; some of "
                         "them will match only in their exact spelling"
@@ -121,16 +121,16 @@ class NameIndex:
         finally:
             self._scan = None
         self._listing_failed, self._reused_users = False, reused_users
-        self._spellings, self._as_of_s = spellings, self._scan_started_s
+        self._spellings, self._as_of_s = names_by_folded, self._scan_started_s
 
     async def _list_names(self) -> AsyncIterator[tuple[int, str, bool]]:
         """Yield (creation time, name, whether the name was used before) for all accounts and
         aliases.
         """
-        async for account in self._mail.list_accounts(
+        async for account in self._client.list_accounts(
             page_size=limits.PAGE_SIZE_MAX, consistency=Consistency.LINEARIZABLE
         ):
             is_reused = bool(account.predecessor_deleted_time_ms)
             yield account.created_time_ms, account.account_id, is_reused
-        async for alias in self._mail.list_aliases(page_size=limits.PAGE_SIZE_MAX):
+        async for alias in self._client.list_aliases(page_size=limits.PAGE_SIZE_MAX):
             yield alias.created_time_ms, alias.name, False

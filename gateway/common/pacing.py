@@ -27,7 +27,7 @@ class Pacer:
             self._slice_end_s = time.monotonic() + TIME_SLICE_S
 
 
-async def paced(items: Iterable[T]) -> AsyncIterator[T]:
+async def iterate_paced(items: Iterable[T]) -> AsyncIterator[T]:
     """Iterate over the items, and yield to the event loop after each time slice."""
     pacer = Pacer()
     for item in items:

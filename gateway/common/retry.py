@@ -23,7 +23,7 @@ _REJECTIONS = (
 )
 
 
-async def once(call: Callable[..., Awaitable[T]], *args: Any, **options: Any) -> T:
+async def write_once(call: Callable[..., Awaitable[T]], *args: Any, **options: Any) -> T:
     """Call a write method of the store client, and return its result.
 
     A mail client that gets an error sends its message again, which would store it twice if the

@@ -81,7 +81,7 @@ _ROLES = {name.strip(): role for role, names in _ROLE_NAMES.items() for name in 
 _PREFIXES = ("inbox", "[gmail]", "[google mail]")
 
 
-def role_of(path: tuple[str, ...]) -> MailboxRole:
+def infer_role(path: tuple[str, ...]) -> MailboxRole:
     """Return the special-use role that a mailbox's name implies, such as SENT for "Sent Items".
 
     Only top-level mailboxes and the children of INBOX or of Gmail's prefix have an implied role.

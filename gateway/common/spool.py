@@ -132,9 +132,9 @@ class Spool:
             self._file_bytes += len(self._buffer)
             self._buffer = bytearray()
 
-    def extent_from(self, offset: int) -> Extent:
+    def extent_from(self, offset: int) -> SpoolExtent:
         """Return the range of the spool from `offset` to its current end."""
-        return Extent(self, offset, len(self) - offset)
+        return SpoolExtent(self, offset, len(self) - offset)
 
     def read(self, offset: int, size_bytes: int) -> bytes:
         """Return up to `size_bytes` of the spooled data, starting at `offset`."""
@@ -167,7 +167,7 @@ def _discard(file: BinaryIO) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class Extent:
+class SpoolExtent:
     """A byte range of a spool. The range is valid until the spool is closed."""
 
     spool: Spool
@@ -184,7 +184,7 @@ class Extent:
 class SpooledMessage:
     """A message that is the concatenation of spool ranges and short byte strings."""
 
-    def __init__(self, segments: Iterable[bytes | Extent]) -> None:
+    def __init__(self, segments: Iterable[bytes | SpoolExtent]) -> None:
         self._segments = list(segments)
         self._starts = [0, *accumulate(map(len, self._segments))]
 
@@ -200,22 +200,22 @@ class SpooledMessage:
         """
         return b"".join(map(bytes, self.segments(offset, offset + size_bytes)))
 
-    def segments(self, start: int, end: int) -> list[bytes | Extent]:
+    def segments(self, start: int, end: int) -> list[bytes | SpoolExtent]:
         """Return the spool ranges and byte strings that cover `start` to `end`, without reading
         them.
         """
         end = min(end, len(self))
-        found: list[bytes | Extent] = []
+        segments: list[bytes | SpoolExtent] = []
         while start < end:
             index = bisect_right(self._starts, start) - 1
             segment, skipped = self._segments[index], start - self._starts[index]
             count = min(end - start, len(segment) - skipped)
-            if isinstance(segment, Extent):
-                found.append(Extent(segment.spool, segment.offset + skipped, count))
+            if isinstance(segment, SpoolExtent):
+                segments.append(SpoolExtent(segment.spool, segment.offset + skipped, count))
             else:
-                found.append(segment[skipped : skipped + count])
+                segments.append(segment[skipped : skipped + count])
             start += count
-        return found
+        return segments
 
     def open(self) -> BinaryIO:
         """Return the message as a seekable file, which AsyncClient.upload reads in chunks."""

@@ -11,23 +11,23 @@ READ_BYTES: Final = 64 * 1024
 # Before a connection is closed, further input is discarded for at most this time and this number of
 # reads, so that the last reply reaches the peer.
 LINGER_S, LINGER_READS = 1.0, 64
-CLOSE_S: Final = 30.0  # A slow peer has this long to read the remaining output.
+CLOSE_TIMEOUT_S: Final = 30.0  # A slow peer has this long to read the remaining output.
 _END_OF_DATA: Final = b"\r\n.\r\n"
 
 
-class ClosedError(Exception):
+class ConnectionClosedError(Exception):
     """The peer has closed the connection, or the server has decided to close it."""
 
 
-class SilentError(ClosedError):
+class IdleTimeoutError(ConnectionClosedError):
     """The peer has sent no data within the idle timeout."""
 
 
-class TooLongError(Exception):
+class LineTooLongError(Exception):
     """An input line exceeds the length limit. The next read returns the line that follows it."""
 
 
-class Stream:
+class ProtocolStream:
     """A buffered reader and writer for one connection of a line-based protocol.
 
     `idle_s` is how long the peer may send nothing, or leave output unread, before the connection
@@ -38,56 +38,56 @@ class Stream:
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, idle_s: float
     ) -> None:
         self._reader, self._writer, self._idle_s = reader, writer, idle_s
-        self._read = bytearray()
-        self._in_long_line = False
+        self._buffer = bytearray()
+        self._is_skipping_line = False
 
-    async def line(self, max_bytes: int) -> bytes:
+    async def read_line(self, max_bytes: int) -> bytes:
         """Read one line, and return it without its CRLF or LF.
 
         Raises LineTooLongError if the line exceeds `max_bytes`, and ConnectionClosedError if the
         connection ends.
         """
-        while self._in_long_line:  # The rest of an overlong line is not a new line.
-            end = self._read.find(b"\n")
-            self._in_long_line = end < 0
-            del self._read[: end + 1 or None]
-            if self._in_long_line:
-                await self.more()
+        while self._is_skipping_line:  # The rest of an overlong line is not a new line.
+            end = self._buffer.find(b"\n")
+            self._is_skipping_line = end < 0
+            del self._buffer[: end + 1 or None]
+            if self._is_skipping_line:
+                await self._fill_buffer()
         searched = 0
-        while (end := self._read.find(b"\n", searched)) < 0:
-            searched = len(self._read)
+        while (end := self._buffer.find(b"\n", searched)) < 0:
+            searched = len(self._buffer)
             if searched > max_bytes + READ_BYTES:
-                self._in_long_line = True
-                raise TooLongError
-            await self.more()
-        found = bytes(self._read[: end + 1])
-        del self._read[: end + 1]
-        if len(found) > max_bytes:
-            raise TooLongError
-        return found.rstrip(b"\r\n")
+                self._is_skipping_line = True
+                raise LineTooLongError
+            await self._fill_buffer()
+        line = bytes(self._buffer[: end + 1])
+        del self._buffer[: end + 1]
+        if len(line) > max_bytes:
+            raise LineTooLongError
+        return line.rstrip(b"\r\n")
 
-    async def exactly(self, count: int) -> bytes:
+    async def read_exactly(self, count: int) -> bytes:
         """Read exactly `count` bytes. Raises ConnectionClosedError if the connection ends first."""
-        while len(self._read) < count:
-            await self.more()
-        found = bytes(self._read[:count])
-        del self._read[:count]
-        return found
+        while len(self._buffer) < count:
+            await self._fill_buffer()
+        data = bytes(self._buffer[:count])
+        del self._buffer[:count]
+        return data
 
-    async def chunks(self, count: int) -> AsyncIterator[bytes]:
+    async def read_chunks(self, count: int) -> AsyncIterator[bytes]:
         """Yield the next `count` bytes in chunks as they arrive.
 
         Raises ConnectionClosedError if the connection ends first.
         """
         while count:
-            if not self._read:
-                await self.more()
-            chunk = bytes(self._read[:count])
-            del self._read[:count]
+            if not self._buffer:
+                await self._fill_buffer()
+            chunk = bytes(self._buffer[:count])
+            del self._buffer[:count]
             count -= len(chunk)
             yield chunk
 
-    async def dot_terminated(self) -> AsyncIterator[bytes]:
+    async def read_dot_terminated(self) -> AsyncIterator[bytes]:
         """Yield the content of an SMTP DATA command in chunks, with its dot-stuffing removed.
 
         Only CRLF ends a line, so a dot after a bare LF cannot end the data (RFC 5321 section
@@ -95,39 +95,39 @@ class Stream:
         """
         # The first line may begin with a dot, or be the terminator. This CRLF lets it match like
         # any other line, and is not part of the data.
-        self._read[:0] = b"\r\n"
+        self._buffer[:0] = b"\r\n"
         start = 2
-        while (end := self._read.find(_END_OF_DATA)) < 0:
+        while (end := self._buffer.find(_END_OF_DATA)) < 0:
             # The tail may be the beginning of the terminator, and a CRLF must stay with its dot.
-            cut = max(len(self._read) - len(_END_OF_DATA), 0)
-            if self._read.endswith(b"\r\n", 0, cut):
+            cut = max(len(self._buffer) - len(_END_OF_DATA), 0)
+            if self._buffer.endswith(b"\r\n", 0, cut):
                 cut -= 2
-            elif self._read.endswith(b"\r", 0, cut):
+            elif self._buffer.endswith(b"\r", 0, cut):
                 cut -= 1
             if cut:
-                yield bytes(self._read[:cut]).replace(b"\r\n.", b"\r\n")[start:]
-                del self._read[:cut]
+                yield bytes(self._buffer[:cut]).replace(b"\r\n.", b"\r\n")[start:]
+                del self._buffer[:cut]
                 start = 0
-            await self.more()
-        last = bytes(self._read[: end + 2])
-        del self._read[: end + len(_END_OF_DATA)]
+            await self._fill_buffer()
+        last = bytes(self._buffer[: end + 2])
+        del self._buffer[: end + len(_END_OF_DATA)]
         yield last.replace(b"\r\n.", b"\r\n")[start:]
 
-    async def more(self) -> None:
+    async def _fill_buffer(self) -> None:
         """Wait for more input, and append it to the read buffer.
 
         Raises ConnectionClosedError if the connection ends or the idle timeout expires.
         """
         try:
             async with asyncio.timeout(self._idle_s):
-                some = await self._reader.read(READ_BYTES)
+                received = await self._reader.read(READ_BYTES)
         except TimeoutError:
-            raise SilentError from None
+            raise IdleTimeoutError from None
         except ConnectionError as error:
-            raise ClosedError from error
-        if not some:
-            raise ClosedError
-        self._read += some
+            raise ConnectionClosedError from error
+        if not received:
+            raise ConnectionClosedError
+        self._buffer += received
 
     async def write(self, text: bytes) -> None:
         """Send bytes to the peer.
@@ -135,16 +135,16 @@ class Stream:
         Raises ConnectionClosedError if it has gone or has stopped reading.
         """
         if self._writer.is_closing():
-            raise ClosedError
+            raise ConnectionClosedError
         self._writer.write(text)
         try:
             async with asyncio.timeout(self._idle_s):
                 await self._writer.drain()
         except (TimeoutError, ConnectionError) as error:
-            raise ClosedError from error
+            raise ConnectionClosedError from error
 
 
-async def hang_up(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def close_gracefully(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     """Close a connection in such a way that the peer still receives the last reply.
 
     Closing a socket with unread input would send a TCP reset, so pending input is discarded first.
@@ -159,7 +159,7 @@ async def hang_up(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) ->
                             break
         writer.close()
         with suppress(OSError):
-            async with asyncio.timeout(CLOSE_S):
+            async with asyncio.timeout(CLOSE_TIMEOUT_S):
                 await writer.wait_closed()
     finally:
         writer.transport.abort()

@@ -17,7 +17,7 @@ class ServerTls:
 
     def __init__(self, certificate: Path, key: Path) -> None:
         self._files = certificate, key
-        self._loaded_stamp = self._stamp()
+        self._loaded_stats = self._stat_files()
         self._current = self._load()
         # Listeners keep this context. OpenSSL holds one certificate per key type, so loading a
         # renewed certificate into it could leave the old one in use. Each handshake therefore
@@ -25,15 +25,15 @@ class ServerTls:
         self.context = self._load()
         self.context.sni_callback = self._use_current
 
-    def renew(self) -> None:
+    def reload_if_changed(self) -> None:
         """Reload the certificate and key if their files have changed.
 
         If they cannot be loaded, the previous certificate remains in use.
         """
         try:
-            stamp = self._stamp()
-            if stamp != self._loaded_stamp:
-                self._current, self._loaded_stamp = self._load(), stamp
+            file_stats = self._stat_files()
+            if file_stats != self._loaded_stats:
+                self._current, self._loaded_stats = self._load(), file_stats
                 log.info("loaded the renewed certificate %s", self._files[0])
         except OSError as error:  # Only one of the two files may have been replaced so far.
             log.warning("cannot load the renewed certificate %s yet: %s", self._files[0], error)
@@ -46,6 +46,6 @@ class ServerTls:
         context.load_cert_chain(*self._files)
         return context
 
-    def _stamp(self) -> list[tuple[int, int, int]]:
+    def _stat_files(self) -> list[tuple[int, int, int]]:
         stats = [file.stat() for file in self._files]
         return [(each.st_ino, each.st_mtime_ns, each.st_ctime_ns) for each in stats]

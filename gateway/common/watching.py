@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
 RETRY_S: Final = 5.0
 
 
-class Watcher(Protocol):
+class AccountWatcher(Protocol):
     """The interface through which a logged-in connection is notified about its account."""
 
     changed: asyncio.Event
@@ -34,7 +34,7 @@ class Watcher(Protocol):
         """Close the connection, because its incarnation of the account no longer exists."""
 
 
-class Watching:
+class AccountWatchRegistry:
     """Watches the accounts of all connections of a gateway with a single watch stream.
 
     Accounts are added to the stream and removed from it while it runs.
@@ -42,20 +42,22 @@ class Watching:
 
     def __init__(self, mail: AsyncClient) -> None:
         self._mail = mail
-        self._watchers: dict[str, dict[str, set[Watcher]]] = {}  # By account and incarnation.
+        self._watchers: dict[
+            str, dict[str, set[AccountWatcher]]
+        ] = {}  # By account and incarnation.
         self._accounts = WatchList()
         self._task: asyncio.Task[None] | None = None
         self._verifying: dict[tuple[str, str], asyncio.Task[None]] = {}
 
     @contextmanager
-    def watch(self, account: str, incarnation: str, watcher: Watcher) -> Iterator[None]:
+    def watch(self, account: str, incarnation: str, watcher: AccountWatcher) -> Iterator[None]:
         """Notify the watcher of changes to an account, and of its deletion, until the block
         ends.
         """
         incarnations = self._watchers.setdefault(account, {})
         incarnations.setdefault(incarnation, set()).add(watcher)
         self._accounts.add(account)
-        self._task = self._task or asyncio.create_task(self._follow())
+        self._task = self._task or asyncio.create_task(self._run_watch())
         # At most one incarnation of an account exists, so the others were deleted.
         if len(incarnations) > 1:
             for each in incarnations:
@@ -70,7 +72,7 @@ class Watching:
                 del self._watchers[account]
                 self._accounts.remove(account)
 
-    async def _follow(self) -> None:
+    async def _run_watch(self) -> None:
         while True:
             try:
                 async for event in self._mail.watch(self._accounts, types=[ObjectType.MAILBOX]):

@@ -13,7 +13,7 @@ from weakref import WeakValueDictionary
 from mailraft.client import AsyncClient, MailraftError, errors
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.common.spool import SpoolBudget
-from mailraft.gateway.common.watching import RETRY_S, Watching
+from mailraft.gateway.common.watching import RETRY_S, AccountWatchRegistry
 from mailraft.gateway.imap import settings
 from mailraft.gateway.imap.errors import (
     ACCOUNT_DELETED,
@@ -21,66 +21,74 @@ from mailraft.gateway.imap.errors import (
     ByeError,
     ImapError,
     NoError,
-    of_store,
-    printable,
+    from_store_error,
+    replace_unprintable,
 )
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar import parser
-from mailraft.gateway.imap.grammar.output import Output
-from mailraft.gateway.imap.grammar.reader import CommandReader, LiteralRefusedError
+from mailraft.gateway.imap.grammar.output import ResponseWriter
+from mailraft.gateway.imap.grammar.reader import CommandReader, CommandTooLargeError
 from mailraft.gateway.imap.grammar.scanner import Piece
-from mailraft.gateway.imap.limits import ConnectionLimit
-from mailraft.gateway.imap.mailbox.indexes import Indexes
-from mailraft.gateway.imap.mailbox.recent import Key, Recent
+from mailraft.gateway.imap.limits import ImapConnectionLimit
+from mailraft.gateway.imap.mailbox.indexes import MailboxIndexCache
+from mailraft.gateway.imap.mailbox.recent import MailboxKey, RecentTracker
 from mailraft.gateway.imap.untagged import MailboxSession
 
 if TYPE_CHECKING:
     from mailraft.gateway.auth.logins import Authenticator
 
 T = TypeVar("T")
-Handler = Callable[["Connection", Any], Awaitable[str]]
+Handler = Callable[["ImapConnection", Any], Awaitable[str]]
 """A function that runs one IMAP command and returns the text of its tagged OK response."""
 
 # These commands read the changes of the mailbox before they respond, instead of afterwards.
-_READS = (c.Fetch, c.Search, c.Thread, c.Select)
-_BEFORE_LOGIN = (c.Capability, c.Noop, c.Logout, c.Id, c.StartTls, c.Authenticate, c.Login)
+_SENDS_UPDATES_FIRST = (c.FetchCommand, c.SearchCommand, c.ThreadCommand, c.SelectCommand)
+_BEFORE_LOGIN = (
+    c.CapabilityCommand,
+    c.NoopCommand,
+    c.LogoutCommand,
+    c.IdCommand,
+    c.StartTlsCommand,
+    c.AuthenticateCommand,
+    c.LoginCommand,
+)
 # NAT routers drop connections that carry no traffic.
 _KEEPALIVE_S = 120.0
 
 
 @dataclass(frozen=True, slots=True)
-class Shared:
+class ImapServerState:
     """The clients, settings, caches and limits that all connections of an IMAP server share."""
 
     mail: AsyncClient
     logins: Authenticator
     settings: settings.ImapSettings
     metrics: GatewayMetrics
-    watching: Watching
-    recent: Recent
-    indexes: Indexes
+    watching: AccountWatchRegistry
+    recent: RecentTracker
+    indexes: MailboxIndexCache
     handlers: dict[type, Handler]
-    per_user: ConnectionLimit
-    per_address: ConnectionLimit
-    unauthenticated: ConnectionLimit
+    per_user: ImapConnectionLimit
+    per_address: ImapConnectionLimit
+    unauthenticated: ImapConnectionLimit
     spools: SpoolBudget
     # This holds the keywords in use in each selected mailbox, by account incarnation and mailbox.
-    keywords: WeakValueDictionary[tuple[str, Key], set[str]] = field(
+    keywords: WeakValueDictionary[tuple[str, MailboxKey], set[str]] = field(
         default_factory=WeakValueDictionary
     )
 
 
-class Connection(MailboxSession):
+class ImapConnection(MailboxSession):
     """Reads and runs the commands of one IMAP client.
 
     `account` is empty until the client has logged in.
     """
 
     def __init__(
-        self, shared: Shared, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+        self, shared: ImapServerState, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         super().__init__(
-            shared.mail, Output(writer, shared.settings.write_timeout_s), shared.recent
+            shared.mail, ResponseWriter(writer, shared.settings.write_timeout_s), shared.recent
         )
         self.shared, self.settings = shared, shared.settings
         self.stream, self.reader = reader, CommandReader(reader)
@@ -92,15 +100,15 @@ class Connection(MailboxSession):
         # This is true while the server waits for input and no response is partly sent.
         self.waiting = False
         # This callback runs after the tagged response was sent, to start TLS or compression.
-        self.afterwards: Callable[[], Awaitable[None]] | None = None
-        self._errors = 0
+        self.after_response: Callable[[], Awaitable[None]] | None = None
+        self._consecutive_errors = 0
         self._resources = ExitStack()  # These are released when the connection ends.
         self._before_login = self._resources.enter_context(ExitStack())
         self._deleted = False
         # This timeout is made to expire in order to interrupt a wait for the client.
         self._interrupt: asyncio.Timeout | None = None
         self.spool = shared.spools.open()  # The spool holds the literals of the running APPEND.
-        self._login_until_s = time.monotonic() + self.settings.login_timeout_s
+        self._login_deadline_s = time.monotonic() + self.settings.login_timeout_s
 
     @property
     def encrypted(self) -> bool:
@@ -149,7 +157,7 @@ class Connection(MailboxSession):
             with self._resources:
                 await self._serve(greeting)
         except ByeError as error:
-            self.out.untagged("BYE ", error.response_text())
+            self.out.write_untagged("BYE ", error.format_response_text())
         except asyncio.CancelledError:
             if self.waiting:
                 self.out.write_unbuffered(b"* BYE Server shutting down\r\n")
@@ -161,7 +169,7 @@ class Connection(MailboxSession):
             self._before_login.enter_context(self.shared.unauthenticated.acquire(self.address))
         except NoError as error:
             raise ByeError(error.text, error.code) from None
-        self.out.untagged("OK ", greeting)
+        self.out.write_untagged("OK ", greeting)
         try:
             async with asyncio.timeout(None) as self._interrupt:
                 while not self.ended:
@@ -169,7 +177,7 @@ class Connection(MailboxSession):
                     if self._deleted:
                         raise ByeError(ACCOUNT_DELETED)
                     with self.shared.spools.open(self.account) as self.spool:
-                        await self._one()
+                        await self._serve_command()
                     if self.reader.pending:  # Pipelined commands must not starve other clients.
                         await self.out.flush()
                         await asyncio.sleep(0)
@@ -180,35 +188,37 @@ class Connection(MailboxSession):
 
     async def send_updates_until(self, client_input: Awaitable[T], idling: bool) -> T:
         """Send untagged updates as they occur until `client_input` completes; return its result."""
-        done = asyncio.ensure_future(client_input)
-        end_s = time.monotonic() + self.settings.idle_timeout_s
+        input_task = asyncio.ensure_future(client_input)
+        deadline_s = time.monotonic() + self.settings.idle_timeout_s
         try:
-            while not done.done():
-                if time.monotonic() >= end_s:
+            while not input_task.done():
+                if time.monotonic() >= deadline_s:
                     raise ByeError("Disconnected for inactivity")
                 await self.out.flush()
-                woken = asyncio.create_task(self.changed.wait())
-                wait_s = min(_KEEPALIVE_S, end_s - time.monotonic())
+                change_task = asyncio.create_task(self.changed.wait())
+                wait_s = min(_KEEPALIVE_S, deadline_s - time.monotonic())
                 try:
                     self.waiting = True
-                    await asyncio.wait((done, woken), timeout=wait_s, return_when="FIRST_COMPLETED")
+                    await asyncio.wait(
+                        (input_task, change_task), timeout=wait_s, return_when="FIRST_COMPLETED"
+                    )
                     self.waiting = False
                 finally:
-                    woken.cancel()
+                    change_task.cancel()
                 if self._deleted:
                     raise ByeError(ACCOUNT_DELETED)
                 if self.changed.is_set():
                     await self._send_unsolicited(idling)
-                elif not done.done():
-                    self.out.untagged("OK Still here")
-            return done.result()
+                elif not input_task.done():
+                    self.out.write_untagged("OK Still here")
+            return input_task.result()
         finally:
             # The stream allows one reader at a time, so the read must end before the next begins.
-            if done.cancel():
-                await asyncio.wait([done])
-            if not done.cancelled():
+            if input_task.cancel():
+                await asyncio.wait([input_task])
+            if not input_task.cancelled():
                 # The exception must be retrieved, or asyncio logs the disconnect as an error.
-                done.exception()
+                input_task.exception()
 
     async def _send_unsolicited(self, idling: bool) -> None:
         self.changed.clear()
@@ -223,17 +233,19 @@ class Connection(MailboxSession):
         except MailraftError:
             asyncio.get_running_loop().call_later(RETRY_S, self.changed.set)
 
-    async def _read(self) -> list[Piece]:
+    async def _read_command(self) -> list[Piece]:
         options = self.settings
-        most = settings.BEFORE_LOGIN_MAX_BYTES
+        max_bytes = settings.BEFORE_LOGIN_MAX_BYTES
         if self.notifier is not None:
-            await self.send_updates_until(self.reader.ready(), idling=False)
+            await self.send_updates_until(self.reader.wait_for_input(), idling=False)
         self.waiting = True
         try:
             if not self.account:
-                async with asyncio.timeout(self._login_until_s - time.monotonic()):
-                    return await self.reader.command(most, most, most, self._request_literal)
-            return await self.reader.command(
+                async with asyncio.timeout(self._login_deadline_s - time.monotonic()):
+                    return await self.reader.read_command(
+                        max_bytes, max_bytes, max_bytes, self._request_literal
+                    )
+            return await self.reader.read_command(
                 settings.LINE_MAX_BYTES,
                 settings.LITERALS_MAX_BYTES,
                 options.message_max_bytes,
@@ -246,86 +258,92 @@ class Connection(MailboxSession):
             raise ByeError(reason) from None
 
     async def _request_literal(self) -> None:
-        self.out.line("+ Ready for literal data")
+        self.out.write_line("+ Ready for literal data")
         await self.out.flush()
 
-    async def _one(self) -> None:
+    async def _serve_command(self) -> None:
         """Read a command, run it, and send its tagged response."""
         tag = "*"
         try:
-            pieces = await self._read()
+            pieces = await self._read_command()
             self.waiting = False
             if pieces == [b""]:
                 raise BadError("Missing or invalid command tag")
-            tag = self.tag = parser.tag_of(pieces)
+            tag = self.tag = parser.parse_tag(pieces)
             command = await parser.parse_paced(pieces, self.utf8)
             del pieces  # Free the literals.
-            text = await self._do(command)
-        except LiteralRefusedError as error:
-            self._refuse(error.tag, error)
+            text = await self._execute(command)
+        except CommandTooLargeError as error:
+            self._send_error(error.tag, error)
         except ByeError:
             raise
         except ImapError as error:
-            self._refuse(tag, error)
-            self._errors += isinstance(error, BadError)
-            if self._errors > settings.ERRORS_MAX:
+            self._send_error(tag, error)
+            self._consecutive_errors += isinstance(error, BadError)
+            if self._consecutive_errors > settings.INVALID_COMMANDS_MAX:
                 raise ByeError("Too many invalid commands") from None
         except errors.AccountNotFoundError:
             raise ByeError(ACCOUNT_DELETED) from None
         except MailraftError as error:
-            self._refuse(tag, of_store(error))
+            self._send_error(tag, from_store_error(error))
         else:
-            self._errors = 0
+            self._consecutive_errors = 0
             self._send_tagged(tag, f"OK {text}")
-            self.shared.metrics.answers.labels("OK").inc()
-            if self.afterwards is not None:
+            self.shared.metrics.responses.labels("OK").inc()
+            if self.after_response is not None:
                 await self.out.flush()
-                then, self.afterwards = self.afterwards, None
-                await then()
+                callback, self.after_response = self.after_response, None
+                await callback()
 
     def _send_tagged(self, tag: str, response: str) -> None:
         self._correct_highest_modseq()
-        self.out.line(printable(tag), " ", response)
+        self.out.write_line(replace_unprintable(tag), " ", response)
         if self.selected is not None and tag != "*":
             self.selected.exposed_modseq = 0
-            if self.notifier is not None and self.selected.gone:
+            if self.notifier is not None and self.selected.pending_expunges:
                 self.changed.set()  # NOTIFY may send the expunges between commands.
 
-    def _refuse(self, tag: str, error: ImapError) -> None:
-        self._send_tagged(tag, f"{error.word} {error.response_text()}")
-        outcome = error.code if error.code == "UNAVAILABLE" else error.word
-        self.shared.metrics.answers.labels(outcome).inc()
+    def _send_error(self, tag: str, error: ImapError) -> None:
+        self._send_tagged(tag, f"{error.status} {error.format_response_text()}")
+        outcome = error.code if error.code == "UNAVAILABLE" else error.status
+        self.shared.metrics.responses.labels(outcome).inc()
 
-    async def _do(self, command: c.Command) -> str:
+    async def _execute(self, command: c.Command) -> str:
         if not self.account and not isinstance(command, _BEFORE_LOGIN):
             raise BadError("Command is not allowed before login")
-        began_s = time.monotonic()
+        start_s = time.monotonic()
         if self.selected is not None:
             self.selected.sole_changes = ()
         handler = self.shared.handlers[type(command)]
-        if isinstance(command, c.Fetch):
+        if isinstance(command, c.FetchCommand):
             text = await self._run_fetch(handler(self, command), command.numbers.by_uid)
         else:
             text = await handler(self, command)
         # After NOTIFY, IDLE sends only the requested events (RFC 5465 section 4).
-        filtered = isinstance(command, c.Idle) and self.notify_used
-        if self.selected is not None and not isinstance(command, _READS) and not filtered:
+        filtered = isinstance(command, c.IdleCommand) and self.notify_used
+        if (
+            self.selected is not None
+            and not isinstance(command, _SENDS_UPDATES_FIRST)
+            and not filtered
+        ):
             try:
-                await self.send_updates(not isinstance(command, c.Store) or command.numbers.by_uid)
+                await self.send_updates(
+                    not isinstance(command, c.StoreCommand) or command.numbers.by_uid
+                )
             except MailraftError:
                 # The command has succeeded, and the next one sends the updates. NOOP has no
                 # other purpose, so it fails.
-                if isinstance(command, c.Noop):
+                if isinstance(command, c.NoopCommand):
                     raise
-            removes = isinstance(command, c.Expunge | c.Replace) or (
-                isinstance(command, c.Copy) and command.move
+            removes = isinstance(command, c.ExpungeCommand | c.ReplaceCommand) or (
+                isinstance(command, c.CopyCommand) and command.move
             )
             # RFC 7162 section 3.2.7 and RFC 6851 section 4.4 require this response code.
             if removes and "QRESYNC" in self.enabled:
                 text = f"[HIGHESTMODSEQ {self.selected.synchronized_modseq}] {text}"
-        if not isinstance(command, c.Idle):
-            took = self.shared.metrics.commands.labels(
+        if not isinstance(command, c.IdleCommand):
+            duration = self.shared.metrics.commands.labels(
                 type(command).__name__.removesuffix("Command")
             )
-            took.observe(time.monotonic() - began_s)
+            duration.observe(time.monotonic() - start_s)
         return text

@@ -18,44 +18,44 @@ class ImapError(Exception):
     `code` is an optional response code (RFC 5530), given without brackets.
     """
 
-    word = ""
+    status = ""
 
     def __init__(self, text: str, code: str = "") -> None:
         super().__init__(text)
         self.text, self.code = text, code
 
-    def response_text(self) -> str:
+    def format_response_text(self) -> str:
         """Format the response code and the text of the error for an IMAP response line.
 
         Both are sanitized, so that client input in them cannot change the syntax of the response.
         """
-        text = printable(" ".join(self.text[:_TEXT_MAX_CHARS].split())) or "Error"
+        text = replace_unprintable(" ".join(self.text[:_TEXT_MAX_CHARS].split())) or "Error"
         if text.endswith("}"):  # Clients would take "{5}" for the start of a literal.
             text += "."
         if self.code:
-            return f"[{printable(self.code).replace(']', '?')}] {text}"
+            return f"[{replace_unprintable(self.code).replace(']', '?')}] {text}"
         return f"Error: {text}" if text.startswith("[") else text
 
 
 class NoError(ImapError):
     """An IMAP command failed, and gets a tagged NO response."""
 
-    word = "NO"
+    status = "NO"
 
 
 class BadError(ImapError):
     """An IMAP command is malformed or not valid in this state, and gets a BAD response."""
 
-    word = "BAD"
+    status = "BAD"
 
 
 class ByeError(ImapError):
     """An error after which the IMAP server sends BYE and closes the connection."""
 
-    word = "BYE"
+    status = "BYE"
 
 
-def printable(text: str) -> str:
+def replace_unprintable(text: str) -> str:
     """Replace each character that is not printable ASCII with a question mark."""
     return _UNPRINTABLE.sub("?", text)
 
@@ -73,12 +73,12 @@ _CODES: tuple[tuple[type[errors.MailraftError], str], ...] = (
 )
 
 
-def of_store(error: errors.MailraftError) -> NoError:
+def from_store_error(error: errors.MailraftError) -> NoError:
     """Convert an error of the store to a NO response with the matching response code.
 
     An error without a specific code is reported as temporary, with UNAVAILABLE.
     """
-    for kind, code in _CODES:
-        if isinstance(error, kind):
+    for error_class, code in _CODES:
+        if isinstance(error, error_class):
             return NoError(" ".join(str(error).split()) or code, code)
     return NoError("The mail store is temporarily unavailable; try again later", "UNAVAILABLE")

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from mailraft.gateway.imap.errors import NoError
 
 
-class ConnectionLimit:
+class ImapConnectionLimit:
     """Counts connections by a key, such as the client address. A maximum of 0 is unlimited."""
 
     def __init__(self, maximum: int, description: str) -> None:

@@ -9,13 +9,13 @@ from mailraft.client import AsyncClient
 from mailraft.gateway.auth.logins import Authenticator
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.common.spool import SpoolBudget
-from mailraft.gateway.common.watching import Watching
+from mailraft.gateway.common.watching import AccountWatchRegistry
 from mailraft.gateway.imap.commands import HANDLERS
-from mailraft.gateway.imap.commands.session import capabilities
-from mailraft.gateway.imap.connection import Connection, Shared
-from mailraft.gateway.imap.limits import ConnectionLimit
-from mailraft.gateway.imap.mailbox.indexes import Indexes
-from mailraft.gateway.imap.mailbox.recent import Recent
+from mailraft.gateway.imap.commands.session import format_capabilities
+from mailraft.gateway.imap.connection import ImapConnection, ImapServerState
+from mailraft.gateway.imap.limits import ImapConnectionLimit
+from mailraft.gateway.imap.mailbox.indexes import MailboxIndexCache
+from mailraft.gateway.imap.mailbox.recent import RecentTracker
 from mailraft.gateway.imap.settings import ImapSettings
 
 
@@ -34,19 +34,21 @@ class ImapServer:
         spools: SpoolBudget | None = None,
     ) -> None:
         metrics = metrics or GatewayMetrics()
-        indexes = Indexes(settings.cache_bytes)
-        self._shared = Shared(
+        indexes = MailboxIndexCache(settings.cache_bytes)
+        self._shared = ImapServerState(
             mail,
             logins,
             settings,
             metrics,
-            Watching(mail),
-            Recent(),
+            AccountWatchRegistry(mail),
+            RecentTracker(),
             indexes,
             HANDLERS,
-            ConnectionLimit(settings.connections_per_user_max, "connections of this user"),
-            ConnectionLimit(settings.connections_per_address_max, "connections from this address"),
-            ConnectionLimit(
+            ImapConnectionLimit(settings.connections_per_user_max, "connections of this user"),
+            ImapConnectionLimit(
+                settings.connections_per_address_max, "connections from this address"
+            ),
+            ImapConnectionLimit(
                 settings.connections_per_address_max, "pending logins from this address"
             ),
             spools or SpoolBudget(),
@@ -54,10 +56,10 @@ class ImapServer:
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Serve one IMAP connection until the client or the server closes it."""
-        connection = Connection(self._shared, reader, writer)
+        connection = ImapConnection(self._shared, reader, writer)
         # Most connections end because the client disconnects, which is not an error.
         with suppress(EOFError, OSError):
-            await connection.run(f"[CAPABILITY {capabilities(connection)}] mailraft ready")
+            await connection.run(f"[CAPABILITY {format_capabilities(connection)}] mailraft ready")
 
     async def close(self) -> None:
         """Stop watching the store for changes. Call this after the last connection has ended."""

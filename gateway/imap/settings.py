@@ -14,10 +14,12 @@ LITERALS_MAX_BYTES = 256 * 1024
 # Before login, this limits both a line and its literals. It is enough for the largest ID command.
 BEFORE_LOGIN_MAX_BYTES = 34 * 1024
 # These limit the total size and the number of the messages in one APPEND command.
-APPENDED_MAX_BYTES = 2 * limits.UPLOAD_MAX_BYTES
-APPENDED_MAX = 256
-ERRORS_MAX = 20  # The connection is closed after more consecutive invalid commands than this.
-LOGINS_MAX = 5  # The connection is closed after this many failed logins.
+APPEND_MAX_BYTES = 2 * limits.UPLOAD_MAX_BYTES
+APPEND_MESSAGES_MAX = 256
+INVALID_COMMANDS_MAX = (
+    20  # The connection is closed after more consecutive invalid commands than this.
+)
+FAILED_LOGINS_MAX = 5  # The connection is closed after this many failed logins.
 # This is the default memory limit for the cached indexes of all mailboxes.
 CACHE_BYTES = 128 * 1024 * 1024
 # A desktop client opens a connection for each mailbox that it watches, on each device.

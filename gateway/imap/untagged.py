@@ -9,14 +9,14 @@ from typing import Protocol
 
 from mailraft.client import AsyncClient, MailraftError
 from mailraft.gateway.common.keywords import KeywordSpellings
-from mailraft.gateway.common.pacing import Pacer, paced
+from mailraft.gateway.common.pacing import Pacer, iterate_paced
 from mailraft.gateway.imap.errors import BadError, NoError
-from mailraft.gateway.imap.grammar.output import Output
+from mailraft.gateway.imap.grammar.output import ResponseWriter
 from mailraft.gateway.imap.mailbox import flags, uids
-from mailraft.gateway.imap.mailbox.indexes import Change
-from mailraft.gateway.imap.mailbox.recent import Recent
-from mailraft.gateway.imap.mailbox.selected import KEYWORDS_MAX, Selected
-from mailraft.gateway.imap.search.updates import Updates
+from mailraft.gateway.imap.mailbox.indexes import MessageChange
+from mailraft.gateway.imap.mailbox.recent import RecentTracker
+from mailraft.gateway.imap.mailbox.selected import KEYWORDS_MAX, SelectedMailbox
+from mailraft.gateway.imap.search.updates import SearchUpdates
 
 
 class Notifier(Protocol):
@@ -32,13 +32,13 @@ class Notifier(Protocol):
 class MailboxSession:
     """The base class of an IMAP connection, which tracks and reports its selected mailbox."""
 
-    def __init__(self, mail: AsyncClient, out: Output, recent: Recent) -> None:
+    def __init__(self, mail: AsyncClient, out: ResponseWriter, recent: RecentTracker) -> None:
         self.mail, self.out, self.recent = mail, out, recent
-        self.updates = Updates(mail, out)
+        self.updates = SearchUpdates(mail, out)
         self.spellings = KeywordSpellings(mail, "")
         self.notifier: Notifier | None = None
         self.notify_used = False  # After NOTIFY NONE, this is true and there is no notifier.
-        self.selected: Selected | None = None
+        self.selected: SelectedMailbox | None = None
         self.enabled: set[str] = set()
         self._defer_fetch_responses = False
 
@@ -46,18 +46,18 @@ class MailboxSession:
         """Restrict all later requests and cached state to one incarnation of an account."""
         self.mail = self.mail.for_incarnation(account_id, incarnation)
         self.recent = self.recent.for_incarnation(incarnation)
-        self.updates = Updates(self.mail, self.out)
+        self.updates = SearchUpdates(self.mail, self.out)
         self.spellings = KeywordSpellings(self.mail, account_id)
 
-    def mailbox(self) -> Selected:
+    def require_selected(self) -> SelectedMailbox:
         """Return the selected mailbox. Raises BadError if there is none."""
         if self.selected is None:
             raise BadError("No mailbox selected")
         return self.selected
 
-    def writable(self) -> Selected:
+    def require_writable(self) -> SelectedMailbox:
         """Return the selected mailbox for a write. Raises NoError if the mailbox is read-only."""
-        selected = self.mailbox()
+        selected = self.require_selected()
         if selected.read_only:
             raise NoError("Mailbox is read-only", "READ-ONLY")
         return selected
@@ -80,7 +80,7 @@ class MailboxSession:
             text = await fetch
         finally:
             self._defer_fetch_responses = False
-        selected = self.mailbox()
+        selected = self.require_selected()
         selected.drop_superseded_flags()
         with suppress(MailraftError):  # The next command sends what is still pending.
             if selected.pending_flags and selected.exposed_modseq > selected.modseq:
@@ -95,30 +95,30 @@ class MailboxSession:
 
         Expunges and flag changes that are not allowed now stay pending for a later call.
         """
-        selected = self.mailbox()
-        news = await selected.news(self.mail)
+        selected = self.require_selected()
+        changes = await selected.read_changes(self.mail)
         await self.announce_keywords()
         pacer = Pacer()  # Each step takes milliseconds in a large mailbox with many UID gaps.
-        selected.gone = uids.added(selected.gone, news.vanished)
-        async for change in paced(news.changed):
+        selected.pending_expunges = uids.unite(selected.pending_expunges, changes.vanished)
+        async for change in iterate_paced(changes.changed):
             selected.pending_flags[change.uid] = change
-        if expunges and selected.gone:
+        if expunges and selected.pending_expunges:
             await self._send_expunges()
-        if not selected.gone:
+        if not selected.pending_expunges:
             selected.expunges_modseq = selected.modseq
         await pacer.checkpoint()
-        if news.arrived:
-            selected.map.add(news.arrived)
-            self.out.untagged(f"{len(selected.map)} EXISTS")
+        if changes.arrived:
+            selected.uid_map.add(changes.arrived)
+            self.out.write_untagged(f"{len(selected.uid_map)} EXISTS")
         await pacer.checkpoint()
-        self.send_recent(news.arrived)
-        selected.pending_arrivals = uids.added(selected.pending_arrivals, news.arrived)
+        self.send_recent(changes.arrived)
+        selected.pending_arrivals = uids.unite(selected.pending_arrivals, changes.arrived)
         if not self._defer_fetch_responses:
             await self._send_pending_fetch_responses(flag_changes)
-        await self.updates.send_updates(selected, news)
+        await self.updates.send_updates(selected, changes)
 
     async def _send_pending_fetch_responses(self, flag_changes: bool = True) -> None:
-        selected = self.mailbox()
+        selected = self.require_selected()
         selected.drop_superseded_flags()
         if flag_changes:
             pending, selected.pending_flags = selected.pending_flags, {}
@@ -127,29 +127,31 @@ class MailboxSession:
             selected.flags_modseq = selected.modseq
         arrived, selected.pending_arrivals = selected.pending_arrivals, []
         if arrived and self.notifier is not None:
-            await self.notifier.send_new_messages(uids.common(arrived, selected.map.ranges))
+            await self.notifier.send_new_messages(uids.intersect(arrived, selected.uid_map.ranges))
 
-    async def send_flag_changes(self, changes: Iterable[Change]) -> None:
+    async def send_flag_changes(self, changes: Iterable[MessageChange]) -> None:
         """Send a FETCH response for each changed message that the client knows."""
-        selected = self.mailbox()
-        async for change in paced(changes):
-            if selected.map.number(change.uid):
+        selected = self.require_selected()
+        async for change in iterate_paced(changes):
+            if selected.uid_map.to_sequence_number(change.uid):
                 self.send_flags(change)
                 await self.out.drain()
 
     async def _send_expunges(self) -> None:
-        selected = self.mailbox()
-        gone, selected.gone = selected.gone, []
-        self.updates.send_vanished(selected, gone)
+        selected = self.require_selected()
+        expunged, selected.pending_expunges = selected.pending_expunges, []
+        self.updates.send_vanished(selected, expunged)
         if "QRESYNC" in self.enabled:
-            self.out.untagged("VANISHED ", uids.written(gone))
+            self.out.write_untagged("VANISHED ", uids.format_set(expunged))
         else:
             # In descending order, each response leaves the remaining sequence numbers valid.
-            descending = (uid for first, last in gone[::-1] for uid in range(last, first - 1, -1))
-            async for uid in paced(descending):
-                self.out.untagged(f"{selected.map.number(uid)} EXPUNGE")
+            descending = (
+                uid for first, last in expunged[::-1] for uid in range(last, first - 1, -1)
+            )
+            async for uid in iterate_paced(descending):
+                self.out.write_untagged(f"{selected.uid_map.to_sequence_number(uid)} EXPUNGE")
                 await self.out.drain()
-        selected.map.remove(gone)
+        selected.uid_map.remove(expunged)
 
     def _correct_highest_modseq(self) -> None:
         """Lower the client's HIGHESTMODSEQ if a response carried a MODSEQ above an unsent change.
@@ -164,45 +166,49 @@ class MailboxSession:
 
     def send_highest_modseq(self) -> None:
         """Send HIGHESTMODSEQ with the MODSEQ up to which the client has received all changes."""
-        self.out.untagged(
-            f"OK [HIGHESTMODSEQ {self.mailbox().synchronized_modseq}] Highest mod-sequence"
+        self.out.write_untagged(
+            f"OK [HIGHESTMODSEQ {self.require_selected().synchronized_modseq}] Highest mod-sequence"
         )
 
     def send_recent(self, arrived: uids.Ranges) -> None:
         """Claim the new messages that no other session has seen, and send RECENT (IMAP4rev1)."""
-        selected = self.mailbox()
+        selected = self.require_selected()
         if "IMAP4REV2" in self.enabled:
             return
         if arrived:
-            first = self.recent.first(selected.key, arrived[0][0])
-            new = uids.common(arrived, [(first, selected.uid_next - 1)])
+            first = self.recent.get_first_recent_uid(selected.key, arrived[0][0])
+            new = uids.intersect(arrived, [(first, selected.uid_next - 1)])
             if not selected.read_only:
                 self.recent.claim(selected.key, selected.uid_next)
-            selected.recent = uids.joined([*selected.recent, *new])
-        known = uids.common(selected.recent, selected.map.ranges)
+            selected.recent = uids.merge([*selected.recent, *new])
+        known = uids.intersect(selected.recent, selected.uid_map.ranges)
         if arrived or known != selected.recent:
-            self.out.untagged(f"{uids.count(known)} RECENT")
+            self.out.write_untagged(f"{uids.count(known)} RECENT")
         selected.recent = known
 
-    def send_flags(self, change: Change, *, by_uid: bool = False, silent: bool = False) -> None:
+    def send_flags(
+        self, change: MessageChange, *, by_uid: bool = False, silent: bool = False
+    ) -> None:
         """Send the FETCH response that reports the flags of a changed message.
 
         `by_uid` is true for a UID command. After a `silent` STORE, only a CONDSTORE client gets a
         response, and that has no flags (RFC 7162 section 3.1.3).
         """
-        selected, condstore = self.mailbox(), "CONDSTORE" in self.enabled
+        selected, condstore = self.require_selected(), "CONDSTORE" in self.enabled
         if silent and not condstore:
             return
         items = []
         if by_uid or condstore or self.notifier or "IMAP4REV2" in self.enabled:
             items.append(b"UID %d" % change.uid)
         if not silent:
-            stored = flags.written(change.keywords, change.deleted)
+            stored = flags.format_list(change.keywords, change.deleted)
             items.append(b"FLAGS " + self.format_flag_lists([change.uid], [stored])[0])
         if condstore:
             items.append(b"MODSEQ (%d)" % change.modseq)
             selected.note_modseq(change.modseq)
-        self.out.untagged(b"%d FETCH (%b)" % (selected.map.number(change.uid), b" ".join(items)))
+        self.out.write_untagged(
+            b"%d FETCH (%b)" % (selected.uid_map.to_sequence_number(change.uid), b" ".join(items))
+        )
 
     def format_flag_lists(self, ascending_uids: list[int], stored: list[bytes]) -> list[bytes]:
         r"""Convert the stored flag lists of messages to the FLAGS values for this client.
@@ -212,12 +218,14 @@ class MailboxSession:
         """
         if not stored:
             return []
-        names = {each: flags.read(each) for each in set(stored)}
+        names = {each: flags.parse_list(each) for each in set(stored)}
         self.send_new_keywords(flag for each in names.values() for flag in each)
-        spelled = {each: self.spellings.spell(names[each]) for each in names}
+        spelled = {each: self.spellings.restore_case(names[each]) for each in names}
         plain = {each: f"({' '.join(spelled[each])})".encode() for each in names}
         lists = [plain[each] for each in stored]
-        if recent := uids.common(self.mailbox().recent, [(ascending_uids[0], ascending_uids[-1])]):
+        if recent := uids.intersect(
+            self.require_selected().recent, [(ascending_uids[0], ascending_uids[-1])]
+        ):
             marked = {it: f"({' '.join([*spelled[it], flags.RECENT])})".encode() for it in names}
             for first, last in recent:
                 span = slice(bisect_left(ascending_uids, first), bisect_right(ascending_uids, last))
@@ -226,29 +234,29 @@ class MailboxSession:
 
     async def announce_keywords(self) -> None:
         """Announce the keywords that any session of this gateway has seen in the mailbox."""
-        keywords = self.mailbox().met_keywords
+        keywords = self.require_selected().shared_keywords
         with suppress(MailraftError):  # A keyword also works in lower case.
             await self.spellings.load(keywords)
         self.send_new_keywords(keywords)
 
-    def send_new_keywords(self, told: Iterable[str]) -> None:
+    def send_new_keywords(self, flag_names: Iterable[str]) -> None:
         """Send a FLAGS response if the given flags include a keyword that is new to the client.
 
         A keyword must be announced before its first use (RFC 9051 section 7.3.5).
         """
-        selected = self.mailbox()
-        new = flags.own(told) - selected.keywords
+        selected = self.require_selected()
+        new = flags.select_keywords(flag_names) - selected.keywords
         # Each announcement repeats all keywords, so without a limit the cost would be quadratic.
         if new and len(selected.keywords) < KEYWORDS_MAX:
-            selected.meet(new)
+            selected.record_keywords(new)
             selected.keywords |= new
             self.send_all_flags()
 
     def send_all_flags(self) -> None:
         """Send the FLAGS and PERMANENTFLAGS responses for the selected mailbox."""
-        selected = self.mailbox()
-        keywords = self.spellings.spell(sorted(selected.keywords))
+        selected = self.require_selected()
+        keywords = self.spellings.restore_case(sorted(selected.keywords))
         known = " ".join([*flags.SYSTEM.values(), flags.DELETED, *keywords])
-        self.out.untagged(f"FLAGS ({known})")
+        self.out.write_untagged(f"FLAGS ({known})")
         permanent = "" if selected.read_only else f"{known} \\*"
-        self.out.untagged(f"OK [PERMANENTFLAGS ({permanent})] Flags permitted")
+        self.out.write_untagged(f"OK [PERMANENTFLAGS ({permanent})] Flags permitted")

@@ -19,10 +19,10 @@ from email.utils import parsedate_to_datetime
 from typing import Final
 
 from mailraft.client import AsyncClient, Consistency, MailboxRole, Recipient, paths
-from mailraft.client.ids import following_id, id_of_digest
-from mailraft.gateway.common.addresses import Place
-from mailraft.gateway.common.special_use import role_of
-from mailraft.gateway.common.spool import Extent, SpoolBudget, SpooledMessage
+from mailraft.client.ids import derive_id_from_digest, derive_step_id
+from mailraft.gateway.common.addresses import DeliveryTarget
+from mailraft.gateway.common.special_use import infer_role
+from mailraft.gateway.common.spool import SpoolBudget, SpooledMessage, SpoolExtent
 from mailraft.v1 import mailbox_pb2
 from mailraft.wire import errors, limits
 
@@ -31,12 +31,12 @@ HEADER_MAX_BYTES: Final = 64 * 1024
 # These are the roles of the mailboxes that an address extension may select. Anyone can choose an
 # extension, and mail in the other special-use mailboxes would look like the user's own or be
 # deleted unread. Junk is allowed because spam filters add an extension to reach it.
-OPEN_ROLES: Final = frozenset(
+EXTENSION_ROLES: Final = frozenset(
     {MailboxRole.NONE, MailboxRole.INBOX, MailboxRole.JUNK, MailboxRole.ARCHIVE}
 )
 _HEADER_END = re.compile(rb"(?:\A|\n)\r?\n")
 
-Failures = dict[Place, errors.MailraftError]
+DeliveryFailures = dict[DeliveryTarget, errors.MailraftError]
 
 
 async def deliver(
@@ -44,17 +44,17 @@ async def deliver(
     budget: SpoolBudget,
     sender: str,
     trace_fields: bytes,
-    data: Extent,
-    incarnations: Mapping[Place, str],
-) -> Failures:
+    data: SpoolExtent,
+    incarnations: Mapping[DeliveryTarget, str],
+) -> DeliveryFailures:
     """Deliver a message, which consists of `trace_fields` and `data`, to each destination.
 
     `incarnations` maps each destination to the incarnation that its account must still have. Return
     the error for each destination that did not receive the message.
     """
     accounts: defaultdict[str, dict[str, str]] = defaultdict(dict)
-    for place, incarnation in incarnations.items():
-        accounts[place.folder][place.account_id] = incarnation
+    for destination, incarnation in incarnations.items():
+        accounts[destination.mailbox][destination.account_id] = incarnation
     # These are the bytes from which version 0.4.0 derives its ids, so a retry can span an upgrade.
     return_path = b"Return-Path: <%b>\r\n" % sender.encode(errors="surrogateescape")
     identity = SpooledMessage([return_path, data])
@@ -63,11 +63,15 @@ async def deliver(
     else:
         digest = _sha256(identity)
     time_s = _stable_time_s(SpooledMessage([data]).read(0, HEADER_MAX_BYTES))
-    failures: Failures = {}
-    for folder, names in accounts.items():
-        request_id = id_of_digest(digest, time_s, folder)
-        failed = await _Delivery(mail, budget, trace_fields, data, request_id).run(names, folder)
-        failures |= {Place(account, folder): error for account, error in failed.items()}
+    failures: DeliveryFailures = {}
+    for mailbox_name, names in accounts.items():
+        request_id = derive_id_from_digest(digest, time_s, mailbox_name)
+        failed = await _Delivery(mail, budget, trace_fields, data, request_id).run(
+            names, mailbox_name
+        )
+        failures |= {
+            DeliveryTarget(account, mailbox_name): error for account, error in failed.items()
+        }
     return failures
 
 
@@ -87,10 +91,10 @@ def _stable_time_s(head: bytes) -> float | None:
     """
     end = _HEADER_END.search(head)
     header = head[: end.end()] if end else head
-    if received := _field(header, b"Received"):
+    if received := _find_header_field(header, b"Received"):
         date = received.rpartition(b";")[2]
-    elif _field(header, b"Message-ID"):
-        date = _field(header, b"Date")
+    elif _find_header_field(header, b"Message-ID"):
+        date = _find_header_field(header, b"Date")
     else:
         return None
     try:
@@ -101,9 +105,9 @@ def _stable_time_s(head: bytes) -> float | None:
         return None
 
 
-def _field(header: bytes, name: bytes) -> bytes:
-    found = re.search(rb"(?im)^%b:(.*+(?:\n[ \t].*+)*+)" % name, header)
-    return found[1].strip() if found else b""
+def _find_header_field(header: bytes, name: bytes) -> bytes:
+    match = re.search(rb"(?im)^%b:(.*+(?:\n[ \t].*+)*+)" % name, header)
+    return match[1].strip() if match else b""
 
 
 class _Delivery:
@@ -114,17 +118,17 @@ class _Delivery:
         mail: AsyncClient,
         budget: SpoolBudget,
         trace_fields: bytes,
-        data: Extent,
+        data: SpoolExtent,
         request_id: bytes,
     ) -> None:
-        self._mail, self._budget, self._request_id = mail, budget, request_id
+        self._client, self._budget, self._request_id = mail, budget, request_id
         self._message = SpooledMessage([trace_fields, data])
         # An upload is resumed by its id, which must therefore change with the trace fields.
-        self._upload_id = following_id(request_id, zlib.crc32(trace_fields) or 1)
+        self._upload_id = derive_step_id(request_id, zlib.crc32(trace_fields) or 1)
         self._failed: dict[str, errors.MailraftError] = {}
 
     async def run(
-        self, accounts: Mapping[str, str], folder: str
+        self, accounts: Mapping[str, str], mailbox_name: str
     ) -> Mapping[str, errors.MailraftError]:
         """Deliver the message to the named mailbox of each account, and return the errors by
         account.
@@ -134,7 +138,7 @@ class _Delivery:
         inline: list[Recipient] = []
         for account, incarnation in accounts.items():
             try:
-                mailboxes = await _find_mailbox(self._mail, account, folder)
+                mailboxes = await _find_mailbox(self._client, account, mailbox_name)
                 recipient = Recipient(account, mailboxes, incarnation=incarnation)
                 if len(self._message) <= limits.UPLOAD_ABOVE_BYTES:
                     inline.append(recipient)
@@ -150,7 +154,7 @@ class _Delivery:
 
     async def _upload_and_commit(self, recipient: Recipient) -> None:
         account = recipient.account_id
-        mail = self._mail.for_incarnation(account, recipient.incarnation)
+        mail = self._client.for_incarnation(account, recipient.incarnation)
         # An account that already has the message may not have the quota to upload it again.
         if await mail.wait_committed(account, self._request_id, deadline_s=DEADLINE_S):
             return
@@ -158,14 +162,14 @@ class _Delivery:
             blob_id = await mail.upload(account, self._message.open(), request_id=self._upload_id)
         await self._commit(b"", [replace(recipient, blob_id=blob_id)])
 
-    async def _commit(self, raw: bytes, to: Sequence[Recipient]) -> None:
+    async def _commit(self, raw: bytes, recipients: Sequence[Recipient]) -> None:
         try:
-            receipt = await self._mail.deliver(
-                raw, to, request_id=self._request_id, deadline_s=DEADLINE_S
+            receipt = await self._client.deliver(
+                raw, recipients, request_id=self._request_id, deadline_s=DEADLINE_S
             )
             failed = receipt.failed
         except errors.MailraftError as error:
-            failed = {recipient.account_id: error for recipient in to}
+            failed = {recipient.account_id: error for recipient in recipients}
         # The store remembers only requests that succeeded. An account that knows the request id
         # therefore has the message, with a different Delivered-To field or in a different mailbox.
         self._failed |= {
@@ -175,27 +179,27 @@ class _Delivery:
         }
 
 
-async def _find_mailbox(mail: AsyncClient, account: str, folder: str) -> Sequence[str]:
+async def _find_mailbox(mail: AsyncClient, account: str, mailbox_name: str) -> Sequence[str]:
     """Return the id of the mailbox that an address extension names, as a one-element sequence.
 
     The result is empty if the message has to go to the INBOX.
     """
-    if not folder:
+    if not mailbox_name:
         return ()
     mailboxes = await mail.list_mailboxes(account, consistency=Consistency.LINEARIZABLE)
-    return await asyncio.to_thread(_choose_mailbox, mailboxes, folder)
+    return await asyncio.to_thread(_choose_mailbox, mailboxes, mailbox_name)
 
 
-def _choose_mailbox(mailboxes: Sequence[mailbox_pb2.Mailbox], folder: str) -> Sequence[str]:
+def _choose_mailbox(mailboxes: Sequence[mailbox_pb2.Mailbox], mailbox_name: str) -> Sequence[str]:
     try:
-        found = paths.find(mailboxes, folder)
+        target = paths.find(mailboxes, mailbox_name)
     except (errors.NotFoundError, errors.BadFieldError):
         return ()
     by_id = {mailbox.id: mailbox for mailbox in mailboxes}
-    lineage = [found]
+    lineage = [target]
     while parent := by_id.pop(lineage[0].parent_id, None):
         lineage.insert(0, parent)
     names = tuple(mailbox.name for mailbox in lineage)
     # A client may treat "Sent Items" as special even if another mailbox has the role.
-    roles = {role_of(names[:depth]) for depth in (1, 2)} | {int(each.role) for each in lineage}
-    return (found.id,) if roles <= OPEN_ROLES else ()
+    roles = {infer_role(names[:depth]) for depth in (1, 2)} | {int(each.role) for each in lineage}
+    return (target.id,) if roles <= EXTENSION_ROLES else ()

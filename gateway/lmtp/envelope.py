@@ -15,7 +15,7 @@ _SIZE = re.compile(r"(?:\A| )SIZE=(\d+)(?= |\Z)", re.IGNORECASE | re.ASCII)
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]")
 
 
-class Path(NamedTuple):
+class EnvelopePath(NamedTuple):
     """The argument of MAIL or RCPT: the address as it was written, and the declared message size.
 
     `size_bytes` is the SIZE parameter (RFC 1870), or 0 if that is absent.
@@ -25,21 +25,21 @@ class Path(NamedTuple):
     size_bytes: int
 
 
-def parse_path(keyword: str, arguments: str) -> Path | None:
+def parse_path(keyword: str, arguments: str) -> EnvelopePath | None:
     """Parse `FROM:<address> parameters` or `TO:<address> parameters`.
 
     `keyword` is "FROM" or "TO". Return None if the syntax is invalid.
     """
     name, _, rest = arguments.partition(":")
     rest = rest.lstrip(" ")
-    found = _PATH.match(rest) or _MALFORMED_PATH.match(rest)
-    if found is None or name.upper() != keyword:
+    match = _PATH.match(rest) or _MALFORMED_PATH.match(rest)
+    if match is None or name.upper() != keyword:
         return None
-    size = _SIZE.search(rest[found.end() :])
-    return Path(_SOURCE_ROUTE.sub("", found[1]), int(size[1]) if size else 0)
+    size = _SIZE.search(rest[match.end() :])
+    return EnvelopePath(_SOURCE_ROUTE.sub("", match[1]), int(size[1]) if size else 0)
 
 
-def trace_fields(sender: str, recipients: Sequence[str]) -> bytes:
+def format_trace_fields(sender: str, recipients: Sequence[str]) -> bytes:
     """Return the Return-Path and Delivered-To header fields that are prepended to a message.
 
     Delivered-To is omitted if there are several recipients, because it would disclose one of them

@@ -14,20 +14,25 @@ from dataclasses import dataclass, field
 from typing import Final, NoReturn
 
 from mailraft.client import AsyncClient
-from mailraft.gateway.common.addresses import Addresses, LeadsElsewhereError, Place
+from mailraft.gateway.common.addresses import AddressResolver, DeliveryTarget, ExternalTargetError
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.common.pacing import Pacer
 from mailraft.gateway.common.spool import Spool, SpoolBudget, SpoolFullError
-from mailraft.gateway.common.stream import ClosedError, SilentError, Stream, TooLongError
+from mailraft.gateway.common.stream import (
+    ConnectionClosedError,
+    IdleTimeoutError,
+    LineTooLongError,
+    ProtocolStream,
+)
 from mailraft.gateway.lmtp.delivery import deliver
-from mailraft.gateway.lmtp.envelope import parse_path, trace_fields
+from mailraft.gateway.lmtp.envelope import format_trace_fields, parse_path
 from mailraft.wire import errors, limits
 
 log = logging.getLogger(__name__)
 
 LINE_MAX_BYTES: Final = 4_096  # The limit for one command line.
 REPLY_MAX_BYTES: Final = 510  # RFC 5321 section 4.5.3.1.5, without the CRLF
-IDLE_S: Final = 300.0  # RFC 5321 section 4.5.3.2.7
+IDLE_TIMEOUT_S: Final = 300.0  # RFC 5321 section 4.5.3.2.7
 RECIPIENTS_MAX: Final = limits.RECIPIENTS_PER_DELIVERY_MAX
 BAD_COMMANDS_MAX: Final = 20
 
@@ -36,12 +41,12 @@ _UNPRINTABLE = re.compile(r"[^ -~]")
 _INVALID_UTF8 = re.compile(r"[\udc80-\udcff]")
 _OUTCOMES = {"2": "delivered", "4": "deferred", "5": "refused"}
 _UNKNOWN_USER = "550 5.1.1 no such user"
-_CHANGED = "451 4.2.0 the recipient has changed: try again later"
+_RECIPIENT_CHANGED = "451 4.2.0 the recipient has changed: try again later"
 _TOO_LARGE = "552 5.3.4 the message is too large"
 # Every other error of the store is temporary.
 _REPLIES: Mapping[type[errors.MailraftError], str] = {
     # The account existed at RCPT. If it was renamed, the retry finds it through its alias.
-    errors.AccountNotFoundError: _CHANGED,
+    errors.AccountNotFoundError: _RECIPIENT_CHANGED,
     errors.OverQuotaError: "452 4.2.2 the mailbox is full",
     errors.MessageTooLargeError: _TOO_LARGE,
     errors.PermissionDeniedError: "451 4.7.0 the gateway is not permitted to deliver there",
@@ -49,30 +54,30 @@ _REPLIES: Mapping[type[errors.MailraftError], str] = {
 
 
 @dataclass(slots=True)
-class _Transaction:
+class _MailTransaction:
     """One LMTP mail transaction: the envelope of a message, and the data received so far."""
 
     sender: str
     spool: Spool
-    recipients: list[tuple[str, Mapping[Place, str]]] = field(default_factory=list)
+    recipients: list[tuple[str, Mapping[DeliveryTarget, str]]] = field(default_factory=list)
     chunking: bool = False  # Whether BDAT has been used.
-    refusal: str = ""  # The reply for all recipients once the data has been rejected.
+    rejection: str = ""  # The reply for all recipients once the data has been rejected.
 
     async def receive(self, chunks: AsyncIterator[bytes]) -> None:
         """Append message data to the spool. After a rejection, the remaining data is discarded."""
         async for chunk in chunks:
-            if self.refusal:
+            if self.rejection:
                 continue
             if len(self.spool) + len(chunk) > limits.UPLOAD_MAX_BYTES:
-                self._refuse(_TOO_LARGE)
+                self._reject(_TOO_LARGE)
                 continue
             try:
                 await self.spool.write(chunk)
             except SpoolFullError as error:
-                self._refuse(f"452 4.3.1 {error}: try again later")
+                self._reject(f"452 4.3.1 {error}: try again later")
 
-    def _refuse(self, reply: str) -> None:
-        self.refusal = reply
+    def _reject(self, reply: str) -> None:
+        self.rejection = reply
         self.spool.close()
 
 
@@ -84,55 +89,59 @@ class Lmtp:
     def __init__(
         self,
         mail: AsyncClient,
-        addresses: Addresses,
+        addresses: AddressResolver,
         name: str,
         budget: SpoolBudget,
         metrics: GatewayMetrics | None = None,
     ) -> None:
         self.addresses, self.name = addresses, name
         self.budget = budget
-        self._mail, self._metrics = mail, metrics or GatewayMetrics()
+        self._client, self._metrics = mail, metrics or GatewayMetrics()
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Serve one LMTP connection until either side closes it."""
-        session = _Session(self, Stream(reader, writer, IDLE_S))
-        with suppress(ClosedError):
+        session = _LmtpSession(self, ProtocolStream(reader, writer, IDLE_TIMEOUT_S))
+        with suppress(ConnectionClosedError):
             try:
                 await session.run()
-            except SilentError:
+            except IdleTimeoutError:
                 writer.write(b"421 4.4.2 timeout exceeded\r\n")
             finally:
                 session.end_transaction()
 
-    def count(self, reply: str) -> str:
+    def count_reply(self, reply: str) -> str:
         """Count the final LMTP reply for one recipient in the metrics, and return it unchanged."""
         self._metrics.recipients.labels(_OUTCOMES[reply[0]]).inc()
         return reply
 
-    async def deliver(self, transaction: _Transaction) -> Sequence[str]:
+    async def deliver(self, transaction: _MailTransaction) -> Sequence[str]:
         """Store the message of a transaction, and return the LMTP reply for each recipient."""
         sender, recipients = transaction.sender, transaction.recipients
         data = transaction.spool.extent_from(0)
-        fields = trace_fields(sender, [address for address, _ in recipients])
-        if transaction.refusal or len(fields) + len(data) > limits.UPLOAD_MAX_BYTES:
-            return [transaction.refusal or _TOO_LARGE] * len(recipients)
+        fields = format_trace_fields(sender, [address for address, _ in recipients])
+        if transaction.rejection or len(fields) + len(data) > limits.UPLOAD_MAX_BYTES:
+            return [transaction.rejection or _TOO_LARGE] * len(recipients)
         # If a name was reused between two RCPT commands, the first incarnation defers both.
-        incarnations = dict(each for _, places in reversed(recipients) for each in places.items())
-        failed = await deliver(self._mail, self.budget, sender, fields, data, incarnations)
+        incarnations = dict(
+            each for _, destinations in reversed(recipients) for each in destinations.items()
+        )
+        failed = await deliver(self._client, self.budget, sender, fields, data, incarnations)
         return [
-            _final_reply([failed[place] for place in places if place in failed])
-            for _, places in recipients
+            _final_reply(
+                [failed[destination] for destination in destinations if destination in failed]
+            )
+            for _, destinations in recipients
         ]
 
 
-class _Session:
+class _LmtpSession:
     """The protocol state and the command handlers of one LMTP connection."""
 
-    def __init__(self, lmtp: Lmtp, stream: Stream) -> None:
+    def __init__(self, lmtp: Lmtp, stream: ProtocolStream) -> None:
         self._lmtp, self._stream = lmtp, stream
         self._greeted = False
-        self._transaction: _Transaction | None = None
-        self._errors = 0
+        self._transaction: _MailTransaction | None = None
+        self._error_count = 0
 
     async def run(self) -> None:
         """Send the greeting, and execute LMTP commands until ConnectionClosedError is raised."""
@@ -141,8 +150,8 @@ class _Session:
         while True:
             await pacer.checkpoint()
             try:
-                line = await self._stream.line(LINE_MAX_BYTES)
-            except TooLongError:
+                line = await self._stream.read_line(LINE_MAX_BYTES)
+            except LineTooLongError:
                 await self._reject("500 5.5.2 the line is too long")
                 continue
             # Postfix passes on senders in any 8-bit encoding.
@@ -168,16 +177,16 @@ class _Session:
         await self._stream.write("".join(f"{line}\r\n" for line in safe).encode())
 
     async def _reject(self, reply: str) -> None:
-        self._errors += 1
+        self._error_count += 1
         await self._reply(reply)
-        if self._errors >= BAD_COMMANDS_MAX:
+        if self._error_count >= BAD_COMMANDS_MAX:
             await self._disconnect("421 4.7.0 too many errors")
 
     async def _disconnect(self, reply: str) -> NoReturn:
         await self._reply(reply)
-        raise ClosedError
+        raise ConnectionClosedError
 
-    async def _lhlo(self, name: str) -> None:
+    async def _handle_lhlo(self, name: str) -> None:
         if not name:
             await self._reject("501 5.5.4 syntax: LHLO hostname")
             return
@@ -187,7 +196,7 @@ class _Session:
         lines = (f"250-{each}" for each in (self._lmtp.name, *extensions))
         await self._reply(*lines, f"250 SIZE {limits.UPLOAD_MAX_BYTES}")
 
-    async def _mail(self, arguments: str) -> None:
+    async def _handle_mail(self, arguments: str) -> None:
         path = parse_path("FROM", arguments)
         if not self._greeted:
             await self._reject("503 5.5.1 send LHLO first")
@@ -198,10 +207,10 @@ class _Session:
         elif path.size_bytes > limits.UPLOAD_MAX_BYTES:
             await self._reply(_TOO_LARGE)
         else:
-            self._transaction = _Transaction(path.address, self._lmtp.budget.open())
+            self._transaction = _MailTransaction(path.address, self._lmtp.budget.open())
             await self._reply("250 2.1.0 ok")
 
-    async def _rcpt(self, arguments: str) -> None:
+    async def _handle_rcpt(self, arguments: str) -> None:
         path, transaction = parse_path("TO", arguments), self._transaction
         if transaction is None:
             # With PIPELINING, RCPT commands follow a rejected MAIL, so they do not count as errors.
@@ -212,12 +221,12 @@ class _Session:
             await self._reject("501 5.5.4 syntax: RCPT TO:<address>")
         elif len(transaction.recipients) >= RECIPIENTS_MAX:
             await self._reply("452 4.5.3 too many recipients")
-        elif refusal := await self._add_recipient(transaction, path.address):
-            await self._reply(self._lmtp.count(refusal))
+        elif rejection := await self._add_recipient(transaction, path.address):
+            await self._reply(self._lmtp.count_reply(rejection))
         else:
             await self._reply("250 2.1.5 ok")
 
-    async def _add_recipient(self, transaction: _Transaction, address: str) -> str:
+    async def _add_recipient(self, transaction: _MailTransaction, address: str) -> str:
         """Add a recipient to the transaction.
 
         Return the rejection reply, or "" if it is accepted.
@@ -225,17 +234,17 @@ class _Session:
         if _INVALID_UTF8.search(address):
             return _UNKNOWN_USER
         try:
-            places = await self._lmtp.addresses.resolve(address)
-        except LeadsElsewhereError as error:
+            destinations = await self._lmtp.addresses.resolve(address)
+        except ExternalTargetError as error:
             return f"451 4.3.5 the MTA has to expand this alias: {error}"
         except errors.MailraftError as error:
-            return _reply_to(error)
-        if not places:
+            return _error_to_reply(error)
+        if not destinations:
             return _UNKNOWN_USER
-        transaction.recipients.append((address, places))
+        transaction.recipients.append((address, destinations))
         return ""
 
-    async def _data(self, _: str) -> None:
+    async def _handle_data(self, _: str) -> None:
         transaction = self._transaction
         if transaction is None or not transaction.recipients:
             # A pipelining MTA sends DATA before it knows that all recipients were rejected.
@@ -244,60 +253,60 @@ class _Session:
             await self._reject("503 5.5.1 DATA is not allowed after BDAT")
         else:
             await self._reply("354 end data with <CR><LF>.<CR><LF>")
-            await transaction.receive(self._stream.dot_terminated())
+            await transaction.receive(self._stream.read_dot_terminated())
             await self._finish(transaction)
 
-    async def _bdat(self, arguments: str) -> None:
-        found, transaction = _BDAT.fullmatch(arguments), self._transaction
-        if found is None:
+    async def _handle_bdat(self, arguments: str) -> None:
+        match, transaction = _BDAT.fullmatch(arguments), self._transaction
+        if match is None:
             # Without a size, the data cannot be distinguished from commands.
             await self._disconnect("501 5.5.4 syntax: BDAT size [LAST]")
-        size_bytes = int(found[1])
+        size_bytes = int(match[1])
         # The data is too large to be worth discarding.
         if size_bytes > 2 * limits.UPLOAD_MAX_BYTES:
             await self._disconnect(_TOO_LARGE)
         if transaction is None or not transaction.recipients:
-            async for _ in self._stream.chunks(size_bytes):
+            async for _ in self._stream.read_chunks(size_bytes):
                 pass
             await self._reply("503 5.5.1 no valid recipients")
             return
         transaction.chunking = True
-        await transaction.receive(self._stream.chunks(size_bytes))
-        if found[2]:
+        await transaction.receive(self._stream.read_chunks(size_bytes))
+        if match[2]:
             await self._finish(transaction)
         else:
-            await self._reply(transaction.refusal or f"250 2.0.0 {size_bytes} bytes")
+            await self._reply(transaction.rejection or f"250 2.0.0 {size_bytes} bytes")
 
-    async def _finish(self, transaction: _Transaction) -> None:
+    async def _finish(self, transaction: _MailTransaction) -> None:
         replies = await self._lmtp.deliver(transaction)
         self.end_transaction()
-        self._errors = 0
-        await self._reply(*map(self._lmtp.count, replies))
+        self._error_count = 0
+        await self._reply(*map(self._lmtp.count_reply, replies))
 
-    async def _rset(self, _: str) -> None:
+    async def _handle_rset(self, _: str) -> None:
         self.end_transaction()
         await self._reply("250 2.0.0 ok")
 
-    async def _noop(self, _: str) -> None:
+    async def _handle_noop(self, _: str) -> None:
         await self._reply("250 2.0.0 ok")
 
-    async def _vrfy(self, _: str) -> None:
+    async def _handle_vrfy(self, _: str) -> None:
         await self._reply("252 2.5.0 cannot verify the user; use RCPT")
 
-    async def _quit(self, _: str) -> None:
+    async def _handle_quit(self, _: str) -> None:
         await self._disconnect("221 2.0.0 bye")
 
 
-_COMMANDS: Mapping[str, Callable[[_Session, str], Awaitable[None]]] = {
-    "LHLO": _Session._lhlo,
-    "MAIL": _Session._mail,
-    "RCPT": _Session._rcpt,
-    "DATA": _Session._data,
-    "BDAT": _Session._bdat,
-    "RSET": _Session._rset,
-    "NOOP": _Session._noop,
-    "VRFY": _Session._vrfy,
-    "QUIT": _Session._quit,
+_COMMANDS: Mapping[str, Callable[[_LmtpSession, str], Awaitable[None]]] = {
+    "LHLO": _LmtpSession._handle_lhlo,
+    "MAIL": _LmtpSession._handle_mail,
+    "RCPT": _LmtpSession._handle_rcpt,
+    "DATA": _LmtpSession._handle_data,
+    "BDAT": _LmtpSession._handle_bdat,
+    "RSET": _LmtpSession._handle_rset,
+    "NOOP": _LmtpSession._handle_noop,
+    "VRFY": _LmtpSession._handle_vrfy,
+    "QUIT": _LmtpSession._handle_quit,
 }
 
 
@@ -307,10 +316,10 @@ def _final_reply(failures: Sequence[errors.MailraftError]) -> str:
     A recipient may be an alias of several accounts. A temporary failure takes precedence over a
     permanent one, because the retry skips the accounts that succeeded.
     """
-    return min(map(_reply_to, failures), default="250 2.0.0 delivered")
+    return min(map(_error_to_reply, failures), default="250 2.0.0 delivered")
 
 
-def _reply_to(error: errors.MailraftError) -> str:
+def _error_to_reply(error: errors.MailraftError) -> str:
     for kind, reply in _REPLIES.items():
         if isinstance(error, kind):
             return reply

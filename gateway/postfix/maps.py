@@ -17,37 +17,37 @@ from contextlib import suppress
 from typing import Final
 
 from mailraft.gateway.common.address_syntax import has_control_characters, sasl_username
-from mailraft.gateway.common.addresses import Addresses, AliasLoopError
-from mailraft.gateway.common.stream import ClosedError, Stream
+from mailraft.gateway.common.addresses import AddressResolver, AliasLoopError
+from mailraft.gateway.common.stream import ConnectionClosedError, ProtocolStream
 from mailraft.wire.errors import MailraftError
 
 REQUEST_MAX_BYTES: Final = 10_000
 REPLY_MAX_BYTES: Final = 100_000  # See socketmap_table(5).
-IDLE_S: Final = 3_600.0  # Postfix keeps its connections open.
+IDLE_TIMEOUT_S: Final = 3_600.0  # Postfix keeps its connections open.
 _DIGITS_MAX: Final = 10
 _NOT_FOUND: Final = "NOTFOUND "
 
 
-class Maps:
+class SocketmapServer:
     """A socketmap server for the Postfix lookup tables `mailboxes`, `aliases` and `senders`."""
 
-    def __init__(self, addresses: Addresses) -> None:
+    def __init__(self, addresses: AddressResolver) -> None:
         self._addresses = addresses
         self._maps: dict[str, Callable[[str], Awaitable[Sequence[str]]]] = {
-            "mailboxes": self._mailbox,
-            "aliases": addresses.targets_of,
-            "senders": self._senders,
+            "mailboxes": self._look_up_mailbox,
+            "aliases": addresses.expand_alias,
+            "senders": self._look_up_senders,
         }
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Serve one socketmap connection until either side closes it."""
-        stream = Stream(reader, writer, IDLE_S)
-        with suppress(ClosedError):
+        stream = ProtocolStream(reader, writer, IDLE_TIMEOUT_S)
+        with suppress(ConnectionClosedError):
             while (request := await _read_netstring(stream)) is not None:
-                reply = (await self._reply(request)).encode()
+                reply = (await self._handle_request(request)).encode()
                 await stream.write(b"%d:%s," % (len(reply), reply))
 
-    async def _reply(self, request: bytes) -> str:
+    async def _handle_request(self, request: bytes) -> str:
         name, _, key = request.decode("utf-8", "surrogateescape").partition(" ")
         if name not in self._maps:
             return f"PERM there is no map {ascii(name)[1:-1]}: use one of {', '.join(self._maps)}"
@@ -66,24 +66,24 @@ class Maps:
             return f"TEMP the result exceeds the socketmap limit of {REPLY_MAX_BYTES} bytes"
         return reply
 
-    async def _mailbox(self, address: str) -> Sequence[str]:
+    async def _look_up_mailbox(self, address: str) -> Sequence[str]:
         return [address] if await self._addresses.is_known(address) else []
 
-    async def _senders(self, address: str) -> Sequence[str]:
-        return [sasl_username(each) for each in await self._addresses.senders(address)]
+    async def _look_up_senders(self, address: str) -> Sequence[str]:
+        return [sasl_username(each) for each in await self._addresses.find_senders(address)]
 
 
-async def _read_netstring(stream: Stream) -> bytes | None:
+async def _read_netstring(stream: ProtocolStream) -> bytes | None:
     """Read one netstring and return its content.
 
     Return None if it is malformed, in which case the rest of the stream cannot be parsed.
     """
     length = b""
-    while (digit := await stream.exactly(1)) != b":":
+    while (digit := await stream.read_exactly(1)) != b":":
         length += digit
         if not length.isdigit() or len(length) > _DIGITS_MAX or int(length) > REQUEST_MAX_BYTES:
             return None
     if not length:
         return None
-    found = await stream.exactly(int(length) + 1)
-    return found[:-1] if found.endswith(b",") else None
+    data = await stream.read_exactly(int(length) + 1)
+    return data[:-1] if data.endswith(b",") else None

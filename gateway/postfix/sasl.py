@@ -15,34 +15,40 @@ from base64 import b64decode, b64encode
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from mailraft.gateway.auth.logins import LoginFailedError, Logins, LoginThrottledError
+from mailraft.gateway.auth.logins import (
+    AuthenticationError,
+    LoginThrottledError,
+    PasswordAuthenticator,
+)
 from mailraft.gateway.common.address_syntax import sasl_username
-from mailraft.gateway.common.stream import ClosedError, Stream, TooLongError
+from mailraft.gateway.common.stream import ConnectionClosedError, LineTooLongError, ProtocolStream
 from mailraft.wire import limits
 from mailraft.wire.errors import MailraftError
 
 LINE_MAX_BYTES: Final = 16 * 1024
-IDLE_S: Final = 3_600.0  # Postfix keeps the connection open.
-CALLS_MAX: Final = 100  # The limit for concurrent requests on one connection.
-WRONG: Final = "Wrong name or password"
+IDLE_TIMEOUT_S: Final = 3_600.0  # Postfix keeps the connection open.
+REQUESTS_MAX: Final = 100  # The limit for concurrent requests on one connection.
+LOGIN_FAILED_TEXT: Final = "Wrong name or password"
 # Dovecot 2.2 marks a temporary failure with the first field, and 2.3 with the second.
 _TEMPORARY_FAILURE: Final = ("temp", "code=temp_fail", "reason=Try again later")
 
 
-class Sasl:
+class SaslServer:
     """A SASL server that checks passwords for Postfix, using Dovecot's authentication protocol."""
 
-    def __init__(self, logins: Logins) -> None:
-        self._logins, self._connections = logins, 0
+    def __init__(self, authenticator: PasswordAuthenticator) -> None:
+        self._authenticator, self._connections = authenticator, 0
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Serve one authentication connection from Postfix until either side closes it."""
         self._connections += 1
-        with suppress(ClosedError, TooLongError):
-            await _Connection(self._logins, Stream(reader, writer, IDLE_S)).run(self._connections)
+        with suppress(ConnectionClosedError, LineTooLongError):
+            await _SaslConnection(
+                self._authenticator, ProtocolStream(reader, writer, IDLE_TIMEOUT_S)
+            ).run(self._connections)
 
 
-class _Request(NamedTuple):
+class _SaslRequest(NamedTuple):
     """A SASL exchange in progress. `name` is set once the client has sent its user name."""
 
     id: str
@@ -51,15 +57,15 @@ class _Request(NamedTuple):
     name: str = ""
 
 
-class _Connection:
+class _SaslConnection:
     """One authentication connection from Postfix, on which requests are handled concurrently.
 
     Replies are sent in any order, so the delay after a wrong password holds up no other request.
     """
 
-    def __init__(self, logins: Logins, stream: Stream) -> None:
-        self._logins, self._stream = logins, stream
-        self._pending: dict[str, _Request] = {}
+    def __init__(self, authenticator: PasswordAuthenticator, stream: ProtocolStream) -> None:
+        self._authenticator, self._stream = authenticator, stream
+        self._pending: dict[str, _SaslRequest] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def run(self, number: int) -> None:
@@ -74,7 +80,7 @@ class _Connection:
         )
         try:
             while True:
-                line = (await self._stream.line(LINE_MAX_BYTES)).decode("utf-8", "replace")
+                line = (await self._stream.read_line(LINE_MAX_BYTES)).decode("utf-8", "replace")
                 verb, *fields = line.split("\t")
                 if verb == "AUTH" and len(fields) >= 2:
                     await self._begin(*fields)
@@ -97,7 +103,7 @@ class _Connection:
                 # The protocol ignores everything after the response, which the user controls.
                 response = value
                 break
-        request = _Request(request_id, mechanism.upper(), peer)
+        request = _SaslRequest(request_id, mechanism.upper(), peer)
         if request.mechanism not in ("PLAIN", "LOGIN"):
             await self._reply("FAIL", request_id, "reason=Unsupported mechanism")
         elif request.mechanism == "LOGIN" and not response:
@@ -107,7 +113,7 @@ class _Connection:
         else:
             await self._step(request, response)
 
-    async def _step(self, request: _Request, encoded: str) -> None:
+    async def _step(self, request: _SaslRequest, encoded: str) -> None:
         """Process one base64-encoded response of the client in a SASL exchange."""
         try:
             response = b64decode(encoded, validate=True).decode()
@@ -129,34 +135,36 @@ class _Connection:
         else:
             await self._reply("FAIL", request.id, "reason=Empty user name")
 
-    async def _start_check(self, request: _Request, password: str) -> None:
-        if len(self._tasks) >= CALLS_MAX:
+    async def _start_check(self, request: _SaslRequest, password: str) -> None:
+        if len(self._tasks) >= REQUESTS_MAX:
             await self._fail(request, *_TEMPORARY_FAILURE)
             return
         task = asyncio.create_task(self._check(request, password))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _check(self, request: _Request, password: str) -> None:
-        with suppress(ClosedError):
+    async def _check(self, request: _SaslRequest, password: str) -> None:
+        with suppress(ConnectionClosedError):
             try:
-                login = await self._logins.authenticate(
+                login = await self._authenticator.authenticate(
                     request.name, password, request.peer, "postfix_sasl"
                 )
             except (LoginThrottledError, MailraftError):
                 await self._fail(request, *_TEMPORARY_FAILURE)
-            except LoginFailedError:
-                await self._fail(request, f"reason={WRONG}")
+            except AuthenticationError:
+                await self._fail(request, f"reason={LOGIN_FAILED_TEXT}")
             else:
                 await self._reply("OK", request.id, f"user={sasl_username(login.account_id)}")
 
-    async def _challenge(self, request: _Request, challenge: bytes) -> None:
-        if len(self._pending) >= CALLS_MAX:  # Postfix does not report that a client has given up.
+    async def _challenge(self, request: _SaslRequest, challenge: bytes) -> None:
+        if (
+            len(self._pending) >= REQUESTS_MAX
+        ):  # Postfix does not report that a client has given up.
             del self._pending[next(iter(self._pending))]
         self._pending[request.id] = request
         await self._reply("CONT", request.id, b64encode(challenge).decode())
 
-    async def _fail(self, request: _Request, *fields: str) -> None:
+    async def _fail(self, request: _SaslRequest, *fields: str) -> None:
         name = sasl_username(request.name[: limits.ACCOUNT_ID_MAX_BYTES])
         await self._reply("FAIL", request.id, f"user={name}", *fields)
 

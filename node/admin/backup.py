@@ -21,7 +21,7 @@ from mailraft.node.common.throttle import Throttle
 from mailraft.node.consensus.messages import entry_to_wire
 from mailraft.node.engine import keys
 from mailraft.node.engine.errors import CorruptionError, EngineError
-from mailraft.node.engine.snapshot import Pack, SnapshotSource
+from mailraft.node.engine.snapshot import SnapshotPack, SnapshotSource
 from mailraft.node.replica.shard import Replica
 from mailraft.node.runtime.loop import Runtime, now_s
 from mailraft.node.runtime.snapshot_frames import end_to_wire, pack_to_wire
@@ -29,19 +29,19 @@ from mailraft.node.services import convert, validate
 from mailraft.node.services.writing import mutations
 from mailraft.v1 import common_pb2
 from mailraft.wire import errors
-from mailraft.wire.slots import slot_of
+from mailraft.wire.slots import compute_slot
 
 # One read step of the log blocks the event loop for about as long as one snapshot pack.
 STEP_BYTES = 256 * 1024
 # The number of messages per ReadContents response.
-CONTENTS = 200
+CONTENTS_PER_RESPONSE = 200
 READ_S, PROPOSE_S = 10.0, 10.0
 _LINEARIZABLE = common_pb2.CONSISTENCY_LINEARIZABLE
 
 Context = grpc.aio.ServicerContext[Any, Any]
 
 
-class Node(Protocol):
+class BackupHost(Protocol):
     """The methods of the storage node that BackupService uses."""
 
     def replica_for_account(self, account_id: str) -> Replica: ...
@@ -56,12 +56,12 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
 
     def __init__(
         self,
-        node: Node,
+        node: BackupHost,
         runtime: Runtime,
-        late_ms: Callable[[], float],
+        lag_ms: Callable[[], float],
     ) -> None:
         """Create the service. `lag_ms` returns the current event loop lag, for throttling."""
-        self._node, self._late_ms = node, late_ms
+        self._node, self._lag_ms = node, lag_ms
         self._store, self._host, self._replicas = runtime.store, runtime.host, runtime.replicas
         self._busy = False
 
@@ -83,8 +83,8 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
                 time_ms=time_ms,
                 configuration_version=self._version(request.group),
             )
-            throttle = Throttle(self._late_ms, request.bytes_per_s)
-            async for response in _packs(source, begin, throttle):
+            throttle = Throttle(self._lag_ms, request.bytes_per_s)
+            async for response in _stream_packs(source, begin, throttle):
                 yield response
         except errors.MailraftError as error:
             await errors.abort(context, error)
@@ -97,7 +97,7 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
         self, request: pb.ReadLogRequest, context: Context
     ) -> AsyncIterator[pb.ReadLogResponse]:
         try:
-            async for response in self._entries(request):
+            async for response in self._read_entries(request):
                 yield response
         except errors.MailraftError as error:
             await errors.abort(context, error)
@@ -108,12 +108,12 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
         self, request: pb.ReadContentsRequest, context: Context
     ) -> AsyncIterator[pb.ReadContentsResponse]:
         try:
-            validate.account_id(request.account_id)
+            validate.check_account_id(request.account_id)
             await self._catch_up(request.group)
-            throttle = Throttle(self._late_ms)
-            for some in _contents(self._store.view(request.group), request.account_id):
-                yield pb.ReadContentsResponse(messages=some)
-                await throttle.spent(STEP_BYTES)
+            throttle = Throttle(self._lag_ms)
+            for batch in _iter_contents(self._store.view(request.group), request.account_id):
+                yield pb.ReadContentsResponse(messages=batch)
+                await throttle.pace(STEP_BYTES)
         except errors.MailraftError as error:
             await errors.abort(context, error)
         except EngineError as error:
@@ -150,29 +150,29 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
         known = self._host.configuration(group)
         return known.version if known is not None else 0
 
-    async def _entries(self, request: pb.ReadLogRequest) -> AsyncIterator[pb.ReadLogResponse]:
-        group, at = request.group, request.after_index
+    async def _read_entries(self, request: pb.ReadLogRequest) -> AsyncIterator[pb.ReadLogResponse]:
+        group, index = request.group, request.after_index
         time_ms = await self._catch_up(group)
         last, version = self._store.applied(group)[0], self._version(group)
-        log, throttle = self._store.log(group), Throttle(self._late_ms, request.bytes_per_s)
-        while at < last:
-            entries = log.entries(at + 1, last, STEP_BYTES)
+        log, throttle = self._store.log(group), Throttle(self._lag_ms, request.bytes_per_s)
+        while index < last:
+            entries = log.entries(index + 1, last, STEP_BYTES)
             # The entries were compacted, possibly during this call.
-            if not entries or entries[0].index != at + 1:
+            if not entries or entries[0].index != index + 1:
                 yield pb.ReadLogResponse(
                     complete=True, gap=True, time_ms=time_ms, configuration_version=version
                 )
                 return
-            at = entries[-1].index
+            index = entries[-1].index
             yield pb.ReadLogResponse(entries=map(entry_to_wire, entries))
-            await throttle.spent(sum(entry.size_bytes for entry in entries))
+            await throttle.pace(sum(entry.size_bytes for entry in entries))
         yield pb.ReadLogResponse(
             complete=True, time_ms=time_ms, applied_index=last, configuration_version=version
         )
 
     async def _create(self, request: pb.CreateRestoredRequest) -> None:
-        validate.account_id(request.account_id)
-        validate.request_id(request.request_id)
+        validate.check_account_id(request.account_id)
+        validate.check_request_id(request.request_id)
         action = command_pb2.CreateAccount(
             account_id=request.account_id,
             quota_bytes=request.quota_bytes,
@@ -185,7 +185,7 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
         command = command_pb2.Command(
             time_ms=self._node.stamp_ms(),
             request_id=request.request_id,
-            fingerprint=mutations.fingerprint(
+            fingerprint=mutations.compute_fingerprint(
                 "create_account", action.SerializeToString(deterministic=True)
             ),
             create_account=action,
@@ -193,41 +193,41 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
         replica = self._node.replica_for_account(request.account_id)
         self._node.admit(replica, command)
         committed = await replica.propose(command, deadline_s=now_s() + PROPOSE_S)
-        reply = mutations.reply_of(committed)
+        reply = mutations.unwrap_reply(committed)
         if reply.WhichOneof("outcome") == "refusal":
-            raise convert.refusal(reply.refusal)
+            raise convert.to_api_error(reply.refusal)
 
 
-async def _packs(
+async def _stream_packs(
     source: SnapshotSource, begin: pb.ReadShardBegin, throttle: Throttle
 ) -> AsyncIterator[pb.ReadShardResponse]:
-    packs: Iterator[Pack] = source.packs()
+    packs: Iterator[SnapshotPack] = source.packs()
     yield pb.ReadShardResponse(begin=begin)
     for pack in packs:
         yield pb.ReadShardResponse(pack=pack_to_wire(pack))
-        await throttle.spent(pack.size_bytes)
+        await throttle.pace(pack.size_bytes)
     yield pb.ReadShardResponse(end=end_to_wire(source))
 
 
-def _contents(view: View, account_id: str) -> Iterator[list[pb.MessageContent]]:
+def _iter_contents(view: View, account_id: str) -> Iterator[list[pb.MessageContent]]:
     """Yield the messages of an account in batches. Raises AccountNotFoundError."""
-    prefix = keys.account_prefix(slot_of(account_id), account_id.encode())
+    prefix = keys.account_prefix(compute_slot(account_id), account_id.encode())
     if view.get(keys.account_record(prefix)) is None:
         raise errors.AccountNotFoundError(f"there is no account {account_id!r}")
-    there = view.scan(keys.message_record(prefix), keys.message_record(prefix, keys.INDEX_END))
-    gone = view.scan(keys.expunged(prefix), keys.expunged(prefix, keys.INDEX_END))
+    live_rows = view.scan(keys.message_record(prefix), keys.message_record(prefix, keys.INDEX_END))
+    expunged_rows = view.scan(keys.expunged(prefix), keys.expunged(prefix, keys.INDEX_END))
     rows = chain(
-        (_content(record_pb2.MessageRecord.FromString(value)) for _, value in there),
+        (_to_content(record_pb2.MessageRecord.FromString(value)) for _, value in live_rows),
         (
-            _content(record_pb2.ExpungedRecord.FromString(value).message, expunged=True)
-            for _, value in gone
+            _to_content(record_pb2.ExpungedRecord.FromString(value).message, expunged=True)
+            for _, value in expunged_rows
         ),
     )
-    while some := list(islice(rows, CONTENTS)):
-        yield some
+    while batch := list(islice(rows, CONTENTS_PER_RESPONSE)):
+        yield batch
 
 
-def _content(record: record_pb2.MessageRecord, *, expunged: bool = False) -> pb.MessageContent:
+def _to_content(record: record_pb2.MessageRecord, *, expunged: bool = False) -> pb.MessageContent:
     return pb.MessageContent(
         message=record.message,
         sha256=record.sha256,

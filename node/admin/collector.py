@@ -12,16 +12,16 @@ from typing import NamedTuple
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from mailraft.node.common.interfaces import node_of
+from mailraft.node.common.interfaces import get_node_number
 from mailraft.node.common.throttle import LoopLag
 from mailraft.node.engine.disk_space import DiskSpace
 from mailraft.node.peers.snapshot_sender import SnapshotMetrics
-from mailraft.node.repair.repairs import Repairs
+from mailraft.node.repair.repairs import RepairManager
 from mailraft.node.repair.scrub import Scrub
 from mailraft.node.runtime.loop import Runtime
 
 
-class _Property(NamedTuple):
+class _RocksProperty(NamedTuple):
     """A RocksDB property exported as a gauge. A database-wide one is equal for all families."""
 
     property: str
@@ -31,48 +31,48 @@ class _Property(NamedTuple):
 
 
 _PROPERTIES = (
-    _Property(
+    _RocksProperty(
         "rocksdb.is-write-stopped",
         "write_stopped",
         "1 while RocksDB has stopped all writes because compaction is behind; the node is stalled.",
         by_family=False,
     ),
-    _Property(
+    _RocksProperty(
         "rocksdb.actual-delayed-write-rate",
         "write_limit_bytes_per_second",
         "The rate to which RocksDB currently limits writes, or 0 if it does not.",
         by_family=False,
     ),
-    _Property(
+    _RocksProperty(
         "rocksdb.num-running-compactions",
         "compactions_running",
         "Compactions currently running.",
         by_family=False,
     ),
-    _Property(
+    _RocksProperty(
         "rocksdb.estimate-pending-compaction-bytes",
         "compaction_pending_bytes",
         "Estimated bytes that compaction still has to rewrite.",
     ),
-    _Property(
+    _RocksProperty(
         "rocksdb.num-files-at-level0",
         "level0_files",
         "SST files at level 0, which have not been compacted yet.",
     ),
-    _Property(
+    _RocksProperty(
         "rocksdb.total-sst-files-size", "table_bytes", "Total size of the SST files on disk."
     ),
-    _Property(
+    _RocksProperty(
         "rocksdb.total-blob-file-size",
         "blob_bytes",
         "Total size of the blob files, which store message bodies.",
     ),
-    _Property(
+    _RocksProperty(
         "rocksdb.live-blob-file-garbage-size",
         "blob_garbage_bytes",
         "Bytes in blob files that belong to deleted message bodies.",
     ),
-    _Property(
+    _RocksProperty(
         "rocksdb.cur-size-all-mem-tables",
         "memtable_bytes",
         "Size of the memtables, which hold recent writes.",
@@ -92,37 +92,37 @@ class NodeCollector(Collector):
         space: DiskSpace,
         lag: LoopLag,
         scrub: Scrub,
-        repairs: Repairs,
+        repairs: RepairManager,
     ) -> None:
         self._runtime, self._snapshots, self._space = runtime, snapshots, space
         self._lag, self._scrub, self._repairs = lag, scrub, repairs
 
     def collect(self) -> Iterator[Metric]:
-        yield from self._of_shards()
-        yield from self._of_snapshots()
-        yield from self._of_disk()
-        yield from self._of_repairs()
+        yield from self._collect_shards()
+        yield from self._collect_snapshots()
+        yield from self._collect_disk()
+        yield from self._collect_repairs()
 
-    def _of_shards(self) -> Iterator[Metric]:
-        leading = _of_shard("leader", "1 if this node is the leader of the shard, otherwise 0.")
-        term = _of_shard("term", "Raft term of the shard, as known to its replica on this node.")
-        lag = _of_shard(
+    def _collect_shards(self) -> Iterator[Metric]:
+        leading = _shard_gauge("leader", "1 if this node is the leader of the shard, otherwise 0.")
+        term = _shard_gauge("term", "Raft term of the shard, as known to its replica on this node.")
+        lag = _shard_gauge(
             "lag_entries", "Log entries that are committed but not yet applied on this node."
         )
-        last = _of_shard("last_index", "Index of the last log entry on this node.")
-        waiting = _of_shard(
+        last = _shard_gauge("last_index", "Index of the last log entry on this node.")
+        waiting = _shard_gauge(
             "commands_waiting", "Commands queued on this node that are not yet part of a log entry."
         )
-        age = _of_shard(
+        age = _shard_gauge(
             "heard_age_seconds", "Seconds since the last contact with the leader; 0 on the leader."
         )
-        still = _of_shard(
+        in_flight = _shard_gauge(
             "entries_open", "Log entries proposed on this node that are not yet applied."
         )
-        size = _of_shard(
+        size = _shard_gauge(
             "log_bytes", "Approximate size of the log on this node, without message bodies."
         )
-        stopped = _of_shard(
+        stopped = _shard_gauge(
             "stopped",
             "1 if the replica on this node has stopped after an error. Investigate any value "
             "above 0.",
@@ -146,14 +146,14 @@ class NodeCollector(Collector):
             last.add_metric(label, status.last_index)
             waiting.add_metric(label, replica.commands_waiting)
             age.add_metric(label, replica.heard_age_ms() / 1000)
-            still.add_metric(label, replica.entries_open)
+            in_flight.add_metric(label, replica.entries_in_flight)
             size.add_metric(label, host.log_bytes(group))
             for other, index in host.progress(group).items():
-                lacks = max(0, status.last_index - index)
-                behind.add_metric([str(group), str(node_of(other))], lacks)
-        yield from (leading, term, lag, last, waiting, age, still, size, stopped, behind)
+                missing = max(0, status.last_index - index)
+                behind.add_metric([str(group), str(get_node_number(other))], missing)
+        yield from (leading, term, lag, last, waiting, age, in_flight, size, stopped, behind)
 
-    def _of_snapshots(self) -> Iterator[Metric]:
+    def _collect_snapshots(self) -> Iterator[Metric]:
         sent = self._snapshots
         yield CounterMetricFamily(
             "mailraft_snapshots_sent", "Snapshots that were sent completely.", sent.sent
@@ -170,13 +170,13 @@ class NodeCollector(Collector):
             sent.held_loop_ms_max / 1000,
         )
 
-    def _of_disk(self) -> Iterator[Metric]:
+    def _collect_disk(self) -> Iterator[Metric]:
         store = self._runtime.store
-        figures = store.figures([each.property for each in _PROPERTIES])
+        statistics = store.statistics([each.property for each in _PROPERTIES])
         for each in _PROPERTIES:
             name, labels = f"mailraft_disk_{each.name}", ["family"] if each.by_family else []
             gauge = GaugeMetricFamily(name, each.documentation, labels=labels)
-            families = figures.get(each.property, {})
+            families = statistics.get(each.property, {})
             if each.by_family:
                 for family, value in families.items():
                     gauge.add_metric([family], value)
@@ -207,7 +207,7 @@ class NodeCollector(Collector):
             self._lag.worst_ms / 1000,
         )
 
-    def _of_repairs(self) -> Iterator[Metric]:
+    def _collect_repairs(self) -> Iterator[Metric]:
         state, repairs = self._scrub.state, self._repairs
         yield GaugeMetricFamily(
             "mailraft_scrub_completed_timestamp_seconds",
@@ -236,14 +236,14 @@ class NodeCollector(Collector):
         yield GaugeMetricFamily(
             "mailraft_repair_kept",
             "1 while damaged data is kept in quarantine until its repair is complete.",
-            int(bool(repairs.kept)),
+            int(bool(repairs.quarantine_reason)),
         )
         yield CounterMetricFamily(
             "mailraft_repairs_completed",
             "Completed repairs.",
-            repairs.figures.completed,
+            repairs.counters.completed,
         )
 
 
-def _of_shard(name: str, documentation: str) -> GaugeMetricFamily:
+def _shard_gauge(name: str, documentation: str) -> GaugeMetricFamily:
     return GaugeMetricFamily(f"mailraft_shard_{name}", documentation, labels=["shard"])

@@ -18,8 +18,8 @@ from mailraft.node.common.throttle import LoopLag
 from mailraft.node.engine.disk_space import DiskSpace
 from mailraft.node.peers.clocks import PeerClocks
 from mailraft.node.peers.digests import DigestExchange
-from mailraft.node.peers.identity import refuse_stranger
-from mailraft.node.repair.repairs import Repairs
+from mailraft.node.peers.identity import require_node_certificate
+from mailraft.node.repair.repairs import RepairManager
 from mailraft.node.replica.shard import Replica
 from mailraft.node.runtime.loop import Runtime, now_s
 from mailraft.wire import errors, feature_levels
@@ -42,7 +42,7 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
         clocks: PeerClocks,
         space: DiskSpace,
         digests: DigestExchange,
-        repairs: Repairs,
+        repairs: RepairManager,
         version: str,
     ) -> None:
         self._view, self._runtime = view, runtime
@@ -55,7 +55,7 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
     async def Report(  # noqa: N802  # the name of the RPC
         self, request: control_pb2.ReportRequest, context: Context
     ) -> control_pb2.ReportResponse:
-        await refuse_stranger(context, self._view)
+        await require_node_certificate(context, self._view)
         usage = self._store.disk_usage()
         if now_s() - self._used_s > SIZE_AGE_S:
             self._used_s = now_s()
@@ -66,7 +66,7 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
             version=self._version,
             feature_level=feature_levels.LEVEL,
             epoch=self._view.epoch,
-            replicas=[self._report(each) for each in self._replicas.values()],
+            replicas=[self._build_report(each) for each in self._replicas.values()],
             disk_used_bytes=self._used_bytes,
             disk_free_bytes=usage.free_bytes,
             disk_total_bytes=usage.total_bytes,
@@ -74,18 +74,18 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
             clock_ahead_ms=self._clocks.skew_ms(),
             loop_lag_ms=self._lag.worst_ms,
             flush_ms=self._runtime.flush_ms,
-            repairing=self._repairs.kept,
+            repairing=self._repairs.quarantine_reason,
             damage=self._repairs.damage,
-            kept_copies=self._repairs.copies.held,
+            kept_copies=self._repairs.copies.kept_names,
             address=next(p.address for p in self._view.peers() if p.node == self._view.node),
         )
 
     async def ChangeMembers(  # noqa: N802  # the name of the RPC
         self, request: control_pb2.ChangeMembersRequest, context: Context
     ) -> control_pb2.ChangeMembersResponse:
-        await refuse_stranger(context, self._view)
+        await require_node_certificate(context, self._view)
         try:
-            self._leading(request.group)
+            self._require_leader(request.group)
             index = await self._runtime.change_members(
                 request.group,
                 request.expected_version,
@@ -100,9 +100,9 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
     async def HandOver(  # noqa: N802  # the name of the RPC
         self, request: control_pb2.HandOverRequest, context: Context
     ) -> control_pb2.HandOverResponse:
-        await refuse_stranger(context, self._view)
+        await require_node_certificate(context, self._view)
         try:
-            self._leading(request.group)
+            self._require_leader(request.group)
             deadline_s = now_s() + _timeout_s(context)
             if not await self._runtime.transfer(
                 request.group, request.replica_id, deadline_s=deadline_s
@@ -116,15 +116,15 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
 
     # ---- internals -------------------------------------------------------------------------------
 
-    def _leading(self, group: GroupId) -> Replica:
+    def _require_leader(self, group: GroupId) -> Replica:
         replica = self._replicas.get(group)
         if replica is None:
             raise errors.ShardNotFoundError(f"this node has no replica of shard {group}")
         if not replica.leadership.leading:
-            raise replica.not_leader()
+            raise replica.not_leader_error()
         return replica
 
-    def _report(self, replica: Replica) -> control_pb2.ReplicaReport:
+    def _build_report(self, replica: Replica) -> control_pb2.ReplicaReport:
         group = replica.group
         report = control_pb2.ReplicaReport(
             group=group,
@@ -136,13 +136,13 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
             applied_index=replica.applied_index,
             differing=sorted(self._digests.differing(group)),
             fetching=self._repairs.is_fetching(group),
-            size_bytes=self._sizes.of(group),
+            size_bytes=self._sizes.get_size(group),
         )
         status, configuration = self._host.status(group), self._host.configuration(group)
         position = self._host.position(group, replica.applied_index)
         if status is None or configuration is None or position is None:
             return report
-        report.amnesic = position.amnesic
+        report.amnesic = position.rejoining
         report.last_index = status.last_index
         report.configuration.CopyFrom(
             raft_pb2.Configuration(

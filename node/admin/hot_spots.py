@@ -21,11 +21,11 @@ KEYS_MAX = 1_024  # The limit per counter.
 # by the number that it represents.
 PARTS_MAX = 16
 
-Part = tuple[str, str, int]  # The account, the method and the weight.
+CallPart = tuple[str, str, int]  # The account, the method and the weight.
 
 
 @dataclass(slots=True)
-class Top:
+class TopCounter:
     """A bounded counter that keeps the most frequent keys."""
 
     counts: Counter[str] = field(default_factory=Counter)
@@ -37,15 +37,15 @@ class Top:
 
 
 @dataclass(slots=True)
-class Window:
+class CountingWindow:
     """The call counts of one measurement interval. `length_s` is set when the interval ends."""
 
-    began_s: float
+    start_s: float
     length_s: float = 0.0
     total: int = 0
-    accounts: Top = field(default_factory=Top)
-    shards: Top = field(default_factory=Top)
-    methods: Top = field(default_factory=Top)
+    accounts: TopCounter = field(default_factory=TopCounter)
+    shards: TopCounter = field(default_factory=TopCounter)
+    methods: TopCounter = field(default_factory=TopCounter)
 
 
 class HotSpots:
@@ -54,60 +54,60 @@ class HotSpots:
     `get_shard` maps an account to its shard, and `now_s` reads a monotonic clock.
     """
 
-    def __init__(self, shard_of: Callable[[str], int], now_s: Callable[[], float]) -> None:
-        self._shard_of, self._now_s = shard_of, now_s
-        self._current = Window(now_s())
-        self._last: Window | None = None
+    def __init__(self, get_shard: Callable[[str], int], now_s: Callable[[], float]) -> None:
+        self._get_shard, self._now_s = get_shard, now_s
+        self._current = CountingWindow(now_s())
+        self._last: CountingWindow | None = None
 
     def ended(self, call: ServedCall) -> None:
-        self._turn_over()
+        self._rotate()
         window = self._current
-        for account, method, count in parts(call.method, call.request):
+        for account, method, count in split_call(call.method, call.request):
             window.total += count
             window.methods.add(method, count)
             # A longer account id was rejected as invalid.
             if 0 < len(account) <= limits.ACCOUNT_ID_MAX_BYTES:
                 window.accounts.add(account, count)
-                window.shards.add(str(self._shard_of(account)), count)
+                window.shards.add(str(self._get_shard(account)), count)
 
-    def latest(self) -> Window:
+    def latest(self) -> CountingWindow:
         """Return the last complete interval, or the partial first one if none is complete yet."""
-        self._turn_over()
+        self._rotate()
         if self._last is not None:
             return self._last
-        self._current.length_s = self._now_s() - self._current.began_s
+        self._current.length_s = self._now_s() - self._current.start_s
         return self._current
 
-    def _turn_over(self) -> None:
-        now_s, over_s = self._now_s(), self._current.began_s + INTERVAL_S
-        if now_s < over_s:
+    def _rotate(self) -> None:
+        now_s, end_s = self._now_s(), self._current.start_s + INTERVAL_S
+        if now_s < end_s:
             return
         ended = self._current
         ended.length_s = INTERVAL_S
-        self._current = Window(over_s)
-        if now_s >= over_s + INTERVAL_S:  # No call arrived for at least one whole interval.
-            ended = Window(now_s - INTERVAL_S, INTERVAL_S)
-            self._current = Window(now_s)
+        self._current = CountingWindow(end_s)
+        if now_s >= end_s + INTERVAL_S:  # No call arrived for at least one whole interval.
+            ended = CountingWindow(now_s - INTERVAL_S, INTERVAL_S)
+            self._current = CountingWindow(now_s)
         self._last = ended
 
 
-def parts(method: str, request: Any) -> Iterator[Part]:
+def split_call(method: str, request: Any) -> Iterator[CallPart]:
     """Yield the account, method and weight of each part of a call, sampling large batches."""
     if isinstance(request, batch_pb2.ExecuteRequest):
-        for item, count in _sampled(request.items):
+        for item, count in _sample(request.items):
             name = item.WhichOneof("request") or ""
             inner = getattr(item, name, None)
-            for account, _, each in parts(method, inner):
+            for account, _, each in split_call(method, inner):
                 yield account, f"{method} {name}", each * count
     elif isinstance(request, delivery_pb2.DeliverMessagesRequest):
-        for delivery, count in _sampled(request.deliveries):
-            for recipient, each in _sampled(delivery.recipients):
+        for delivery, count in _sample(request.deliveries):
+            for recipient, each in _sample(delivery.recipients):
                 yield recipient.account_id, method, each * count
     else:
         yield getattr(request, "account_id", ""), method, 1
 
 
-def _sampled(many: Any) -> Iterator[tuple[Any, int]]:
-    step = -(-len(many) // PARTS_MAX) or 1
-    for at in range(0, len(many), step):
-        yield many[at], min(step, len(many) - at)
+def _sample(items: Any) -> Iterator[tuple[Any, int]]:
+    step = -(-len(items) // PARTS_MAX) or 1
+    for offset in range(0, len(items), step):
+        yield items[offset], min(step, len(items) - offset)

@@ -12,11 +12,11 @@ from typing import Any
 import grpc
 
 from mailraft.internal.v1 import inspect_service_pb2, inspect_service_pb2_grpc
-from mailraft.node.admin.hot_spots import HotSpots, Top
+from mailraft.node.admin.hot_spots import HotSpots, TopCounter
 from mailraft.node.common.interfaces import ClusterView, Peer
 from mailraft.wire import errors
 from mailraft.wire.credentials import AnyCredentials, open_channel
-from mailraft.wire.server.observed import pseudonym
+from mailraft.wire.server.observed import pseudonymize
 
 HOT_COUNT, HOT_COUNT_MAX = 10, 100
 ROUNDS, ROUNDS_MAX = 20, 50
@@ -40,17 +40,17 @@ class InspectService(inspect_service_pb2_grpc.InspectServiceServicer):
         view: ClusterView,
         hot: HotSpots,
         credentials: AnyCredentials,
-        folder: Path,
+        directory: Path,
         account_key: bytes,
     ) -> None:
         self._view, self._hot, self._credentials = view, hot, credentials
-        self._folder, self._account_key = folder, account_key
+        self._directory, self._account_key = directory, account_key
         self._measuring = False
 
     async def Hot(  # noqa: N802  # the name of the RPC
         self, request: inspect_service_pb2.HotRequest, context: Context
     ) -> inspect_service_pb2.HotResponse:
-        hottest = self._hottest(request.count, lambda name: pseudonym(name, self._account_key))
+        hottest = self._hottest(request.count, lambda name: pseudonymize(name, self._account_key))
         return inspect_service_pb2.HotResponse(hottest=hottest)
 
     async def HotNamed(  # noqa: N802  # the name of the RPC
@@ -74,10 +74,12 @@ class InspectService(inspect_service_pb2_grpc.InspectServiceServicer):
         rounds = min(request.rounds or ROUNDS, ROUNDS_MAX)
         measured = inspect_service_pb2.MeasureResponse(node_id=self._view.node)
         try:
-            measured.sync_us.extend(await asyncio.to_thread(synced_writes_us, self._folder, rounds))
+            measured.sync_us.extend(
+                await asyncio.to_thread(measure_synced_writes_us, self._directory, rounds)
+            )
             for peer in self._view.peers():
                 if peer.node != self._view.node:
-                    measured.peers.append(await self._peer(peer, rounds))
+                    measured.peers.append(await self._measure_peer(peer, rounds))
         except OSError as error:
             await errors.abort(
                 context, errors.DiskFullError(f"the test write failed: {error.strerror}")
@@ -86,26 +88,30 @@ class InspectService(inspect_service_pb2_grpc.InspectServiceServicer):
             self._measuring = False
         return measured
 
-    def _hottest(self, wanted: int, name: Callable[[str], str]) -> inspect_service_pb2.Hottest:
-        count = min(wanted or HOT_COUNT, HOT_COUNT_MAX)
+    def _hottest(
+        self, requested_count: int, name: Callable[[str], str]
+    ) -> inspect_service_pb2.Hottest:
+        count = min(requested_count or HOT_COUNT, HOT_COUNT_MAX)
         window = self._hot.latest()
 
-        def most(top: Top, name: Callable[[str], str] = str) -> list[inspect_service_pb2.HotItem]:
+        def top_items(
+            top: TopCounter, name: Callable[[str], str] = str
+        ) -> list[inspect_service_pb2.HotItem]:
             return [
-                inspect_service_pb2.HotItem(name=name(key), count=met)
-                for key, met in top.counts.most_common(count)
+                inspect_service_pb2.HotItem(name=name(key), count=calls)
+                for key, calls in top.counts.most_common(count)
             ]
 
         return inspect_service_pb2.Hottest(
             node_id=self._view.node,
             interval_ms=round(window.length_s * 1000),
             total=window.total,
-            accounts=most(window.accounts, name),
-            shards=most(window.shards),
-            methods=most(window.methods),
+            accounts=top_items(window.accounts, name),
+            shards=top_items(window.shards),
+            methods=top_items(window.methods),
         )
 
-    async def _peer(self, peer: Peer, rounds: int) -> inspect_service_pb2.PeerMeasured:
+    async def _measure_peer(self, peer: Peer, rounds: int) -> inspect_service_pb2.PeerMeasured:
         measured = inspect_service_pb2.PeerMeasured(node_id=peer.node)
         async with open_channel(peer.address, self._credentials) as channel:
             stub = inspect_service_pb2_grpc.InspectServiceStub(channel)
@@ -114,30 +120,30 @@ class InspectService(inspect_service_pb2_grpc.InspectServiceServicer):
                 # The first call opens the connection and is not timed.
                 await stub.Ping(request, timeout=PING_S_MAX)
                 for _ in range(rounds):
-                    began_ns = time.monotonic_ns()
+                    start_ns = time.monotonic_ns()
                     await stub.Ping(request, timeout=PING_S_MAX)
-                    measured.round_trip_us.append((time.monotonic_ns() - began_ns) // 1000)
+                    measured.round_trip_us.append((time.monotonic_ns() - start_ns) // 1000)
                     await asyncio.sleep(PAUSE_S)
             except grpc.aio.AioRpcError as error:
                 measured.error = error.code().name
         return measured
 
 
-def synced_writes_us(folder: Path, rounds: int) -> list[int]:
+def measure_synced_writes_us(directory: Path, rounds: int) -> list[int]:
     """Return the latency of `rounds` small synced writes, in microseconds.
 
     The call blocks, and removes its temporary file afterwards.
     """
-    path, found = folder / PROBE_FILE, []
+    path, latencies_us = directory / PROBE_FILE, []
     file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
     try:
         for _ in range(rounds):
-            began_ns = time.monotonic_ns()
+            start_ns = time.monotonic_ns()
             os.write(file, BLOCK)
             os.fdatasync(file)
-            found.append((time.monotonic_ns() - began_ns) // 1000)
+            latencies_us.append((time.monotonic_ns() - start_ns) // 1000)
             time.sleep(PAUSE_S)
     finally:
         os.close(file)
         path.unlink()
-    return found
+    return latencies_us

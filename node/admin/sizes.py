@@ -15,7 +15,7 @@ from mailraft.node.engine.errors import CorruptionError
 
 # A step must block the event loop only briefly. At two steps per second, 100,000 accounts take
 # about a quarter of an hour.
-ACCOUNTS_A_STEP = 50
+ACCOUNTS_PER_STEP = 50
 
 
 class ShardSizes:
@@ -31,29 +31,29 @@ class ShardSizes:
         self._start = b""
         self._bytes = 0
 
-    def of(self, group: GroupId) -> int:
+    def get_size(self, group: GroupId) -> int:
         """Return a shard's size at its last complete count, or 0 if it has not been counted yet."""
         return self._counted.get(group, 0)
 
     def count(self, groups: Collection[GroupId]) -> None:
         """Count a few more accounts, cycling through the given groups."""
         self._counted = {group: size for group, size in self._counted.items() if group in groups}
-        left, ended = ACCOUNTS_A_STEP, 0
-        while left and ended < len(groups):
+        remaining, finished = ACCOUNTS_PER_STEP, 0
+        while remaining and finished < len(groups):
             if self._group not in groups:
-                self._begin(groups)
+                self._start_next_group(groups)
             try:
-                found = self._count_one(self._view(self._group))
+                counted = self._count_one(self._view(self._group))
             except CorruptionError:  # The corruption is reported and repaired elsewhere.
-                found = False
-            if found:
-                left -= 1
+                counted = False
+            if counted:
+                remaining -= 1
             else:
-                ended += 1
+                finished += 1
                 self._counted[self._group] = self._bytes
-                self._begin(groups)
+                self._start_next_group(groups)
 
-    def _begin(self, groups: Collection[GroupId]) -> None:
+    def _start_next_group(self, groups: Collection[GroupId]) -> None:
         """Start counting the next group, wrapping around after the last one."""
         self._group = min((each for each in groups if each > self._group), default=min(groups))
         self._start, self._bytes = b"", 0
@@ -69,5 +69,5 @@ class ShardSizes:
         if keys.is_account_record(key):
             account = record_pb2.AccountRecord.FromString(value)
             self._bytes += account.used_bytes + account.kept_bytes
-        self._start = keys.after(key[: keys.ACCOUNT_HEADER_BYTES + len(keys.account_of(key))])
+        self._start = keys.after(key[: keys.ACCOUNT_HEADER_BYTES + len(keys.parse_account(key))])
         return True

@@ -46,7 +46,7 @@ class FailpointError(OSError):
 
 @dataclass(slots=True)
 class _Action:
-    what: str
+    kind: str
     seconds: float = 0.0
     on_hit: int = 0  # 0 means that the action runs on every hit.
     hits: int = 0
@@ -55,7 +55,7 @@ class _Action:
         self.hits += 1
         if self.on_hit and self.hits != self.on_hit:
             return
-        match self.what:
+        match self.kind:
             case "kill":
                 os.kill(os.getpid(), signal.SIGKILL)
             case "sleep":
@@ -88,14 +88,14 @@ def arm(specification: str) -> None:
 def _parse(part: str) -> tuple[str, _Action]:
     name, equals, rest = part.strip().partition("=")
     action, _, on_hit = rest.partition("@")
-    what, _, seconds = action.partition(":")
+    kind, _, seconds = action.partition(":")
     if name not in NAMES:
         raise ValueError(
             f"{VARIABLE}: unknown failpoint {name!r}; valid names are {', '.join(NAMES)}"
         )
-    if not equals or what not in {"kill", "sleep", "error"}:
+    if not equals or kind not in {"kill", "sleep", "error"}:
         raise ValueError(f"{VARIABLE}: {name} must be followed by =kill, =sleep:SECONDS or =error")
-    return name, _Action(what, float(seconds or 0), int(on_hit or 0))
+    return name, _Action(kind, float(seconds or 0), int(on_hit or 0))
 
 
 arm(os.environ.get(VARIABLE, ""))

@@ -29,7 +29,7 @@ def replica_id(node: int, incarnation: int) -> ReplicaId:
     return node << 32 | incarnation
 
 
-def node_of(replica: ReplicaId) -> int:
+def get_node_number(replica: ReplicaId) -> int:
     return replica >> 32
 
 
@@ -53,10 +53,10 @@ class Entry:
 
     @property
     def size_bytes(self) -> int:
-        return self.skeleton_bytes + sum(map(len, self.bodies))
+        return self.bytes_without_bodies + sum(map(len, self.bodies))
 
     @property
-    def skeleton_bytes(self) -> int:
+    def bytes_without_bodies(self) -> int:
         """The size of the entry without its message bodies, which is what log compaction frees."""
         return ENTRY_OVERHEAD_BYTES + len(self.payload)
 
@@ -143,11 +143,11 @@ class InstallSnapshot:
     generation: int
     base: LogBase
     digest: bytes
-    anew: bool = False
+    overwrite: bool = False
 
 
 @dataclass(frozen=True, slots=True)
-class EndAmnesia:
+class EndRejoin:
     """A write that ends rejoining: the replica may vote again, and counts towards quorums.
 
     It is issued once the replica has recovered everything that it could have promised before.
@@ -157,7 +157,7 @@ class EndAmnesia:
 
 
 @dataclass(frozen=True, slots=True)
-class Succeed:
+class ReplaceReplicaId:
     """A write that gives a replica a new id, which is not bound by the old id's promises.
 
     The whole log has been applied and is discarded. The log restarts empty after `base`.
@@ -168,7 +168,7 @@ class Succeed:
     base: LogBase
 
 
-LogWrite = AppendEntries | TruncateLog | SaveHardState | CompactLog | InstallSnapshot | EndAmnesia
+LogWrite = AppendEntries | TruncateLog | SaveHardState | CompactLog | InstallSnapshot | EndRejoin
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,12 +182,12 @@ class StoredLog:
     last_term: int
     applied_index: int
     log_bytes: int = 0  # The approximate size of the log, without message bodies.
-    amnesic: bool = False  # Started on an empty disk, so it may have forgotten earlier promises.
+    rejoining: bool = False  # Started on an empty disk, so it may have forgotten earlier promises.
     lost: bool = False  # Rejoining, and known to have held data before.
     # The index and configuration of each CONFIGURATION entry above the base, in ascending order.
     configurations: tuple[tuple[int, Configuration], ...] = ()
     # A snapshot with this generation number or a lower one was started for an earlier incarnation.
-    burnt_generation: int = 0
+    reserved_generation: int = 0
 
 
 class LogReader(Protocol):
@@ -277,7 +277,7 @@ Effect = Put | Delete | DeleteRange | DeleteBody
 
 
 @dataclass(slots=True)
-class Rows:
+class EffectRows:
     """A compact set of effects that only put or delete single keys, each key at most once.
 
     This form avoids creating one object per effect.
@@ -292,15 +292,15 @@ class Rows:
         for key in sorted((*self.put, *self.deleted)):
             yield Put(key, self.put[key]) if key in self.put else Delete(key)
 
-    def of_accounts(self) -> tuple[Effect, ...]:
+    def account_effects(self) -> tuple[Effect, ...]:
         return tuple([Put(key, self.put[key]) for key in self.account_keys])
 
 
-Effects = tuple[Effect, ...] | Rows
+Effects = tuple[Effect, ...] | EffectRows
 
 
 @dataclass(frozen=True, slots=True)
-class Applied:
+class ApplyResult:
     """The result of applying one log entry.
 
     `effects` are written in one batch together with the new applied index. `replies` holds one
@@ -318,7 +318,7 @@ class StateMachine(Protocol):
     stops the replica.
     """
 
-    def apply(self, view: View, entry: Entry) -> Applied: ...
+    def apply(self, view: View, entry: Entry) -> ApplyResult: ...
 
     def encode(self, commands: Sequence[Proposal]) -> tuple[bytes, tuple[bytes, ...]]:
         """Encode a batch of proposals as the payload and the bodies of one log entry."""
@@ -352,13 +352,13 @@ class ApplyWrite:
     effects: Effects
 
 
-Write = LogWrite | ApplyWrite | Succeed
+Write = LogWrite | ApplyWrite | ReplaceReplicaId
 
 
 # ---- replica -> consensus ------------------------------------------------------------------------
 
 
-class Standing(Protocol):
+class ConsensusStatus(Protocol):
     """The information that a replica can query from the Raft state of its group."""
 
     def leader_heard_s(self) -> float:
@@ -379,7 +379,7 @@ class Standing(Protocol):
     def feature_level(self) -> int:
         """Return the cluster's feature level. Commands that need a higher one are not proposed."""
 
-    def watch_disks(self) -> None:
+    def watch_durability(self) -> None:
         """Have `Replica.on_durable` called after each Raft step until it returns False."""
 
 
@@ -411,7 +411,7 @@ class ClusterView(Protocol):
     def feature_level(self) -> int:
         """The highest feature level that all nodes are known to support. It never decreases."""
 
-    def remember_level(self, level: int) -> None:
+    def restore_feature_level(self, level: int) -> None:
         """Raise the known feature level to at least `level`, as read from the data directory."""
 
     def peers(self) -> Sequence[Peer]:
@@ -434,7 +434,7 @@ class ClusterView(Protocol):
         Such a replica cannot have voted or acknowledged anything yet. Returns False when in doubt.
         """
 
-    def adopted(self) -> None:
+    def mark_adopted(self) -> None:
         """Save the cluster map, now that exactly the groups that it assigns here are on disk."""
 
     async def wait_newer(self, epoch: int, timeout_s: float) -> None:

@@ -57,7 +57,7 @@ class NodeMetrics:
             ("shard",),
             registry=registry,
         )
-        self.derived_again = Counter(
+        self.rederived = Counter(
             "mailraft_derived_again_total",
             "Stored messages whose envelope and preview this node recomputed with a newer parser.",
             registry=registry,

@@ -17,37 +17,37 @@ LAG_SAMPLES = 50  # The metric reports the worst lag of the last five seconds.
 # The highest rate allowed for each kind of background work on a node.
 BYTES_PER_S = 64 * 1024 * 1024
 # Lag up to this value has no effect. Above it, the rate is inversely proportional to the lag.
-LATE_MS_FREE = 50.0
+LAG_TOLERATED_MS = 50.0
 # The rate never drops below this fraction, because repairs must finish even under load.
 SHARE_MIN = 1 / 16
-LATE_WITHIN_S = 1.0
+RECENT_LAG_WINDOW_S = 1.0
 
 
 class LoopLag:
     """Measures how late the event loop runs, a delay that adds to the latency of every RPC."""
 
     def __init__(self) -> None:
-        self._late_s: deque[float] = deque(maxlen=LAG_SAMPLES)
-        self._due_s = float("inf")
+        self._lag_samples_s: deque[float] = deque(maxlen=LAG_SAMPLES)
+        self._expected_wakeup_s = float("inf")
 
     async def run(self) -> None:
         while True:
-            self._due_s = time.monotonic() + LAG_PERIOD_S
+            self._expected_wakeup_s = time.monotonic() + LAG_PERIOD_S
             await asyncio.sleep(LAG_PERIOD_S)
-            self._late_s.append(time.monotonic() - self._due_s)
+            self._lag_samples_s.append(time.monotonic() - self._expected_wakeup_s)
 
     def worst_within_ms(self, within_s: float) -> float:
         """Return the worst lag of the last `within_s` seconds, including a stall in progress."""
-        latest = list(self._late_s)[-1 - int(within_s / LAG_PERIOD_S) :]
-        return max([*latest, time.monotonic() - self._due_s]) * 1000
+        latest = list(self._lag_samples_s)[-1 - int(within_s / LAG_PERIOD_S) :]
+        return max([*latest, time.monotonic() - self._expected_wakeup_s]) * 1000
 
-    def lately_ms(self) -> float:
+    def recent_lag_ms(self) -> float:
         """Return the worst lag of the last second, which is what throttles background work."""
-        return self.worst_within_ms(LATE_WITHIN_S)
+        return self.worst_within_ms(RECENT_LAG_WINDOW_S)
 
     @property
     def worst_ms(self) -> int:
-        return int(max(self._late_s, default=0.0) * 1000)
+        return int(max(self._lag_samples_s, default=0.0) * 1000)
 
 
 class Throttle:
@@ -57,16 +57,16 @@ class Throttle:
     means BYTES_PER_S. `lag_ms` returns the current event loop lag.
     """
 
-    def __init__(self, late_ms: Callable[[], float], bytes_per_s: int = 0) -> None:
-        self._late_ms = late_ms
+    def __init__(self, lag_ms: Callable[[], float], bytes_per_s: int = 0) -> None:
+        self._lag_ms = lag_ms
         self._bytes_per_s = min(bytes_per_s or BYTES_PER_S, BYTES_PER_S)
-        self._due_s = 0.0
+        self._resume_at_s = 0.0
 
-    async def spent(self, size_bytes: int, rows: int = 0, rows_per_s: int = 1) -> None:
+    async def pace(self, size_bytes: int, rows: int = 0, rows_per_s: int = 1) -> None:
         """Sleep as long as `size_bytes` or `rows` take at the current rate, whichever is longer."""
-        share = max(SHARE_MIN, min(1.0, LATE_MS_FREE / max(self._late_ms(), 1.0)))
-        takes_s = max(size_bytes / self._bytes_per_s, rows / rows_per_s) / share
+        share = max(SHARE_MIN, min(1.0, LAG_TOLERATED_MS / max(self._lag_ms(), 1.0)))
+        duration_s = max(size_bytes / self._bytes_per_s, rows / rows_per_s) / share
         now = time.monotonic()
-        self._due_s = max(self._due_s, now) + takes_s
+        self._resume_at_s = max(self._resume_at_s, now) + duration_s
         # Sleep even if the delay is zero, so that other tasks can run between two steps.
-        await asyncio.sleep(self._due_s - now)
+        await asyncio.sleep(self._resume_at_s - now)

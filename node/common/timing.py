@@ -38,33 +38,36 @@ class EntryTimes:
         the commit, because nothing waited for the flush after that.
         """
         flushed_s = min(self.flushed_s or self.committed_s, self.committed_s)
-        at = (since_s, self.written_s, flushed_s, self.committed_s, self.applied_s)
-        return [(name, at[i], max(at[i], at[i + 1])) for i, name in enumerate(STAGES)]
+        boundaries = (since_s, self.written_s, flushed_s, self.committed_s, self.applied_s)
+        return [
+            (name, boundaries[i], max(boundaries[i], boundaries[i + 1]))
+            for i, name in enumerate(STAGES)
+        ]
 
 
-class Flushes:
+class FlushTimer:
     """Tracks log entries that are written but not yet durable, to time their flush."""
 
     def __init__(self) -> None:
-        self._open: deque[tuple[int, EntryTimes]] = deque(maxlen=UNFLUSHED_MAX)
+        self._unflushed: deque[tuple[int, EntryTimes]] = deque(maxlen=UNFLUSHED_MAX)
 
-    def written(self, sequence: int, times: EntryTimes, now_s: float) -> None:
+    def record_write(self, sequence: int, times: EntryTimes, now_s: float) -> None:
         times.written_s = now_s
-        self._open.append((sequence, times))
+        self._unflushed.append((sequence, times))
 
-    def flushed(self, durable: int, now_s: float) -> None:
+    def record_flush(self, durable: int, now_s: float) -> None:
         """Record the flush time of all entries up to the write sequence number `durable`."""
-        while self._open and self._open[0][0] <= durable:
-            self._open.popleft()[1].flushed_s = now_s
+        while self._unflushed and self._unflushed[0][0] <= durable:
+            self._unflushed.popleft()[1].flushed_s = now_s
 
 
-def answered(shard: int, since_s: float, times: EntryTimes, *, now_s: float) -> None:
+def report_stages(shard: int, since_s: float, times: EntryTimes, *, now_s: float) -> None:
     """Report the stage durations of a log entry to the current RPC and to its trace."""
     stages = times.stages(since_s)
-    call = observed.current()
+    call = observed.get_current_call()
     if call is not None:
-        call.committed(shard, {name: ended_s - began_s for name, began_s, ended_s in stages})
-    parent = tracing.recorded()
+        call.record_commit(shard, {name: end_s - start_s for name, start_s, end_s in stages})
+    parent = tracing.recorded_traceparent()
     if parent:
-        for name, began_s, ended_s in stages:
-            tracing.past(parent, name, began_s, ended_s, now_s=now_s)
+        for name, start_s, end_s in stages:
+            tracing.record_finished_span(parent, name, start_s, end_s, now_s=now_s)

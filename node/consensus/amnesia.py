@@ -68,28 +68,30 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from mailraft.internal.v1 import raft_pb2
-from mailraft.node.consensus.raft import LEADER, Node, Raft, surroundings
-from mailraft.node.consensus.replication import Appends, Followers
+from mailraft.node.consensus.raft import LEADER, Raft, RaftNode, environment
+from mailraft.node.consensus.replication import AppendReceiver, ProgressTracker
 
 
 @dataclass(frozen=True, slots=True)
-class _Answer:
+class _RecallResponse:
     term: int
     reply: raft_pb2.RecallReply
 
 
-class Amnesia:
-    def __init__(self, raft: Raft, appends: Appends, followers: Followers) -> None:
+class Rejoin:
+    def __init__(self, raft: Raft, appends: AppendReceiver, followers: ProgressTracker) -> None:
         self._raft, self._appends, self._followers = raft, appends, followers
         # The request number is unique to this process run, because a reply to an earlier run proves
         # nothing.
-        self._birth_version = raft.configuration.version
-        self._request = int(surroundings.random() * (1 << 52)) + 1
-        self._answers: dict[Node, _Answer] = {}
-        self._goal: tuple[Node, int, int] | None = None  # The leader, its term and its last index.
+        self._initial_configuration_version = raft.configuration.version
+        self._request = int(environment.random() * (1 << 52)) + 1
+        self._responses: dict[RaftNode, _RecallResponse] = {}
+        self._catch_up_target: tuple[RaftNode, int, int] | None = (
+            None  # The leader, its term and its last index.
+        )
         # The last request that this leader has answered, by sender.
-        self._answered: dict[Node, int] = {}
-        self.due_s = float("-inf")  # The time at which the query is sent again.
+        self._last_request_by_sender: dict[RaftNode, int] = {}
+        self.next_query_s = float("-inf")  # The time at which the query is sent again.
 
     # ---- the rejoining replica -------------------------------------------------------------------
 
@@ -98,77 +100,77 @@ class Amnesia:
         time.
         """
         raft = self._raft
-        if not raft.journal.amnesic:
+        if not raft.journal.rejoining:
             return
-        if self._knows_all():
+        if self._can_finish():
             # The replica may have voted in this term or an earlier one, so it uses up this term's
             # vote on itself.
             raft.set_term(raft.term, raft.replica)
-            raft.journal.end_amnesia()
+            raft.journal.end_rejoin()
             # The leader learns that rejoining has ended from an acknowledgement, but an idle leader
             # requests none, so send one now.
             proven = self._appends.proven_in_term(raft.term)
             if proven and raft.leader_node is not None:
-                self._appends.accept(raft.leader_node, proven)
-        elif surroundings.now >= self.due_s:
-            self.due_s = surroundings.now + raft.settings.heartbeat_s
+                self._appends.acknowledge(raft.leader_node, proven)
+        elif environment.now >= self.next_query_s:
+            self.next_query_s = environment.now + raft.settings.heartbeat_s
             for node in raft.voters:
                 request = raft_pb2.RecallRequest(request=self._request)
                 raft.send(node.id, recall_request=request)
 
-    def on_reply(self, sender: Node, term: int, reply: raft_pb2.RecallReply) -> None:
-        if self._raft.journal.amnesic and reply.request == self._request:
-            self._answers[sender] = _Answer(term, reply)
+    def on_reply(self, sender: RaftNode, term: int, reply: raft_pb2.RecallReply) -> None:
+        if self._raft.journal.rejoining and reply.request == self._request:
+            self._responses[sender] = _RecallResponse(term, reply)
 
-    def _knows_all(self) -> bool:
+    def _can_finish(self) -> bool:
         raft = self._raft
         if not raft.is_voter:
             return False  # A learner cannot finish rejoining; it needs a new incarnation.
-        changed = raft.configuration.version != self._birth_version
+        changed = raft.configuration.version != self._initial_configuration_version
         if changed and not len(raft.configuration.voters) % 2:
             return False
-        answers = [self._answers[node] for node in raft.voters if node in self._answers]
-        if len(answers) < len(raft.voters) or any(
-            answer.reply.configuration_version != raft.configuration.version
-            or answer.term > raft.term
-            for answer in answers
+        responses = [self._responses[node] for node in raft.voters if node in self._responses]
+        if len(responses) < len(raft.voters) or any(
+            response.reply.configuration_version != raft.configuration.version
+            or response.term > raft.term
+            for response in responses
         ):
             return False
-        if all(answer.reply.empty for answer in answers):
-            return raft.journal.is_newborn
-        amnesic = {
+        if all(response.reply.empty for response in responses):
+            return raft.journal.is_pristine
+        rejoining = {
             raft.replica,
-            *(node for node in raft.voters if self._answers[node].reply.amnesic),
+            *(node for node in raft.voters if self._responses[node].reply.amnesic),
         }
         return (
-            not raft.is_majority(amnesic)
+            not raft.is_majority(rejoining)
             and raft.journal.configuration_index <= raft.commit_index
-            and self._holds_leaders_log()
+            and self._has_leader_log()
         )
 
-    def _holds_leaders_log(self) -> bool:
-        raft, goal = self._raft, self._goal
-        if goal is None or goal[1] != raft.term:
+    def _has_leader_log(self) -> bool:
+        raft, target = self._raft, self._catch_up_target
+        if target is None or target[1] != raft.term:
             # The leader's first reply fixes the target. That reply is already newer than the query,
             # so later replies need not raise the target.
             leading = [
-                (node, answer.term, answer.reply.last_index)
-                for node, answer in self._answers.items()
-                if answer.reply.leading and answer.term == raft.term
+                (node, response.term, response.reply.last_index)
+                for node, response in self._responses.items()
+                if response.reply.leading and response.term == raft.term
             ]
-            goal = self._goal = leading[0] if leading else None
-        if goal is None:
+            target = self._catch_up_target = leading[0] if leading else None
+        if target is None:
             return False
-        leader, term, last_index = goal
+        leader, term, last_index = target
         return raft.leader_node == leader and self._appends.proven_in_term(term) >= last_index
 
     # ---- the voters that it queries --------------------------------------------------------------
 
-    def on_request(self, sender: Node, request: raft_pb2.RecallRequest) -> None:
+    def on_request(self, sender: RaftNode, request: raft_pb2.RecallRequest) -> None:
         raft = self._raft
-        if raft.role == LEADER and self._answered.get(sender) != request.request:
+        if raft.role == LEADER and self._last_request_by_sender.get(sender) != request.request:
             # Acknowledgements from before the sender's restart no longer count.
-            self._answered[sender] = request.request
+            self._last_request_by_sender[sender] = request.request
             self._followers.forget_acknowledged(sender)
         raft.send(
             sender.id,
@@ -176,8 +178,8 @@ class Amnesia:
                 request=request.request,
                 leading=raft.role == LEADER,
                 last_index=raft.journal.last_index,
-                empty=raft.journal.is_newborn,
-                amnesic=raft.journal.amnesic,
+                empty=raft.journal.is_pristine,
+                amnesic=raft.journal.rejoining,
                 configuration_version=raft.configuration.version,
             ),
         )

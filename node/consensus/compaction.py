@@ -32,7 +32,7 @@ class CompactionLimits:
 
 
 @dataclass(slots=True)
-class _Run:
+class _EntryRun:
     last_index: int
     entries: int
     size_bytes: int
@@ -45,7 +45,7 @@ class LogSizes:
         """Initialize the estimate from the total size, assuming that all entries are equally
         large.
         """
-        self._runs: deque[_Run] = deque()
+        self._runs: deque[_EntryRun] = deque()
         self.size_bytes = size_bytes
         count = last_index - base_index
         first = base_index
@@ -54,14 +54,14 @@ class LogSizes:
             share = size_bytes * (last - base_index) // count - (
                 size_bytes * (first - base_index) // count
             )
-            self._runs.append(_Run(last, last - first, share))
+            self._runs.append(_EntryRun(last, last - first, share))
             first = last
 
     def add(self, index: int, size_bytes: int) -> None:
         self.size_bytes += size_bytes
         run = self._runs[-1] if self._runs else None
         if run is None or run.entries >= RUN_ENTRIES or run.size_bytes >= RUN_BYTES:
-            self._runs.append(_Run(index, 1, size_bytes))
+            self._runs.append(_EntryRun(index, 1, size_bytes))
         else:
             run.last_index, run.entries = index, run.entries + 1
             run.size_bytes += size_bytes
@@ -70,26 +70,26 @@ class LogSizes:
         """Record that the entries at and above `first_index` were removed."""
         while self._runs and self._runs[-1].last_index >= first_index:
             run = self._runs[-1]
-            left = run.entries - (run.last_index - first_index + 1)
-            if left <= 0:
+            remaining = run.entries - (run.last_index - first_index + 1)
+            if remaining <= 0:
                 self.size_bytes -= self._runs.pop().size_bytes
             else:
-                self._shrink(run, left)
+                self._shrink(run, remaining)
                 run.last_index = first_index - 1
 
     def compact(self, through_index: int) -> None:
         """Record that the entries up to and including `through_index` were removed."""
         while self._runs:
             run = self._runs[0]
-            left = run.last_index - through_index
-            if left >= run.entries:
+            remaining = run.last_index - through_index
+            if remaining >= run.entries:
                 return
-            if left > 0:
-                self._shrink(run, left)
+            if remaining > 0:
+                self._shrink(run, remaining)
                 return
             self.size_bytes -= self._runs.popleft().size_bytes
 
-    def index_leaving(self, size_bytes: int) -> int:
+    def find_index_retaining(self, size_bytes: int) -> int:
         """Return the lowest run boundary above which the log holds at most `size_bytes`.
 
         Returns 0 if the whole log is no larger than that.
@@ -101,13 +101,13 @@ class LogSizes:
                 return run.last_index
         return 0
 
-    def _shrink(self, run: _Run, entries: int) -> None:
+    def _shrink(self, run: _EntryRun, entries: int) -> None:
         kept = run.size_bytes * entries // run.entries
         self.size_bytes -= run.size_bytes - kept
         run.size_bytes, run.entries = kept, entries
 
 
-def compact_through(
+def choose_compaction_index(
     sizes: LogSizes,
     *,
     base_index: int,
@@ -125,15 +125,17 @@ def compact_through(
     if entries <= limits.entries_max and sizes.size_bytes <= limits.bytes_max:
         return None
     # Keep half of the log for followers that fall slightly behind, now or under a later leader.
-    keep = max(last_index - limits.entries_max // 2, sizes.index_leaving(limits.bytes_max // 2))
+    keep = max(
+        last_index - limits.entries_max // 2, sizes.find_index_retaining(limits.bytes_max // 2)
+    )
     needed = max(
-        min(needed_from, default=last_index), sizes.index_leaving(limits.follower_bytes_max)
+        min(needed_from, default=last_index), sizes.find_index_retaining(limits.follower_bytes_max)
     )
     through = min(keep, needed, applied_index)
     over_entries = through - base_index >= max(1, limits.entries_max // STEP)
     over_bytes = (
         through > base_index
         and sizes.size_bytes > limits.bytes_max
-        and sizes.index_leaving(sizes.size_bytes - limits.bytes_max // STEP) <= through
+        and sizes.find_index_retaining(sizes.size_bytes - limits.bytes_max // STEP) <= through
     )
     return through if over_entries or over_bytes else None

@@ -10,10 +10,10 @@ from __future__ import annotations
 
 from mailraft.internal.v1 import raft_pb2
 from mailraft.node.common.interfaces import ReplicaId
-from mailraft.node.consensus.heartbeat import Peers
-from mailraft.node.consensus.raft import CANDIDATE, FOLLOWER, LEADER, Node, Raft, surroundings
+from mailraft.node.consensus.heartbeat import PeerStates
+from mailraft.node.consensus.raft import CANDIDATE, FOLLOWER, LEADER, Raft, RaftNode, environment
 
-_AT_ONCE = -1.0  # A negative delay, which makes the deadline expire immediately.
+_IMMEDIATELY = -1.0  # A negative delay, which makes the deadline expire immediately.
 
 
 class Election:
@@ -23,21 +23,21 @@ class Election:
     (PreVote).
     """
 
-    def __init__(self, raft: Raft, peers: Peers) -> None:
+    def __init__(self, raft: Raft, peers: PeerStates) -> None:
         self._raft, self._settings, self._peers = raft, raft.settings, peers
         self._votes: set[ReplicaId] = set()
         self._votes_term = -1
         self._pre_votes: set[ReplicaId] = set()
         # The replica that last received this replica's pre-vote, which may be this replica itself.
-        self._favours: ReplicaId = 0
-        self._favours_since_s = float("-inf")
+        self._preferred_candidate: ReplicaId = 0
+        self._preferred_since_s = float("-inf")
         self._pre_vote_won = False
-        self._asked_by_leader = False
+        self._transfer_requested = False
         # The time of the last message from the leader that was addressed to this group.
-        self._heard_s = surroundings.now - self._settings.election_timeout_min_s
+        self._heard_s = environment.now - self._settings.election_timeout_min_s
         # Messages that arrive before this time were sent before the stream to the leader broke.
-        self._lost_s = float("-inf")
-        self.put_off()
+        self._stale_until_s = float("-inf")
+        self.reset_timer()
 
     # ---- the election timer ----------------------------------------------------------------------
 
@@ -49,24 +49,24 @@ class Election:
         beat_s = self._peers.heard_s(raft.group, raft.term, raft.leader)
         return max(self._heard_s, beat_s)
 
-    def due_s(self) -> float:
+    def deadline_s(self) -> float:
         """Return the election deadline, extended by any heartbeat received since it was set."""
-        deadline_s, heard_s = self._raft.election_deadline, self.leader_heard_s()
-        heard_since = heard_s > max(self._deadline_set_s, self._lost_s)
+        scheduled_s, heard_s = self._raft.election_deadline, self.leader_heard_s()
+        heard_since = heard_s > max(self._deadline_set_s, self._stale_until_s)
         if heard_since and not self._raft.transfer_in_progress:
-            return max(deadline_s, heard_s + self._timeout_s)
-        return deadline_s
+            return max(scheduled_s, heard_s + self._timeout_s)
+        return scheduled_s
 
-    def put_off(self) -> None:
+    def reset_timer(self) -> None:
         self._timeout_s = self._raft.election_timeout_s()
-        self.call_in(self._timeout_s)
+        self.schedule_in(self._timeout_s)
 
-    def call_in(self, delay_s: float) -> None:
+    def schedule_in(self, delay_s: float) -> None:
         """Schedule an election in `delay_s` seconds, unless the leader makes contact before
         then.
         """
-        self._deadline_set_s = surroundings.now
-        self._raft.election_deadline = surroundings.now + delay_s
+        self._deadline_set_s = environment.now
+        self._raft.election_deadline = environment.now + delay_s
 
     def on_leader_lost(self) -> None:
         """Shorten the election timeout because the stream to the leader's node broke.
@@ -77,13 +77,13 @@ class Election:
         """
         if self._raft.role != FOLLOWER or self._raft.leader_node is None:
             return
-        left_s = self.due_s() - surroundings.now
-        self._lost_s = surroundings.now + self._settings.in_flight_s
-        self.call_in(min(left_s, self._short_timeout_s()))
+        remaining_s = self.deadline_s() - environment.now
+        self._stale_until_s = environment.now + self._settings.in_flight_s
+        self.schedule_in(min(remaining_s, self._short_timeout_s()))
 
     def _short_timeout_s(self) -> float:
         low_s, high_s = self._settings.leader_lost_min_s, self._settings.leader_lost_max_s
-        return low_s + (high_s - low_s) * surroundings.random()
+        return low_s + (high_s - low_s) * environment.random()
 
     # ---- campaigning -----------------------------------------------------------------------------
 
@@ -95,7 +95,7 @@ class Election:
         shutting down never campaigns.
         """
         raft, journal = self._raft, self._raft.journal
-        if journal.amnesic or raft.retiring:
+        if journal.rejoining or raft.shutting_down:
             return False
         index = journal.configuration_index
         if raft.is_voter or index <= raft.commit_index:
@@ -108,34 +108,34 @@ class Election:
         pysyncobj campaigns as soon as its deadline has passed, so this method postpones the
         deadline unless a pre-vote has succeeded or the leader has requested a transfer.
         """
-        raft, due_s = self._raft, self.due_s()
+        raft, deadline_s = self._raft, self.deadline_s()
         if not self.may_campaign():
-            self.put_off()
-        elif due_s >= surroundings.now or (raft.other_nodes and not raft.connected_nodes):
-            raft.election_deadline = due_s
-        elif not (self._pre_vote_won or self._asked_by_leader) and raft.other_nodes:
-            self._ask_pre_votes()
+            self.reset_timer()
+        elif deadline_s >= environment.now or (raft.other_nodes and not raft.connected_nodes):
+            raft.election_deadline = deadline_s
+        elif not (self._pre_vote_won or self._transfer_requested) and raft.other_nodes:
+            self._request_pre_votes()
         else:
             self._pre_vote_won = False
 
-    def _ask_pre_votes(self) -> None:
+    def _request_pre_votes(self) -> None:
         """Ask the other voters whether they would vote for this replica, without raising the
         term.
         """
-        self.put_off()
-        self._raft.follow_nobody()
+        self.reset_timer()
+        self._raft.step_down()
         self._pre_votes = {self._raft.replica}
-        self._favour(self._raft.replica)
+        self._prefer(self._raft.replica)
         for node in self._raft.voters:
-            self._raft.send(node.id, request_vote=self._vote_request(pre_vote=True))
+            self._raft.send(node.id, request_vote=self._build_vote_request(pre_vote=True))
 
-    def _vote_request(self, *, pre_vote: bool) -> raft_pb2.RequestVote:
+    def _build_vote_request(self, *, pre_vote: bool) -> raft_pb2.RequestVote:
         last_term, last_index = self._raft.journal.end
         return raft_pb2.RequestVote(
             last_log_index=last_index,
             last_log_term=last_term,
             pre_vote=pre_vote,
-            transfer=self._asked_by_leader and not pre_vote,
+            transfer=self._transfer_requested and not pre_vote,
         )
 
     def send_votes(self) -> None:
@@ -143,33 +143,33 @@ class Election:
         for node, message in sorted(self._raft.outbox.take(), key=lambda sent: int(sent[0].id)):
             match message["type"]:
                 case "request_vote":
-                    self._raft.send(node.id, request_vote=self._vote_request(pre_vote=False))
+                    self._raft.send(node.id, request_vote=self._build_vote_request(pre_vote=False))
                 case "response_vote":
-                    self.heard_leader()  # Granting a vote resets the election timer.
+                    self.record_leader_contact()  # Granting a vote resets the election timer.
                     self._raft.send(node.id, vote_reply=raft_pb2.VoteReply(granted=True))
                 # Messages such as apply_command contain pickles and must never leave a node.
                 case other:
                     raise AssertionError(f"pysyncobj queued an unexpected message of type {other}")
         if self._raft.role != FOLLOWER:
-            self._asked_by_leader = False
+            self._transfer_requested = False
 
-    def on_timeout_now(self, sender: Node, term: int) -> None:
+    def on_timeout_now(self, sender: RaftNode, term: int) -> None:
         """Campaign immediately if the current leader sent the TimeoutNow (thesis section 3.10)."""
         raft = self._raft
-        able = not raft.journal.amnesic and not raft.retiring
-        if term == raft.term and raft.leader_node == sender and able:
+        eligible = not raft.journal.rejoining and not raft.shutting_down
+        if term == raft.term and raft.leader_node == sender and eligible:
             raft.receive(sender, {"type": "timeout_now", "term": term})
-            self.call_in(_AT_ONCE)
-            self._asked_by_leader = True
+            self.schedule_in(_IMMEDIATELY)
+            self._transfer_requested = True
 
     # ---- granting votes --------------------------------------------------------------------------
 
-    def on_request_vote(self, sender: Node, term: int, request: raft_pb2.RequestVote) -> None:
+    def on_request_vote(self, sender: RaftNode, term: int, request: raft_pb2.RequestVote) -> None:
         raft = self._raft
-        if raft.journal.amnesic:
+        if raft.journal.rejoining:
             return  # It may already have voted in this term, before it lost its disk.
         if request.pre_vote:
-            self._answer_pre_vote(sender, request)
+            self._reply_to_pre_vote(sender, request)
             return
         if self._leader_is_alive() and not request.transfer and term > raft.term:
             # The candidate won its pre-vote from other voters, or the leader has recovered since
@@ -189,25 +189,25 @@ class Election:
             },
         )
 
-    def _answer_pre_vote(self, sender: Node, request: raft_pb2.RequestVote) -> None:
+    def _reply_to_pre_vote(self, sender: RaftNode, request: raft_pb2.RequestVote) -> None:
         granted = (
             # The candidate's log must be at least as up to date as this one (Raft section 5.4.1).
             (request.last_log_term, request.last_log_index) >= self._raft.journal.end
             and not self._leader_is_alive()
-            and not self._favours_another(sender, request)
+            and not self._prefers_another(sender, request)
             # A hung disk could not persist a vote, so the candidate must not count on one.
             and not self._raft.disk_hung
         )
         if granted:
-            self._favour(sender.id)
+            self._prefer(sender.id)
             if not self._raft.transfer_in_progress:
                 # Delay this replica's own campaign, which would take votes from the requester.
-                left_s = self.due_s() - surroundings.now
-                self.call_in(max(left_s, self._settings.leader_lost_max_s))
+                remaining_s = self.deadline_s() - environment.now
+                self.schedule_in(max(remaining_s, self._settings.leader_lost_max_s))
         reply = raft_pb2.VoteReply(granted=granted, pre_vote=True)
         self._raft.send(sender.id, vote_reply=reply)
 
-    def _favours_another(self, sender: Node, request: raft_pb2.RequestVote) -> bool:
+    def _prefers_another(self, sender: RaftNode, request: raft_pb2.RequestVote) -> bool:
         """Return whether a pre-vote is withheld in favour of another candidate with an equal log.
 
         Two simultaneous candidates would split the vote. Among equal logs, the candidate that asked
@@ -215,27 +215,27 @@ class Election:
         The preference lasts one heartbeat interval, so that a candidate that receives no replies
         does not block the other one.
         """
-        own = self._raft.replica
+        own_id = self._raft.replica
         return (
-            surroundings.now - self._favours_since_s < self._settings.heartbeat_s
-            and self._favours not in (0, sender.id)
-            and (self._favours != own or own < sender.id)
+            environment.now - self._preferred_since_s < self._settings.heartbeat_s
+            and self._preferred_candidate not in (0, sender.id)
+            and (self._preferred_candidate != own_id or own_id < sender.id)
             and (request.last_log_term, request.last_log_index) == self._raft.journal.end
         )
 
-    def _favour(self, candidate: ReplicaId) -> None:
-        self._favours, self._favours_since_s = candidate, surroundings.now
+    def _prefer(self, candidate: ReplicaId) -> None:
+        self._preferred_candidate, self._preferred_since_s = candidate, environment.now
 
     def _leader_is_alive(self) -> bool:
         if self._raft.role == LEADER:
             return True
         heard_s = self.leader_heard_s()
-        lately = surroundings.now - heard_s < self._settings.election_timeout_min_s
-        return heard_s > self._lost_s and lately
+        is_recent = environment.now - heard_s < self._settings.election_timeout_min_s
+        return heard_s > self._stale_until_s and is_recent
 
     # ---- counting votes --------------------------------------------------------------------------
 
-    def on_vote_reply(self, sender: Node, term: int, reply: raft_pb2.VoteReply) -> None:
+    def on_vote_reply(self, sender: RaftNode, term: int, reply: raft_pb2.VoteReply) -> None:
         raft = self._raft
         if reply.pre_vote and term > raft.term:
             self.on_higher_term(term)
@@ -247,7 +247,7 @@ class Election:
                 if raft.is_majority(self._pre_votes):
                     self._pre_votes = set()
                     self._pre_vote_won = True
-                    self.call_in(_AT_ONCE)
+                    self.schedule_in(_IMMEDIATELY)
             return
         if raft.role != CANDIDATE or term != raft.term:
             return
@@ -264,10 +264,10 @@ class Election:
     def on_higher_term(self, term: int) -> None:
         """Adopt a higher term and become a follower (Raft section 5.1)."""
         self._raft.set_term(term, None)
-        self._raft.follow_nobody()
-        self._asked_by_leader = False
+        self._raft.step_down()
+        self._transfer_requested = False
 
-    def answer_lower_term(self, to: ReplicaId) -> None:
+    def reply_to_lower_term(self, to: ReplicaId) -> None:
         """Send this replica's term to a peer whose message carried a lower term.
 
         Without this reply, a leader of a lower term would never step down, and a replica whose term
@@ -275,16 +275,16 @@ class Election:
         """
         self._raft.send(to, term_notice=raft_pb2.TermNotice())
 
-    def heard_leader(self) -> None:
+    def record_leader_contact(self) -> None:
         """Reset the election timer after a message from the leader of the current term."""
-        self._heard_s = surroundings.now
+        self._heard_s = environment.now
         self._pre_votes.clear()
-        if surroundings.now <= self._lost_s:
-            self.call_in(self._short_timeout_s())
+        if environment.now <= self._stale_until_s:
+            self.schedule_in(self._short_timeout_s())
         elif not self._raft.transfer_in_progress:
-            self.put_off()
+            self.reset_timer()
 
-    def keep_heard(self) -> None:
+    def save_leader_contact(self) -> None:
         """Save the time of the last leader contact before the peer's heartbeat state is
         replaced.
         """
@@ -298,9 +298,9 @@ class Election:
         """
         raft = self._raft
         if raft.term > term:
-            self.answer_lower_term(leader)
+            self.reply_to_lower_term(leader)
         if raft.term != term or raft.role == LEADER:
             return False
         raft.follow(leader)
-        self.heard_leader()
+        self.record_leader_contact()
         return True

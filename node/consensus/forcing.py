@@ -22,10 +22,10 @@ from mailraft.node.common.interfaces import (
     GroupId,
     HardState,
     LogBase,
+    ReplaceReplicaId,
     ReplicaId,
     SaveHardState,
     StoredLog,
-    Succeed,
     Write,
 )
 from mailraft.node.engine.records import encode_configuration
@@ -46,7 +46,7 @@ def times_forced(version: int) -> int:
     return version // FORCED_VERSION
 
 
-def history_of(index: int) -> int:
+def history_number(index: int) -> int:
     """Return the number of the history that a log index belongs to; 0 before any forcing."""
     return index >> HISTORY_BITS
 
@@ -61,34 +61,36 @@ def has_successor(replica: ReplicaId) -> bool:
     return (replica & _INCARNATION_MAX) + FORCED_INCARNATION <= _INCARNATION_MAX
 
 
-def successor(replica: ReplicaId) -> ReplicaId:
+def successor_id(replica: ReplicaId) -> ReplicaId:
     """Return the new id that a replica receives when it is forced."""
     assert has_successor(replica), f"replica {replica:#x} was forced too often"
     return replica + FORCED_INCARNATION
 
 
-def forced(stored: StoredLog) -> Configuration:
+def build_forced_configuration(stored: StoredLog) -> Configuration:
     """Return the configuration that takes effect when this replica is forced."""
-    version = (times_forced(_configuration(stored).version) + 1) * FORCED_VERSION
-    return Configuration(version, (successor(stored.replica),))
+    version = (times_forced(_latest_configuration(stored).version) + 1) * FORCED_VERSION
+    return Configuration(version, (successor_id(stored.replica),))
 
 
-def writes(group: GroupId, stored: StoredLog) -> list[Write]:
+def build_writes(group: GroupId, stored: StoredLog) -> list[Write]:
     """Return the writes that force a replica, to be executed in one batch.
 
     The caller must have applied every entry of the log first.
     """
-    configuration = forced(stored)
+    configuration = build_forced_configuration(stored)
     [replica] = configuration.voters
     index, term = first_index(times_forced(configuration.version)), stored.hard_state.term + 1
     payload = encode_configuration(configuration).SerializeToString()
     return [
-        Succeed(group, replica, LogBase(index - 1, stored.last_term, _configuration(stored))),
+        ReplaceReplicaId(
+            group, replica, LogBase(index - 1, stored.last_term, _latest_configuration(stored))
+        ),
         SaveHardState(group, HardState(term, replica)),
         AppendEntries(group, (Entry(index, term, EntryKind.CONFIGURATION, payload),)),
     ]
 
 
-def _configuration(stored: StoredLog) -> Configuration:
+def _latest_configuration(stored: StoredLog) -> Configuration:
     """Return the latest configuration in a stored log."""
     return stored.configurations[-1][1] if stored.configurations else stored.base.configuration

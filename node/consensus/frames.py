@@ -14,7 +14,7 @@ from mailraft.node.consensus.messages import NodeNumber
 FRAME_BYTES_MAX = 2 * 1024 * 1024
 
 
-class AwaitingFlush:
+class PendingEnvelopes:
     """The outgoing envelopes of all groups, each waiting for a write sequence to be durable."""
 
     def __init__(self) -> None:
@@ -22,9 +22,9 @@ class AwaitingFlush:
         self._heap: list[tuple[int, int, raft_pb2.Envelope]] = []
         self._order = 0
 
-    def put(self, envelope: raft_pb2.Envelope, until: int) -> None:
+    def put(self, envelope: raft_pb2.Envelope, required_sequence: int) -> None:
         self._order += 1
-        heapq.heappush(self._heap, (until, self._order, envelope))
+        heapq.heappush(self._heap, (required_sequence, self._order, envelope))
 
     def drop(self, group: int) -> None:
         """Discard the envelopes of a removed replica; the data they acknowledge may be gone."""
@@ -33,12 +33,12 @@ class AwaitingFlush:
 
     def take(self, durable: int) -> list[raft_pb2.Envelope]:
         """Remove and return the envelopes whose writes are durable, in insertion order."""
-        due: list[tuple[int, raft_pb2.Envelope]] = []
+        ready: list[tuple[int, raft_pb2.Envelope]] = []
         while self._heap and self._heap[0][0] <= durable:
             _, order, envelope = heapq.heappop(self._heap)
-            due.append((order, envelope))
-        due.sort(key=lambda item: item[0])
-        return [envelope for _, envelope in due]
+            ready.append((order, envelope))
+        ready.sort(key=lambda item: item[0])
+        return [envelope for _, envelope in ready]
 
 
 def is_bulk(frame: raft_pb2.ExchangeRequest) -> bool:
@@ -49,7 +49,7 @@ def is_bulk(frame: raft_pb2.ExchangeRequest) -> bool:
     return bool(frame.envelopes) and frame.envelopes[0].HasField("append_entries")
 
 
-class Frames:
+class FrameBuilder:
     """Batches envelopes into frames for each peer, preserving their order.
 
     AppendEntries messages never share a frame with messages that must not wait behind them, such as
@@ -60,10 +60,10 @@ class Frames:
     """
 
     def __init__(self) -> None:
-        self.done: list[tuple[NodeNumber, raft_pb2.ExchangeRequest]] = []
+        self.frames: list[tuple[NodeNumber, raft_pb2.ExchangeRequest]] = []
         self._open: dict[tuple[NodeNumber, bool], tuple[raft_pb2.ExchangeRequest, int]] = {}
 
-    def open(self, peer: NodeNumber) -> raft_pb2.ExchangeRequest:
+    def control_frame(self, peer: NodeNumber) -> raft_pb2.ExchangeRequest:
         """Return the peer's current frame for messages other than AppendEntries."""
         frame = self._open.get((peer, False))
         return frame[0] if frame is not None else self._begin(peer, bulk=False)
@@ -79,6 +79,6 @@ class Frames:
 
     def _begin(self, peer: NodeNumber, *, bulk: bool) -> raft_pb2.ExchangeRequest:
         frame = raft_pb2.ExchangeRequest()
-        self.done.append((peer, frame))
+        self.frames.append((peer, frame))
         self._open[peer, bulk] = (frame, 0)
         return frame

@@ -25,81 +25,83 @@ from mailraft.node.common.interfaces import (
     LogWrite,
     SaveHardState,
     StoredLog,
-    node_of,
+    get_node_number,
 )
-from mailraft.node.consensus.amnesia import Amnesia
+from mailraft.node.consensus.amnesia import Rejoin
 from mailraft.node.consensus.election import Election
-from mailraft.node.consensus.heartbeat import Peers
-from mailraft.node.consensus.journal import Draft, Journal
+from mailraft.node.consensus.heartbeat import PeerStates
+from mailraft.node.consensus.journal import EntryDraft, Journal
 from mailraft.node.consensus.membership import Membership
 from mailraft.node.consensus.messages import (
-    Appended,
     AppliedUpTo,
     ChangeConfiguration,
-    ChangeRefused,
-    Committed,
-    Discarded,
+    ChangeRejected,
+    CommittedEntries,
     GroupEvent,
     GroupStatus,
     NodeNumber,
     Outcome,
+    ProposalAppended,
+    ProposalDiscarded,
+    ProposalRejected,
     Propose,
     ReadIndex,
-    Rejected,
     SnapshotArrived,
+    SnapshotRequest,
+    SnapshotResult,
     SnapshotSent,
-    SnapshotTaken,
-    SnapshotWanted,
-    Transfer,
+    TransferLeadership,
 )
-from mailraft.node.consensus.raft import LEADER, Node, Raft, surroundings
-from mailraft.node.consensus.reads import Reads
-from mailraft.node.consensus.replication import Appends, Followers
-from mailraft.node.consensus.settings import Settings
+from mailraft.node.consensus.raft import LEADER, Raft, RaftNode, environment
+from mailraft.node.consensus.reads import ReadIndexTracker
+from mailraft.node.consensus.replication import AppendReceiver, ProgressTracker
+from mailraft.node.consensus.settings import RaftSettings
 from mailraft.node.consensus.snapshots import Snapshots
-from mailraft.node.consensus.transfer import Transfers
+from mailraft.node.consensus.transfer import LeadershipTransfer
 
 # The sender of these requests may be a member of a configuration that has not arrived here yet
 # (thesis section 4.1). Replies count only if they come from known members.
-_FROM_ANYBODY = frozenset({"request_vote", "append_entries", "timeout_now", "confirm_leader"})
+_ACCEPTED_FROM_NON_MEMBERS = frozenset(
+    {"request_vote", "append_entries", "timeout_now", "confirm_leader"}
+)
 # A request with a lower term is answered with this replica's term. A reply with a lower term is
 # dropped.
-_REQUESTS = _FROM_ANYBODY | {"read_index_request", "recall_request"}
+_REQUESTS = _ACCEPTED_FROM_NON_MEMBERS | {"read_index_request", "recall_request"}
 _RAISE_TERM_THEMSELVES = frozenset({"request_vote", "append_entries"})
 # Acknowledgements and votes wait until the writes that they depend on are durable. These messages
 # do not.
-_RESTS_ON_NOTHING_NEW = frozenset(
+_NEEDS_NO_FLUSH = frozenset(
     {"append_entries", "timeout_now", "confirm_leader", "read_index_request", "read_index_reply"}
 )
-_RESTS_ON_TERM = frozenset({"confirm_reply"})
+_NEEDS_DURABLE_TERM = frozenset({"confirm_reply"})
 
 
-class Group:
+class RaftGroup:
     def __init__(
         self,
         group: GroupId,
         stored: StoredLog,
         reader: LogReader,
-        settings: Settings,
-        peers: Peers,
+        settings: RaftSettings,
+        peers: PeerStates,
     ) -> None:
         self.id, self.replica = group, stored.replica
         self._peers = peers
         self.journal = Journal(group, stored, reader)
         self.raft = Raft(group, stored.replica, self.journal, settings)
         self.election = Election(self.raft, peers)
-        self.appends = Appends(self.raft)
-        self.followers = Followers(self.raft, peers)
+        self.appends = AppendReceiver(self.raft)
+        self.followers = ProgressTracker(self.raft, peers)
         self.snapshots = Snapshots(self.raft, self.appends, self.followers)
-        self.reads = Reads(self.raft, self.followers)
-        self.transfers = Transfers(self.raft, self.followers)
+        self.reads = ReadIndexTracker(self.raft, self.followers)
+        self.transfers = LeadershipTransfer(self.raft, self.followers)
         self.membership = Membership(self.raft, self.followers)
-        self.amnesia = Amnesia(self.raft, self.appends, self.followers)
+        self.rejoin = Rejoin(self.raft, self.appends, self.followers)
         # The outcomes of events, kept until the host collects them.
         self.outcomes: list[Outcome] = []
-        self.snapshots_taken: list[SnapshotTaken] = []
+        self.snapshot_results: list[SnapshotResult] = []
         # The last index passed to the caller to be applied.
-        self._taken_index = self.raft.handed_index
+        self._taken_index = self.raft.released_index
         # The last index that the caller has reported as applied.
         self._applied_index = self._taken_index
         self._last_write = 0  # The host's sequence number of this group's last write.
@@ -117,34 +119,34 @@ class Group:
                 if index <= self._taken_index:
                     self._applied_index = max(self._applied_index, index)
             case ReadIndex():
-                self.reads.ask(event.token)
+                self.reads.request_index(event.token)
             case ChangeConfiguration():
                 self._change_configuration(event)
             case SnapshotArrived():
                 self._install_snapshot(event)
             case SnapshotSent():
                 self.snapshots.on_sent(event.replica)
-            case Transfer():
+            case TransferLeadership():
                 self.transfers.begin(event.target)
 
     def _propose(self, event: Propose) -> None:
-        if self.transfers.keep(event):
+        if self.transfers.defer(event):
             return
         if self.raft.role != LEADER:
-            self.outcomes.append(Rejected(event.token, self.id, self.raft.leader))
+            self.outcomes.append(ProposalRejected(event.token, self.id, self.raft.leader))
             return
         index = self.raft.append(
-            Draft(event.kind, event.payload, event.bodies),
-            lambda: self.outcomes.append(Discarded(event.token, self.id)),
+            EntryDraft(event.kind, event.payload, event.bodies),
+            lambda: self.outcomes.append(ProposalDiscarded(event.token, self.id)),
         )
-        self.outcomes.append(Appended(event.token, self.id, index, self.raft.term))
+        self.outcomes.append(ProposalAppended(event.token, self.id, index, self.raft.term))
 
     def _change_configuration(self, event: ChangeConfiguration) -> None:
-        index = self.membership.change(event)
+        index = self.membership.propose_change(event)
         if isinstance(index, str):
-            self.outcomes.append(ChangeRefused(event.token, self.id, index))
+            self.outcomes.append(ChangeRejected(event.token, self.id, index))
         else:
-            self.outcomes.append(Appended(event.token, self.id, index, self.raft.term))
+            self.outcomes.append(ProposalAppended(event.token, self.id, index, self.raft.term))
 
     def _install_snapshot(self, event: SnapshotArrived) -> None:
         """Install a snapshot if it is needed. It becomes live with this step's writes."""
@@ -152,24 +154,24 @@ class Group:
         if installed:
             self._taken_index = self._applied_index = event.base.index
             self.membership.adopt()
-        self.snapshots_taken.append(
-            SnapshotTaken(self.id, event.generation, event.base.index, installed=installed)
+        self.snapshot_results.append(
+            SnapshotResult(self.id, event.generation, event.base.index, installed=installed)
         )
 
     def on_peer(self, peer: NodeNumber, *, up: bool) -> None:
         """Update the connection state after the stream to a peer node opened or broke."""
         for node in self.raft.peers:
-            if node_of(node.id) == peer:
+            if get_node_number(node.id) == peer:
                 if up:
                     self._connect(node)
                 else:
                     self.raft.mark_disconnected(node)
-        if not up and node_of(self.raft.leader) == peer:
+        if not up and get_node_number(self.raft.leader) == peer:
             self.election.on_leader_lost()
 
-    def _connect(self, node: Node) -> None:
+    def _connect(self, node: RaftNode) -> None:
         self.raft.mark_connected(node)
-        self.followers.ask_again(node)
+        self.followers.probe(node)
 
     # ---- messages --------------------------------------------------------------------------------
 
@@ -179,29 +181,29 @@ class Group:
         Raises ConsensusError if the replica must stop, or DamagedEntryError if only this message is
         corrupt.
         """
-        raft, sender, term = self.raft, Node(envelope.from_replica), envelope.term
+        raft, sender, term = self.raft, RaftNode(envelope.from_replica), envelope.term
         kind = envelope.WhichOneof("body")
         if envelope.to_replica != self.replica:
             return  # The envelope is addressed to another incarnation of this replica.
-        if kind not in _FROM_ANYBODY and sender not in raft.peers:
+        if kind not in _ACCEPTED_FROM_NON_MEMBERS and sender not in raft.peers:
             return  # The sender is not in the current configuration.
         is_pre_vote = kind in ("request_vote", "vote_reply") and getattr(envelope, kind).pre_vote
         if term < raft.term and not is_pre_vote:
             if kind in _REQUESTS:
-                self.election.answer_lower_term(sender.id)
+                self.election.reply_to_lower_term(sender.id)
             return
         if term > raft.term and not is_pre_vote and kind not in _RAISE_TERM_THEMSELVES:
             self.election.on_higher_term(term)
         self._dispatch(kind, sender, envelope)
         self.election.send_votes()
 
-    def _dispatch(self, kind: str | None, sender: Node, envelope: raft_pb2.Envelope) -> None:
+    def _dispatch(self, kind: str | None, sender: RaftNode, envelope: raft_pb2.Envelope) -> None:
         term = envelope.term
         match kind:
             case "append_entries":
                 self.appends.receive(sender, term, envelope.append_entries)
                 self.membership.adopt()
-                self.election.heard_leader()
+                self.election.record_leader_contact()
             case "append_reply":
                 self.followers.on_append_reply(sender, term, envelope.append_reply)
             case "request_vote":
@@ -219,9 +221,9 @@ class Group:
             case "confirm_reply":
                 self.reads.on_confirm_reply(sender, term, envelope.confirm_reply)
             case "recall_request":
-                self.amnesia.on_request(sender, envelope.recall_request)
+                self.rejoin.on_request(sender, envelope.recall_request)
             case "recall_reply":
-                self.amnesia.on_reply(sender, term, envelope.recall_reply)
+                self.rejoin.on_reply(sender, term, envelope.recall_reply)
             case _:
                 # This is a message type of a later release, or a TermNotice, which carries only a
                 # term.
@@ -240,17 +242,17 @@ class Group:
             self.election.prepare()
         raft.tick()
         self.election.send_votes()
-        self.followers.begin_leading()
+        self.followers.on_become_leader()
         self.membership.leave_if_removed()
         self.transfers.advance()
         self.reads.advance()
-        self.snapshots.compact_if_due(self._applied_index)
-        self.amnesia.advance()
+        self.snapshots.compact_if_needed(self._applied_index)
+        self.rejoin.advance()
         if self.membership.changed:
             self.connect_members()
-        for event in self.transfers.take_kept():
+        for event in self.transfers.take_deferred():
             self._propose(event)
-        if raft.want_append or (raft.role == LEADER and not self.followers.all_caught_up()):
+        if raft.append_pending or (raft.role == LEADER and not self.followers.all_caught_up()):
             self.followers.send_appends()
 
     def connect_members(self) -> None:
@@ -258,7 +260,7 @@ class Group:
         self.membership.changed = False
         self._peers.led_changed = True
         for node in self.raft.peers:
-            if node_of(node.id) in self._peers.up and node not in self.raft.connected_nodes:
+            if get_node_number(node.id) in self._peers.up and node not in self.raft.connected_nodes:
                 self._connect(node)
 
     def waits_for_peers(self) -> bool:
@@ -268,56 +270,62 @@ class Group:
         """
         if self.raft.role == LEADER:
             return self.raft.quorum_index() <= self.raft.commit_index
-        return self.raft.leader_node is not None and not self.journal.amnesic
+        return self.raft.leader_node is not None and not self.journal.rejoining
 
-    def due_s(self) -> float:
+    def next_step_s(self) -> float:
         """Return the time at which this replica needs a step if no event arrives earlier."""
         if self.reads.pending or self.transfers.pending:
-            return surroundings.now
-        if self.journal.amnesic:
-            return self.amnesia.due_s
+            return environment.now
+        if self.journal.rejoining:
+            return self.rejoin.next_query_s
         if self.raft.role != LEADER:
-            return self.election.due_s()
-        return self.followers.fallback_s() if self.followers.all_caught_up() else surroundings.now
+            return self.election.deadline_s()
+        return (
+            self.followers.step_down_deadline_s()
+            if self.followers.all_caught_up()
+            else environment.now
+        )
 
-    def soon_s(self) -> float:
+    def urgent_step_s(self) -> float:
         """Return the time of a step that is too urgent to wait for the host's next tick."""
         if self.raft.role != LEADER:
             return math.inf
-        return min(self.followers.commit_due_s(), self.reads.due_s())
+        return min(self.followers.commit_deadline_s(), self.reads.next_retry_s())
 
     # ---- the output of a step --------------------------------------------------------------------
 
     @property
     def has_committed_more(self) -> bool:
         """Whether there are committed entries that have not been passed to the caller yet."""
-        return self._taken_index < self.raft.handed_index
+        return self._taken_index < self.raft.released_index
 
-    def take_committed(self) -> Committed | None:
+    def take_committed(self) -> CommittedEntries | None:
         """Return the next committed entries to apply, once all earlier ones have been applied."""
         if self._taken_index > self._applied_index or not self.has_committed_more:
             return None
         entries = self.journal.entries(
-            self._taken_index + 1, self.raft.handed_index, self.raft.settings.apply_bytes
+            self._taken_index + 1, self.raft.released_index, self.raft.settings.apply_bytes
         )
         self._taken_index = entries[-1].index
-        return Committed(self.id, tuple(entries))
+        return CommittedEntries(self.id, tuple(entries))
 
     def take_writes(self, sequence: int) -> tuple[LogWrite, ...]:
         """Return this step's writes, which the caller executes as write sequence `sequence`."""
         writes = self.journal.take_writes()
         if writes:
             self._last_write = sequence
-            self.journal.written(sequence)
+            self.journal.record_write(sequence)
             if any(isinstance(write, SaveHardState) for write in writes):
                 self._last_state_write = sequence
         return writes
 
     def take_envelopes(self) -> list[tuple[raft_pb2.Envelope, int]]:
         """Return the envelopes to send, each with the write sequence that must be durable first."""
-        return [(envelope, self._rests_on(envelope)) for envelope in self.raft.take_envelopes()]
+        return [
+            (envelope, self._required_sequence(envelope)) for envelope in self.raft.take_envelopes()
+        ]
 
-    def _rests_on(self, envelope: raft_pb2.Envelope) -> int:
+    def _required_sequence(self, envelope: raft_pb2.Envelope) -> int:
         """Return the write sequence that must be durable before an envelope may be sent.
 
         No promise is sent before it is durable. Entries can be sent immediately, because the
@@ -325,12 +333,12 @@ class Group:
         durable.
         """
         kind = envelope.WhichOneof("body")
-        if kind in _RESTS_ON_NOTHING_NEW:
+        if kind in _NEEDS_NO_FLUSH:
             return 0
-        return self._last_state_write if kind in _RESTS_ON_TERM else self._last_write
+        return self._last_state_write if kind in _NEEDS_DURABLE_TERM else self._last_write
 
-    def take_snapshots_wanted(self) -> list[SnapshotWanted]:
-        return self.snapshots.take_wanted(self._applied_index)
+    def take_snapshot_requests(self) -> list[SnapshotRequest]:
+        return self.snapshots.take_requests(self._applied_index)
 
     def status(self) -> GroupStatus:
         raft = self.raft

@@ -12,18 +12,20 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from mailraft.internal.v1 import raft_pb2
-from mailraft.node.common.interfaces import GroupId, ReplicaId, node_of
+from mailraft.node.common.interfaces import GroupId, ReplicaId, get_node_number
 from mailraft.node.consensus.messages import NodeNumber
 
-Led = tuple[tuple[GroupId, int, ReplicaId], ...]  # (group, term, leader) tuples in ascending order.
+LedGroups = tuple[
+    tuple[GroupId, int, ReplicaId], ...
+]  # (group, term, leader) tuples in ascending order.
 NEVER_S = float("-inf")
 
 
 @dataclass(slots=True)
-class Outgoing:
+class OutgoingHeartbeats:
     """The heartbeat state for one peer: the groups led by this node that have a member there."""
 
-    led: Led = ()
+    led: LedGroups = ()
     version: int = 0
     acknowledged_version: int = 0
     sequence: int = 0
@@ -31,9 +33,9 @@ class Outgoing:
     sent_s: float = NEVER_S
 
     def update(self, led: Iterable[tuple[GroupId, int, ReplicaId]]) -> None:
-        fresh = tuple(sorted(led))
-        if fresh != self.led or not self.version:
-            self.led = fresh
+        current = tuple(sorted(led))
+        if current != self.led or not self.version:
+            self.led = current
             self.version += 1
 
     def is_due(self, now: float, idle_s: float) -> bool:
@@ -46,16 +48,18 @@ class Outgoing:
         known = self.acknowledged_version == self.version
         return bool(self.led) or not known or now - self.sent_s >= idle_s
 
-    def beat(self, now: float) -> raft_pb2.Heartbeat:
+    def build_heartbeat(self, now: float) -> raft_pb2.Heartbeat:
         self.sequence += 1
         self.sent_s = now
-        beat = raft_pb2.Heartbeat(led_version=self.version, sequence=self.sequence)
+        build_heartbeat = raft_pb2.Heartbeat(led_version=self.version, sequence=self.sequence)
         if self.acknowledged_version != self.version:
-            beat.complete = True
-            beat.led.extend(raft_pb2.LedGroup(group=g, term=t, replica=r) for g, t, r in self.led)
-        return beat
+            build_heartbeat.complete = True
+            build_heartbeat.led.extend(
+                raft_pb2.LedGroup(group=g, term=t, replica=r) for g, t, r in self.led
+            )
+        return build_heartbeat
 
-    def acknowledged(self, ack: raft_pb2.HeartbeatAck, now: float) -> None:
+    def on_ack(self, ack: raft_pb2.HeartbeatAck, now: float) -> None:
         self.acknowledged_version = ack.led_version
         if ack.led_version == self.version:
             self.followed_s = now
@@ -65,7 +69,7 @@ class Outgoing:
 
 
 @dataclass(slots=True)
-class Incoming:
+class IncomingHeartbeats:
     """The heartbeat state received from one peer on its current stream."""
 
     peer: NodeNumber
@@ -76,17 +80,19 @@ class Incoming:
     # Groups that the peer leads and whose local replica does not follow it yet.
     unfollowed: set[GroupId] = field(default_factory=set)
 
-    def is_news(self, beat: raft_pb2.Heartbeat) -> bool:
+    def has_new_set(self, beat: raft_pb2.Heartbeat) -> bool:
         """Return whether a heartbeat carries a new set of led groups."""
         return beat.complete and beat.led_version != self.version
 
-    def learn(self, beat: raft_pb2.Heartbeat) -> None:
+    def replace_set(self, beat: raft_pb2.Heartbeat) -> None:
         self.version = beat.led_version
-        own = [led for led in beat.led if node_of(led.replica) == self.peer]
-        self.led = {led.group: (led.term, led.replica) for led in own}
+        led_by_peer = [led for led in beat.led if get_node_number(led.replica) == self.peer]
+        self.led = {led.group: (led.term, led.replica) for led in led_by_peer}
         self.unfollowed = set(self.led)
 
-    def take(self, beat: raft_pb2.Heartbeat, now: float) -> tuple[bool, raft_pb2.HeartbeatAck]:
+    def on_heartbeat(
+        self, beat: raft_pb2.Heartbeat, now: float
+    ) -> tuple[bool, raft_pb2.HeartbeatAck]:
         """Record a heartbeat, and return whether its set is known and the acknowledgement to send.
 
         A heartbeat with a known set counts as contact with all leaders in the set. An
@@ -98,20 +104,20 @@ class Incoming:
         return known, raft_pb2.HeartbeatAck(led_version=self.version, sequence=beat.sequence)
 
 
-class Peers:
+class PeerStates:
     """The connection and heartbeat state of all other nodes, shared by all local groups."""
 
     def __init__(self) -> None:
         self.up: set[NodeNumber] = set()  # The peers whose streams are open.
         self.full: set[NodeNumber] = set()  # The peers whose last heartbeat reported a full disk.
-        self.outgoing: dict[NodeNumber, Outgoing] = {}
-        self.incoming: dict[NodeNumber, Incoming] = {}
+        self.outgoing: dict[NodeNumber, OutgoingHeartbeats] = {}
+        self.incoming: dict[NodeNumber, IncomingHeartbeats] = {}
         # Whether the groups led here, or their members, changed since the last heartbeat.
         self.led_changed = True
 
     def heard_s(self, group: GroupId, term: int, leader: ReplicaId) -> float:
         """Return the time of the last heartbeat in which `leader` claimed the group in `term`."""
-        incoming = self.incoming.get(node_of(leader))
+        incoming = self.incoming.get(get_node_number(leader))
         if incoming is None or incoming.led.get(group) != (term, leader):
             return NEVER_S
         return incoming.heard_s
@@ -121,7 +127,7 @@ class Peers:
         outgoing = self.outgoing.get(peer)
         return outgoing.followed_s if outgoing is not None else NEVER_S
 
-    def expect_news(self, group: GroupId, term: int, leader: ReplicaId) -> None:
+    def recheck_leader(self, group: GroupId, term: int, leader: ReplicaId) -> None:
         """Reprocess heartbeats for a group whose local replica follows another leader, or none."""
         for incoming in self.incoming.values():
             if incoming.led.get(group, (term, leader)) != (term, leader):

@@ -22,43 +22,45 @@ from mailraft.node.common.interfaces import (
     LogWrite,
     ReplicaId,
     StoredLog,
-    node_of,
+    get_node_number,
 )
-from mailraft.node.consensus.frames import AwaitingFlush, Frames
-from mailraft.node.consensus.group import Group
-from mailraft.node.consensus.heartbeat import Incoming, Outgoing, Peers
+from mailraft.node.consensus.frames import FrameBuilder, PendingEnvelopes
+from mailraft.node.consensus.group import RaftGroup
+from mailraft.node.consensus.heartbeat import IncomingHeartbeats, OutgoingHeartbeats, PeerStates
 from mailraft.node.consensus.messages import (
     ChangeConfiguration,
-    ChangeRefused,
-    Committed,
+    ChangeRejected,
+    CommittedEntries,
     DamagedEntryError,
     Event,
+    FrameReceived,
     GroupEvent,
     GroupStatus,
     NodeNumber,
     Outcome,
     PeerDown,
     PeerUp,
+    PrepareShutdown,
+    ProposalRejected,
     Propose,
     ReadIndex,
-    ReadRefused,
+    ReadRejected,
     Ready,
-    Received,
-    Rejected,
-    Retire,
+    ReplicaStopped,
     SnapshotArrived,
-    SnapshotTaken,
-    SnapshotWanted,
-    Stopped,
+    SnapshotRequest,
+    SnapshotResult,
 )
-from mailraft.node.consensus.quorum_reads import Position
-from mailraft.node.consensus.raft import LEADER, surroundings
-from mailraft.node.consensus.settings import Settings
+from mailraft.node.consensus.quorum_reads import ReplicaPosition
+from mailraft.node.consensus.raft import LEADER, environment
+from mailraft.node.consensus.settings import RaftSettings
 
-FLUSH_MEMORY = 0.9  # The longest recent flush time decays by this factor with each faster write.
+FLUSH_TIME_DECAY = (
+    0.9  # The longest recent flush time decays by this factor with each faster write.
+)
 
 
-class Host:
+class RaftHost:
     """Drives every Raft group that has a replica on this node.
 
     The class is not thread safe, and steps must not overlap. `seed` makes election timeouts
@@ -66,37 +68,41 @@ class Host:
     is suspended.
     """
 
-    def __init__(self, node: NodeNumber, *, seed: int, settings: Settings | None = None) -> None:
+    def __init__(
+        self, node: NodeNumber, *, seed: int, settings: RaftSettings | None = None
+    ) -> None:
         self.node = node
-        self._settings = settings or Settings()
-        self._chance = Random(seed)
-        self._groups: dict[GroupId, Group] = {}
-        self._peers = Peers()
+        self._settings = settings or RaftSettings()
+        self._rng = Random(seed)
+        self._groups: dict[GroupId, RaftGroup] = {}
+        self._peers = PeerStates()
         self._sessions: dict[NodeNumber, int] = {}
         self._sequence = self._durable = 0
         # The writes that are not durable yet, as (sequence, group, time of the write).
-        self._unflushed: deque[tuple[int, Group, float]] = deque()
+        self._unflushed: deque[tuple[int, RaftGroup, float]] = deque()
         self._flush_s = 0.0  # The longest recent wait for durability.
-        self._awaiting_flush = AwaitingFlush()
+        self._pending_envelopes = PendingEnvelopes()
         self._next_heartbeat = 0.0
-        self._timers = Timers()
-        self._soon_s: dict[GroupId, float] = {}  # The groups that need a step before the next tick.
+        self._timers = GroupTimers()
+        self._urgent_step_s: dict[
+            GroupId, float
+        ] = {}  # The groups that need a step before the next tick.
         self._disk_hung = self._retiring = False
         self._reported: dict[GroupId, GroupStatus] = {}
         # The following fields collect the results of one step and are cleared by each Ready.
-        self._touched: dict[GroupId, Group] = {}  # The groups affected by this step.
+        self._touched: dict[GroupId, RaftGroup] = {}  # The groups affected by this step.
         self._outcomes: list[Outcome] = []
-        self._stopped: list[Stopped] = []
-        self._committed: list[Committed] = []
-        self._snapshots_taken: list[SnapshotTaken] = []
+        self._stopped: list[ReplicaStopped] = []
+        self._committed: list[CommittedEntries] = []
+        self._snapshot_results: list[SnapshotResult] = []
         self._heartbeat_acks: list[tuple[NodeNumber, raft_pb2.HeartbeatAck]] = []
 
     def add_group(self, now: float, group: GroupId, stored: StoredLog, reader: LogReader) -> None:
         """Start a replica from `stored`, the state that was loaded from disk."""
-        surroundings.enter(now, self._chance)
-        added = Group(group, stored, reader, self._settings, self._peers)
+        environment.enter(now, self._rng)
+        added = RaftGroup(group, stored, reader, self._settings, self._peers)
         self._groups[group] = added
-        self._peers.expect_news(group, added.raft.term, 0)
+        self._peers.recheck_leader(group, added.raft.term, 0)
         self._touch(added)
 
     def remove_group(self, group: GroupId) -> None:
@@ -104,22 +110,22 @@ class Host:
         self._touched.pop(group, None)
         self._reported.pop(group, None)
         self._timers.drop(group)
-        self._soon_s.pop(group, None)
-        self._awaiting_flush.drop(group)
+        self._urgent_step_s.pop(group, None)
+        self._pending_envelopes.drop(group)
         self._peers.led_changed = True
 
-    def held_up(self, now: float, missed_s: float) -> None:
+    def on_stall(self, now: float, missed_s: float) -> None:
         """Extend all timeouts by `missed_s`, the time for which this node was stalled.
 
         Messages that peers sent during the stall may not have been read yet, so the stall must not
         count as silence of a peer. etcd achieves the same by counting timeouts in ticks.
         """
-        surroundings.enter(now, self._chance, self._flush_s)
+        environment.enter(now, self._rng, self._flush_s)
         for group in self._groups.values():
             if group.raft.role == LEADER:
-                group.followers.forgive(missed_s)
+                group.followers.discount_silence(missed_s)
             elif group.raft.leader_node is not None:
-                group.election.call_in(group.election.due_s() + missed_s - now)
+                group.election.schedule_in(group.election.deadline_s() + missed_s - now)
 
     # ---- one step --------------------------------------------------------------------------------
 
@@ -128,19 +134,19 @@ class Host:
 
         `durable` is the highest `Ready.sequence` whose writes are on disk.
         """
-        surroundings.enter(now, self._chance, self._flush_s)
+        environment.enter(now, self._rng, self._flush_s)
         self._on_durable(durable)
         for event in inbox:
             self._handle(event)
-        self._touch_due_groups()
+        self._touch_expired_groups()
         self._watch_disk()
         if self._retiring or self._disk_hung:
-            self._hand_over_all()
+            self._transfer_all_leadership()
         for group in list(self._touched.values()):
             self._guard(group, self._advance, group)
-        return self._ready()
+        return self._build_ready()
 
-    def flushed(
+    def on_flushed(
         self, now: float, durable: int
     ) -> list[tuple[NodeNumber, raft_pb2.ExchangeRequest]] | None:
         """Process a finished flush between two steps, and return the frames that waited for it.
@@ -148,10 +154,10 @@ class Host:
         Returns None if the flush has further consequences. The caller must then run a step, which
         also returns the frames.
         """
-        surroundings.enter(now, self._chance, self._flush_s)
+        environment.enter(now, self._rng, self._flush_s)
         self._on_durable(durable)
         if all(group.waits_for_peers() for group in self._touched.values()):
-            return self._frames()
+            return self._build_frames()
         return None
 
     def can_wait(self, frame: raft_pb2.ExchangeRequest) -> bool:
@@ -159,18 +165,18 @@ class Host:
         entries.
         """
         for envelope in frame.envelopes:
-            led, reply = self._led(envelope.group), envelope.append_reply
+            led, reply = self._get_led_group(envelope.group), envelope.append_reply
             if led is None or not reply.success or led.transfers.pending or led.reads.pending:
                 return False
-            if not led.followers.is_settled_by(envelope.from_replica, reply.match_index):
+            if not led.followers.is_redundant_ack(envelope.from_replica, reply.match_index):
                 return False
         return not (frame.HasField("heartbeat") or frame.HasField("heartbeat_ack"))
 
-    def _touch(self, group: Group) -> None:
+    def _touch(self, group: RaftGroup) -> None:
         """Mark a group to be advanced at the end of this step."""
         self._touched[group.id] = group
 
-    def _guard(self, group: Group, work: Callable[..., None], *arguments: object) -> None:
+    def _guard(self, group: RaftGroup, work: Callable[..., None], *arguments: object) -> None:
         """Run `work` for one group. An exception stops and reports that replica, but no other."""
         try:
             work(*arguments)
@@ -178,13 +184,13 @@ class Host:
             pass  # Treat the corrupt message as lost; the leader sends it again.
         except Exception as error:  # noqa: BLE001  # whatever it is, the neighbours go on
             self.remove_group(group.id)
-            self._stopped.append(Stopped(group.id, f"{type(error).__name__}: {error}"))
+            self._stopped.append(ReplicaStopped(group.id, f"{type(error).__name__}: {error}"))
         if group.outcomes:
             self._outcomes += group.outcomes
             group.outcomes.clear()
-        if group.snapshots_taken:
-            self._snapshots_taken += group.snapshots_taken
-            group.snapshots_taken.clear()
+        if group.snapshot_results:
+            self._snapshot_results += group.snapshot_results
+            group.snapshot_results.clear()
 
     # ---- 1. durable writes -----------------------------------------------------------------------
 
@@ -197,7 +203,7 @@ class Host:
         self._durable = max(self._durable, durable)
         while self._unflushed and self._unflushed[0][0] <= self._durable:
             _, group, since_s = self._unflushed.popleft()
-            self._flush_s = max(surroundings.now - since_s, FLUSH_MEMORY * self._flush_s)
+            self._flush_s = max(environment.now - since_s, FLUSH_TIME_DECAY * self._flush_s)
             group.journal.on_durable(self._durable)
             # Otherwise the group was removed in the meantime.
             if self._groups.get(group.id) is group:
@@ -207,20 +213,20 @@ class Host:
 
     def _handle(self, event: Event) -> None:
         match event:
-            case Received():
+            case FrameReceived():
                 self._receive(event)
             case PeerUp(peer):
                 self._peers.up.add(peer)
                 self._peers.led_changed = True
-                self._peers.outgoing.setdefault(peer, Outgoing()).reconnect()
+                self._peers.outgoing.setdefault(peer, OutgoingHeartbeats()).reconnect()
                 self._on_peer(peer, up=True)
             case PeerDown(peer):
                 self._peers.up.discard(peer)
                 self._on_peer(peer, up=False)
-            case Retire():
+            case PrepareShutdown():
                 self._retiring = True
                 for group in self._groups.values():
-                    group.raft.retiring = True
+                    group.raft.shutting_down = True
             case _:
                 self._handle_for_group(event)
 
@@ -236,51 +242,51 @@ class Host:
             self._guard(group, group.handle, event)
         # The group was never here, or this event has stopped it.
         if event.group not in self._groups:
-            self._refuse(event)
+            self._reject(event)
 
-    def _refuse(self, event: GroupEvent) -> None:
+    def _reject(self, event: GroupEvent) -> None:
         match event:
             case Propose():
-                self._outcomes.append(Rejected(event.token, event.group, 0))
+                self._outcomes.append(ProposalRejected(event.token, event.group, 0))
             case ReadIndex():
-                self._outcomes.append(ReadRefused(event.token, event.group, 0))
+                self._outcomes.append(ReadRejected(event.token, event.group, 0))
             case ChangeConfiguration():
                 reason = "this node has no replica of the group"
-                self._outcomes.append(ChangeRefused(event.token, event.group, reason))
+                self._outcomes.append(ChangeRejected(event.token, event.group, reason))
             case SnapshotArrived(group, _, generation, base):
-                self._snapshots_taken.append(
-                    SnapshotTaken(group, generation, base.index, installed=False)
+                self._snapshot_results.append(
+                    SnapshotResult(group, generation, base.index, installed=False)
                 )
             case _:
                 pass  # No caller waits for the outcome of the other events.
 
-    def _receive(self, event: Received) -> None:
+    def _receive(self, event: FrameReceived) -> None:
         session = self._sessions.get(event.peer, -1)
         if event.session < session:
             return  # The frame comes from a connection that has been replaced.
         if event.session > session:
             self._sessions[event.peer] = event.session
-            self._keep_heard(event.peer)
-            self._peers.incoming[event.peer] = Incoming(event.peer)
+            self._save_leader_contact(event.peer)
+            self._peers.incoming[event.peer] = IncomingHeartbeats(event.peer)
         frame = event.frame
         for envelope in frame.envelopes:
             group = self._groups.get(envelope.group)
-            if group is not None and node_of(envelope.from_replica) == event.peer:
+            if group is not None and get_node_number(envelope.from_replica) == event.peer:
                 self._touch(group)
                 self._guard(group, group.receive, envelope)
         if frame.HasField("heartbeat"):
             self._on_heartbeat(event.peer, frame.heartbeat)
         if frame.HasField("heartbeat_ack"):
-            outgoing = self._peers.outgoing.setdefault(event.peer, Outgoing())
-            outgoing.acknowledged(frame.heartbeat_ack, surroundings.now)
+            outgoing = self._peers.outgoing.setdefault(event.peer, OutgoingHeartbeats())
+            outgoing.on_ack(frame.heartbeat_ack, environment.now)
 
     def _on_heartbeat(self, peer: NodeNumber, beat: raft_pb2.Heartbeat) -> None:
         (self._peers.full.add if beat.disk_full else self._peers.full.discard)(peer)
         incoming = self._peers.incoming[peer]
-        if incoming.is_news(beat):
-            self._keep_heard(peer)
-            incoming.learn(beat)
-        known, ack = incoming.take(beat, surroundings.now)
+        if incoming.has_new_set(beat):
+            self._save_leader_contact(peer)
+            incoming.replace_set(beat)
+        known, ack = incoming.on_heartbeat(beat, environment.now)
         self._heartbeat_acks.append((peer, ack))
         for number in sorted(incoming.unfollowed) if known else ():
             group = self._groups.get(number)
@@ -289,29 +295,29 @@ class Host:
             if group is None or group.election.on_heartbeat(*incoming.led[number]):
                 incoming.unfollowed.discard(number)
 
-    def _keep_heard(self, peer: NodeNumber) -> None:
+    def _save_leader_contact(self, peer: NodeNumber) -> None:
         """Save the last leader contact of each group that a peer leads, before its set is
         replaced.
         """
         incoming = self._peers.incoming.get(peer)
         for number in incoming.led if incoming is not None else ():
             if number in self._groups:
-                self._groups[number].election.keep_heard()
+                self._groups[number].election.save_leader_contact()
 
     # ---- 3. timers -------------------------------------------------------------------------------
 
-    def _touch_due_groups(self) -> None:
+    def _touch_expired_groups(self) -> None:
         """Mark the groups whose timers have expired, unless a heartbeat has extended the
         deadline.
         """
-        for number in self._timers.take(surroundings.now):
+        for number in self._timers.take(environment.now):
             if number in self._touched:
                 # It will be advanced anyway, and it may be in the middle of a role change.
                 continue
             group = self._groups[number]
-            due_s = group.due_s()
-            if due_s > surroundings.now:
-                self._timers.set(number, due_s)
+            deadline_s = group.next_step_s()
+            if deadline_s > environment.now:
+                self._timers.set(number, deadline_s)
             else:
                 self._touch(group)
 
@@ -321,7 +327,7 @@ class Host:
         The followers have the entries, because entries are sent while the leader flushes. A node
         with a hung disk transfers leadership, sends no heartbeats and grants no pre-votes.
         """
-        waited_s = surroundings.now - self._unflushed[0][2] if self._unflushed else 0.0
+        waited_s = environment.now - self._unflushed[0][2] if self._unflushed else 0.0
         hung = waited_s > self._settings.disk_hung_s
         # This is rare, so the common case does not iterate over all groups.
         if hung or self._disk_hung:
@@ -329,13 +335,13 @@ class Host:
             for group in self._groups.values():
                 group.raft.disk_hung = hung
 
-    def _hand_over_all(self) -> None:
+    def _transfer_all_leadership(self) -> None:
         for group in self._groups.values():
             if group.raft.role == LEADER:
-                group.transfers.begin_once()
+                group.transfers.begin_if_idle()
                 self._touch(group)
 
-    def _advance(self, group: Group) -> None:
+    def _advance(self, group: RaftGroup) -> None:
         group.advance()
         committed = group.take_committed()
         if committed is not None:
@@ -343,53 +349,53 @@ class Host:
 
     # ---- 4. Ready --------------------------------------------------------------------------------
 
-    def _ready(self) -> Ready:
+    def _build_ready(self) -> Ready:
         writes = self._take_writes()
         changed: list[GroupStatus] = []
-        snapshots_wanted: list[SnapshotWanted] = []
+        snapshot_requests: list[SnapshotRequest] = []
         for group in self._touched.values():
-            for envelope, until in group.take_envelopes():
-                self._awaiting_flush.put(envelope, until)
+            for envelope, required_sequence in group.take_envelopes():
+                self._pending_envelopes.put(envelope, required_sequence)
             self._outcomes += group.reads.outcomes
             group.reads.outcomes.clear()
-            snapshots_wanted += group.take_snapshots_wanted()
+            snapshot_requests += group.take_snapshot_requests()
             status = group.status()
-            if self._is_news(status):
+            if self._record_status(status):
                 changed.append(status)
             self._set_timer(group)
         ready = Ready(
             sequence=self._sequence,
             writes=writes,
-            messages=tuple(self._frames()),
+            messages=tuple(self._build_frames()),
             committed=tuple(self._committed),
             outcomes=tuple(self._outcomes),
             changed=tuple(changed),
             stopped=tuple(self._stopped),
-            snapshots_wanted=tuple(snapshots_wanted),
+            snapshot_requests=tuple(snapshot_requests),
             # A replica that stopped during this step has written nothing.
-            snapshots_taken=tuple(
+            snapshot_results=tuple(
                 taken if taken.group in self._groups else replace(taken, installed=False)
-                for taken in self._snapshots_taken
+                for taken in self._snapshot_results
             ),
-            soon_s=min(self._soon_s.values(), default=math.inf),
+            urgent_step_s=min(self._urgent_step_s.values(), default=math.inf),
         )
         self._touched = {}
-        self._committed, self._outcomes, self._stopped, self._snapshots_taken = [], [], [], []
+        self._committed, self._outcomes, self._stopped, self._snapshot_results = [], [], [], []
         return ready
 
     def _take_writes(self) -> tuple[LogWrite, ...]:
         sequence = self._sequence + 1
         writes: list[LogWrite] = []
         for group in self._touched.values():
-            own = group.take_writes(sequence)
-            if own:
-                writes += own
-                self._unflushed.append((sequence, group, surroundings.now))
+            group_writes = group.take_writes(sequence)
+            if group_writes:
+                writes += group_writes
+                self._unflushed.append((sequence, group, environment.now))
         if writes:
             self._sequence = sequence
         return tuple(writes)
 
-    def _is_news(self, status: GroupStatus) -> bool:
+    def _record_status(self, status: GroupStatus) -> bool:
         """Record a group's status, and return whether its leader or term has changed."""
         before = self._reported.get(status.group)
         if before is not None and (before.leader, before.term, before.leading) == (
@@ -400,49 +406,52 @@ class Host:
             return False
         self._reported[status.group] = status
         self._peers.led_changed = True
-        self._peers.expect_news(status.group, status.term, status.leader)
+        self._peers.recheck_leader(status.group, status.term, status.leader)
         return True
 
-    def _set_timer(self, group: Group) -> None:
-        next_tick_s = surroundings.now + self._settings.tick_s
-        soon_s = group.soon_s()
-        if soon_s < math.inf:
-            self._soon_s[group.id] = soon_s
+    def _set_timer(self, group: RaftGroup) -> None:
+        next_tick_s = environment.now + self._settings.tick_s
+        urgent_step_s = group.urgent_step_s()
+        if urgent_step_s < math.inf:
+            self._urgent_step_s[group.id] = urgent_step_s
         else:
-            self._soon_s.pop(group.id, None)
-        self._timers.set(group.id, min(soon_s, max(next_tick_s, group.due_s())))
+            self._urgent_step_s.pop(group.id, None)
+        self._timers.set(group.id, min(urgent_step_s, max(next_tick_s, group.next_step_s())))
 
-    def _frames(self) -> list[tuple[NodeNumber, raft_pb2.ExchangeRequest]]:
+    def _build_frames(self) -> list[tuple[NodeNumber, raft_pb2.ExchangeRequest]]:
         """Return the frames to send: released envelopes, heartbeats and their acknowledgements."""
-        frames = Frames()
-        for envelope in self._awaiting_flush.take(self._durable):
-            peer = node_of(envelope.to_replica)
+        frames = FrameBuilder()
+        for envelope in self._pending_envelopes.take(self._durable):
+            peer = get_node_number(envelope.to_replica)
             if peer in self._peers.up:
                 frames.add(peer, envelope)
         for peer, ack in self._heartbeat_acks:
             if peer in self._peers.up:
-                frames.open(peer).heartbeat_ack.CopyFrom(ack)
+                frames.control_frame(peer).heartbeat_ack.CopyFrom(ack)
         self._heartbeat_acks = []
-        if surroundings.now >= self._next_heartbeat and not self._disk_hung:
-            self._next_heartbeat = surroundings.now + self._settings.heartbeat_s
+        if environment.now >= self._next_heartbeat and not self._disk_hung:
+            self._next_heartbeat = environment.now + self._settings.heartbeat_s
             self._add_heartbeats(frames)
-        return frames.done
+        return frames.frames
 
-    def _add_heartbeats(self, frames: Frames) -> None:
+    def _add_heartbeats(self, frames: FrameBuilder) -> None:
         for peer, outgoing in sorted(self._peers.outgoing.items()):
             if self._peers.led_changed:
-                outgoing.update(self._led_for(peer))
+                outgoing.update(self._groups_led_on(peer))
             idle_s = self._settings.idle_heartbeat_s
-            if peer in self._peers.up and outgoing.is_due(surroundings.now, idle_s):
-                frames.open(peer).heartbeat.CopyFrom(outgoing.beat(surroundings.now))
+            if peer in self._peers.up and outgoing.is_due(environment.now, idle_s):
+                frames.control_frame(peer).heartbeat.CopyFrom(
+                    outgoing.build_heartbeat(environment.now)
+                )
         self._peers.led_changed = False
 
-    def _led_for(self, peer: NodeNumber) -> list[tuple[GroupId, int, ReplicaId]]:
+    def _groups_led_on(self, peer: NodeNumber) -> list[tuple[GroupId, int, ReplicaId]]:
         """Return the groups that this node leads and that have a member on `peer`."""
         return [
             (group.id, group.raft.term, group.replica)
             for group in self._groups.values()
-            if group.raft.role == LEADER and any(node_of(n.id) == peer for n in group.raft.peers)
+            if group.raft.role == LEADER
+            and any(get_node_number(n.id) == peer for n in group.raft.peers)
         ]
 
     # ---- queries between steps; a group without a local replica yields a default -----------------
@@ -456,73 +465,73 @@ class Host:
         return self._peers.full
 
     def status(self, group: GroupId) -> GroupStatus | None:
-        found = self._groups.get(group)
-        return found.status() if found is not None else None
+        local_group = self._groups.get(group)
+        return local_group.status() if local_group is not None else None
 
     def configuration(self, group: GroupId) -> Configuration | None:
         """Return the latest configuration in the local replica's log, even if uncommitted."""
-        found = self._groups.get(group)
-        return found.raft.configuration if found is not None else None
+        local_group = self._groups.get(group)
+        return local_group.raft.configuration if local_group is not None else None
 
     def configuration_at(self, group: GroupId, index: int) -> Configuration | None:
         """Return the configuration that was in effect at an applied log index."""
-        found = self._groups.get(group)
-        return found.journal.configuration_at(index) if found is not None else None
+        local_group = self._groups.get(group)
+        return local_group.journal.configuration_at(index) if local_group is not None else None
 
     def leader_heard_s(self, group: GroupId) -> float:
         """Return the time of the local replica's last contact with its leader.
 
         The time is on the host's clock, and lies far in the past if there was no contact.
         """
-        found = self._groups.get(group)
-        return found.election.leader_heard_s() if found is not None else -math.inf
+        local_group = self._groups.get(group)
+        return local_group.election.leader_heard_s() if local_group is not None else -math.inf
 
     def log_end(self, group: GroupId) -> tuple[int, int]:
         """Return the term and the index of the last entry in a group's log."""
-        found = self._groups.get(group)
-        return found.journal.end if found is not None else (0, 0)
+        local_group = self._groups.get(group)
+        return local_group.journal.end if local_group is not None else (0, 0)
 
     def log_bytes(self, group: GroupId) -> int:
         """Return the approximate size of a group's log, without message bodies."""
-        found = self._groups.get(group)
-        return found.journal.sizes.size_bytes if found is not None else 0
+        local_group = self._groups.get(group)
+        return local_group.journal.sizes.size_bytes if local_group is not None else 0
 
     def has_committed_more(self, group: GroupId) -> bool:
         """Return whether a group has committed entries that were not yet passed on to be
         applied.
         """
-        found = self._groups.get(group)
-        return found is not None and found.has_committed_more
+        local_group = self._groups.get(group)
+        return local_group is not None and local_group.has_committed_more
 
-    def position(self, group: GroupId, applied_index: int) -> Position | None:
+    def position(self, group: GroupId, applied_index: int) -> ReplicaPosition | None:
         """Return the local replica's position for a QUORUM read, given its applied index."""
-        found = self._groups.get(group)
-        if found is None:
+        local_group = self._groups.get(group)
+        if local_group is None:
             return None
-        configuration = found.raft.configuration
-        return Position(
-            found.replica,
+        configuration = local_group.raft.configuration
+        return ReplicaPosition(
+            local_group.replica,
             applied_index,
-            found.journal.last_index,
+            local_group.journal.last_index,
             configuration.version,
             configuration.voters,
-            found.journal.amnesic,
+            local_group.journal.rejoining,
         )
 
     # ---- queries that only the leader of a group can answer --------------------------------------
 
-    def _led(self, group: GroupId) -> Group | None:
-        found = self._groups.get(group)
-        return found if found is not None and found.raft.role == LEADER else None
+    def _get_led_group(self, group: GroupId) -> RaftGroup | None:
+        local_group = self._groups.get(group)
+        return local_group if local_group is not None and local_group.raft.role == LEADER else None
 
-    def has_heir(self, group: GroupId) -> bool:
+    def has_transfer_target(self, group: GroupId) -> bool:
         """Return whether this node leads the group and another voter can take over leadership."""
-        led = self._led(group)
-        return led is not None and bool(led.followers.heirs())
+        led = self._get_led_group(group)
+        return led is not None and bool(led.followers.transfer_targets())
 
     def match_indexes(self, group: GroupId) -> dict[int, int]:
         """Return the last durable log index of each voter, including the leader itself."""
-        led = self._led(group)
+        led = self._get_led_group(group)
         if led is None:
             return {}
         matches = {int(node.id): led.raft.match_index[node] for node in led.raft.voters}
@@ -532,19 +541,19 @@ class Host:
 
     def progress(self, group: GroupId) -> dict[int, int]:
         """Return the last durable log index of every other member, including learners."""
-        led = self._led(group)
+        led = self._get_led_group(group)
         return {int(n.id): led.raft.match_index[n] for n in led.raft.peers} if led else {}
 
     def in_contact(self, group: GroupId) -> frozenset[ReplicaId]:
         """Return the voters that responded recently, including the leader itself."""
-        led = self._led(group)
+        led = self._get_led_group(group)
         if led is None:
             return frozenset()
-        heard = frozenset(int(n.id) for n in led.followers.heard() & led.raft.other_nodes)
+        heard = frozenset(int(n.id) for n in led.followers.recently_active() & led.raft.other_nodes)
         return heard | {led.replica} if led.raft.is_voter else heard
 
 
-class Timers:
+class GroupTimers:
     """A timer queue that finds the groups with an expired deadline without polling each group.
 
     Each group has one deadline: the earliest that was set since its timer last expired.
@@ -552,21 +561,21 @@ class Timers:
 
     def __init__(self) -> None:
         self._heap: list[tuple[float, GroupId]] = []
-        self._due_s: dict[GroupId, float] = {}
+        self._deadlines_s: dict[GroupId, float] = {}
 
-    def set(self, group: GroupId, due_s: float) -> None:
+    def set(self, group: GroupId, deadline_s: float) -> None:
         """Set a group's deadline to `deadline_s`, unless it already has an earlier one."""
-        if due_s < self._due_s.get(group, math.inf):
-            self._due_s[group] = due_s
-            heapq.heappush(self._heap, (due_s, group))
+        if deadline_s < self._deadlines_s.get(group, math.inf):
+            self._deadlines_s[group] = deadline_s
+            heapq.heappush(self._heap, (deadline_s, group))
 
     def take(self, now: float) -> Iterator[GroupId]:
         """Yield each group whose deadline has passed once, and clear its deadline."""
         while self._heap and self._heap[0][0] <= now:
-            due_s, group = heapq.heappop(self._heap)
-            if self._due_s.get(group) == due_s:
-                del self._due_s[group]
+            deadline_s, group = heapq.heappop(self._heap)
+            if self._deadlines_s.get(group) == deadline_s:
+                del self._deadlines_s[group]
                 yield group
 
     def drop(self, group: GroupId) -> None:
-        self._due_s.pop(group, None)
+        self._deadlines_s.pop(group, None)

@@ -15,7 +15,7 @@ from mailraft.node.common.interfaces import (
     AppendEntries,
     CompactLog,
     Configuration,
-    EndAmnesia,
+    EndRejoin,
     Entry,
     EntryKind,
     GroupId,
@@ -30,18 +30,18 @@ from mailraft.node.common.interfaces import (
     TruncateLog,
 )
 from mailraft.node.consensus.compaction import LogSizes
-from mailraft.node.engine.records import configuration_of
+from mailraft.node.engine.records import decode_configuration_entry
 
 # This many bytes of the newest entries are cached in memory, for applying them and for followers
 # that keep up.
 TAIL_BYTES_MAX = 4 * 1024 * 1024
 
 # pysyncobj's view of an entry is (command, index, term). The index stands in for the command.
-Stub = tuple[int, int, int]
+EntryStub = tuple[int, int, int]
 
 
 @dataclass(frozen=True, slots=True)
-class Draft:
+class EntryDraft:
     """The contents of a log entry that has not been assigned an index and a term yet."""
 
     kind: EntryKind
@@ -59,7 +59,7 @@ class Journal:
         self._group = group
         self._reader = reader
         self._base_index, self._base_term = stored.base.index, stored.base.term
-        self._last: Stub = (stored.last_index, stored.last_index, stored.last_term)
+        self._last: EntryStub = (stored.last_index, stored.last_index, stored.last_term)
         self._hard_state = stored.hard_state
         self._start_commit = max(stored.applied_index, stored.base.index)
         self._tail: OrderedDict[int, Entry] = OrderedDict()
@@ -68,8 +68,8 @@ class Journal:
         # The configurations in the log, starting with the one at the base.
         self._configurations = [(stored.base.index, stored.base.configuration)]
         self._configurations.extend(stored.configurations)
-        self.amnesic, self.lost = stored.amnesic, stored.lost
-        self.burnt_generation = stored.burnt_generation
+        self.rejoining, self.lost = stored.rejoining, stored.lost
+        self.reserved_generation = stored.reserved_generation
         self._writes: list[LogWrite] = []
         self._appending: list[Entry] = []
         # `durable_index` is the last log index on disk. `_unflushed` holds the last index that each
@@ -93,7 +93,7 @@ class Journal:
         return self._last[2], self._last[1]
 
     @property
-    def is_newborn(self) -> bool:
+    def is_pristine(self) -> bool:
         """Whether this log has never had an entry and does not replace a log that was lost."""
         return not self.lost and self._last[1] == self._base_index and self._base_term == 0
 
@@ -112,7 +112,11 @@ class Journal:
 
     def configuration_at(self, index: int) -> Configuration:
         """Return the configuration in effect at `index`, which must not be below the log's base."""
-        return next(found for at, found in reversed(self._configurations) if at <= index)
+        return next(
+            configuration
+            for start_index, configuration in reversed(self._configurations)
+            if start_index <= index
+        )
 
     def term(self, index: int) -> int | None:
         """Return the term of the entry at `index`, or None if the index is outside the log."""
@@ -129,7 +133,7 @@ class Journal:
         """Return the entries from `first` to `last`, ending with the one that reaches
         `max_bytes`.
         """
-        found: list[Entry] = []
+        entries: list[Entry] = []
         size_bytes, index = 0, first
         while index <= last and size_bytes < max_bytes:
             entry = self._tail.get(index)
@@ -142,14 +146,14 @@ class Journal:
                     raise LogCorruptError(
                         f"the log of group {self._group} is missing entry {index}"
                     )
-                found.extend(read)
+                entries.extend(read)
                 size_bytes += sum(e.size_bytes for e in read)
                 index += len(read)
                 continue
-            found.append(entry)
+            entries.append(entry)
             size_bytes += entry.size_bytes
             index += 1
-        return found
+        return entries
 
     def take_writes(self) -> tuple[LogWrite, ...]:
         """Return this step's writes in program order, and trim the in-memory tail.
@@ -157,14 +161,14 @@ class Journal:
         The caller must execute the writes before the next read, because the tail drops entries that
         are then expected to be in the store.
         """
-        self._close_append()
+        self._finish_append()
         writes, self._writes = tuple(self._writes), []
         while self._tail_bytes > TAIL_BYTES_MAX:
             _, entry = self._tail.popitem(last=False)
             self._tail_bytes -= entry.size_bytes
         return writes
 
-    def written(self, sequence: int) -> None:
+    def record_write(self, sequence: int) -> None:
         """Record that the writes just returned by `take_writes` belong to write `sequence`."""
         self._unflushed.append((sequence, self._last[1]))
 
@@ -174,7 +178,7 @@ class Journal:
 
     def compact(self, base: LogBase) -> None:
         """Move the start of the log up to `base`, an entry that has been applied."""
-        self._close_append()
+        self._finish_append()
         self._writes.append(CompactLog(self._group, base))
         above = [known for known in self._configurations if known[0] > base.index]
         self._configurations = [(base.index, base.configuration), *above]
@@ -184,14 +188,14 @@ class Journal:
             _, entry = self._tail.popitem(last=False)
             self._tail_bytes -= entry.size_bytes
 
-    def end_amnesia(self) -> None:
-        self._close_append()
-        self.amnesic = self.lost = False
-        self._writes.append(EndAmnesia(self._group))
+    def end_rejoin(self) -> None:
+        self._finish_append()
+        self.rejoining = self.lost = False
+        self._writes.append(EndRejoin(self._group))
 
     def install(self, generation: int, base: LogBase, digest: bytes) -> None:
         """Discard the log and restart it, empty, after a snapshot."""
-        self._close_append()
+        self._finish_append()
         self._writes.append(InstallSnapshot(self._group, generation, base, digest))
         self._base_index, self._base_term = base.index, base.term
         self._last = (base.index, base.index, base.term)
@@ -204,22 +208,22 @@ class Journal:
 
     # ---- the interface for pysyncobj -------------------------------------------------------------
 
-    def add(self, command: Draft | Entry | bytes, index: int, term: int) -> None:
+    def add(self, command: EntryDraft | Entry | bytes, index: int, term: int) -> None:
         if index != self._last[1] + 1:
             raise AssertionError(f"entry {index} cannot follow entry {self._last[1]}")
         match command:
             case Entry():
                 entry = command
-            case Draft(kind, payload, bodies):
+            case EntryDraft(kind, payload, bodies):
                 entry = Entry(index, term, kind, payload, bodies)
             # This is the no-op entry that pysyncobj appends at the start of a leader's term.
             case _:
                 entry = Entry(index, term, EntryKind.NOOP)
         if entry.kind is EntryKind.CONFIGURATION:
-            self._configurations.append((index, configuration_of(entry)))
+            self._configurations.append((index, decode_configuration_entry(entry)))
         self._appending.append(entry)
         self._tail[index] = entry
-        self.sizes.add(index, entry.skeleton_bytes)
+        self.sizes.add(index, entry.bytes_without_bodies)
         self._tail_bytes += entry.size_bytes
         self._last = (index, index, term)
 
@@ -230,11 +234,11 @@ class Journal:
             raise AssertionError(
                 f"cannot truncate the log at {first}: the preceding entry is missing"
             )
-        self._close_append()
+        self._finish_append()
         self._writes.append(TruncateLog(self._group, first))
         end = first - 1
         self.durable_index = min(self.durable_index, end)
-        self._unflushed = deque((at, min(index, end)) for at, index in self._unflushed)
+        self._unflushed = deque((sequence, min(index, end)) for sequence, index in self._unflushed)
         self.sizes.truncate(first)
         while self.configuration_index >= first:
             self._configurations.pop()
@@ -246,7 +250,7 @@ class Journal:
     def setCurrentTerm(self, term: int, voted_for: int | None) -> None:  # noqa: N802
         state = HardState(term, voted_for or 0)
         if state != self._hard_state:
-            self._close_append()
+            self._finish_append()
             self._hard_state = state
             self._writes.append(SaveHardState(self._group, state))
 
@@ -274,10 +278,10 @@ class Journal:
         return self._last[1] - self._base_index + 1
 
     @overload
-    def __getitem__(self, item: int) -> Stub: ...
+    def __getitem__(self, item: int) -> EntryStub: ...
     @overload
-    def __getitem__(self, item: slice) -> list[Stub]: ...
-    def __getitem__(self, item: int | slice) -> Stub | list[Stub]:
+    def __getitem__(self, item: slice) -> list[EntryStub]: ...
+    def __getitem__(self, item: int | slice) -> EntryStub | list[EntryStub]:
         if isinstance(item, int):
             if item == -1:
                 return self._last
@@ -285,13 +289,13 @@ class Journal:
         start, stop, _ = item.indices(len(self))
         return [self._stub(self._base_index + position) for position in range(start, stop)]
 
-    def _stub(self, index: int) -> Stub:
+    def _stub(self, index: int) -> EntryStub:
         term = self.term(index)
         if term is None:
             raise IndexError(index)
         return (index, index, term)
 
-    def _close_append(self) -> None:
+    def _finish_append(self) -> None:
         if self._appending:
             self._writes.append(AppendEntries(self._group, tuple(self._appending)))
             self._appending = []

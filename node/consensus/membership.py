@@ -14,10 +14,10 @@ from __future__ import annotations
 
 from mailraft.internal.v1 import raft_pb2
 from mailraft.node.common.interfaces import Configuration, EntryKind
-from mailraft.node.consensus.journal import Draft
+from mailraft.node.consensus.journal import EntryDraft
 from mailraft.node.consensus.messages import ChangeConfiguration
-from mailraft.node.consensus.raft import LEADER, Node, Raft
-from mailraft.node.consensus.replication import Followers
+from mailraft.node.consensus.raft import LEADER, Raft, RaftNode
+from mailraft.node.consensus.replication import ProgressTracker
 
 CONFIGURATION_FORMAT = 1
 # A learner can be promoted if it lags by at most this many entries, which take a moment to send.
@@ -25,62 +25,62 @@ PROMOTION_LAG_ENTRIES = 64
 
 
 class Membership:
-    def __init__(self, raft: Raft, followers: Followers) -> None:
+    def __init__(self, raft: Raft, followers: ProgressTracker) -> None:
         self._raft, self._followers = raft, followers
         self.changed = True  # Stays set until the group has connected the new members.
 
     # ---- proposing a change ----------------------------------------------------------------------
 
-    def change(self, wanted: ChangeConfiguration) -> int | str:
+    def propose_change(self, change: ChangeConfiguration) -> int | str:
         """Append a configuration change, and return its log index or the reason for rejecting
         it.
         """
-        refused = self._why_not(wanted)
-        if refused:
-            return refused
+        reason = self._rejection_reason(change)
+        if reason:
+            return reason
         record = raft_pb2.Configuration(
             format=CONFIGURATION_FORMAT,
-            version=wanted.expected_version + 1,
-            voters=sorted(wanted.voters),
-            learners=sorted(wanted.learners),
+            version=change.expected_version + 1,
+            voters=sorted(change.voters),
+            learners=sorted(change.learners),
         )
-        index = self._raft.append(Draft(EntryKind.CONFIGURATION, record.SerializeToString()))
+        index = self._raft.append(EntryDraft(EntryKind.CONFIGURATION, record.SerializeToString()))
         self.adopt()
         return index
 
-    def _why_not(self, wanted: ChangeConfiguration) -> str:
+    def _rejection_reason(self, change: ChangeConfiguration) -> str:
         """Return the reason why a change cannot be appended now, or "" if it can."""
         raft, journal = self._raft, self._raft.journal
-        now = raft.configuration
+        current = raft.configuration
         if raft.role != LEADER:
             return "this replica is not the leader"
-        if wanted.expected_version != now.version:
-            return f"the configuration has version {now.version}, not {wanted.expected_version}"
+        if change.expected_version != current.version:
+            return f"the configuration has version {current.version}, not {change.expected_version}"
         if journal.configuration_index > raft.commit_index:
             return "the previous configuration change is not committed yet"
         if journal.term(raft.commit_index) != raft.term:
             # Otherwise a change by an earlier leader could still be committed (2015 erratum to the
             # thesis).
             return "the leader has not committed an entry in its term yet"
-        return invalid_change(now, wanted) or self._not_ready(wanted)
+        return validate_change(current, change) or self._promotion_obstacle(change)
 
-    def _not_ready(self, wanted: ChangeConfiguration) -> str:
+    def _promotion_obstacle(self, change: ChangeConfiguration) -> str:
         """Return the reason why a learner in the change cannot be promoted yet, or "" if all can.
 
         Promoting a learner that has not caught up would only reduce availability. Promoting a
         rejoining learner would reduce it permanently (see rejoin.py).
         """
         raft = self._raft
-        for replica in set(wanted.voters) - set(raft.configuration.voters):
-            match = raft.match_index.get(Node(replica), 0)
+        for replica in set(change.voters) - set(raft.configuration.voters):
+            match = raft.match_index.get(RaftNode(replica), 0)
             behind = raft.journal.last_index - match
             if replica not in raft.configuration.learners:
                 return f"replica {replica} must be added as a learner first"
             if not match:  # However short the log is, the learner may not even exist yet.
                 return f"learner {replica} has not responded yet"
-            if Node(replica) not in self._followers.heard():
+            if RaftNode(replica) not in self._followers.recently_active():
                 return f"learner {replica} has stopped responding"
-            if Node(replica) in raft.uncounted:
+            if RaftNode(replica) in raft.rejoining_followers:
                 return f"learner {replica} may have lost its disk and cannot be promoted"
             if behind > PROMOTION_LAG_ENTRIES:
                 return f"learner {replica} is {behind} entries behind"
@@ -93,20 +93,20 @@ class Membership:
         4.1).
         """
         raft = self._raft
-        found = raft.journal.configuration
-        if found is raft.configuration:
+        latest = raft.journal.configuration
+        if latest is raft.configuration:
             return
         before = raft.peers
-        raft.set_members(found)
-        for gone in set(before) - set(raft.peers):
-            self._followers.remove(gone)
+        raft.set_members(latest)
+        for removed in set(before) - set(raft.peers):
+            self._followers.remove(removed)
         if raft.role == LEADER:
             for node in raft.peers:
                 if node not in before:
                     self._followers.add(node)
         else:
             raft.abandon_candidacy()  # Votes from the previous configuration do not count.
-        self.changed = raft.want_append = True
+        self.changed = raft.append_pending = True
 
     def leave_if_removed(self) -> None:
         """Step down once this leader's removal from the voters is committed (thesis section
@@ -119,21 +119,23 @@ class Membership:
             or raft.journal.configuration_index > raft.commit_index
         ):
             return
-        heirs = self._followers.heirs()
-        if heirs:
-            raft.send(self._followers.ahead(heirs).id, timeout_now=raft_pb2.TimeoutNow())
-        raft.follow_nobody()
+        targets = self._followers.transfer_targets()
+        if targets:
+            raft.send(
+                self._followers.most_up_to_date(targets).id, timeout_now=raft_pb2.TimeoutNow()
+            )
+        raft.step_down()
 
 
-def invalid_change(now: Configuration, wanted: ChangeConfiguration) -> str:
+def validate_change(current: Configuration, change: ChangeConfiguration) -> str:
     """Return the reason why a change is invalid under any leader, or "" if it is valid."""
-    voters, learners = set(wanted.voters), set(wanted.learners)
+    voters, learners = set(change.voters), set(change.learners)
     if not voters:
         return "a group needs at least one voter"
     if voters & learners:
         return "a replica cannot be both a voter and a learner"
-    if len(voters ^ set(now.voters)) > 1:
+    if len(voters ^ set(current.voters)) > 1:
         return "only one voter can be added or removed at a time"
-    if voters == set(now.voters) and learners == set(now.learners):
+    if voters == set(current.voters) and learners == set(current.learners):
         return "the new configuration is the same as the current one"
     return ""

@@ -35,7 +35,7 @@ class PeerDown:
 
 
 @dataclass(frozen=True, slots=True)
-class Received:
+class FrameReceived:
     """An event that delivers one frame from a peer.
 
     `session` increases with every session that the peer opens to this node.
@@ -66,7 +66,7 @@ class AppliedUpTo:
 
 
 @dataclass(frozen=True, slots=True)
-class Transfer:
+class TransferLeadership:
     """A request that the leader transfer leadership to another replica (thesis section 3.10)."""
 
     group: GroupId
@@ -74,7 +74,7 @@ class Transfer:
 
 
 @dataclass(frozen=True, slots=True)
-class Retire:
+class PrepareShutdown:
     """An event that announces the shutdown of this node.
 
     The node transfers leadership of all its groups and no longer campaigns, but it still votes.
@@ -136,19 +136,19 @@ GroupEvent = (
     ChangeConfiguration
     | Propose
     | AppliedUpTo
-    | Transfer
+    | TransferLeadership
     | ReadIndex
     | SnapshotArrived
     | SnapshotSent
 )
-Event = GroupEvent | PeerUp | PeerDown | Received | Retire
+Event = GroupEvent | PeerUp | PeerDown | FrameReceived | PrepareShutdown
 
 
 # ---- Ready: the output of a host -----------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
-class Appended:
+class ProposalAppended:
     """The outcome of a proposal that is now in the leader's log, but is not committed yet."""
 
     token: Token
@@ -158,7 +158,7 @@ class Appended:
 
 
 @dataclass(frozen=True, slots=True)
-class Rejected:
+class ProposalRejected:
     """The outcome of a proposal that was not appended because this replica is not the leader."""
 
     token: Token
@@ -167,7 +167,7 @@ class Rejected:
 
 
 @dataclass(frozen=True, slots=True)
-class Discarded:
+class ProposalDiscarded:
     """The outcome of a proposal that will never be applied: another entry has taken its index."""
 
     token: Token
@@ -184,7 +184,7 @@ class ReadReady:
 
 
 @dataclass(frozen=True, slots=True)
-class ReadRefused:
+class ReadRejected:
     """The outcome of a ReadIndex request that failed because the leader is unknown or changed.
 
     The caller can retry, either here or at `leader`.
@@ -196,7 +196,7 @@ class ReadRefused:
 
 
 @dataclass(frozen=True, slots=True)
-class ChangeRefused:
+class ChangeRejected:
     """The outcome of a configuration change that was not appended, with the reason."""
 
     token: Token
@@ -204,11 +204,18 @@ class ChangeRefused:
     reason: str
 
 
-Outcome = Appended | Rejected | Discarded | ReadReady | ReadRefused | ChangeRefused
+Outcome = (
+    ProposalAppended
+    | ProposalRejected
+    | ProposalDiscarded
+    | ReadReady
+    | ReadRejected
+    | ChangeRejected
+)
 
 
 @dataclass(frozen=True, slots=True)
-class Committed:
+class CommittedEntries:
     """Committed entries that the caller must apply in order, exactly once.
 
     The next entries follow after the caller has sent AppliedUpTo.
@@ -232,7 +239,7 @@ class GroupStatus:
 
 
 @dataclass(frozen=True, slots=True)
-class Stopped:
+class ReplicaStopped:
     """A report that a replica stopped on a fatal error, such as a corrupt log or a Raft
     violation.
     """
@@ -242,7 +249,7 @@ class Stopped:
 
 
 @dataclass(frozen=True, slots=True)
-class SnapshotWanted:
+class SnapshotRequest:
     """A request to send a snapshot of a group to a replica, answered with a SnapshotSent event."""
 
     group: GroupId
@@ -250,7 +257,7 @@ class SnapshotWanted:
 
 
 @dataclass(frozen=True, slots=True)
-class SnapshotTaken:
+class SnapshotResult:
     """The outcome of a SnapshotArrived event.
 
     If `installed` is true, the writes of this Ready install the snapshot, which invalidates all
@@ -276,13 +283,13 @@ class Ready:
     sequence: int
     writes: tuple[LogWrite, ...]
     messages: tuple[tuple[NodeNumber, raft_pb2.ExchangeRequest], ...]
-    committed: tuple[Committed, ...]
+    committed: tuple[CommittedEntries, ...]
     outcomes: tuple[Outcome, ...]
     changed: tuple[GroupStatus, ...]
-    stopped: tuple[Stopped, ...]
-    snapshots_wanted: tuple[SnapshotWanted, ...] = ()
-    snapshots_taken: tuple[SnapshotTaken, ...] = ()
-    soon_s: float = math.inf  # The time of a step that cannot wait for the next tick.
+    stopped: tuple[ReplicaStopped, ...]
+    snapshot_requests: tuple[SnapshotRequest, ...] = ()
+    snapshot_results: tuple[SnapshotResult, ...] = ()
+    urgent_step_s: float = math.inf  # The time of a step that cannot wait for the next tick.
 
 
 # ---- entries on the wire -------------------------------------------------------------------------
@@ -313,15 +320,17 @@ def entries_from_wire(wire: Iterable[raft_pb2.LogEntry]) -> list[Entry]:
     Raises DamagedEntryError if a checksum does not match or the kind of an entry is unknown.
     """
     entries = []
-    for sent in wire:
+    for received in wire:
         try:
-            kind = EntryKind(sent.kind)
+            kind = EntryKind(received.kind)
         except ValueError as error:
             raise DamagedEntryError(
-                f"entry {sent.index} has the unknown kind {sent.kind}"
+                f"entry {received.index} has the unknown kind {received.kind}"
             ) from error
-        entry = Entry(sent.index, sent.term, kind, sent.payload, tuple(sent.bodies[:]))
-        if entry_checksum(entry) != sent.crc32c:
-            raise DamagedEntryError(f"received entry {sent.index} does not match its checksum")
+        entry = Entry(
+            received.index, received.term, kind, received.payload, tuple(received.bodies[:])
+        )
+        if entry_checksum(entry) != received.crc32c:
+            raise DamagedEntryError(f"received entry {received.index} does not match its checksum")
         entries.append(entry)
     return entries

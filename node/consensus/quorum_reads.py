@@ -33,7 +33,7 @@ from mailraft.node.common.interfaces import ReplicaId
 
 
 @dataclass(frozen=True, slots=True)
-class Position:
+class ReplicaPosition:
     """A replica's applied index, last log index and configuration at one point in time."""
 
     replica: ReplicaId
@@ -41,15 +41,15 @@ class Position:
     last_index: int  # The index of the last log entry, even if it is uncommitted.
     configuration_version: int  # The version of the newest configuration in the log.
     voters: tuple[ReplicaId, ...]
-    amnesic: bool = False
+    rejoining: bool = False
 
 
-def freshest(positions: Sequence[Position]) -> Position:
+def freshest(positions: Sequence[ReplicaPosition]) -> ReplicaPosition:
     """Return the position with the highest applied index."""
     return max(positions, key=lambda each: each.applied_index)
 
 
-def covers(positions: Sequence[Position], index: int) -> bool:
+def covers(positions: Sequence[ReplicaPosition], index: int) -> bool:
     """Return whether a state applied up to `index` is proven fresh enough for a QUORUM read.
 
     If so, the state includes every write that was acknowledged at QUORUM before the first of
@@ -58,6 +58,6 @@ def covers(positions: Sequence[Position], index: int) -> bool:
     if len({(each.configuration_version, each.voters) for each in positions}) != 1:
         return False
     voters = positions[0].voters
-    counted = {each.replica for each in positions if each.replica in voters and not each.amnesic}
+    counted = {each.replica for each in positions if each.replica in voters and not each.rejoining}
     majority = 2 * len(counted) > len(voters)
     return majority and index >= max(each.last_index for each in positions)

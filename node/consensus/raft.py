@@ -22,8 +22,8 @@ from pysyncobj.transport import Transport  # noqa: TID251
 
 from mailraft.internal.v1 import raft_pb2
 from mailraft.node.common.interfaces import Configuration, Entry, GroupId, ReplicaId
-from mailraft.node.consensus.journal import Draft, Journal
-from mailraft.node.consensus.settings import Settings
+from mailraft.node.consensus.journal import EntryDraft, Journal
+from mailraft.node.consensus.settings import RaftSettings
 
 PYSYNCOBJ_VERSION = "0.3.17"
 
@@ -42,10 +42,10 @@ REPLACED = (
 # An election needs one flush on the candidate and one on the voter, and each of them may have to
 # wait for a flush in progress.
 FLUSHES_PER_ELECTION = 4
-USUAL_FLUSH_S = 0.05  # The configured timeouts already allow for flushes of this duration.
+NORMAL_FLUSH_S = 0.05  # The configured timeouts already allow for flushes of this duration.
 
 
-class Surroundings:
+class Environment:
     """The clock and the random number generator of the host that is currently running a step.
 
     pysyncobj reads both from module globals. One process can run many hosts, as the simulator does,
@@ -54,20 +54,20 @@ class Surroundings:
 
     def __init__(self) -> None:
         self.now = 0.0
-        self.chance = Random(0)
+        self.rng = Random(0)
         self.flush_s = 0.0  # The recent time from a write until it is durable.
 
-    def enter(self, now: float, chance: Random, flush_s: float = 0.0) -> None:
-        self.now, self.chance, self.flush_s = now, chance, flush_s
+    def enter(self, now: float, rng: Random, flush_s: float = 0.0) -> None:
+        self.now, self.rng, self.flush_s = now, rng, flush_s
 
     def monotonic(self) -> float:
         return self.now
 
     def random(self) -> float:  # pysyncobj calls random.random().
-        return self.chance.random()
+        return self.rng.random()
 
 
-surroundings = Surroundings()
+environment = Environment()
 
 
 class _NoPickle:
@@ -89,8 +89,8 @@ class _NoPoller:
 
 # Module globals are pysyncobj's only extension point for these, so they are replaced once, at
 # import time.
-syncobj.monotonicTime = surroundings.monotonic
-syncobj.random = surroundings
+syncobj.monotonicTime = environment.monotonic
+syncobj.random = environment
 syncobj.pickle = _NoPickle
 syncobj.PIPE_NOTIFIER_ENABLED = False  # It would leak two file descriptors per group.
 syncobj.createPoller = lambda _type: _NoPoller()
@@ -99,7 +99,7 @@ syncobj.createJournal = lambda journal: journal  # conf.journalFile holds the jo
 T = TypeVar("T")
 
 
-class Private(property, Generic[T]):
+class PrivateAttribute(property, Generic[T]):
     """A property that exposes a private attribute of SyncObj under a readable name.
 
     The getter is an attrgetter, so a read executes no Python code. One step makes hundreds of
@@ -116,15 +116,15 @@ class Private(property, Generic[T]):
     if TYPE_CHECKING:
 
         @overload  # type: ignore[override]  # a property of T
-        def __get__(self, obj: None, owner: type) -> Private[T]: ...
+        def __get__(self, obj: None, owner: type) -> PrivateAttribute[T]: ...
         @overload
         def __get__(self, obj: object, owner: type) -> T: ...
-        def __get__(self, obj: object | None, owner: type) -> Private[T] | T: ...
+        def __get__(self, obj: object | None, owner: type) -> PrivateAttribute[T] | T: ...
 
         def __set__(self, obj: object, value: T) -> None: ...
 
 
-class Node(int, PysyncobjNode):  # type: ignore[misc]  # pysyncobj has no types
+class RaftNode(int, PysyncobjNode):  # type: ignore[misc]  # pysyncobj has no types
     """A replica id in the form of the node object that pysyncobj expects.
 
     The class derives from int because one step hashes dozens of nodes, and pysyncobj implements its
@@ -137,21 +137,21 @@ class Node(int, PysyncobjNode):  # type: ignore[misc]  # pysyncobj has no types
         """Do nothing, because the integer value is the only state."""
 
 
-class Outbox(Transport):  # type: ignore[misc]  # pysyncobj has no types
+class RaftOutbox(Transport):  # type: ignore[misc]  # pysyncobj has no types
     """A pysyncobj transport that buffers outgoing messages until the caller collects them."""
 
     def __init__(self) -> None:
         super().__init__(None, None, None)
-        self.messages: list[tuple[Node, dict[str, Any]]] = []
+        self.messages: list[tuple[RaftNode, dict[str, Any]]] = []
 
-    def send(self, node: Node, message: dict[str, Any]) -> bool:
+    def send(self, node: RaftNode, message: dict[str, Any]) -> bool:
         self.messages.append((node, message))
         return True
 
     def destroy(self) -> None:
         self.messages.clear()
 
-    def take(self) -> list[tuple[Node, dict[str, Any]]]:
+    def take(self) -> list[tuple[RaftNode, dict[str, Any]]]:
         taken, self.messages = self.messages, []
         return taken
 
@@ -163,39 +163,43 @@ class Raft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     the other logs, and the outgoing envelopes.
     """
 
-    term: Private[int] = Private("raftCurrentTerm")
-    voted_for: Private[int | None] = Private("votedForNodeId")
-    role: Private[int] = Private("raftState")
-    leader_node: Private[Node | None] = Private("raftLeader")
-    commit_index: Private[int] = Private("raftCommitIndex")
+    term: PrivateAttribute[int] = PrivateAttribute("raftCurrentTerm")
+    voted_for: PrivateAttribute[int | None] = PrivateAttribute("votedForNodeId")
+    role: PrivateAttribute[int] = PrivateAttribute("raftState")
+    leader_node: PrivateAttribute[RaftNode | None] = PrivateAttribute("raftLeader")
+    commit_index: PrivateAttribute[int] = PrivateAttribute("raftCommitIndex")
     # The last index that pysyncobj has released to be applied.
-    handed_index: Private[int] = Private("raftLastApplied")
-    next_index: Private[dict[Node, int]] = Private("raftNextIndex")
-    match_index: Private[dict[Node, int]] = Private("raftMatchIndex")
-    last_response: Private[dict[Node, float]] = Private("lastResponseTime")
-    election_deadline: Private[float] = Private("raftElectionDeadline")
-    append_deadline: Private[float] = Private("newAppendEntriesTime")
-    transfer_in_progress: Private[bool] = Private("transferInProgress")
-    other_nodes: Private[set[Node]] = Private("otherNodes")  # The other voters.
-    connected_nodes: Private[set[Node]] = Private("connectedNodes")
-    votes_count: Private[int] = Private("votesCount")
-    awaited_commits: Private[dict[int, list[Any]]] = Private("commandsWaitingCommit")
+    released_index: PrivateAttribute[int] = PrivateAttribute("raftLastApplied")
+    next_index: PrivateAttribute[dict[RaftNode, int]] = PrivateAttribute("raftNextIndex")
+    match_index: PrivateAttribute[dict[RaftNode, int]] = PrivateAttribute("raftMatchIndex")
+    last_response: PrivateAttribute[dict[RaftNode, float]] = PrivateAttribute("lastResponseTime")
+    election_deadline: PrivateAttribute[float] = PrivateAttribute("raftElectionDeadline")
+    append_deadline: PrivateAttribute[float] = PrivateAttribute("newAppendEntriesTime")
+    transfer_in_progress: PrivateAttribute[bool] = PrivateAttribute("transferInProgress")
+    other_nodes: PrivateAttribute[set[RaftNode]] = PrivateAttribute(
+        "otherNodes"
+    )  # The other voters.
+    connected_nodes: PrivateAttribute[set[RaftNode]] = PrivateAttribute("connectedNodes")
+    votes_count: PrivateAttribute[int] = PrivateAttribute("votesCount")
+    awaited_commits: PrivateAttribute[dict[int, list[Any]]] = PrivateAttribute(
+        "commandsWaitingCommit"
+    )
 
     def __init__(
-        self, group: GroupId, replica: ReplicaId, journal: Journal, settings: Settings
+        self, group: GroupId, replica: ReplicaId, journal: Journal, settings: RaftSettings
     ) -> None:
         self.group, self.replica = group, replica
         self.journal, self.settings = journal, settings
-        self.outbox = Outbox()
+        self.outbox = RaftOutbox()
         self.envelopes: list[raft_pb2.Envelope] = []
-        self.want_append = False  # Set when appends should be sent at the end of this step.
+        self.append_pending = False  # Set when appends should be sent at the end of this step.
         # The rejoining followers, which may have forgotten what they acknowledged (see rejoin.py).
-        self.uncounted: set[Node] = set()
+        self.rejoining_followers: set[RaftNode] = set()
         # Whether this node's disk is hung, and whether the node is shutting down.
-        self.disk_hung = self.retiring = False
+        self.disk_hung = self.shutting_down = False
         self._accepted = False
         super().__init__(
-            Node(replica),
+            RaftNode(replica),
             [],
             SyncObjConf(
                 autoTick=False,  # The host drives the ticks, so no thread per group is needed.
@@ -216,7 +220,7 @@ class Raft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         )
         self.set_members(journal.configuration)
         # Applied entries are known to be committed, and must not be applied again after a restart.
-        self.handed_index = self.commit_index
+        self.released_index = self.commit_index
 
     def __dir__(self) -> list[str]:
         # SyncObj searches dir(self) for @replicated methods, which would evaluate every property.
@@ -227,32 +231,36 @@ class Raft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     def set_members(self, configuration: Configuration) -> None:
         self.configuration = configuration
         self.is_voter = self.replica in configuration.voters
-        self.other_nodes = {Node(voter) for voter in configuration.voters if voter != self.replica}
-        learners = {Node(learner) for learner in configuration.learners if learner != self.replica}
+        self.other_nodes = {
+            RaftNode(voter) for voter in configuration.voters if voter != self.replica
+        }
+        learners = {
+            RaftNode(learner) for learner in configuration.learners if learner != self.replica
+        }
         # `voters` holds the other voters, and `peers` all other members. Both are sorted so that
         # every process iterates over them in the same order.
         self.voters = tuple(sorted(self.other_nodes))
         self.peers = tuple(sorted(self.other_nodes | learners))
 
-    def mark_connected(self, node: Node) -> None:
+    def mark_connected(self, node: RaftNode) -> None:
         """Record that messages can be sent to a peer."""
         self.connected_nodes.add(node)
 
-    def mark_disconnected(self, node: Node) -> None:
+    def mark_disconnected(self, node: RaftNode) -> None:
         """Record that messages cannot be sent to a peer."""
         self.connected_nodes.discard(node)
 
-    def reset_indexes(self, node: Node) -> None:
+    def reset_indexes(self, node: RaftNode) -> None:
         """Set a follower's next index and match index to their initial values (Raft figure 2)."""
         self.next_index[node] = self.journal.last_index + 1
         self.match_index[node] = 0
 
-    def track_follower(self, node: Node) -> None:
+    def track_follower(self, node: RaftNode) -> None:
         """Start tracking a follower whose log is still unknown to this leader."""
         self.reset_indexes(node)
-        self.last_response[node] = surroundings.now
+        self.last_response[node] = environment.now
 
-    def untrack_follower(self, node: Node) -> None:
+    def untrack_follower(self, node: RaftNode) -> None:
         """Stop tracking a follower that has left the configuration."""
         self.mark_disconnected(node)
         for by_node in (self.next_index, self.match_index, self.last_response):
@@ -279,19 +287,19 @@ class Raft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     def set_term(self, term: int, voted_for: int | None) -> None:
         self._SyncObj__setCurrentTerm(term, voted_for)
 
-    def follow_nobody(self) -> None:
+    def step_down(self) -> None:
         """Become a follower that does not know the current leader."""
         self.role, self.leader_node = FOLLOWER, None
 
     def follow(self, leader: ReplicaId) -> None:
         """Become a follower of `leader` in the current term."""
-        self.role, self.leader_node = FOLLOWER, Node(leader)
+        self.role, self.leader_node = FOLLOWER, RaftNode(leader)
 
     def abandon_candidacy(self) -> None:
         """Become a follower without changing which replica is known as the leader."""
         self.role = FOLLOWER
 
-    def win_election(self, last_voter: Node) -> None:
+    def win_election(self, last_voter: RaftNode) -> None:
         """Make this candidate the leader, once the caller has counted a majority of the votes."""
         self.votes_count = len(self.other_nodes) + 1
         self.receive(last_voter, {"type": "response_vote", "term": self.term})
@@ -308,7 +316,7 @@ class Raft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         5.6).
         """
         timeout: float = super()._SyncObj__generateRaftTimeout()
-        return timeout + FLUSHES_PER_ELECTION * max(0.0, surroundings.flush_s - USUAL_FLUSH_S)
+        return timeout + FLUSHES_PER_ELECTION * max(0.0, environment.flush_s - NORMAL_FLUSH_S)
 
     # ---- messages --------------------------------------------------------------------------------
 
@@ -329,13 +337,13 @@ class Raft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         taken, self.envelopes = self.envelopes, []
         return taken
 
-    def receive(self, sender: Node, message: dict[str, Any]) -> None:
+    def receive(self, sender: RaftNode, message: dict[str, Any]) -> None:
         """Pass a message to pysyncobj, in pysyncobj's dictionary format."""
         self._SyncObj__onMessageReceived(sender, message)
 
     def receive_entries(
         self,
-        leader: Node,
+        leader: RaftNode,
         term: int,
         *,
         previous: tuple[int, int],
@@ -362,7 +370,7 @@ class Raft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
 
     def _SyncObj__sendNextNodeIdx(  # noqa: N802
         self,
-        _node: Node,
+        _node: RaftNode,
         reset: bool = False,
         nextNodeIdx: int | None = None,  # noqa: N803  # pysyncobj's name
         success: bool = False,
@@ -376,28 +384,28 @@ class Raft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
 
     def _SyncObj__sendAppendEntries(self) -> None:  # noqa: N802
         """Defer sending appends to the end of the step; pysyncobj would send after each command."""
-        self.append_deadline = surroundings.now + self.settings.heartbeat_s
-        self.want_append = True
+        self.append_deadline = environment.now + self.settings.heartbeat_s
+        self.append_pending = True
 
     # ---- entries ---------------------------------------------------------------------------------
 
-    def append(self, draft: Draft, on_discarded: Callable[[], None] | None = None) -> int:
+    def append(self, draft: EntryDraft, on_discarded: Callable[[], None] | None = None) -> int:
         """Append one entry to the leader's log, and return its index.
 
         `on_discarded` is called if a different entry is committed at that index.
         """
 
-        def became(_result: object, reason: int) -> None:
+        def on_result(_result: object, reason: int) -> None:
             if reason == FAIL_REASON.DISCARDED and on_discarded is not None:
                 on_discarded()
 
-        self._applyCommand(draft, became)
+        self._applyCommand(draft, on_result)
         self._checkCommandsToApply()
         return self.journal.last_index
 
     def skip_applied(self, index: int) -> None:
         """Record that an installed snapshot contains every entry up to `index`."""
-        self.handed_index = index
+        self.released_index = index
         # The snapshot does not reveal whether these proposals were committed or replaced.
         for covered in [each for each in self.awaited_commits if each <= index]:
             del self.awaited_commits[covered]
@@ -429,7 +437,7 @@ class Raft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         The index is computed from the leader's own durable index and the match indexes of the other
         voters.
         """
-        indexes = [0 if n in self.uncounted else self.match_index[n] for n in self.voters]
+        indexes = [0 if n in self.rejoining_followers else self.match_index[n] for n in self.voters]
         if self.is_voter:  # A leader that is being removed does not count itself.
             indexes.append(self.journal.durable_index)
         if not indexes:

@@ -16,17 +16,17 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from mailraft.internal.v1 import raft_pb2
-from mailraft.node.common.interfaces import Entry, node_of
-from mailraft.node.consensus.heartbeat import Peers
+from mailraft.node.common.interfaces import Entry, get_node_number
+from mailraft.node.consensus.heartbeat import PeerStates
 from mailraft.node.consensus.messages import entries_from_wire, entry_to_wire
-from mailraft.node.consensus.raft import LEADER, Node, Raft, surroundings
+from mailraft.node.consensus.raft import LEADER, Raft, RaftNode, environment
 
 
 class ConsensusError(Exception):
     """A Raft safety invariant is violated, so the replica must stop."""
 
 
-class Appends:
+class AppendReceiver:
     """The follower side of log replication, which validates and acknowledges appends."""
 
     def __init__(self, raft: Raft) -> None:
@@ -38,7 +38,7 @@ class Appends:
         """Return the index up to which this log is proven to match that of the leader of `term`."""
         return self._proven[1] if self._proven[0] == term else 0
 
-    def receive(self, sender: Node, term: int, message: raft_pb2.AppendEntries) -> None:
+    def receive(self, sender: RaftNode, term: int, message: raft_pb2.AppendEntries) -> None:
         """Process an AppendEntries message from the leader, and queue the reply.
 
         Raises ConsensusError if the replica must stop, or DamagedEntryError if only this message is
@@ -72,11 +72,11 @@ class Appends:
         )
         if accepted:
             self._proven = (term, max(self.proven_in_term(term), proven))
-            self.accept(sender, proven)
+            self.acknowledge(sender, proven)
         else:
             # Committed entries never conflict, so the leader can resume just after the commit
             # index.
-            self._answer(sender, raft_pb2.AppendReply(retry_index=raft.commit_index + 1))
+            self._send_reply(sender, raft_pb2.AppendReply(retry_index=raft.commit_index + 1))
 
     def _skip_known(self, previous: int, entries: list[Entry]) -> tuple[int, int, list[Entry]]:
         """Drop the entries that the log already has from the start of an append.
@@ -100,13 +100,13 @@ class Appends:
         end_term, end = journal.end
         return end, end_term, []
 
-    def accept(self, leader: Node, index: int) -> None:
+    def acknowledge(self, leader: RaftNode, index: int) -> None:
         """Acknowledge the leader's log up to `index`. The reply is sent once the log is durable."""
-        self._answer(leader, raft_pb2.AppendReply(success=True, match_index=index))
+        self._send_reply(leader, raft_pb2.AppendReply(success=True, match_index=index))
 
-    def _answer(self, leader: Node, reply: raft_pb2.AppendReply) -> None:
+    def _send_reply(self, leader: RaftNode, reply: raft_pb2.AppendReply) -> None:
         reply.commit_index = self._raft.commit_index
-        reply.amnesic = self._raft.journal.amnesic
+        reply.amnesic = self._raft.journal.rejoining
         self._raft.send(leader.id, append_reply=reply)
 
 
@@ -122,8 +122,8 @@ class Progress:
     commit_sent: int = 0
     commit_known: int = 0
     # The time at which the commit index is sent if no entry has carried it by then.
-    commit_due_s: float | None = None
-    sent_behind: int = 0  # The prev_log_index of the last append.
+    commit_deadline_s: float | None = None
+    last_prev_index: int = 0  # The prev_log_index of the last append.
     awaits_snapshot: bool = False  # The next entry that the follower needs has been compacted.
 
     def reset(self) -> None:
@@ -131,34 +131,34 @@ class Progress:
         self.in_flight.clear()
         self.in_flight_bytes = 0
 
-    def sent(self, last_index: int, size_bytes: int) -> None:
+    def on_sent(self, last_index: int, size_bytes: int) -> None:
         self.in_flight.append((last_index, size_bytes))
         self.in_flight_bytes += size_bytes
         if self.waiting_since is None:
-            self.waiting_since = surroundings.now
+            self.waiting_since = environment.now
 
-    def acknowledged(self, index: int) -> None:
+    def on_acknowledged(self, index: int) -> None:
         self.probing = False
         while self.in_flight and self.in_flight[0][0] <= index:
             self.in_flight_bytes -= self.in_flight.popleft()[1]
-        self.waiting_since = surroundings.now if self.in_flight else None
+        self.waiting_since = environment.now if self.in_flight else None
 
 
-class Followers:
+class ProgressTracker:
     """The leader side of log replication, which tracks the followers and sends them entries."""
 
-    def __init__(self, raft: Raft, peers: Peers) -> None:
+    def __init__(self, raft: Raft, peers: PeerStates) -> None:
         self._raft, self._settings, self._peers = raft, raft.settings, peers
-        self._progress: dict[Node, Progress] = {}
+        self._progress: dict[RaftNode, Progress] = {}
         self._led_term = -1
 
-    def progress(self, node: Node) -> Progress:
-        found = self._progress.get(node)
-        if found is None:
-            found = self._progress[node] = Progress()
-        return found
+    def progress(self, node: RaftNode) -> Progress:
+        progress = self._progress.get(node)
+        if progress is None:
+            progress = self._progress[node] = Progress()
+        return progress
 
-    def begin_leading(self) -> None:
+    def on_become_leader(self) -> None:
         """Initialize the leader's volatile state after an election (Raft figure 2).
 
         pysyncobj initializes the voters, so this method adds only the learners.
@@ -170,32 +170,32 @@ class Followers:
                 if node not in raft.other_nodes:
                     self.add(node)
 
-    def add(self, node: Node) -> None:
+    def add(self, node: RaftNode) -> None:
         """Start replicating to a new member. The first append probes what its log contains."""
         self._raft.track_follower(node)
 
-    def remove(self, node: Node) -> None:
+    def remove(self, node: RaftNode) -> None:
         """Stop replicating to a replica that has left the configuration."""
         self._raft.untrack_follower(node)
         self._progress.pop(node, None)
 
-    def forget_acknowledged(self, node: Node) -> None:
+    def forget_acknowledged(self, node: RaftNode) -> None:
         """Forget what a follower has acknowledged, because it has restarted with an empty disk."""
         raft = self._raft
-        raft.uncounted.add(node)
+        raft.rejoining_followers.add(node)
         raft.reset_indexes(node)
-        self.ask_again(node)
+        self.probe(node)
 
-    def ask_again(self, node: Node) -> None:
+    def probe(self, node: RaftNode) -> None:
         """Return a follower to the probe state, so that an append finds out what its log
         contains.
         """
         self.progress(node).reset()
-        self._raft.want_append = True
+        self._raft.append_pending = True
 
     # ---- acknowledgements ------------------------------------------------------------------------
 
-    def on_append_reply(self, sender: Node, term: int, reply: raft_pb2.AppendReply) -> None:
+    def on_append_reply(self, sender: RaftNode, term: int, reply: raft_pb2.AppendReply) -> None:
         """Update a follower's progress from its reply to an append.
 
         Only a reply of the current term counts, because an older reply may refer to entries that
@@ -205,17 +205,21 @@ class Followers:
         if raft.role != LEADER or term != raft.term:
             return
         progress = self.progress(sender)
-        (raft.uncounted.add if reply.amnesic else raft.uncounted.discard)(sender)
-        raft.last_response[sender] = surroundings.now
+        (raft.rejoining_followers.add if reply.amnesic else raft.rejoining_followers.discard)(
+            sender
+        )
+        raft.last_response[sender] = environment.now
         before = raft.next_index[sender]
         if not reply.success:
             progress.reset()
             # A follower that rejects an append at the base of this log needs a snapshot.
             base = raft.journal.base_index
-            progress.awaits_snapshot = progress.sent_behind == base and reply.retry_index <= base
+            progress.awaits_snapshot = (
+                progress.last_prev_index == base and reply.retry_index <= base
+            )
             first = self._first_unproven(sender)
             raft.next_index[sender] = max(first, min(reply.retry_index, before))
-            raft.want_append = True
+            raft.append_pending = True
             return
         if reply.match_index > raft.journal.last_index:
             raise ConsensusError(
@@ -234,23 +238,23 @@ class Followers:
         # pysyncobj moves the next index back to the acknowledged entry, which would resend the
         # entries in flight.
         raft.next_index[sender] = max(before, reply.match_index + 1)
-        progress.acknowledged(reply.match_index)
+        progress.on_acknowledged(reply.match_index)
         progress.commit_known = max(progress.commit_known, reply.commit_index)
-        raft.want_append = True
+        raft.append_pending = True
 
-    def _first_unproven(self, node: Node) -> int:
+    def _first_unproven(self, node: RaftNode) -> int:
         """Return the first retained log index that is not known to match the follower's log.
 
         A match index starts at 0, whereas the log starts at its base.
         """
         return max(self._raft.match_index[node], self._raft.journal.base_index) + 1
 
-    def is_settled_by(self, replica: int, match_index: int) -> bool:
+    def is_redundant_ack(self, replica: int, match_index: int) -> bool:
         """Return whether an acknowledgement of `match_index` requires no immediate commit or
         send.
         """
-        progress = self._progress.get(Node(replica))
-        if progress is None or (progress.commit_due_s or 0.0) <= surroundings.now:
+        progress = self._progress.get(RaftNode(replica))
+        if progress is None or (progress.commit_deadline_s or 0.0) <= environment.now:
             return False
         return match_index == self._raft.commit_index == self._raft.journal.last_index
 
@@ -273,47 +277,49 @@ class Followers:
         """Count each peer's last heartbeat acknowledgement as a response from its replica."""
         responses = self._raft.last_response
         for node, heard_s in responses.items():
-            responses[node] = max(heard_s, self._peers.followed_s(node_of(node.id)))
+            responses[node] = max(heard_s, self._peers.followed_s(get_node_number(node.id)))
 
-    def forgive(self, silent_s: float) -> None:
+    def discount_silence(self, silent_s: float) -> None:
         """Discount `silent_s` seconds of every follower's silence, because this node was
         stalled.
         """
         self.count_heartbeats()
         responses = self._raft.last_response
         for node, heard_s in responses.items():
-            responses[node] = min(surroundings.now, heard_s + silent_s)
+            responses[node] = min(environment.now, heard_s + silent_s)
 
-    def heard(self) -> frozenset[Node]:
+    def recently_active(self) -> frozenset[RaftNode]:
         """Return the connected followers that responded within the last election timeout."""
         self.count_heartbeats()
-        since_s = surroundings.now - self._settings.election_timeout_min_s
-        lately = {node for node, at_s in self._raft.last_response.items() if at_s >= since_s}
-        return frozenset(lately & self._raft.connected_nodes)
+        since_s = environment.now - self._settings.election_timeout_min_s
+        recent = {node for node, at_s in self._raft.last_response.items() if at_s >= since_s}
+        return frozenset(recent & self._raft.connected_nodes)
 
-    def fallback_s(self) -> float:
+    def step_down_deadline_s(self) -> float:
         """Return the time at which this leader steps down unless more followers respond."""
         needed = (len(self._raft.voters) + 1) // 2
         if not needed:
             return float("inf")
         self.count_heartbeats()
         responses = self._raft.last_response
-        answers = sorted((responses[node] for node in self._raft.voters), reverse=True)
-        return answers[needed - 1] + self._settings.election_timeout_min_s
+        response_times = sorted((responses[node] for node in self._raft.voters), reverse=True)
+        return response_times[needed - 1] + self._settings.election_timeout_min_s
 
-    def heirs(self) -> list[Node]:
+    def transfer_targets(self) -> list[RaftNode]:
         """Return the voters to which leadership can be transferred.
 
         A target must be connected, must not be rejoining, and must have free disk space. A node
         that is shutting down accepts a target with a full disk if there is no other.
         """
         raft = self._raft
-        able = raft.connected_nodes - raft.uncounted
-        near = [node for node in raft.voters if node in able]
-        roomy = [node for node in near if node_of(int(node.id)) not in self._peers.full]
-        return roomy or (near if raft.retiring else [])
+        eligible = raft.connected_nodes - raft.rejoining_followers
+        candidates = [node for node in raft.voters if node in eligible]
+        with_free_space = [
+            node for node in candidates if get_node_number(int(node.id)) not in self._peers.full
+        ]
+        return with_free_space or (candidates if raft.shutting_down else [])
 
-    def ahead(self, nodes: Sequence[Node]) -> Node:
+    def most_up_to_date(self, nodes: Sequence[RaftNode]) -> RaftNode:
         """Return the follower among `nodes` that has the highest match index."""
         return max(nodes, key=lambda node: self._raft.match_index[node])
 
@@ -322,14 +328,14 @@ class Followers:
     def send_appends(self) -> None:
         """Send each connected follower the entries that it is missing, within its send window."""
         raft = self._raft
-        raft.want_append = False
+        raft.append_pending = False
         if raft.role != LEADER:
             return
         for node in raft.peers:
             if node in raft.connected_nodes:
                 self._send_to(node, self.progress(node))
 
-    def _send_to(self, node: Node, progress: Progress) -> None:
+    def _send_to(self, node: RaftNode, progress: Progress) -> None:
         if progress.awaits_snapshot:
             return
         next_index, journal = self._raft.next_index, self._raft.journal
@@ -338,7 +344,7 @@ class Followers:
             progress.reset()
             next_index[node] = journal.base_index + 1
         if progress.waiting_since is not None:
-            if surroundings.now - progress.waiting_since > self._settings.election_timeout_min_s:
+            if environment.now - progress.waiting_since > self._settings.election_timeout_min_s:
                 # The acknowledgement is overdue, so assume that a message was lost and probe again.
                 progress.reset()
                 next_index[node] = self._first_unproven(node)
@@ -351,10 +357,12 @@ class Followers:
             next_index[node] = entries[-1].index + 1
             if progress.probing:
                 return
-        if (progress.probing or self._owes_commit(progress)) and progress.waiting_since is None:
+        if (
+            progress.probing or self._should_send_commit(progress)
+        ) and progress.waiting_since is None:
             self._send_append(node, progress, [])
 
-    def _send_append(self, node: Node, progress: Progress, entries: Sequence[Entry]) -> None:
+    def _send_append(self, node: RaftNode, progress: Progress, entries: Sequence[Entry]) -> None:
         raft = self._raft
         previous = raft.next_index[node] - 1
         previous_term = raft.journal.term(previous)
@@ -368,30 +376,32 @@ class Followers:
         for entry in entries:
             entry_to_wire(entry, append.entries.add())
         last = entries[-1].index if entries else previous
-        progress.sent(last, sum(entry.size_bytes for entry in entries))
-        progress.commit_sent, progress.sent_behind = raft.commit_index, previous
-        progress.commit_due_s = None
+        progress.on_sent(last, sum(entry.size_bytes for entry in entries))
+        progress.commit_sent, progress.last_prev_index = raft.commit_index, previous
+        progress.commit_deadline_s = None
 
     # ---- sending only the commit index -----------------------------------------------------------
 
-    def _owes_commit(self, progress: Progress) -> bool:
+    def _should_send_commit(self, progress: Progress) -> bool:
         """Return whether to send the commit index now, because no entry has carried it in time."""
         if min(progress.commit_sent, progress.commit_known) >= self._raft.commit_index:
-            progress.commit_due_s = None
-        elif progress.commit_due_s is None:
-            progress.commit_due_s = surroundings.now + self._settings.commit_notice_s
-        return progress.commit_due_s is not None and surroundings.now >= progress.commit_due_s
+            progress.commit_deadline_s = None
+        elif progress.commit_deadline_s is None:
+            progress.commit_deadline_s = environment.now + self._settings.commit_notice_s
+        return (
+            progress.commit_deadline_s is not None and environment.now >= progress.commit_deadline_s
+        )
 
-    def hurry_commit(self, node: Node) -> None:
+    def expedite_commit(self, node: RaftNode) -> None:
         """Send the commit index to a follower immediately, because a read is waiting there."""
-        self.progress(node).commit_due_s = surroundings.now
-        self._raft.want_append = True
+        self.progress(node).commit_deadline_s = environment.now
+        self._raft.append_pending = True
 
-    def commit_due_s(self) -> float:
+    def commit_deadline_s(self) -> float:
         """Return the earliest time at which a follower must be sent the commit index."""
-        due_s = math.inf
+        earliest_s = math.inf
         for node in self._raft.connected_nodes:
             progress = self.progress(node)
-            if progress.waiting_since is None and progress.commit_due_s is not None:
-                due_s = min(due_s, progress.commit_due_s)
-        return due_s
+            if progress.waiting_since is None and progress.commit_deadline_s is not None:
+                earliest_s = min(earliest_s, progress.commit_deadline_s)
+        return earliest_s

@@ -8,7 +8,7 @@ from mailraft.node.consensus.compaction import CompactionLimits
 
 
 @dataclass(frozen=True, slots=True)
-class Settings:
+class RaftSettings:
     """The timeouts and size limits of the Raft groups on a node.
 
     The values must satisfy broadcast time << election timeout << mean time between failures (Raft
@@ -35,7 +35,7 @@ class Settings:
     commit_notice_s: float = 0.02
     # A read first queries the fastest voters that complete a majority. It queries the remaining
     # voters if it has no result after this time.
-    read_patience_s: float = 0.02
+    read_hedge_delay_s: float = 0.02
     # If a write is not durable after this time, the disk counts as hung and the node gives up
     # leadership.
     disk_hung_s: float = 1.0

@@ -8,23 +8,23 @@ transfers the data.
 from __future__ import annotations
 
 from mailraft.node.common.interfaces import LogBase, ReplicaId
-from mailraft.node.consensus.compaction import compact_through
-from mailraft.node.consensus.messages import SnapshotArrived, SnapshotWanted
-from mailraft.node.consensus.raft import LEADER, Node, Raft
-from mailraft.node.consensus.replication import Appends, ConsensusError, Followers
+from mailraft.node.consensus.compaction import choose_compaction_index
+from mailraft.node.consensus.messages import SnapshotArrived, SnapshotRequest
+from mailraft.node.consensus.raft import LEADER, Raft, RaftNode
+from mailraft.node.consensus.replication import AppendReceiver, ConsensusError, ProgressTracker
 
 
 class Snapshots:
-    def __init__(self, raft: Raft, appends: Appends, followers: Followers) -> None:
+    def __init__(self, raft: Raft, appends: AppendReceiver, followers: ProgressTracker) -> None:
         self._raft, self._appends, self._followers = raft, appends, followers
         # The snapshots in transit: maps each receiver to the index from which it will continue.
-        self._outgoing: dict[Node, int] = {}
+        self._outgoing: dict[RaftNode, int] = {}
 
     # ---- compaction ------------------------------------------------------------------------------
 
-    def compact_if_due(self, applied_index: int) -> None:
+    def compact_if_needed(self, applied_index: int) -> None:
         journal = self._raft.journal
-        through = compact_through(
+        through = choose_compaction_index(
             journal.sizes,
             base_index=journal.base_index,
             applied_index=applied_index,
@@ -51,7 +51,7 @@ class Snapshots:
 
     # ---- leader: followers that need a snapshot --------------------------------------------------
 
-    def take_wanted(self, applied_index: int) -> list[SnapshotWanted]:
+    def take_requests(self, applied_index: int) -> list[SnapshotRequest]:
         """Request a snapshot for each connected follower that needs compacted entries.
 
         A follower is not returned again until `on_sent` is called for it.
@@ -60,21 +60,21 @@ class Snapshots:
         if raft.role != LEADER:
             self._outgoing.clear()
             return []
-        wanted = [
+        receivers = [
             node
             for node in raft.peers
             if node in raft.connected_nodes
             and node not in self._outgoing
             and self._followers.progress(node).awaits_snapshot
         ]
-        for node in wanted:
+        for node in receivers:
             self._outgoing[node] = applied_index
-        return [SnapshotWanted(raft.group, int(node.id)) for node in wanted]
+        return [SnapshotRequest(raft.group, int(node.id)) for node in receivers]
 
     def on_sent(self, replica: ReplicaId) -> None:
         """Probe a follower's log after a snapshot transfer to it has succeeded or failed."""
-        if self._outgoing.pop(Node(replica), None) is not None:
-            self._followers.ask_again(Node(replica))
+        if self._outgoing.pop(RaftNode(replica), None) is not None:
+            self._followers.probe(RaftNode(replica))
 
     # ---- follower: installing a snapshot ---------------------------------------------------------
 
@@ -87,7 +87,7 @@ class Snapshots:
         whole snapshot and is kept, because its later entries may have been acknowledged.
         """
         raft, base = self._raft, arrived.base
-        if arrived.generation <= raft.journal.burnt_generation:
+        if arrived.generation <= raft.journal.reserved_generation:
             # The snapshot was started for an earlier incarnation, and proves nothing about this
             # one.
             return False
@@ -99,5 +99,5 @@ class Snapshots:
             raft.journal.install(arrived.generation, base, arrived.digest)
             raft.skip_applied(base.index)
         if raft.role != LEADER:
-            self._appends.accept(Node(arrived.sender), base.index)
+            self._appends.acknowledge(RaftNode(arrived.sender), base.index)
         return installed

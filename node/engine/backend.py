@@ -26,7 +26,7 @@ class DiskUsage:
         return 1 - self.free_bytes / self.total_bytes if self.total_bytes else 1.0
 
 
-class Batch(Protocol):
+class WriteBatchBuilder(Protocol):
     """A list of changes that are written atomically and in order."""
 
     def put(self, family: str, key: bytes, value: bytes) -> None: ...
@@ -40,7 +40,7 @@ class Batch(Protocol):
         """Delete every key with start <= key < end. An empty or reversed range deletes nothing."""
 
 
-class Table(Protocol):
+class TableWriter(Protocol):
     """An SST file for one column family, built outside the store and then ingested atomically."""
 
     def put(self, key: bytes, value: bytes) -> None:
@@ -59,7 +59,7 @@ class Table(Protocol):
         """Delete a table that will not be ingested."""
 
 
-class Pinned(Protocol):
+class PinnedRows(Protocol):
     """A point-in-time view of a column family, valid as long as a reference to it is held."""
 
     def rows(
@@ -98,12 +98,12 @@ class Backend(Protocol):
         CorruptionError; the scan never silently ends early.
         """
 
-    def pin(self, family: str, end: bytes) -> Pinned:
+    def pin(self, family: str, end: bytes) -> PinnedRows:
         """Return a point-in-time view of the rows with key < end."""
 
-    def batch(self) -> Batch: ...
+    def batch(self) -> WriteBatchBuilder: ...
 
-    def write(self, batch: Batch) -> int:
+    def write(self, batch: WriteBatchBuilder) -> int:
         """Write a batch without fsync, and return the new sequence number.
 
         Batches are written in the order of the calls. Raises DiskError.
@@ -115,10 +115,10 @@ class Backend(Protocol):
         Raises DiskError.
         """
 
-    def table(self, family: str) -> Table:
+    def create_table(self, family: str) -> TableWriter:
         """Create an empty SST file for a column family. Raises DiskError."""
 
-    def ingest(self, family: str, tables: Sequence[Table]) -> None:
+    def ingest(self, family: str, tables: Sequence[TableWriter]) -> None:
         """Add finished tables to a column family.
 
         They are durable when this method returns.
@@ -149,7 +149,7 @@ class Backend(Protocol):
         The checkpoint shares immutable files with the store. Raises DiskError.
         """
 
-    def figures(self, names: Sequence[str]) -> dict[str, dict[str, int]]:
+    def statistics(self, names: Sequence[str]) -> dict[str, dict[str, int]]:
         """Return the named statistics for each column family, without accessing the disk."""
 
     def close(self) -> None: ...

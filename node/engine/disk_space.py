@@ -15,19 +15,19 @@ from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass
 
 from mailraft.internal.v1 import command_pb2
-from mailraft.node.common.interfaces import ReplicaId, node_of
+from mailraft.node.common.interfaces import ReplicaId, get_node_number
 from mailraft.node.engine.backend import DiskUsage
 from mailraft.node.engine.errors import DiskError
 from mailraft.wire import errors
 
 log = logging.getLogger(__name__)
 
-LOOK_EVERY_S = 1.0
+POLL_INTERVAL_S = 1.0
 # Free space below both of these limits triggers a warning, while there is still time to act.
-LITTLE_RATIO, LITTLE_BYTES = 0.2, 16 * 1024**3
+LOW_SPACE_RATIO, LOW_SPACE_BYTES = 0.2, 16 * 1024**3
 # A full disk counts as usable again once its free space reaches this multiple of the reserve. The
 # hysteresis keeps a single delivery or compaction from toggling the state.
-ROOM_AGAIN = 1.25
+RECOVERY_FACTOR = 1.25
 # Garbage is collected once deleted bodies exceed this fraction of all bodies. At most two bytes are
 # then copied for each byte that is freed, or nine while the disk is full.
 GARBAGE_RATIO, GARBAGE_RATIO_FULL = 1 / 3, 0.1
@@ -36,7 +36,7 @@ COLLECT_EVERY_S, COLLECT_EVERY_FULL_S = 3_600.0, 60.0
 # error's default applies.
 NEXT_LEADER_MS = 1_000
 
-_ADDS = frozenset(
+_ACTIONS_THAT_ADD_DATA = frozenset(
     {
         "create_account",
         "create_mailbox",
@@ -51,19 +51,19 @@ _ADDS = frozenset(
 
 
 @dataclass(frozen=True, slots=True)
-class Reserve:
+class DiskReserve:
     """The disk space to keep free: a fraction of the disk, but at most `bytes_max` bytes."""
 
     bytes_max: int = 2 * 1024**3
     ratio: float = 0.1
 
-    def of(self, total_bytes: int) -> int:
+    def bytes_for(self, total_bytes: int) -> int:
         return min(self.bytes_max, int(self.ratio * total_bytes))
 
 
-def nearly_full(usage: DiskUsage) -> bool:
+def is_nearly_full(usage: DiskUsage) -> bool:
     """Return whether free space is low enough to warn an operator; False if it is unknown."""
-    return usage.free_bytes < min(LITTLE_RATIO * usage.total_bytes, LITTLE_BYTES)
+    return usage.free_bytes < min(LOW_SPACE_RATIO * usage.total_bytes, LOW_SPACE_BYTES)
 
 
 class DiskSpace:
@@ -72,16 +72,16 @@ class DiskSpace:
     `full_peers` returns the other nodes whose heartbeats report a full disk.
     """
 
-    def __init__(self, reserve: Reserve, full_peers: Callable[[], Set[int]]) -> None:
+    def __init__(self, reserve: DiskReserve, full_peers: Callable[[], Set[int]]) -> None:
         self._reserve, self._full_peers = reserve, full_peers
         self._usage = DiskUsage(0, 0)
         self._warned = False
         self.full = False
 
-    def look(self, usage: DiskUsage) -> None:
+    def update(self, usage: DiskUsage) -> None:
         """Update the state from a new measurement of the disk, and log any change."""
-        self._usage, reserve_bytes = usage, self._reserve.of(usage.total_bytes)
-        full = usage.free_bytes < reserve_bytes * (ROOM_AGAIN if self.full else 1)
+        self._usage, reserve_bytes = usage, self._reserve.bytes_for(usage.total_bytes)
+        full = usage.free_bytes < reserve_bytes * (RECOVERY_FACTOR if self.full else 1)
         if full and not self.full:
             log.error(
                 "the disk is full: %d MiB are free and the reserve is %d MiB; this node "
@@ -93,7 +93,7 @@ class DiskSpace:
         elif self.full and not full:
             log.info("the disk is no longer full: %d MiB are free", usage.free_bytes >> 20)
         self.full = full
-        warn = nearly_full(usage)
+        warn = is_nearly_full(usage)
         if warn and not self._warned:
             log.warning("the disk is %.0f %% full", 100 * usage.used_ratio)
         self._warned = warn
@@ -105,19 +105,19 @@ class DiskSpace:
         with free space are not a majority.
         """
         full_peers = self._full_peers()
-        if not (self.full or full_peers) or not _adds(command):
+        if not (self.full or full_peers) or not _adds_data(command):
             return
-        full = sum(node_of(each) in full_peers for each in voters) + self.full
-        majority_has_room = 2 * full < len(voters)
-        if self.full or not majority_has_room:
+        full = sum(get_node_number(each) in full_peers for each in voters) + self.full
+        majority_has_space = 2 * full < len(voters)
+        if self.full or not majority_has_space:
             raise errors.DiskFullError(
                 f"{full} of {len(voters)} replicas have a full disk; deletions are still accepted",
-                retry_after_ms=NEXT_LEADER_MS if majority_has_room else None,
+                retry_after_ms=NEXT_LEADER_MS if majority_has_space else None,
             )
 
 
-async def hand_over_while_full(
-    space: DiskSpace, usage: Callable[[], DiskUsage], hand_over_all: Callable[[], None]
+async def transfer_leadership_while_full(
+    space: DiskSpace, usage: Callable[[], DiskUsage], transfer_all_leadership: Callable[[], None]
 ) -> None:
     """Poll the disk, and transfer leadership away while it is full.
 
@@ -127,10 +127,10 @@ async def hand_over_while_full(
     remains the leader and accepts deletions.
     """
     while True:
-        space.look(await asyncio.to_thread(usage))
+        space.update(await asyncio.to_thread(usage))
         if space.full:
-            hand_over_all()
-        await asyncio.sleep(LOOK_EVERY_S)
+            transfer_all_leadership()
+        await asyncio.sleep(POLL_INTERVAL_S)
 
 
 async def collect_garbage(space: DiskSpace, collect: Callable[[float], bool]) -> None:
@@ -139,10 +139,10 @@ async def collect_garbage(space: DiskSpace, collect: Callable[[float], bool]) ->
     Runs until cancelled. `collect` runs one step if the garbage exceeds the given fraction, and
     returns True if more work may remain.
     """
-    due_s = 0.0
+    next_run_s = 0.0
     while True:
         await asyncio.sleep(COLLECT_EVERY_FULL_S)
-        if time.monotonic() < due_s and not space.full:
+        if time.monotonic() < next_run_s and not space.full:
             continue
         try:
             while await asyncio.to_thread(
@@ -151,9 +151,11 @@ async def collect_garbage(space: DiskSpace, collect: Callable[[float], bool]) ->
                 pass
         except DiskError as error:
             log.warning("cannot reclaim the disk space of deleted messages now: %s", error)
-        due_s = time.monotonic() + COLLECT_EVERY_S
+        next_run_s = time.monotonic() + COLLECT_EVERY_S
 
 
-def _adds(command: command_pb2.Command) -> bool:
+def _adds_data(command: command_pb2.Command) -> bool:
     action = command.WhichOneof("action")
-    return action in _ADDS or (action == "copy_messages" and command.copy_messages.duplicate)
+    return action in _ACTIONS_THAT_ADD_DATA or (
+        action == "copy_messages" and command.copy_messages.duplicate
+    )

@@ -17,7 +17,7 @@ class DiskError(EngineError):
     """A write or a flush failed, so the writes since the last flush may or may not be on disk."""
 
 
-class DiskFullError(DiskError):
+class NoSpaceError(DiskError):
     """The disk has no space left. RocksDB rejects all further writes until the process restarts."""
 
 
@@ -33,7 +33,7 @@ class LostWritesError(EngineError):
     """The data directory lacks writes that were durable, so its replicas must not vote or serve."""
 
 
-class UnknownFormatError(EngineError):
+class UnknownRecordFormatError(EngineError):
     """A stored record has a format that only a newer release understands."""
 
 
@@ -45,7 +45,7 @@ class StoreClosedError(EngineError):
     """The store was closed, or its simulated machine has crashed."""
 
 
-class WrongClusterError(EngineError):
+class WrongClusterDirectoryError(EngineError):
     """The data directory belongs to another cluster."""
 
 

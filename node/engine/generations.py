@@ -10,9 +10,9 @@ import weakref
 
 from mailraft.node.common.interfaces import Effects, GroupId
 from mailraft.node.engine import keys, records
-from mailraft.node.engine.backend import Backend, Batch
+from mailraft.node.engine.backend import Backend, WriteBatchBuilder
 from mailraft.node.engine.groups import GroupState
-from mailraft.node.engine.records import AppliedPosition, GroupBirth
+from mailraft.node.engine.records import AppliedPosition, ReplicaMetadata
 from mailraft.node.engine.view import StateView
 
 _Key = tuple[GroupId, int]
@@ -27,19 +27,19 @@ class Generations:
         self._retired: list[_Key] = []
 
     def view(self, state: GroupState) -> StateView:
-        key = (state.group, state.birth.generation)
-        found = self._views.get(key)
-        if found is None:
-            found = self._views[key] = StateView(self._backend, state.state_prefix)
-        return found
+        key = (state.group, state.metadata.generation)
+        view = self._views.get(key)
+        if view is None:
+            view = self._views[key] = StateView(self._backend, state.state_prefix)
+        return view
 
-    def changed(self, state: GroupState, effects: Effects) -> None:
+    def update_cache(self, state: GroupState, effects: Effects) -> None:
         """Update the cached rows of the live generation after `effects` were written."""
-        view = self._views.get((state.group, state.birth.generation))
+        view = self._views.get((state.group, state.metadata.generation))
         if view is not None:
-            view.changed(effects)
+            view.update_cache(effects)
 
-    def applied(self, group: GroupId, generation: int) -> AppliedPosition | None:
+    def read_applied(self, group: GroupId, generation: int) -> AppliedPosition | None:
         """Return the applied position stored in a generation, or None if it has none."""
         prefix = keys.state_prefix(group, generation)
         row = self._backend.get(keys.STATE, prefix + keys.SHARD_RECORD)
@@ -52,42 +52,44 @@ class Generations:
     def has_retired(self) -> bool:
         return bool(self._retired)
 
-    def drop_unread(self, batch: Batch) -> bool:
+    def drop_unreferenced(self, batch: WriteBatchBuilder) -> bool:
         """Add deletions for retired generations without views, and return whether there were any.
 
         A scan that has already started is pinned, so it is not affected.
         """
-        unread = [key for key in self._retired if key not in self._views]
+        unreferenced = [key for key in self._retired if key not in self._views]
         self._retired = [key for key in self._retired if key in self._views]
-        for group, generation in unread:
+        for group, generation in unreferenced:
             _delete(batch, group, generation, generation + 1)
-        return bool(unread)
+        return bool(unreferenced)
 
 
-def sweep(backend: Backend, batch: Batch, group: GroupId, birth: GroupBirth) -> None:
+def sweep(
+    backend: Backend, batch: WriteBatchBuilder, group: GroupId, metadata: ReplicaMetadata
+) -> None:
     """At startup, delete the rows of all generations of a group except the live one."""
-    live = birth.generation
-    for first, end in ((0, live), (live + 1, birth.burnt_generation + 1)):
-        if first < end and _holds_anything(backend, group, first, end):
+    live = metadata.generation
+    for first, end in ((0, live), (live + 1, metadata.reserved_generation + 1)):
+        if first < end and _has_rows(backend, group, first, end):
             # Delete only reserved generations. A range that also covered future generations would
             # make RocksDB flush before it ingests each of them.
             _delete(batch, group, first, end)
 
 
-def sweep_all(backend: Backend, batch: Batch, group: GroupId, last: int) -> None:
+def sweep_all(backend: Backend, batch: WriteBatchBuilder, group: GroupId, last: int) -> None:
     """At startup, delete the rows that a removed replica left in generations up to `last`."""
-    if _holds_anything(backend, group, 0, last + 1):
+    if _has_rows(backend, group, 0, last + 1):
         _delete(batch, group, 0, last + 1)
 
 
-def _holds_anything(backend: Backend, group: GroupId, first: int, end: int) -> bool:
+def _has_rows(backend: Backend, group: GroupId, first: int, end: int) -> bool:
     return any(
         next(backend.scan(family, low, high), None) is not None
         for family, low, high in _ranges(group, first, end)
     )
 
 
-def _delete(batch: Batch, group: GroupId, first: int, end: int) -> None:
+def _delete(batch: WriteBatchBuilder, group: GroupId, first: int, end: int) -> None:
     for family, low, high in _ranges(group, first, end):
         batch.delete_range(family, low, high)
 

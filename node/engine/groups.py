@@ -9,7 +9,7 @@ from mailraft.node.engine import keys, records
 from mailraft.node.engine.backend import Backend
 from mailraft.node.engine.errors import UnknownGroupError
 from mailraft.node.engine.files.checksum import EMPTY_DIGEST
-from mailraft.node.engine.records import AppliedPosition, GroupBirth
+from mailraft.node.engine.records import AppliedPosition, ReplicaMetadata
 
 FIRST_GENERATION = 1  # 0 is the default value of a record that lacks the field.
 
@@ -19,7 +19,7 @@ class GroupState:
     """The storage state of one group after its latest write, whether flushed or not."""
 
     group: GroupId
-    birth: GroupBirth
+    metadata: ReplicaMetadata
     hard_state: HardState
     last_index: int
     applied: AppliedPosition
@@ -27,21 +27,21 @@ class GroupState:
 
     @property
     def state_prefix(self) -> bytes:
-        return keys.state_prefix(self.group, self.birth.generation)
+        return keys.state_prefix(self.group, self.metadata.generation)
 
     def copy(self) -> GroupState:
         return GroupState(
-            self.group, self.birth, self.hard_state, self.last_index, self.applied, self.marks
+            self.group, self.metadata, self.hard_state, self.last_index, self.applied, self.marks
         )
 
 
-def newborn(group: GroupId, birth: GroupBirth) -> GroupState:
+def initial_state(group: GroupId, metadata: ReplicaMetadata) -> GroupState:
     """Return the state of a group with an empty log; everything up to its base counts as
     applied.
     """
-    base = birth.base
+    base = metadata.base
     applied = AppliedPosition(base.index, base.term, EMPTY_DIGEST)
-    return GroupState(group, birth, HardState(), base.index, applied)
+    return GroupState(group, metadata, HardState(), base.index, applied)
 
 
 def load_group(backend: Backend, group: GroupId) -> GroupState:
@@ -52,10 +52,10 @@ def load_group(backend: Backend, group: GroupId) -> GroupState:
     data = backend.get(keys.META, keys.group_record(group))
     if data is None:
         raise UnknownGroupError(f"group {group} has no replica in this store")
-    state = newborn(group, records.decode_group(data))
-    voted = backend.get(keys.META, keys.hard_state(group))
-    if voted is not None:
-        state.hard_state = records.decode_hard_state(voted)
+    state = initial_state(group, records.decode_group(data))
+    hard_state_row = backend.get(keys.META, keys.hard_state(group))
+    if hard_state_row is not None:
+        state.hard_state = records.decode_hard_state(hard_state_row)
     newest = backend.scan(
         keys.LOG,
         keys.log_entry(group, state.last_index + 1),

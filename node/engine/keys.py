@@ -35,16 +35,16 @@ def hard_state(group: int) -> bytes:
     return b"hard" + U32.pack(group)
 
 
-def gone_group(group: int) -> bytes:
+def removed_group(group: int) -> bytes:
     """Return the key that stores the highest generation used by a group's removed replica."""
     return b"gone" + U32.pack(group)
 
 
-GONE_GROUPS = (b"gone", b"gonf")  # The half-open range of all gone_group() keys.
+REMOVED_GROUPS = (b"gone", b"gonf")  # The half-open range of all gone_group() keys.
 GROUP_RECORDS = (b"group", b"grouq")  # The half-open range of all group_record() keys.
 
 
-def group_of_record(key: bytes) -> int:
+def parse_group(key: bytes) -> int:
     """Return the group number in a group_record() or gone_group() key."""
     return int(U32.unpack(key[-4:])[0])
 
@@ -124,7 +124,7 @@ _UID_KEY, _ACCESS_KEY = struct.Struct(">BII"), struct.Struct(">BQI")
 _MAILBOX_TIME = struct.Struct(">BIQI")  # mailbox, time or MODSEQ, UID
 
 
-_READ_OFTEN = frozenset({_ACCOUNT, _MAILBOX, _ROLE})
+_FREQUENTLY_READ = frozenset({_ACCOUNT, _MAILBOX, _ROLE})
 
 ACCOUNT_HEADER_BYTES = 3  # The slot and the length that precede the account id.
 
@@ -134,7 +134,7 @@ def account_prefix(slot: int, account: bytes) -> bytes:
     return U16.pack(slot) + bytes((len(account),)) + account
 
 
-def account_of(key: bytes) -> bytes:
+def parse_account(key: bytes) -> bytes:
     return key[3 : 3 + key[2]]
 
 
@@ -152,12 +152,12 @@ def is_message_record(key: bytes) -> bool:
     return key[:2] != _SHARD and len(key) == key[2] + 12 and key[key[2] + 3] == _MESSAGE
 
 
-def is_read_often(key: bytes) -> bool:
+def is_frequently_read(key: bytes) -> bool:
     """Return whether a key is that of an account record, a mailbox record or a mailbox role."""
     if key[:2] == _SHARD or len(key) <= ACCOUNT_HEADER_BYTES:
         return False
     family = key[2] + ACCOUNT_HEADER_BYTES
-    return len(key) > family and key[family] in _READ_OFTEN
+    return len(key) > family and key[family] in _FREQUENTLY_READ
 
 
 def mailbox_record(prefix: bytes, mailbox: int = 0) -> bytes:
@@ -181,7 +181,7 @@ def message_record(prefix: bytes, message: int = 0) -> bytes:
     return prefix + _FAMILY_U64.pack(_MESSAGE, message)
 
 
-def messages_named(prefix: bytes, targets: Iterable[bytes]) -> list[bytes]:
+def message_records(prefix: bytes, targets: Iterable[bytes]) -> list[bytes]:
     """Return the message record key for each encoded message number read from an index row."""
     head = prefix + bytes((_MESSAGE,))
     return [head + target for target in targets]
@@ -192,11 +192,11 @@ def uid(prefix: bytes, mailbox: int, number: int = 0) -> bytes:
     return prefix + _UID_KEY.pack(_UID, mailbox, number)
 
 
-def uid_of(key: bytes) -> int:
+def parse_uid(key: bytes) -> int:
     return int.from_bytes(key[-4:])
 
 
-def uids_of(rows: Iterable[tuple[bytes, bytes]]) -> list[int]:
+def parse_uids(rows: Iterable[tuple[bytes, bytes]]) -> list[int]:
     """Return the UID of each row of the UID index or the received-time index."""
     return [int.from_bytes(key[-4:]) for key, _ in rows]
 
@@ -214,7 +214,7 @@ def received_mailbox(prefix: bytes, mailbox: int) -> bytes:
     return prefix + _FAMILY_U32.pack(_RECEIVED, mailbox)
 
 
-def received_of(key: bytes) -> tuple[int, int]:
+def parse_received(key: bytes) -> tuple[int, int]:
     """Return the received time and the UID in a key of the received-time index."""
     _, _, time_ms, uid_number = _MAILBOX_TIME.unpack(key[-_MAILBOX_TIME.size :])
     return time_ms - _TIME_BIAS, uid_number
@@ -250,7 +250,7 @@ def vanished(prefix: bytes, mailbox: int, modseq: int = 0, uid_number: int = 0) 
     return prefix + _MAILBOX_TIME.pack(_VANISHED, mailbox, modseq, uid_number)
 
 
-def mailbox_change_of(key: bytes) -> tuple[int, int]:
+def parse_mailbox_change(key: bytes) -> tuple[int, int]:
     """Return the MODSEQ and the UID in a touched() or vanished() key."""
     _, _, modseq, uid_number = _MAILBOX_TIME.unpack(key[-_MAILBOX_TIME.size :])
     return modseq, uid_number
@@ -296,7 +296,7 @@ def expires(prefix: bytes, time_ms: int = 0, message: int = 0) -> bytes:
     return prefix + _FAMILY_TWO_U64.pack(_EXPIRES, time_ms, message)
 
 
-def message_of(key: bytes) -> int:
+def parse_message_number(key: bytes) -> int:
     """Return the message number in a thread_member(), expunged(), expunged_at() or expires()
     key.
     """
@@ -334,7 +334,7 @@ def is_blob(key: bytes) -> bool:
     return key[:3] == _BLOBS
 
 
-def blob_of(key: bytes) -> tuple[int, int]:
+def parse_blob(key: bytes) -> tuple[int, int]:
     """Return the log index and the ordinal in a blob() key."""
     return relative_body_position(key[-_POSITION.size :])
 
@@ -356,25 +356,27 @@ def request_count(bucket: int) -> bytes:
     return _REQUEST_COUNTS + U32.pack(bucket)
 
 
-_CHORE = struct.Struct(">QB")
-_CHORES = _SHARD + b"\x06"
+_TASK = struct.Struct(">QB")
+_TASKS = _SHARD + b"\x06"
 
 
-def chore(due_ms: int, kind: int = 0, account_prefix_: bytes = b"", number: int = 0) -> bytes:
+def maintenance_task(
+    due_ms: int, kind: int = 0, account_prefix_: bytes = b"", number: int = 0
+) -> bytes:
     """Return the key of a maintenance task that the leader proposes once `due_ms` has passed.
 
     The value is empty.
     """
     tail = account_prefix_ + U32.pack(number) if account_prefix_ else b""
-    return _CHORES + _CHORE.pack(due_ms, kind) + tail
+    return _TASKS + _TASK.pack(due_ms, kind) + tail
 
 
-def chore_of(key: bytes) -> tuple[int, int, bytes, int]:
+def parse_maintenance_task(key: bytes) -> tuple[int, int, bytes, int]:
     """Return the scheduled time, kind, account id and number in a maintenance task key."""
-    at = len(_CHORES)
-    due_ms, kind = _CHORE.unpack_from(key, at)
-    account_header = key[at + _CHORE.size : -4]
-    return due_ms, kind, account_of(account_header), int(U32.unpack(key[-4:])[0])
+    offset = len(_TASKS)
+    due_ms, kind = _TASK.unpack_from(key, offset)
+    account_header = key[offset + _TASK.size : -4]
+    return due_ms, kind, parse_account(account_header), int(U32.unpack(key[-4:])[0])
 
 
 def free_body(due_ms: int, index: int = 0, ordinal: int = 0) -> bytes:
@@ -385,7 +387,7 @@ def free_body(due_ms: int, index: int = 0, ordinal: int = 0) -> bytes:
     return _SHARD + b"\x07" + U64.pack(due_ms) + U64.pack(index) + U32.pack(ordinal)
 
 
-def free_body_of(key: bytes) -> tuple[int, int, int]:
+def parse_free_body(key: bytes) -> tuple[int, int, int]:
     """Return the scheduled time, the log index and the ordinal in a free_body() key."""
     due_ms, index, ordinal = _FREE_BODY.unpack(key[-_FREE_BODY.size :])
     return due_ms, index, ordinal
@@ -403,7 +405,7 @@ def dead_body(index: int, ordinal: int = 0) -> bytes:
     return _SHARD + b"\x08" + _DEAD_BODY.pack(index, ordinal)
 
 
-def dead_body_of(key: bytes) -> tuple[int, int]:
+def parse_dead_body(key: bytes) -> tuple[int, int]:
     """Return the log index and the ordinal in a dead_body() key, with or without its prefix."""
     index, ordinal = _DEAD_BODY.unpack(key[-_DEAD_BODY.size :])
     return index, ordinal

@@ -26,15 +26,15 @@ def estimate_bytes(backend: Backend, state: GroupState) -> int:
 
     Reading every entry of every group would slow down startup.
     """
-    first, last = state.birth.base.index + 1, state.last_index
+    first, last = state.metadata.base.index + 1, state.last_index
     count = last - first + 1
     if count <= 0:
         return 0
     step = max(1, count // SAMPLES)
-    wanted = [keys.log_entry(state.group, index) for index in range(first, last + 1, step)]
-    found = [row for row in backend.get_many(keys.LOG, wanted) if row is not None]
-    sampled_bytes = sum(ENTRY_OVERHEAD_BYTES + len(row) for row in found)
-    return sampled_bytes * count // max(1, len(found))
+    row_keys = [keys.log_entry(state.group, index) for index in range(first, last + 1, step)]
+    rows = [row for row in backend.get_many(keys.LOG, row_keys) if row is not None]
+    sampled_bytes = sum(ENTRY_OVERHEAD_BYTES + len(row) for row in rows)
+    return sampled_bytes * count // max(1, len(rows))
 
 
 class GroupLog:
@@ -53,9 +53,9 @@ class GroupLog:
         The limit is checked before the bodies of the next entry are read.
         """
         state = self._groups[self._group]
-        first = max(first, state.birth.base.index + 1)
+        first = max(first, state.metadata.base.index + 1)
         last = min(last, state.last_index)
-        found: list[Entry] = []
+        entries: list[Entry] = []
         size_bytes = 0
         expected = first
         rows = self._backend.scan(
@@ -65,17 +65,17 @@ class GroupLog:
             for key, value in rows:
                 if keys.log_index(key) != expected:
                     break
-                entry = self._entry(state, expected, value)
-                found.append(entry)
+                entry = self._decode_entry(state, expected, value)
+                entries.append(entry)
                 size_bytes += entry.size_bytes
                 expected += 1
                 if size_bytes >= max_bytes:
-                    return found
+                    return entries
         except CorruptionError as error:
-            raise records.log_corrupt(self._group, expected, str(error)) from error
+            raise records.log_corrupt_error(self._group, expected, str(error)) from error
         if expected <= last:
-            raise records.log_corrupt(self._group, expected, "the entry is missing")
-        return found
+            raise records.log_corrupt_error(self._group, expected, "the entry is missing")
+        return entries
 
     def term(self, index: int) -> int | None:
         """Return the term of an entry, or None if the index is outside the log.
@@ -83,78 +83,80 @@ class GroupLog:
         The entry's checksum is not verified, because that would require reading its bodies.
         """
         state = self._groups[self._group]
-        if not state.birth.base.index < index <= state.last_index:
+        if not state.metadata.base.index < index <= state.last_index:
             return None
         try:
             data = self._backend.get(keys.LOG, keys.log_entry(self._group, index))
         except CorruptionError as error:
-            raise records.log_corrupt(self._group, index, str(error)) from error
+            raise records.log_corrupt_error(self._group, index, str(error)) from error
         if data is None:
-            raise records.log_corrupt(self._group, index, "the entry is missing")
+            raise records.log_corrupt_error(self._group, index, "the entry is missing")
         return records.parse_entry(self._group, index, data).term
 
-    def _entry(self, state: GroupState, index: int, data: bytes) -> Entry:
+    def _decode_entry(self, state: GroupState, index: int, data: bytes) -> Entry:
         record = records.parse_entry(self._group, index, data)
-        bodies = self._bodies(state, index, record) if record.body_count else ()
+        bodies = self._read_bodies(state, index, record) if record.body_count else ()
         return records.decode_entry(self._group, index, record, bodies)
 
-    def _bodies(
+    def _read_bodies(
         self, state: GroupState, index: int, record: record_pb2.LogRecord
     ) -> tuple[bytes, ...]:
-        wanted = [
-            keys.body(self._group, state.birth.generation, index, ordinal)
+        row_keys = [
+            keys.body(self._group, state.metadata.generation, index, ordinal)
             for ordinal in range(record.body_count)
         ]
-        found = self._backend.get_many(keys.BODY, wanted)
-        bodies = tuple(body for body in found if body is not None)
-        if len(bodies) < len(wanted):
-            ordinal = found.index(None)
-            raise records.log_corrupt(self._group, index, f"body {ordinal} is missing")
+        rows = self._backend.get_many(keys.BODY, row_keys)
+        bodies = tuple(body for body in rows if body is not None)
+        if len(bodies) < len(row_keys):
+            ordinal = rows.index(None)
+            raise records.log_corrupt_error(self._group, index, f"body {ordinal} is missing")
         return bodies
 
 
-def stored_log(backend: Backend, state: GroupState, log: GroupLog) -> StoredLog:
+def load_stored_log(backend: Backend, state: GroupState, log: GroupLog) -> StoredLog:
     """Return the log state that a replica starts from, after checking the first and last entry.
 
     Raises LogCorruptError.
     """
-    base, last_term = state.birth.base, state.birth.base.term
+    base, last_term = state.metadata.base, state.metadata.base.term
     if state.last_index > base.index:
         log.term(base.index + 1)
         last_term = log.entries(state.last_index, state.last_index, 0)[0].term
     if state.applied.index > state.last_index:
-        raise records.log_corrupt(
+        raise records.log_corrupt_error(
             state.group,
             state.applied.index,
             f"the entry was applied, but the log ends at {state.last_index}",
         )
     return StoredLog(
-        replica=state.birth.replica,
+        replica=state.metadata.replica,
         base=base,
         hard_state=state.hard_state,
         last_index=state.last_index,
         last_term=last_term,
         applied_index=state.applied.index,
         log_bytes=estimate_bytes(backend, state),
-        amnesic=state.birth.amnesic,
-        lost=state.birth.lost,
-        configurations=configurations_in(backend, state),
-        burnt_generation=state.birth.burnt_generation,
+        rejoining=state.metadata.rejoining,
+        lost=state.metadata.lost,
+        configurations=read_configurations(backend, state),
+        reserved_generation=state.metadata.reserved_generation,
     )
 
 
-def configurations_in(backend: Backend, state: GroupState) -> tuple[tuple[int, Configuration], ...]:
+def read_configurations(
+    backend: Backend, state: GroupState
+) -> tuple[tuple[int, Configuration], ...]:
     """Return the index and the verified configuration of every CONFIGURATION entry in a log.
 
     No message bodies are read.
     """
-    found: list[tuple[int, Configuration]] = []
-    first, last = state.birth.base.index + 1, state.last_index
+    configurations: list[tuple[int, Configuration]] = []
+    first, last = state.metadata.base.index + 1, state.last_index
     start, end = keys.log_entry(state.group, first), keys.log_entry(state.group, last + 1)
     for key, data in backend.scan(keys.LOG, start, end):
         index = keys.log_index(key)
         record = records.parse_entry(state.group, index, data)
         if int(record.kind) == EntryKind.CONFIGURATION:
             entry = records.decode_entry(state.group, index, record, ())
-            found.append((index, records.configuration_of(entry)))
-    return tuple(found)
+            configurations.append((index, records.decode_configuration_entry(entry)))
+    return tuple(configurations)

@@ -15,57 +15,57 @@ _RECYCLABLE: Final = frozenset((5, 6, 7, 8, 11))
 _CRC_MASK: Final = 0xA282EAD8
 
 
-def damaged_block(data: bytes) -> int | None:
+def find_damaged_block(data: bytes) -> int | None:
     """Return the offset of the first block with a corrupt record, or None if there is none.
 
     An incomplete record at the very end is not corruption, because a killed process leaves one.
     """
-    for at in range(0, len(data), BLOCK_BYTES):
-        block = data[at : at + BLOCK_BYTES]
-        last = at + BLOCK_BYTES >= len(data)
-        if not is_whole(block, last=last) or (last and _goes_on(block)):
-            return at
+    for offset in range(0, len(data), BLOCK_BYTES):
+        block = data[offset : offset + BLOCK_BYTES]
+        last = offset + BLOCK_BYTES >= len(data)
+        if not is_intact(block, last=last) or (last and _has_records_after_gap(block)):
+            return offset
     return None
 
 
-def _goes_on(block: bytes) -> bool:
+def _has_records_after_gap(block: bytes) -> bool:
     """Return whether a valid record follows the apparent end of the records in a block."""
-    at = 0
-    while (size := _record_bytes(block, at)) > 0:
-        at += size
-    return any(_record_bytes(block, behind) for behind in range(at + 1, len(block)))
+    offset = 0
+    while (size := _record_bytes(block, offset)) > 0:
+        offset += size
+    return any(_record_bytes(block, later_offset) for later_offset in range(offset + 1, len(block)))
 
 
-def _record_bytes(block: bytes, at: int) -> int:
+def _record_bytes(block: bytes, offset: int) -> int:
     """Return the size of the valid record at an offset in a block, or 0 if there is none."""
-    if len(block) - at < _RECORD.size:
+    if len(block) - offset < _RECORD.size:
         return 0
-    checksum, length, kind = _RECORD.unpack_from(block, at)
-    end = at + _RECORD.size + length + (4 if kind in _RECYCLABLE else 0)
-    if kind == 0 or end > len(block) or _checksum(block[at + 6 : end]) != checksum:
+    checksum, length, kind = _RECORD.unpack_from(block, offset)
+    end = offset + _RECORD.size + length + (4 if kind in _RECYCLABLE else 0)
+    if kind == 0 or end > len(block) or _checksum(block[offset + 6 : end]) != checksum:
         return 0
-    return int(end - at)
+    return int(end - offset)
 
 
-def is_whole(block: bytes, *, last: bool) -> bool:
+def is_intact(block: bytes, *, last: bool) -> bool:
     """Return whether all records in one block of a RocksDB log file are valid.
 
     If `last` is true, the block is the end of the file and may be incomplete.
     """
-    at = 0
-    while len(block) - at >= _RECORD.size:
-        checksum, length, kind = _RECORD.unpack_from(block, at)
+    offset = 0
+    while len(block) - offset >= _RECORD.size:
+        checksum, length, kind = _RECORD.unpack_from(block, offset)
         if kind == length == 0:
             return last
-        end = at + _RECORD.size + length + (4 if kind in _RECYCLABLE else 0)
+        end = offset + _RECORD.size + length + (4 if kind in _RECYCLABLE else 0)
         if end > len(block):
             return last
-        if _checksum(block[at + 6 : end]) != checksum:
+        if _checksum(block[offset + 6 : end]) != checksum:
             return False
-        at = end
-    return last or not any(block[at:])
+        offset = end
+    return last or not any(block[offset:])
 
 
 def _checksum(data: bytes) -> int:
-    found = int(google_crc32c.value(data))
-    return ((found >> 15 | found << 17) + _CRC_MASK) & 0xFFFFFFFF
+    crc = int(google_crc32c.value(data))
+    return ((crc >> 15 | crc << 17) + _CRC_MASK) & 0xFFFFFFFF

@@ -21,7 +21,7 @@ KIB: Final = 1 << 10
 MIB: Final = 1 << 20
 _WINDOW_BITS: Final = -14  # This is RocksDB's default; zstd ignores it.
 _STATE_DICTIONARY_BYTES: Final = 64 * KIB
-_QUICK, _USUAL = 1, 3  # Compression levels of zstd.
+_ZSTD_FAST, _ZSTD_DEFAULT = 1, 3  # Compression levels of zstd.
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,14 +76,14 @@ def family_options(options: StoreOptions) -> dict[str, Options]:
     """Return the RocksDB options of every column family, keyed by its name."""
     cache = Cache(options.block_cache_bytes)
     return {
-        keys.META: _family(cache, MIB),
-        keys.LOG: _log(cache, options),
-        keys.BODY: _body(cache, options),
-        keys.STATE: _state(cache, options),
+        keys.META: _base_options(cache, MIB),
+        keys.LOG: _log_options(cache, options),
+        keys.BODY: _body_options(cache, options),
+        keys.STATE: _state_options(cache, options),
     }
 
 
-def _family(
+def _base_options(
     cache: Cache, write_buffer_bytes: int, *, bloom_bits: int = 10, block_bytes: int = 16 * KIB
 ) -> Options:
     family = Options(raw_mode=True)
@@ -111,27 +111,27 @@ def _family(
     return family
 
 
-def _zstd(family: Options) -> Options:
+def _enable_zstd(family: Options) -> Options:
     """Enable zstd for all levels, because a tenth of a young store is not yet compacted."""
     family.set_compression_type(DBCompressionType.zstd())
-    family.set_compression_options(_WINDOW_BITS, _QUICK, 0, 0)
+    family.set_compression_options(_WINDOW_BITS, _ZSTD_FAST, 0, 0)
     return family
 
 
-def _log(cache: Cache, options: StoreOptions) -> Options:
+def _log_options(cache: Cache, options: StoreOptions) -> Options:
     """Return the options of the log column family, which needs no Bloom filter.
 
     Entries are written once and read by index, either within seconds or for a slow follower.
     """
-    return _zstd(_family(cache, options.memtable_bytes // 4, bloom_bits=0))
+    return _enable_zstd(_base_options(cache, options.memtable_bytes // 4, bloom_bits=0))
 
 
-def _body(cache: Cache, options: StoreOptions) -> Options:
+def _body_options(cache: Cache, options: StoreOptions) -> Options:
     """Return the options of the body column family, which stores its values in blob files.
 
     Compaction then moves only references to the bodies, not their bytes.
     """
-    family = _family(cache, options.memtable_bytes // 2)
+    family = _base_options(cache, options.memtable_bytes // 2)
     family.set_enable_blob_files(True)
     family.set_min_blob_size(512)
     family.set_blob_file_size(64 * MIB)
@@ -143,16 +143,16 @@ def _body(cache: Cache, options: StoreOptions) -> Options:
     return family
 
 
-def _state(cache: Cache, options: StoreOptions) -> Options:
+def _state_options(cache: Cache, options: StoreOptions) -> Options:
     """Return the options of the state column family, which is tuned for random reads.
 
     Blocks are small, and each table in the last level has a zstd dictionary trained on its own
     rows. A message then takes 390 bytes, compared with 560 for LZ4 and 440 for zstd with blocks
     four times as large.
     """
-    family = _zstd(_family(cache, options.memtable_bytes // 4, block_bytes=4 * KIB))
+    family = _enable_zstd(_base_options(cache, options.memtable_bytes // 4, block_bytes=4 * KIB))
     family.set_bottommost_compression_options(
-        _WINDOW_BITS, _USUAL, 0, _STATE_DICTIONARY_BYTES, True
+        _WINDOW_BITS, _ZSTD_DEFAULT, 0, _STATE_DICTIONARY_BYTES, True
     )
     # Most rows that a delivery looks up, such as its request_id and Message-ID, do not exist.
     family.set_memtable_prefix_bloom_ratio(0.02)

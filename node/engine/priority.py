@@ -16,7 +16,7 @@ log = logging.getLogger(__name__)
 
 # These increments are added to the nice value of the process, by thread name. Flush threads get the
 # smaller one because a late memtable flush stops writes, whereas compaction may lag far behind.
-NICER: Final = {"rocksdb:high": 5, "rocksdb:low": 10}
+NICE_INCREMENTS: Final = {"rocksdb:high": 5, "rocksdb:low": 10}
 _THREADS: Final = Path("/proc/self/task")
 
 
@@ -26,13 +26,15 @@ def lower_background() -> None:
     All databases of a process share these threads, and the threads never exit.
     """
     try:
-        own = os.getpriority(os.PRIO_PROCESS, os.getpid())
+        process_nice = os.getpriority(os.PRIO_PROCESS, os.getpid())
         for thread in _THREADS.iterdir():
             # An unrelated thread has exited in the meantime.
             with suppress(FileNotFoundError, ProcessLookupError):
-                nicer = NICER.get((thread / "comm").read_text("ascii", "replace").strip())
-                if nicer is not None:
-                    os.setpriority(os.PRIO_PROCESS, int(thread.name), own + nicer)
+                increment = NICE_INCREMENTS.get(
+                    (thread / "comm").read_text("ascii", "replace").strip()
+                )
+                if increment is not None:
+                    os.setpriority(os.PRIO_PROCESS, int(thread.name), process_nice + increment)
     except OSError as error:
         log.warning(
             "cannot lower the priority of compaction, which may delay requests: %s. Allow "

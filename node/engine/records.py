@@ -17,7 +17,7 @@ from mailraft.node.common.interfaces import (
     LogCorruptError,
     ReplicaId,
 )
-from mailraft.node.engine.errors import CorruptionError, UnknownFormatError
+from mailraft.node.engine.errors import CorruptionError, UnknownRecordFormatError
 from mailraft.node.engine.files.checksum import entry_checksum
 from mailraft.wire import feature_levels
 
@@ -25,7 +25,7 @@ FORMAT = 1
 
 
 @dataclass(frozen=True, slots=True)
-class Identity:
+class StoreIdentity:
     """The cluster and node that own a data directory, and the last stored feature level."""
 
     cluster_id: str
@@ -34,7 +34,7 @@ class Identity:
 
 
 @dataclass(frozen=True, slots=True)
-class GroupBirth:
+class ReplicaMetadata:
     """The stored metadata of a replica: its id, the base of its log and its live generation.
 
     `reserved_generation` is the highest generation ever allocated. Rows of a failed snapshot may be
@@ -44,8 +44,8 @@ class GroupBirth:
     replica: ReplicaId
     base: LogBase
     generation: int
-    burnt_generation: int
-    amnesic: bool = False
+    reserved_generation: int
+    rejoining: bool = False
     diverged: bool = False
     lost: bool = False
 
@@ -72,30 +72,30 @@ def _parse(record: _M, data: bytes, *, newest: int = FORMAT) -> _M:
         record.ParseFromString(data)
     except DecodeError as error:
         raise CorruptionError(f"a stored {name} cannot be parsed: {error}") from error
-    found = getattr(record, "format", 0)
-    if not found:
+    stored_format = getattr(record, "format", 0)
+    if not stored_format:
         raise CorruptionError(f"a stored {name} has no format version")
-    if found > newest:
-        raise UnknownFormatError(
-            f"a stored {name} has format {found}, but this release supports only up to "
+    if stored_format > newest:
+        raise UnknownRecordFormatError(
+            f"a stored {name} has format {stored_format}, but this release supports only up to "
             f"{newest}: start the release that wrote this data directory, or a newer one"
         )
     return record
 
 
-def encode_identity(identity: Identity) -> bytes:
+def encode_identity(identity: StoreIdentity) -> bytes:
     return record_pb2.NodeRecord(
         format=identity.feature_level, cluster_id=identity.cluster_id, node=identity.node
     ).SerializeToString()
 
 
-def decode_identity(data: bytes) -> Identity:
+def decode_identity(data: bytes) -> StoreIdentity:
     """Decode a node's identity record.
 
     Raises UnknownFormatError if this release does not support the stored feature level.
     """
     record = _parse(record_pb2.NodeRecord(), data, newest=feature_levels.LEVEL)
-    return Identity(record.cluster_id, record.node, record.format)
+    return StoreIdentity(record.cluster_id, record.node, record.format)
 
 
 def encode_configuration(configuration: Configuration) -> raft_pb2.Configuration:
@@ -111,36 +111,36 @@ def decode_configuration(record: raft_pb2.Configuration) -> Configuration:
     return Configuration(record.version, tuple(record.voters), tuple(record.learners))
 
 
-def configuration_of(entry: Entry) -> Configuration:
+def decode_configuration_entry(entry: Entry) -> Configuration:
     """Decode the payload of a CONFIGURATION entry. Raises CorruptionError."""
     return decode_configuration(_parse(raft_pb2.Configuration(), entry.payload))
 
 
-def encode_group(birth: GroupBirth) -> bytes:
+def encode_group(metadata: ReplicaMetadata) -> bytes:
     return record_pb2.GroupRecord(
         format=FORMAT,
-        replica=birth.replica,
-        base_index=birth.base.index,
-        base_term=birth.base.term,
-        configuration=encode_configuration(birth.base.configuration),
-        generation=birth.generation,
-        burnt_generation=birth.burnt_generation,
-        amnesic=birth.amnesic,
-        diverged=birth.diverged,
-        lost=birth.lost,
+        replica=metadata.replica,
+        base_index=metadata.base.index,
+        base_term=metadata.base.term,
+        configuration=encode_configuration(metadata.base.configuration),
+        generation=metadata.generation,
+        burnt_generation=metadata.reserved_generation,
+        amnesic=metadata.rejoining,
+        diverged=metadata.diverged,
+        lost=metadata.lost,
     ).SerializeToString()
 
 
-def decode_group(data: bytes) -> GroupBirth:
+def decode_group(data: bytes) -> ReplicaMetadata:
     record = _parse(record_pb2.GroupRecord(), data)
     base = LogBase(record.base_index, record.base_term, decode_configuration(record.configuration))
     # The first release did not store reserved generations.
-    burnt = max(record.burnt_generation, record.generation)
-    return GroupBirth(
+    reserved = max(record.burnt_generation, record.generation)
+    return ReplicaMetadata(
         record.replica,
         base,
         record.generation,
-        burnt,
+        reserved,
         record.amnesic,
         record.diverged,
         record.lost,
@@ -189,7 +189,7 @@ def parse_entry(group: int, index: int, data: bytes) -> record_pb2.LogRecord:
     try:
         return _parse(record_pb2.LogRecord(), data)
     except CorruptionError as error:
-        raise log_corrupt(group, index, str(error)) from error
+        raise log_corrupt_error(group, index, str(error)) from error
 
 
 def decode_entry(
@@ -199,11 +199,11 @@ def decode_entry(
     try:
         entry = Entry(index, record.term, EntryKind(record.kind), record.payload, bodies)
     except ValueError as error:
-        raise log_corrupt(group, index, str(error)) from error
+        raise log_corrupt_error(group, index, str(error)) from error
     if entry_checksum(entry) != record.crc32c:
-        raise log_corrupt(group, index, "the checksum does not match")
+        raise log_corrupt_error(group, index, "the checksum does not match")
     return entry
 
 
-def log_corrupt(group: int, index: int, reason: str) -> LogCorruptError:
+def log_corrupt_error(group: int, index: int, reason: str) -> LogCorruptError:
     return LogCorruptError(f"group {group}, log entry {index}: {reason}")

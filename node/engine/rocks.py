@@ -34,24 +34,24 @@ from rocksdict import (  # noqa: TID251
 
 from mailraft.node.common import failpoints
 from mailraft.node.engine import keys, priority
-from mailraft.node.engine.backend import Batch, DiskUsage, Table
+from mailraft.node.engine.backend import DiskUsage, TableWriter, WriteBatchBuilder
 from mailraft.node.engine.errors import (
     CorruptionError,
     DiskError,
-    DiskFullError,
     EngineError,
     FileDamagedError,
+    NoSpaceError,
     StoreClosedError,
     StoreLockedError,
 )
 from mailraft.node.engine.files.folder import check_manifest
 from mailraft.node.engine.options import StoreOptions, database_options, family_options
 
-INCOMING_FOLDER = "incoming"  # Holds the tables of a snapshot that is being received.
+INCOMING_DIRECTORY = "incoming"  # Holds the tables of a snapshot that is being received.
 
 # The number of blob files that one step of collect_garbage() rewrites. Until it ends, a step needs
 # as much extra space as these files hold, new bodies wait in level 0, and close() blocks.
-FILES_A_STEP: Final = 8
+FILES_PER_STEP: Final = 8
 
 _FULL = ("No space left on device", "Disk quota exceeded")
 _UNREADABLE = "Input/output error"
@@ -110,7 +110,7 @@ class RocksTable:
         self.path.unlink(missing_ok=True)
 
 
-class RocksPinned:
+class RocksPinnedRows:
     """A point-in-time view based on one iterator, which keeps its snapshot across seeks."""
 
     def __init__(self, cursor: RdictIter, bounds: ReadOptions, to_error: _ToError) -> None:
@@ -120,7 +120,7 @@ class RocksPinned:
     def rows(
         self, start: bytes, end: bytes, limit: int, *, reverse: bool = False
     ) -> list[tuple[bytes, bytes]]:
-        cursor, found = self._cursor, []
+        cursor, rows = self._cursor, []
         step = cursor.prev if reverse else cursor.next
         try:
             if reverse:
@@ -130,14 +130,14 @@ class RocksPinned:
             else:
                 cursor.seek(start)
             while cursor.valid() and start <= (key := cursor.key()) < end:
-                found.append((key, cursor.value()))
-                if len(found) == limit:
+                rows.append((key, cursor.value()))
+                if len(rows) == limit:
                     break
                 step()
             cursor.status()
         except Exception as error:
             raise self._to_error(error) from error
-        return found
+        return rows
 
 
 class RocksBackend:
@@ -151,7 +151,7 @@ class RocksBackend:
         """
         self._path = path
         self.on_damage: Callable[[FileDamagedError], None] = lambda _: None
-        self._incoming = path.with_name(INCOMING_FOLDER)
+        self._incoming = path.with_name(INCOMING_DIRECTORY)
         self._tables = 0
         self._collecting = threading.Lock()
         self._options = family_options(options)
@@ -170,7 +170,7 @@ class RocksBackend:
 
     @property
     def sequence(self) -> int:
-        return self._open().latest_sequence_number()
+        return self._require_db().latest_sequence_number()
 
     @property
     def closed(self) -> bool:
@@ -181,25 +181,25 @@ class RocksBackend:
             failpoints.hit("disk.read")
             return cast("bytes | None", self._families[family].get(key))
         except Exception as error:
-            raise self._unread(error) from error
+            raise self._on_read_error(error) from error
 
     def get_many(self, family: str, keys: Sequence[bytes]) -> list[bytes | None]:
         try:
             failpoints.hit("disk.read")
             return cast("list[bytes | None]", self._families[family].get(list(keys)))
         except Exception as error:
-            raise self._unread(error) from error
+            raise self._on_read_error(error) from error
 
     def scan(
         self, family: str, start: bytes, end: bytes, *, reverse: bool = False, cache: bool = True
     ) -> Iterator[tuple[bytes, bytes]]:
         if start >= end:
             return iter(())
-        walk = _descend if reverse else _ascend
-        return walk(*self._cursor(family, end, cache=cache), start, self._unread)
+        walk = _scan_backward if reverse else _scan_forward
+        return walk(*self._cursor(family, end, cache=cache), start, self._on_read_error)
 
-    def pin(self, family: str, end: bytes) -> RocksPinned:
-        return RocksPinned(*self._cursor(family, end, cache=True), self._unread)
+    def pin(self, family: str, end: bytes) -> RocksPinnedRows:
+        return RocksPinnedRows(*self._cursor(family, end, cache=True), self._on_read_error)
 
     def _cursor(self, family: str, end: bytes, *, cache: bool) -> tuple[RdictIter, ReadOptions]:
         # set_iterate_lower_bound is not used, because in rocksdict 0.3.29 it sets the *upper*
@@ -211,45 +211,45 @@ class RocksBackend:
             failpoints.hit("disk.read")
             return self._families[family].iter(bounds), bounds
         except Exception as error:
-            raise self._unread(error) from error
+            raise self._on_read_error(error) from error
 
     def batch(self) -> RocksBatch:
-        self._open()
+        self._require_db()
         return RocksBatch(self._handles)
 
-    def write(self, batch: Batch) -> int:
+    def write(self, batch: WriteBatchBuilder) -> int:
         assert isinstance(batch, RocksBatch)
-        db = self._open()
+        db = self._require_db()
         try:
             if not batch.raw.is_empty():
                 db.write(batch.raw)
             return db.latest_sequence_number()
         except Exception as error:
-            raise self._unwritten("write", error) from error
+            raise self._on_write_error("write", error) from error
 
     def flush(self) -> int:
-        db = self._open()
+        db = self._require_db()
         try:
             sequence = db.latest_sequence_number()
             failpoints.hit("disk.sync")
             db.flush_wal(sync=True)
             return sequence
         except Exception as error:
-            raise self._unwritten("flush", error) from error
+            raise self._on_write_error("flush", error) from error
 
-    def table(self, family: str) -> RocksTable:
-        self._open()
+    def create_table(self, family: str) -> RocksTable:
+        self._require_db()
         self._incoming.mkdir(exist_ok=True)
         self._tables += 1
         path = self._incoming / f"{self._tables:06}-{family}.sst"
         return RocksTable(path, self._options[family])
 
-    def ingest(self, family: str, tables: Sequence[Table]) -> None:
+    def ingest(self, family: str, tables: Sequence[TableWriter]) -> None:
         """Ingest finished tables into a column family.
 
         This blocks the event loop briefly, once per received snapshot.
         """
-        self._open()
+        self._require_db()
         options = IngestExternalFileOptions()
         options.set_move_files(True)
         paths = [str(table.path) for table in tables if isinstance(table, RocksTable)]
@@ -264,8 +264,8 @@ class RocksBackend:
         shutil.rmtree(self._incoming, ignore_errors=True)
 
     def usage(self) -> DiskUsage:
-        found = os.statvfs(self._path)
-        return DiskUsage(found.f_blocks * found.f_frsize, found.f_bavail * found.f_frsize)
+        stats = os.statvfs(self._path)
+        return DiskUsage(stats.f_blocks * stats.f_frsize, stats.f_bavail * stats.f_frsize)
 
     def approximate_bytes(self) -> int:
         return sum(map(_allocated_bytes, self._path.iterdir()))
@@ -277,7 +277,7 @@ class RocksBackend:
             try:
                 return self._collect(share)
             except Exception as error:
-                raise self._unwritten("collect garbage", error) from error
+                raise self._on_write_error("collect garbage", error) from error
 
     def _collect(self, share: float) -> bool:
         """Run one garbage collection step, and return whether it rewrote any files.
@@ -287,8 +287,8 @@ class RocksBackend:
         """
         bodies = self._families[keys.BODY]
 
-        def size_bytes(of: str) -> int:
-            return bodies.property_int_value(f"rocksdb.{of}") or 0
+        def size_bytes(name: str) -> int:
+            return bodies.property_int_value(f"rocksdb.{name}") or 0
 
         # A deleted body counts as garbage only after compaction has merged it with its tombstone.
         _compact(bodies, BottommostLevelCompaction.skip())
@@ -296,19 +296,21 @@ class RocksBackend:
         live_bytes = size_bytes("live-blob-file-size")
         if size_bytes("live-blob-file-garbage-size") <= share * live_bytes:
             return False
-        found = [status for each in self._path.glob("*.blob") if (status := _status(each))]
-        if any(each.st_nlink > 1 for each in found):
+        blob_stats = [
+            status for each in self._path.glob("*.blob") if (status := _stat_or_none(each))
+        ]
+        if any(each.st_nlink > 1 for each in blob_stats):
             # A checkpoint shares these files, so rewriting them would use space without freeing
             # any.
             return False
         # Files replaced by earlier steps occupy space for as long as a scan is reading them.
         replaced_bytes = size_bytes("total-blob-file-size") - live_bytes
-        room_bytes = self.usage().free_bytes // 2 - replaced_bytes
-        files = min(FILES_A_STEP, room_bytes // max(each.st_size for each in found))
+        usable_bytes = self.usage().free_bytes // 2 - replaced_bytes
+        files = min(FILES_PER_STEP, usable_bytes // max(each.st_size for each in blob_stats))
         if files <= 0:
             return False
         # RocksDB rounds down, so add half a file to avoid selecting one file too few.
-        cutoff = min(1.0, (files + 0.5) / len(found))
+        cutoff = min(1.0, (files + 0.5) / len(blob_stats))
         bodies.set_options(
             {
                 "enable_blob_garbage_collection": "true",
@@ -321,8 +323,8 @@ class RocksBackend:
             bodies.set_options({"enable_blob_garbage_collection": "false"})
         return True
 
-    def figures(self, names: Sequence[str]) -> dict[str, dict[str, int]]:
-        self._open()
+    def statistics(self, names: Sequence[str]) -> dict[str, dict[str, int]]:
+        self._require_db()
         families = list(self._families)
         return {
             name: {each: self._families[each].property_int_value(name) or 0 for each in families}
@@ -330,7 +332,7 @@ class RocksBackend:
         }
 
     def copy_to(self, path: Path) -> None:
-        db = self._open()
+        db = self._require_db()
         try:
             Checkpoint(db).create_checkpoint(str(path))
         except Exception as error:
@@ -360,29 +362,29 @@ class RocksBackend:
         except Exception as error:
             raise _write_error("close", error) from error
 
-    def _open(self) -> Rdict:
+    def _require_db(self) -> Rdict:
         if self._db is None:
             raise StoreClosedError(f"the store in {self._path} is closed")
         return self._db
 
-    def _unread(self, error: Exception) -> EngineError:
+    def _on_read_error(self, error: Exception) -> EngineError:
         """Convert a failed read to an EngineError, and report corruption through `on_damage`.
 
         Corruption is reported here so that it is noticed even if the caller catches the error.
         """
-        failed = _read_error(error)
-        if isinstance(failed, FileDamagedError):
-            self.on_damage(failed)
-        return failed
+        converted = _read_error(error)
+        if isinstance(converted, FileDamagedError):
+            self.on_damage(converted)
+        return converted
 
-    def _unwritten(self, what: str, error: Exception) -> DiskError:
+    def _on_write_error(self, operation: str, error: Exception) -> DiskError:
         """Convert a failed write to a DiskError, and report corruption through `on_damage`.
 
         RocksDB rejects all writes once a compaction has read corrupt data.
         """
         if "Corruption" in str(error):
             self.on_damage(FileDamagedError(str(error)))
-        return _write_error(what, error)
+        return _write_error(operation, error)
 
 
 # rocksdict stores the address of a bound, not its bytes. `bounds` must therefore outlive every seek
@@ -393,7 +395,7 @@ class RocksBackend:
 _ToError = Callable[[Exception], EngineError]
 
 
-def _ascend(
+def _scan_forward(
     cursor: RdictIter, bounds: ReadOptions, start: bytes, to_error: _ToError
 ) -> Iterator[tuple[bytes, bytes]]:
     try:
@@ -408,7 +410,7 @@ def _ascend(
         del cursor, bounds  # The cursor must be freed first.
 
 
-def _descend(
+def _scan_backward(
     cursor: RdictIter, bounds: ReadOptions, start: bytes, to_error: _ToError
 ) -> Iterator[tuple[bytes, bytes]]:
     try:
@@ -435,11 +437,11 @@ def _compact(family: Rdict, last_level: BottommostLevelCompaction) -> None:
 
 
 def _allocated_bytes(path: Path) -> int:
-    status = _status(path)
+    status = _stat_or_none(path)
     return status.st_blocks * 512 if status else 0
 
 
-def _status(path: Path) -> os.stat_result | None:
+def _stat_or_none(path: Path) -> os.stat_result | None:
     try:
         return path.stat()
     except FileNotFoundError:  # RocksDB deleted the file in the meantime.
@@ -454,8 +456,8 @@ def _open_error(path: Path, error: Exception) -> EngineError:
             "open. Stop the other mailraft node, or give this node its own data directory"
         )
     # A corrupt CURRENT file may name a manifest that does not exist.
-    names_nothing = "/MANIFEST-" in text and "No such file" in text
-    if "Corruption" in text or names_nothing or _UNREADABLE in text:
+    manifest_missing = "/MANIFEST-" in text and "No such file" in text
+    if "Corruption" in text or manifest_missing or _UNREADABLE in text:
         return FileDamagedError(
             f"{path} cannot be opened: {text}. Move the data directory away and let the node "
             "be rebuilt from its peers"
@@ -472,6 +474,6 @@ def _read_error(error: Exception) -> EngineError:
     return DiskError(f"read: {error}")
 
 
-def _write_error(what: str, error: Exception) -> DiskError:
-    text = f"{what}: {error}"
-    return DiskFullError(text) if any(reason in text for reason in _FULL) else DiskError(text)
+def _write_error(operation: str, error: Exception) -> DiskError:
+    text = f"{operation}: {error}"
+    return NoSpaceError(text) if any(reason in text for reason in _FULL) else DiskError(text)

@@ -15,7 +15,7 @@ import google_crc32c
 
 from mailraft.node.common.interfaces import GroupId
 from mailraft.node.engine import keys, records
-from mailraft.node.engine.backend import Backend, Table
+from mailraft.node.engine.backend import Backend, TableWriter
 from mailraft.node.engine.groups import GroupState
 from mailraft.node.engine.records import AppliedPosition
 
@@ -42,7 +42,7 @@ class SnapshotDamagedError(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Pack:
+class SnapshotPack:
     """One chunk of a snapshot: encoded rows of one column family, with a checksum."""
 
     number: int
@@ -57,15 +57,15 @@ class Pack:
 
 
 @dataclass(frozen=True, slots=True)
-class Totals:
+class SnapshotTotals:
     pack_count: int
     row_count: int
     crc32c: int
 
 
-def pack_of(number: int, family: int, row_count: int, rows: bytes) -> Pack:
+def build_pack(number: int, family: int, row_count: int, rows: bytes) -> SnapshotPack:
     """Build a snapshot pack, and compute its checksum."""
-    return Pack(number, family, row_count, rows, _checksum(number, family, row_count, rows))
+    return SnapshotPack(number, family, row_count, rows, _checksum(number, family, row_count, rows))
 
 
 class SnapshotSource:
@@ -77,8 +77,8 @@ class SnapshotSource:
     def __init__(self, backend: Backend, state: GroupState, bodies_above: int = 0) -> None:
         """Pin the group's state, omitting the bodies of the entries up to index `bodies_above`."""
         self.applied: AppliedPosition = state.applied
-        self.totals: Totals | None = None  # Set after the last pack has been read.
-        group, generation = state.group, state.birth.generation
+        self.totals: SnapshotTotals | None = None  # Set after the last pack has been read.
+        group, generation = state.group, state.metadata.generation
         prefix = state.state_prefix
         first_body = keys.body(group, generation, bodies_above + 1)
         self._scans = (
@@ -92,17 +92,17 @@ class SnapshotSource:
             ),
         )
 
-    def packs(self) -> Iterator[Pack]:
+    def packs(self) -> Iterator[SnapshotPack]:
         """Yield the snapshot's packs in order, reading each on demand. Raises CorruptionError."""
         count = rows = checksum = 0
         for family, scan in self._scans:
-            for row_count, data in _cut(scan):
-                pack = pack_of(count, family, row_count, data)
+            for row_count, data in _split_into_packs(scan):
+                pack = build_pack(count, family, row_count, data)
                 yield pack
                 count += 1
                 rows += row_count
                 checksum = google_crc32c.extend(checksum, _CRC.pack(pack.crc32c))
-        self.totals = Totals(count, rows, checksum)
+        self.totals = SnapshotTotals(count, rows, checksum)
 
 
 class SnapshotSink:
@@ -111,21 +111,21 @@ class SnapshotSink:
     def __init__(self, backend: Backend, group: GroupId, generation: int) -> None:
         self._backend, self._group, self._generation = backend, group, generation
         self._prefix = keys.state_prefix(group, generation)
-        self._tables: dict[int, list[Table]] = {STATE_FAMILY: [], BODY_FAMILY: []}
-        self._table: Table | None = None
+        self._tables: dict[int, list[TableWriter]] = {STATE_FAMILY: [], BODY_FAMILY: []}
+        self._table: TableWriter | None = None
         self._family = STATE_FAMILY
         self._last_key = b""
         self._rows = self._checksum = 0
         self._applied: AppliedPosition | None = None
-        self.packs_held = 0
+        self.packs_received = 0
 
-    def add(self, pack: Pack) -> None:
+    def add(self, pack: SnapshotPack) -> None:
         """Verify the next pack and write its rows. Raises SnapshotDamagedError or DiskError."""
-        if pack.number != self.packs_held:
+        if pack.number != self.packs_received:
             raise SnapshotDamagedError(
-                f"received pack {pack.number}, but expected pack {self.packs_held}"
+                f"received pack {pack.number}, but expected pack {self.packs_received}"
             )
-        rows = rows_of(pack)
+        rows = decode_pack(pack)
         if pack.family not in _NAMES or pack.family < self._family:
             raise SnapshotDamagedError(
                 f"pack {pack.number} has the unexpected family {pack.family}"
@@ -137,18 +137,18 @@ class SnapshotSink:
             self._put(key, value)
         self._rows += pack.row_count
         self._checksum = google_crc32c.extend(self._checksum, _CRC.pack(pack.crc32c))
-        self.packs_held += 1
+        self.packs_received += 1
         if self._table is not None and self._table.size_bytes >= TABLE_BYTES:
             self._finish_table()
 
-    def finish(self, totals: Totals, applied: AppliedPosition) -> None:
+    def finish(self, totals: SnapshotTotals, applied: AppliedPosition) -> None:
         """Verify the totals after the last pack, and durably ingest the tables.
 
         Raises SnapshotDamagedError or DiskError.
         """
-        held = Totals(self.packs_held, self._rows, self._checksum)
-        if held != totals:
-            raise SnapshotDamagedError(f"the sender reports {totals}, but {held} arrived")
+        received = SnapshotTotals(self.packs_received, self._rows, self._checksum)
+        if received != totals:
+            raise SnapshotDamagedError(f"the sender reports {totals}, but {received} arrived")
         if self._applied != applied:
             raise SnapshotDamagedError(
                 f"the snapshot contains {self._applied}, but {applied} was announced"
@@ -171,7 +171,7 @@ class SnapshotSink:
                 f"row {key.hex()} is out of order after row {self._last_key.hex()}"
             )
         if self._table is None:
-            self._table = self._backend.table(_NAMES[self._family])
+            self._table = self._backend.create_table(_NAMES[self._family])
         if self._family == STATE_FAMILY and key == keys.SHARD_RECORD:
             self._applied = records.decode_applied(value)
         self._table.put(self._prefix + key, value)
@@ -184,7 +184,7 @@ class SnapshotSink:
             self._table = None
 
 
-def _cut(scan: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[int, bytes]]:
+def _split_into_packs(scan: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[int, bytes]]:
     """Split a scan at the pack limits, and yield the row count and encoded rows of each pack."""
     parts: list[bytes] = []
     count = size_bytes = 0
@@ -201,7 +201,7 @@ def _cut(scan: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[int, bytes]]:
         yield count, b"".join(parts)
 
 
-def rows_of(pack: Pack) -> list[tuple[bytes, bytes]]:
+def decode_pack(pack: SnapshotPack) -> list[tuple[bytes, bytes]]:
     """Verify a pack and return its rows. Raises SnapshotDamagedError."""
     if pack.crc32c != _checksum(pack.number, pack.family, pack.row_count, pack.rows):
         raise SnapshotDamagedError(f"pack {pack.number} is damaged: its checksum does not match")
@@ -211,25 +211,25 @@ def rows_of(pack: Pack) -> list[tuple[bytes, bytes]]:
     return rows
 
 
-def pack_row(key: bytes, value: bytes) -> bytes:
+def encode_row(key: bytes, value: bytes) -> bytes:
     """Encode one row in the format used inside a snapshot pack."""
     return b"".join((_ROW.pack(len(key), len(value)), key, value))
 
 
-def _unpack(pack: Pack) -> list[tuple[bytes, bytes]]:
-    found: list[tuple[bytes, bytes]] = []
-    data, at = pack.rows, 0
-    while at < len(data):
-        if at + _ROW.size > len(data):
+def _unpack(pack: SnapshotPack) -> list[tuple[bytes, bytes]]:
+    rows: list[tuple[bytes, bytes]] = []
+    data, offset = pack.rows, 0
+    while offset < len(data):
+        if offset + _ROW.size > len(data):
             raise SnapshotDamagedError(f"pack {pack.number} ends within a row")
-        key_bytes, value_bytes = _ROW.unpack_from(data, at)
-        at += _ROW.size
-        end = at + key_bytes + value_bytes
+        key_bytes, value_bytes = _ROW.unpack_from(data, offset)
+        offset += _ROW.size
+        end = offset + key_bytes + value_bytes
         if end > len(data):
             raise SnapshotDamagedError(f"pack {pack.number} ends within a row")
-        found.append((data[at : at + key_bytes], data[at + key_bytes : end]))
-        at = end
-    return found
+        rows.append((data[offset : offset + key_bytes], data[offset + key_bytes : end]))
+        offset = end
+    return rows
 
 
 def _checksum(number: int, family: int, row_count: int, rows: bytes) -> int:

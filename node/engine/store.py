@@ -27,7 +27,7 @@ from mailraft.node.common.interfaces import (
     Write,
 )
 from mailraft.node.engine import keys, records
-from mailraft.node.engine.backend import Backend, Batch, DiskUsage, Watermark
+from mailraft.node.engine.backend import Backend, DiskUsage, Watermark, WriteBatchBuilder
 from mailraft.node.engine.errors import (
     CorruptionError,
     DiskError,
@@ -35,27 +35,27 @@ from mailraft.node.engine.errors import (
     GroupExistsError,
     LostWritesError,
 )
-from mailraft.node.engine.files.folder import check_identity, make_folder
-from mailraft.node.engine.files.reach import Reach, reach
+from mailraft.node.engine.files.folder import check_identity, make_directory
+from mailraft.node.engine.files.reach import ReplicaExtent, measure_extent
 from mailraft.node.engine.files.watermark import FileWatermark
 from mailraft.node.engine.generations import Generations, sweep, sweep_all
-from mailraft.node.engine.groups import FIRST_GENERATION, GroupState, load_group, newborn
-from mailraft.node.engine.log import GroupLog, stored_log
+from mailraft.node.engine.groups import FIRST_GENERATION, GroupState, initial_state, load_group
+from mailraft.node.engine.log import GroupLog, load_stored_log
 from mailraft.node.engine.options import StoreOptions
-from mailraft.node.engine.records import AppliedPosition, GroupBirth, Identity
+from mailraft.node.engine.records import AppliedPosition, ReplicaMetadata, StoreIdentity
 from mailraft.node.engine.rocks import RocksBackend
 from mailraft.node.engine.snapshot import SnapshotSink, SnapshotSource
 from mailraft.node.engine.view import StateView
-from mailraft.node.engine.writes import carry_out, put_group
+from mailraft.node.engine.writes import execute_write, put_group
 
 # Every replica is created with an implicit first entry (pysyncobj's index 1), and its log starts
 # after that entry.
-BIRTH_INDEX: Final = 1
-BIRTH_TERM: Final = 0
+INITIAL_INDEX: Final = 1
+INITIAL_TERM: Final = 0
 
-DATABASE_FOLDER: Final = "db"
+DATABASE_DIRECTORY: Final = "db"
 WATERMARK_FILE: Final = "watermark"
-COPY_FOLDER: Final = "db-copy"
+COPY_DIRECTORY: Final = "db-copy"
 
 
 class Store:
@@ -67,7 +67,7 @@ class Store:
         self._groups: dict[GroupId, GroupState] = {}
         self._generations = Generations(backend)
         self._failed: DiskError | None = None
-        self._owner = Identity("", 0)
+        self._owner = StoreIdentity("", 0)
 
     @property
     def feature_level(self) -> int:
@@ -90,18 +90,18 @@ class Store:
             DiskError, NoSpaceError: A disk operation failed.
             OSError: The directory cannot be created.
         """
-        make_folder(path / DATABASE_FOLDER)
-        backend = RocksBackend(path / DATABASE_FOLDER, options or StoreOptions())
+        make_directory(path / DATABASE_DIRECTORY)
+        backend = RocksBackend(path / DATABASE_DIRECTORY, options or StoreOptions())
         try:
             watermark = FileWatermark(path / WATERMARK_FILE)
             store = cls(backend, watermark)
-            store.claim(Identity(cluster_id, node), where=str(path))
+            store.claim(StoreIdentity(cluster_id, node), location=str(path))
         except BaseException:
             backend.close()
             raise
         return store
 
-    def claim(self, identity: Identity, *, where: str) -> None:
+    def claim(self, identity: StoreIdentity, *, location: str) -> None:
         """Verify the store's owner and that no durable write is missing, or initialize a new
         store.
         """
@@ -109,8 +109,8 @@ class Store:
         self._owner = identity
         if data is not None:
             self._owner = records.decode_identity(data)
-            check_identity(self._owner, identity, where)
-        self._check_nothing_lost(known=data is not None, where=where)
+            check_identity(self._owner, identity, location)
+        self._check_nothing_lost(known=data is not None, location=location)
         if data is None:
             # The watermark is written first, so that a store with an identity always has a
             # watermark.
@@ -142,7 +142,7 @@ class Store:
         replica: ReplicaId,
         configuration: Configuration,
         *,
-        amnesic: bool = False,
+        rejoining: bool = False,
         lost: bool = False,
     ) -> None:
         """Durably create a replica with an empty log.
@@ -155,34 +155,36 @@ class Store:
         initial configuration.
         """
         if self._backend.get(keys.META, keys.group_record(group)) is not None:
-            found = self._state(group).birth
+            existing = self._state(group).metadata
             # After compaction the initial configuration is gone, so only the replica id can be
             # compared.
-            same_birth = found.base.index > BIRTH_INDEX or (
-                found.base.configuration == configuration
+            same_origin = existing.base.index > INITIAL_INDEX or (
+                existing.base.configuration == configuration
             )
-            if found.replica != replica or not same_birth:
+            if existing.replica != replica or not same_origin:
                 raise GroupExistsError(
-                    f"group {group} already has replica {found.replica:#x} in this store "
-                    f"(configuration {found.base.configuration.version}), not {replica:#x} "
+                    f"group {group} already has replica {existing.replica:#x} in this store "
+                    f"(configuration {existing.base.configuration.version}), not {replica:#x} "
                     f"(configuration {configuration.version})"
                 )
             return
-        gone = self._backend.get(keys.META, keys.gone_group(group))
-        generation = FIRST_GENERATION if gone is None else keys.U32.unpack(gone)[0] + 1
-        birth = GroupBirth(
+        removed_row = self._backend.get(keys.META, keys.removed_group(group))
+        generation = (
+            FIRST_GENERATION if removed_row is None else keys.U32.unpack(removed_row)[0] + 1
+        )
+        metadata = ReplicaMetadata(
             replica,
-            LogBase(BIRTH_INDEX, BIRTH_TERM, configuration),
+            LogBase(INITIAL_INDEX, INITIAL_TERM, configuration),
             generation,
             generation,
-            amnesic,
+            rejoining,
             lost=lost,
         )
         batch = self._backend.batch()
-        batch.put(keys.META, keys.group_record(group), records.encode_group(birth))
+        batch.put(keys.META, keys.group_record(group), records.encode_group(metadata))
         self._write(batch)
         self._sync()
-        self._groups[group] = newborn(group, birth)
+        self._groups[group] = initial_state(group, metadata)
 
     def remove_group(self, group: GroupId) -> None:
         """Remove a group's replica, if there is one.
@@ -194,25 +196,23 @@ class Store:
         """
         if self._backend.get(keys.META, keys.group_record(group)) is None:
             return
-        birth = self._state(group).birth
+        metadata = self._state(group).metadata
         batch = self._backend.batch()
         batch.delete(keys.META, keys.group_record(group))
         batch.delete(keys.META, keys.hard_state(group))
-        batch.put(keys.META, keys.gone_group(group), keys.U32.pack(birth.burnt_generation))
+        batch.put(keys.META, keys.removed_group(group), keys.U32.pack(metadata.reserved_generation))
         batch.delete_range(
             keys.LOG, keys.log_entry(group, 0), keys.log_entry(group, keys.INDEX_END)
         )
         self._write(batch)
         del self._groups[group]
-        self._generations.retire(group, birth.generation)
+        self._generations.retire(group, metadata.generation)
         self.drop_retired()
 
     def groups(self) -> list[tuple[GroupId, ReplicaId]]:
         """Return the group and replica id of every replica in this store, ordered by group."""
         rows = self._backend.scan(keys.META, *keys.GROUP_RECORDS)
-        return [
-            (keys.group_of_record(key), records.decode_group(value).replica) for key, value in rows
-        ]
+        return [(keys.parse_group(key), records.decode_group(value).replica) for key, value in rows]
 
     def load(self, group: GroupId) -> StoredLog:
         """Return the log state that a replica starts from.
@@ -221,19 +221,19 @@ class Store:
         or CorruptionError.
         """
         state = self._state(group)
-        if state.birth.diverged:
+        if state.metadata.diverged:
             raise CorruptionError(
                 f"the replica of group {group} is quarantined: its state differs from that of "
                 "the other replicas"
             )
-        return stored_log(self._backend, state, self.log(group))
+        return load_stored_log(self._backend, state, self.log(group))
 
-    def reach(self, group: GroupId) -> Reach:
+    def measure_extent(self, group: GroupId) -> ReplicaExtent:
         """Return how much of a group's replica is readable, even if the replica is quarantined.
 
         Raises UnknownGroupError or CorruptionError.
         """
-        return reach(self._backend, self._state(group), self.log(group))
+        return measure_extent(self._backend, self._state(group), self.log(group))
 
     def log(self, group: GroupId) -> GroupLog:
         self._state(group)
@@ -248,7 +248,7 @@ class Store:
 
         The caller can verify the body with the checksum in its header (see mailraft.wire.bodies).
         """
-        generation = self._state(group).birth.generation
+        generation = self._state(group).metadata.generation
         return self._backend.get(keys.BODY, keys.body(group, generation, index, ordinal))
 
     def bodies(self, group: GroupId, *, after: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
@@ -257,7 +257,7 @@ class Store:
         The scan is a point-in-time view in key order, and it bypasses the block cache.
         """
         state = self._state(group)
-        number, generation = state.group, state.birth.generation
+        number, generation = state.group, state.metadata.generation
         end = keys.body(number, generation, state.applied.index + 1)
         start = max(keys.body(number, generation, 0), after + b"\0" * bool(after))
         return self._backend.scan(keys.BODY, start, end, cache=False)
@@ -267,7 +267,7 @@ class Store:
         log.
         """
         state = self._state(group)
-        return state.birth.base.index, state.last_index
+        return state.metadata.base.index, state.last_index
 
     def rows(self, group: GroupId, *, after: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
         """Iterate over a group's state rows after the key `after`, bypassing the block cache."""
@@ -278,26 +278,26 @@ class Store:
 
     def is_lost(self, group: GroupId) -> bool:
         """Return whether a replica was recreated after damage and has not finished rejoining."""
-        return self._state(group).birth.lost
+        return self._state(group).metadata.lost
 
-    def on_damage(self, damaged: Callable[[FileDamagedError], None]) -> None:
+    def on_damage(self, callback: Callable[[FileDamagedError], None]) -> None:
         """Register a callback that runs as soon as a corrupt file is found.
 
         The callback runs even if the resulting error is caught.
         """
-        self._backend.on_damage = damaged
+        self._backend.on_damage = callback
 
-    def copy_to(self, folder: Path) -> None:
+    def copy_to(self, directory: Path) -> None:
         """Save a checkpoint of this store's current contents in a directory. Raises DiskError."""
-        self._backend.copy_to(folder / COPY_FOLDER)
+        self._backend.copy_to(directory / COPY_DIRECTORY)
 
     def applied(self, group: GroupId) -> tuple[int, int, bytes]:
         """Return the index, term and digest of a group's last applied entry.
 
         If no entry has been applied, the values are those of the log's base.
         """
-        found = self._state(group).applied
-        return found.index, found.term, found.digest
+        position = self._state(group).applied
+        return position.index, position.term, position.digest
 
     def digests(self, group: GroupId) -> tuple[AppliedPosition, ...]:
         """Return a group's recent digest checkpoints and its latest digest, by ascending index.
@@ -309,17 +309,17 @@ class Store:
         state = self._state(group)
         return tuple(dict.fromkeys((*state.marks, state.applied)))
 
-    def is_set_aside(self, group: GroupId) -> bool:
+    def is_quarantined(self, group: GroupId) -> bool:
         """Return whether a group's replica has been quarantined."""
-        return self._state(group).birth.diverged
+        return self._state(group).metadata.diverged
 
-    def set_aside(self, group: GroupId) -> None:
+    def quarantine(self, group: GroupId) -> None:
         """Mark a group's replica as quarantined, so that `load` rejects it from now on.
 
         The mark becomes durable with the next flush.
         """
         state = self._state(group).copy()
-        state.birth = replace(state.birth, diverged=True)
+        state.metadata = replace(state.metadata, diverged=True)
         self._put(state)
 
     # ---- writes ----------------------------------------------------------------------------------
@@ -341,18 +341,18 @@ class Store:
             state = changed.get(write.group)
             if state is None:
                 state = changed[write.group] = self._state(write.group).copy()
-            carry_out(self._backend, self._generations, batch, state, write)
+            execute_write(self._backend, self._generations, batch, state, write)
             if isinstance(write, ApplyWrite):
                 applied.append((state, write))
         sequence = self._write(batch)
         for state, applying in applied:
-            self._generations.changed(state, applying.effects)
+            self._generations.update_cache(state, applying.effects)
         for group, state in changed.items():  # tidy: a plain dict
-            before, self._groups[group] = self._groups[group].birth, state
-            if before.generation != state.birth.generation:
+            before, self._groups[group] = self._groups[group].metadata, state
+            if before.generation != state.metadata.generation:
                 failpoints.hit("snapshot.after_flip")
                 self._generations.retire(group, before.generation)
-            elif before is not state.birth and before.base != state.birth.base:
+            elif before is not state.metadata and before.base != state.metadata.base:
                 failpoints.hit("compaction.after")
         return sequence
 
@@ -365,27 +365,27 @@ class Store:
         """
         return SnapshotSource(self._backend, self._state(group), bodies_above)
 
-    def burn_generation(self, group: GroupId) -> int:
+    def reserve_generation(self, group: GroupId) -> int:
         """Reserve and return a new generation number for receiving a snapshot.
 
         The caller must flush before it ingests any row. A reservation that is not durable could be
         handed out again, which would mix the rows of two attempts.
         """
         state = self._state(group).copy()
-        number = state.birth.burnt_generation + 1
-        state.birth = replace(state.birth, burnt_generation=number)
+        number = state.metadata.reserved_generation + 1
+        state.metadata = replace(state.metadata, reserved_generation=number)
         self._put(state)
         return number
 
     def receive(self, group: GroupId, generation: int) -> SnapshotSink:
         """Return a sink for a snapshot's packs. `generation` must be reserved and flushed."""
         state = self._state(group)
-        assert state.birth.generation < generation <= state.birth.burnt_generation
+        assert state.metadata.generation < generation <= state.metadata.reserved_generation
         return SnapshotSink(self._backend, group, generation)
 
     def drop_generation(self, group: GroupId, generation: int) -> None:
         """Delete the rows of a snapshot that was never installed, even if its replica is gone."""
-        if group in self._groups and generation == self._groups[group].birth.generation:
+        if group in self._groups and generation == self._groups[group].metadata.generation:
             raise AssertionError(f"generation {generation} of group {group} is live")
         self._generations.retire(group, generation)
         self.drop_retired()
@@ -395,7 +395,7 @@ class Store:
         if not self._generations.has_retired:
             return
         batch = self._backend.batch()
-        if self._generations.drop_unread(batch):
+        if self._generations.drop_unreferenced(batch):
             failpoints.hit("snapshot.before_drop")
             self._write(batch)
             failpoints.hit("snapshot.after_drop")
@@ -450,9 +450,9 @@ class Store:
         """
         return self._backend.collect_garbage(share)
 
-    def figures(self, names: Sequence[str]) -> dict[str, dict[str, int]]:
+    def statistics(self, names: Sequence[str]) -> dict[str, dict[str, int]]:
         """Return the named RocksDB properties per column family, or {} if the store is closed."""
-        return {} if self._backend.closed else self._backend.figures(names)
+        return {} if self._backend.closed else self._backend.statistics(names)
 
     def close(self) -> None:
         """Flush and close the store.
@@ -478,9 +478,9 @@ class Store:
         batch = self._backend.batch()
         rows = self._backend.scan(keys.META, *keys.GROUP_RECORDS)
         for key, value in rows:
-            sweep(self._backend, batch, keys.group_of_record(key), records.decode_group(value))
-        for key, value in self._backend.scan(keys.META, *keys.GONE_GROUPS):
-            group = keys.group_of_record(key)
+            sweep(self._backend, batch, keys.parse_group(key), records.decode_group(value))
+        for key, value in self._backend.scan(keys.META, *keys.REMOVED_GROUPS):
+            group = keys.parse_group(key)
             if self._backend.get(keys.META, keys.group_record(group)) is None:
                 sweep_all(self._backend, batch, group, keys.U32.unpack(value)[0])
         self._write(batch)
@@ -497,7 +497,7 @@ class Store:
         self._write(batch)
         self._groups[state.group] = state
 
-    def _write(self, batch: Batch) -> int:
+    def _write(self, batch: WriteBatchBuilder) -> int:
         self._check_failed()
         try:
             return self._backend.write(batch)
@@ -518,18 +518,18 @@ class Store:
         if self._failed is not None:
             raise type(self._failed)(f"an earlier write failed: {self._failed}")
 
-    def _check_nothing_lost(self, *, known: bool, where: str) -> None:
-        mark, found = self._watermark.sequence, self._backend.sequence
+    def _check_nothing_lost(self, *, known: bool, location: str) -> None:
+        mark, stored_sequence = self._watermark.sequence, self._backend.sequence
         if mark is None and not known:
             return
         if mark is None:
             reason = f"its {WATERMARK_FILE} file is missing"
-        elif found < mark:
-            reason = f"sequence number {mark} was durable, but the store ends at {found}"
+        elif stored_sequence < mark:
+            reason = f"sequence number {mark} was durable, but the store ends at {stored_sequence}"
         else:
             return
         raise LostWritesError(
-            f"{where} has lost writes: {reason}. Acknowledged mail may be missing from it, "
+            f"{location} has lost writes: {reason}. Acknowledged mail may be missing from it, "
             "so its replicas must not vote. Move the data directory away and let the node "
             "be rebuilt from its peers"
         )

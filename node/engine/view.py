@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from mailraft.node.common.interfaces import Delete, DeleteRange, Effects, Put, Rows
+from mailraft.node.common.interfaces import Delete, DeleteRange, EffectRows, Effects, Put
 from mailraft.node.engine import keys
-from mailraft.node.engine.backend import Backend, Pinned
+from mailraft.node.engine.backend import Backend, PinnedRows
 
 # Each shard caches this many recently read account and mailbox rows, and evicts the oldest first.
 # Rows above the size limit are not cached.
-KEPT_ROWS_MAX = 2_048
-KEPT_BYTES_MAX = 512
+CACHED_ROWS_MAX = 2_048
+CACHED_ROW_BYTES_MAX = 512
 # A pinned scan reads in batches, because other reads move its shared iterator in between.
-ROWS_AT_ONCE = 64
+SCAN_BATCH_ROWS = 64
 
 
 class StateView:
@@ -28,39 +28,43 @@ class StateView:
     def __init__(self, backend: Backend, prefix: bytes) -> None:
         self._backend = backend
         self._prefix = prefix
-        self._kept: dict[bytes, bytes] = {}
+        self._cache: dict[bytes, bytes] = {}
 
     def get(self, key: bytes) -> bytes | None:
-        found = self._kept.get(key)
-        if found is None:
-            found = self._backend.get(keys.STATE, self._prefix + key)
-            if found is not None and len(found) <= KEPT_BYTES_MAX and keys.is_read_often(key):
-                if len(self._kept) >= KEPT_ROWS_MAX:
-                    del self._kept[next(iter(self._kept))]
-                self._kept[key] = found
-        return found
+        value = self._cache.get(key)
+        if value is None:
+            value = self._backend.get(keys.STATE, self._prefix + key)
+            if (
+                value is not None
+                and len(value) <= CACHED_ROW_BYTES_MAX
+                and keys.is_frequently_read(key)
+            ):
+                if len(self._cache) >= CACHED_ROWS_MAX:
+                    del self._cache[next(iter(self._cache))]
+                self._cache[key] = value
+        return value
 
-    def changed(self, effects: Effects) -> None:
+    def update_cache(self, effects: Effects) -> None:
         """Update the row cache after `effects` were written.
 
         Every writer of state rows must call it.
         """
-        kept = self._kept
-        if isinstance(effects, Rows):
-            for key in kept.keys() & effects.put.keys():  # tidy: a plain dict
-                kept[key] = effects.put[key]
+        cache = self._cache
+        if isinstance(effects, EffectRows):
+            for key in cache.keys() & effects.put.keys():  # tidy: a plain dict
+                cache[key] = effects.put[key]
             for key in effects.deleted:
-                kept.pop(key, None)
+                cache.pop(key, None)
             return
         for effect in effects:
             if type(effect) is Put:
-                if effect.key in kept:
-                    kept[effect.key] = effect.value
+                if effect.key in cache:
+                    cache[effect.key] = effect.value
             elif type(effect) is Delete:
-                kept.pop(effect.key, None)
+                cache.pop(effect.key, None)
             # This is rare, so clearing the whole cache is acceptable.
             elif type(effect) is DeleteRange:
-                kept.clear()
+                cache.clear()
 
     def get_many(self, wanted: Sequence[bytes]) -> list[bytes | None]:
         return self._backend.get_many(keys.STATE, [self._prefix + key for key in wanted])
@@ -83,13 +87,13 @@ class StateView:
 class PinnedView:
     """Implements interfaces.View for the state at one point in time."""
 
-    def __init__(self, pinned: Pinned, prefix: bytes) -> None:
+    def __init__(self, pinned: PinnedRows, prefix: bytes) -> None:
         self._pinned, self._prefix = pinned, prefix
 
     def get(self, key: bytes) -> bytes | None:
         start = self._prefix + key
-        found = self._pinned.rows(start, start + b"\0", 1)
-        return found[0][1] if found else None
+        rows = self._pinned.rows(start, start + b"\0", 1)
+        return rows[0][1] if rows else None
 
     def get_many(self, wanted: Sequence[bytes]) -> list[bytes | None]:
         return [self.get(key) for key in wanted]
@@ -98,7 +102,7 @@ class PinnedView:
         self, start: bytes, end: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
         start, end, size = self._prefix + start, self._prefix + end, len(self._prefix)
-        while rows := self._pinned.rows(start, end, ROWS_AT_ONCE, reverse=reverse):
+        while rows := self._pinned.rows(start, end, SCAN_BATCH_ROWS, reverse=reverse):
             yield from ((key[size:], value) for key, value in rows)
             last, _ = rows[-1]
             start, end = (start, last) if reverse else (last + b"\0", end)

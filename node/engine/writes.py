@@ -22,17 +22,17 @@ from mailraft.node.common.interfaces import (
     DeleteBody,
     DeleteRange,
     Effect,
-    EndAmnesia,
+    EffectRows,
+    EndRejoin,
     InstallSnapshot,
     Put,
-    Rows,
+    ReplaceReplicaId,
     SaveHardState,
-    Succeed,
     TruncateLog,
     Write,
 )
 from mailraft.node.engine import keys, records
-from mailraft.node.engine.backend import Backend, Batch
+from mailraft.node.engine.backend import Backend, WriteBatchBuilder
 from mailraft.node.engine.errors import InvalidWriteError
 from mailraft.node.engine.files.checksum import chain_digest
 from mailraft.node.engine.generations import Generations
@@ -45,8 +45,12 @@ MARK_EVERY: Final = 32
 MARKS_MAX: Final = 32
 
 
-def carry_out(
-    backend: Backend, generations: Generations, batch: Batch, state: GroupState, write: Write
+def execute_write(
+    backend: Backend,
+    generations: Generations,
+    batch: WriteBatchBuilder,
+    state: GroupState,
+    write: Write,
 ) -> None:
     """Validate a write, update the group's state and add the changed rows to `batch`.
 
@@ -58,7 +62,7 @@ def carry_out(
         case TruncateLog():
             _truncate(batch, state, write)
         case SaveHardState():
-            _save(batch, state, write)
+            _save_hard_state(batch, state, write)
         case ApplyWrite():
             _apply(batch, state, write)
         case CompactLog():
@@ -66,50 +70,50 @@ def carry_out(
             _compact(backend, batch, state, write)
         case InstallSnapshot():
             failpoints.hit("snapshot.before_flip")
-            _install(state, write, generations.applied(write.group, write.generation))
-            _forget_log(backend, batch, state)
-        case EndAmnesia():
-            state.birth = replace(state.birth, amnesic=False, lost=False)
+            _install(state, write, generations.read_applied(write.group, write.generation))
+            _discard_log(backend, batch, state)
+        case EndRejoin():
+            state.metadata = replace(state.metadata, rejoining=False, lost=False)
             put_group(batch, state)
-        case Succeed():
-            _succeed(state, write)
-            _forget_log(backend, batch, state)
+        case ReplaceReplicaId():
+            _replace_replica_id(state, write)
+            _discard_log(backend, batch, state)
             _put_applied(batch, state)
         case _:
             assert_never(write)
 
 
-def put_group(batch: Batch, state: GroupState) -> None:
-    batch.put(keys.META, keys.group_record(state.group), records.encode_group(state.birth))
+def put_group(batch: WriteBatchBuilder, state: GroupState) -> None:
+    batch.put(keys.META, keys.group_record(state.group), records.encode_group(state.metadata))
 
 
-def _append(batch: Batch, state: GroupState, write: AppendEntries) -> None:
+def _append(batch: WriteBatchBuilder, state: GroupState, write: AppendEntries) -> None:
     """Append entries to the log. They must follow the last entry without a gap or an overlap."""
-    group, generation = state.group, state.birth.generation
+    group, generation = state.group, state.metadata.generation
     for entry in write.entries:
         if entry.index != state.last_index + 1:
-            raise _invalid(
+            raise _invalid_write_error(
                 state, f"cannot append entry {entry.index} after entry {state.last_index}"
             )
         state.last_index = entry.index
         batch.put(keys.LOG, keys.log_entry(group, entry.index), records.encode_entry(entry))
-        places = [keys.body(group, generation, entry.index, n) for n in range(len(entry.bodies))]
-        batch.put_all(keys.BODY, places, entry.bodies)
+        body_keys = [keys.body(group, generation, entry.index, n) for n in range(len(entry.bodies))]
+        batch.put_all(keys.BODY, body_keys, entry.bodies)
 
 
-def _truncate(batch: Batch, state: GroupState, write: TruncateLog) -> None:
+def _truncate(batch: WriteBatchBuilder, state: GroupState, write: TruncateLog) -> None:
     """Delete all log entries and bodies of a group from `write.from_index` onwards.
 
     Later puts in the same batch are not affected. Entries that are applied, or at or below the
     base, are committed and can never be truncated.
     """
-    floor = max(state.applied.index, state.birth.base.index)
+    floor = max(state.applied.index, state.metadata.base.index)
     if write.from_index <= floor:
-        raise _invalid(
+        raise _invalid_write_error(
             state, f"cannot truncate from {write.from_index}, because {floor} is committed"
         )
     state.last_index = min(state.last_index, write.from_index - 1)
-    group, generation = state.group, state.birth.generation
+    group, generation = state.group, state.metadata.generation
     batch.delete_range(
         keys.LOG, keys.log_entry(group, write.from_index), keys.log_entry(group, keys.INDEX_END)
     )
@@ -120,16 +124,16 @@ def _truncate(batch: Batch, state: GroupState, write: TruncateLog) -> None:
     )
 
 
-def _save(batch: Batch, state: GroupState, write: SaveHardState) -> None:
+def _save_hard_state(batch: WriteBatchBuilder, state: GroupState, write: SaveHardState) -> None:
     """Store the hard state, after checking it against Raft sections 5.1 and 5.2.
 
     A term never decreases, and a replica votes at most once per term.
     """
     old, new = state.hard_state, write.hard_state
     if new.term < old.term:
-        raise _invalid(state, f"cannot lower the term from {old.term} to {new.term}")
+        raise _invalid_write_error(state, f"cannot lower the term from {old.term} to {new.term}")
     if new.term == old.term and old.voted_for not in {0, new.voted_for}:
-        raise _invalid(
+        raise _invalid_write_error(
             state,
             f"cannot change the vote in term {new.term} from {old.voted_for} to {new.voted_for}",
         )
@@ -137,19 +141,21 @@ def _save(batch: Batch, state: GroupState, write: SaveHardState) -> None:
     batch.put(keys.META, keys.hard_state(state.group), records.encode_hard_state(new))
 
 
-def _apply(batch: Batch, state: GroupState, write: ApplyWrite) -> None:
+def _apply(batch: WriteBatchBuilder, state: GroupState, write: ApplyWrite) -> None:
     """Write an entry's effects together with the new applied position.
 
     Entries must be applied once and in order, but entries without effects may be skipped.
     """
     if write.index <= state.applied.index:
-        raise _invalid(state, f"cannot apply entry {write.index} after entry {state.applied.index}")
+        raise _invalid_write_error(
+            state, f"cannot apply entry {write.index} after entry {state.applied.index}"
+        )
     digest = chain_digest(state.applied.digest, write.effects)
     state.applied = AppliedPosition(write.index, write.term, digest)
     if not write.index % MARK_EVERY:
         state.marks = (*state.marks, state.applied)[-MARKS_MAX:]
     effects, prefix = write.effects, state.state_prefix
-    if isinstance(effects, Rows):
+    if isinstance(effects, EffectRows):
         values = effects.put.values()  # tidy: a plain dict
         batch.put_all(keys.STATE, [prefix + key for key in effects.put], values)
         for key in effects.deleted:
@@ -159,7 +165,9 @@ def _apply(batch: Batch, state: GroupState, write: ApplyWrite) -> None:
     _put_applied(batch, state)  # This comes last, so that no effect can overwrite it.
 
 
-def _write_effects(batch: Batch, state: GroupState, effects: tuple[Effect, ...]) -> None:
+def _write_effects(
+    batch: WriteBatchBuilder, state: GroupState, effects: tuple[Effect, ...]
+) -> None:
     prefix = state.state_prefix
     for effect in effects:
         if type(effect) is Put:  # Fast path: nearly all effects are puts.
@@ -172,23 +180,25 @@ def _write_effects(batch: Batch, state: GroupState, effects: tuple[Effect, ...])
                 batch.delete(keys.STATE, prefix + key)
             case DeleteRange(start, end):
                 batch.delete_range(keys.STATE, prefix + start, prefix + end)
-            case DeleteBody(index, ordinal) if index <= state.birth.base.index:
-                batch.delete(keys.BODY, _body(state, index, ordinal))
+            case DeleteBody(index, ordinal) if index <= state.metadata.base.index:
+                batch.delete(keys.BODY, _body_key(state, index, ordinal))
             case DeleteBody(index, ordinal):
                 batch.put(keys.STATE, prefix + keys.dead_body(index, ordinal), b"")
             case _:
                 assert_never(effect)
 
 
-def _compact(backend: Backend, batch: Batch, state: GroupState, write: CompactLog) -> None:
+def _compact(
+    backend: Backend, batch: WriteBatchBuilder, state: GroupState, write: CompactLog
+) -> None:
     """Advance the base of the log. Only applied entries can be compacted away."""
-    first, last, applied = state.birth.base.index, write.base.index, state.applied.index
+    first, last, applied = state.metadata.base.index, write.base.index, state.applied.index
     if not first <= last <= applied:
-        raise _invalid(
+        raise _invalid_write_error(
             state,
             f"cannot compact to {last}: the log starts at {first} and is applied up to {applied}",
         )
-    state.birth = replace(state.birth, base=write.base)
+    state.metadata = replace(state.metadata, base=write.base)
     batch.delete_range(
         keys.LOG, keys.log_entry(state.group, first), keys.log_entry(state.group, last + 1)
     )
@@ -196,7 +206,7 @@ def _compact(backend: Backend, batch: Batch, state: GroupState, write: CompactLo
     _drop_dead_bodies(backend, batch, state)
 
 
-def _install(state: GroupState, write: InstallSnapshot, found: AppliedPosition | None) -> None:
+def _install(state: GroupState, write: InstallSnapshot, stored: AppliedPosition | None) -> None:
     """Switch a group to a snapshot's generation, after checking its stored applied position.
 
     The state only moves forward, unless an operator chose the copy. Log entries after the snapshot
@@ -204,25 +214,29 @@ def _install(state: GroupState, write: InstallSnapshot, found: AppliedPosition |
     the log.
     """
     base = write.base
-    if not state.birth.generation < write.generation <= state.birth.burnt_generation:
-        raise _invalid(
+    if not state.metadata.generation < write.generation <= state.metadata.reserved_generation:
+        raise _invalid_write_error(
             state, f"cannot install generation {write.generation}, which was never reserved"
         )
-    if base.index <= state.applied.index and not write.anew:
-        raise _invalid(
+    if base.index <= state.applied.index and not write.overwrite:
+        raise _invalid_write_error(
             state,
             f"cannot install a snapshot of index {base.index} over applied index "
             f"{state.applied.index}",
         )
-    if found != AppliedPosition(base.index, base.term, write.digest):
-        raise _invalid(state, f"generation {write.generation} contains {found}, not {base}")
-    diverged = state.birth.diverged and not write.anew
-    state.birth = replace(state.birth, base=base, generation=write.generation, diverged=diverged)
+    if stored != AppliedPosition(base.index, base.term, write.digest):
+        raise _invalid_write_error(
+            state, f"generation {write.generation} contains {stored}, not {base}"
+        )
+    diverged = state.metadata.diverged and not write.overwrite
+    state.metadata = replace(
+        state.metadata, base=base, generation=write.generation, diverged=diverged
+    )
     state.last_index = base.index
-    state.applied, state.marks = found, ()
+    state.applied, state.marks = stored, ()
 
 
-def _succeed(state: GroupState, write: Succeed) -> None:
+def _replace_replica_id(state: GroupState, write: ReplaceReplicaId) -> None:
     """Give a replica a new id, and restart its log after `write.base`.
 
     The applied index may lag behind the end of the log, because entries without effects are not
@@ -230,38 +244,40 @@ def _succeed(state: GroupState, write: Succeed) -> None:
     """
     base = write.base
     if base.index < state.last_index:
-        raise _invalid(
+        raise _invalid_write_error(
             state, f"cannot restart the log after {base.index}, which is before its last entry"
         )
-    state.birth = replace(state.birth, replica=write.replica, base=base, amnesic=False, lost=False)
+    state.metadata = replace(
+        state.metadata, replica=write.replica, base=base, rejoining=False, lost=False
+    )
     state.last_index = base.index
     state.applied, state.marks = AppliedPosition(base.index, base.term, state.applied.digest), ()
 
 
-def _forget_log(backend: Backend, batch: Batch, state: GroupState) -> None:
+def _discard_log(backend: Backend, batch: WriteBatchBuilder, state: GroupState) -> None:
     group = state.group
     batch.delete_range(keys.LOG, keys.log_entry(group, 0), keys.log_entry(group, keys.INDEX_END))
     put_group(batch, state)
     _drop_dead_bodies(backend, batch, state)
 
 
-def _drop_dead_bodies(backend: Backend, batch: Batch, state: GroupState) -> None:
+def _drop_dead_bodies(backend: Backend, batch: WriteBatchBuilder, state: GroupState) -> None:
     """Delete the bodies that are marked as deleted and whose entries have been compacted."""
     prefix = state.state_prefix
-    start, end = keys.dead_body(0), keys.dead_body(state.birth.base.index + 1)
+    start, end = keys.dead_body(0), keys.dead_body(state.metadata.base.index + 1)
     for key, _ in backend.scan(keys.STATE, prefix + start, prefix + end):
-        batch.delete(keys.BODY, _body(state, *keys.dead_body_of(key)))
+        batch.delete(keys.BODY, _body_key(state, *keys.parse_dead_body(key)))
         batch.delete(keys.STATE, key)
 
 
-def _body(state: GroupState, index: int, ordinal: int) -> bytes:
-    return keys.body(state.group, state.birth.generation, index, ordinal)
+def _body_key(state: GroupState, index: int, ordinal: int) -> bytes:
+    return keys.body(state.group, state.metadata.generation, index, ordinal)
 
 
-def _put_applied(batch: Batch, state: GroupState) -> None:
+def _put_applied(batch: WriteBatchBuilder, state: GroupState) -> None:
     record = records.encode_applied(state.applied)
     batch.put(keys.STATE, state.state_prefix + keys.SHARD_RECORD, record)
 
 
-def _invalid(state: GroupState, what: str) -> InvalidWriteError:
-    return InvalidWriteError(f"group {state.group}: {what}")
+def _invalid_write_error(state: GroupState, reason: str) -> InvalidWriteError:
+    return InvalidWriteError(f"group {state.group}: {reason}")

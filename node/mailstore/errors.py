@@ -20,7 +20,7 @@ class UnknownFormatError(Exception):
     """
 
 
-class Refused(Exception):
+class MailstoreError(Exception):
     """The mail store rejected a command or a query, with an error reason of the public API.
 
     `metadata` holds numeric error details, named like the fields of the public error detail
@@ -45,26 +45,26 @@ class Refused(Exception):
         return refusal
 
 
-def bad_field(message: str) -> Refused:
-    return Refused(error_pb2.ERROR_REASON_BAD_FIELD, message)
+def bad_field_error(message: str) -> MailstoreError:
+    return MailstoreError(error_pb2.ERROR_REASON_BAD_FIELD, message)
 
 
-def limit_reached(name: str, maximum: int) -> Refused:
-    return Refused(
+def limit_reached_error(name: str, maximum: int) -> MailstoreError:
+    return MailstoreError(
         error_pb2.ERROR_REASON_LIMIT_REACHED,
         f"limit reached: at most {maximum} {name}",
         {"max": maximum},
     )
 
 
-def mailbox_not_found(message: str) -> Refused:
-    return Refused(error_pb2.ERROR_REASON_MAILBOX_NOT_FOUND, message)
+def mailbox_not_found_error(message: str) -> MailstoreError:
+    return MailstoreError(error_pb2.ERROR_REASON_MAILBOX_NOT_FOUND, message)
 
 
-def check_reply(outcome: Message) -> None:
+def check_reply_size(outcome: Message) -> None:
     """Raise LIMIT_REACHED if a command's result is too large to be sent as a reply.
 
     Only messages with an extreme amount of keyword text can reach this limit.
     """
     if outcome.ByteSize() > REPLY_MAX_BYTES:
-        raise limit_reached("bytes per reply; select fewer messages", REPLY_MAX_BYTES)
+        raise limit_reached_error("bytes per reply; select fewer messages", REPLY_MAX_BYTES)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from mailraft.internal.v1 import command_pb2, record_pb2
-from mailraft.node.common.interfaces import Applied, Entry, EntryKind, Proposal, View
+from mailraft.node.common.interfaces import ApplyResult, Entry, EntryKind, Proposal, View
 from mailraft.node.mailstore import native_run, rules, shard_clock
 from mailraft.node.mailstore.accounts import (
     account_delete,
@@ -15,7 +15,7 @@ from mailraft.node.mailstore.accounts import (
     logins,
     mailbox_change,
 )
-from mailraft.node.mailstore.errors import Refused, UnknownFormatError
+from mailraft.node.mailstore.errors import MailstoreError, UnknownFormatError
 from mailraft.node.mailstore.maintenance import derivation, run_task
 from mailraft.node.mailstore.messages import (
     blobs,
@@ -27,13 +27,13 @@ from mailraft.node.mailstore.messages import (
     undelete,
     uploads,
 )
-from mailraft.node.mailstore.transaction import Context, Transaction
+from mailraft.node.mailstore.transaction import CommandContext, Transaction
 
 # After this many commands of an entry have fallen back to Python, the native core is not called
 # again for that entry, because each call examines all remaining commands.
-UNUSUAL_COMMANDS_MAX = 4
+FALLBACK_COMMANDS_MAX = 4
 
-_Run = Callable[[Context, Any], command_pb2.Reply]
+_CommandHandler = Callable[[CommandContext, Any], command_pb2.Reply]
 
 
 class MailStateMachine:
@@ -51,16 +51,16 @@ class MailStateMachine:
     def __init__(self, *, native: bool = True) -> None:
         self._native = native
 
-    def apply(self, view: View, entry: Entry) -> Applied:
+    def apply(self, view: View, entry: Entry) -> ApplyResult:
         """Run the commands of one log entry, and return their effects and replies.
 
         An entry that contains no commands has no effects.
         """
         if entry.kind is not EntryKind.COMMAND:
-            return Applied(())
-        done = native_run.run(view, entry) if self._native else None
-        if done is not None and done.whole:
-            return Applied(native_run.rows_of(done), tuple(done.replies[:]))
+            return ApplyResult(())
+        native_result = native_run.run(view, entry) if self._native else None
+        if native_result is not None and native_result.whole:
+            return ApplyResult(native_run.to_rows(native_result), tuple(native_result.replies[:]))
         batch = command_pb2.CommandBatch.FromString(entry.payload)
         if batch.format != rules.FORMAT:
             raise UnknownFormatError(
@@ -68,18 +68,18 @@ class MailStateMachine:
             )
         txn, commands = Transaction(view), batch.commands
         replies: list[command_pb2.Reply] = []
-        unusual = 0
-        while done is not None:
-            rows = native_run.rows_of(done)
+        fallbacks = 0
+        while native_result is not None:
+            rows = native_run.to_rows(native_result)
             txn.put_all(rows.put | dict.fromkeys(rows.deleted))
-            replies += done.replies
-            unusual += 1
-            if len(replies) + 1 >= len(commands) or unusual == UNUSUAL_COMMANDS_MAX:
+            replies += native_result.replies
+            fallbacks += 1
+            if len(replies) + 1 >= len(commands) or fallbacks == FALLBACK_COMMANDS_MAX:
                 break
-            replies.append(_run(txn, entry.index, commands[len(replies)]))
-            done = native_run.run(txn, entry, len(replies))
-        replies += [_run(txn, entry.index, command) for command in commands[len(replies) :]]
-        return Applied(txn.effects(), tuple(replies))
+            replies.append(_run_command(txn, entry.index, commands[len(replies)]))
+            native_result = native_run.run(txn, entry, len(replies))
+        replies += [_run_command(txn, entry.index, command) for command in commands[len(replies) :]]
+        return ApplyResult(txn.effects(), tuple(replies))
 
     def encode(self, commands: Sequence[Proposal]) -> tuple[bytes, tuple[bytes, ...]]:
         """Encode a batch of proposed commands as the payload and the bodies of one log entry.
@@ -105,22 +105,24 @@ class MailStateMachine:
         return batch.SerializeToString(deterministic=True), tuple(bodies)
 
 
-def _run(txn: Transaction, index: int, command: command_pb2.Command) -> command_pb2.Reply:
+def _run_command(txn: Transaction, index: int, command: command_pb2.Command) -> command_pb2.Reply:
     now_ms = shard_clock.advance(txn, command.time_ms)
     window_ms = command.undelete_window_ms or rules.UNDELETE_WINDOW_DEFAULT_MS
-    most = rules.MESSAGES_PER_COMMAND_MAX
-    step = min(command.step_messages or most, most)
-    context = Context(txn, index, now_ms, command.body_base, command.body_count, window_ms, step)
+    limit = rules.MESSAGES_PER_COMMAND_MAX
+    step = min(command.step_messages or limit, limit)
+    context = CommandContext(
+        txn, index, now_ms, command.body_base, command.body_count, window_ms, step
+    )
     try:
         reply = _handle(context, command)
-    except Refused as refused:
+    except MailstoreError as error:
         txn.rollback()
-        reply = command_pb2.Reply(format=rules.FORMAT, refusal=refused.to_refusal())
-    blobs.free_untaken(context)
+        reply = command_pb2.Reply(format=rules.FORMAT, refusal=error.to_refusal())
+    blobs.free_unreferenced(context)
     return reply
 
 
-def _handle(context: Context, command: command_pb2.Command) -> command_pb2.Reply:
+def _handle(context: CommandContext, command: command_pb2.Command) -> command_pb2.Reply:
     action = command.WhichOneof("action") or ""
     if action not in _ACTIONS:
         raise UnknownFormatError(
@@ -137,46 +139,56 @@ def _handle(context: Context, command: command_pb2.Command) -> command_pb2.Reply
             return delivery.deliver(context, command)
         case "read_barrier":  # The caller only needs to know that the entry was applied.
             return command_pb2.Reply(format=rules.FORMAT, barrier=command_pb2.BarrierReply())
-        case _ if action in _REPEATABLE:
-            return _whole(context, _REPEATABLE[action], command)
+        case _ if action in _IDEMPOTENT_COMMANDS:
+            return _run_atomically(context, _IDEMPOTENT_COMMANDS[action], command)
         case _:
-            return _once(context, command, action)
+            return _run_deduplicated(context, command, action)
 
 
-def _whole(context: Context, run: _Run, asked: Any) -> command_pb2.Reply:
+def _run_atomically(
+    context: CommandContext, handler: _CommandHandler, arguments: Any
+) -> command_pb2.Reply:
     """Run a command handler inside a savepoint, so that it takes effect fully or not at all."""
     context.txn.begin()
-    reply = run(context, asked)
+    reply = handler(context, arguments)
     context.txn.commit()
     return reply
 
 
-def _once(context: Context, command: command_pb2.Command, action: str) -> command_pb2.Reply:
+def _run_deduplicated(
+    context: CommandContext, command: command_pb2.Command, action: str
+) -> command_pb2.Reply:
     """Run a command on one account atomically, or return the stored reply if it is a retry."""
-    outcome, run = _OF_ONE_ACCOUNT[action]
-    asked = getattr(command, action)
-    account = rules.account_key(asked.account_id)
+    outcome, handler = _ACCOUNT_COMMANDS[action]
+    arguments = getattr(command, action)
+    account = rules.encode_account_id(arguments.account_id)
     request_id, fingerprint = command.request_id, command.fingerprint
-    if action in _OF_THE_NAME:
-        known = shard_clock.recall(context.txn, request_id, account, fingerprint)
+    if action in _NAME_SCOPED_COMMANDS:
+        request_record = shard_clock.find_duplicate_request(
+            context.txn, request_id, account, fingerprint
+        )
     else:
-        known = incarnations.recall(context.txn, request_id, asked.account_id, fingerprint)
-    if known is not None:
-        reply = command_pb2.Reply.FromString(known.reply)
+        request_record = incarnations.find_duplicate_request(
+            context.txn, request_id, arguments.account_id, fingerprint
+        )
+    if request_record is not None:
+        reply = command_pb2.Reply.FromString(request_record.reply)
         if reply.WhichOneof("outcome") != outcome:
-            raise shard_clock.request_id_reused()
+            raise shard_clock.request_id_reused_error()
         return reply
-    reply = _whole(context, run, asked)
+    reply = _run_atomically(context, handler, arguments)
     if command.request_id:
         record = record_pb2.RequestRecord(
             format=rules.FORMAT, fingerprint=command.fingerprint, reply=reply.SerializeToString()
         )
-        shard_clock.remember(context.txn, command.request_id, account, record.SerializeToString())
+        shard_clock.store_request_result(
+            context.txn, command.request_id, account, record.SerializeToString()
+        )
     return reply
 
 
 # Maps a command's action field to the outcome field of its reply and to its handler.
-_OF_ONE_ACCOUNT: dict[str, tuple[str, _Run]] = {
+_ACCOUNT_COMMANDS: dict[str, tuple[str, _CommandHandler]] = {
     "create_account": ("account", accounts.create_account),
     "update_account": ("account", accounts.update_account),
     "delete_account": ("deleted", account_delete.delete),
@@ -195,15 +207,15 @@ _OF_ONE_ACCOUNT: dict[str, tuple[str, _Run]] = {
 }
 # The request ids of these commands stay valid across incarnations of an account, because a late
 # retry must not delete a new account with the same name.
-_OF_THE_NAME = frozenset({"create_account", "delete_account", "set_alias"})
+_NAME_SCOPED_COMMANDS = frozenset({"create_account", "delete_account", "set_alias"})
 # These commands are idempotent without a stored reply, because their own rows record their
 # progress.
-_REPEATABLE: dict[str, _Run] = {
-    "do_chore": run_task.do,
+_IDEMPOTENT_COMMANDS: dict[str, _CommandHandler] = {
+    "do_chore": run_task.run_step,
     "begin_upload": uploads.begin,
-    "upload_part": uploads.part,
+    "upload_part": uploads.add_part,
     "drop_upload": uploads.drop,
     "collect_bodies": blobs.collect,
     "derive_again": derivation.replace,
 }
-_ACTIONS = {*_OF_ONE_ACCOUNT, *_REPEATABLE, "deliver", "read_barrier"}
+_ACTIONS = {*_ACCOUNT_COMMANDS, *_IDEMPOTENT_COMMANDS, "deliver", "read_barrier"}

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from mailraft.internal.v1.native_pb2 import NativeApplied, NativeRows
-from mailraft.node.common.interfaces import Entry, Rows, View
+from mailraft.node.common.interfaces import EffectRows, Entry, View
 from mailraft.node.engine import keys
-from mailraft.node.mailstore.accounts.account_change import prefix_of
-from mailraft.node.mailstore.errors import Refused
+from mailraft.node.mailstore.accounts.account_change import account_key_prefix
+from mailraft.node.mailstore.errors import MailstoreError
 from mailraft.node.native.library import core
 
 # Deliveries need two calls to the native core: one to request rows and one for the result. A change
@@ -26,34 +26,37 @@ def run(view: View, entry: Entry, first: int = 0) -> NativeApplied | None:
     rows = NativeRows()
     rows.index, rows.first = entry.index, first
     for _ in range(CALLS_MAX):
-        done = core.apply(entry.payload, rows)
-        if done is None:
+        result = core.apply(entry.payload, rows)
+        if result is None:
             return None
-        names, hot, others = (
-            done.wanted_account_ids[:],
-            done.wanted_hot_keys[:],
-            done.wanted_keys[:],
+        account_ids, hot_keys, other_keys = (
+            result.wanted_account_ids[:],
+            result.wanted_hot_keys[:],
+            result.wanted_keys[:],
         )
-        if not (names or hot or others):
-            return done
-        if names:
-            rows.account_ids.extend(names)
-            prefixes = [_prefix_of(name) for name in names]
+        if not (account_ids or hot_keys or other_keys):
+            return result
+        if account_ids:
+            rows.account_ids.extend(account_ids)
+            prefixes = [_prefix_or_empty(name) for name in account_ids]
             rows.prefixes.extend(prefixes)
-            slots = {_NO_SLOT + each[_SLOT_BYTES:]: each[:_SLOT_BYTES] for each in prefixes}
-            hot, others = _in_slots(hot, slots), _in_slots(others, slots)
-        values = (*map(view.get, hot), *(view.get_many(others) if others else ()))
-        rows.keys.extend(hot + others)
+            slots = {_NO_SLOT + prefix[_SLOT_BYTES:]: prefix[:_SLOT_BYTES] for prefix in prefixes}
+            hot_keys, other_keys = (
+                _fill_in_slots(hot_keys, slots),
+                _fill_in_slots(other_keys, slots),
+            )
+        values = (*map(view.get, hot_keys), *(view.get_many(other_keys) if other_keys else ()))
+        rows.keys.extend(hot_keys + other_keys)
         rows.values.extend([value or b"" for value in values])
     return None
 
 
-def rows_of(done: NativeApplied) -> Rows:
-    put = dict(zip(done.keys[:], done.values[:], strict=True))
-    return Rows(put, done.deleted_keys[:], done.account_keys[:], done.digest_input)
+def to_rows(result: NativeApplied) -> EffectRows:
+    put = dict(zip(result.keys[:], result.values[:], strict=True))
+    return EffectRows(put, result.deleted_keys[:], result.account_keys[:], result.digest_input)
 
 
-def _in_slots(wanted: list[bytes], slots: dict[bytes, bytes]) -> list[bytes]:
+def _fill_in_slots(requested_keys: list[bytes], slots: dict[bytes, bytes]) -> list[bytes]:
     """Return the requested keys with their real hash slots filled in.
 
     `slots` maps each account prefix that the native core assumed, which has slot 0, to the real
@@ -63,12 +66,12 @@ def _in_slots(wanted: list[bytes], slots: dict[bytes, bytes]) -> list[bytes]:
         slot + key[_SLOT_BYTES:]
         if (slot := slots.get(key[: keys.ACCOUNT_HEADER_BYTES + key[_SLOT_BYTES]]))
         else key
-        for key in wanted
+        for key in requested_keys
     ]
 
 
-def _prefix_of(account_id: bytes) -> bytes:
+def _prefix_or_empty(account_id: bytes) -> bytes:
     try:
-        return prefix_of(account_id.decode())
-    except (Refused, UnicodeDecodeError):
+        return account_key_prefix(account_id.decode())
+    except (MailstoreError, UnicodeDecodeError):
         return b""

@@ -22,40 +22,40 @@ MAILBOXES_LOST_MAX = 1 << 16
 UID_VALIDITIES_LOST_MAX = 1 << 16
 
 
-def effects(view: View, floor: int) -> tuple[Effect, ...]:
+def compute_effects(view: View, floor: int) -> tuple[Effect, ...]:
     """Return the writes that raise the counters of all accounts in a shard.
 
     MODSEQs and message numbers are raised to `floor`, which the lost entries cannot have reached.
     UIDs and mailbox numbers have only 32 bits, so they are raised by the number of values that may
     have been lost.
     """
-    return tuple(Put(key, value) for key, value in _raised(view, floor))
+    return tuple(Put(key, value) for key, value in _renumber_rows(view, floor))
 
 
-def _raised(view: View, floor: int) -> Iterator[tuple[bytes, bytes]]:
-    at = b""
+def _renumber_rows(view: View, floor: int) -> Iterator[tuple[bytes, bytes]]:
+    start = b""
     while True:
         # The account record is the first row of an account, and its mailbox records follow.
-        rows = view.scan(at, keys.SHARD_ROWS)
+        rows = view.scan(start, keys.SHARD_ROWS)
         key, stored = next(rows, (b"", b""))
         if not key:
             return
         prefix = key[: keys.ACCOUNT_HEADER_BYTES + key[2]]
-        at = keys.after(prefix)
+        start = keys.after(prefix)
         if key == keys.account_record(prefix):
-            modseq = _modseq_above(record_pb2.AccountRecord.FromString(stored).modseq, floor)
-            yield key, _account(stored, floor, modseq)
+            modseq = _raise_modseq(record_pb2.AccountRecord.FromString(stored).modseq, floor)
+            yield key, _renumber_account(stored, floor, modseq)
             end = keys.mailbox_name(prefix, 0)
             for mailbox, value in rows:
                 if mailbox >= end:
                     break
-                yield mailbox, _mailbox(value, modseq)
+                yield mailbox, _renumber_mailbox(value, modseq)
         tombstone = view.get(keys.tombstone(prefix))
         if tombstone is not None:
-            yield keys.tombstone(prefix), _tombstone(tombstone, floor)
+            yield keys.tombstone(prefix), _renumber_tombstone(tombstone, floor)
 
 
-def _modseq_above(modseq: int, floor: int) -> int:
+def _raise_modseq(modseq: int, floor: int) -> int:
     """Return a MODSEQ that is higher than any that the lost log entries can have assigned.
 
     An import that preserved UIDs may already have raised the account's MODSEQ above the floor.
@@ -63,33 +63,33 @@ def _modseq_above(modseq: int, floor: int) -> int:
     return floor if modseq < floor else modseq + floor
 
 
-def _account(stored: bytes, floor: int, modseq: int) -> bytes:
+def _renumber_account(stored: bytes, floor: int, modseq: int) -> bytes:
     record = record_pb2.AccountRecord.FromString(stored)
     record.modseq = record.trimmed_modseq = modseq
     record.next_message = floor
-    record.next_mailbox = _above(record.next_mailbox, MAILBOXES_LOST_MAX)
-    record.last_uid_validity = _above(record.last_uid_validity, UID_VALIDITIES_LOST_MAX)
+    record.next_mailbox = _raise_counter(record.next_mailbox, MAILBOXES_LOST_MAX)
+    record.last_uid_validity = _raise_counter(record.last_uid_validity, UID_VALIDITIES_LOST_MAX)
     # Earlier changes can no longer be requested. Their records are removed by the next scheduled
     # trim.
     record.trim_due_ms = 0
     return record.SerializeToString(deterministic=True)
 
 
-def _mailbox(stored: bytes, modseq: int) -> bytes:
+def _renumber_mailbox(stored: bytes, modseq: int) -> bytes:
     record = record_pb2.MailboxRecord.FromString(stored)
     record.highest_modseq = modseq
-    record.uid_next = _above(record.uid_next, UIDS_LOST_MAX)
+    record.uid_next = _raise_counter(record.uid_next, UIDS_LOST_MAX)
     return record.SerializeToString(deterministic=True)
 
 
-def _tombstone(stored: bytes, floor: int) -> bytes:
+def _renumber_tombstone(stored: bytes, floor: int) -> bytes:
     record = record_pb2.AccountTombstone.FromString(stored)
     record.next_message = floor
-    record.last_uid_validity = _above(record.last_uid_validity, UID_VALIDITIES_LOST_MAX)
+    record.last_uid_validity = _raise_counter(record.last_uid_validity, UID_VALIDITIES_LOST_MAX)
     return record.SerializeToString(deterministic=True)
 
 
-def _above(number: int, lost: int) -> int:
+def _raise_counter(number: int, lost: int) -> int:
     """Return a 32-bit counter raised by `lost`, but by at most half of its remaining range.
 
     The cap leaves values to assign after any number of forced recoveries.

@@ -13,7 +13,7 @@ import re
 from collections.abc import Iterable, Sequence
 
 from mailraft.internal.v1 import record_pb2
-from mailraft.node.mailstore.errors import bad_field, limit_reached
+from mailraft.node.mailstore.errors import bad_field_error, limit_reached_error
 
 FORMAT = 1  # The format version of the log commands and of the stored records.
 
@@ -46,11 +46,13 @@ BODY_MAX_BYTES = 1 << 40  # Far larger than any message, yet small enough that s
 # How long an expunged message can be undeleted if neither its mailbox nor its account sets a
 # window.
 UNDELETE_WINDOW_DEFAULT_MS = 7 * 24 * 3600 * 1000
-FORGET_STEP_MS = 3600 * 1000  # Expunged messages are purged at most this long after they expire.
+PURGE_INTERVAL_MS = 3600 * 1000  # Expunged messages are purged at most this long after they expire.
 RETENTION_PERIOD_MS = 3600 * 1000  # The interval at which a mailbox's retention rule is applied.
 # Changes and vanished UIDs are guaranteed for 30 days, and an extra day is a cheap margin.
 CHANGES_KEPT_MS = 31 * 24 * 3600 * 1000
-TRIM_STEP_MS = 24 * 3600 * 1000  # The minimum interval between two trims of an account's history.
+TRIM_INTERVAL_MS = (
+    24 * 3600 * 1000
+)  # The minimum interval between two trims of an account's history.
 BODY_GRACE_MS = 3600 * 1000
 UID_PAIRS_PER_COMMAND_MAX = 1_000
 
@@ -76,68 +78,70 @@ _KEYWORD = re.compile(r"[!#$&\'+-\[^-z|}~]{1,255}")
 _CONTROL = re.compile("[\x00-\x1f\x7f-\x9f]")
 
 
-def account_key(account_id: str) -> bytes:
+def encode_account_id(account_id: str) -> bytes:
     """Encode an account id for use in storage keys. Raises BAD_FIELD if its length is invalid."""
     encoded = account_id.encode()
     if not 1 <= len(encoded) <= ACCOUNT_ID_MAX_BYTES:
-        raise bad_field(
+        raise bad_field_error(
             f"account_id: must be 1 to {ACCOUNT_ID_MAX_BYTES} bytes long, not {len(encoded)}"
         )
     return encoded
 
 
-def mailbox_name(name: str) -> bytes:
+def encode_mailbox_name(name: str) -> bytes:
     """Validate and encode a mailbox name, without case folding or Unicode normalization."""
     encoded = name.encode()
     if not 1 <= len(encoded) <= MAILBOX_NAME_MAX_BYTES:
-        raise bad_field(
+        raise bad_field_error(
             f"name: must be 1 to {MAILBOX_NAME_MAX_BYTES} bytes long, not {len(encoded)}"
         )
     if _CONTROL.search(name):
-        raise bad_field("name: control characters are not allowed")
+        raise bad_field_error("name: control characters are not allowed")
     return encoded
 
 
-def keywords(asked: Sequence[str]) -> list[str]:
+def normalize_keywords(requested: Sequence[str]) -> list[str]:
     """Validate keywords and return them in lower case, sorted and without duplicates.
 
     Keywords are case-insensitive (RFC 9051 section 2.3.2).
     """
-    if not asked:
+    if not requested:
         return []
-    folded = sorted({_keyword(keyword) for keyword in asked})
+    folded = sorted({_normalize_keyword(keyword) for keyword in requested})
     check_keyword_count(len(folded))
     return folded
 
 
 def check_keyword_count(count: int) -> None:
     if count > KEYWORDS_PER_MESSAGE_MAX:
-        raise limit_reached("keywords per message", KEYWORDS_PER_MESSAGE_MAX)
+        raise limit_reached_error("keywords per message", KEYWORDS_PER_MESSAGE_MAX)
 
 
 @functools.lru_cache(maxsize=4096)
-def _keyword(keyword: str) -> str:
+def _normalize_keyword(keyword: str) -> str:
     if not _KEYWORD.fullmatch(keyword):
-        raise bad_field(f"keywords: {keyword[:64]!r} is not a valid keyword")
+        raise bad_field_error(f"keywords: {keyword[:64]!r} is not a valid keyword")
     return keyword.lower()
 
 
-def attributes(asked: Iterable[record_pb2.Attribute]) -> list[record_pb2.Attribute]:
+def normalize_attributes(requested: Iterable[record_pb2.Attribute]) -> list[record_pb2.Attribute]:
     """Validate attributes and return them sorted by key.
 
     Duplicate keys, too many attributes and oversized keys or values are rejected.
     """
-    found: dict[str, str] = {}
-    for attribute in asked:
+    values_by_key: dict[str, str] = {}
+    for attribute in requested:
         longest = max(len(attribute.key.encode()), len(attribute.value.encode()))
         if not attribute.key or longest > ATTRIBUTE_MAX_BYTES:
-            raise bad_field(
+            raise bad_field_error(
                 "attributes: keys must not be empty, and keys and values must be at most "
                 f"{ATTRIBUTE_MAX_BYTES} bytes long"
             )
-        if attribute.key in found:
-            raise bad_field(f"attributes: the key {attribute.key[:64]!r} appears twice")
-        found[attribute.key] = attribute.value
-    if len(found) > ATTRIBUTES_MAX:
-        raise limit_reached("attributes", ATTRIBUTES_MAX)
-    return [record_pb2.Attribute(key=key, value=found[key]) for key in sorted(found)]
+        if attribute.key in values_by_key:
+            raise bad_field_error(f"attributes: the key {attribute.key[:64]!r} appears twice")
+        values_by_key[attribute.key] = attribute.value
+    if len(values_by_key) > ATTRIBUTES_MAX:
+        raise limit_reached_error("attributes", ATTRIBUTES_MAX)
+    return [
+        record_pb2.Attribute(key=key, value=values_by_key[key]) for key in sorted(values_by_key)
+    ]

@@ -11,7 +11,7 @@ from mailraft.internal.v1 import record_pb2
 from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
-from mailraft.node.mailstore.errors import Refused, bad_field
+from mailraft.node.mailstore.errors import MailstoreError, bad_field_error
 from mailraft.node.mailstore.transaction import Transaction
 from mailraft.v1 import error_pb2
 
@@ -26,11 +26,11 @@ def advance(txn: Transaction, time_ms: int) -> int:
     time_ms = min(time_ms, rules.TIME_MAX_MS)
     if clock is not None and time_ms <= clock.clock_ms:
         return clock.clock_ms
-    clock = txn.edit_or_new(keys.SHARD_CLOCK, record_pb2.ClockRecord)
+    clock = txn.edit_or_create(keys.SHARD_CLOCK, record_pb2.ClockRecord)
     clock.clock_ms = max(time_ms, 0)
     oldest = max(0, clock.clock_ms - rules.REQUEST_ID_WINDOW_MS) // rules.REQUEST_BUCKET_MS
     if oldest > clock.oldest_bucket:
-        _forget(txn, clock, oldest)
+        _expire_requests(txn, clock, oldest)
     return clock.clock_ms
 
 
@@ -42,19 +42,21 @@ def check_request_id(request_id: bytes, now_ms: int) -> None:
     if not request_id:
         return
     if len(request_id) != 16 or request_id[6] >> 4 != 7 or request_id[8] >> 6 != 2:
-        raise bad_field("request_id: must be a 16-byte UUIDv7")
+        raise bad_field_error("request_id: must be a 16-byte UUIDv7")
     time_ms = int.from_bytes(request_id[:6])
     if time_ms < now_ms - rules.REQUEST_ID_WINDOW_MS:
-        raise Refused(
+        raise MailstoreError(
             error_pb2.ERROR_REASON_REQUEST_ID_TOO_OLD,
             "request_id is older than the deduplication window; this attempt was not executed",
             {"window_ms": rules.REQUEST_ID_WINDOW_MS},
         )
     if time_ms > now_ms + rules.REQUEST_ID_FUTURE_MS:
-        raise bad_field("request_id: its timestamp is in the future; check the client's clock")
+        raise bad_field_error(
+            "request_id: its timestamp is in the future; check the client's clock"
+        )
 
 
-def recall(
+def find_duplicate_request(
     txn: Transaction, request_id: bytes, account: bytes, fingerprint: bytes
 ) -> record_pb2.RequestRecord | None:
     """Return the stored result of a retried request, or None if the request is new.
@@ -67,7 +69,7 @@ def recall(
     if record is None:
         check_capacity(txn, request_id)
     elif record.fingerprint != fingerprint:
-        raise request_id_reused()
+        raise request_id_reused_error()
     return record
 
 
@@ -75,7 +77,7 @@ def lookup(view: View, request_id: bytes, account: bytes) -> record_pb2.RequestR
     """Return the stored record of a request, or None if there is none."""
     if not request_id:
         return None
-    stored = view.get(keys.request(_bucket_of(request_id), request_id, account))
+    stored = view.get(keys.request(_compute_bucket(request_id), request_id, account))
     return None if stored is None else record_pb2.RequestRecord.FromString(stored)
 
 
@@ -83,13 +85,15 @@ def check_capacity(txn: Transaction, request_id: bytes) -> None:
     """Raise OVERLOADED if the shard has no capacity to store the result of another request."""
     clock = txn.read(keys.SHARD_CLOCK, record_pb2.ClockRecord) if request_id else None
     if clock is not None and clock.request_count >= rules.REQUESTS_PER_SHARD_MAX:
-        raise Refused(
+        raise MailstoreError(
             error_pb2.ERROR_REASON_OVERLOADED,
             "the shard's table of recent request ids is full; retry later",
         )
 
 
-def remembered(view: View, request_id: bytes, account: bytes) -> record_pb2.RequestRecord | None:
+def find_request_result(
+    view: View, request_id: bytes, account: bytes
+) -> record_pb2.RequestRecord | None:
     """Return the stored result of a request, or None if the request has not been executed.
 
     Raises REQUEST_ID_TOO_OLD if results of that age are no longer stored.
@@ -100,26 +104,28 @@ def remembered(view: View, request_id: bytes, account: bytes) -> record_pb2.Requ
     return lookup(view, request_id, account)
 
 
-def remember(txn: Transaction, request_id: bytes, account: bytes, record: bytes) -> None:
+def store_request_result(
+    txn: Transaction, request_id: bytes, account: bytes, record: bytes
+) -> None:
     """Store a request's result (a serialized RequestRecord) for the deduplication window.
 
     Rejections are not stored: they changed nothing, and a retry may succeed once the cause is gone.
     """
-    bucket = _bucket_of(request_id)
+    bucket = _compute_bucket(request_id)
     txn.put(keys.request(bucket, request_id, account), record)
-    txn.edit_or_new(keys.SHARD_CLOCK, record_pb2.ClockRecord).request_count += 1
-    count = txn.edit_or_new(keys.request_count(bucket), record_pb2.RequestBucketRecord)
+    txn.edit_or_create(keys.SHARD_CLOCK, record_pb2.ClockRecord).request_count += 1
+    count = txn.edit_or_create(keys.request_count(bucket), record_pb2.RequestBucketRecord)
     count.request_count += 1
 
 
-def request_id_reused() -> Refused:
-    return Refused(
+def request_id_reused_error() -> MailstoreError:
+    return MailstoreError(
         error_pb2.ERROR_REASON_REQUEST_ID_REUSED,
         "request_id was already used in this account for a different request",
     )
 
 
-def _forget(txn: Transaction, clock: record_pb2.ClockRecord, oldest: int) -> None:
+def _expire_requests(txn: Transaction, clock: record_pb2.ClockRecord, oldest: int) -> None:
     first = clock.oldest_bucket
     # This scans at most one row per bucket of the window, however far the clock jumps.
     for key, value in txn.scan(keys.request_count(first), keys.request_count(oldest)):
@@ -129,5 +135,5 @@ def _forget(txn: Transaction, clock: record_pb2.ClockRecord, oldest: int) -> Non
     clock.oldest_bucket = oldest
 
 
-def _bucket_of(request_id: bytes) -> int:
+def _compute_bucket(request_id: bytes) -> int:
     return int.from_bytes(request_id[:6]) // rules.REQUEST_BUCKET_MS

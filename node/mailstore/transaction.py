@@ -19,29 +19,29 @@ from mailraft.node.mailstore import rules
 
 M = TypeVar("M", bound=Message)
 _Value = bytes | Message | None  # None marks a deleted key.
-_NOWHERE = object()
+_MISSING = object()
 _FIRST = itemgetter(0)
 
 
 class Transaction:
     """A View that buffers the writes of one log entry on top of another view."""
 
-    __slots__ = ("_before", "_bodies", "_kept", "_ranges", "_view", "_writes")
+    __slots__ = ("_bodies", "_committed", "_ranges", "_savepoint", "_view", "_writes")
 
     def __init__(self, view: View) -> None:
         self._view = view
-        self._kept: dict[bytes, _Value] = {}
-        self._writes = self._kept  # The writes since the last begin().
+        self._committed: dict[bytes, _Value] = {}
+        self._writes = self._committed  # The writes since the last begin().
         # Key ranges that are deleted from the view before the writes are applied.
         self._ranges: tuple[DeleteRange, ...] = ()
         self._bodies: tuple[DeleteBody, ...] = ()
-        self._before: tuple[Any, ...] | None = None  # The state that rollback() restores.
+        self._savepoint: tuple[Any, ...] | None = None  # The state that rollback() restores.
 
     # ---- Reading ---------------------------------------------------------------------------------
 
     def get(self, key: bytes) -> bytes | None:
         value = self._find(key)
-        return value if value is None or type(value) is bytes else _serialized(value)
+        return value if value is None or type(value) is bytes else _serialize(value)
 
     def get_many(self, wanted: Sequence[bytes]) -> list[bytes | None]:
         return [self.get(key) for key in wanted]
@@ -51,9 +51,9 @@ class Transaction:
         value = self._find(key)
         return kind.FromString(value) if type(value) is bytes else value  # type: ignore[return-value]  # keys have one kind of record each
 
-    def wrote(self, key: bytes) -> bool:
+    def has_written(self, key: bytes) -> bool:
         """Return whether this transaction has written or deleted `key`."""
-        return key in self._writes or key in self._kept
+        return key in self._writes or key in self._committed
 
     def scan(
         self, start: bytes, end: bytes, *, reverse: bool = False
@@ -62,22 +62,24 @@ class Transaction:
 
         Writes that are made after this call are not visible to the iterator.
         """
-        found = {
+        buffered = {
             key: value
-            for writes in (self._kept, self._writes)
+            for writes in (self._committed, self._writes)
             for key, value in writes.items()
             if start <= key < end
         }
-        changed = {key: _serialized(found[key]) for key in sorted(found, reverse=reverse)}
-        return _merged(self._view.scan(start, end, reverse=reverse), changed, self._ranges, reverse)
+        changed = {key: _serialize(buffered[key]) for key in sorted(buffered, reverse=reverse)}
+        return _merge_rows(
+            self._view.scan(start, end, reverse=reverse), changed, self._ranges, reverse
+        )
 
     def _find(self, key: bytes) -> _Value:
         """Return the current value of `key`, from the buffered writes or else from the view."""
-        value = self._writes.get(key, _NOWHERE)
-        if value is _NOWHERE:
-            value = self._kept.get(key, _NOWHERE)
-            if value is _NOWHERE:
-                if self._ranges and _covered(key, self._ranges):
+        value = self._writes.get(key, _MISSING)
+        if value is _MISSING:
+            value = self._committed.get(key, _MISSING)
+            if value is _MISSING:
+                if self._ranges and _is_covered(key, self._ranges):
                     return None
                 return self._view.get(key)
         return value  # type: ignore[return-value]  # _NOWHERE is ruled out
@@ -89,30 +91,30 @@ class Transaction:
 
         The record may be modified until the next begin().
         """
-        own = self._writes.get(key)
-        if type(own) is kind:
-            return own
-        found = self._find(key)
-        if found is None:
+        record = self._writes.get(key)
+        if type(record) is kind:
+            return record
+        value = self._find(key)
+        if value is None:
             return None
-        if type(found) is bytes:
-            own = kind.FromString(found)
+        if type(value) is bytes:
+            record = kind.FromString(value)
         else:
-            own = kind()
-            own.CopyFrom(found)  # type: ignore[arg-type]  # keys have one kind of record each
-        self._writes[key] = own
-        return own
+            record = kind()
+            record.CopyFrom(value)  # type: ignore[arg-type]  # keys have one kind of record each
+        self._writes[key] = record
+        return record
 
-    def edit_or_new(self, key: bytes, kind: type[M], *, never_stored: bool = False) -> M:
+    def edit_or_create(self, key: bytes, kind: type[M], *, never_stored: bool = False) -> M:
         """Return the record stored under `key` for editing in place, creating it if necessary.
 
         Pass `never_stored` to skip the lookup in the view if the key cannot exist there.
         """
-        own = None if never_stored and not self.wrote(key) else self.edit(key, kind)
-        if own is None:
-            own = self._writes[key] = kind()
-            own.format = rules.FORMAT  # type: ignore[attr-defined]  # every record has it
-        return own
+        record = None if never_stored and not self.has_written(key) else self.edit(key, kind)
+        if record is None:
+            record = self._writes[key] = kind()
+            record.format = rules.FORMAT  # type: ignore[attr-defined]  # every record has it
+        return record
 
     def put(self, key: bytes, value: bytes | Message) -> None:
         """Write a value. A record may still be modified in place until the next begin()."""
@@ -126,13 +128,15 @@ class Transaction:
         self._writes[key] = None
 
     def delete_range(self, start: bytes, end: bytes) -> None:
-        kept = {key: value for key, value in self._kept.items() if not start <= key < end}
-        if self._writes is self._kept:
-            self._writes = kept
+        remaining = {key: value for key, value in self._committed.items() if not start <= key < end}
+        if self._writes is self._committed:
+            self._writes = remaining
         else:
             for key in [key for key in self._writes if start <= key < end]:
                 del self._writes[key]
-        self._kept = kept  # A new dict is used because rollback() may need the previous one.
+        self._committed = (
+            remaining  # A new dict is used because rollback() may need the previous one.
+        )
         self._ranges = (*self._ranges, DeleteRange(start, end))
 
     def delete_body(self, index: int, ordinal: int) -> None:
@@ -143,19 +147,19 @@ class Transaction:
 
     def begin(self) -> None:
         """Set a savepoint."""
-        assert self._before is None, "savepoints cannot be nested"
-        self._before = self._kept, self._ranges, self._bodies
+        assert self._savepoint is None, "savepoints cannot be nested"
+        self._savepoint = self._committed, self._ranges, self._bodies
         self._writes = {}
 
     def commit(self) -> None:
-        self._kept.update(self._writes)
-        self._writes, self._before = self._kept, None
+        self._committed.update(self._writes)
+        self._writes, self._savepoint = self._committed, None
 
     def rollback(self) -> None:
         """Discard the writes since the savepoint, if one is set."""
-        if self._before is not None:
-            self._kept, self._ranges, self._bodies = self._before
-            self._writes, self._before = self._kept, None
+        if self._savepoint is not None:
+            self._committed, self._ranges, self._bodies = self._savepoint
+            self._writes, self._savepoint = self._committed, None
 
     # ---- Finishing the transaction ---------------------------------------------------------------
 
@@ -165,27 +169,27 @@ class Transaction:
         Range deletions come first, then single keys in key order, then deletions of bodies.
         """
         rows = [
-            Put(key, value) if type(value) is bytes else _effect(key, value)
-            for key, value in sorted(self._kept.items(), key=_FIRST)
+            Put(key, value) if type(value) is bytes else _to_effect(key, value)
+            for key, value in sorted(self._committed.items(), key=_FIRST)
         ]
         return (*self._ranges, *rows, *self._bodies)
 
 
-def _effect(key: bytes, value: _Value) -> Effect:
-    written = _serialized(value)
+def _to_effect(key: bytes, value: _Value) -> Effect:
+    written = _serialize(value)
     return Delete(key) if written is None else Put(key, written)
 
 
-def _covered(key: bytes, ranges: Sequence[DeleteRange]) -> bool:
+def _is_covered(key: bytes, ranges: Sequence[DeleteRange]) -> bool:
     return any(removed.start <= key < removed.end for removed in ranges)
 
 
-def _serialized(value: _Value) -> bytes | None:
+def _serialize(value: _Value) -> bytes | None:
     return value.SerializeToString() if isinstance(value, Message) else value
 
 
-def _merged(
-    below: Iterator[tuple[bytes, bytes]],
+def _merge_rows(
+    view_rows: Iterator[tuple[bytes, bytes]],
     changed: dict[bytes, bytes | None],
     ranges: tuple[DeleteRange, ...],
     reverse: bool,
@@ -194,25 +198,25 @@ def _merged(
 
     A value in `changed` overrides the view, and None hides the row. So do the deleted `ranges`.
     """
-    own = iter(changed)
-    mine = next(own, None)
-    for key, value in below:
-        while mine is not None and (mine > key if reverse else mine < key):
-            written = changed[mine]
+    changed_keys = iter(changed)
+    changed_key = next(changed_keys, None)
+    for key, value in view_rows:
+        while changed_key is not None and (changed_key > key if reverse else changed_key < key):
+            written = changed[changed_key]
             if written is not None:
-                yield mine, written
-            mine = next(own, None)
-        if key in changed or _covered(key, ranges):
+                yield changed_key, written
+            changed_key = next(changed_keys, None)
+        if key in changed or _is_covered(key, ranges):
             continue
         yield key, value
-    while mine is not None:
-        written = changed[mine]
+    while changed_key is not None:
+        written = changed[changed_key]
         if written is not None:
-            yield mine, written
-        mine = next(own, None)
+            yield changed_key, written
+        changed_key = next(changed_keys, None)
 
 
-class Context(NamedTuple):
+class CommandContext(NamedTuple):
     """The environment in which one command runs: its transaction, log entry, time and limits."""
 
     txn: Transaction

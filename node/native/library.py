@@ -27,7 +27,7 @@ from mailraft.node.native import build_id
 log = logging.getLogger(__name__)
 
 PATH = Path(__file__).with_name("core") / f"libcore{sysconfig.get_config_var('EXT_SUFFIX')}"
-_DONE, _UNUSUAL = 0, 1
+_DONE, _UNSUPPORTED = 0, 1
 _BYTES = ctypes.c_char_p, ctypes.c_size_t
 _ARGUMENTS = {
     "apply": _BYTES * 2,
@@ -38,7 +38,7 @@ _ARGUMENTS = {
 }
 
 
-class _Output(ctypes.Structure):
+class _NativeOutput(ctypes.Structure):
     _fields_ = (
         ("status", ctypes.c_int),
         ("data", ctypes.POINTER(ctypes.c_char)),
@@ -47,14 +47,14 @@ class _Output(ctypes.Structure):
     )
 
 
-class Core:
+class NativeCore:
     """The ctypes binding of the native core's shared library.
 
     `unavailable_reason` explains why the library is not used, and is empty if it is in use.
     """
 
     def __init__(self, path: Path) -> None:
-        self.why_not = ""
+        self.unavailable_reason = ""
         self.load(path)
 
     def load(self, path: Path, *, check_build: bool = True) -> None:
@@ -64,7 +64,7 @@ class Core:
         sanitizers.
         """
         if not path.exists():
-            self.why_not = (
+            self.unavailable_reason = (
                 "the library was not built because no C++17 compiler was present during "
                 "installation"
             )
@@ -72,74 +72,84 @@ class Core:
         try:
             self._library = ctypes.CDLL(str(path))
         except OSError as error:
-            self.why_not = f"the library cannot be loaded: {error}"
+            self.unavailable_reason = f"the library cannot be loaded: {error}"
             return
         # The native core applies log entries. A build from another version could write different
         # bytes than the Python code on other replicas.
         if check_build and not _is_current(self._library):
-            self.why_not = "the library was built from another version; reinstall mailraft"
+            self.unavailable_reason = (
+                "the library was built from another version; reinstall mailraft"
+            )
             return
         for name, arguments in _ARGUMENTS.items():
             function = getattr(self._library, f"mailraft_{name}")
-            function.argtypes, function.restype = arguments, _Output
+            function.argtypes, function.restype = arguments, _NativeOutput
         # This call is too short to be worth releasing the GIL.
         self._free = ctypes.PyDLL(str(path)).mailraft_free
         self._free.argtypes, self._free.restype = (ctypes.c_void_p,), None
-        self.why_not = ""
+        self.unavailable_reason = ""
 
     @property
     def name(self) -> str:
         """The name of the implementation in use: "native" or "python"."""
-        return "python" if self.why_not else "native"
+        return "python" if self.unavailable_reason else "native"
 
     def apply(self, payload: bytes, rows: NativeRows) -> NativeApplied | None:
         """Apply the commands of a log entry to `rows`, without writing anything.
 
         The result contains either the rows to write or the keys of further rows that are needed.
         """
-        if self.why_not:
+        if self.unavailable_reason:
             return None
-        given = rows.SerializeToString()
-        made = self._take(self._library.mailraft_apply(payload, len(payload), given, len(given)))
-        return None if made is None else NativeApplied.FromString(made)
+        serialized_rows = rows.SerializeToString()
+        output_bytes = self._take_output(
+            self._library.mailraft_apply(
+                payload, len(payload), serialized_rows, len(serialized_rows)
+            )
+        )
+        return None if output_bytes is None else NativeApplied.FromString(output_bytes)
 
-    def check(self, request: bytes, first: int) -> NativeChecked | None:
+    def check_deliveries(self, request: bytes, first: int) -> NativeChecked | None:
         """Validate the consecutive fast-path deliveries of a request, starting at index `first`.
 
         `request` is a serialized DeliverMessagesRequest.
         """
-        if self.why_not:
+        if self.unavailable_reason:
             return None
-        made = self._take(self._library.mailraft_check(request, len(request), first))
-        return None if made is None else NativeChecked.FromString(made)
+        output_bytes = self._take_output(self._library.mailraft_check(request, len(request), first))
+        return None if output_bytes is None else NativeChecked.FromString(output_bytes)
 
-    def commands(self, request: bytes, opened: NativeOpened) -> NativeCommands | None:
+    def build_commands(self, request: bytes, contents: NativeOpened) -> NativeCommands | None:
         """Build the shard commands for the deliveries that check_deliveries() accepted."""
-        run = opened.SerializeToString()
-        made = self._take(self._library.mailraft_commands(request, len(request), run, len(run)))
-        return None if made is None else NativeCommands.FromString(made)
+        serialized_contents = contents.SerializeToString()
+        output_bytes = self._take_output(
+            self._library.mailraft_commands(
+                request, len(request), serialized_contents, len(serialized_contents)
+            )
+        )
+        return None if output_bytes is None else NativeCommands.FromString(output_bytes)
 
     def derive(self, raw: bytes) -> NativeDerived | None:
-        if self.why_not:
+        if self.unavailable_reason:
             return None
-        made = self._take(self._library.mailraft_derive(raw, len(raw)))
-        return None if made is None else NativeDerived.FromString(made)
+        output_bytes = self._take_output(self._library.mailraft_derive(raw, len(raw)))
+        return None if output_bytes is None else NativeDerived.FromString(output_bytes)
 
-    def results(self, reply: bytes) -> NativeResults | None:
+    def build_results(self, reply: bytes) -> NativeResults | None:
         """Convert a serialized DeliverReply to a serialized RecipientResult per recipient."""
-        if self.why_not:
+        if self.unavailable_reason:
             return None
-        made = self._take(self._library.mailraft_results(reply, len(reply)))
-        return None if made is None else NativeResults.FromString(made)
+        output_bytes = self._take_output(self._library.mailraft_results(reply, len(reply)))
+        return None if output_bytes is None else NativeResults.FromString(output_bytes)
 
-    def _take(self, output: _Output) -> bytes | None:
+    def _take_output(self, output: _NativeOutput) -> bytes | None:
         if output.status != _DONE:
-            if output.status != _UNUSUAL:
+            if output.status != _UNSUPPORTED:
                 log.error("the native core failed; falling back to the Python implementation")
             return None
         try:
-            made: bytes = output.data[: output.size]
-            return made
+            output_bytes: bytes = output.data[: output.size]
+            return output_bytes
         finally:
             self._free(output.owner)
 
@@ -156,4 +166,4 @@ def _is_current(library: ctypes.CDLL) -> bool:
     return build_id.is_current(function().decode(errors="replace"), version)
 
 
-core = Core(PATH)
+core = NativeCore(PATH)

@@ -28,7 +28,7 @@ class DigestSource(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class DigestComparison:
     """The result of comparing digests at one index: which replicas agree and which differ."""
 
     index: int
@@ -42,23 +42,23 @@ class Verdict:
 
 def compare(
     digests: Mapping[ReplicaId, Digests], *, voters: Collection[ReplicaId], leader: ReplicaId = 0
-) -> Verdict | None:
+) -> DigestComparison | None:
     """Compare the replicas' digests at the highest of the indexes that most of them share.
 
     Returns None if no two replicas have a digest for the same index.
     """
-    at: dict[int, dict[ReplicaId, bytes]] = {}
+    by_index: dict[int, dict[ReplicaId, bytes]] = {}
     for replica in sorted(digests):
         for index, digest in digests[replica]:
-            at.setdefault(index, {})[replica] = digest
-    index = max(at, key=lambda each: (len(at[each]), each), default=0)
-    found = at.get(index, {})
-    if len(found) < 2:
+            by_index.setdefault(index, {})[replica] = digest
+    index = max(by_index, key=lambda each: (len(by_index[each]), each), default=0)
+    at_index = by_index.get(index, {})
+    if len(at_index) < 2:
         return None
-    votes = Counter(digest for replica, digest in found.items() if replica in voters)
-    right, count = votes.most_common(1)[0] if votes else (b"", 0)
+    votes = Counter(digest for replica, digest in at_index.items() if replica in voters)
+    reference, count = votes.most_common(1)[0] if votes else (b"", 0)
     certain = count > len(voters) // 2
-    if not certain and len(set(found.values())) > 1:
-        right = found.get(leader, b"")
-    agreeing = frozenset(replica for replica, digest in found.items() if digest == right)
-    return Verdict(index, agreeing, frozenset(found) - agreeing, certain)
+    if not certain and len(set(at_index.values())) > 1:
+        reference = at_index.get(leader, b"")
+    agreeing = frozenset(replica for replica, digest in at_index.items() if digest == reference)
+    return DigestComparison(index, agreeing, frozenset(at_index) - agreeing, certain)

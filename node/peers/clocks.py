@@ -22,7 +22,7 @@ log = logging.getLogger(__name__)
 
 SKEW_MS_MAX = 5 * 60 * 1000
 # The clock of a peer that has been silent for this long is ignored.
-HEARD_S_MAX = 10.0
+SILENCE_S_MAX = 10.0
 CHECK_EVERY_S = 1.0
 
 
@@ -37,11 +37,11 @@ class PeerClocks:
         self, wall_ms: Callable[[], int], now_s: Callable[[], float], nodes: Callable[[], int]
     ) -> None:
         self.wall_ms, self._now_s, self._nodes = wall_ms, now_s, nodes
-        self._heard: dict[int, tuple[int, float]] = {}
+        self._peer_times: dict[int, tuple[int, float]] = {}
         self._agreed: tuple[int, float] | None = None
-        self._began_s = now_s()
+        self._start_s = now_s()
 
-    def heard(self, peer: int, wall_ms: int, agreed_ms: int = 0) -> None:
+    def on_heartbeat(self, peer: int, wall_ms: int, agreed_ms: int = 0) -> None:
         """Record the wall clock time in a peer's heartbeat.
 
         Release 0.1.0 does not send its time, which arrives as 0. A node that has just started also
@@ -49,7 +49,7 @@ class PeerClocks:
         """
         now_s = self._now_s()
         if wall_ms:
-            self._heard[peer] = wall_ms, now_s
+            self._peer_times[peer] = wall_ms, now_s
         if agreed_ms and self._agreed is None:
             self._agreed = agreed_ms, now_s
 
@@ -70,27 +70,29 @@ class PeerClocks:
 
     def _skew_ms(self, own_ms: int) -> int:
         now_s = self._now_s()
-        ahead = [0]
-        for wall_ms, heard_s in self._heard.values():  # tidy: a plain dict
-            if now_s - heard_s <= HEARD_S_MAX:
-                ahead.append(own_ms - wall_ms - int((now_s - heard_s) * 1000))
+        offsets_ms = [0]
+        for wall_ms, heard_s in self._peer_times.values():  # tidy: a plain dict
+            if now_s - heard_s <= SILENCE_S_MAX:
+                offsets_ms.append(own_ms - wall_ms - int((now_s - heard_s) * 1000))
         majority = self._nodes() // 2 + 1
-        near = sum(abs(each) <= SKEW_MS_MAX for each in ahead)
-        if near >= majority:
+        within_limit = sum(abs(each) <= SKEW_MS_MAX for each in offsets_ms)
+        if within_limit >= majority:
             self._agreed = own_ms, now_s
-        if near >= majority or len(ahead) - near >= majority:
+        if within_limit >= majority or len(offsets_ms) - within_limit >= majority:
             # Use the median. For an even count, use the middle value that is closer to the local
             # clock.
-            ahead.sort()
-            return min(ahead[(len(ahead) - 1) // 2], ahead[len(ahead) // 2], key=abs)
+            offsets_ms.sort()
+            return min(
+                offsets_ms[(len(offsets_ms) - 1) // 2], offsets_ms[len(offsets_ms) // 2], key=abs
+            )
         if self._agreed is not None:
             return own_ms - self.agreed_ms()
         # It is unknown which clock is correct. Assume the worst: a fast clock can do harm, but a
         # slow one cannot.
-        return max(ahead)
+        return max(offsets_ms)
 
     @property
-    def off(self) -> bool:
+    def is_skewed(self) -> bool:
         """Whether the local wall clock is too skewed to timestamp commands."""
         return abs(self.skew_ms()) > SKEW_MS_MAX
 
@@ -107,23 +109,25 @@ class PeerClocks:
                 f"the clock of this leader is {abs(skew_ms) // 1000} s off those of its "
                 "peers, so it accepts no writes and is transferring leadership"
             )
-        alone = self._agreed is None and not self._heard
-        if alone and self._now_s() - self._began_s <= HEARD_S_MAX:
+        no_reference = self._agreed is None and not self._peer_times
+        if no_reference and self._now_s() - self._start_s <= SILENCE_S_MAX:
             raise errors.NoLeaderError(
                 "this leader has just started and has not compared its clock with a peer's yet"
             )
         return own_ms
 
 
-async def hand_over_while_off(clocks: PeerClocks, hand_over_all: Callable[[], None]) -> None:
+async def transfer_leadership_while_skewed(
+    clocks: PeerClocks, transfer_all_leadership: Callable[[], None]
+) -> None:
     """Transfer leadership away for as long as the local clock is skewed. Runs until cancelled."""
-    was_off = False
+    was_skewed = False
     while True:
-        if clocks.off:
-            hand_over_all()
-        if clocks.off is not was_off:
-            was_off = not was_off
-            if was_off:
+        if clocks.is_skewed:
+            transfer_all_leadership()
+        if clocks.is_skewed is not was_skewed:
+            was_skewed = not was_skewed
+            if was_skewed:
                 log.error(
                     "the wall clock of this node is %+d s off those of its peers, or has "
                     "jumped by that much while no majority was reachable: the node accepts "

@@ -16,21 +16,21 @@ from collections.abc import Sequence
 import grpc
 
 from mailraft.internal.v1 import peer_service_pb2, peer_service_pb2_grpc
-from mailraft.node.common.interfaces import ClusterView, GroupId, Peer, ReplicaId, node_of
+from mailraft.node.common.interfaces import ClusterView, GroupId, Peer, ReplicaId, get_node_number
 from mailraft.node.common.metrics import NodeMetrics
 from mailraft.node.peers.agreement import Digests, compare
-from mailraft.node.runtime.hosting import Hosting
+from mailraft.node.runtime.hosting import ReplicaManager
 from mailraft.node.runtime.loop import Runtime
-from mailraft.wire.channels import Channels
+from mailraft.wire.channels import ChannelCache
 
 log = logging.getLogger(__name__)
 
 COMPARE_S = 2.0
-ASK_S_MAX = 1.0
+QUERY_TIMEOUT_S = 1.0
 # The limit on groups per request. Each adds about a kilobyte to the response.
 GROUPS_MAX = 256
 
-_Answers = dict[GroupId, dict[ReplicaId, Digests]]
+_DigestsByGroup = dict[GroupId, dict[ReplicaId, Digests]]
 
 
 class DigestExchange:
@@ -40,8 +40,8 @@ class DigestExchange:
         self,
         view: ClusterView,
         runtime: Runtime,
-        hosting: Hosting,
-        channels: Channels,
+        hosting: ReplicaManager,
+        channels: ChannelCache,
         metrics: NodeMetrics,
     ) -> None:
         self._view, self._hosting, self._channels, self._metrics = view, hosting, channels, metrics
@@ -49,12 +49,12 @@ class DigestExchange:
         self._differing: dict[GroupId, frozenset[ReplicaId]] = {}
         self._serving: dict[GroupId, frozenset[ReplicaId]] = {}
         # The groups without a local replica whose health a caller wants to know.
-        self._elsewhere: set[GroupId] = set()
+        self._remote_groups: set[GroupId] = set()
 
     async def run(self) -> None:
         while True:
             await asyncio.sleep(COMPARE_S)
-            await self.turn()
+            await self.run_round()
 
     def digests(self, group: GroupId) -> Digests:
         """Return the local replica's recent digests, in ascending order of applied index."""
@@ -78,72 +78,80 @@ class DigestExchange:
         only registers the group, and the result is False until the next round has queried it.
         """
         if group not in self._replicas:
-            self._elsewhere.add(group)
+            self._remote_groups.add(group)
         members = self._view.members(group)
         if members is None:
             return False
         serving = self.others_serving(group) & set(members.voters)
         return len(serving) > len(members.voters) // 2
 
-    def answer(
+    def build_response(
         self, request: peer_service_pb2.GetDigestsRequest
     ) -> peer_service_pb2.GetDigestsResponse:
         response = peer_service_pb2.GetDigestsResponse()
         for group in request.groups[:GROUPS_MAX]:
             replica = self._replicas.get(group)
-            aside = self._store.is_set_aside(group) if replica is not None else False
-            if replica is None or (replica.stopped and not aside) or self._store.is_lost(group):
+            quarantined = self._store.is_quarantined(group) if replica is not None else False
+            if (
+                replica is None
+                or (replica.stopped and not quarantined)
+                or self._store.is_lost(group)
+            ):
                 continue
-            answer = response.replicas.add(group=group, replica=replica.replica, diverged=aside)
-            if not answer.diverged:
+            item = response.replicas.add(group=group, replica=replica.replica, diverged=quarantined)
+            if not item.diverged:
                 for index, digest in self.digests(group):
-                    answer.digests.add(index=index, digest=digest)
+                    item.digests.add(index=index, digest=digest)
         return response
 
     # ---- comparing -------------------------------------------------------------------------------
 
-    async def turn(self) -> None:
+    async def run_round(self) -> None:
         """Query all peers, compare the digests, and quarantine local replicas that have
         diverged.
         """
-        answers: _Answers = {}
-        aside: dict[GroupId, set[ReplicaId]] = {}
+        digests_by_group: _DigestsByGroup = {}
+        quarantined: dict[GroupId, set[ReplicaId]] = {}
         peers = [peer for peer in self._view.peers() if peer.node != self._view.node]
-        asked: dict[int, list[GroupId]] = {peer.node: [] for peer in peers}
-        for group in sorted({*self._replicas, *self._elsewhere}):
-            for node in {node_of(member) for member in self._members(group)} & set(asked):
-                asked[node].append(group)
+        groups_by_node: dict[int, list[GroupId]] = {peer.node: [] for peer in peers}
+        for group in sorted({*self._replicas, *self._remote_groups}):
+            for node in {get_node_number(member) for member in self._members(group)} & set(
+                groups_by_node
+            ):
+                groups_by_node[node].append(group)
         for replicas in await asyncio.gather(
-            *(self._ask(peer, asked[peer.node]) for peer in peers)
+            *(self._query_peer(peer, groups_by_node[peer.node]) for peer in peers)
         ):
             for each in replicas:
                 if each.diverged:
-                    aside.setdefault(each.group, set()).add(each.replica)
+                    quarantined.setdefault(each.group, set()).add(each.replica)
                 else:
                     digests = [(mark.index, mark.digest) for mark in each.digests]
-                    answers.setdefault(each.group, {})[each.replica] = digests
-        for group in {*self._replicas, *self._elsewhere}:
-            self._serving[group] = frozenset(answers.get(group, {}))
-            await self._judge(group, answers.get(group, {}), aside.get(group, set()))
+                    digests_by_group.setdefault(each.group, {})[each.replica] = digests
+        for group in {*self._replicas, *self._remote_groups}:
+            self._serving[group] = frozenset(digests_by_group.get(group, {}))
+            await self._compare_group(
+                group, digests_by_group.get(group, {}), quarantined.get(group, set())
+            )
 
-    async def _ask(
+    async def _query_peer(
         self, peer: Peer, groups: Sequence[GroupId]
     ) -> list[peer_service_pb2.ReplicaDigests]:
-        found: list[peer_service_pb2.ReplicaDigests] = []
-        stub = peer_service_pb2_grpc.PeerServiceStub(self._channels.to(peer.address))
-        for at in range(0, len(groups), GROUPS_MAX):
+        replicas: list[peer_service_pb2.ReplicaDigests] = []
+        stub = peer_service_pb2_grpc.PeerServiceStub(self._channels.get(peer.address))
+        for offset in range(0, len(groups), GROUPS_MAX):
             request = peer_service_pb2.GetDigestsRequest(
                 cluster_id=self._view.cluster_id,
                 from_node=self._view.node,
                 to_node=peer.node,
-                groups=groups[at : at + GROUPS_MAX],
+                groups=groups[offset : offset + GROUPS_MAX],
             )
             try:
-                found += (await stub.GetDigests(request, timeout=ASK_S_MAX)).replicas
+                replicas += (await stub.GetDigests(request, timeout=QUERY_TIMEOUT_S)).replicas
             except grpc.aio.AioRpcError:
                 # The peer is down or runs an earlier release. The next round queries it again.
                 break
-        return found
+        return replicas
 
     def _members(self, group: GroupId) -> frozenset[ReplicaId]:
         # Both sources are needed: consensus has forgotten a quarantined replica, and it knows only
@@ -153,38 +161,42 @@ class DigestExchange:
             member for each in known if each for member in (*each.voters, *each.learners)
         )
 
-    async def _judge(
-        self, group: GroupId, digests: dict[ReplicaId, Digests], aside: set[ReplicaId]
+    async def _compare_group(
+        self, group: GroupId, digests: dict[ReplicaId, Digests], quarantined: set[ReplicaId]
     ) -> None:
         configuration = self._host.configuration(group)
-        own = self._replicas.get(group)
-        if own is None or configuration is None:
+        local_replica = self._replicas.get(group)
+        if local_replica is None or configuration is None:
             return  # The replica was moved away in the meantime, or has stopped.
         # Read the local digests after the responses, so that they can include the peers' newest
         # index.
-        digests[own.replica] = self.digests(group)
-        leader = own.leadership.leader
-        verdict = compare(digests, voters=configuration.voters, leader=leader)
+        digests[local_replica.replica] = self.digests(group)
+        leader = local_replica.leadership.leader
+        comparison = compare(digests, voters=configuration.voters, leader=leader)
         before = self.differing(group) & self._members(group)
-        differing = frozenset(aside)
-        if verdict is None:
-            differing |= before - {own.replica}
+        differing = frozenset(quarantined)
+        if comparison is None:
+            differing |= before - {local_replica.replica}
         else:
-            differing |= verdict.differing | before - verdict.agreeing
-            self._metrics.compared_index.labels(group).set(verdict.index)
+            differing |= comparison.differing | before - comparison.agreeing
+            self._metrics.compared_index.labels(group).set(comparison.index)
         for replica in sorted(differing - before):
             log.error(
                 "the state of replica %#x (node %d) of shard %d differs from that of its peers%s",
                 replica,
-                node_of(replica),
+                get_node_number(replica),
                 group,
-                "" if verdict is None else f" at applied index {verdict.index}",
+                "" if comparison is None else f" at applied index {comparison.index}",
             )
         self._differing[group] = differing
         self._metrics.diverged.labels(group).set(len(differing))
-        if verdict is not None and verdict.certain and own.replica in verdict.differing:
-            why = (
+        if (
+            comparison is not None
+            and comparison.certain
+            and local_replica.replica in comparison.differing
+        ):
+            reason = (
                 "its state differs from that of a majority of its peers at applied index "
-                f"{verdict.index}"
+                f"{comparison.index}"
             )
-            await self._hosting.set_aside(own, why)
+            await self._hosting.quarantine(local_replica, reason)

@@ -10,7 +10,7 @@ from mailraft.node.common.interfaces import ClusterView
 from mailraft.wire import feature_levels
 
 
-class Introduction(Protocol):
+class PeerIdentity(Protocol):
     """The first message of a peer stream (Hello or SnapshotOffer), which names both nodes."""
 
     @property
@@ -23,7 +23,7 @@ class Introduction(Protocol):
     def to_node(self) -> int: ...
 
 
-def misdirected(view: ClusterView, caller: Introduction) -> str:
+def check_addressing(view: ClusterView, caller: PeerIdentity) -> str:
     """Return the reason why a peer's call is not meant for this node, or "" if it is."""
     known = {peer.node for peer in view.peers()} - {view.node}
     if caller.cluster_id != view.cluster_id:
@@ -36,7 +36,7 @@ def misdirected(view: ClusterView, caller: Introduction) -> str:
     return ""
 
 
-def too_old(view: ClusterView, node: int, level: int) -> str:
+def describe_too_old(view: ClusterView, node: int, level: int) -> str:
     """Return the message that explains why a node with too low a feature level cannot connect."""
     return (
         f"the cluster is at feature level {view.feature_level}, but node {node} supports "
@@ -44,8 +44,8 @@ def too_old(view: ClusterView, node: int, level: int) -> str:
     )
 
 
-async def refuse_impostor(
-    context: grpc.aio.ServicerContext[Any, Any], caller: Introduction
+async def require_caller_certificate(
+    context: grpc.aio.ServicerContext[Any, Any], caller: PeerIdentity
 ) -> None:
     """Abort the call unless the client certificate is named node-<number> for the calling node.
 
@@ -61,7 +61,9 @@ async def refuse_impostor(
         )
 
 
-async def refuse_stranger(context: grpc.aio.ServicerContext[Any, Any], view: ClusterView) -> None:
+async def require_node_certificate(
+    context: grpc.aio.ServicerContext[Any, Any], view: ClusterView
+) -> None:
     """Abort the call unless the client certificate belongs to a node of this cluster.
 
     Without TLS there are no certificates, and every caller is trusted.

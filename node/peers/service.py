@@ -15,10 +15,15 @@ from mailraft.internal.v1 import (
     snapshot_pb2,
 )
 from mailraft.node.common.interfaces import ClusterView
-from mailraft.node.consensus.messages import Received
+from mailraft.node.consensus.messages import FrameReceived
 from mailraft.node.peers.clocks import PeerClocks
 from mailraft.node.peers.digests import DigestExchange
-from mailraft.node.peers.identity import Introduction, misdirected, refuse_impostor, too_old
+from mailraft.node.peers.identity import (
+    PeerIdentity,
+    check_addressing,
+    describe_too_old,
+    require_caller_certificate,
+)
 from mailraft.node.peers.positions import PositionExchange
 from mailraft.node.peers.snapshot_receiver import SnapshotReceiver
 from mailraft.node.peers.streams import HELLO_S_MAX, PeerStreams
@@ -69,14 +74,14 @@ class PeerService(peer_service_pb2_grpc.PeerServiceServicer):
         self._view, self._runtime, self._streams = view, runtime, streams
         self._snapshots, self._digests, self._clocks = snapshots, digests, clocks
         self._positions = positions
-        self._open: set[asyncio.Task[object]] = set()
+        self._handlers: set[asyncio.Task[object]] = set()
         self._sessions = _Sessions()
 
     def close(self) -> None:
         """Cancel the incoming peer streams, which would otherwise outlast any shutdown grace
         period.
         """
-        for handler in self._open:
+        for handler in self._handlers:
             handler.cancel()
 
     async def InstallSnapshot(  # noqa: N802  # the name of the RPC
@@ -85,8 +90,8 @@ class PeerService(peer_service_pb2_grpc.PeerServiceServicer):
         context: grpc.aio.ServicerContext,  # type: ignore[type-arg]
     ) -> AsyncIterator[snapshot_pb2.InstallSnapshotResponse]:
         # gRPC requires a streaming handler to be an async generator function.
-        async for answer in self._snapshots.serve(request_iterator, context):
-            yield answer
+        async for response in self._snapshots.serve(request_iterator, context):
+            yield response
 
     async def GetDigests(  # noqa: N802  # the name of the RPC
         self,
@@ -94,7 +99,7 @@ class PeerService(peer_service_pb2_grpc.PeerServiceServicer):
         context: grpc.aio.ServicerContext,  # type: ignore[type-arg]
     ) -> peer_service_pb2.GetDigestsResponse:
         await self._admit(context, request)
-        return self._digests.answer(request)
+        return self._digests.build_response(request)
 
     async def GetPosition(  # noqa: N802  # the name of the RPC
         self,
@@ -102,7 +107,7 @@ class PeerService(peer_service_pb2_grpc.PeerServiceServicer):
         context: grpc.aio.ServicerContext,  # type: ignore[type-arg]
     ) -> peer_service_pb2.GetPositionResponse:
         await self._admit(context, request)
-        position = self._positions.answer(request)
+        position = self._positions.build_response(request)
         if position is None:
             await context.abort(grpc.StatusCode.NOT_FOUND, "this node runs no replica of the group")
         return position
@@ -112,27 +117,27 @@ class PeerService(peer_service_pb2_grpc.PeerServiceServicer):
         request_iterator: AsyncIterator[raft_pb2.ExchangeRequest],
         context: grpc.aio.ServicerContext,  # type: ignore[type-arg]
     ) -> raft_pb2.ExchangeResponse:
-        hello = await self._hello(request_iterator, context)
+        hello = await self._read_hello(request_iterator, context)
         session = self._sessions.number(hello)
-        self._streams.try_now(hello.from_node)
+        self._streams.reconnect_now(hello.from_node)
         await context.send_initial_metadata(feature_levels.METADATA)
         handler = asyncio.current_task()
         assert handler is not None
-        self._open.add(handler)
+        self._handlers.add(handler)
         try:
             async for frame in request_iterator:
-                await self._runtime.room()
+                await self._runtime.wait_for_capacity()
                 if frame.traces:
-                    self._runtime.traces.received(frame, now_s())
+                    self._runtime.traces.on_received(frame, now_s())
                 if frame.HasField("heartbeat"):
                     beat = frame.heartbeat
-                    self._clocks.heard(hello.from_node, beat.wall_ms, beat.agreed_ms)
-                self._runtime.receive(Received(hello.from_node, session, frame))
+                    self._clocks.on_heartbeat(hello.from_node, beat.wall_ms, beat.agreed_ms)
+                self._runtime.receive(FrameReceived(hello.from_node, session, frame))
         finally:
-            self._open.discard(handler)
+            self._handlers.discard(handler)
         return raft_pb2.ExchangeResponse()
 
-    async def _hello(
+    async def _read_hello(
         self,
         frames: AsyncIterator[raft_pb2.ExchangeRequest],
         context: grpc.aio.ServicerContext,  # type: ignore[type-arg]
@@ -149,16 +154,16 @@ class PeerService(peer_service_pb2_grpc.PeerServiceServicer):
         await self._admit(context, first.hello)
         level = first.hello.feature_level or feature_levels.FIRST
         if level < self._view.feature_level:
-            reason = too_old(self._view, first.hello.from_node, level)
+            reason = describe_too_old(self._view, first.hello.from_node, level)
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, reason)
         return first.hello
 
     async def _admit(
         self,
         context: grpc.aio.ServicerContext,  # type: ignore[type-arg]
-        caller: Introduction,
+        caller: PeerIdentity,
     ) -> None:
-        reason = misdirected(self._view, caller)
+        reason = check_addressing(self._view, caller)
         if reason:
             await context.abort(grpc.StatusCode.PERMISSION_DENIED, reason)
-        await refuse_impostor(context, caller)
+        await require_caller_certificate(context, caller)

@@ -21,8 +21,8 @@ from mailraft.node.common.interfaces import ClusterView, GroupId, LogBase
 from mailraft.node.consensus.messages import SnapshotArrived
 from mailraft.node.engine.errors import EngineError
 from mailraft.node.engine.records import AppliedPosition, decode_configuration
-from mailraft.node.engine.snapshot import SnapshotDamagedError, SnapshotSink, Totals
-from mailraft.node.peers.identity import misdirected, refuse_impostor
+from mailraft.node.engine.snapshot import SnapshotDamagedError, SnapshotSink, SnapshotTotals
+from mailraft.node.peers.identity import check_addressing, require_caller_certificate
 from mailraft.node.runtime.loop import Runtime
 from mailraft.node.runtime.snapshot_frames import pack_from_wire
 
@@ -38,12 +38,12 @@ SILENCE_S_MAX = 20.0
 DONE, REFUSED = snapshot_pb2.SNAPSHOT_VERDICT_DONE, snapshot_pb2.SNAPSHOT_VERDICT_REFUSED
 
 
-class _RefusedError(Exception):
+class _InvalidSnapshotError(Exception):
     """The receiver rejects a snapshot. The message is sent to the sender as the reason."""
 
 
 @dataclass(slots=True)
-class _Receiving:
+class _IncomingSnapshot:
     """The state of a snapshot that is being received."""
 
     offer: snapshot_pb2.SnapshotOffer
@@ -59,31 +59,31 @@ class SnapshotReceiver:
     def __init__(self, view: ClusterView, runtime: Runtime) -> None:
         self._view, self._runtime = view, runtime
         self._store, self._host = runtime.store, runtime.host
-        self._receiving: dict[GroupId, _Receiving] = {}
+        self._receiving: dict[GroupId, _IncomingSnapshot] = {}
 
     async def serve(
         self,
         requests: AsyncIterator[snapshot_pb2.InstallSnapshotRequest],
         context: grpc.aio.ServicerContext,  # type: ignore[type-arg]
     ) -> AsyncIterator[snapshot_pb2.InstallSnapshotResponse]:
-        first = await _next(requests)
+        first = await _read_next(requests)
         if first is None or not first.HasField("offer"):
             await context.abort(
                 grpc.StatusCode.INVALID_ARGUMENT, "a snapshot stream must begin with an offer"
             )
         offer = first.offer
-        await refuse_impostor(context, offer)
-        receiving: _Receiving | None = None
+        await require_caller_certificate(context, offer)
+        receiving: _IncomingSnapshot | None = None
         try:
             self._check(offer)
-            if self._is_held(offer):
+            if self._is_already_committed(offer):
                 yield snapshot_pb2.InstallSnapshotResponse(verdict=DONE)
                 return
             receiving = await self._begin(offer)
-            yield snapshot_pb2.InstallSnapshotResponse(packs_held=receiving.sink.packs_held)
-            async for answer in self._take(requests, receiving):
-                yield answer
-        except (_RefusedError, SnapshotDamagedError, EngineError) as error:
+            yield snapshot_pb2.InstallSnapshotResponse(packs_held=receiving.sink.packs_received)
+            async for response in self._receive_packs(requests, receiving):
+                yield response
+        except (_InvalidSnapshotError, SnapshotDamagedError, EngineError) as error:
             log.warning("rejected a snapshot of shard %d: %s", offer.group, error)
             if receiving is not None:
                 self._drop(receiving)
@@ -95,37 +95,39 @@ class SnapshotReceiver:
     # ---- starting a transfer ---------------------------------------------------------------------
 
     def _check(self, offer: snapshot_pb2.SnapshotOffer) -> None:
-        reason = misdirected(self._view, offer)
+        reason = check_addressing(self._view, offer)
         if reason:
-            raise _RefusedError(reason)
+            raise _InvalidSnapshotError(reason)
         status = self._host.status(offer.group)
         if status is None or status.replica != offer.to_replica:
-            raise _RefusedError(f"replica {offer.to_replica:#x} does not run on this node")
+            raise _InvalidSnapshotError(f"replica {offer.to_replica:#x} does not run on this node")
 
-    def _is_held(self, offer: snapshot_pb2.SnapshotOffer) -> bool:
+    def _is_already_committed(self, offer: snapshot_pb2.SnapshotOffer) -> bool:
         status = self._host.status(offer.group)
         return status is not None and status.commit_index >= offer.index
 
-    async def _begin(self, offer: snapshot_pb2.SnapshotOffer) -> _Receiving:
+    async def _begin(self, offer: snapshot_pb2.SnapshotOffer) -> _IncomingSnapshot:
         """Resume the partial snapshot that matches an offer, or start one under a new
         generation.
         """
         self._expire()
-        found = self._receiving.get(offer.group)
-        if found is not None:
-            if found.streaming:
-                raise _RefusedError("another snapshot of the group is being received")
-            if found.offer == offer:
-                found.streaming = True
-                return found
-            self._drop(found)
+        existing = self._receiving.get(offer.group)
+        if existing is not None:
+            if existing.streaming:
+                raise _InvalidSnapshotError("another snapshot of the group is being received")
+            if existing.offer == offer:
+                existing.streaming = True
+                return existing
+            self._drop(existing)
         if len(self._receiving) >= RECEIVING_MAX:
-            raise _RefusedError(f"{RECEIVING_MAX} snapshots are already being received")
-        generation = self._store.burn_generation(offer.group)
-        receiving = _Receiving(offer, generation, self._store.receive(offer.group, generation))
+            raise _InvalidSnapshotError(f"{RECEIVING_MAX} snapshots are already being received")
+        generation = self._store.reserve_generation(offer.group)
+        receiving = _IncomingSnapshot(
+            offer, generation, self._store.receive(offer.group, generation)
+        )
         self._receiving[offer.group] = receiving
         try:
-            await self._runtime.flushed()
+            await self._runtime.wait_durable()
         # The sender is gone, and no other code knows about this transfer yet.
         except BaseException:
             self._drop(receiving)
@@ -139,7 +141,7 @@ class SnapshotReceiver:
             if not receiving.streaming and now_s - receiving.idle_since_s > RESUME_S_MAX:
                 self._drop(receiving)
 
-    def _drop(self, receiving: _Receiving) -> None:
+    def _drop(self, receiving: _IncomingSnapshot) -> None:
         if self._receiving.get(receiving.offer.group) is receiving:
             del self._receiving[receiving.offer.group]
             receiving.sink.discard()
@@ -147,28 +149,30 @@ class SnapshotReceiver:
 
     # ---- receiving the data ----------------------------------------------------------------------
 
-    async def _take(
+    async def _receive_packs(
         self,
         requests: AsyncIterator[snapshot_pb2.InstallSnapshotRequest],
-        receiving: _Receiving,
+        receiving: _IncomingSnapshot,
     ) -> AsyncIterator[snapshot_pb2.InstallSnapshotResponse]:
-        while (request := await _next(requests)) is not None:
+        while (request := await _read_next(requests)) is not None:
             match request.WhichOneof("frame"):
                 case "pack":
                     receiving.sink.add(pack_from_wire(request.pack))
-                    yield snapshot_pb2.InstallSnapshotResponse(packs_held=receiving.sink.packs_held)
+                    yield snapshot_pb2.InstallSnapshotResponse(
+                        packs_held=receiving.sink.packs_received
+                    )
                 case "end":
                     await self._finish(receiving, request.end)
                     yield snapshot_pb2.InstallSnapshotResponse(verdict=DONE)
                     return
                 case _:
-                    raise _RefusedError("received a frame of an unknown kind")
+                    raise _InvalidSnapshotError("received a frame of an unknown kind")
 
-    async def _finish(self, receiving: _Receiving, end: snapshot_pb2.SnapshotEnd) -> None:
+    async def _finish(self, receiving: _IncomingSnapshot, end: snapshot_pb2.SnapshotEnd) -> None:
         offer = receiving.offer
         failpoints.hit("snapshot.before_ingest")
         receiving.sink.finish(
-            Totals(end.pack_count, end.row_count, end.crc32c),
+            SnapshotTotals(end.pack_count, end.row_count, end.crc32c),
             AppliedPosition(offer.index, offer.index_term, offer.digest),
         )
         failpoints.hit("snapshot.after_ingest")
@@ -189,7 +193,7 @@ class SnapshotReceiver:
         )
 
 
-async def _next(
+async def _read_next(
     requests: AsyncIterator[snapshot_pb2.InstallSnapshotRequest],
 ) -> snapshot_pb2.InstallSnapshotRequest | None:
     try:

@@ -17,12 +17,12 @@ from dataclasses import dataclass
 import grpc
 
 from mailraft.internal.v1 import peer_service_pb2_grpc, snapshot_pb2
-from mailraft.node.common.interfaces import ClusterView, node_of
+from mailraft.node.common.interfaces import ClusterView, get_node_number
 from mailraft.node.common.throttle import Throttle
-from mailraft.node.consensus.messages import SnapshotSent, SnapshotWanted
+from mailraft.node.consensus.messages import SnapshotRequest, SnapshotSent
 from mailraft.node.engine.errors import EngineError
 from mailraft.node.engine.records import encode_configuration
-from mailraft.node.engine.snapshot import Pack, SnapshotSource
+from mailraft.node.engine.snapshot import SnapshotPack, SnapshotSource
 from mailraft.node.peers.streams import PEER_OPTIONS
 from mailraft.node.runtime.loop import Runtime
 from mailraft.node.runtime.snapshot_frames import end_to_wire, pack_to_wire
@@ -46,47 +46,49 @@ DONE, REFUSED = snapshot_pb2.SNAPSHOT_VERDICT_DONE, snapshot_pb2.SNAPSHOT_VERDIC
 
 
 # After these errors, a new stream can resume the transfer.
-_BREAKS_OFF = (TimeoutError, OSError, grpc.aio.AioRpcError)
+_RESUMABLE_ERRORS = (TimeoutError, OSError, grpc.aio.AioRpcError)
 
 
-class SnapshotRefusedError(Exception):
+class SnapshotRejectedError(Exception):
     """The receiver rejected a snapshot, or the sender can no longer send it."""
 
 
-class _Feed:
+class _PackFeed:
     """Supplies a snapshot's packs in order, and keeps unacknowledged ones for a resumed stream."""
 
     def __init__(self, source: SnapshotSource) -> None:
         self._source = source
-        self._packs: Iterator[Pack] = source.packs()
-        self._kept: deque[Pack] = deque()  # The packs that were read but not acknowledged.
+        self._packs: Iterator[SnapshotPack] = source.packs()
+        self._unacknowledged: deque[SnapshotPack] = (
+            deque()
+        )  # The packs that were read but not acknowledged.
         self._next = 0  # The number of unacknowledged packs already sent on the current stream.
         self.in_flight_bytes = self.sent_bytes = 0
         self.held_loop_ms = 0.0
 
-    def take(self) -> Pack | None:
+    def take(self) -> SnapshotPack | None:
         """Return the next pack to send, or None after the last one. Raises CorruptionError."""
-        if self._next == len(self._kept):
-            began_s = time.perf_counter()
+        if self._next == len(self._unacknowledged):
+            start_s = time.perf_counter()
             pack = next(self._packs, None)
-            self.held_loop_ms = max(self.held_loop_ms, (time.perf_counter() - began_s) * 1000)
+            self.held_loop_ms = max(self.held_loop_ms, (time.perf_counter() - start_s) * 1000)
             if pack is None:
                 return None
-            self._kept.append(pack)
-        pack = self._kept[self._next]
+            self._unacknowledged.append(pack)
+        pack = self._unacknowledged[self._next]
         self._next += 1
         self.in_flight_bytes += pack.size_bytes
         self.sent_bytes += pack.size_bytes
         return pack
 
-    def held(self, count: int) -> None:
+    def acknowledge(self, count: int) -> None:
         """Release the first `count` packs, which the receiver has acknowledged."""
-        while self._kept and self._kept[0].number < count:
+        while self._unacknowledged and self._unacknowledged[0].number < count:
             if self._next == 0:
-                self._kept.popleft()
+                self._unacknowledged.popleft()
                 continue
             self._next -= 1
-            self.in_flight_bytes -= self._kept.popleft().size_bytes
+            self.in_flight_bytes -= self._unacknowledged.popleft().size_bytes
 
     def resume(self, count: int) -> None:
         """Prepare to resume on a new stream, after the `count` packs that the receiver has.
@@ -94,9 +96,11 @@ class _Feed:
         Raises SnapshotRejectedError if the next pack is no longer available.
         """
         self._next = self.in_flight_bytes = 0
-        self.held(count)
-        if self._kept and self._kept[0].number != count:
-            raise SnapshotRefusedError(f"cannot resume, because pack {count} is no longer buffered")
+        self.acknowledge(count)
+        if self._unacknowledged and self._unacknowledged[0].number != count:
+            raise SnapshotRejectedError(
+                f"cannot resume, because pack {count} is no longer buffered"
+            )
 
     def end(self) -> snapshot_pb2.SnapshotEnd:
         return end_to_wire(self._source)
@@ -124,56 +128,56 @@ class SnapshotSender:
     ) -> None:
         self._view, self._credentials, self._throttle = view, credentials, throttle
         self._store, self._host, self._submit = runtime.store, runtime.host, runtime.submit
-        self._queue: asyncio.Queue[SnapshotWanted] = asyncio.Queue(QUEUE_MAX)
+        self._queue: asyncio.Queue[SnapshotRequest] = asyncio.Queue(QUEUE_MAX)
         # Start from the clock, so that ids differ between process runs.
         self._next_id = time.time_ns()
         self.metrics = SnapshotMetrics()
 
-    def want(self, wanted: SnapshotWanted) -> None:
+    def enqueue(self, request: SnapshotRequest) -> None:
         """Queue a snapshot to be sent. Consensus receives SnapshotSent when the transfer ends."""
         if self._queue.full():  # Consensus will request it again.
-            self._report_later(wanted)
+            self._report_later(request)
         else:
-            self._queue.put_nowait(wanted)
+            self._queue.put_nowait(request)
 
     async def run(self) -> None:
         while True:
-            wanted = await self._queue.get()
+            request = await self._queue.get()
             try:
-                await self._send(wanted)
-                self._submit(SnapshotSent(wanted.group, wanted.replica))
+                await self._send(request)
+                self._submit(SnapshotSent(request.group, request.replica))
                 self.metrics.sent += 1
-            except (SnapshotRefusedError, EngineError, *_BREAKS_OFF) as error:
+            except (SnapshotRejectedError, EngineError, *_RESUMABLE_ERRORS) as error:
                 self.metrics.failed += 1
                 log.warning(
                     "snapshot of shard %d to node %d failed: %s",
-                    wanted.group,
-                    node_of(wanted.replica),
-                    _short(error),
+                    request.group,
+                    get_node_number(request.replica),
+                    _describe_error(error),
                 )
-                self._report_later(wanted)
+                self._report_later(request)
 
-    def _report_later(self, wanted: SnapshotWanted) -> None:
-        event = SnapshotSent(wanted.group, wanted.replica)
+    def _report_later(self, request: SnapshotRequest) -> None:
+        event = SnapshotSent(request.group, request.replica)
         asyncio.get_running_loop().call_later(RETRY_S, self._submit, event)
 
-    async def _send(self, wanted: SnapshotWanted) -> None:
-        began_s = time.perf_counter()
-        offer, feed = self._begin(wanted)
-        feed.held_loop_ms = (time.perf_counter() - began_s) * 1000
+    async def _send(self, request: SnapshotRequest) -> None:
+        start_s = time.perf_counter()
+        offer, feed = self._begin(request)
+        feed.held_loop_ms = (time.perf_counter() - start_s) * 1000
         attempt = 0
         while True:
             attempt += 1
             try:
-                await self._attempt(wanted, offer, feed)
+                await self._attempt(request, offer, feed)
                 break
-            except _BREAKS_OFF as error:
+            except _RESUMABLE_ERRORS as error:
                 if attempt == ATTEMPTS_MAX:
                     raise
                 log.info(
                     "the snapshot transfer of shard %d was interrupted: %s",
-                    wanted.group,
-                    _short(error),
+                    request.group,
+                    _describe_error(error),
                 )
                 await asyncio.sleep(RESUME_S * attempt)
         self.metrics.sent_bytes += feed.sent_bytes
@@ -181,31 +185,31 @@ class SnapshotSender:
         log.info(
             "sent a snapshot of shard %d at index %d: %.1f MiB to node %d in %.2f s; the "
             "event loop was blocked for up to %.1f ms",
-            wanted.group,
+            request.group,
             offer.index,
             feed.sent_bytes / (1 << 20),
-            node_of(wanted.replica),
-            time.perf_counter() - began_s,
+            get_node_number(request.replica),
+            time.perf_counter() - start_s,
             feed.held_loop_ms,
         )
 
-    def _begin(self, wanted: SnapshotWanted) -> tuple[snapshot_pb2.SnapshotOffer, _Feed]:
+    def _begin(self, request: SnapshotRequest) -> tuple[snapshot_pb2.SnapshotOffer, _PackFeed]:
         """Pin a group's state and build the snapshot offer. This method must not await."""
-        status = self._host.status(wanted.group)
+        status = self._host.status(request.group)
         if status is None or not status.leading:
-            raise SnapshotRefusedError("this replica is no longer the leader")
-        source = self._store.snapshot(wanted.group)
+            raise SnapshotRejectedError("this replica is no longer the leader")
+        source = self._store.snapshot(request.group)
         applied = source.applied
-        configuration = self._host.configuration_at(wanted.group, applied.index)
+        configuration = self._host.configuration_at(request.group, applied.index)
         assert configuration is not None, "a group with a status has a configuration"
         self._next_id += 1
         offer = snapshot_pb2.SnapshotOffer(
             cluster_id=self._view.cluster_id,
             from_node=self._view.node,
-            to_node=node_of(wanted.replica),
-            group=wanted.group,
+            to_node=get_node_number(request.replica),
+            group=request.group,
             from_replica=status.replica,
-            to_replica=wanted.replica,
+            to_replica=request.replica,
             term=status.term,
             index=applied.index,
             index_term=applied.term,
@@ -213,41 +217,41 @@ class SnapshotSender:
             configuration=encode_configuration(configuration),
             snapshot_id=self._next_id,
         )
-        return offer, _Feed(source)
+        return offer, _PackFeed(source)
 
     async def _attempt(
-        self, wanted: SnapshotWanted, offer: snapshot_pb2.SnapshotOffer, feed: _Feed
+        self, request: SnapshotRequest, offer: snapshot_pb2.SnapshotOffer, feed: _PackFeed
     ) -> None:
-        number = node_of(wanted.replica)
+        number = get_node_number(request.replica)
         peer = next((peer for peer in self._view.peers() if peer.node == number), None)
         if peer is None:
-            raise SnapshotRefusedError(f"node {number} is not a member of the cluster")
+            raise SnapshotRejectedError(f"node {number} is not a member of the cluster")
         async with open_channel(peer.address, self._credentials, CHANNEL_OPTIONS) as channel:
             stub = peer_service_pb2_grpc.PeerServiceStub(channel)
-            stream = _Stream(stub)
+            stream = _SnapshotStream(stub)
             try:
                 await stream.write(snapshot_pb2.InstallSnapshotRequest(offer=offer))
-                answer = await stream.read()
-                if answer.verdict == DONE:
+                response = await stream.read()
+                if response.verdict == DONE:
                     return
-                feed.resume(answer.packs_held)
+                feed.resume(response.packs_held)
                 await self._pump(stream, feed)
             finally:
                 stream.cancel()
 
-    async def _pump(self, stream: _Stream, feed: _Feed) -> None:
+    async def _pump(self, stream: _SnapshotStream, feed: _PackFeed) -> None:
         while (pack := feed.take()) is not None:
             await stream.write(snapshot_pb2.InstallSnapshotRequest(pack=pack_to_wire(pack)))
             # One throttle covers all snapshots of this node.
-            await self._throttle.spent(pack.size_bytes)
+            await self._throttle.pace(pack.size_bytes)
             while feed.in_flight_bytes > WINDOW_BYTES:
-                feed.held((await stream.read()).packs_held)
+                feed.acknowledge((await stream.read()).packs_held)
         await stream.write(snapshot_pb2.InstallSnapshotRequest(end=feed.end()))
-        while (answer := await stream.read()).verdict != DONE:
-            feed.held(answer.packs_held)
+        while (response := await stream.read()).verdict != DONE:
+            feed.acknowledge(response.packs_held)
 
 
-class _Stream:
+class _SnapshotStream:
     """An InstallSnapshot call in which each read and write times out after STALL_S_MAX."""
 
     def __init__(self, stub: peer_service_pb2_grpc.PeerServiceAsyncStub) -> None:
@@ -258,18 +262,18 @@ class _Stream:
             try:
                 await self._call.write(request)
             except asyncio.InvalidStateError as error:
-                raise await self._end() from error
+                raise await self._build_end_error() from error
 
     async def read(self) -> snapshot_pb2.InstallSnapshotResponse:
         async with asyncio.timeout(STALL_S_MAX):
-            answer = await self._call.read()
-            if not isinstance(answer, snapshot_pb2.InstallSnapshotResponse):
-                raise await self._end()
-        if answer.verdict == REFUSED:
-            raise SnapshotRefusedError(answer.reason)
-        return answer
+            response = await self._call.read()
+            if not isinstance(response, snapshot_pb2.InstallSnapshotResponse):
+                raise await self._build_end_error()
+        if response.verdict == REFUSED:
+            raise SnapshotRejectedError(response.reason)
+        return response
 
-    async def _end(self) -> ConnectionError:
+    async def _build_end_error(self) -> ConnectionError:
         code, details = await self._call.code(), await self._call.details()
         return ConnectionError(f"the stream ended: {code.name} {details}")
 
@@ -277,7 +281,7 @@ class _Stream:
         self._call.cancel()
 
 
-def _short(error: BaseException) -> str:
+def _describe_error(error: BaseException) -> str:
     if isinstance(error, grpc.aio.AioRpcError):
         return f"{error.code().name} {error.details()}"
     return f"{type(error).__name__} {error}".strip()

@@ -32,7 +32,7 @@ from mailraft.node.consensus.frames import is_bulk
 from mailraft.node.consensus.messages import Event, PeerDown, PeerUp
 from mailraft.node.engine.disk_space import DiskSpace
 from mailraft.node.peers.clocks import PeerClocks
-from mailraft.node.peers.identity import too_old
+from mailraft.node.peers.identity import describe_too_old
 from mailraft.wire import feature_levels
 from mailraft.wire.credentials import OWN_CONNECTION, AnyCredentials, open_channel
 
@@ -48,14 +48,14 @@ _STREAM_OPTIONS = (*PEER_OPTIONS, *OWN_CONNECTION)
 CONTROL_QUEUE_BYTES_MAX = 4 * 1024 * 1024
 BULK_QUEUE_BYTES_MAX = 32 * 1024 * 1024
 HELLO_S_MAX = 2.0
-REFUSED_S = 0.2
+REJECTION_WAIT_S = 0.2
 RECONNECT_MIN_S, RECONNECT_MAX_S = 0.05, 1.0
 
 _EXCHANGE = "/mailraft.internal.v1.PeerService/Exchange"
 _Call = grpc.aio.StreamUnaryCall[Any, Any]
 
 
-class _Lane:
+class _SendQueue:
     """A bounded queue of serialized frames that wait to be sent on one stream."""
 
     def __init__(self, bytes_max: int) -> None:
@@ -106,23 +106,26 @@ class PeerLink:
         submit: Callable[[Event], None],
     ) -> None:
         self._peer, self._view, self._credentials, self._submit = peer, view, credentials, submit
-        self._control, self._bulk = _Lane(CONTROL_QUEUE_BYTES_MAX), _Lane(BULK_QUEUE_BYTES_MAX)
+        self._control, self._bulk = (
+            _SendQueue(CONTROL_QUEUE_BYTES_MAX),
+            _SendQueue(BULK_QUEUE_BYTES_MAX),
+        )
         self._up = False
         self._level = feature_levels.FIRST  # The feature level that the peer last reported.
-        self._there = asyncio.Event()
+        self._peer_is_up = asyncio.Event()
 
     @property
-    def too_old(self) -> bool:
+    def is_too_old(self) -> bool:
         """Whether the peer's feature level is below the cluster's, so that nothing may be sent."""
         return self._level < self._view.feature_level
 
     @property
-    def open_to_old(self) -> bool:
-        return self._up and self.too_old
+    def is_open_to_old_peer(self) -> bool:
+        return self._up and self.is_too_old
 
-    def try_now(self) -> None:
+    def reconnect_now(self) -> None:
         """Skip the reconnection delay, because the peer has just opened a stream to this node."""
-        self._there.set()
+        self._peer_is_up.set()
 
     def send(self, frame: raft_pb2.ExchangeRequest) -> None:
         if self._up:
@@ -131,12 +134,12 @@ class PeerLink:
     async def run(self) -> None:
         pause_s = RECONNECT_MIN_S
         while True:
-            began_s = time.monotonic()
+            start_s = time.monotonic()
             # Clear the event before the attempt, so that a signal during a failing attempt is not
             # lost.
-            self._there.clear()
+            self._peer_is_up.clear()
             try:
-                await self._one_session()
+                await self._run_session()
             except (
                 grpc.aio.AioRpcError,
                 TimeoutError,
@@ -144,17 +147,19 @@ class PeerLink:
                 OSError,  # The certificate files cannot be read at the moment.
                 _TooOldError,
             ) as error:
-                log.info("the streams to %s have ended: %s", self._peer.name, _short(error))
-            if time.monotonic() - began_s > RECONNECT_MAX_S:
+                log.info(
+                    "the streams to %s have ended: %s", self._peer.name, _describe_error(error)
+                )
+            if time.monotonic() - start_s > RECONNECT_MAX_S:
                 pause_s = RECONNECT_MIN_S
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause_s):
-                    await self._there.wait()
+                    await self._peer_is_up.wait()
             # A peer that has just restarted may not be listening yet, so retry quickly.
-            back = self._there.is_set()
-            pause_s = RECONNECT_MIN_S if back else min(2 * pause_s, RECONNECT_MAX_S)
+            peer_returned = self._peer_is_up.is_set()
+            pause_s = RECONNECT_MIN_S if peer_returned else min(2 * pause_s, RECONNECT_MAX_S)
 
-    async def _one_session(self) -> None:
+    async def _run_session(self) -> None:
         hello = raft_pb2.Hello(
             cluster_id=self._view.cluster_id,
             from_node=self._view.node,
@@ -162,7 +167,7 @@ class PeerLink:
             session=time.time_ns(),
             feature_level=feature_levels.LEVEL,
         )
-        async with self._stream(hello) as control, self._stream(hello) as bulk:
+        async with self._open_stream(hello) as control, self._open_stream(hello) as bulk:
             self._up = True
             self._submit(PeerUp(self._peer.node))
             pumps = [
@@ -183,7 +188,7 @@ class PeerLink:
                 self._bulk.clear()
 
     @contextlib.asynccontextmanager
-    async def _stream(self, hello: raft_pb2.Hello) -> AsyncIterator[_Call]:
+    async def _open_stream(self, hello: raft_pb2.Hello) -> AsyncIterator[_Call]:
         async with open_channel(self._peer.address, self._credentials, _STREAM_OPTIONS) as channel:
             # The frames are already serialized.
             exchange = channel.stream_unary(_EXCHANGE, None, None)
@@ -192,16 +197,16 @@ class PeerLink:
                 async with asyncio.timeout(HELLO_S_MAX):
                     await call.write(raft_pb2.ExchangeRequest(hello=hello).SerializeToString())
                     # The peer sends it when it accepts the Hello.
-                    answer = await call.initial_metadata()
+                    metadata = await call.initial_metadata()
                 if call.done():
                     await call  # This raises the error with which the peer rejected the stream.
-                self._level = feature_levels.told_in(answer)
-                if self.too_old:
+                self._level = feature_levels.told_in(metadata)
+                if self.is_too_old:
                     with contextlib.suppress(TimeoutError):
-                        async with asyncio.timeout(REFUSED_S):
+                        async with asyncio.timeout(REJECTION_WAIT_S):
                             # Prefer the peer's own rejection, which may give another reason.
                             await call
-                    raise _TooOldError(too_old(self._view, self._peer.node, self._level))
+                    raise _TooOldError(describe_too_old(self._view, self._peer.node, self._level))
                 yield call
             finally:
                 call.cancel()
@@ -228,10 +233,10 @@ class PeerStreams:
         node.
         """
         peers = {peer for peer in self._view.peers() if peer.node != self._view.node}
-        old = {peer for peer in self._tasks if self._links[peer.node].open_to_old}
-        for gone in (self._tasks.keys() - peers) | old:
-            self._tasks.pop(gone).cancel()
-            self._links.pop(gone.node)
+        old = {peer for peer in self._tasks if self._links[peer.node].is_open_to_old_peer}
+        for removed in (self._tasks.keys() - peers) | old:
+            self._tasks.pop(removed).cancel()
+            self._links.pop(removed.node)
         for peer in sorted(peers - self._tasks.keys(), key=lambda each: each.node):
             link = PeerLink(peer, self._view, self._credentials, self._submit)
             self._links[peer.node] = link
@@ -246,11 +251,11 @@ class PeerStreams:
                 frame.heartbeat.disk_full = self._space.full
             link.send(frame)
 
-    def try_now(self, peer: int) -> None:
+    def reconnect_now(self, peer: int) -> None:
         """Reconnect to a peer immediately, because it is known to be up again."""
         link = self._links.get(peer)
         if link is not None:
-            link.try_now()
+            link.reconnect_now()
 
     async def stop(self) -> None:
         for task in self._tasks.values():
@@ -258,7 +263,7 @@ class PeerStreams:
         await asyncio.gather(*self._tasks.values(), return_exceptions=True)
 
 
-def _short(error: BaseException) -> str:
+def _describe_error(error: BaseException) -> str:
     if isinstance(error, grpc.aio.AioRpcError):
         return f"{error.code().name} {error.details()}"
     return str(error) or type(error).__name__

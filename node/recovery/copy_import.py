@@ -26,7 +26,7 @@ from mailraft.node.common.interfaces import (
 )
 from mailraft.node.consensus.messages import entries_from_wire
 from mailraft.node.engine.records import AppliedPosition, decode_configuration
-from mailraft.node.engine.snapshot import SnapshotSink, Totals
+from mailraft.node.engine.snapshot import SnapshotSink, SnapshotTotals
 from mailraft.node.repair import copy_reader
 from mailraft.node.repair.copies import UnreadableCopyError
 from mailraft.node.runtime.loop import Runtime
@@ -49,7 +49,7 @@ class ImportedCopy:
             return self.entries[-1].term, self.entries[-1].index
         return self.offer.index_term, self.offer.index
 
-    def writes(self, group: GroupId, known: Configuration, term: int) -> list[Write]:
+    def build_writes(self, group: GroupId, known: Configuration, term: int) -> list[Write]:
         """Return the writes that replace the local replica's data with this copy.
 
         `known` and `term` are the local replica's configuration and term. The replica may have been
@@ -59,13 +59,15 @@ class ImportedCopy:
         offer = self.offer
         newest = max(known, decode_configuration(offer.configuration), key=lambda c: c.version)
         base = LogBase(offer.index, offer.index_term, newest)
-        writes: list[Write] = [
-            InstallSnapshot(group, self.generation, base, offer.digest, anew=True),
+        build_writes: list[Write] = [
+            InstallSnapshot(group, self.generation, base, offer.digest, overwrite=True),
             SaveHardState(group, HardState(max(term, offer.term) + 1)),
         ]
         if self.entries:
-            writes.append(AppendEntries(group, tuple(map(_without_members, self.entries))))
-        return writes
+            build_writes.append(
+                AppendEntries(group, tuple(map(_neutralize_configuration, self.entries)))
+            )
+        return build_writes
 
 
 async def import_copy(
@@ -80,10 +82,10 @@ async def import_copy(
     Raises UnreadableCopyError, SnapshotDamagedError, DamagedEntryError or DiskError.
     """
     store = runtime.store
-    generation = store.burn_generation(group)
+    generation = store.reserve_generation(group)
     try:
-        await runtime.flushed()
-        imported = await _take(store.receive(group, generation), generation, frames)
+        await runtime.wait_durable()
+        imported = await _read_frames(store.receive(group, generation), generation, frames)
         if imported.end != end:
             raise UnreadableCopyError(f"the copy ends at index {imported.end[1]}, not at {end[1]}")
     except BaseException:
@@ -92,7 +94,7 @@ async def import_copy(
     return imported
 
 
-async def _take(
+async def _read_frames(
     sink: SnapshotSink, generation: int, frames: AsyncIterator[tuple[int, bytes]]
 ) -> ImportedCopy:
     offer, lost_bodies = snapshot_pb2.SnapshotOffer(), 0
@@ -107,7 +109,7 @@ async def _take(
                 case copy_reader.END:
                     end = snapshot_pb2.SnapshotEnd.FromString(data)
                     sink.finish(
-                        Totals(end.pack_count, end.row_count, end.crc32c),
+                        SnapshotTotals(end.pack_count, end.row_count, end.crc32c),
                         AppliedPosition(offer.index, offer.index_term, offer.digest),
                     )
                 case copy_reader.ENTRY:
@@ -123,7 +125,7 @@ async def _take(
     return ImportedCopy(generation, offer, tuple(entries), lost_bodies)
 
 
-def _without_members(entry: Entry) -> Entry:
+def _neutralize_configuration(entry: Entry) -> Entry:
     """Replace a configuration entry with a no-op, so that former members do not return."""
     if entry.kind is not EntryKind.CONFIGURATION:
         return entry

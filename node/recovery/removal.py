@@ -11,13 +11,13 @@ from mailraft.node.common.interfaces import ClusterView, GroupId, LogCorruptErro
 from mailraft.node.consensus.forcing import times_forced
 from mailraft.node.engine.errors import EngineError
 from mailraft.node.peers.digests import DigestExchange
-from mailraft.node.repair.copies import Copies
+from mailraft.node.repair.copies import KeptCopies
 from mailraft.node.runtime.loop import Runtime
 
 log = logging.getLogger(__name__)
 
 
-class Removal:
+class RemovalPolicy:
     """Decides when this node can safely delete a replica that is no longer a member."""
 
     def __init__(
@@ -25,7 +25,7 @@ class Removal:
         view: ClusterView,
         runtime: Runtime,
         digests: DigestExchange,
-        copies: Copies,
+        copies: KeptCopies,
     ) -> None:
         self._view, self._digests, self._copies = view, digests, copies
         self._store, self._host = runtime.store, runtime.host
@@ -57,6 +57,6 @@ class Removal:
         if known is not None:
             return times_forced(known.version)
         try:
-            return times_forced(self._store.reach(group).configuration.version)
+            return times_forced(self._store.measure_extent(group).configuration.version)
         except (EngineError, LogCorruptError):
             return 0

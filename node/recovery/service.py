@@ -31,10 +31,10 @@ from mailraft.node.engine.errors import EngineError
 from mailraft.node.engine.records import encode_configuration
 from mailraft.node.engine.snapshot import SnapshotDamagedError
 from mailraft.node.recovery.copy_import import ImportedCopy, import_copy
-from mailraft.node.repair.copies import Copies, UnreadableCopyError
-from mailraft.node.repair.copy_reader import survey_of
+from mailraft.node.repair.copies import KeptCopies, UnreadableCopyError
+from mailraft.node.repair.copy_reader import to_surveyed_replica
 from mailraft.node.replica.shard import Replica
-from mailraft.node.runtime.hosting import Hosting
+from mailraft.node.runtime.hosting import ReplicaManager
 from mailraft.node.runtime.loop import Runtime, now_s
 from mailraft.wire import errors
 
@@ -42,7 +42,7 @@ log = logging.getLogger(__name__)
 
 # A leader that made contact within this time, which is several election timeouts, may still be
 # alive.
-HEARD_LATELY_S = 5.0
+LEADER_CONTACT_S = 5.0
 
 Context = grpc.aio.ServicerContext[Any, Any]
 _T = TypeVar("_T")
@@ -55,8 +55,8 @@ class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
         self,
         view: ClusterView,
         runtime: Runtime,
-        hosting: Hosting,
-        copies: Copies,
+        hosting: ReplicaManager,
+        copies: KeptCopies,
         version: str,
     ) -> None:
         self._view, self._runtime, self._hosting = view, runtime, hosting
@@ -67,45 +67,45 @@ class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
     async def Survey(  # noqa: N802  # the name of the RPC
         self, request: recovery_service_pb2.SurveyRequest, context: Context
     ) -> recovery_service_pb2.SurveyResponse:
-        await self._refuse_other_cluster(request.cluster_id, context)
-        return await self.surveyed()
+        await self._require_same_cluster(request.cluster_id, context)
+        return await self.build_survey()
 
     async def Force(  # noqa: N802  # the name of the RPC
         self, request: recovery_service_pb2.ForceRequest, context: Context
     ) -> recovery_service_pb2.ForceResponse:
-        await self._refuse_other_cluster(request.cluster_id, context)
+        await self._require_same_cluster(request.cluster_id, context)
         try:
-            answer = await self.forced(request)
+            response = await self.force_group(request)
         except errors.MailraftError as error:
             await errors.abort(context, error)
-        return answer
+        return response
 
     async def DropCopies(  # noqa: N802  # the name of the RPC
         self, request: recovery_service_pb2.DropCopiesRequest, context: Context
     ) -> recovery_service_pb2.DropCopiesResponse:
-        await self._refuse_other_cluster(request.cluster_id, context)
+        await self._require_same_cluster(request.cluster_id, context)
         await self._copies.drop(request.copies)
         log.warning("an operator has deleted these copies: %s", " ".join(request.copies))
-        return recovery_service_pb2.DropCopiesResponse(copies=self._copies.held)
+        return recovery_service_pb2.DropCopiesResponse(copies=self._copies.kept_names)
 
-    async def surveyed(self) -> recovery_service_pb2.SurveyResponse:
+    async def build_survey(self) -> recovery_service_pb2.SurveyResponse:
         """Return the response to Survey: this node's replicas and its quarantined and kept
         copies.
         """
-        found = await self._copies.look()
-        for each in found.copies:  # An unreadable copy does not even reveal its replica id.
+        result = await self._copies.survey()
+        for each in result.copies:  # An unreadable copy does not even reveal its replica id.
             each.replica_id = each.replica_id or replica_id(self._view.node, 0)
         return recovery_service_pb2.SurveyResponse(
             node_id=self._view.node,
             version=self._version,
             epoch=self._view.epoch,
-            replicas=[self._surveyed(each) for each in self._replicas.values()],
-            copies=found.copies,
-            unread=found.unread,
-            kept=self._copies.held,
+            replicas=[self._survey_replica(each) for each in self._replicas.values()],
+            copies=result.copies,
+            unread=result.unread,
+            kept=self._copies.kept_names,
         )
 
-    async def forced(
+    async def force_group(
         self, request: recovery_service_pb2.ForceRequest
     ) -> recovery_service_pb2.ForceResponse:
         """Force a replica or a copy to become the only voter, and return the response to Force.
@@ -115,57 +115,57 @@ class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
         replica = self._replicas.get(request.group)
         lost_bodies = 0
         if request.copy or (replica is not None and self._host.status(request.group) is None):
-            found, lost_bodies = await self._forced_from_copy(request)
+            result, lost_bodies = await self._force_from_copy(request)
         else:
             # The check and the change run between the same two Raft steps, so the check still
             # holds.
-            found = await self._between_turns(lambda: self._forced(request))
-        await self._runtime.flushed()
+            result = await self._run_between_steps(lambda: self._force_local(request))
+        await self._runtime.wait_durable()
         return recovery_service_pb2.ForceResponse(
-            replica_id=found.voters[0],
-            configuration=encode_configuration(found),
+            replica_id=result.voters[0],
+            configuration=encode_configuration(result),
             lost_bodies=lost_bodies,
         )
 
     # ---- internals -------------------------------------------------------------------------------
 
-    async def _refuse_other_cluster(self, cluster_id: str, context: Context) -> None:
+    async def _require_same_cluster(self, cluster_id: str, context: Context) -> None:
         if cluster_id != self._view.cluster_id:
             await context.abort(
                 grpc.StatusCode.FAILED_PRECONDITION, "this node belongs to another cluster"
             )
 
-    def _surveyed(self, replica: Replica) -> recovery_service_pb2.SurveyedReplica:
+    def _survey_replica(self, replica: Replica) -> recovery_service_pb2.SurveyedReplica:
         status = self._host.status(replica.group)
         configuration = self._host.configuration(replica.group)
         position = self._host.position(replica.group, replica.applied_index)
         if status is None or configuration is None or position is None:
-            return self._stored(replica)
-        found = recovery_service_pb2.SurveyedReplica(
+            return self._survey_stored(replica)
+        result = recovery_service_pb2.SurveyedReplica(
             group=replica.group,
             replica_id=replica.replica,
             stopped=replica.stopped,
-            amnesic=position.amnesic,
+            amnesic=position.rejoining,
             configuration=encode_configuration(configuration),
             term=status.term,
             commit_index=status.commit_index,
-            leader=self._leader(replica.group),
+            leader=self._recent_leader(replica.group),
             applied_index=replica.applied_index,
             refilling=self._store.is_lost(replica.group),
         )
-        found.last_term, found.last_index = self._host.log_end(replica.group)
+        result.last_term, result.last_index = self._host.log_end(replica.group)
         heard_s = now_s() - self._host.leader_heard_s(replica.group)
-        found.leader_heard_ms = 0 if status.leading else max(0, round(heard_s * 1000))
+        result.leader_heard_ms = 0 if status.leading else max(0, round(heard_s * 1000))
         clock = replica.view.get(keys.SHARD_CLOCK)
         if clock is not None:
-            found.clock_ms = record_pb2.ClockRecord.FromString(clock).clock_ms
-        return found
+            result.clock_ms = record_pb2.ClockRecord.FromString(clock).clock_ms
+        return result
 
-    def _stored(self, replica: Replica) -> recovery_service_pb2.SurveyedReplica:
+    def _survey_stored(self, replica: Replica) -> recovery_service_pb2.SurveyedReplica:
         """Describe a replica that consensus no longer runs, using only its stored data."""
         try:
-            found = survey_of(replica.group, self._store.reach(replica.group))
-            found.store_bytes = self._store.approximate_bytes()
+            result = to_surveyed_replica(replica.group, self._store.measure_extent(replica.group))
+            result.store_bytes = self._store.approximate_bytes()
         except (EngineError, LogCorruptError) as error:
             return recovery_service_pb2.SurveyedReplica(
                 group=replica.group,
@@ -173,9 +173,9 @@ class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
                 stopped=True,
                 damage=f"it cannot be read: {error}",
             )
-        return found
+        return result
 
-    def _leader(self, group: GroupId) -> ReplicaId:
+    def _recent_leader(self, group: GroupId) -> ReplicaId:
         """Return a group's leader, or 0 if the leader has not made contact recently.
 
         The time is checked because an isolated replica can still remember its last leader.
@@ -183,7 +183,7 @@ class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
         status = self._host.status(group)
         if status is None:
             return 0
-        heard = now_s() - self._host.leader_heard_s(group) < HEARD_LATELY_S
+        heard = now_s() - self._host.leader_heard_s(group) < LEADER_CONTACT_S
         return status.leader if status.leading or heard else 0
 
     def _check(self, request: recovery_service_pb2.ForceRequest) -> None:
@@ -199,7 +199,7 @@ class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
             )
         if replica.stopped or self._host.status(group) is None:
             raise errors.JobConflictError(f"the replica of shard {group} on this node is stopped")
-        self._check_alone(group)
+        self._require_no_leader(group)
         _check_successor(replica.replica)
         end = self._host.log_end(group)
         if end != (request.last_term, request.last_index):
@@ -207,14 +207,14 @@ class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
                 f"the log of shard {group} now ends at {end[1]}, not at {request.last_index}"
             )
 
-    def _forced(self, request: recovery_service_pb2.ForceRequest) -> Configuration:
+    def _force_local(self, request: recovery_service_pb2.ForceRequest) -> Configuration:
         known = self._host.configuration(request.group)
         if known is not None and _is_done(request, known):
             return known
         self._check(request)
         return self._hosting.force(request.group)
 
-    async def _between_turns(self, work: Callable[[], _T]) -> _T:
+    async def _run_between_steps(self, work: Callable[[], _T]) -> _T:
         """Run `work` between two Raft steps, and return its result or raise its error here.
 
         Otherwise the error would be raised in the runtime's loop.
@@ -227,15 +227,15 @@ class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
             except (errors.MailraftError, EngineError, OSError) as error:
                 outcome.append(error)
 
-        await self._runtime.between_turns(guarded)
-        [found] = outcome
-        if isinstance(found, Exception):
-            raise found
-        return found
+        await self._runtime.run_between_steps(guarded)
+        [result] = outcome
+        if isinstance(result, Exception):
+            raise result
+        return result
 
     # ---- from a copy -----------------------------------------------------------------------------
 
-    async def _forced_from_copy(
+    async def _force_from_copy(
         self, request: recovery_service_pb2.ForceRequest
     ) -> tuple[Configuration, int]:
         """Force a group from a copy, and return the new configuration and the count of lost
@@ -248,37 +248,39 @@ class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
         try:
             imported = await self._import(request)
             try:
-                found = await self._between_turns(lambda: self._go_on_with(request, imported))
+                result = await self._run_between_steps(
+                    lambda: self._force_imported(request, imported)
+                )
             except BaseException:
                 self._store.drop_generation(group, imported.generation)
                 raise
         except (UnreadableCopyError, SnapshotDamagedError, DamagedEntryError) as error:
             raise errors.DataLossError(
-                f"the copy of {_named(group)} in {request.copy or 'the live store'} cannot be "
+                f"the copy of {_shard_name(group)} in {request.copy or 'the live store'} cannot be "
                 f"read, and nothing has changed: {error}"
             ) from error
         except (EngineError, OSError) as error:
             raise errors.JobConflictError(
-                f"the copy of {_named(group)} cannot be imported, and nothing has changed: {error}"
+                f"the copy of {_shard_name(group)} cannot be imported, and nothing has changed: {error}"
             ) from error
         finally:
             self._importing.discard(group)
         if imported.lost_bodies:
             log.error("shard %d: %d bodies could not be read", group, imported.lost_bodies)
-        return found, imported.lost_bodies
+        return result, imported.lost_bodies
 
     async def _import(self, request: recovery_service_pb2.ForceRequest) -> ImportedCopy:
         group, name = request.group, request.copy
-        self._check_alone(group)
+        self._require_no_leader(group)
         if not name:
             # A quarantined replica in the live store is first copied, and then read like any other
             # copy.
-            name = await self._between_turns(lambda: self._kept(group))
+            name = await self._run_between_steps(lambda: self._keep_copy(group))
         was_here = group in self._replicas
         if not was_here:
             members = Configuration(0, (request.replica_id,))
-            await self._between_turns(
-                lambda: self._hosting.host(group, request.replica_id, members)
+            await self._run_between_steps(
+                lambda: self._hosting.create_placeholder(group, request.replica_id, members)
             )
         end = request.last_term, request.last_index
         try:
@@ -286,32 +288,32 @@ class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
                 return await import_copy(self._runtime, group, frames, end)
         except BaseException:
             if not was_here:
-                await self._between_turns(lambda: self._hosting.remove(group))
+                await self._run_between_steps(lambda: self._hosting.remove(group))
             raise
 
-    def _go_on_with(
+    def _force_imported(
         self, request: recovery_service_pb2.ForceRequest, imported: ImportedCopy
     ) -> Configuration:
         group = request.group
-        self._check_alone(group)
-        here = self._store.reach(group)
-        _check_successor(here.replica)
-        self._kept(group)
-        return self._hosting.go_on_with(
-            group, imported.writes(group, here.configuration, here.term)
+        self._require_no_leader(group)
+        local_extent = self._store.measure_extent(group)
+        _check_successor(local_extent.replica)
+        self._keep_copy(group)
+        return self._hosting.force_with_copy(
+            group, imported.build_writes(group, local_extent.configuration, local_extent.term)
         )
 
-    def _kept(self, group: GroupId) -> str:
-        why = f"shard {group}: an operator forced it to continue from another copy"
-        return self._copies.keep(self._store, group, why)
+    def _keep_copy(self, group: GroupId) -> str:
+        reason = f"shard {group}: an operator forced it to continue from another copy"
+        return self._copies.keep(self._store, group, reason)
 
-    def _check_alone(self, group: GroupId) -> None:
-        leader = self._leader(group)
+    def _require_no_leader(self, group: GroupId) -> None:
+        leader = self._recent_leader(group)
         if leader:
             raise errors.JobConflictError(f"shard {group} has a leader, {leader:#x}")
 
 
-def _named(group: GroupId) -> str:
+def _shard_name(group: GroupId) -> str:
     """Return a shard's name as the command line spells it, such as "meta" or "s3"."""
     return "meta" if group == META_GROUP else f"s{group}"
 
@@ -322,4 +324,4 @@ def _check_successor(replica: ReplicaId) -> None:
 
 
 def _is_done(request: recovery_service_pb2.ForceRequest, known: Configuration) -> bool:
-    return known.voters == (forcing.successor(request.replica_id),)
+    return known.voters == (forcing.successor_id(request.replica_id),)

@@ -23,7 +23,7 @@ from mailraft.node.common.throttle import Throttle
 from mailraft.node.engine import keys
 from mailraft.node.engine.errors import CorruptionError, UnknownGroupError
 from mailraft.node.engine.store import Store
-from mailraft.node.repair.repairs import Repairs
+from mailraft.node.repair.repairs import RepairManager
 from mailraft.node.repair.scrub import Scrub
 
 log = logging.getLogger(__name__)
@@ -33,11 +33,11 @@ STEP_ROWS, STEP_BYTES = 500, 256 * 1024
 ROWS_PER_S = 100_000
 # The interval between progress responses.
 SEND_S = 1.0
-NAMED_MAX = 100  # The limit on the missing bodies and on the orphans that a response lists.
+LISTED_MAX = 100  # The limit on the missing bodies and on the orphans that a response lists.
 # The limit on possible orphans kept in memory. The audit fails if there are more.
 SUSPECTS_MAX = 100_000
 
-_Place = tuple[int, int]
+_BodyPosition = tuple[int, int]
 _COUNTED, _DEAD, _STORED = range(3)
 
 
@@ -50,13 +50,13 @@ class BodyAudit:
 
     def __init__(self, store: Store, group: GroupId) -> None:
         self._view = view = store.view(group)  # Holding the view keeps its generation on disk.
-        self.found = audit_service_pb2.AuditBodiesResponse(applied_index=store.applied(group)[0])
+        self.report = audit_service_pb2.AuditBodiesResponse(applied_index=store.applied(group)[0])
         self._counted = view.scan(keys.blob(0, 0), keys.request_bucket(0))
         self._dead = view.scan(*keys.DEAD_BODIES)
         self._free = view.scan(keys.free_body(0), keys.DEAD_BODIES[0])
         self._stored = store.bodies(group)
-        self._idle = 0  # The number of stored bodies without references.
-        self._suspects: dict[_Place, None] = {}
+        self._unreferenced = 0  # The number of stored bodies without references.
+        self._suspects: dict[_BodyPosition, None] = {}
 
     def steps(self) -> Iterator[tuple[int, int]]:
         """Run the audit in steps, and yield the rows and bytes read in each step.
@@ -64,75 +64,75 @@ class BodyAudit:
         Raises CorruptionError or TooManySuspectsError.
         """
         rows = size_bytes = 0
-        for place, together in groupby(self._side_by_side(), key=itemgetter(0)):
-            for _, kind, value in together:
+        for position, rows_at_position in groupby(self._merge_scans(), key=itemgetter(0)):
+            for _, kind, value in rows_at_position:
                 rows += 1
                 size_bytes += len(value)
-                self._take(kind, value)
-            self._close(place)
+                self._add_row(kind, value)
+            self._finish_body(position)
             if rows >= STEP_ROWS or size_bytes >= STEP_BYTES:
                 yield rows, size_bytes
                 rows = size_bytes = 0
         for key, _ in self._free:
             rows += 1
-            self._suspects.pop(keys.free_body_of(key)[1:], None)
+            self._suspects.pop(keys.parse_free_body(key)[1:], None)
             if rows >= STEP_ROWS:
                 yield rows, size_bytes
                 rows = size_bytes = 0
-        found = self.found
-        found.orphan_count = len(self._suspects)
-        found.waiting = self._idle - found.orphan_count
-        for place in list(self._suspects)[:NAMED_MAX]:
-            found.orphans.append(_position(place))
-        found.complete = True
+        report = self.report
+        report.orphan_count = len(self._suspects)
+        report.waiting = self._unreferenced - report.orphan_count
+        for position in list(self._suspects)[:LISTED_MAX]:
+            report.orphans.append(_to_proto(position))
+        report.complete = True
 
-    def _side_by_side(self) -> Iterator[tuple[_Place, int, bytes]]:
-        counted = ((keys.blob_of(key), _COUNTED, value) for key, value in self._counted)
-        dead = ((keys.dead_body_of(key), _DEAD, b"") for key, _ in self._dead)
+    def _merge_scans(self) -> Iterator[tuple[_BodyPosition, int, bytes]]:
+        counted = ((keys.parse_blob(key), _COUNTED, value) for key, value in self._counted)
+        dead = ((keys.parse_dead_body(key), _DEAD, b"") for key, _ in self._dead)
         stored = ((keys.body_position(key), _STORED, value) for key, value in self._stored)
-        self._begin()
+        self._reset_body()
         return heapq.merge(counted, dead, stored, key=itemgetter(0, 1))
 
-    def _begin(self) -> None:
+    def _reset_body(self) -> None:
         self._references = -1  # -1 means that the body has no reference count.
         self._is_dead = self._is_stored = False
 
-    def _take(self, kind: int, value: bytes) -> None:
+    def _add_row(self, kind: int, value: bytes) -> None:
         if kind == _COUNTED:
             self._references = record_pb2.BlobRecord.FromString(value).references
         elif kind == _DEAD:
             self._is_dead = True
         else:
             self._is_stored = True
-            self.found.stored_bytes += len(value)
+            self.report.stored_bytes += len(value)
 
-    def _close(self, place: _Place) -> None:
-        found = self.found
-        found.stored += self._is_stored
-        found.referenced += self._references > 0
-        found.references += max(0, self._references)
-        self._idle += self._is_stored and self._references <= 0
+    def _finish_body(self, position: _BodyPosition) -> None:
+        report = self.report
+        report.stored += self._is_stored
+        report.referenced += self._references > 0
+        report.references += max(0, self._references)
+        self._unreferenced += self._is_stored and self._references <= 0
         if self._references >= 0 and not self._is_stored:
-            found.missing_count += 1
-            if len(found.missing) < NAMED_MAX:
-                found.missing.append(_position(place))
+            report.missing_count += 1
+            if len(report.missing) < LISTED_MAX:
+                report.missing.append(_to_proto(position))
         if self._is_stored and self._references < 0 and not self._is_dead:
             if len(self._suspects) == SUSPECTS_MAX:
                 raise TooManySuspectsError(
                     f"more than {SUSPECTS_MAX} bodies have no reference count"
                 )
-            self._suspects[place] = None
-        self._begin()
+            self._suspects[position] = None
+        self._reset_body()
 
 
 class AuditService(audit_service_pb2_grpc.AuditServiceServicer):
     """Implements the AuditService RPCs, which run throttled body audits and control the scrub."""
 
     def __init__(
-        self, store: Store, scrub: Scrub, repairs: Repairs, late_ms: Callable[[], float]
+        self, store: Store, scrub: Scrub, repairs: RepairManager, lag_ms: Callable[[], float]
     ) -> None:
         """Create the service. `lag_ms` returns the current event loop lag, for throttling."""
-        self._store, self._scrub, self._repairs, self._late_ms = store, scrub, repairs, late_ms
+        self._store, self._scrub, self._repairs, self._lag_ms = store, scrub, repairs, lag_ms
         self._busy = False
 
     async def AuditBodies(  # noqa: N802  # the name of the RPC
@@ -174,10 +174,10 @@ class AuditService(audit_service_pb2_grpc.AuditServiceServicer):
             errors=state.errors,
             waiting=repairs.waiting(),
             fetching=repairs.fetching(),
-            repairing=repairs.kept,
+            repairing=repairs.quarantine_reason,
             damage=repairs.damage,
-            repairs_completed=repairs.figures.completed,
-            kept_copies=repairs.copies.held,
+            repairs_completed=repairs.counters.completed,
+            kept_copies=repairs.copies.kept_names,
         )
         if request.begin:
             self._scrub.begin()
@@ -185,14 +185,14 @@ class AuditService(audit_service_pb2_grpc.AuditServiceServicer):
 
     async def _audit(self, group: GroupId) -> AsyncIterator[audit_service_pb2.AuditBodiesResponse]:
         audit = BodyAudit(self._store, group)
-        sent_s, throttle = time.monotonic(), Throttle(self._late_ms)
+        sent_s, throttle = time.monotonic(), Throttle(self._lag_ms)
         for rows, size_bytes in audit.steps():
-            await throttle.spent(size_bytes, rows, ROWS_PER_S)
+            await throttle.pace(size_bytes, rows, ROWS_PER_S)
             if time.monotonic() - sent_s >= SEND_S:
                 sent_s = time.monotonic()
-                yield audit.found
-        yield audit.found
+                yield audit.report
+        yield audit.report
 
 
-def _position(place: _Place) -> record_pb2.BodyPosition:
-    return record_pb2.BodyPosition(index=place[0], ordinal=place[1])
+def _to_proto(position: _BodyPosition) -> record_pb2.BodyPosition:
+    return record_pb2.BodyPosition(index=position[0], ordinal=position[1])

@@ -25,7 +25,7 @@ from mailraft.node.common.interfaces import GroupId, LogCorruptError
 from mailraft.node.consensus.messages import entry_to_wire
 from mailraft.node.engine.errors import EngineError
 from mailraft.node.engine.files.kept_store import KeptStore
-from mailraft.node.engine.files.reach import Reach
+from mailraft.node.engine.files.reach import ReplicaExtent
 from mailraft.node.engine.records import encode_configuration
 from mailraft.node.runtime.snapshot_frames import end_to_wire, pack_to_wire
 
@@ -34,50 +34,52 @@ HEAD: Final = struct.Struct("<BI")  # The kind of the frame, and the length of i
 # the number of lost bodies, and an error message.
 SURVEYED, APPLIED, PACK, END, ENTRY, DONE, FAILED = range(7)
 
-Write = Callable[[int, bytes], None]
+FrameWriter = Callable[[int, bytes], None]
 
 
-def survey_of(group: GroupId, found: Reach) -> recovery_service_pb2.SurveyedReplica:
+def to_surveyed_replica(
+    group: GroupId, extent: ReplicaExtent
+) -> recovery_service_pb2.SurveyedReplica:
     """Convert the extent of a stopped or kept replica to its form in a Survey response."""
     return recovery_service_pb2.SurveyedReplica(
         group=group,
-        replica_id=found.replica,
+        replica_id=extent.replica,
         stopped=True,
-        amnesic=found.amnesic,
-        configuration=encode_configuration(found.configuration),
-        term=found.term,
-        last_index=found.last_index,
-        last_term=found.last_term,
-        clock_ms=found.clock_ms,
-        applied_index=found.applied_index,
-        refilling=found.lost,
-        set_aside=found.diverged,
-        damage=found.damage,
+        amnesic=extent.rejoining,
+        configuration=encode_configuration(extent.configuration),
+        term=extent.term,
+        last_index=extent.last_index,
+        last_term=extent.last_term,
+        clock_ms=extent.clock_ms,
+        applied_index=extent.applied_index,
+        refilling=extent.lost,
+        set_aside=extent.diverged,
+        damage=extent.damage,
     )
 
 
-def survey(store: KeptStore, write: Write) -> None:
+def survey(store: KeptStore, write: FrameWriter) -> None:
     """Write a SURVEYED frame that lists every replica in a store, including unreadable ones."""
     response = recovery_service_pb2.SurveyResponse()
     for group in store.groups():
         try:
-            response.copies.append(survey_of(group, store.reach(group)))
+            response.copies.append(to_surveyed_replica(group, store.measure_extent(group)))
         except (EngineError, LogCorruptError) as error:
             response.copies.add(group=group, stopped=True, damage=f"it cannot be read: {error}")
     write(SURVEYED, response.SerializeToString())
 
 
-def send(store: KeptStore, group: GroupId, last_index: int, write: Write) -> None:
+def send(store: KeptStore, group: GroupId, last_index: int, write: FrameWriter) -> None:
     """Write a replica's applied state, followed by its log entries up to `last_index`."""
-    found, source = store.reach(group), store.source(group)
+    extent, source = store.measure_extent(group), store.source(group)
     applied = source.applied
     offer = snapshot_pb2.SnapshotOffer(
         group=group,
-        term=found.term,
+        term=extent.term,
         index=applied.index,
         index_term=applied.term,
         digest=applied.digest,
-        configuration=encode_configuration(found.configuration),
+        configuration=encode_configuration(extent.configuration),
     )
     write(APPLIED, offer.SerializeToString())
     for pack in source.packs():
@@ -94,11 +96,11 @@ def main(arguments: Sequence[str]) -> None:
     def write(kind: int, data: bytes) -> None:
         out.write(HEAD.pack(kind, len(data)) + data)
 
-    database, *which = arguments
+    database, *replica_arguments = arguments
     try:
         store = KeptStore(Path(database))
-        if which:
-            group, last_index = map(int, which)
+        if replica_arguments:
+            group, last_index = map(int, replica_arguments)
             send(store, group, last_index, write)
         else:
             survey(store, write)

@@ -16,15 +16,15 @@ from mailraft.node.common.interfaces import ClusterView, Configuration
 from mailraft.node.engine.errors import CorruptionError, FileDamagedError, LostWritesError
 from mailraft.node.engine.files import quarantine
 from mailraft.node.engine.options import StoreOptions
-from mailraft.node.engine.store import DATABASE_FOLDER, WATERMARK_FILE, Store
+from mailraft.node.engine.store import DATABASE_DIRECTORY, WATERMARK_FILE, Store
 
 log = logging.getLogger(__name__)
 
 SCRUB_FILE = "scrub.json"
-_STORE = (WATERMARK_FILE, SCRUB_FILE, DATABASE_FOLDER)
+_STORE_ENTRIES = (WATERMARK_FILE, SCRUB_FILE, DATABASE_DIRECTORY)
 
 
-def open_store(folder: Path, view: ClusterView, options: StoreOptions) -> Store:
+def open_store(directory: Path, view: ClusterView, options: StoreOptions) -> Store:
     """Open a node's store.
 
     If it is damaged and peers have its data, quarantine it first.
@@ -32,26 +32,28 @@ def open_store(folder: Path, view: ClusterView, options: StoreOptions) -> Store:
     Raises the same errors as `Store.open`. The error of a damaged store is raised if no peers have
     its data, or if another store is already in quarantine.
     """
-    quarantine.clear(folder)
-    reason, damage = quarantine.marked(folder), None
+    quarantine.clean_up(directory)
+    reason, damage = quarantine.read_damage_marker(directory), None
     if reason is None:
         try:
-            return Store.open(folder, cluster_id=view.cluster_id, node=view.node, options=options)
+            return Store.open(
+                directory, cluster_id=view.cluster_id, node=view.node, options=options
+            )
         except (CorruptionError, LostWritesError) as error:
             reason, damage = str(error), error
     if not has_peers(view):
         raise damage or CorruptionError(
-            f"{folder} is damaged, and no other node has its data: {reason}"
+            f"{directory} is damaged, and no other node has its data: {reason}"
         )
-    quarantine.mark(folder, reason)
-    quarantine.set_aside(folder, _STORE)
+    quarantine.mark_damaged(directory, reason)
+    quarantine.move_to_quarantine(directory, _STORE_ENTRIES)
     log.critical(
         "the store of this node is damaged (%s): it is quarantined in %s, and all replicas "
         "will be rebuilt from their peers",
         reason,
-        folder / quarantine.QUARANTINE_FOLDER,
+        directory / quarantine.QUARANTINE_DIRECTORY,
     )
-    return Store.open(folder, cluster_id=view.cluster_id, node=view.node, options=options)
+    return Store.open(directory, cluster_id=view.cluster_id, node=view.node, options=options)
 
 
 def has_peers(view: ClusterView) -> bool:
@@ -59,29 +61,29 @@ def has_peers(view: ClusterView) -> bool:
 
     If so, the other nodes have every committed entry.
     """
-    return all(has_others(configuration) for _, configuration in view.groups())
+    return all(has_majority_without_one(configuration) for _, configuration in view.groups())
 
 
-def has_others(configuration: Configuration) -> bool:
+def has_majority_without_one(configuration: Configuration) -> bool:
     """Return whether a group's voters still form a majority when one of them is missing."""
     voters = len(configuration.voters)
     return voters - 1 > voters // 2
 
 
-class FileDamage:
+class FileDamageHandler:
     """Handles the discovery of a damaged store file while the node is running."""
 
     def __init__(
-        self, folder: Path, view: ClusterView, give_up: Callable[[FileDamagedError], None]
+        self, directory: Path, view: ClusterView, abort: Callable[[FileDamagedError], None]
     ) -> None:
         """Create the handler.
 
         `abort` ends this process, whose next start finds the damage marker.
         """
-        self._folder, self._view, self._give_up = folder, view, give_up
+        self._directory, self._view, self._abort = directory, view, abort
         self.reason = ""
 
-    def found(self, error: FileDamagedError) -> None:
+    def on_damage(self, error: FileDamagedError) -> None:
         """Record file damage, and abort the node if its peers can rebuild it.
 
         This method never raises, because the operation that found the damage raises its own error.
@@ -98,9 +100,9 @@ class FileDamage:
             return
         log.critical("a file of this node's store is damaged: %s. The process will exit", error)
         try:
-            quarantine.mark(self._folder, str(error))
+            quarantine.mark_damaged(self._directory, str(error))
         except OSError:
             log.exception(
                 "cannot mark the store as damaged; the next start must detect the damage itself"
             )
-        self._give_up(error)
+        self._abort(error)

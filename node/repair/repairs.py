@@ -19,21 +19,21 @@ from mailraft.node.consensus.forcing import times_forced
 from mailraft.node.engine.errors import UnknownGroupError
 from mailraft.node.engine.files import quarantine
 from mailraft.node.peers.digests import DigestExchange
-from mailraft.node.repair.copies import Copies
-from mailraft.node.repair.rebuild import FileDamage, has_others
-from mailraft.node.runtime.hosting import Hosting
+from mailraft.node.repair.copies import KeptCopies
+from mailraft.node.repair.rebuild import FileDamageHandler, has_majority_without_one
+from mailraft.node.runtime.hosting import ReplicaManager
 from mailraft.node.runtime.loop import Runtime
 
 log = logging.getLogger(__name__)
 
-LOOK_S = 1.0
+POLL_INTERVAL_S = 1.0
 # This many consecutive checks must find all replicas complete, because one that is still catching
 # up can briefly appear so.
-WHOLE_LOOKS = 3
+COMPLETE_CHECKS = 3
 
 
 @dataclass(slots=True)
-class RepairFigures:
+class RepairCounters:
     """The repair counters of this process."""
 
     damaged: int = 0  # The replicas that were quarantined.
@@ -41,62 +41,71 @@ class RepairFigures:
     completed: int = 0  # The repairs after which all quarantined data was restored.
 
 
-class Repairs:
+class RepairManager:
     """Quarantines and rebuilds the damaged replicas of a node, until `run` is cancelled."""
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         view: ClusterView,
         runtime: Runtime,
-        hosting: Hosting,
+        hosting: ReplicaManager,
         digests: DigestExchange,
-        copies: Copies,
-        files: FileDamage,
+        copies: KeptCopies,
+        files: FileDamageHandler,
     ) -> None:
-        self._folder, self._view, self._runtime, self._hosting = folder, view, runtime, hosting
+        self._directory, self._view, self._runtime, self._hosting = (
+            directory,
+            view,
+            runtime,
+            hosting,
+        )
         self._store, self._host, self._replicas = runtime.store, runtime.host, runtime.replicas
         self._digests, self._files, self.copies = digests, files, copies
-        self._whole = 0
-        self._soon: dict[GroupId, str] = {}
-        self.figures = RepairFigures()
-        self._alone = ""  # Describes the last damaged shard that has no majority on other nodes.
+        self._complete_checks = 0
+        self._reported_damage: dict[GroupId, str] = {}
+        self.counters = RepairCounters()
+        self._unrepairable = (
+            ""  # Describes the last damaged shard that has no majority on other nodes.
+        )
         # The reason for the current quarantine, or "" if there is none.
-        self.kept = quarantine.kept(folder) or ""
+        self.quarantine_reason = quarantine.read_reason(directory) or ""
 
     async def run(self) -> None:
         while True:
-            await asyncio.sleep(LOOK_S)
-            await self.turn()
+            await asyncio.sleep(POLL_INTERVAL_S)
+            await self.run_round()
 
-    async def damaged(self, group: GroupId, why: str) -> None:
+    async def on_damaged(self, group: GroupId, reason: str) -> None:
         """Quarantine a damaged local replica, so that it stops serving and is rebuilt.
 
         A replica whose group has no majority without it is only reported.
         """
-        own, configuration = self._replicas.get(group), dict(self._view.groups()).get(group)
-        if own is None or configuration is None or self._store.is_set_aside(group):
+        replica, configuration = self._replicas.get(group), dict(self._view.groups()).get(group)
+        if replica is None or configuration is None or self._store.is_quarantined(group):
             return
-        if not has_others(configuration):
-            self._alone = f"shard {group}: {why}"
-            log.critical("shard %d is damaged, and no other node has its data: %s", group, why)
+        if not has_majority_without_one(configuration):
+            self._unrepairable = f"shard {group}: {reason}"
+            log.critical("shard %d is damaged, and no other node has its data: %s", group, reason)
             return
-        self.figures.damaged += 1
-        await self._hosting.set_aside(own, why)
+        self.counters.damaged += 1
+        await self._hosting.quarantine(replica, reason)
 
-    def soon(self, group: GroupId, why: str) -> None:
+    def report_damage(self, group: GroupId, reason: str) -> None:
         """Schedule a damaged replica for quarantine in the next round, without waiting for it."""
-        self._soon.setdefault(group, why)
+        self._reported_damage.setdefault(group, reason)
 
     @property
     def damage(self) -> str:
         """A description of local damage that no peer can repair, or "" if none was found."""
-        return self._files.reason or self._alone
+        return self._files.reason or self._unrepairable
 
     def waiting(self) -> list[GroupId]:
         """Return the groups whose local replica is quarantined and waits to be rebuilt."""
-        held = {group for group, _ in self._store.groups()}
-        return [each for each in self._replicas if each in held and self._store.is_set_aside(each)]
+        stored = {group for group, _ in self._store.groups()}
+        return [
+            each for each in self._replicas if each in stored and self._store.is_quarantined(each)
+        ]
 
     def fetching(self) -> list[GroupId]:
         """Return the groups whose local replica is being rebuilt and does not vote yet."""
@@ -109,20 +118,20 @@ class Repairs:
         except UnknownGroupError:
             return False
 
-    async def turn(self) -> None:
+    async def run_round(self) -> None:
         """Start the next repair, or finish the one in progress if it is complete."""
-        while self._soon:
-            await self.damaged(*self._soon.popitem())
+        while self._reported_damage:
+            await self.on_damaged(*self._reported_damage.popitem())
         waiting = self.waiting()
-        if self.kept:
-            self._whole = 0 if self._is_missing_any() else self._whole + 1
-            if self._whole >= WHOLE_LOOKS:
-                await self._end()
+        if self.quarantine_reason:
+            self._complete_checks = 0 if self._is_missing_any() else self._complete_checks + 1
+            if self._complete_checks >= COMPLETE_CHECKS:
+                await self._finish_repair()
             # Only a replica that was damaged again during its rebuild can restart now, because its
             # earlier data is already in quarantine.
             waiting = [each for each in waiting if self._store.is_lost(each)]
         if waiting:
-            await self._begin(waiting[0])
+            await self._begin_repair(waiting[0])
 
     # ---- internals -------------------------------------------------------------------------------
 
@@ -132,7 +141,7 @@ class Repairs:
         """
         for group, _ in self._store.groups():
             replica, status = self._replicas.get(group), self._host.status(group)
-            if self._store.is_set_aside(group) and not self._store.is_lost(group):
+            if self._store.is_quarantined(group) and not self._store.is_lost(group):
                 continue  # This replica is rebuilt later, with a quarantine of its own.
             if replica is None or status is None or self._store.is_lost(group):
                 return True
@@ -140,40 +149,41 @@ class Repairs:
                 return True
         return False
 
-    async def _end(self) -> None:
+    async def _finish_repair(self) -> None:
         """Finish a repair after all local replicas are complete, and delete the quarantined store.
 
         The store is not deleted while it may be the only copy of some data. That is the case for a
         shard that was forced since, or that has moved to other nodes which do not serve it.
         """
-        found = await self._copies_aside()
-        if found is None:
+        copies = await self._list_quarantined()
+        if copies is None:
             return  # The next round checks again.
-        held = {group for group, _ in self._store.groups()}
-        served = [self._digests.is_served(e.group) for e in found if e.group not in held]
+        stored = {group for group, _ in self._store.groups()}
+        served = [self._digests.is_served(e.group) for e in copies if e.group not in stored]
         if not all(served):
             return
-        forced = [each.group for each in found if self._was_forced(each)]
+        forced = [each.group for each in copies if self._was_forced(each)]
         if forced:
             named = " ".join(map(str, forced))
             self.copies.keep_quarantine(f"shards {named} were forced after the damage")
         else:
-            await asyncio.to_thread(quarantine.drop, self._folder)
+            await asyncio.to_thread(quarantine.drop, self._directory)
             log.warning(
-                "all damaged data on this node has been restored from its peers (%s)", self.kept
+                "all damaged data on this node has been restored from its peers (%s)",
+                self.quarantine_reason,
             )
-        self.kept, self._whole = "", 0
-        self.figures.completed += 1
+        self.quarantine_reason, self._complete_checks = "", 0
+        self.counters.completed += 1
 
-    async def _copies_aside(self) -> list[pb.SurveyedReplica] | None:
+    async def _list_quarantined(self) -> list[pb.SurveyedReplica] | None:
         """Return the replicas in the quarantined store, or None if it is still being read."""
-        name, found = quarantine.QUARANTINE_FOLDER, await self.copies.look()
-        unread = [each for each in found.unread if each.copy == name]
+        name, survey = quarantine.QUARANTINE_DIRECTORY, await self.copies.survey()
+        unread = [each for each in survey.unread if each.copy == name]
         if any(each.pending for each in unread):
             return None
         if unread:  # An unreadable store may have contained any group.
             return [pb.SurveyedReplica(group=group) for group, _ in self._store.groups()]
-        return [each for each in found.copies if each.copy == name]
+        return [each for each in survey.copies if each.copy == name]
 
     def _was_forced(self, copy: pb.SurveyedReplica) -> bool:
         """Return whether a copy's group was forced after the copy was quarantined.
@@ -192,12 +202,12 @@ class Repairs:
         serving = self._digests.others_serving(group) & set(configuration.voters)
         return len(serving) > len(configuration.voters) // 2
 
-    async def _begin(self, group: GroupId) -> None:
+    async def _begin_repair(self, group: GroupId) -> None:
         configuration = dict(self._view.groups()).get(group)
         if configuration is None:
             return  # The replica was moved away, and the cluster map will cause its removal.
         if self._others_serve(group, configuration):
-            await self._digests.turn()  # The last responses may be stale.
+            await self._digests.run_round()  # The last responses may be stale.
         if not self._others_serve(group, configuration):
             log.info(
                 "the repair of shard %d is waiting until a majority of the other replicas is "
@@ -205,10 +215,10 @@ class Repairs:
                 group,
             )
             return
-        if not self.kept:
-            why = f"shard {group}: its replica on this node was damaged"
-            quarantine.keep_copy(self._folder, why, self._store.copy_to)
-            self.kept = why
-        self.figures.begun += 1
-        await self._runtime.between_turns(lambda: self._hosting.begin_again(group))
-        await self._runtime.flushed()
+        if not self.quarantine_reason:
+            reason = f"shard {group}: its replica on this node was damaged"
+            quarantine.copy_to_quarantine(self._directory, reason, self._store.copy_to)
+            self.quarantine_reason = reason
+        self.counters.begun += 1
+        await self._runtime.run_between_steps(lambda: self._hosting.recreate_empty(group))
+        await self._runtime.wait_durable()

@@ -28,7 +28,12 @@ from mailraft.node.engine.errors import (
     StoreClosedError,
     UnknownGroupError,
 )
-from mailraft.node.engine.files.scrub_files import UNREAD, FileLook, Seen, files_of
+from mailraft.node.engine.files.scrub_files import (
+    NEVER_READ,
+    FileCheck,
+    FileFingerprint,
+    list_files,
+)
 from mailraft.node.engine.store import Store
 from mailraft.node.repair.rebuild import SCRUB_FILE
 from mailraft.wire import bodies
@@ -44,10 +49,10 @@ FIRST_S = 60.0
 STEP_BYTES, STEP_ROWS = 256 * 1024, 500
 # A file that fails its check is checked again after this delay, because it may have been read
 # during a write.
-AGAIN_S = 1.0
+RECHECK_DELAY_S = 1.0
 SAVE_EVERY_S = 60.0
 
-Wrong = Callable[[GroupId, str], Awaitable[None]]
+DamageCallback = Callable[[GroupId, str], Awaitable[None]]
 
 
 @dataclass(slots=True)
@@ -65,7 +70,7 @@ class ScrubState:
     errors: int = 0  # The errors found since the data directory was created.
     # The pass has checked all groups below this one; -1 means that it has not finished the files.
     group: int = -1
-    files: dict[str, Seen] = field(default_factory=dict)
+    files: dict[str, FileFingerprint] = field(default_factory=dict)
 
 
 class Scrub:
@@ -73,15 +78,15 @@ class Scrub:
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         store: Store,
         *,
         bytes_per_s: int,
-        late_ms: Callable[[], float],
+        lag_ms: Callable[[], float],
         file_damaged: Callable[[FileDamagedError], None],
-        replica_damaged: Wrong,
+        replica_damaged: DamageCallback,
         stopped: Callable[[], list[GroupId]],
-        written_again: Mapping[Path, Callable[[], None]],
+        rewriters: Mapping[Path, Callable[[], None]],
     ) -> None:
         """Create the scrubber, and load its saved progress.
 
@@ -89,35 +94,35 @@ class Scrub:
         `stopped` returns the groups whose replicas have stopped, which are checked immediately.
         `rewriters` maps additional files to check to the functions that rewrite them from memory.
         """
-        self._folder, self._store = folder, store
-        self._by_itself = bytes_per_s > 0
-        self._throttle = Throttle(late_ms, bytes_per_s or BYTES_PER_S)
+        self._directory, self._store = directory, store
+        self._automatic = bytes_per_s > 0
+        self._throttle = Throttle(lag_ms, bytes_per_s or BYTES_PER_S)
         self._file_damaged, self._replica_damaged = file_damaged, replica_damaged
-        self._stopped, self._looked_through = stopped, set[GroupId]()
-        self._written_again = written_again
-        self._wanted = asyncio.Event()
+        self._stopped, self._checked_stopped = stopped, set[GroupId]()
+        self._rewriters = rewriters
+        self._requested = asyncio.Event()
         self._saved_s = time.monotonic()
         self.running = False
-        self.state = load(folder / SCRUB_FILE)
+        self.state = load(directory / SCRUB_FILE)
 
     def begin(self) -> None:
         """Request a scrub pass now, unless one is already in progress."""
         if not self.running:
-            self._wanted.set()
+            self._requested.set()
 
     async def run(self) -> None:
-        due_s = time.monotonic() + FIRST_S
+        first_pass_s = time.monotonic() + FIRST_S
         while True:
-            with_pass = False
+            start_pass = False
             try:
-                async with asyncio.timeout(AGAIN_S):
-                    await self._wanted.wait()
-                    with_pass = True
+                async with asyncio.timeout(RECHECK_DELAY_S):
+                    await self._requested.wait()
+                    start_pass = True
             except TimeoutError:
-                await self._look_at_stopped()
-                with_pass = self._by_itself and time.monotonic() >= due_s and self._is_due()
-            if with_pass:
-                self._wanted.clear()
+                await self._check_stopped()
+                start_pass = self._automatic and time.monotonic() >= first_pass_s and self._is_due()
+            if start_pass:
+                self._requested.clear()
                 await self.run_pass()
 
     async def run_pass(self) -> None:
@@ -127,11 +132,11 @@ class Scrub:
         try:
             if state.group < 0:
                 state.begun_ms, state.read_bytes = _wall_ms(), 0
-                await self._look_at_files()
+                await self._check_files()
                 state.group = 0
             for group in sorted(each for each, _ in self._store.groups() if each >= state.group):
-                await self._look_at_stopped()
-                await self.look_through(group)
+                await self._check_stopped()
+                await self.check_replica(group)
                 state.group = group + 1
                 self._save()
             state.completed_ms, state.completed_bytes = _wall_ms(), state.read_bytes
@@ -145,58 +150,58 @@ class Scrub:
 
     # ---- files -----------------------------------------------------------------------------------
 
-    async def _look_at_files(self) -> None:
+    async def _check_files(self) -> None:
         state = self.state
-        seen: dict[str, Seen] = {}
-        for path in [*await asyncio.to_thread(files_of, self._folder), *self._written_again]:
-            await self._look_at_stopped()
-            look = await self._look(path)
-            if look.wrong:
-                await asyncio.sleep(AGAIN_S)
-                look = await self._look(path)
-            if look.wrong and path.exists():
-                self._found(path, look.wrong)
-            if look.seen is not None:
-                seen[path.name] = look.seen
+        fingerprints: dict[str, FileFingerprint] = {}
+        for path in [*await asyncio.to_thread(list_files, self._directory), *self._rewriters]:
+            await self._check_stopped()
+            check = await self._check_file(path)
+            if check.problem:
+                await asyncio.sleep(RECHECK_DELAY_S)
+                check = await self._check_file(path)
+            if check.problem and path.exists():
+                self._on_file_damage(path, check.problem)
+            if check.fingerprint is not None:
+                fingerprints[path.name] = check.fingerprint
             self._save()
-        state.files = seen
+        state.files = fingerprints
 
-    async def _look(self, path: Path) -> FileLook:
-        look = FileLook(path, self.state.files.get(path.name))
-        steps = look.steps()
+    async def _check_file(self, path: Path) -> FileCheck:
+        check = FileCheck(path, self.state.files.get(path.name))
+        steps = check.steps()
         while (size_bytes := await asyncio.to_thread(next, steps, None)) is not None:
             self.state.read_bytes += size_bytes
-            await self._throttle.spent(size_bytes)
-        return look
+            await self._throttle.pace(size_bytes)
+        return check
 
-    def _found(self, path: Path, wrong: str) -> None:
+    def _on_file_damage(self, path: Path, problem: str) -> None:
         self.state.errors += 1
         self._save(now=True)
-        if path in self._written_again:
-            log.error("%s: %s. The file will be rewritten", path, wrong)
-            self._written_again[path]()
-        elif path.name.startswith(UNREAD):
-            log.error("%s: %s. The file is never read, so no data is lost", path, wrong)
+        if path in self._rewriters:
+            log.error("%s: %s. The file will be rewritten", path, problem)
+            self._rewriters[path]()
+        elif path.name.startswith(NEVER_READ):
+            log.error("%s: %s. The file is never read, so no data is lost", path, problem)
             self.state.files.pop(path.name, None)
-        elif path.parent == self._folder:
+        elif path.parent == self._directory:
             log.error(
                 "%s: %s. The other slot is used, and the next write replaces the damaged one",
                 path,
-                wrong,
+                problem,
             )
         else:
-            self._file_damaged(FileDamagedError(f"{path}: {wrong}"))
+            self._file_damaged(FileDamagedError(f"{path}: {problem}"))
 
     # ---- rows ------------------------------------------------------------------------------------
 
-    async def look_through(self, group: GroupId) -> None:
+    async def check_replica(self, group: GroupId) -> None:
         """Verify all rows of one replica, and stop at the first damaged row to report it."""
         try:
-            if self._store.is_set_aside(group):
+            if self._store.is_quarantined(group):
                 return
-            async for rows, size_bytes in self._rows(group):
+            async for rows, size_bytes in self._check_rows(group):
                 self.state.read_bytes += size_bytes
-                await self._throttle.spent(size_bytes, rows, ROWS_PER_S)
+                await self._throttle.pace(size_bytes, rows, ROWS_PER_S)
         except FileDamagedError:
             self.state.errors += 1  # The store has already reported the damaged file.
         except (LogCorruptError, CorruptionError, bodies.BodyCorruptError) as error:
@@ -205,13 +210,13 @@ class Scrub:
         except UnknownGroupError:
             return  # The replica was moved away in the meantime.
 
-    async def _rows(self, group: GroupId) -> AsyncIterator[tuple[int, int]]:
+    async def _check_rows(self, group: GroupId) -> AsyncIterator[tuple[int, int]]:
         """Verify a replica's log, bodies and state in steps, yielding the rows and bytes of
         each.
         """
-        for step in self._log(group):
+        for step in self._check_log(group):
             yield step
-        for read in (self._bodies, self._state):
+        for read in (self._check_bodies, self._check_state):
             after = b""
             while True:
                 rows, size_bytes, after = read(group, after)
@@ -219,41 +224,41 @@ class Scrub:
                 if not after:
                     break
 
-    def _log(self, group: GroupId) -> Iterator[tuple[int, int]]:
-        at = 0
+    def _check_log(self, group: GroupId) -> Iterator[tuple[int, int]]:
+        index = 0
         while True:
             base, last = self._store.log_range(group)
-            at = max(at, base)
-            if at >= last:
+            index = max(index, base)
+            if index >= last:
                 return
-            entries = self._store.log(group).entries(at + 1, last, STEP_BYTES)
+            entries = self._store.log(group).entries(index + 1, last, STEP_BYTES)
             yield len(entries), sum(entry.size_bytes for entry in entries)
-            at = entries[-1].index
+            index = entries[-1].index
 
-    def _bodies(self, group: GroupId, after: bytes) -> tuple[int, int, bytes]:
+    def _check_bodies(self, group: GroupId, after: bytes) -> tuple[int, int, bytes]:
         def checked() -> Iterator[tuple[bytes, int]]:
-            for key, packed in self._store.bodies(group, after=after):
-                bodies.check(packed)
-                yield key, len(packed)
+            for key, encoded in self._store.bodies(group, after=after):
+                bodies.verify(encoded)
+                yield key, len(encoded)
 
         return _step(checked())
 
-    def _state(self, group: GroupId, after: bytes) -> tuple[int, int, bytes]:
+    def _check_state(self, group: GroupId, after: bytes) -> tuple[int, int, bytes]:
         rows = self._store.rows(group, after=after)
         return _step((key, len(key) + len(value)) for key, value in rows)
 
-    async def _look_at_stopped(self) -> None:
+    async def _check_stopped(self) -> None:
         """Verify each newly stopped replica once, because damage may have stopped it.
 
         This also runs during a pass, which can take hours, because such a replica is not rebuilt
         until its damage is found.
         """
         stopped = self._stopped()
-        self._looked_through &= set(stopped)
+        self._checked_stopped &= set(stopped)
         for group in stopped:
-            if group not in self._looked_through:
-                self._looked_through.add(group)
-                await self.look_through(group)
+            if group not in self._checked_stopped:
+                self._checked_stopped.add(group)
+                await self.check_replica(group)
 
     # ---- scheduling and saving -------------------------------------------------------------------
 
@@ -267,10 +272,10 @@ class Scrub:
             return
         self._saved_s = time.monotonic()
         text = json.dumps(asdict(self.state))
-        fresh = self._folder / f"{SCRUB_FILE}.new"
+        temporary = self._directory / f"{SCRUB_FILE}.new"
         try:
-            fresh.write_text(f"{text}\n{_checksum(text)}\n", encoding="ascii")
-            fresh.replace(self._folder / SCRUB_FILE)
+            temporary.write_text(f"{text}\n{_checksum(text)}\n", encoding="ascii")
+            temporary.replace(self._directory / SCRUB_FILE)
         except OSError as error:
             log.warning("cannot save the progress of the scrub: %s", error.strerror)
 
@@ -294,9 +299,9 @@ def load(path: Path) -> ScrubState:
         text, checksum = path.read_text("ascii").splitlines()
         if checksum != _checksum(text):
             raise ValueError("its checksum does not match")
-        kept: Mapping[str, object] = json.loads(text)
-        state = ScrubState(**kept)  # type: ignore[arg-type]
-        state.files = {name: Seen(**seen) for name, seen in state.files.items()}  # type: ignore[arg-type]
+        fields: Mapping[str, object] = json.loads(text)
+        state = ScrubState(**fields)  # type: ignore[arg-type]
+        state.files = {name: FileFingerprint(**values) for name, values in state.files.items()}  # type: ignore[arg-type]
     except FileNotFoundError:
         return ScrubState()
     except (OSError, ValueError, TypeError, AttributeError) as error:

@@ -16,7 +16,7 @@ _UNCOUNTED = frozenset({"do_chore", "collect_bodies", "undelete_messages"})
 _CONDITIONS = ("account_id", "recipients", "if_in_state", "if_object")
 
 
-def messages_of(command: object) -> int:
+def count_messages(command: object) -> int:
     """Return the maximum number of messages that a command affects, as a measure of its cost."""
     if not isinstance(command, command_pb2.Command):
         return 1
@@ -39,12 +39,12 @@ def messages_of(command: object) -> int:
     return min(len(selected.messages) + in_ranges, MESSAGES_PER_COMMAND_MAX)
 
 
-def messages_in(payload: bytes) -> int:
+def count_entry_messages(payload: bytes) -> int:
     """Return the maximum number of messages that all commands in a log entry's payload affect."""
-    return sum(map(messages_of, command_pb2.CommandBatch.FromString(payload).commands[:]))
+    return sum(map(count_messages, command_pb2.CommandBatch.FromString(payload).commands[:]))
 
 
-def accounts_of(command: object) -> Set[str]:
+def affected_accounts(command: object) -> Set[str]:
     """Return the ids of the accounts that a command modifies."""
     if not isinstance(command, command_pb2.Command):
         return frozenset()
@@ -54,7 +54,7 @@ def accounts_of(command: object) -> Set[str]:
     return {getattr(getattr(command, action), "account_id", "")} if action is not None else set()
 
 
-def request_of(command: object) -> bytes:
+def request_key(command: object) -> bytes:
     """Return the key that identifies retries of a command, or b"" if it has no request_id."""
     if not isinstance(command, command_pb2.Command) or not command.request_id:
         return b""
@@ -63,7 +63,7 @@ def request_of(command: object) -> bytes:
     return command.request_id + (recipients[0].account_id.encode() if recipients else b"")
 
 
-def repeats(command: object, first: object) -> bool:
+def is_retry(command: object, first: object) -> bool:
     """Return whether `command` is a retry of `first`: the same request_id and the same request."""
     if not isinstance(command, command_pb2.Command) or not isinstance(first, command_pb2.Command):
         return False

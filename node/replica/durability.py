@@ -23,37 +23,41 @@ class Shortfall:
     """Describes an unmet write level: the numbers needed and available, and the missing zones."""
 
     needed: int
-    there: int
+    available: int
     zones: tuple[str, ...] = ()
 
 
 # A requirement takes the voters that have an entry on disk and all voters. It returns the
 # shortfall, or None if the write level is met.
-Need = Callable[[Collection[ReplicaId], Collection[ReplicaId]], Shortfall | None]
+DurabilityRequirement = Callable[[Collection[ReplicaId], Collection[ReplicaId]], Shortfall | None]
 
 
-def at_least(replicas: int) -> Need:
+def at_least(replicas: int) -> DurabilityRequirement:
     """Return a requirement for `replicas` voters, or for a majority if that is more."""
 
-    def shortfall(there: Collection[ReplicaId], voters: Collection[ReplicaId]) -> Shortfall | None:
+    def shortfall(
+        stored_on: Collection[ReplicaId], voters: Collection[ReplicaId]
+    ) -> Shortfall | None:
         needed = max(replicas, len(voters) // 2 + 1)
-        return None if len(there) >= needed else Shortfall(needed, len(there))
+        return None if len(stored_on) >= needed else Shortfall(needed, len(stored_on))
 
     return shortfall
 
 
-def everyone(there: Collection[ReplicaId], voters: Collection[ReplicaId]) -> Shortfall | None:
+def all_voters(stored_on: Collection[ReplicaId], voters: Collection[ReplicaId]) -> Shortfall | None:
     """Return the shortfall of a write level that requires all voters, or None if it is met."""
-    enough = bool(voters) and set(voters) <= set(there)
-    return None if enough else Shortfall(len(voters), len(there))
+    enough = bool(voters) and set(voters) <= set(stored_on)
+    return None if enough else Shortfall(len(voters), len(stored_on))
 
 
-def each_zone(zone_of: Callable[[ReplicaId], str]) -> Need:
+def each_zone(get_zone: Callable[[ReplicaId], str]) -> DurabilityRequirement:
     """Return a requirement for at least one voter in every zone that has a voter."""
 
-    def shortfall(there: Collection[ReplicaId], voters: Collection[ReplicaId]) -> Shortfall | None:
-        zones = {zone_of(each) for each in voters}
-        missing = zones - {zone_of(each) for each in there}
+    def shortfall(
+        stored_on: Collection[ReplicaId], voters: Collection[ReplicaId]
+    ) -> Shortfall | None:
+        zones = {get_zone(each) for each in voters}
+        missing = zones - {get_zone(each) for each in stored_on}
         if zones and not missing:
             return None
         return Shortfall(len(zones), len(zones) - len(missing), tuple(sorted(missing)))
@@ -61,47 +65,49 @@ def each_zone(zone_of: Callable[[ReplicaId], str]) -> Need:
     return shortfall
 
 
-def only(replica: ReplicaId) -> Need:
+def only(replica: ReplicaId) -> DurabilityRequirement:
     """Return a requirement that is met once the given replica has the entry on disk."""
-    return lambda there, _: None if replica in there else Shortfall(1, 0)
+    return lambda stored_on, _: None if replica in stored_on else Shortfall(1, 0)
 
 
 @dataclass(frozen=True, slots=True)
-class _Wait:
+class _DurabilityWait:
     index: int
-    need: Need
+    requirement: DurabilityRequirement
     done: asyncio.Future[bool]
 
 
-class DiskWaits:
+class DurabilityWaiters:
     """The calls that wait until an entry is durable on the replicas that their level requires."""
 
     def __init__(self) -> None:
-        self._waits: list[_Wait] = []
+        self._waits: list[_DurabilityWait] = []
 
     def __len__(self) -> int:
         return len(self._waits)
 
-    def add(self, index: int, need: Need, done: asyncio.Future[bool]) -> None:
+    def add(
+        self, index: int, requirement: DurabilityRequirement, done: asyncio.Future[bool]
+    ) -> None:
         """Register a wait for the entry at `index`.
 
         `done` is set to True when the requirement is met, or to False if leadership is lost first.
         """
-        self._waits.append(_Wait(index, need, done))
+        self._waits.append(_DurabilityWait(index, requirement, done))
 
     def advance(self, durable: Mapping[ReplicaId, int]) -> None:
         """Complete the waits that are satisfied, given the last durable index of each voter."""
         waits, self._waits = self._waits, []
         for wait in waits:
-            there = [voter for voter, index in durable.items() if index >= wait.index]
+            stored_on = [voter for voter, index in durable.items() if index >= wait.index]
             if wait.done.done():
                 continue  # The caller has given up.
-            if wait.need(there, durable) is None:
+            if wait.requirement(stored_on, durable) is None:
                 wait.done.set_result(True)
             else:
                 self._waits.append(wait)
 
-    def lost(self) -> None:
+    def on_leadership_lost(self) -> None:
         """Complete all waits with False, because a former leader cannot observe the other disks."""
         waits, self._waits = self._waits, []
         for wait in waits:

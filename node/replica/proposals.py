@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 
 from mailraft.node.common.interfaces import Proposal
 from mailraft.node.common.timing import EntryTimes
-from mailraft.node.replica.commands import accounts_of, messages_of
+from mailraft.node.replica.commands import affected_accounts, count_messages
 from mailraft.wire import errors
 
 # The limits on commands that wait for an entry. Further callers receive OVERLOADED.
@@ -30,7 +30,7 @@ ENTRY_MESSAGES_MAX = 256  # A single larger command gets an entry of its own.
 SMALL_MESSAGES_MAX = 16
 # No further large command is proposed while the unapplied ones affect this many messages, because
 # every later command has to wait for them.
-OPEN_MESSAGES_MAX = 512
+IN_FLIGHT_MESSAGES_MAX = 512
 # While other accounts are also writing, only one entry of large commands is in flight at a time,
 # and it is limited to this many messages.
 SHARED_MESSAGES_MAX = 128
@@ -43,7 +43,7 @@ PAUSE_MAX_S = 0.25
 
 
 @dataclass(frozen=True, slots=True)
-class Committed:
+class CommitResult:
     """The reply to a committed command, with the index and the stage times of its log entry."""
 
     reply: object
@@ -52,30 +52,30 @@ class Committed:
 
 
 @dataclass(slots=True, weakref_slot=True, eq=False)
-class Waiting:
+class PendingCommand:
     """A proposed command, the callers that wait for its reply, and its arrival time."""
 
     proposal: Proposal
     since_s: float
-    callers: list[asyncio.Future[Committed]] = field(default_factory=list)
+    callers: list[asyncio.Future[CommitResult]] = field(default_factory=list)
     # Set for a caller that waits only until the entry is on the leader's disk.
-    on_own_disk: asyncio.Future[bool] | None = None
+    on_local_disk: asyncio.Future[bool] | None = None
     trace: str = ""  # The W3C traceparent, if the call is traced.
     messages: int = 1  # The maximum number of messages that the command affects.
     # For a large command: the number of small commands enqueued before it, and the accounts that it
     # modifies.
-    behind: int = 0
+    small_commands_before: int = 0
     accounts: Set[str] = frozenset()
     settled: bool = False  # Whether the command's outcome is known.
 
-    def join(self) -> asyncio.Future[Committed]:
+    def join(self) -> asyncio.Future[CommitResult]:
         """Register a caller, either the original one or a retry, and return its future."""
-        done: asyncio.Future[Committed] = asyncio.get_running_loop().create_future()
+        done: asyncio.Future[CommitResult] = asyncio.get_running_loop().create_future()
         self.callers.append(done)
         return done
 
     @property
-    def given_up(self) -> bool:
+    def is_abandoned(self) -> bool:
         """Whether every caller has stopped waiting for this command."""
         return all(done.done() for done in self.callers)
 
@@ -88,7 +88,7 @@ class Waiting:
         """
         return self.messages >= BULK_MESSAGES_MIN and len(self.accounts) <= 1
 
-    def answer(self, committed: Committed) -> None:
+    def resolve(self, committed: CommitResult) -> None:
         self.settled = True
         for done in self.callers:
             if not done.done():
@@ -102,12 +102,12 @@ class Waiting:
 
 
 @dataclass(frozen=True, slots=True)
-class Placed:
+class AppendedEntry:
     """The commands that were appended to the log together as one entry."""
 
     term: int
     token: int
-    waiters: list[Waiting]
+    waiters: list[PendingCommand]
     times: EntryTimes
 
 
@@ -119,13 +119,15 @@ class ProposalQueue:
     """
 
     def __init__(self) -> None:
-        self._small: deque[Waiting] = deque()
-        self._large: deque[Waiting] = deque()
+        self._small: deque[PendingCommand] = deque()
+        self._large: deque[PendingCommand] = deque()
         # The number of commands in the large queue, by account.
         self._large_accounts: Counter[str] = Counter()
         # The large commands that are proposed but not yet settled.
-        self._open: deque[Waiting] = deque()
-        self._put = self._taken = 0  # The total numbers of small commands enqueued and dequeued.
+        self._large_in_flight: deque[PendingCommand] = deque()
+        self._small_enqueued = self._small_dequeued = (
+            0  # The total numbers of small commands enqueued and dequeued.
+        )
         self._large_is_next = False
         self._bytes = 0
         # The last time that a small command competed with large commands of other accounts.
@@ -137,35 +139,37 @@ class ProposalQueue:
     def __len__(self) -> int:
         return len(self._small) + len(self._large)
 
-    def put(self, waiting: Waiting) -> bool:
+    def put(self, pending: PendingCommand) -> bool:
         """Enqueue a command, or return False if the queue is full."""
-        size_bytes, command = waiting.proposal.size_bytes, waiting.proposal.command
+        size_bytes, command = pending.proposal.size_bytes, pending.proposal.command
         if len(self) >= QUEUE_COMMANDS_MAX or self._bytes + size_bytes > QUEUE_BYTES_MAX:
             return False
         self._bytes += size_bytes
-        waiting.messages = messages_of(command)
-        is_large = waiting.messages > SMALL_MESSAGES_MAX
-        meets_large = bool(self._large or self._open)
-        accounts = accounts_of(command) if is_large or meets_large else frozenset[str]()
+        pending.messages = count_messages(command)
+        is_large = pending.messages > SMALL_MESSAGES_MAX
+        meets_large = bool(self._large or self._large_in_flight)
+        accounts = affected_accounts(command) if is_large or meets_large else frozenset[str]()
         if is_large or not self._large_accounts.keys().isdisjoint(accounts):
-            waiting.behind, waiting.accounts = self._put, accounts
-            self._large.append(waiting)
+            pending.small_commands_before, pending.accounts = self._small_enqueued, accounts
+            self._large.append(pending)
             self._large_accounts.update(accounts)
         else:
-            self._put += 1
-            self._small.append(waiting)
-            if meets_large and all(each.accounts.isdisjoint(accounts) for each in self._open):
-                self._shared_s = waiting.since_s
+            self._small_enqueued += 1
+            self._small.append(pending)
+            if meets_large and all(
+                each.accounts.isdisjoint(accounts) for each in self._large_in_flight
+            ):
+                self._shared_s = pending.since_s
         return True
 
-    def take(self, now_s: float) -> list[Waiting]:
+    def take(self, now_s: float) -> list[PendingCommand]:
         """Dequeue the commands for one log entry, alternating between small and large ones."""
         self.close_settled(now_s)
-        if (self._large_is_next or not self._small) and self._may_open(now_s):
+        if (self._large_is_next or not self._small) and self._may_propose_large(now_s):
             self._large_is_next = False
             shared = self._is_shared(now_s)
             taken = self._take(self._large, SHARED_MESSAGES_MAX if shared else ENTRY_MESSAGES_MAX)
-            self._open.extend(taken)
+            self._large_in_flight.extend(taken)
             if shared and any(each.is_bulk for each in taken):
                 self._bulk_s = now_s
             return taken
@@ -174,55 +178,59 @@ class ProposalQueue:
 
     def close_settled(self, now_s: float) -> None:
         """Drop the large commands that have completed, and start the pause after bulk work."""
-        while self._open and self._open[0].settled:
-            self._open.popleft()
-        if not self._open and self._bulk_s is not None:
+        while self._large_in_flight and self._large_in_flight[0].settled:
+            self._large_in_flight.popleft()
+        if not self._large_in_flight and self._bulk_s is not None:
             self._pause_ends_s = now_s + min(PAUSE_RATIO * (now_s - self._bulk_s), PAUSE_MAX_S)
             self._bulk_s = None
 
     def _is_shared(self, now_s: float) -> bool:
         return now_s - self._shared_s < SHARED_S
 
-    def _may_open(self, now_s: float) -> bool:
+    def _may_propose_large(self, now_s: float) -> bool:
         return (
             bool(self._large)
-            and not (self._open and self._is_shared(now_s))
+            and not (self._large_in_flight and self._is_shared(now_s))
             and self._bulk_s is None
             and now_s >= self._pause_ends_s
-            and self._large[0].behind <= self._taken
-            and sum(waiting.messages for waiting in self._open) < OPEN_MESSAGES_MAX
+            and self._large[0].small_commands_before <= self._small_dequeued
+            and sum(pending.messages for pending in self._large_in_flight) < IN_FLIGHT_MESSAGES_MAX
         )
 
-    def _take(self, line: deque[Waiting], messages_max: int) -> list[Waiting]:
-        taken: list[Waiting] = []
+    def _take(self, queue: deque[PendingCommand], messages_max: int) -> list[PendingCommand]:
+        taken: list[PendingCommand] = []
         size_bytes = messages = 0
-        while line and len(taken) < ENTRY_COMMANDS_MAX and line[0].behind <= self._taken:
-            size_bytes += line[0].proposal.size_bytes
-            messages += line[0].messages
+        while (
+            queue
+            and len(taken) < ENTRY_COMMANDS_MAX
+            and queue[0].small_commands_before <= self._small_dequeued
+        ):
+            size_bytes += queue[0].proposal.size_bytes
+            messages += queue[0].messages
             if taken and (size_bytes > ENTRY_BYTES_MAX or messages > messages_max):
                 break
-            waiting = line.popleft()
-            self._bytes -= waiting.proposal.size_bytes
-            if line is self._small:
-                self._taken += 1
+            pending = queue.popleft()
+            self._bytes -= pending.proposal.size_bytes
+            if queue is self._small:
+                self._small_dequeued += 1
             else:
-                self._leave(waiting.accounts)
-            if waiting.given_up:  # The command was never proposed, so there is nothing to undo.
-                waiting.settled = True
+                self._release_accounts(pending.accounts)
+            if pending.is_abandoned:  # The command was never proposed, so there is nothing to undo.
+                pending.settled = True
             else:
-                taken.append(waiting)
+                taken.append(pending)
         return taken
 
-    def _leave(self, accounts: Set[str]) -> None:
+    def _release_accounts(self, accounts: Set[str]) -> None:
         for account in accounts:
             self._large_accounts[account] -= 1
             if not self._large_accounts[account]:
                 del self._large_accounts[account]
 
     def fail_all(self, error: errors.MailraftError) -> None:
-        for waiting in (*self._small, *self._large):
-            waiting.fail(error)
-        for line in (self._small, self._large, self._open):
-            line.clear()
+        for pending in (*self._small, *self._large):
+            pending.fail(error)
+        for queue in (self._small, self._large, self._large_in_flight):
+            queue.clear()
         self._large_accounts.clear()
-        self._bytes, self._taken, self._bulk_s = 0, self._put, None
+        self._bytes, self._small_dequeued, self._bulk_s = 0, self._small_enqueued, None

@@ -17,8 +17,8 @@ IN_FLIGHT_MAX = 2
 
 
 @dataclass(frozen=True, slots=True)
-class _Question:
-    asked_s: float
+class _ReadIndexRequest:
+    requested_s: float
     readers: list[asyncio.Future[None]]
 
 
@@ -31,21 +31,23 @@ class ReadIndexes:
 
     def __init__(self) -> None:
         # Everything committed before this time has been applied here.
-        self.current_s = float("-inf")
+        self.fresh_as_of_s = float("-inf")
         # The reads for which no index has been requested yet.
         self._readers: list[asyncio.Future[None]] = []
-        self._asked: dict[int, _Question] = {}  # The requests without a result yet, by token.
+        self._requested: dict[
+            int, _ReadIndexRequest
+        ] = {}  # The requests without a result yet, by token.
         # The requests whose index is known but not yet applied.
-        self._known: list[tuple[int, _Question]] = []
+        self._known: list[tuple[int, _ReadIndexRequest]] = []
 
     @property
-    def waiting(self) -> bool:
+    def has_unrequested(self) -> bool:
         """Whether any read is waiting for a ReadIndex request to be sent."""
         return bool(self._readers)
 
     @property
-    def open(self) -> bool:
-        return bool(self._readers or self._asked or self._known)
+    def has_pending(self) -> bool:
+        return bool(self._readers or self._requested or self._known)
 
     def add(self) -> asyncio.Future[None]:
         """Return a future that completes once everything committed before now is applied here."""
@@ -53,48 +55,48 @@ class ReadIndexes:
         self._readers.append(done)
         return done
 
-    def ask(self, token: int, now_s: float) -> bool:
+    def start_request(self, token: int, now_s: float) -> bool:
         """Start a ReadIndex request under `token` for all waiting reads, if one should be sent.
 
         Returns whether the caller must send the request.
         """
         self._readers = [done for done in self._readers if not done.done()]
-        if not self._readers or len(self._asked) >= IN_FLIGHT_MAX:
+        if not self._readers or len(self._requested) >= IN_FLIGHT_MAX:
             return False
-        self._asked[token] = _Question(now_s, self._readers)
+        self._requested[token] = _ReadIndexRequest(now_s, self._readers)
         self._readers = []
         return True
 
-    def answered(self, token: int, index: int, applied_index: int) -> None:
+    def on_result(self, token: int, index: int, applied_index: int) -> None:
         """Record the result of a ReadIndex request. Its reads proceed once `index` is applied."""
-        question = self._asked.pop(token, None)
-        if question is not None:  # Otherwise the replica stopped during this step.
-            self._known.append((index, question))
-        self.applied(applied_index)
+        request = self._requested.pop(token, None)
+        if request is not None:  # Otherwise the replica stopped during this step.
+            self._known.append((index, request))
+        self.on_applied(applied_index)
 
-    def refused(self, token: int, error: errors.MailraftError) -> None:
+    def on_rejected(self, token: int, error: errors.MailraftError) -> None:
         """Fail the reads of a rejected ReadIndex request with `error`. Their callers may retry."""
-        question = self._asked.pop(token, None)
-        if question is not None:
-            _fail(question.readers, error)
+        request = self._requested.pop(token, None)
+        if request is not None:
+            _fail(request.readers, error)
 
-    def applied(self, applied_index: int) -> None:
+    def on_applied(self, applied_index: int) -> None:
         known, self._known = self._known, []
-        for index, question in known:
+        for index, request in known:
             if index > applied_index:
-                self._known.append((index, question))
+                self._known.append((index, request))
                 continue
-            self.current_s = max(self.current_s, question.asked_s)
-            for done in question.readers:
+            self.fresh_as_of_s = max(self.fresh_as_of_s, request.requested_s)
+            for done in request.readers:
                 if not done.done():
                     done.set_result(None)
 
     def stop(self, error: errors.MailraftError) -> None:
         """Fail all waiting reads with `error`."""
-        questions = [*self._asked.values(), *(question for _, question in self._known)]
-        for readers in (self._readers, *(question.readers for question in questions)):
+        requests = [*self._requested.values(), *(request for _, request in self._known)]
+        for readers in (self._readers, *(request.readers for request in requests)):
             _fail(readers, error)
-        self._readers, self._asked, self._known = [], {}, []
+        self._readers, self._requested, self._known = [], {}, []
 
 
 def _fail(readers: list[asyncio.Future[None]], error: errors.MailraftError) -> None:

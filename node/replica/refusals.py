@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from mailraft.node.common.interfaces import GroupId, ReplicaId, node_of
+from mailraft.node.common.interfaces import GroupId, ReplicaId, get_node_number
 from mailraft.node.replica.durability import Shortfall
 from mailraft.v1 import error_pb2
 from mailraft.wire import errors
@@ -17,33 +17,38 @@ def not_leader(
     return errors.NotLeaderError(
         f"replica {replica} is not the leader of shard {group}",
         detail=error_pb2.NotLeader(
-            shard=group, term=term, leader_replica_id=leader, leader_node_id=node_of(leader)
+            shard=group, term=term, leader_replica_id=leader, leader_node_id=get_node_number(leader)
         ),
     )
 
 
-def no_quorum(group: GroupId, short: Shortfall | None = None) -> errors.MailraftError:
+def no_quorum(group: GroupId, shortfall: Shortfall | None = None) -> errors.MailraftError:
     """Return the error for a call that cannot reach a majority, or the replicas its level needs."""
-    if short is None:
+    if shortfall is None:
         detail = error_pb2.QuorumUnavailable(shard=group)
         return errors.QuorumUnavailableError(
             f"shard {group} could not reach a quorum to confirm the read", detail=detail
         )
-    missing = f"; no replica is reachable in zone {', '.join(short.zones)}" if short.zones else ""
+    missing = (
+        f"; no replica is reachable in zone {', '.join(shortfall.zones)}" if shortfall.zones else ""
+    )
     return errors.QuorumUnavailableError(
-        f"shard {group} can reach only {short.there} of the {short.needed} replicas or zones "
+        f"shard {group} can reach only {shortfall.available} of the {shortfall.needed} replicas or zones "
         f"that the requested level needs{missing}",
         detail=error_pb2.QuorumUnavailable(
-            shard=group, needed=short.needed, reachable=short.there, missing_zones=short.zones
+            shard=group,
+            needed=shortfall.needed,
+            reachable=shortfall.available,
+            missing_zones=shortfall.zones,
         ),
     )
 
 
-def commit_unknown(group: GroupId, why: str) -> errors.MailraftError:
+def commit_unknown(group: GroupId, reason: str) -> errors.MailraftError:
     """Return the error for a write with an unknown outcome, which is safe to retry.
 
     A retry with the same request_id reveals whether the write was committed.
     """
     return errors.CommitUnknownError(
-        f"shard {group}: {why}", detail=error_pb2.CommitUnknown(shard=group)
+        f"shard {group}: {reason}", detail=error_pb2.CommitUnknown(shard=group)
     )

@@ -17,25 +17,35 @@ from weakref import WeakValueDictionary
 
 from mailraft.node.common import timing
 from mailraft.node.common.interfaces import (
-    Applied,
+    ApplyResult,
+    ConsensusStatus,
     Effect,
+    EffectRows,
     Entry,
     EntryKind,
     GroupId,
     LiveView,
     Proposal,
     ReplicaId,
-    Rows,
-    Standing,
     StateMachine,
     View,
 )
 from mailraft.node.common.timing import EntryTimes
 from mailraft.node.consensus.messages import Propose
 from mailraft.node.replica import refusals
-from mailraft.node.replica.commands import repeats, request_of
-from mailraft.node.replica.durability import WAITS_MAX, DiskWaits, Need, only
-from mailraft.node.replica.proposals import Committed, Placed, ProposalQueue, Waiting
+from mailraft.node.replica.commands import is_retry, request_key
+from mailraft.node.replica.durability import (
+    WAITS_MAX,
+    DurabilityRequirement,
+    DurabilityWaiters,
+    only,
+)
+from mailraft.node.replica.proposals import (
+    AppendedEntry,
+    CommitResult,
+    PendingCommand,
+    ProposalQueue,
+)
 from mailraft.node.replica.read_indexes import ReadIndexes
 from mailraft.v1 import common_pb2, error_pb2
 from mailraft.wire import errors, feature_levels, tracing
@@ -86,23 +96,25 @@ class Replica:
         *,
         wake: Callable[[], None],
         now: Callable[[], float],
-        standing: Standing,
+        consensus: ConsensusStatus,
     ) -> None:
         self.group, self.replica = group, replica
         self.machine, self.view = machine, view
         self.applied_index = applied_index
         self.leadership = Leadership()
         # Each maintenance step holds this lock, so that client commands wait for one step at most.
-        self.upkeep = asyncio.Lock()
-        self._wake, self._now, self._standing = wake, now, standing
+        self.maintenance_lock = asyncio.Lock()
+        self._wake, self._now, self._consensus = wake, now, consensus
         self._queue = ProposalQueue()
         # The pending commands by request key, for as long as they are queued, proposed or appended.
-        self._requests: WeakValueDictionary[bytes, Waiting] = WeakValueDictionary()
-        self._proposed: dict[int, list[Waiting]] = {}  # By token; the log index is not known yet.
-        self._placed: dict[int, Placed] = {}  # By log index.
+        self._requests: WeakValueDictionary[bytes, PendingCommand] = WeakValueDictionary()
+        self._proposed: dict[
+            int, list[PendingCommand]
+        ] = {}  # By token; the log index is not known yet.
+        self._appended: dict[int, AppendedEntry] = {}  # By log index.
         self._token = 0
-        self._disks = DiskWaits()
-        self._applies: set[asyncio.Future[None]] = set()
+        self._durability_waiters = DurabilityWaiters()
+        self._apply_waiters: set[asyncio.Future[None]] = set()
         self._listeners: list[Listener] = []
         self._stopped: str | None = None
         self._indexes = ReadIndexes()
@@ -111,7 +123,7 @@ class Replica:
 
     async def propose(
         self, command: object, bodies: Iterable[bytes] = (), *, deadline_s: float
-    ) -> Committed:
+    ) -> CommitResult:
         """Propose a command, and wait until it is committed and applied on this replica.
 
         `deadline_s` is on the node's monotonic clock. A retry of a request that is still pending
@@ -125,55 +137,55 @@ class Replica:
         [outcome] = await self.propose_all(
             [Proposal(command, tuple(bodies))], deadline_s=deadline_s
         )
-        if isinstance(outcome, Committed):
+        if isinstance(outcome, CommitResult):
             return outcome
         raise outcome
 
     async def propose_all(
         self, proposals: Iterable[Proposal], *, deadline_s: float
-    ) -> list[Committed | errors.MailraftError]:
+    ) -> list[CommitResult | errors.MailraftError]:
         """Propose several commands at once and in order, and return the outcome of each.
 
         Each outcome is the result that `propose` would return, or the error that it would raise.
         """
-        since_s, answers = self._now(), [self._answer_to(each) for each in proposals]
+        since_s, futures = self._now(), [self._submit(each) for each in proposals]
         # One explicit timer for the whole batch is cheaper than a timeout for each future.
         loop = asyncio.get_running_loop()
-        timer = loop.call_later(max(0.0, deadline_s - since_s), self._expire, answers)
-        outcomes: list[Committed | errors.MailraftError] = []
+        timer = loop.call_later(max(0.0, deadline_s - since_s), self._expire, futures)
+        outcomes: list[CommitResult | errors.MailraftError] = []
         last = None
         try:
-            for answer in answers:
+            for future in futures:
                 try:
-                    outcomes.append(last := await answer)
+                    outcomes.append(last := await future)
                 except errors.MailraftError as error:
                     outcomes.append(error)
         finally:
             timer.cancel()
-            for answer in answers[len(outcomes) :]:  # These remain only if the call was cancelled.
-                answer.cancel()
+            for future in futures[len(outcomes) :]:  # These remain only if the call was cancelled.
+                future.cancel()
         if last is not None:
-            timing.answered(self.group, since_s, last.times, now_s=self._now())
+            timing.report_stages(self.group, since_s, last.times, now_s=self._now())
         return outcomes
 
-    def check_contact(self, need: Need) -> None:
+    def check_contact(self, requirement: DurabilityRequirement) -> None:
         """Reject a write before proposing it if too few replicas are reachable for its level.
 
         Raises NotLeaderError, NoLeaderError, QuorumUnavailableError or OverloadedError. In each
         case nothing is written.
         """
         if not self.leadership.leading:
-            raise self.not_leader()
-        if len(self._disks) >= WAITS_MAX:
+            raise self.not_leader_error()
+        if len(self._durability_waiters) >= WAITS_MAX:
             raise errors.OverloadedError(
                 f"shard {self.group}: {WAITS_MAX} calls are already waiting for replication"
             )
-        short = need(self._standing.in_contact(), self._standing.durable())
-        if short is not None:
-            raise refusals.no_quorum(self.group, short)
+        shortfall = requirement(self._consensus.in_contact(), self._consensus.durable())
+        if shortfall is not None:
+            raise refusals.no_quorum(self.group, shortfall)
 
-    async def wait_on_disks(
-        self, index: int, need: Need, *, deadline_s: float
+    async def wait_durable(
+        self, index: int, requirement: DurabilityRequirement, *, deadline_s: float
     ) -> common_pb2.LevelMet.ValueType:
         """Wait until a committed entry is durable on the replicas that a write level requires.
 
@@ -183,20 +195,20 @@ class Replica:
         if not self.leadership.leading:
             return common_pb2.LEVEL_MET_UNKNOWN
         done: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-        self._on_disks(index, need, done)
+        self._add_durability_wait(index, requirement, done)
         try:
-            with observed.waiting("level", self._now):
+            with observed.measure_wait("level", self._now):
                 async with asyncio.timeout(max(0.0, deadline_s - self._now())):
                     known = await done
         except TimeoutError:
             return common_pb2.LEVEL_MET_NO
         return common_pb2.LEVEL_MET_YES if known else common_pb2.LEVEL_MET_UNKNOWN
 
-    def disks_with(self, index: int) -> int:
+    def count_durable_copies(self, index: int) -> int:
         """Return how many voters have the entry at `index` on disk, or 0 if this is not the
         leader.
         """
-        return sum(durable >= index for durable in self._standing.durable().values())
+        return sum(durable >= index for durable in self._consensus.durable().values())
 
     async def accept(
         self, command: object, bodies: Iterable[bytes] = (), *, deadline_s: float
@@ -206,22 +218,22 @@ class Replica:
         The command may still be lost, or be rejected when it is applied. Raises the same errors as
         `propose`.
         """
-        waiting = self._enqueue(Proposal(command, tuple(bodies)))
-        done, on_own_disk = waiting.callers[0], asyncio.get_running_loop().create_future()
-        waiting.on_own_disk = on_own_disk
-        done.add_done_callback(_ignore)  # No caller waits for the final outcome.
-        either = (done, on_own_disk)
+        pending = self._enqueue(Proposal(command, tuple(bodies)))
+        done, on_local_disk = pending.callers[0], asyncio.get_running_loop().create_future()
+        pending.on_local_disk = on_local_disk
+        done.add_done_callback(_consume_exception)  # No caller waits for the final outcome.
+        either = (done, on_local_disk)
         timeout_s = max(0.0, deadline_s - self._now())
-        with observed.waiting(timing.FLUSH, self._now):
+        with observed.measure_wait(timing.FLUSH, self._now):
             await asyncio.wait(either, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
         if done.done():
             done.result()
-        elif not on_own_disk.done():
+        elif not on_local_disk.done():
             done.cancel()
             raise self._commit_unknown(
                 "the write was not durable before the deadline; its outcome is unknown"
             )
-        elif not on_own_disk.result():
+        elif not on_local_disk.result():
             raise self._commit_unknown(
                 "leadership was lost before the write was durable; its outcome is unknown"
             )
@@ -248,16 +260,16 @@ class Replica:
             ShuttingDownError: The replica has stopped.
         """
         self._check_running()
-        began_s = self._now()
+        start_s = self._now()
         bounded = consistency == common_pb2.CONSISTENCY_BOUNDED
         if consistency == common_pb2.CONSISTENCY_LINEARIZABLE:
-            await self._pass_index(deadline_s)
+            await self._wait_for_read_index(deadline_s)
         elif bounded and self.age_ms() > max_age_ms:
             try:
-                await self._pass_index(min(deadline_s, began_s + PROBE_S))
+                await self._wait_for_read_index(min(deadline_s, start_s + PROBE_S))
             except (errors.NotLeaderError, errors.NoLeaderError, errors.QuorumUnavailableError):
-                raise self.lagging(f"its data may be older than {max_age_ms} ms") from None
-        age_ms = self.age_ms(began_s)
+                raise self.lagging_error(f"its data may be older than {max_age_ms} ms") from None
+        age_ms = self.age_ms(start_s)
         if age_ms > (min(REFRESH_S * 1000, max_age_ms / 2) if bounded else REFRESH_S * 1000):
             self._refresh()
         return ReadPoint(self.view, self.applied_index, age_ms, consistency)
@@ -272,14 +284,14 @@ class Replica:
             # A leader sends its commit index immediately to a follower that requests a read index.
             self._refresh()
         done = asyncio.get_running_loop().create_future()
-        self._applies.add(done)
+        self._apply_waiters.add(done)
         try:
             async with asyncio.timeout(max(0.0, deadline_s - self._now())):
                 await done
         except TimeoutError:
             return False
         finally:
-            self._applies.discard(done)
+            self._apply_waiters.discard(done)
         return True
 
     def listen(self, listener: Listener) -> Callable[[], None]:
@@ -299,12 +311,12 @@ class Replica:
     @property
     def has_waiting(self) -> bool:
         """Whether any read or command is waiting to be passed to the next Raft step."""
-        return bool(self._queue) or self._indexes.waiting
+        return bool(self._queue) or self._indexes.has_unrequested
 
     @property
-    def has_open(self) -> bool:
+    def has_pending(self) -> bool:
         """Whether any read or command on this replica is still waiting for its outcome."""
-        return self.has_waiting or any((self._proposed, self._placed, self._indexes.open))
+        return self.has_waiting or any((self._proposed, self._appended, self._indexes.has_pending))
 
     @property
     def commands_waiting(self) -> int:
@@ -312,34 +324,36 @@ class Replica:
         return len(self._queue)
 
     @property
-    def entries_open(self) -> int:
+    def entries_in_flight(self) -> int:
         """The number of log entries proposed by this replica whose outcome is not known yet."""
-        return len(self._proposed) + len(self._placed)
+        return len(self._proposed) + len(self._appended)
 
     def age_ms(self, at_s: float | None = None) -> int:
         """Return an upper bound on the age of this replica's data at `at_s`, by default now.
 
         docs/guarantees.md defines the age.
         """
-        return _ms((self._now() if at_s is None else at_s) - self._indexes.current_s)
+        return _to_ms((self._now() if at_s is None else at_s) - self._indexes.fresh_as_of_s)
 
     def has_caught_up(self) -> bool:
         """Return whether this replica has been fully up to date at any time since it was opened.
 
         If that is not known yet, a read index is requested so that a later call can return True.
         """
-        if self._indexes.current_s == -math.inf:
+        if self._indexes.fresh_as_of_s == -math.inf:
             self._refresh()
-        return self._indexes.current_s > -math.inf
+        return self._indexes.fresh_as_of_s > -math.inf
 
     def heard_age_ms(self) -> int:
         """Return the time since the last contact with the leader, or 0 if this is the leader."""
-        return 0 if self.leadership.leading else _ms(self._now() - self._standing.leader_heard_s())
+        return (
+            0 if self.leadership.leading else _to_ms(self._now() - self._consensus.leader_heard_s())
+        )
 
-    def lagging(self, why: str, fresher: ReplicaId = 0) -> errors.MailraftError:
+    def lagging_error(self, reason: str, fresher: ReplicaId = 0) -> errors.MailraftError:
         """Return the error for a read that this replica is too stale for, but another may serve."""
         return errors.ReplicaLaggingError(
-            f"replica {self.replica} of shard {self.group}: {why}",
+            f"replica {self.replica} of shard {self.group}: {reason}",
             detail=error_pb2.ReplicaLagging(
                 shard=self.group,
                 replica_id=self.replica,
@@ -349,7 +363,7 @@ class Replica:
             ),
         )
 
-    def not_leader(self) -> errors.MailraftError:
+    def not_leader_error(self) -> errors.MailraftError:
         """Return the error for a call that needs the leader when this replica is not the leader."""
         leader, term = self.leadership.leader, self.leadership.term
         return refusals.not_leader(self.group, self.replica, leader, term)
@@ -360,70 +374,72 @@ class Replica:
         if self._stopped is not None:
             raise errors.ShuttingDownError(self._stopped)
 
-    def _enqueue(self, proposal: Proposal) -> Waiting:
+    def _enqueue(self, proposal: Proposal) -> PendingCommand:
         self._check_running()
         if not self.leadership.leading:
-            raise self.not_leader()
-        feature_levels.check(proposal.command, self._standing.feature_level())
-        waiting = Waiting(proposal, self._now(), trace=tracing.recorded())
-        waiting.join()  # Register the caller before the runtime can see the command.
-        if not self._queue.put(waiting):
+            raise self.not_leader_error()
+        feature_levels.check(proposal.command, self._consensus.feature_level())
+        pending = PendingCommand(proposal, self._now(), trace=tracing.recorded_traceparent())
+        pending.join()  # Register the caller before the runtime can see the command.
+        if not self._queue.put(pending):
             raise errors.OverloadedError(
                 f"shard {self.group} has {len(self._queue)} commands waiting"
             )
-        if request := request_of(proposal.command):
-            self._requests[request] = waiting
+        if request := request_key(proposal.command):
+            self._requests[request] = pending
         self._wake()
-        return waiting
+        return pending
 
-    def _repeated(self, command: object) -> Waiting | None:
+    def _find_original(self, command: object) -> PendingCommand | None:
         """Return the pending command that `command` retries, or None if there is none."""
-        first = self._requests.get(request_of(command)) if self.leadership.leading else None
-        if first is None or first.settled or not repeats(command, first.proposal.command):
+        first = self._requests.get(request_key(command)) if self.leadership.leading else None
+        if first is None or first.settled or not is_retry(command, first.proposal.command):
             return None
         return first
 
-    def _answer_to(self, proposal: Proposal) -> asyncio.Future[Committed]:
-        first = self._repeated(proposal.command)
+    def _submit(self, proposal: Proposal) -> asyncio.Future[CommitResult]:
+        first = self._find_original(proposal.command)
         if first is not None:
             return first.join()
         try:
             return self._enqueue(proposal).callers[0]
         except errors.MailraftError as error:
-            refused: asyncio.Future[Committed] = asyncio.get_running_loop().create_future()
-            refused.set_exception(error)
-            return refused
+            rejected: asyncio.Future[CommitResult] = asyncio.get_running_loop().create_future()
+            rejected.set_exception(error)
+            return rejected
 
-    def _expire(self, answers: Iterable[asyncio.Future[Committed]]) -> None:
-        for answer in answers:
-            if not answer.done():  # The command may still be committed later.
-                answer.set_exception(
+    def _expire(self, futures: Iterable[asyncio.Future[CommitResult]]) -> None:
+        for future in futures:
+            if not future.done():  # The command may still be committed later.
+                future.set_exception(
                     self._commit_unknown(
                         "the write did not commit before the deadline; its outcome is unknown"
                     )
                 )
 
-    def _commit_unknown(self, why: str) -> errors.MailraftError:
-        return refusals.commit_unknown(self.group, why)
+    def _commit_unknown(self, reason: str) -> errors.MailraftError:
+        return refusals.commit_unknown(self.group, reason)
 
-    def _on_disks(self, index: int, need: Need, done: asyncio.Future[bool]) -> None:
-        self._disks.add(index, need, done)
-        self._disks.advance(self._standing.durable())
-        self._standing.watch_disks()
+    def _add_durability_wait(
+        self, index: int, requirement: DurabilityRequirement, done: asyncio.Future[bool]
+    ) -> None:
+        self._durability_waiters.add(index, requirement, done)
+        self._durability_waiters.advance(self._consensus.durable())
+        self._consensus.watch_durability()
 
     def _refresh(self) -> None:
         """Request a read index in the background, so that later reads know the age of the data."""
-        if self.leadership.leader and not self._indexes.open:
-            self._indexes.add().add_done_callback(_ignore)
+        if self.leadership.leader and not self._indexes.has_pending:
+            self._indexes.add().add_done_callback(_consume_exception)
             self._wake()
 
-    async def _pass_index(self, deadline_s: float) -> None:
+    async def _wait_for_read_index(self, deadline_s: float) -> None:
         if not self.leadership.leader:
-            raise self.not_leader()
+            raise self.not_leader_error()
         done = self._indexes.add()
         self._wake()
         try:
-            with observed.waiting("read index", self._now):
+            with observed.measure_wait("read index", self._now):
                 async with asyncio.timeout(max(0.0, deadline_s - self._now())):
                     await done
         except TimeoutError:
@@ -435,180 +451,186 @@ class Replica:
         """Return the token of a new ReadIndex request for all waiting reads, or None if none is
         due.
         """
-        if not self._indexes.ask(self._token + 1, self._now()):
+        if not self._indexes.start_request(self._token + 1, self._now()):
             return None
         self._token += 1
         return self._token
 
-    def read_ready(self, token: int, index: int) -> None:
+    def on_read_index(self, token: int, index: int) -> None:
         """Record the result of a ReadIndex request. Its reads proceed once `index` is applied."""
-        self._indexes.answered(token, index, self.applied_index)
+        self._indexes.on_result(token, index, self.applied_index)
 
-    def read_refused(self, token: int) -> None:
+    def on_read_rejected(self, token: int) -> None:
         """Fail the reads of a ReadIndex request because the leader changed or is unknown."""
-        self._indexes.refused(token, self.not_leader())
+        self._indexes.on_rejected(token, self.not_leader_error())
 
     def next_entry(self) -> Propose | None:
         """Batch waiting commands into the proposal for one log entry.
 
         Returns None if no command is waiting, or if too many entries are in flight.
         """
-        if not self._queue or self.entries_open >= ENTRIES_IN_FLIGHT_MAX:
+        if not self._queue or self.entries_in_flight >= ENTRIES_IN_FLIGHT_MAX:
             return None
         taken = self._queue.take(self._now())
         if not taken:
             return None
-        payload, bodies = self.machine.encode([waiting.proposal for waiting in taken])
+        payload, bodies = self.machine.encode([pending.proposal for pending in taken])
         self._token += 1
         self._proposed[self._token] = taken
         return Propose(self.group, self._token, EntryKind.COMMAND, payload, bodies)
 
     def traces(self, token: int) -> tuple[str, ...]:
         """Return the traceparents of the traced calls that wait for the proposal `token`."""
-        return tuple(waiting.trace for waiting in self._proposed[token] if waiting.trace)
+        return tuple(pending.trace for pending in self._proposed[token] if pending.trace)
 
-    def begin_change(self) -> tuple[int, asyncio.Future[Committed]]:
+    def begin_change(self) -> tuple[int, asyncio.Future[CommitResult]]:
         """Return a token for a configuration change, and a future that completes on its commit."""
         self._check_running()
         self._token += 1
         # since_s is minus infinity because a configuration change proves nothing about read
         # freshness.
-        waiting = Waiting(Proposal(None), since_s=-math.inf)
-        self._proposed[self._token] = [waiting]
-        return self._token, waiting.join()
+        pending = PendingCommand(Proposal(None), since_s=-math.inf)
+        self._proposed[self._token] = [pending]
+        return self._token, pending.join()
 
-    def change_refused(self, token: int, reason: str) -> None:
+    def on_change_rejected(self, token: int, reason: str) -> None:
         """Fail a configuration change that was not appended to the log."""
         self._fail_proposed(token, errors.JobConflictError(f"shard {self.group}: {reason}"))
 
-    def placed(self, token: int, index: int, term: int) -> EntryTimes:
+    def on_appended(self, token: int, index: int, term: int) -> EntryTimes:
         """Record that a proposal was appended at `index`, and return the object for its stage
         times.
         """
         times = EntryTimes()
         # There are none if the replica stopped during this step.
         waiters = self._proposed.pop(token, [])
-        for waiting in self._placed[index].waiters if index in self._placed else ():
-            waiting.fail(self.not_leader())  # This entry of an earlier term was overwritten.
-        self._placed[index] = Placed(term, token, waiters, times)
-        for waiting in waiters:
-            if waiting.on_own_disk is not None:
-                self._on_disks(index, only(self.replica), waiting.on_own_disk)
+        for pending in self._appended[index].waiters if index in self._appended else ():
+            pending.fail(self.not_leader_error())  # This entry of an earlier term was overwritten.
+        self._appended[index] = AppendedEntry(term, token, waiters, times)
+        for pending in waiters:
+            if pending.on_local_disk is not None:
+                self._add_durability_wait(index, only(self.replica), pending.on_local_disk)
         return times
 
     def on_durable(self, durable: Mapping[ReplicaId, int]) -> bool:
         """Complete the waits that the voters' durable indexes satisfy; return whether any
         remain.
         """
-        self._disks.advance(durable)
-        return bool(self._disks)
+        self._durability_waiters.advance(durable)
+        return bool(self._durability_waiters)
 
-    def rejected(self, token: int) -> None:
+    def on_rejected(self, token: int) -> None:
         """Fail the commands of a proposal that was not appended to the log."""
-        self._fail_proposed(token, self.not_leader())
+        self._fail_proposed(token, self.not_leader_error())
 
-    def discarded(self, token: int) -> None:
+    def on_discarded(self, token: int) -> None:
         """Fail the commands of a proposal whose index another entry has taken. Retrying is safe."""
-        for index, placed in list(self._placed.items()):
-            if placed.token == token:
-                del self._placed[index]
-                for waiting in placed.waiters:
-                    waiting.fail(self.not_leader())
+        for index, appended in list(self._appended.items()):
+            if appended.token == token:
+                del self._appended[index]
+                for pending in appended.waiters:
+                    pending.fail(self.not_leader_error())
 
-    def lead(self, leadership: Leadership) -> None:
+    def set_leadership(self, leadership: Leadership) -> None:
         """Record a leadership change, and fail the queued commands if this is not the leader."""
         if not leadership.leading or leadership.term != self.leadership.term:
-            self._disks.lost()
+            self._durability_waiters.on_leadership_lost()
         self.leadership = leadership
         if not leadership.leading:
-            self._queue.fail_all(self.not_leader())
+            self._queue.fail_all(self.not_leader_error())
 
-    def committed(self, entries: Iterable[Entry]) -> None:
+    def on_committed(self, entries: Iterable[Entry]) -> None:
         """Record the commit time of entries that are about to be applied."""
         now_s = self._now()
         for entry in entries:
-            placed = self._placed.get(entry.index)
-            if placed is not None:
-                placed.times.committed_s = now_s
+            appended = self._appended.get(entry.index)
+            if appended is not None:
+                appended.times.committed_s = now_s
 
-    def applied(self, entry: Entry, done: Applied) -> None:
+    def on_applied(self, entry: Entry, result: ApplyResult) -> None:
         """Notify callers, readers and listeners after an entry's effects have been written."""
         self.applied_index = entry.index
-        placed = self._placed.pop(entry.index, None)
-        if placed is not None:
-            waiters, placed.times.applied_s = placed.waiters, self._now()
-            if placed.term == entry.term:
+        appended = self._appended.pop(entry.index, None)
+        if appended is not None:
+            waiters, appended.times.applied_s = appended.waiters, self._now()
+            if appended.term == entry.term:
                 # When the entry was appended, this log contained everything committed so far. A
                 # leader of a higher term would have needed the vote of a replica that later
                 # accepted the entry in this term.
-                self._indexes.current_s = max(self._indexes.current_s, waiters[0].since_s)
+                self._indexes.fresh_as_of_s = max(self._indexes.fresh_as_of_s, waiters[0].since_s)
                 # A configuration change has no replies.
-                replies = done.replies or (None,) * len(waiters)
-                for waiting, reply in zip(waiters, replies, strict=True):
-                    waiting.answer(Committed(reply, entry.index, placed.times))
+                replies = result.replies or (None,) * len(waiters)
+                for pending, reply in zip(waiters, replies, strict=True):
+                    pending.resolve(CommitResult(reply, entry.index, appended.times))
             else:
-                for waiting in waiters:
-                    waiting.fail(self.not_leader())
-            self._queue.close_settled(placed.times.applied_s)
+                for pending in waiters:
+                    pending.fail(self.not_leader_error())
+            self._queue.close_settled(appended.times.applied_s)
         # Terms never decrease along a log, so an entry of an earlier term at a higher index can
         # never commit. Fail its callers now, instead of when other writes happen to reach that
         # index.
-        for stale in [each for each in self._placed.values() if each.term < entry.term]:
-            self.discarded(stale.token)
-        self._tell_applied()
+        for stale in [each for each in self._appended.values() if each.term < entry.term]:
+            self.on_discarded(stale.token)
+        self._notify_applied()
         if self._listeners:
-            effects = done.effects.of_accounts() if isinstance(done.effects, Rows) else done.effects
+            effects = (
+                result.effects.account_effects()
+                if isinstance(result.effects, EffectRows)
+                else result.effects
+            )
             for listener in tuple(self._listeners):
                 listener(effects)
 
-    def restored(self, view: LiveView, index: int) -> None:
+    def on_snapshot_installed(self, view: LiveView, index: int) -> None:
         """Switch to the state of an installed snapshot.
 
         Pending proposals up to `index` fail with CommitUnknownError, because the snapshot does not
         reveal their outcome.
         """
         self.view, self.applied_index = view, index
-        for placed in [placed for placed in self._placed if placed <= index]:
-            for waiting in self._placed.pop(placed).waiters:
-                waiting.fail(
+        for appended_index in [
+            appended_index for appended_index in self._appended if appended_index <= index
+        ]:
+            for pending in self._appended.pop(appended_index).waiters:
+                pending.fail(
                     self._commit_unknown(
                         "a snapshot was installed while the write was pending; its outcome is "
                         "unknown"
                     )
                 )
-        self._tell_applied()
+        self._notify_applied()
 
     def stop(self, reason: str) -> None:
         """Stop the replica: fail all waiting calls, and reject new ones."""
         self._stopped = reason
-        self._disks.lost()
+        self._durability_waiters.on_leadership_lost()
         self._queue.fail_all(errors.ShuttingDownError(reason))
-        unknown = [placed.waiters for placed in self._placed.values()]
+        unknown = [on_appended.waiters for on_appended in self._appended.values()]
         for waiters in [*unknown, *self._proposed.values()]:
-            for waiting in waiters:
-                waiting.fail(errors.CommitUnknownError(reason))
-        self._placed.clear()
+            for pending in waiters:
+                pending.fail(errors.CommitUnknownError(reason))
+        self._appended.clear()
         self._proposed.clear()
         self._indexes.stop(errors.ShuttingDownError(reason))
 
     def _fail_proposed(self, token: int, error: errors.MailraftError) -> None:
-        for waiting in self._proposed.pop(token, []):
-            waiting.fail(error)
+        for pending in self._proposed.pop(token, []):
+            pending.fail(error)
 
-    def _tell_applied(self) -> None:
+    def _notify_applied(self) -> None:
         """Wake the reads that were waiting for the applied index to advance."""
-        self._indexes.applied(self.applied_index)
-        for waiter in self._applies:
+        self._indexes.on_applied(self.applied_index)
+        for waiter in self._apply_waiters:
             if not waiter.done():
                 waiter.set_result(None)
 
 
-def _ms(age_s: float) -> int:
+def _to_ms(age_s: float) -> int:
     """Convert an age from seconds to milliseconds, rounding up so that it stays an upper bound."""
     return math.ceil(min(max(age_s, 0.0), 2**31) * 1000)
 
 
-def _ignore(done: asyncio.Future[Any]) -> None:
+def _consume_exception(done: asyncio.Future[Any]) -> None:
     """Retrieve the exception of a future that nobody awaits, so that asyncio does not log it."""
     if not done.cancelled():
         done.exception()

@@ -19,7 +19,7 @@ from google.protobuf.message import DecodeError
 from mailraft.node.common import failpoints
 from mailraft.node.common.interfaces import (
     META_GROUP,
-    Applied,
+    ApplyResult,
     ApplyWrite,
     Entry,
     EntryKind,
@@ -28,7 +28,7 @@ from mailraft.node.common.interfaces import (
     View,
 )
 from mailraft.node.engine.store import Store
-from mailraft.node.replica.commands import messages_in
+from mailraft.node.replica.commands import count_entry_messages
 from mailraft.node.replica.proposals import ENTRY_MESSAGES_MAX
 from mailraft.node.replica.shard import Replica
 from mailraft.node.runtime.entry_traces import EntryTraces
@@ -39,9 +39,9 @@ log = logging.getLogger(__name__)
 INLINE_MESSAGES_MAX = ENTRY_MESSAGES_MAX
 # The GIL switch interval while the worker thread runs, and at other times. It is shortened because
 # the event loop has many short tasks.
-SWITCH_S, USUAL_SWITCH_S = 0.0005, sys.getswitchinterval()
+SWITCH_S, DEFAULT_SWITCH_S = 0.0005, sys.getswitchinterval()
 
-_Computed = asyncio.Future[Applied]
+_Computed = asyncio.Future[ApplyResult]
 
 
 class Applier:
@@ -70,7 +70,7 @@ class Applier:
 
     def add(self, replica: Replica, entries: Sequence[Entry]) -> None:
         """Queue a replica's next committed entries. Its earlier entries must already be applied."""
-        replica.committed(entries)
+        replica.on_committed(entries)
         self._waiting[replica] = deque(entries), None
 
     async def run(self, until_s: float) -> None:
@@ -80,7 +80,7 @@ class Applier:
         while self._waiting and self._now() < until_s:
             replica = next(iter(self._waiting))
             entries, computed = self._waiting.pop(replica)
-            if _is_void(replica, entries):
+            if _is_obsolete(replica, entries):
                 continue
             if computed is not None:
                 self._apply(replica, entries, computed.result)
@@ -103,45 +103,47 @@ class Applier:
         The thread only reads. No other entry of this replica is applied until it has finished.
         """
 
-        def computed(done: _Computed) -> None:
-            if not _is_void(replica, entries):
+        def on_computed(done: _Computed) -> None:
+            if not _is_obsolete(replica, entries):
                 self._waiting[replica] = entries, done
                 self._wake()
 
         loop, view = asyncio.get_running_loop(), _ThreadView(replica.view)
-        done = loop.run_in_executor(self._thread, _on_thread, replica.machine, view, entries[0])
-        done.add_done_callback(computed)
+        done = loop.run_in_executor(
+            self._thread, _apply_on_thread, replica.machine, view, entries[0]
+        )
+        done.add_done_callback(on_computed)
 
     def _apply(
-        self, replica: Replica, entries: deque[Entry], compute: Callable[[], Applied]
+        self, replica: Replica, entries: deque[Entry], compute: Callable[[], ApplyResult]
     ) -> None:
         """Apply a replica's first waiting entry. A failure stops this replica, but no other."""
-        entry, group, began_s = entries.popleft(), replica.group, self._now()
+        entry, group, start_s = entries.popleft(), replica.group, self._now()
         try:
-            done = compute()
+            result = compute()
         except Exception:
             log.critical("shard %d cannot apply entry %d", group, entry.index, exc_info=True)
             self._broken(group)
             replica.stop("this replica could not apply an entry; see the node's log")
             return
         failpoints.hit("apply.before")
-        self._store.write([ApplyWrite(group, entry.index, entry.term, done.effects)])
+        self._store.write([ApplyWrite(group, entry.index, entry.term, result.effects)])
         failpoints.hit("apply.after")
-        replica.applied(entry, done)
+        replica.on_applied(entry, result)
         if self._traces:
-            self._traces.applied(group, entry.index, began_s, self._now())
+            self._traces.on_applied(group, entry.index, start_s, self._now())
         if entries:
             self._waiting[replica] = entries, None  # Requeue the replica after all others.
         else:
             self._finished(replica)
 
 
-def _on_thread(machine: StateMachine, view: View, entry: Entry) -> Applied:
+def _apply_on_thread(machine: StateMachine, view: View, entry: Entry) -> ApplyResult:
     sys.setswitchinterval(SWITCH_S)
     try:
         return machine.apply(view, entry)
     finally:
-        sys.setswitchinterval(USUAL_SWITCH_S)
+        sys.setswitchinterval(DEFAULT_SWITCH_S)
 
 
 class _ThreadView:
@@ -153,12 +155,12 @@ class _ThreadView:
 
     def __init__(self, view: View) -> None:
         self._view = view
-        self._read: dict[bytes, bytes | None] = {}
+        self._cache: dict[bytes, bytes | None] = {}
 
     def get(self, key: bytes) -> bytes | None:
-        if key not in self._read:
-            [self._read[key]] = self._view.get_many((key,))
-        return self._read[key]
+        if key not in self._cache:
+            [self._cache[key]] = self._view.get_many((key,))
+        return self._cache[key]
 
     def get_many(self, wanted: Sequence[bytes]) -> list[bytes | None]:
         return self._view.get_many(wanted)
@@ -169,7 +171,7 @@ class _ThreadView:
         return self._view.scan(start, end, reverse=reverse)
 
 
-def _is_void(replica: Replica, entries: deque[Entry]) -> bool:
+def _is_obsolete(replica: Replica, entries: deque[Entry]) -> bool:
     """Return whether entries need not be applied: the replica stopped, or a snapshot covers
     them.
     """
@@ -180,6 +182,6 @@ def _is_large(group: GroupId, entry: Entry) -> bool:
     if group == META_GROUP or entry.kind is not EntryKind.COMMAND:
         return False
     try:
-        return messages_in(entry.payload) > INLINE_MESSAGES_MAX
+        return count_entry_messages(entry.payload) > INLINE_MESSAGES_MAX
     except DecodeError:
         return False  # Applying the entry reports the error, and stops only this replica.

@@ -16,7 +16,7 @@ class DiskThread:
     """Runs `sync` on a dedicated thread, once for each call of `flush` and in order."""
 
     def __init__(self, sync: Callable[[], int]) -> None:
-        self._asked: SimpleQueue[asyncio.Future[int] | None] = SimpleQueue()
+        self._requests: SimpleQueue[asyncio.Future[int] | None] = SimpleQueue()
         self._closed = False
         self._thread = threading.Thread(target=self._run, args=(sync,), name="disk", daemon=True)
         self._thread.start()
@@ -26,27 +26,27 @@ class DiskThread:
         if self._closed:
             raise RuntimeError("the disk thread has stopped")
         done: asyncio.Future[int] = asyncio.get_running_loop().create_future()
-        self._asked.put(done)
+        self._requests.put(done)
         return done
 
     def close(self) -> None:
         """Finish the flushes that were already requested, and stop the thread."""
         self._closed = True
-        self._asked.put(None)
+        self._requests.put(None)
         self._thread.join()
 
     def _run(self, sync: Callable[[], int]) -> None:
-        while (done := self._asked.get()) is not None:
+        while (done := self._requests.get()) is not None:
             outcome: int | BaseException
             try:
                 outcome = sync()
             except BaseException as error:  # noqa: BLE001 - raised to the caller
                 outcome = error
             with suppress(RuntimeError):  # The event loop is closed, so no caller is waiting.
-                done.get_loop().call_soon_threadsafe(_answer, done, outcome)
+                done.get_loop().call_soon_threadsafe(_resolve, done, outcome)
 
 
-def _answer(done: asyncio.Future[int], outcome: int | BaseException) -> None:
+def _resolve(done: asyncio.Future[int], outcome: int | BaseException) -> None:
     if done.cancelled():
         return
     if isinstance(outcome, BaseException):

@@ -13,7 +13,7 @@ from typing import TypeVar
 
 from mailraft.internal.v1 import raft_pb2
 from mailraft.node.common.interfaces import GroupId
-from mailraft.node.consensus.messages import Appended, Outcome
+from mailraft.node.consensus.messages import Outcome, ProposalAppended
 from mailraft.wire import tracing
 
 # The limit on entries traced at a time, as leader and as follower. Beyond it the oldest are
@@ -28,7 +28,7 @@ _Value = TypeVar("_Value")
 
 
 @dataclass(slots=True)
-class _Followed:
+class _FollowerTrace:
     parent: str
     received_s: float
     written_s: float = 0.0
@@ -42,12 +42,12 @@ class EntryTraces:
     def __init__(self, node: int) -> None:
         self._node = node
         self._proposed: dict[_Key, tuple[str, ...]] = {}  # By group and proposal token.
-        self._placed: dict[_Key, tuple[str, ...]] = {}  # By group and log index.
-        self._followed: dict[_Key, list[_Followed]] = {}
+        self._appended: dict[_Key, tuple[str, ...]] = {}  # By group and log index.
+        self._followed: dict[_Key, list[_FollowerTrace]] = {}
 
     # ---- on the leader ---------------------------------------------------------------------------
 
-    def proposed(self, group: GroupId, token: int, traces: tuple[str, ...]) -> None:
+    def on_proposed(self, group: GroupId, token: int, traces: tuple[str, ...]) -> None:
         _put(self._proposed, (group, token), traces[:TRACES_PER_ENTRY_MAX])
 
     def attach(
@@ -59,58 +59,58 @@ class EntryTraces:
         if self._proposed:
             for outcome in outcomes:
                 traces = self._proposed.pop((outcome.group, outcome.token), None)
-                if traces is not None and isinstance(outcome, Appended):
-                    _put(self._placed, (outcome.group, outcome.index), traces)
-        if not self._placed:
+                if traces is not None and isinstance(outcome, ProposalAppended):
+                    _put(self._appended, (outcome.group, outcome.index), traces)
+        if not self._appended:
             return
         for _, frame in messages:
             for envelope in frame.envelopes:
                 for entry in envelope.append_entries.entries:
-                    for trace in self._placed.get((envelope.group, entry.index), ()):
+                    for trace in self._appended.get((envelope.group, entry.index), ()):
                         frame.traces.add(group=envelope.group, index=entry.index, traceparent=trace)
 
     # ---- on a follower ---------------------------------------------------------------------------
 
-    def received(self, frame: raft_pb2.ExchangeRequest, now_s: float) -> None:
-        if not tracing.enabled():
+    def on_received(self, frame: raft_pb2.ExchangeRequest, now_s: float) -> None:
+        if not tracing.is_enabled():
             return
         for trace in frame.traces[:TRACES_PER_FRAME_MAX]:
             followed = self._followed.get((trace.group, trace.index), [])
             # The leader may have resent the entry.
             known = any(each.parent == trace.traceparent for each in followed)
             if not known and len(followed) < TRACES_PER_ENTRY_MAX:
-                followed.append(_Followed(trace.traceparent, now_s))
+                followed.append(_FollowerTrace(trace.traceparent, now_s))
                 _put(self._followed, (trace.group, trace.index), followed)
 
-    def written(self, sequence: int, now_s: float) -> None:
+    def on_written(self, sequence: int, now_s: float) -> None:
         """Assign this step's write sequence to the traced entries that were received before it."""
         for each in self._all_followed():
             if not each.sequence:
                 each.sequence, each.written_s = sequence, now_s
 
-    def flushed(self, durable: int, now_s: float) -> None:
+    def on_flushed(self, durable: int, now_s: float) -> None:
         for each in self._all_followed():
             if each.sequence and not each.flushed and each.sequence <= durable:
                 each.flushed = True
-                appended = self._past(each.parent, "follower append", each.received_s, now_s)
-                self._past(appended, "follower flush", each.written_s, now_s)
+                appended = self._record_span(each.parent, "follower append", each.received_s, now_s)
+                self._record_span(appended, "follower flush", each.written_s, now_s)
 
-    def applied(self, group: GroupId, index: int, began_s: float, now_s: float) -> None:
+    def on_applied(self, group: GroupId, index: int, start_s: float, now_s: float) -> None:
         """Record the follower's apply span for an entry, and stop tracing it on any replica."""
-        self._placed.pop((group, index), None)
+        self._appended.pop((group, index), None)
         for each in self._followed.pop((group, index), ()):
-            self._past(each.parent, "follower apply", began_s, now_s)
+            self._record_span(each.parent, "follower apply", start_s, now_s)
 
     def __bool__(self) -> bool:
         """Return whether any entry is currently being traced."""
-        return bool(self._proposed or self._placed or self._followed)
+        return bool(self._proposed or self._appended or self._followed)
 
-    def _past(self, parent: str, name: str, began_s: float, now_s: float) -> str:
-        return tracing.past(
-            parent, name, began_s, now_s, now_s=now_s, attributes={"node": self._node}
+    def _record_span(self, parent: str, name: str, start_s: float, now_s: float) -> str:
+        return tracing.record_finished_span(
+            parent, name, start_s, now_s, now_s=now_s, attributes={"node": self._node}
         )
 
-    def _all_followed(self) -> Iterable[_Followed]:
+    def _all_followed(self) -> Iterable[_FollowerTrace]:
         return (each for entry in self._followed.values() for each in entry)
 
 

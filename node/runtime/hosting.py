@@ -23,10 +23,10 @@ from mailraft.node.common.interfaces import (
     StateMachine,
     StoredLog,
     Write,
-    node_of,
+    get_node_number,
 )
 from mailraft.node.consensus import forcing
-from mailraft.node.consensus.host import Host
+from mailraft.node.consensus.host import RaftHost
 from mailraft.node.engine.errors import CorruptionError
 from mailraft.node.mailstore import renumber
 from mailraft.node.mailstore.machine import MailStateMachine
@@ -38,7 +38,7 @@ log = logging.getLogger(__name__)
 APPLY_BYTES = 4 * 1024 * 1024  # The limit on the entries that are read at a time.
 
 
-class Hosting:
+class ReplicaManager:
     """Opens, creates and removes the replicas of a runtime.
 
     `meta` is the state machine of the meta group. Without it, this node does not host that group.
@@ -55,29 +55,29 @@ class Hosting:
         """Create the object. Set `rebuilds` if the store is new and replaces a damaged one."""
         self._view, self._runtime, self._meta, self._rebuilds = view, runtime, meta, rebuilds
         self._store, self._host, self._replicas = runtime.store, runtime.host, runtime.replicas
-        self.staying: frozenset[GroupId] = frozenset()
+        self.pending_removal: frozenset[GroupId] = frozenset()
         # Replicas that were new at startup but could not be created yet, because an earlier replica
         # of the same group was still here.
-        self._unborn: set[tuple[GroupId, ReplicaId]] = set()
+        self._pending_creation: set[tuple[GroupId, ReplicaId]] = set()
 
     def start(self) -> None:
         """Open the replicas that are on disk, and create those that the cluster map places here.
 
         Nothing is removed, because the map that a node starts with may be stale.
         """
-        for group, (replica, configuration) in self._placed().items():
-            held = self._stored().get(group)
-            if held is None:
+        for group, (replica, configuration) in self._placements().items():
+            stored_replica = self._stored_replicas().get(group)
+            if stored_replica is None:
                 self._create(group, replica, configuration)
-            elif held != replica and self._view.is_new(replica):
-                self._unborn.add((group, replica))
-        for group, replica in self._stored().items():
+            elif stored_replica != replica and self._view.is_new(replica):
+                self._pending_creation.add((group, replica))
+        for group, replica in self._stored_replicas().items():
             if group != META_GROUP or self._meta is not None:
                 self._open(group, replica)
         self._rebuilds = False  # A replica that is placed here later was not in the damaged store.
-        self._adopted()
+        self._mark_adopted()
 
-    def adopt(self, may_remove: Callable[[GroupId], bool]) -> None:
+    def apply_map(self, may_remove: Callable[[GroupId], bool]) -> None:
         """Create and remove replicas to match a newer cluster map.
 
         Call it only between Raft steps.
@@ -86,28 +86,28 @@ class Hosting:
         replica is kept, its group is listed in `pending_removal`, and this method must be called
         again.
         """
-        placed, staying = self._placed(), set[GroupId]()
-        for group, held in self._stored().items():
+        placed, pending_removal = self._placements(), set[GroupId]()
+        for group, stored_replica in self._stored_replicas().items():
             replica, _ = placed.get(group, (0, None))
-            if replica != held and not self._is_ahead(group, held):
+            if replica != stored_replica and not self._is_ahead(group, stored_replica):
                 if may_remove(group):
                     self.remove(group)
                 else:
-                    staying.add(group)
-        if staying - self.staying:
+                    pending_removal.add(group)
+        if pending_removal - self.pending_removal:
             log.warning(
                 "the replicas of shards %s are no longer members, but are kept until other "
                 "replicas serve them",
-                " ".join(map(str, sorted(staying))),
+                " ".join(map(str, sorted(pending_removal))),
             )
-        self.staying = frozenset(staying)
+        self.pending_removal = frozenset(pending_removal)
         for group, (replica, configuration) in placed.items():
-            if group not in self._stored():
+            if group not in self._stored_replicas():
                 self._create(group, replica, configuration)
                 self._open(group, replica)
         # Otherwise a new replica is still waiting for its predecessor to be removed.
-        if self.staying.isdisjoint(placed):
-            self._adopted()
+        if self.pending_removal.isdisjoint(placed):
+            self._mark_adopted()
 
     def force(self, group: GroupId) -> Configuration:
         """Make the local replica the only voter of its group (see consensus/forcing.py).
@@ -115,7 +115,7 @@ class Hosting:
         Call this only between Raft steps. The change becomes durable with the next flush.
         """
         stored = self._store.load(group)
-        configuration = forcing.forced(stored)
+        configuration = forcing.build_forced_configuration(stored)
         [replica] = configuration.voters
         log.warning(
             "shard %d is forced: replica %#x continues as %#x, the only voter, with its log "
@@ -130,33 +130,37 @@ class Hosting:
         before.stop("this replica was forced to become the only voter of its shard")
         self._apply_all(group, before.machine, stored)
         first = forcing.first_index(forcing.times_forced(configuration.version))
-        effects = renumber.effects(self._store.view(group), first) if group != META_GROUP else ()
+        effects = (
+            renumber.compute_effects(self._store.view(group), first) if group != META_GROUP else ()
+        )
         applied = ApplyWrite(group, first, stored.hard_state.term + 1, effects)
-        self._store.write([*forcing.writes(group, stored), applied])
+        self._store.write([*forcing.build_writes(group, stored), applied])
         self._open(group, replica)
         return configuration
 
-    def go_on_with(self, group: GroupId, copy: Iterable[Write]) -> Configuration:
+    def force_with_copy(self, group: GroupId, copy: Iterable[Write]) -> Configuration:
         """Replace the local replica's data with an imported copy, and make it the only voter."""
         self._store.write(copy)
         return self.force(group)
 
-    def host(self, group: GroupId, replica: ReplicaId, configuration: Configuration) -> None:
+    def create_placeholder(
+        self, group: GroupId, replica: ReplicaId, configuration: Configuration
+    ) -> None:
         """Create an empty replica that the cluster map does not place here, to import a copy into.
 
         The replica is marked as having lost its data, so it never votes. Call this only between
         Raft steps.
         """
-        self._store.create_group(group, replica, configuration, amnesic=True, lost=True)
+        self._store.create_group(group, replica, configuration, rejoining=True, lost=True)
         self._open(group, replica)
 
-    def begin_again(self, group: GroupId) -> None:
+    def recreate_empty(self, group: GroupId) -> None:
         """Discard a damaged local replica and recreate it empty, to be rebuilt from its peers.
 
         Call this only between Raft steps. The change becomes durable with the next flush.
         """
-        replica, configuration = self._placed().get(group, (0, None))
-        if configuration is None or self._stored().get(group) != replica:
+        replica, configuration = self._placements().get(group, (0, None))
+        if configuration is None or self._stored_replicas().get(group) != replica:
             return  # The replica was moved to another node in the meantime.
         log.warning(
             "the replica of shard %d is recreated empty, to be rebuilt from its peers", group
@@ -166,10 +170,10 @@ class Hosting:
             "this replica was damaged and is being rebuilt from its peers"
         )
         self._store.remove_group(group)
-        self._store.create_group(group, replica, configuration, amnesic=True, lost=True)
+        self._store.create_group(group, replica, configuration, rejoining=True, lost=True)
         self._open(group, replica)
 
-    async def set_aside(self, replica: Replica, why: str) -> None:
+    async def quarantine(self, replica: Replica, reason: str) -> None:
         """Quarantine a damaged replica, so that it never again votes, serves or is opened.
 
         The quarantine is durable when this method returns. A replica that is already quarantined is
@@ -177,26 +181,26 @@ class Hosting:
         """
 
         def stop() -> None:
-            there = (replica.group, replica.replica) in self._store.groups()
+            exists = (replica.group, replica.replica) in self._store.groups()
             # Otherwise it was moved or quarantined in the meantime.
-            if there and not self._store.is_set_aside(replica.group):
+            if exists and not self._store.is_quarantined(replica.group):
                 self._host.remove_group(replica.group)
-                replica.lead(Leadership())
-                self._set_aside(replica, why)
+                replica.set_leadership(Leadership())
+                self._quarantine(replica, reason)
 
-        await self._runtime.between_turns(stop)
-        await self._runtime.flushed()
+        await self._runtime.run_between_steps(stop)
+        await self._runtime.wait_durable()
 
     # ---- internals -------------------------------------------------------------------------------
 
-    def _set_aside(self, replica: Replica, why: str) -> None:
+    def _quarantine(self, replica: Replica, reason: str) -> None:
         log.critical(
             "the replica of shard %d is quarantined and neither votes nor serves: %s. It "
             "will be rebuilt from its peers once a majority of them is healthy",
             replica.group,
-            why,
+            reason,
         )
-        self._store.set_aside(replica.group)
+        self._store.quarantine(replica.group)
         replica.stop("this replica is damaged and was quarantined; see the node's log")
 
     def _apply_all(self, group: GroupId, machine: StateMachine, stored: StoredLog) -> None:
@@ -205,32 +209,32 @@ class Hosting:
         """
         applied, view = stored.applied_index, self._store.view(group)
         while applied < stored.last_index:
-            found = self._store.log(group).entries(applied + 1, stored.last_index, APPLY_BYTES)
-            for entry in found:
+            entries = self._store.log(group).entries(applied + 1, stored.last_index, APPLY_BYTES)
+            for entry in entries:
                 effects = machine.apply(view, entry).effects
                 self._store.write([ApplyWrite(group, entry.index, entry.term, effects)])
-            applied = found[-1].index
+            applied = entries[-1].index
 
-    def _adopted(self) -> None:
+    def _mark_adopted(self) -> None:
         # The feature level is stored first, because this node's copy of the map does not contain
         # it.
         self._store.raise_feature_level(self._view.feature_level)
-        self._view.adopted()
+        self._view.mark_adopted()
 
-    def _stored(self) -> dict[GroupId, ReplicaId]:
+    def _stored_replicas(self) -> dict[GroupId, ReplicaId]:
         return dict(self._store.groups())
 
-    def _placed(self) -> dict[GroupId, tuple[ReplicaId, Configuration]]:
-        mine: dict[GroupId, tuple[ReplicaId, Configuration]] = {}
+    def _placements(self) -> dict[GroupId, tuple[ReplicaId, Configuration]]:
+        placements: dict[GroupId, tuple[ReplicaId, Configuration]] = {}
         for group, configuration in self._view.groups():
             if group == META_GROUP and self._meta is None:
                 continue
             members = (*configuration.voters, *configuration.learners)
-            [replica] = [each for each in members if node_of(each) == self._view.node]
-            mine[group] = (replica, configuration)
-        return mine
+            [replica] = [each for each in members if get_node_number(each) == self._view.node]
+            placements[group] = (replica, configuration)
+        return placements
 
-    def _is_ahead(self, group: GroupId, held: ReplicaId) -> bool:
+    def _is_ahead(self, group: GroupId, stored_replica: ReplicaId) -> bool:
         """Return whether a local replica is a member of a configuration newer than the cluster
         map's.
         """
@@ -238,25 +242,27 @@ class Hosting:
         return (
             known is not None
             and known.version > self._view.configuration_version(group)
-            and held in (*known.voters, *known.learners)
+            and stored_replica in (*known.voters, *known.learners)
         )
 
     def _create(self, group: GroupId, replica: ReplicaId, configuration: Configuration) -> None:
         # Only the previously saved map can distinguish a new replica from one whose disk was lost.
         # When in doubt, the replica starts as rejoining.
-        amnesic = not self._view.is_new(replica) and (group, replica) not in self._unborn
-        self._unborn.discard((group, replica))
-        lost = amnesic and self._rebuilds
-        self._store.create_group(group, replica, configuration, amnesic=amnesic, lost=lost)
+        rejoining = (
+            not self._view.is_new(replica) and (group, replica) not in self._pending_creation
+        )
+        self._pending_creation.discard((group, replica))
+        lost = rejoining and self._rebuilds
+        self._store.create_group(group, replica, configuration, rejoining=rejoining, lost=lost)
         log.info("created a new replica of shard %d: %#x", group, replica)
 
     def _open(self, group: GroupId, replica: ReplicaId) -> None:
         """Open a replica. A corrupt log quarantines that replica, and other shards keep running."""
-        opened = self._replicas[group] = self._replica(group, replica)
+        opened = self._replicas[group] = self._build_replica(group, replica)
         try:
             self._host.add_group(now_s(), group, self._store.load(group), self._store.log(group))
         except (LogCorruptError, CorruptionError) as error:
-            self._set_aside(opened, str(error))
+            self._quarantine(opened, str(error))
 
     def remove(self, group: GroupId) -> None:
         """Stop and delete the local replica of a group. Call this only between Raft steps."""
@@ -267,7 +273,7 @@ class Hosting:
             removed.stop("this replica was moved to another node")
         self._store.remove_group(group)
 
-    def _replica(self, group: GroupId, replica: ReplicaId) -> Replica:
+    def _build_replica(self, group: GroupId, replica: ReplicaId) -> Replica:
         machine = self._meta if group == META_GROUP else MailStateMachine()
         assert machine is not None
         return Replica(
@@ -276,18 +282,18 @@ class Hosting:
             machine,
             self._store.view(group),
             self._store.applied(group)[0],
-            wake=lambda: self._runtime.ask(group),
+            wake=lambda: self._runtime.notify_pending(group),
             now=now_s,
-            standing=_GroupStanding(self._view, self._host, self._runtime, group),
+            consensus=_GroupConsensusStatus(self._view, self._host, self._runtime, group),
         )
 
 
 @dataclass(frozen=True, slots=True)
-class _GroupStanding:
+class _GroupConsensusStatus:
     """Implements ConsensusStatus for one group."""
 
     view: ClusterView
-    host: Host
+    host: RaftHost
     runtime: Runtime
     group: GroupId
 
@@ -303,5 +309,5 @@ class _GroupStanding:
     def durable(self) -> Mapping[ReplicaId, int]:
         return self.host.match_indexes(self.group)
 
-    def watch_disks(self) -> None:
-        self.runtime.watch_disks(self.group)
+    def watch_durability(self) -> None:
+        self.runtime.watch_durability(self.group)

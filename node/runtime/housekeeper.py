@@ -23,7 +23,7 @@ from mailraft.wire import errors
 log = logging.getLogger(__name__)
 
 STEP_MESSAGES = 100  # This is small because other writes to the shard wait for each step.
-STEPS_PER_TURN_MAX = 4  # The limit per shard.
+STEPS_PER_ROUND_MAX = 4  # The limit per shard.
 PAUSE_S = 1.0  # The pause between two checks for scheduled tasks.
 BUSY_PAUSE_S = 0.05  # The pause while more tasks are pending.
 STEP_DEADLINE_S = 10.0
@@ -49,28 +49,28 @@ class Housekeeper:
 
     async def run(self) -> None:
         while True:
-            more = await self.turn()
-            await asyncio.sleep(BUSY_PAUSE_S if more else PAUSE_S)
+            has_more = await self.run_round()
+            await asyncio.sleep(BUSY_PAUSE_S if has_more else PAUSE_S)
 
-    async def turn(self) -> bool:
+    async def run_round(self) -> bool:
         """Run a few maintenance steps in each shard led here, and return whether more are
         pending.
         """
         leading = [each for each in self._replicas() if each.leadership.leading]
-        return any(await asyncio.gather(*map(self._turn_of, leading)))
+        return any(await asyncio.gather(*map(self._maintain_shard, leading)))
 
-    async def _turn_of(self, replica: Replica) -> bool:
+    async def _maintain_shard(self, replica: Replica) -> bool:
         try:
-            for _ in range(STEPS_PER_TURN_MAX):
-                async with replica.upkeep:
+            for _ in range(STEPS_PER_ROUND_MAX):
+                async with replica.maintenance_lock:
                     # The next task is looked up for each step, because the previous step may have
                     # changed it.
                     now_ms = self._stamp_ms()
-                    due = chores.due_commands(replica.view, now_ms, 1)
-                    if not due:
+                    commands = chores.list_due_commands(replica.view, now_ms, 1)
+                    if not commands:
                         return False
-                    due[0].time_ms = now_ms
-                    if not await self._step(replica, due[0]):
+                    commands[0].time_ms = now_ms
+                    if not await self._step(replica, commands[0]):
                         return False
         except errors.MailraftError as error:
             log.info("shard %d: maintenance is postponed: %s", replica.group, error)
@@ -79,14 +79,14 @@ class Housekeeper:
 
     async def _step(self, replica: Replica, command: command_pb2.Command) -> bool:
         self._settle(command)
-        done = await replica.propose(command, deadline_s=self._now_s() + STEP_DEADLINE_S)
-        assert isinstance(done.reply, command_pb2.Reply)
-        if done.reply.WhichOneof("outcome") == "refusal":
+        result = await replica.propose(command, deadline_s=self._now_s() + STEP_DEADLINE_S)
+        assert isinstance(result.reply, command_pb2.Reply)
+        if result.reply.WhichOneof("outcome") == "refusal":
             # This is not expected to happen. Returning False prevents a busy loop.
             log.error(
                 "shard %d rejected a maintenance command: %s",
                 replica.group,
-                done.reply.refusal.message,
+                result.reply.refusal.message,
             )
             return False
         return True

@@ -23,28 +23,28 @@ from mailraft.internal.v1 import raft_pb2
 from mailraft.node.common import failpoints
 from mailraft.node.common.interfaces import GroupId, ReplicaId
 from mailraft.node.common.metrics import NodeMetrics
-from mailraft.node.common.timing import Flushes
-from mailraft.node.consensus.host import Host
+from mailraft.node.common.timing import FlushTimer
+from mailraft.node.consensus.host import RaftHost
 from mailraft.node.consensus.messages import (
-    Appended,
     AppliedUpTo,
     ChangeConfiguration,
-    ChangeRefused,
-    Discarded,
+    ChangeRejected,
     Event,
+    FrameReceived,
     Outcome,
+    PrepareShutdown,
+    ProposalAppended,
+    ProposalDiscarded,
+    ProposalRejected,
     ReadIndex,
     ReadReady,
-    ReadRefused,
+    ReadRejected,
     Ready,
-    Received,
-    Rejected,
-    Retire,
     SnapshotArrived,
-    SnapshotWanted,
-    Transfer,
+    SnapshotRequest,
+    TransferLeadership,
 )
-from mailraft.node.consensus.settings import Settings
+from mailraft.node.consensus.settings import RaftSettings
 from mailraft.node.engine.store import Store
 from mailraft.node.replica.shard import Leadership, Replica
 from mailraft.node.runtime.applier import Applier
@@ -59,7 +59,7 @@ INBOX_EVENTS_MAX = 4_096
 # The longest time that flushed writes may remain uncovered by the watermark (docs/guarantees.md).
 WATERMARK_S = 0.1
 FLUSHES_KEPT = 16  # The reported flush time is the median of this many flushes.
-FLUSH_PATIENCE_S = 0.02  # Pending work waits at most this long for a flush in progress.
+FLUSH_WAIT_MAX_S = 0.02  # Pending work waits at most this long for a flush in progress.
 # The next Raft step runs after this much time has been spent on applying, because heartbeats must
 # be sent even if many entries are committed.
 APPLY_SLICE_S = 0.01
@@ -90,8 +90,8 @@ class Runtime:
     def __init__(
         self,
         store: Store,
-        host: Host,
-        settings: Settings,
+        host: RaftHost,
+        settings: RaftSettings,
         metrics: NodeMetrics,
     ) -> None:
         self.store, self.host = store, host
@@ -99,29 +99,29 @@ class Runtime:
         self._settings, self._metrics = settings, metrics
         self._inbox: list[Event] = []
         # The groups with pending reads or commands, in arrival order.
-        self._asking: dict[GroupId, None] = {}
+        self._groups_with_work: dict[GroupId, None] = {}
         # The groups with writes that wait for replication.
-        self._disk_watchers: dict[GroupId, None] = {}
-        self._room = asyncio.Event()
-        self._room.set()
-        self._due = asyncio.Event()
-        self._turned = asyncio.Event()
+        self._durability_watchers: dict[GroupId, None] = {}
+        self._inbox_has_capacity = asyncio.Event()
+        self._inbox_has_capacity.set()
+        self._step_requested = asyncio.Event()
+        self._step_finished = asyncio.Event()
         self._disk = DiskThread(self._sync)
         self._flush: asyncio.Future[int] | None = None
-        self._flush_covers, self._flush_began_s = 0, 0.0
+        self._flush_covers, self._flush_start_s = 0, 0.0
         self._flushed_s = self._stepped_s = now_s()
         self._written = 0
         self._durable = 0
         self._stopping = False
         self._has_work = False  # Whether a step was requested since the last one.
-        self._wakes_s = math.inf  # The time of a step that was scheduled before the next tick.
+        self._alarm_s = math.inf  # The time of a step that was scheduled before the next tick.
         self._alarm: asyncio.TimerHandle | None = None
-        self.traces, self._flushes = EntryTraces(host.node), Flushes()
+        self.traces, self._flushes = EntryTraces(host.node), FlushTimer()
         self._applier = Applier(
-            store, self.traces, now_s, self._due.set, self._applied, host.remove_group
+            store, self.traces, now_s, self._step_requested.set, self._on_applied, host.remove_group
         )
-        self._flush_took_s: deque[float] = deque(maxlen=FLUSHES_KEPT)
-        self._between: list[tuple[Callable[[], None], asyncio.Future[None]]] = []
+        self._flush_durations_s: deque[float] = deque(maxlen=FLUSHES_KEPT)
+        self._deferred_work: list[tuple[Callable[[], None], asyncio.Future[None]]] = []
         self._installing: dict[tuple[GroupId, int], asyncio.Future[bool]] = {}
 
     # ---- for streams, replicas and services ------------------------------------------------------
@@ -130,23 +130,23 @@ class Runtime:
         """Queue an event for the next Raft step, and request that step."""
         self._inbox.append(event)
         if len(self._inbox) >= INBOX_EVENTS_MAX:
-            self._room.clear()
+            self._inbox_has_capacity.clear()
         self.wake()
 
-    def receive(self, received: Received) -> None:
+    def receive(self, received: FrameReceived) -> None:
         """Queue a frame from a peer for the next Raft step.
 
         A frame that only acknowledges committed entries does not trigger a step of its own.
         """
-        is_urgent = self._disk_watchers or len(self._inbox) >= INBOX_EVENTS_MAX - 1
+        is_urgent = self._durability_watchers or len(self._inbox) >= INBOX_EVENTS_MAX - 1
         if is_urgent or not self.host.can_wait(received.frame):
             self.submit(received)
         else:
             self._inbox.append(received)
 
-    async def room(self) -> None:
+    async def wait_for_capacity(self) -> None:
         """Wait until the inbox has capacity. Readers of peer streams call this between frames."""
-        await self._room.wait()
+        await self._inbox_has_capacity.wait()
 
     def wake(self) -> None:
         """Request a Raft step.
@@ -155,17 +155,17 @@ class Runtime:
         for a slow flush, because peers can make progress without this node's disk.
         """
         self._has_work = True
-        if self._flush is None or self.flush_waits_s > FLUSH_PATIENCE_S:
-            self._due.set()
+        if self._flush is None or self.current_flush_s > FLUSH_WAIT_MAX_S:
+            self._step_requested.set()
 
-    def ask(self, group: GroupId) -> None:
+    def notify_pending(self, group: GroupId) -> None:
         """Request a Raft step because a group's replica has pending reads or commands."""
-        self._asking[group] = None
+        self._groups_with_work[group] = None
         self.wake()
 
-    def watch_disks(self, group: GroupId) -> None:
+    def watch_durability(self, group: GroupId) -> None:
         """Call `on_durable` on a group's replica after each Raft step, until it returns False."""
-        self._disk_watchers[group] = None
+        self._durability_watchers[group] = None
         self.wake()  # The awaited acknowledgement may already be in the inbox.
 
     async def transfer(self, group: GroupId, target: ReplicaId = 0, *, deadline_s: float) -> bool:
@@ -178,37 +178,39 @@ class Runtime:
         """
         replica = self.replicas[group]
         if replica.leadership.leading:
-            self.submit(Transfer(group, target))
-            await self._until(lambda: not replica.leadership.leading, deadline_s)
+            self.submit(TransferLeadership(group, target))
+            await self._wait_until(lambda: not replica.leadership.leading, deadline_s)
         return not replica.leadership.leading
 
-    def hand_over_all(self) -> None:
+    def transfer_all_leadership(self) -> None:
         """Start transferring leadership of all groups that this node leads, without waiting."""
         for group, replica in self.replicas.items():
             if replica.leadership.leading:
-                self.submit(Transfer(group, 0))
+                self.submit(TransferLeadership(group, 0))
 
-    async def retire(self, *, deadline_s: float) -> None:
+    async def prepare_shutdown(self, *, deadline_s: float) -> None:
         """Transfer all leadership away and stop campaigning, because this node is shutting down.
 
         Returns when the transfers are done, when no target is available, or at the deadline.
         """
-        self.submit(Retire())
-        await self._until(lambda: not any(map(self.host.has_heir, self.replicas)), deadline_s)
-
-    async def settled(self, *, deadline_s: float) -> None:
-        """Wait until no call on this node is waiting for consensus, or until the deadline."""
-        await self._until(
-            lambda: not any(replica.has_open for replica in self.replicas.values()), deadline_s
+        self.submit(PrepareShutdown())
+        await self._wait_until(
+            lambda: not any(map(self.host.has_transfer_target, self.replicas)), deadline_s
         )
 
-    async def _until(self, reached: Callable[[], bool], deadline_s: float) -> None:
+    async def wait_idle(self, *, deadline_s: float) -> None:
+        """Wait until no call on this node is waiting for consensus, or until the deadline."""
+        await self._wait_until(
+            lambda: not any(replica.has_pending for replica in self.replicas.values()), deadline_s
+        )
+
+    async def _wait_until(self, reached: Callable[[], bool], deadline_s: float) -> None:
         """Wait until `reached` returns True after a Raft step, or until the deadline."""
         with suppress(TimeoutError):
             async with asyncio.timeout(max(0.0, deadline_s - now_s())):
                 while not reached():
-                    self._turned.clear()
-                    await self._turned.wait()
+                    self._step_finished.clear()
+                    await self._step_finished.wait()
 
     async def change_members(
         self,
@@ -238,22 +240,22 @@ class Runtime:
             ) from None
         return committed.index
 
-    async def flushed(self) -> None:
+    async def wait_durable(self) -> None:
         """Wait until all writes made so far are durable. Raises DiskError."""
         await self._disk.flush()
 
     @property
-    def flush_waits_s(self) -> float:
+    def current_flush_s(self) -> float:
         """The time that the flush in progress has taken so far, or 0 if there is none."""
-        return now_s() - self._flush_began_s if self._flush is not None else 0.0
+        return now_s() - self._flush_start_s if self._flush is not None else 0.0
 
     @property
     def flush_ms(self) -> int:
         """The median duration of recent flushes, or that of the flush in progress if it is
         longer.
         """
-        usual_s = statistics.median(self._flush_took_s or (0.0,))
-        return int(max(usual_s, self.flush_waits_s) * 1000)
+        median_s = statistics.median(self._flush_durations_s or (0.0,))
+        return int(max(median_s, self.current_flush_s) * 1000)
 
     async def install(self, arrived: SnapshotArrived) -> bool:
         """Pass a received snapshot to consensus, and return whether it was installed.
@@ -265,16 +267,16 @@ class Runtime:
         self.submit(arrived)
         return await done
 
-    async def between_turns(self, work: Callable[[], None]) -> None:
+    async def run_between_steps(self, work: Callable[[], None]) -> None:
         """Run `work` between two Raft steps, so that no step observes a partial change."""
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._between.append((work, done))
+        self._deferred_work.append((work, done))
         self.wake()
         await done
 
     # ---- the loop --------------------------------------------------------------------------------
 
-    async def run(self, send: Send, send_snapshot: Callable[[SnapshotWanted], None]) -> None:
+    async def run(self, send: Send, send_snapshot: Callable[[SnapshotRequest], None]) -> None:
         """Run Raft steps until the runtime is stopped.
 
         `send` receives the frames for other nodes, and `send_snapshot` the snapshot requests.
@@ -282,39 +284,39 @@ class Runtime:
         """
         self._tick()
         while not self._stopping:
-            await self._due.wait()
-            self._due.clear()
+            await self._step_requested.wait()
+            self._step_requested.clear()
             ready = self._step()
             self._begin_flush(send)
-            for wanted in ready.snapshots_wanted:
-                send_snapshot(wanted)
+            for request in ready.snapshot_requests:
+                send_snapshot(request)
             _send_all(send, ready.messages)
             self._notify_replicas(ready)
             self._notify_durable()
             for committed in ready.committed:
                 self._applier.add(self.replicas[committed.group], committed.entries)
-            self._wake_at(ready.soon_s)
+            self._wake_at(ready.urgent_step_s)
             if ready.messages and ready.committed:
                 # Let the frames be sent now, so that peers work while this node applies.
                 await asyncio.sleep(0)
             await self._applier.run(now_s() + APPLY_SLICE_S)
-            self._turned.set()
+            self._step_finished.set()
 
     def _tick(self) -> None:
         """Request a Raft step once per tick, even while a flush is in progress."""
-        self._due.set()
+        self._step_requested.set()
         if not self._stopping:
             asyncio.get_running_loop().call_later(self._settings.tick_s, self._tick)
 
     def halt(self) -> None:
         """Stop all Raft steps and heartbeats immediately, because the store cannot be trusted."""
         self._stopping = True
-        self._due.set()
+        self._step_requested.set()
 
     async def stop(self) -> None:
         """Stop after the current step, wait for the flush in progress, and stop all replicas."""
         self._stopping = True
-        self._due.set()
+        self._step_requested.set()
         if self._flush is not None:
             await asyncio.wait([self._flush])
         for replica in self.replicas.values():
@@ -328,33 +330,33 @@ class Runtime:
         """Run one Raft step on the queued events, and execute the writes that it returns."""
         self._has_work = False
         self._collect_flush()
-        self._do_between()
+        self._run_deferred_work()
         inbox, self._inbox = self._inbox, []
-        self._room.set()
-        inbox.extend(self._take_asked())
-        self._look_for_delay()
+        self._inbox_has_capacity.set()
+        inbox.extend(self._take_pending())
+        self._detect_stall()
         ready = self.host.step(now_s(), inbox, self._durable)
         if ready.writes:
             self.store.write(ready.writes)
             self._written = ready.sequence
-        self._take_snapshots(ready)
+        self._handle_snapshot_results(ready)
         if self.traces:
             self.traces.attach(ready.outcomes, ready.messages)
-            self.traces.written(self._written, now_s())
+            self.traces.on_written(self._written, now_s())
         return ready
 
-    def _look_for_delay(self) -> None:
+    def _detect_stall(self) -> None:
         """Report a stalled event loop to consensus, so that a late step counts as only one tick."""
         before_s, self._stepped_s = self._stepped_s, now_s()
         missed_s = self._stepped_s - before_s - self._settings.tick_s
         if missed_s > self._settings.tick_s:
-            self.host.held_up(self._stepped_s, missed_s)
+            self.host.on_stall(self._stepped_s, missed_s)
 
     def _wake_at(self, at_s: float) -> None:
         """Schedule a Raft step at `at_s`, replacing any earlier schedule. Infinity cancels it."""
-        if at_s == self._wakes_s:
+        if at_s == self._alarm_s:
             return
-        self._wakes_s = at_s
+        self._alarm_s = at_s
         if self._alarm is not None:
             self._alarm.cancel()
         if at_s < math.inf:
@@ -362,15 +364,15 @@ class Runtime:
             self._alarm = loop.call_later(max(0.0, at_s - now_s()), self._wake_on_time)
 
     def _wake_on_time(self) -> None:
-        self._wakes_s = math.inf
+        self._alarm_s = math.inf
         self.wake()
 
-    def _take_asked(self) -> Iterator[Event]:
+    def _take_pending(self) -> Iterator[Event]:
         """Yield the pending reads and proposals of the replicas, and requeue those that have
         more.
         """
-        asking, self._asking = self._asking, {}
-        for group in asking:
+        groups, self._groups_with_work = self._groups_with_work, {}
+        for group in groups:
             replica = self.replicas.get(group)
             if replica is None:
                 continue
@@ -381,13 +383,13 @@ class Runtime:
             if propose is not None:
                 traces = replica.traces(propose.token)
                 if traces:
-                    self.traces.proposed(group, propose.token, traces)
+                    self.traces.on_proposed(group, propose.token, traces)
                 yield propose
             if replica.has_waiting:
-                self._asking[group] = None
+                self._groups_with_work[group] = None
 
-    def _do_between(self) -> None:
-        waiting, self._between = self._between, []
+    def _run_deferred_work(self) -> None:
+        waiting, self._deferred_work = self._deferred_work, []
         for work, done in waiting:
             work()
             if not done.done():
@@ -404,59 +406,61 @@ class Runtime:
             replica = self.replicas[status.group]
             if replica.leadership.leader != status.leader and status.leader:
                 self._metrics.leader_changes.labels(status.group).inc()
-            replica.lead(leadership)
+            replica.set_leadership(leadership)
         for outcome in ready.outcomes:
-            asked = self.replicas.get(outcome.group)
+            target = self.replicas.get(outcome.group)
             # Otherwise the replica was removed while the request was pending.
-            if asked is not None:
-                self._notify_outcome(asked, outcome)
+            if target is not None:
+                self._notify_outcome(target, outcome)
 
     def _notify_durable(self) -> None:
-        for group in tuple(self._disk_watchers):
+        for group in tuple(self._durability_watchers):
             replica = self.replicas.get(group)
             if replica is None or not replica.on_durable(self.host.match_indexes(group)):
-                del self._disk_watchers[group]
+                del self._durability_watchers[group]
 
     def _notify_outcome(self, replica: Replica, outcome: Outcome) -> None:
-        became = ""
+        label = ""
         match outcome:
-            case Appended(token, _, index, term):
-                times = replica.placed(token, index, term)
-                self._flushes.written(self._written, times, now_s())
-                became = "appended"
-            case Rejected(token):
-                replica.rejected(token)
-                became = "rejected"
-            case Discarded(token):
-                replica.discarded(token)
-                became = "discarded"
+            case ProposalAppended(token, _, index, term):
+                times = replica.on_appended(token, index, term)
+                self._flushes.record_write(self._written, times, now_s())
+                label = "appended"
+            case ProposalRejected(token):
+                replica.on_rejected(token)
+                label = "rejected"
+            case ProposalDiscarded(token):
+                replica.on_discarded(token)
+                label = "discarded"
             case ReadReady(token, _, index):
-                replica.read_ready(token, index)
-            case ReadRefused(token):
-                replica.read_refused(token)
-            case ChangeRefused(token, _, reason):
-                replica.change_refused(token, reason)
-        if became:
-            self._metrics.entries.labels(outcome.group, became).inc()
+                replica.on_read_index(token, index)
+            case ReadRejected(token):
+                replica.on_read_rejected(token)
+            case ChangeRejected(token, _, reason):
+                replica.on_change_rejected(token, reason)
+        if label:
+            self._metrics.entries.labels(outcome.group, label).inc()
 
-    def _take_snapshots(self, ready: Ready) -> None:
+    def _handle_snapshot_results(self, ready: Ready) -> None:
         """Switch replicas to the snapshots that were installed, and drop the other received
         snapshots.
         """
-        for taken in ready.snapshots_taken:
-            if taken.installed:
-                self.replicas[taken.group].restored(self.store.view(taken.group), taken.index)
+        for result in ready.snapshot_results:
+            if result.installed:
+                self.replicas[result.group].on_snapshot_installed(
+                    self.store.view(result.group), result.index
+                )
             else:
-                self.store.drop_generation(taken.group, taken.generation)
-            became = "installed" if taken.installed else "dropped"
-            self._metrics.snapshots.labels(taken.group, became).inc()
-            waiting = self._installing.pop((taken.group, taken.generation), None)
+                self.store.drop_generation(result.group, result.generation)
+            label = "installed" if result.installed else "dropped"
+            self._metrics.snapshots.labels(result.group, label).inc()
+            waiting = self._installing.pop((result.group, result.generation), None)
             if waiting is not None and not waiting.done():
-                waiting.set_result(taken.installed)
+                waiting.set_result(result.installed)
         # Replaced generations are dropped once they have no readers.
         self.store.drop_retired()
 
-    def _applied(self, replica: Replica) -> None:
+    def _on_applied(self, replica: Replica) -> None:
         """Report to consensus that a replica has applied all entries that were passed to it.
 
         This triggers a step only if more work is waiting. Otherwise the next step picks it up.
@@ -474,31 +478,33 @@ class Runtime:
         overdue = self.store.watermark_pending and now_s() - self._flushed_s > WATERMARK_S
         if self._written == self._durable and not overdue:
             return
-        self._flush_covers, self._flush_began_s = self._written, now_s()
+        self._flush_covers, self._flush_start_s = self._written, now_s()
         self._flush = self._disk.flush()
-        patience = self._flush.get_loop().call_later(FLUSH_PATIENCE_S, self._lose_patience)
-        self._flush.add_done_callback(partial(self._end_flush, send, patience))
+        slow_flush_timer = self._flush.get_loop().call_later(FLUSH_WAIT_MAX_S, self._on_slow_flush)
+        self._flush.add_done_callback(partial(self._end_flush, send, slow_flush_timer))
 
     def _end_flush(
-        self, send: Send, patience: asyncio.TimerHandle, flush: asyncio.Future[int]
+        self, send: Send, slow_flush_timer: asyncio.TimerHandle, flush: asyncio.Future[int]
     ) -> None:
         """Handle a finished flush. If no other work waits, send acknowledgements without a step."""
-        patience.cancel()
-        waits = self._has_work or self._asking or self._disk_watchers or self._stopping
-        if not waits and flush is self._flush and self._written == self._flush_covers:
+        slow_flush_timer.cancel()
+        has_pending_work = (
+            self._has_work or self._groups_with_work or self._durability_watchers or self._stopping
+        )
+        if not has_pending_work and flush is self._flush and self._written == self._flush_covers:
             if flush.cancelled() or flush.exception() is not None:
-                self._due.set()  # The next step raises the error.
+                self._step_requested.set()  # The next step raises the error.
                 return
             self._collect_flush()
-            frames = self.host.flushed(now_s(), self._durable)
+            frames = self.host.on_flushed(now_s(), self._durable)
             if frames is not None:
                 _send_all(send, frames)
                 return
-        self._due.set()
+        self._step_requested.set()
 
-    def _lose_patience(self) -> None:
-        if self.flush_waits_s >= FLUSH_PATIENCE_S and (self._inbox or self._asking):
-            self._due.set()
+    def _on_slow_flush(self) -> None:
+        if self.current_flush_s >= FLUSH_WAIT_MAX_S and (self._inbox or self._groups_with_work):
+            self._step_requested.set()
 
     def _sync(self) -> int:
         """Flush the store and return the durable sequence number. This runs on the disk thread."""
@@ -516,7 +522,7 @@ class Runtime:
         flush.result()
         self._durable = max(self._durable, self._flush_covers)
         self._flushed_s = now_s()
-        self._flush_took_s.append(self._flushed_s - self._flush_began_s)
-        self._flushes.flushed(self._durable, self._flushed_s)
+        self._flush_durations_s.append(self._flushed_s - self._flush_start_s)
+        self._flushes.record_flush(self._durable, self._flushed_s)
         if self.traces:
-            self.traces.flushed(self._durable, self._flushed_s)
+            self.traces.on_flushed(self._durable, self._flushed_s)

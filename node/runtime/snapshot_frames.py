@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from mailraft.internal.v1 import snapshot_pb2
-from mailraft.node.engine.snapshot import Pack, SnapshotSource
+from mailraft.node.engine.snapshot import SnapshotPack, SnapshotSource
 
 
-def pack_to_wire(pack: Pack) -> snapshot_pb2.SnapshotPack:
+def pack_to_wire(pack: SnapshotPack) -> snapshot_pb2.SnapshotPack:
     return snapshot_pb2.SnapshotPack(
         number=pack.number,
         family=pack.family,  # type: ignore[arg-type]  # the same numbers, tested
@@ -16,8 +16,10 @@ def pack_to_wire(pack: Pack) -> snapshot_pb2.SnapshotPack:
     )
 
 
-def pack_from_wire(sent: snapshot_pb2.SnapshotPack) -> Pack:
-    return Pack(sent.number, sent.family, sent.row_count, sent.rows, sent.crc32c)
+def pack_from_wire(message: snapshot_pb2.SnapshotPack) -> SnapshotPack:
+    return SnapshotPack(
+        message.number, message.family, message.row_count, message.rows, message.crc32c
+    )
 
 
 def end_to_wire(source: SnapshotSource) -> snapshot_pb2.SnapshotEnd:

@@ -8,6 +8,6 @@ from mailraft.node.services import base
 from mailraft.node.services.cluster import Maps
 from mailraft.node.services.register import register
 
-Shards = base.Node
+Shards = base.NodeBackend
 
 __all__ = ["Maps", "Shards", "register"]

@@ -23,32 +23,32 @@ from google.protobuf.message import Message
 
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.common.interfaces import ClusterView, GroupId
-from mailraft.node.consensus.quorum_reads import Position
-from mailraft.node.mailstore.errors import Refused
+from mailraft.node.consensus.quorum_reads import ReplicaPosition
+from mailraft.node.mailstore.errors import MailstoreError
 from mailraft.node.peers.agreement import DigestSource
 from mailraft.node.replica.shard import ReadPoint, Replica
 from mailraft.node.services import convert
-from mailraft.node.services.steps import Step
+from mailraft.node.services.steps import CallTimeSlice
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors, limits, metadata, method_policies
-from mailraft.wire.deadlines import passed_on
+from mailraft.wire.deadlines import compute_time_budget
 from mailraft.wire.server import access, observed
 from mailraft.wire.server.incoming import drain
-from mailraft.wire.server.ready import Ready
+from mailraft.wire.server.ready import SerializedResponse
 
 Context = grpc.aio.ServicerContext[Any, Any]
 
 # This works for messages and pre-serialized responses.
-_SERIALIZED: Final = methodcaller("SerializeToString")
+_SERIALIZE: Final = methodcaller("SerializeToString")
 
 # The margin keeps a response, gRPC's overhead and the errors of other batch items below
 # limits.RPC_MAX_BYTES.
 REPLY_MAX_BYTES = limits.RPC_MAX_BYTES - 512 * 1024
 # A stream is closed if its client reads no response for this long.
-SLOW_READER_S = 30.0
+SLOW_READER_TIMEOUT_S = 30.0
 
 
-class Node(Protocol):
+class NodeBackend(Protocol):
     """The interface through which the gRPC handlers use their node. It is exported as `Shards`."""
 
     @property
@@ -79,12 +79,12 @@ class Node(Protocol):
     def digest_exchange(self) -> DigestSource:
         """The state digests of the local replicas, and the results of comparing them with peers."""
 
-    def position(self, group: GroupId) -> Position | None:
+    def position(self, group: GroupId) -> ReplicaPosition | None:
         """Return the log position of this node's replica of a group, or None if none is running."""
 
     async def other_positions(
-        self, own: Position, group: GroupId, count: int, *, deadline_s: float
-    ) -> list[Position]:
+        self, own: ReplicaPosition, group: GroupId, count: int, *, deadline_s: float
+    ) -> list[ReplicaPosition]:
         """Return the log positions of the first `count` other voters of a group that respond.
 
         The list is shorter if fewer voters respond before the deadline.
@@ -117,7 +117,7 @@ class Node(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Call:
+class HandlerCall:
     """The context that a handler receives with each request.
 
     `points` maps each shard to the read point for the LINEARIZABLE reads of a batch, or to the
@@ -125,35 +125,35 @@ class Call:
     when they yield to the event loop.
     """
 
-    node: Node
+    node: NodeBackend
     deadline_s: float  # This is on the node's monotonic clock, and infinite for a client stream.
     points: Mapping[GroupId, ReadPoint | errors.MailraftError] = field(default_factory=dict)
-    step: Step = field(default_factory=Step)
+    step: CallTimeSlice = field(default_factory=CallTimeSlice)
 
 
-class ReplyRoom:
+class ResponseBudget:
     """Tracks how many more bytes fit in a response. The first item always fits."""
 
     def __init__(self) -> None:
-        self.left_bytes = REPLY_MAX_BYTES
+        self.remaining_bytes = REPLY_MAX_BYTES
 
     def take(self, size_bytes: int) -> bool:
-        first = self.left_bytes == REPLY_MAX_BYTES
-        self.left_bytes -= size_bytes + 8
-        return first or self.left_bytes >= 0
+        first = self.remaining_bytes == REPLY_MAX_BYTES
+        self.remaining_bytes -= size_bytes + 8
+        return first or self.remaining_bytes >= 0
 
 
 Handler = Callable[..., Any]
 
 
-class Service(NamedTuple):
+class BoundService(NamedTuple):
     """A gRPC service of mailraft.v1 with the handler for each of its methods, by method name."""
 
     descriptor: ServiceDescriptor
     handlers: Mapping[str, Handler]
 
 
-def bind_service(name: str, *providers: object) -> Service:
+def bind_service(name: str, *providers: object) -> BoundService:
     """Find the handler of every RPC of the mailraft.v1 service with the given short name.
 
     A provider is a module or an object. The handler of an RPC is the provider's attribute that has
@@ -168,65 +168,67 @@ def bind_service(name: str, *providers: object) -> Service:
                 f"the RPC {method.full_name} needs exactly one handler, but has {len(matches)}"
             )
         handlers[method.name] = matches.pop()
-    return Service(descriptor, handlers)
+    return BoundService(descriptor, handlers)
 
 
-def to_error(error: Exception, what: str) -> errors.MailraftError:
+def to_error(error: Exception, method: str) -> errors.MailraftError:
     """Convert an exception from a handler into the API error that the caller receives."""
-    if isinstance(error, Refused):
-        return convert.refusal(error.to_refusal())
-    return observed.to_error(error, what)
+    if isinstance(error, MailstoreError):
+        return convert.to_api_error(error.to_refusal())
+    return observed.to_error(error, method)
 
 
 # ---- Adapters from gRPC to handlers --------------------------------------------------------------
 
 
-def generic_handler(served: Service, node: Node) -> grpc.GenericRpcHandler[Any, Any]:
+def create_grpc_handler(
+    service: BoundService, node: NodeBackend
+) -> grpc.GenericRpcHandler[Any, Any]:
     """Create the grpc.aio handler that serves all methods of a service on a node."""
-    methods = served.descriptor.methods_by_name
-    made = {
-        name: _method_handler(handler, node, methods[name])
-        for name, handler in served.handlers.items()
+    methods = service.descriptor.methods_by_name
+    method_handlers = {
+        name: _create_method_handler(handler, node, methods[name])
+        for name, handler in service.handlers.items()
     }
-    return grpc.method_handlers_generic_handler(served.descriptor.full_name, made)
+    return grpc.method_handlers_generic_handler(service.descriptor.full_name, method_handlers)
 
 
-def _method_handler(
-    handler: Handler, node: Node, method: MethodDescriptor
+def _create_method_handler(
+    handler: Handler, node: NodeBackend, method: MethodDescriptor
 ) -> grpc.RpcMethodHandler[Any, Any]:
-    read = message_factory.GetMessageClass(method.input_type).FromString
+    deserialize = message_factory.GetMessageClass(method.input_type).FromString
     match method.client_streaming, method.server_streaming:
         case False, False:
 
-            async def unary(request: Message, context: Context) -> Message | Ready:
+            async def unary(request: Message, context: Context) -> Message | SerializedResponse:
                 try:
-                    response: Message | Ready = await handler(
-                        request, _call(request, context, node)
+                    response: Message | SerializedResponse = await handler(
+                        request, _create_call(request, context, node)
                     )
                 except Exception as error:  # noqa: BLE001 - to_error logs unexpected exceptions
                     await _fail_call(error, method, context)
                 return response
 
-            return grpc.unary_unary_rpc_method_handler(unary, read, _SERIALIZED)
+            return grpc.unary_unary_rpc_method_handler(unary, deserialize, _SERIALIZE)
         case False, True:
 
             async def stream(request: Message, context: Context) -> AsyncIterator[Message]:
                 try:
-                    async for response in handler(request, _call(request, context, node)):
+                    async for response in handler(request, _create_call(request, context, node)):
                         yield response
                 except Exception as error:  # noqa: BLE001 - to_error logs unexpected exceptions
                     await _fail_call(error, method, context)
 
-            return grpc.unary_stream_rpc_method_handler(stream, read, _SERIALIZED)
+            return grpc.unary_stream_rpc_method_handler(stream, deserialize, _SERIALIZE)
         case True, False:
-            upload = _uploading(handler, node, method)
-            return grpc.stream_unary_rpc_method_handler(upload, read, _SERIALIZED)
+            upload = _wrap_upload(handler, node, method)
+            return grpc.stream_unary_rpc_method_handler(upload, deserialize, _SERIALIZE)
         case _:
-            watching = _conversing(handler, node, method)
-            return grpc.stream_stream_rpc_method_handler(watching, read, _SERIALIZED)
+            bidirectional = _wrap_bidirectional(handler, node, method)
+            return grpc.stream_stream_rpc_method_handler(bidirectional, deserialize, _SERIALIZE)
 
 
-def _uploading(handler: Handler, node: Node, method: MethodDescriptor) -> Handler:
+def _wrap_upload(handler: Handler, node: NodeBackend, method: MethodDescriptor) -> Handler:
     async def upload(requests: AsyncIterator[Any], context: Context) -> Message:
         try:
             first = await anext(requests, None)
@@ -236,7 +238,7 @@ def _uploading(handler: Handler, node: Node, method: MethodDescriptor) -> Handle
                 )
             _check_account(first.header, context)
             access.check_account(first.header.account_id)
-            response: Message = await handler(first.header, requests, Call(node, math.inf))
+            response: Message = await handler(first.header, requests, HandlerCall(node, math.inf))
         except Exception as error:  # noqa: BLE001 - to_error logs unexpected exceptions
             await drain(requests)
             await _fail_call(error, method, context)
@@ -245,39 +247,41 @@ def _uploading(handler: Handler, node: Node, method: MethodDescriptor) -> Handle
     return upload
 
 
-def _conversing(handler: Handler, node: Node, method: MethodDescriptor) -> Handler:
-    async def converse(requests: AsyncIterator[Any], context: Context) -> None:
-        responses = handler(requests, Call(node, math.inf))
+def _wrap_bidirectional(handler: Handler, node: NodeBackend, method: MethodDescriptor) -> Handler:
+    async def bidirectional(requests: AsyncIterator[Any], context: Context) -> None:
+        responses = handler(requests, HandlerCall(node, math.inf))
         try:
             async for response in responses:
-                async with asyncio.timeout(SLOW_READER_S):
+                async with asyncio.timeout(SLOW_READER_TIMEOUT_S):
                     await context.write(response)
         except TimeoutError:
-            reason = f"{method.name}: the client read no response for {SLOW_READER_S:.0f} s"
+            reason = f"{method.name}: the client read no response for {SLOW_READER_TIMEOUT_S:.0f} s"
             await _fail_call(errors.OverloadedError(reason), method, context)
         except errors.MailraftError as error:
             await _fail_call(error, method, context)
         finally:
             await responses.aclose()
 
-    return converse
+    return bidirectional
 
 
 async def _fail_call(error: Exception, method: MethodDescriptor, context: Context) -> NoReturn:
     """End a call with the API error that corresponds to an exception of its handler."""
     if isinstance(error, grpc.aio.BaseError):  # The call has already been aborted.
         raise error
-    if observed.current() is None:  # The server has no Interceptor that would set the status.
+    if (
+        observed.get_current_call() is None
+    ):  # The server has no Interceptor that would set the status.
         await errors.abort(context, to_error(error, method.full_name))
     raise to_error(error, method.full_name) from None
 
 
-def _call(request: Message, context: Context, node: Node) -> Call:
+def _create_call(request: Message, context: Context, node: NodeBackend) -> HandlerCall:
     _check_account(request, context)
     remaining_s: float | None = context.time_remaining()
     if remaining_s is not None and remaining_s <= 0:
         raise errors.DeadlineExceededError
-    return Call(node, node.now_s() + passed_on(remaining_s))
+    return HandlerCall(node, node.now_s() + compute_time_budget(remaining_s))
 
 
 def _check_account(request: Message, context: Context) -> None:

@@ -10,19 +10,19 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from typing import Protocol
 
-from mailraft.node.common.interfaces import META_GROUP, node_of
+from mailraft.node.common.interfaces import META_GROUP, get_node_number
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services import read_levels, validate, write_levels
-from mailraft.node.services.base import Call, Node
+from mailraft.node.services.base import HandlerCall, NodeBackend
 from mailraft.node.services.reading import blobs
 from mailraft.node.services.writing import append
 from mailraft.v1 import cluster_pb2 as pb
 from mailraft.wire import errors, limits, tokens
-from mailraft.wire.slots import slot_of
+from mailraft.wire.slots import compute_slot
 
 HEARTBEAT_S = 15.0  # See WatchClusterMapResponse in cluster.proto.
 HINT_DELAY_S = 0.25  # The maximum delay before watchers learn of a new leader.
-HEARD_LATELY_MS = 5_000
+REACHABLE_WITHIN_MS = 5_000
 TOMBSTONE_WINDOW_MS = 30 * 24 * 3600 * 1000
 
 
@@ -39,53 +39,53 @@ class Maps(Protocol):
         """Wait until the epoch of the cluster map exceeds `epoch`, or until the timeout expires."""
 
 
-class Cluster:
-    def __init__(self, node: Node, maps: Maps, version: str) -> None:
+class ClusterHandler:
+    def __init__(self, node: NodeBackend, maps: Maps, version: str) -> None:
         self._node, self._maps, self._version = node, maps, version
 
     # ---- The cluster map -------------------------------------------------------------------------
 
     async def GetClusterMap(
-        self, request: pb.GetClusterMapRequest, call: Call
+        self, request: pb.GetClusterMapRequest, call: HandlerCall
     ) -> pb.GetClusterMapResponse:
         current = self._maps.current()
         if request.known_epoch == current.epoch:
-            hints = self._hints(current)
+            hints = self._collect_leader_hints(current)
             only_hints = pb.ClusterMap(
                 cluster_id=current.cluster_id,
                 epoch=current.epoch,
                 shards=[pb.Shard(id=each, leader=hints[each]) for each in sorted(hints)],
             )
             return pb.GetClusterMapResponse(map=only_hints)
-        return pb.GetClusterMapResponse(map=self._with_hints(current))
+        return pb.GetClusterMapResponse(map=self._copy_with_hints(current))
 
     async def WatchClusterMap(
-        self, request: pb.WatchClusterMapRequest, call: Call
+        self, request: pb.WatchClusterMapRequest, call: HandlerCall
     ) -> AsyncIterator[pb.WatchClusterMapResponse]:
         epoch, sent = request.known_epoch, dict[int, pb.LeaderHint]()
-        said_s = float("-inf")
+        last_sent_s = float("-inf")
         while True:
             current = self._maps.current()
-            hints = self._hints(current)
+            hints = self._collect_leader_hints(current)
             response = pb.WatchClusterMapResponse(epoch=current.epoch)
             if current.epoch != epoch:
-                response.map.CopyFrom(self._with_hints(current))
+                response.map.CopyFrom(self._copy_with_hints(current))
                 epoch = current.epoch
             else:
                 response.leaders.extend(
                     hints[shard] for shard in sorted(hints) if sent.get(shard) != hints[shard]
                 )
-            news = response.HasField("map") or response.leaders
-            if news or self._node.now_s() - said_s >= HEARTBEAT_S:
-                sent, said_s = hints, self._node.now_s()
+            has_updates = response.HasField("map") or response.leaders
+            if has_updates or self._node.now_s() - last_sent_s >= HEARTBEAT_S:
+                sent, last_sent_s = hints, self._node.now_s()
                 yield response
             await self._maps.wait_newer(epoch, HINT_DELAY_S)
 
-    async def Locate(self, request: pb.LocateRequest, call: Call) -> pb.LocateResponse:
-        validate.account_id(request.account_id)
+    async def Locate(self, request: pb.LocateRequest, call: HandlerCall) -> pb.LocateResponse:
+        validate.check_account_id(request.account_id)
         current = self._maps.current()
-        slot = slot_of(request.account_id)
-        shard = self._shard(current, self._node.cluster.shard_of_slot(slot))
+        slot = compute_slot(request.account_id)
+        shard = self._get_shard(current, self._node.cluster.shard_of_slot(slot))
         holders = {replica.node_id for replica in shard.replicas}
         return pb.LocateResponse(
             slot=slot,
@@ -96,19 +96,21 @@ class Cluster:
 
     # ---- Nodes and shards ------------------------------------------------------------------------
 
-    async def ListNodes(self, request: pb.ListNodesRequest, call: Call) -> pb.ListNodesResponse:
+    async def ListNodes(
+        self, request: pb.ListNodesRequest, call: HandlerCall
+    ) -> pb.ListNodesResponse:
         current = self._maps.current()
-        after = _opened(request.page_token, "ListNodes", 0)
-        found = [node for node in current.nodes if node.id > after]
-        size = validate.page_size(request.page_size)
-        hints = self._hints(current)
-        ages_ms = self._heard_ages_ms()
+        after = _parse_page_token(request.page_token, "ListNodes", 0)
+        nodes = [node for node in current.nodes if node.id > after]
+        size = validate.resolve_page_size(request.page_size)
+        hints = self._collect_leader_hints(current)
+        ages_ms = self._get_contact_ages_ms()
         response = pb.ListNodesResponse(epoch=current.epoch)
-        for node in found[:size]:
+        for node in nodes[:size]:
             age_ms = ages_ms.get(node.id)
             response.nodes.add(
                 node=node,
-                reachable=age_ms is not None and age_ms <= HEARD_LATELY_MS,
+                reachable=age_ms is not None and age_ms <= REACHABLE_WITHIN_MS,
                 heard_age_ms=age_ms or 0,
                 replicas=sum(
                     replica.node_id == node.id
@@ -117,146 +119,158 @@ class Cluster:
                 ),
                 leaders=sum(hint.node_id == node.id for hint in hints.values()),
             )
-        if len(found) > size:
-            response.next_page_token = _token("ListNodes", 0, found[size - 1].id)
+        if len(nodes) > size:
+            response.next_page_token = _make_page_token("ListNodes", 0, nodes[size - 1].id)
         return response
 
-    async def GetShard(self, request: pb.GetShardRequest, call: Call) -> pb.GetShardResponse:
+    async def GetShard(self, request: pb.GetShardRequest, call: HandlerCall) -> pb.GetShardResponse:
         current = self._maps.current()
-        shard = self._shard(current, request.shard)
-        return pb.GetShardResponse(shard=self._status(shard), epoch=current.epoch)
+        shard = self._get_shard(current, request.shard)
+        return pb.GetShardResponse(shard=self._build_status(shard), epoch=current.epoch)
 
-    async def ListShards(self, request: pb.ListShardsRequest, call: Call) -> pb.ListShardsResponse:
+    async def ListShards(
+        self, request: pb.ListShardsRequest, call: HandlerCall
+    ) -> pb.ListShardsResponse:
         current = self._maps.current()
-        after = _opened(request.page_token, "ListShards", request.node_id)
+        after = _parse_page_token(request.page_token, "ListShards", request.node_id)
         # Shard ids start at 0, so the page token contains the id of the next shard to list.
-        found = [
+        shards = [
             shard
-            for shard in self._with_hints(current).shards
+            for shard in self._copy_with_hints(current).shards
             if shard.id >= after
             and (not request.node_id or any(r.node_id == request.node_id for r in shard.replicas))
         ]
-        size = validate.page_size(request.page_size)
+        size = validate.resolve_page_size(request.page_size)
         response = pb.ListShardsResponse(
-            shards=[self._status(shard) for shard in found[:size]], epoch=current.epoch
+            shards=[self._build_status(shard) for shard in shards[:size]], epoch=current.epoch
         )
-        if len(found) > size:
-            response.next_page_token = _token("ListShards", request.node_id, found[size].id)
+        if len(shards) > size:
+            response.next_page_token = _make_page_token(
+                "ListShards", request.node_id, shards[size].id
+            )
         return response
 
     # ---- Capabilities ----------------------------------------------------------------------------
 
     async def GetCapabilities(
-        self, request: pb.GetCapabilitiesRequest, call: Call
+        self, request: pb.GetCapabilitiesRequest, call: HandlerCall
     ) -> pb.GetCapabilitiesResponse:
         policy = self._node.policy()
         return pb.GetCapabilitiesResponse(
             cluster_id=self._node.cluster.cluster_id,
             version=self._version,
             feature_level=self._node.cluster.feature_level,
-            limits=_limits(),
+            limits=_build_limits(),
             consistencies=read_levels.CONSISTENCIES,
-            ack_levels=write_levels.allowed(policy),
-            default_consistency=read_levels.default(policy),
-            default_ack=write_levels.default(policy),
+            ack_levels=write_levels.list_allowed(policy),
+            default_consistency=read_levels.get_default(policy),
+            default_ack=write_levels.get_default(policy),
             time_ms=self._node.wall_ms(),
         )
 
     # ---- Helpers ---------------------------------------------------------------------------------
 
-    def _hints(self, current: pb.ClusterMap) -> dict[int, pb.LeaderHint]:
+    def _collect_leader_hints(self, current: pb.ClusterMap) -> dict[int, pb.LeaderHint]:
         hints = {shard.id: shard.leader for shard in current.shards if shard.HasField("leader")}
         for replica in self._node.replicas():
             leader, term = replica.leadership.leader, replica.leadership.term
             if leader and term >= (hints[replica.group].term if replica.group in hints else 0):
-                hints[replica.group] = _hint(replica)
+                hints[replica.group] = _make_leader_hint(replica)
         return hints
 
-    def _with_hints(self, current: pb.ClusterMap) -> pb.ClusterMap:
+    def _copy_with_hints(self, current: pb.ClusterMap) -> pb.ClusterMap:
         copy = pb.ClusterMap()
         copy.CopyFrom(current)
-        hints = self._hints(current)
+        hints = self._collect_leader_hints(current)
         for shard in copy.shards:
             if shard.id in hints:
                 shard.leader.CopyFrom(hints[shard.id])
-        hint = self._meta_hint()
+        hint = self._get_meta_leader_hint()
         if hint is not None:
             copy.meta.leader.CopyFrom(hint)
         return copy
 
-    def _meta_hint(self) -> pb.LeaderHint | None:
+    def _get_meta_leader_hint(self) -> pb.LeaderHint | None:
         meta = self._node.meta
-        return _hint(meta) if meta is not None and meta.leadership.leader else None
+        return _make_leader_hint(meta) if meta is not None and meta.leadership.leader else None
 
-    def _shard(self, current: pb.ClusterMap, number: int) -> pb.Shard:
+    def _get_shard(self, current: pb.ClusterMap, number: int) -> pb.Shard:
         is_meta = number == META_GROUP and current.HasField("meta")
         for shard in (current.meta,) if is_meta else current.shards:
             if shard.id == number:
                 # Copy only this shard instead of the entire map, because clients call Locate often.
                 copy = pb.Shard()
                 copy.CopyFrom(shard)
-                hint = self._meta_hint() if is_meta else self._hints(current).get(number)
+                hint = (
+                    self._get_meta_leader_hint()
+                    if is_meta
+                    else self._collect_leader_hints(current).get(number)
+                )
                 if hint is not None:
                     copy.leader.CopyFrom(hint)
                 return copy
         raise errors.ShardNotFoundError(f"shard {number} does not exist")
 
-    def _status(self, shard: pb.Shard) -> pb.ShardStatus:
-        here = (*self._node.replicas(), self._node.meta)
-        own = next((each for each in here if each is not None and each.group == shard.id), None)
+    def _build_status(self, shard: pb.Shard) -> pb.ShardStatus:
+        local_replicas = (*self._node.replicas(), self._node.meta)
+        local = next(
+            (each for each in local_replicas if each is not None and each.group == shard.id), None
+        )
         status = pb.ShardStatus(shard=shard)
-        differing = self._node.digest_exchange.differing(shard.id) if own is not None else ()
+        differing = self._node.digest_exchange.differing(shard.id) if local is not None else ()
         for replica in shard.replicas:
-            found = status.replicas.add(replica_id=replica.replica_id)
-            if own is not None and replica.replica_id == own.replica:
-                self._fill_own(found, own)
+            replica_status = status.replicas.add(replica_id=replica.replica_id)
+            if local is not None and replica.replica_id == local.replica:
+                self._fill_local_status(replica_status, local)
             if replica.replica_id in differing:
-                found.state = pb.REPLICA_STATE_CORRUPT
-        if own is not None:
-            status.commit_index = own.applied_index
-            status.available = bool(own.leadership.leader)
+                replica_status.state = pb.REPLICA_STATE_CORRUPT
+        if local is not None:
+            status.commit_index = local.applied_index
+            status.available = bool(local.leadership.leader)
         return status
 
-    def _fill_own(self, found: pb.ReplicaStatus, own: Replica) -> None:
-        found.state = pb.REPLICA_STATE_FOLLOWING
-        if own.stopped:
-            found.state = pb.REPLICA_STATE_CORRUPT
-        elif own.leadership.leading:
-            found.state = pb.REPLICA_STATE_LEADING
-        found.heard_age_ms = own.heard_age_ms()
-        digests = self._node.digest_exchange.digests(own.group)
-        *earlier, (found.applied_index, found.digest) = digests
+    def _fill_local_status(self, replica_status: pb.ReplicaStatus, local: Replica) -> None:
+        replica_status.state = pb.REPLICA_STATE_FOLLOWING
+        if local.stopped:
+            replica_status.state = pb.REPLICA_STATE_CORRUPT
+        elif local.leadership.leading:
+            replica_status.state = pb.REPLICA_STATE_LEADING
+        replica_status.heard_age_ms = local.heard_age_ms()
+        digests = self._node.digest_exchange.digests(local.group)
+        *earlier, (replica_status.applied_index, replica_status.digest) = digests
         for index, digest in earlier:
-            found.earlier.add(applied_index=index, digest=digest)
+            replica_status.earlier.add(applied_index=index, digest=digest)
 
-    def _heard_ages_ms(self) -> dict[int, int]:
+    def _get_contact_ages_ms(self) -> dict[int, int]:
         """Return the milliseconds since the last contact with each node, by node id.
 
         The result covers this node and the nodes that lead a shard with a replica here.
         """
         ages_ms = {self._node.cluster.node: 0}
         for replica in self._node.replicas():
-            leader = node_of(replica.leadership.leader)
+            leader = get_node_number(replica.leadership.leader)
             if leader:
                 ages_ms[leader] = min(ages_ms.get(leader, 2**31), replica.heard_age_ms())
         return ages_ms
 
 
-def _hint(replica: Replica) -> pb.LeaderHint:
+def _make_leader_hint(replica: Replica) -> pb.LeaderHint:
     """Return a hint that names the leader which a local replica currently knows."""
     leader, term = replica.leadership.leader, replica.leadership.term
-    return pb.LeaderHint(shard=replica.group, node_id=node_of(leader), replica_id=leader, term=term)
+    return pb.LeaderHint(
+        shard=replica.group, node_id=get_node_number(leader), replica_id=leader, term=term
+    )
 
 
-def _token(name: str, bound: int, position: int) -> str:
-    return tokens.page_token((name, bound), position.to_bytes(4))
+def _make_page_token(name: str, token_scope: int, position: int) -> str:
+    return tokens.encode_page_token((name, token_scope), position.to_bytes(4))
 
 
-def _opened(token: str, name: str, bound: int) -> int:
-    return int.from_bytes(tokens.open_page_token(token, (name, bound))) if token else 0
+def _parse_page_token(token: str, name: str, token_scope: int) -> int:
+    return int.from_bytes(tokens.decode_page_token(token, (name, token_scope))) if token else 0
 
 
-def _limits() -> pb.Limits:
+def _build_limits() -> pb.Limits:
     return pb.Limits(
         request_bytes=limits.RPC_MAX_BYTES,
         message_bytes=limits.MESSAGE_MAX_BYTES,

@@ -18,21 +18,21 @@ from mailraft.node.common.throttle import Throttle
 from mailraft.node.mailstore.maintenance import derivation
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.replica.shard import Replica
-from mailraft.node.services.base import Call, Node
+from mailraft.node.services.base import HandlerCall, NodeBackend
 from mailraft.node.services.mime.derive import PARSER_LEVEL, PARSER_VERSION
 from mailraft.node.services.reading import blob_source
-from mailraft.node.services.writing.content import derived_of
+from mailraft.node.services.writing.content import resolve_derived
 from mailraft.wire import errors
 
 log = logging.getLogger(__name__)
 
 MESSAGES_PER_S = 200  # The rate limit per node while its event loop is not lagging.
-LOOK_COST = 4  # The cost of scanning for one batch, counted in messages.
+SCAN_COST = 4  # The cost of scanning for one batch, counted in messages.
 PAUSE_S = 5.0  # The interval between checks while there is nothing to do.
 STEP_DEADLINE_S = 10.0
 
 
-class DeriveAgain:
+class Reparser:
     """Parses messages with outdated metadata again.
 
     Each node runs one until it is cancelled.
@@ -42,7 +42,7 @@ class DeriveAgain:
 
     def __init__(
         self,
-        node: Node,
+        node: NodeBackend,
         replicas: Callable[[], Iterable[Replica]],
         throttle: Throttle,
         derived: Counter,
@@ -52,10 +52,10 @@ class DeriveAgain:
 
     async def run(self) -> None:
         while True:
-            if not await self.turn():
+            if not await self.run_once():
                 await asyncio.sleep(PAUSE_S)
 
-    async def turn(self) -> bool:
+    async def run_once(self) -> bool:
         """Process one batch in each shard that this node leads, and return whether more may
         remain.
         """
@@ -65,7 +65,7 @@ class DeriveAgain:
         for replica in self._replicas():
             if replica.leadership.leading:
                 try:
-                    more |= await self._step(replica)
+                    more |= await self._process_batch(replica)
                 except errors.MailraftError as error:
                     log.info(
                         "shard %d: reparsing of stored messages is postponed: %s",
@@ -74,12 +74,12 @@ class DeriveAgain:
                     )
         return more
 
-    async def _step(self, replica: Replica) -> bool:
-        start = derivation.done_before(replica.view, PARSER_VERSION)
+    async def _process_batch(self, replica: Replica) -> bool:
+        start = derivation.read_resume_key(replica.view, PARSER_VERSION)
         if start == derivation.END:
             return False
-        step = derivation.next_step(replica.view, PARSER_VERSION, start)
-        asked = command_pb2.DeriveAgain(
+        step = derivation.find_next_batch(replica.view, PARSER_VERSION, start)
+        action = command_pb2.DeriveAgain(
             account_id=step.account_id,
             parser_version=PARSER_VERSION,
             done_before=step.done_before,
@@ -87,19 +87,19 @@ class DeriveAgain:
         for message in step.messages:
             derived = await self._derive(replica, step.account_id, message)
             if derived:
-                asked.messages.add(message=message.message, derived=derived)
+                action.messages.add(message=message.message, derived=derived)
         deadline_s = self._node.now_s() + STEP_DEADLINE_S
-        async with replica.upkeep:
-            command = command_pb2.Command(time_ms=self._node.stamp_ms(), derive_again=asked)
+        async with replica.maintenance_lock:
+            command = command_pb2.Command(time_ms=self._node.stamp_ms(), derive_again=action)
             self._node.admit(replica, command)
             await replica.propose(command, deadline_s=deadline_s)
-        self._derived.inc(len(asked.messages))
+        self._derived.inc(len(action.messages))
         if step.done_before == derivation.END:
             log.info(
                 "shard %d: all stored messages have been parsed with the current parser version",
                 replica.group,
             )
-        await self._throttle.spent(0, LOOK_COST + len(asked.messages), MESSAGES_PER_S)
+        await self._throttle.pace(0, SCAN_COST + len(action.messages), MESSAGES_PER_S)
         return True
 
     async def _derive(
@@ -109,11 +109,13 @@ class DeriveAgain:
 
         Returns empty bytes if the message cannot be read, in which case it keeps its old metadata.
         """
-        call = Call(self._node, self._node.now_s() + STEP_DEADLINE_S)
+        call = HandlerCall(self._node, self._node.now_s() + STEP_DEADLINE_S)
         try:
-            row = queries.body(replica.view, account_id, message.body.index, message.body.ordinal)
-            raw = await blob_source.opened(replica, blob_source.bodies_of(row)[0], call)
-            derived, _ = await asyncio.to_thread(derived_of, None, raw)
+            row = queries.get_body(
+                replica.view, account_id, message.body.index, message.body.ordinal
+            )
+            raw = await blob_source.read_body(replica, blob_source.list_bodies(row)[0], call)
+            derived, _ = await asyncio.to_thread(resolve_derived, None, raw)
         except Exception as error:  # noqa: BLE001 - no mail may stop the node, whatever is in it
             log.warning(
                 "shard %d: cannot reparse a message, so it keeps its old metadata: %s",

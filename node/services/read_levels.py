@@ -17,11 +17,11 @@ from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.common.interfaces import GroupId, View
 from mailraft.node.consensus import quorum_reads
 from mailraft.node.mailstore.accounts import incarnations
-from mailraft.node.mailstore.errors import Refused
+from mailraft.node.mailstore.errors import MailstoreError
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.replica.shard import ReadPoint, Replica
 from mailraft.node.services import convert, validate
-from mailraft.node.services.base import Call
+from mailraft.node.services.base import HandlerCall
 from mailraft.v1 import cluster_pb2, common_pb2, error_pb2
 from mailraft.wire import errors, tokens
 
@@ -33,7 +33,7 @@ CONSISTENCIES = tuple(level for level in common_pb2.Consistency.values() if leve
 MAX_STALENESS_MS = 3_600_000
 
 
-class Reading(NamedTuple):
+class AccountReadView(NamedTuple):
     """The state of one account at a read point. It is valid until the handler next awaits."""
 
     replica: Replica
@@ -46,90 +46,98 @@ class Reading(NamedTuple):
 # ---- Read options --------------------------------------------------------------------------------
 
 
-class ReadLevel(NamedTuple):
+class ResolvedReadLevel(NamedTuple):
     """The consistency level of a read and its parameters, with the cluster's default applied."""
 
-    asked: common_pb2.Consistency.ValueType
+    requested: common_pb2.Consistency.ValueType
     replicas: int = 0
     max_age_ms: int = 0
 
 
-def default(policy: cluster_pb2.LevelPolicy) -> common_pb2.Consistency.ValueType:
+def get_default(policy: cluster_pb2.LevelPolicy) -> common_pb2.Consistency.ValueType:
     return policy.default_consistency or DEFAULT
 
 
-def level_of(options: common_pb2.ReadOptions, call: Call) -> ReadLevel:
+def resolve_read_level(options: common_pb2.ReadOptions, call: HandlerCall) -> ResolvedReadLevel:
     """Return the requested read consistency level, or the default if none is requested.
 
     Raises BAD_FIELD for an unknown level, or for an option that belongs to a different level.
     """
-    asked = options.consistency
-    if not asked:
-        asked = DEFAULT if options.min_state else default(call.node.policy())
-    return _level(asked, options.replicas, options.max_staleness_ms)
+    requested = options.consistency
+    if not requested:
+        requested = DEFAULT if options.min_state else get_default(call.node.policy())
+    return _validate_level(requested, options.replicas, options.max_staleness_ms)
 
 
 @functools.lru_cache(maxsize=64)
-def _level(asked: common_pb2.Consistency.ValueType, replicas: int, max_age_ms: int) -> ReadLevel:
-    if asked not in CONSISTENCIES:
-        raise validate.bad("read_options.consistency", f"{asked} is not a valid consistency level")
-    if replicas and asked != common_pb2.CONSISTENCY_QUORUM:
-        name = common_pb2.Consistency.Name(asked)
-        raise validate.bad("read_options.replicas", f"must be 0 with {name}")
-    if asked == common_pb2.CONSISTENCY_BOUNDED:
+def _validate_level(
+    requested: common_pb2.Consistency.ValueType, replicas: int, max_age_ms: int
+) -> ResolvedReadLevel:
+    if requested not in CONSISTENCIES:
+        raise validate.bad_field_error(
+            "read_options.consistency", f"{requested} is not a valid consistency level"
+        )
+    if replicas and requested != common_pb2.CONSISTENCY_QUORUM:
+        name = common_pb2.Consistency.Name(requested)
+        raise validate.bad_field_error("read_options.replicas", f"must be 0 with {name}")
+    if requested == common_pb2.CONSISTENCY_BOUNDED:
         if not 1 <= max_age_ms <= MAX_STALENESS_MS:
-            raise validate.bad(
+            raise validate.bad_field_error(
                 "read_options.max_staleness_ms", f"must be between 1 and {MAX_STALENESS_MS}"
             )
     elif max_age_ms:
-        name = common_pb2.Consistency.Name(asked)
-        raise validate.bad("read_options.max_staleness_ms", f"must be 0 with {name}")
-    return ReadLevel(asked, replicas, max_age_ms)
+        name = common_pb2.Consistency.Name(requested)
+        raise validate.bad_field_error("read_options.max_staleness_ms", f"must be 0 with {name}")
+    return ResolvedReadLevel(requested, replicas, max_age_ms)
 
 
 @functools.lru_cache(maxsize=4096)  # A session sends the same token until the account changes.
-def _min_state(token: str) -> tokens.State:
-    return validate.state(token, "read_options.min_state")
+def _parse_min_state(token: str) -> tokens.StateToken:
+    return validate.parse_state(token, "read_options.min_state")
 
 
 # ---- Reads ---------------------------------------------------------------------------------------
 
 
-async def read(account_id: str, options: common_pb2.ReadOptions, call: Call) -> Reading:
+async def read_account(
+    account_id: str, options: common_pb2.ReadOptions, call: HandlerCall
+) -> AccountReadView:
     """Return a snapshot of an account at the consistency level that `options` requests.
 
     Raises REPLICA_NOT_FOUND, NOT_LEADER, REPLICA_LAGGING, STATE_TOO_OLD or ACCOUNT_NOT_FOUND.
     """
-    level = level_of(options, call)
+    level = resolve_read_level(options, call)
     min_state = options.min_state
-    wanted = _min_state(min_state) if min_state else None
-    replica = _replica(account_id, options.require_replica, call)
-    point = await at(replica, level, call)
+    parsed_min_state = _parse_min_state(min_state) if min_state else None
+    replica = _find_account_replica(account_id, options.require_replica, call)
+    point = await wait_for_level(replica, level, call)
     try:
-        account = queries.account(point.view, account_id)
-        state = convert.state_token(account)
-    except Refused:
+        account = queries.get_account(point.view, account_id)
+        state = convert.to_state_token(account)
+    except MailstoreError:
         account, state = None, ""
-    expected = validate.incarnation(options.incarnation) if options.incarnation else None
+    expected = validate.parse_incarnation(options.incarnation) if options.incarnation else None
     if expected is not None and (account is None or not incarnations.matches(account, expected)):
-        point, account = await _with_incarnation(replica, account_id, expected, point, call), None
+        point, account = await _await_incarnation(replica, account_id, expected, point, call), None
     if account is None or (min_state and min_state != state):
         try:
-            point, account = await _caught_up(replica, account_id, level, wanted, point, call)
+            point, account = await _catch_up(
+                replica, account_id, level, parsed_min_state, point, call
+            )
         finally:
             # If the account was replaced while the read waited, that error takes precedence.
             if expected is not None:
                 incarnations.check(replica.view, account_id, expected)
-        state = convert.state_token(account)
-    return Reading(replica, point.view, state, served_read(replica, point, call), account)
+        state = convert.to_state_token(account)
+    return AccountReadView(replica, point.view, state, make_served(replica, point, call), account)
 
 
-async def _with_incarnation(
+async def _await_incarnation(
     replica: Replica,
     account_id: str,
     expected: command_pb2.Incarnation,
     point: ReadPoint,
-    call: Call,
+    call: HandlerCall,
 ) -> ReadPoint:
     """Return a read point that has the expected incarnation, or raise ACCOUNT_NOT_FOUND.
 
@@ -137,45 +145,45 @@ async def _with_incarnation(
     linearizable read.
     """
     if point.consistency_met != common_pb2.CONSISTENCY_LINEARIZABLE:
-        certain = await replica.read(
+        confirmed = await replica.read(
             common_pb2.CONSISTENCY_LINEARIZABLE, deadline_s=call.deadline_s
         )
-        point = replace(certain, consistency_met=point.consistency_met)
+        point = replace(confirmed, consistency_met=point.consistency_met)
     incarnations.check(point.view, account_id, expected)
     return point
 
 
-async def _caught_up(
+async def _catch_up(
     replica: Replica,
     account_id: str,
-    level: ReadLevel,
-    wanted: tokens.State | None,
+    level: ResolvedReadLevel,
+    min_state: tokens.StateToken | None,
     point: ReadPoint,
-    call: Call,
+    call: HandlerCall,
 ) -> tuple[ReadPoint, record_pb2.AccountRecord]:
     """Return a read point and the record of an account that was missing or not at `min_state`.
 
     Waits for the replica to catch up if necessary.
     """
-    if wanted is not None and not _reached(point, account_id, wanted):
-        point = await _wait_for(replica, account_id, wanted, point, call)
+    if min_state is not None and not _has_reached(point, account_id, min_state):
+        point = await _wait_for_min_state(replica, account_id, min_state, point, call)
     try:
-        account = queries.account(point.view, account_id)
-    except Refused as refused:
-        denied = refused.reason == error_pb2.ERROR_REASON_ACCOUNT_NOT_FOUND
-        if not denied or wanted is not None or level.asked != DEFAULT:
+        account = queries.get_account(point.view, account_id)
+    except MailstoreError as rejection:
+        is_not_found = rejection.reason == error_pb2.ERROR_REASON_ACCOUNT_NOT_FOUND
+        if not is_not_found or min_state is not None or level.requested != DEFAULT:
             raise
         # Mail for a nonexistent account is bounced, so a replica that may be lagging confirms the
         # absence with a linearizable read.
-        certain = await replica.read(
+        confirmed = await replica.read(
             common_pb2.CONSISTENCY_LINEARIZABLE, deadline_s=call.deadline_s
         )
-        point = replace(certain, consistency_met=point.consistency_met)
-        account = queries.account(point.view, account_id)
+        point = replace(confirmed, consistency_met=point.consistency_met)
+        account = queries.get_account(point.view, account_id)
     return point, account
 
 
-async def with_read_indexes(requests: Iterable[Any], call: Call) -> Call:
+async def with_read_indexes(requests: Iterable[Any], call: HandlerCall) -> HandlerCall:
     """Return a copy of `call` with one shared read index per shard for the reads of a batch.
 
     The LINEARIZABLE reads of a shard can share a read index because all of them arrived before it
@@ -191,50 +199,58 @@ async def with_read_indexes(requests: Iterable[Any], call: Call) -> Call:
             replicas[replica.group] = replica
     if not replicas:
         return call
-    asked = [_read_point(each, call) for each in replicas.values()]
-    points = [await asked[0]] if len(asked) == 1 else await asyncio.gather(*asked)
+    reads = [_get_read_point(each, call) for each in replicas.values()]
+    points = [await reads[0]] if len(reads) == 1 else await asyncio.gather(*reads)
     return replace(call, points=dict(zip(replicas, points, strict=True)))
 
 
-async def _read_point(replica: Replica, call: Call) -> ReadPoint | errors.MailraftError:
+async def _get_read_point(replica: Replica, call: HandlerCall) -> ReadPoint | errors.MailraftError:
     try:
         return await replica.read(common_pb2.CONSISTENCY_LINEARIZABLE, deadline_s=call.deadline_s)
     except errors.MailraftError as error:
         return error
 
 
-async def at(replica: Replica, level: ReadLevel, call: Call) -> ReadPoint:
+async def wait_for_level(
+    replica: Replica, level: ResolvedReadLevel, call: HandlerCall
+) -> ReadPoint:
     """Wait until a replica satisfies a read consistency level, and return the point to read at.
 
     Raises the errors of Replica.read, and QUORUM_UNAVAILABLE.
     """
-    if level.asked == common_pb2.CONSISTENCY_QUORUM:
-        return await _at_freshest(replica, level.replicas, call)
-    known = call.points.get(replica.group)
-    if known is not None and level.asked == common_pb2.CONSISTENCY_LINEARIZABLE:
-        if isinstance(known, errors.MailraftError):
-            raise copy.copy(known)  # Raising the same object repeatedly would grow its traceback.
-        if known.index == replica.applied_index:
-            return known
-        return replace(known, view=replica.view, index=replica.applied_index)
-    return await replica.read(level.asked, deadline_s=call.deadline_s, max_age_ms=level.max_age_ms)
+    if level.requested == common_pb2.CONSISTENCY_QUORUM:
+        return await _wait_for_freshest(replica, level.replicas, call)
+    shared_point = call.points.get(replica.group)
+    if shared_point is not None and level.requested == common_pb2.CONSISTENCY_LINEARIZABLE:
+        if isinstance(shared_point, errors.MailraftError):
+            raise copy.copy(
+                shared_point
+            )  # Raising the same object repeatedly would grow its traceback.
+        if shared_point.index == replica.applied_index:
+            return shared_point
+        return replace(shared_point, view=replica.view, index=replica.applied_index)
+    return await replica.read(
+        level.requested, deadline_s=call.deadline_s, max_age_ms=level.max_age_ms
+    )
 
 
-async def _at_freshest(replica: Replica, count: int, call: Call) -> ReadPoint:
+async def _wait_for_freshest(replica: Replica, count: int, call: HandlerCall) -> ReadPoint:
     """Wait until a replica has applied as much as the most advanced of `count` replicas.
 
     A `count` of 0 means a majority of the voters. Returns the point to read at.
     """
     own = call.node.position(replica.group)
     if own is None:
-        raise replica.lagging("the replica is not running")
+        raise replica.lagging_error("the replica is not running")
     count = count or len(own.voters) // 2 + 1
     if count > len(own.voters):
-        raise validate.bad(
+        raise validate.bad_field_error(
             "read_options.replicas", f"must not exceed the shard's {len(own.voters)} voters"
         )
-    asked = call.node.other_positions(own, replica.group, count - 1, deadline_s=call.deadline_s)
-    positions = [own, *await asked]
+    pending_positions = call.node.other_positions(
+        own, replica.group, count - 1, deadline_s=call.deadline_s
+    )
+    positions = [own, *await pending_positions]
     if len(positions) < count:
         raise errors.QuorumUnavailableError(
             f"only {len(positions)} of the required {count} replicas of shard "
@@ -247,34 +263,34 @@ async def _at_freshest(replica: Replica, count: int, call: Call) -> ReadPoint:
     deadline_s = min(call.deadline_s, call.node.now_s() + CATCH_UP_MS / 1000)
     while replica.applied_index < best.applied_index:
         if not await replica.wait_applied(deadline_s=deadline_s):
-            raise replica.lagging("another replica has applied more entries", best.replica)
+            raise replica.lagging_error("another replica has applied more entries", best.replica)
     point = await replica.read(common_pb2.CONSISTENCY_QUORUM, deadline_s=call.deadline_s)
     complete = quorum_reads.covers(positions, point.index)
     return replace(point, complete=complete, replicas=count)
 
 
-def served_read(replica: Replica, point: ReadPoint, call: Call) -> common_pb2.Served:
+def make_served(replica: Replica, point: ReadPoint, call: HandlerCall) -> common_pb2.Served:
     node, served = call.node, common_pb2.Served()
-    where = replica.group, replica.replica, node.node_name, node.cluster.epoch
-    how = point.index, point.age_ms, point.complete, point.replicas
-    served.CopyFrom(_served(point.consistency_met, where, how))
+    location = replica.group, replica.replica, node.node_name, node.cluster.epoch
+    freshness = point.index, point.age_ms, point.complete, point.replicas
+    served.CopyFrom(_get_served_template(point.consistency_met, location, freshness))
     return served
 
 
 @functools.lru_cache(maxsize=64)  # Consecutive reads usually have the same values.
-def _served(
+def _get_served_template(
     level: common_pb2.Consistency.ValueType,
-    where: tuple[int, int, str, int],
-    how: tuple[int, int, bool, int],
+    location: tuple[int, int, str, int],
+    freshness: tuple[int, int, bool, int],
 ) -> common_pb2.Served:
     served = common_pb2.Served()
     served.consistency_asked = served.consistency_met = level
-    served.shard, served.replica_id, served.node, served.map_epoch = where
-    served.index, served.age_ms, served.complete, served.replicas = how
+    served.shard, served.replica_id, served.node, served.map_epoch = location
+    served.index, served.age_ms, served.complete, served.replicas = freshness
     return served
 
 
-def of_shard(shard: int, required: int, call: Call) -> Replica:
+def find_shard_replica(shard: int, required: int, call: HandlerCall) -> Replica:
     for replica in call.node.replicas():
         if replica.group == shard and required in (0, replica.replica):
             return replica
@@ -285,71 +301,71 @@ def of_shard(shard: int, required: int, call: Call) -> Replica:
     raise errors.ShardNotFoundError(f"shard {shard} has no replica on this node")
 
 
-def _replica(account_id: str, required: int, call: Call) -> Replica:
+def _find_account_replica(account_id: str, required: int, call: HandlerCall) -> Replica:
     try:
         replica = call.node.replica_for_account(account_id)
     except errors.StaleRouteError:
         if required:
-            raise _no_replica(required) from None
+            raise _replica_not_found_error(required) from None
         raise
     if required and replica.replica != required:
-        raise _no_replica(required)
+        raise _replica_not_found_error(required)
     return replica
 
 
-def _no_replica(required: int) -> errors.ReplicaNotFoundError:
+def _replica_not_found_error(required: int) -> errors.ReplicaNotFoundError:
     return errors.ReplicaNotFoundError(
         f"replica {required} of the account's shard is not on this node"
     )
 
 
-async def _wait_for(
+async def _wait_for_min_state(
     replica: Replica,
     account_id: str,
-    wanted: tokens.State,
+    min_state: tokens.StateToken,
     point: ReadPoint,
-    call: Call,
+    call: HandlerCall,
 ) -> ReadPoint:
     # A linearizable view contains every state that was ever returned, so the token must be from a
     # different cluster.
     if point.consistency_met == common_pb2.CONSISTENCY_LINEARIZABLE:
-        raise too_old()
+        raise state_too_old_error()
     deadline_s = min(call.deadline_s, call.node.now_s() + CATCH_UP_MS / 1000)
     while await replica.wait_applied(deadline_s=deadline_s):
         point = replace(point, view=replica.view, index=replica.applied_index)
-        if _reached(point, account_id, wanted):
+        if _has_reached(point, account_id, min_state):
             return point
     # No replica is ahead of the leader, so a linearizable read is conclusive.
     if replica.leadership.leading:
-        certain = await replica.read(
+        confirmed = await replica.read(
             common_pb2.CONSISTENCY_LINEARIZABLE, deadline_s=call.deadline_s
         )
-        if _reached(certain, account_id, wanted):
-            return replace(certain, consistency_met=point.consistency_met)
-        raise too_old()
-    raise replica.lagging("the replica has not reached min_state yet")
+        if _has_reached(confirmed, account_id, min_state):
+            return replace(confirmed, consistency_met=point.consistency_met)
+        raise state_too_old_error()
+    raise replica.lagging_error("the replica has not reached min_state yet")
 
 
-def _reached(point: ReadPoint, account_id: str, wanted: tokens.State) -> bool:
+def _has_reached(point: ReadPoint, account_id: str, min_state: tokens.StateToken) -> bool:
     """Return whether the account has reached the state `min_state` at a read point.
 
     Raises STATE_TOO_OLD if the account has a later incarnation, unless the token shows that the
     client knows of the deletion.
     """
     try:
-        state = convert.state_of(queries.account_state(point.view, account_id))
-    except Refused as refused:
-        if refused.reason != error_pb2.ERROR_REASON_ACCOUNT_NOT_FOUND:
+        state = convert.to_state(queries.get_account_state(point.view, account_id))
+    except MailstoreError as rejection:
+        if rejection.reason != error_pb2.ERROR_REASON_ACCOUNT_NOT_FOUND:
             raise
         if point.consistency_met == common_pb2.CONSISTENCY_LINEARIZABLE:
             raise
         return False  # This replica may not have applied the creation of the account yet.
-    if wanted.incarnation < state.incarnation and not wanted.ended:
-        raise too_old()
-    return (wanted.incarnation, wanted.modseq) <= (state.incarnation, state.modseq)
+    if min_state.incarnation < state.incarnation and not min_state.is_end:
+        raise state_too_old_error()
+    return (min_state.incarnation, min_state.modseq) <= (state.incarnation, state.modseq)
 
 
-def too_old() -> errors.StateTooOldError:
+def state_too_old_error() -> errors.StateTooOldError:
     """Return the STATE_TOO_OLD error for a state token of a different account incarnation."""
     return errors.StateTooOldError(
         "the state token belongs to a different incarnation of the account or to a "

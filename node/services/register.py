@@ -10,31 +10,33 @@ from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
 from mailraft.node.services.accounts import logins, mailboxes
-from mailraft.node.services.accounts.accounts import Accounts
-from mailraft.node.services.base import Node, Service, bind_service, generic_handler
-from mailraft.node.services.batch import Batch
-from mailraft.node.services.cluster import Cluster, Maps
+from mailraft.node.services.accounts.accounts import AccountHandler
+from mailraft.node.services.base import BoundService, NodeBackend, bind_service, create_grpc_handler
+from mailraft.node.services.batch import BatchHandler
+from mailraft.node.services.cluster import ClusterHandler, Maps
 from mailraft.node.services.reading import blobs, messages
-from mailraft.node.services.reading.search import Searches
-from mailraft.node.services.reading.structure import Structures
-from mailraft.node.services.reading.threads import Threads
-from mailraft.node.services.steps import Steps
+from mailraft.node.services.reading.search import SearchHandler
+from mailraft.node.services.reading.structure import StructureService
+from mailraft.node.services.reading.threads import ThreadHandler
+from mailraft.node.services.steps import ReadScheduler
 from mailraft.node.services.watching import changes
-from mailraft.node.services.watching.watch import Watch
-from mailraft.node.services.watching.watch_shard import WatchShard
+from mailraft.node.services.watching.watch import WatchHandler
+from mailraft.node.services.watching.watch_shard import WatchShardHandler
 from mailraft.node.services.writing import append, delivery, expunge, keywords, moves, waiting
-from mailraft.node.services.writing.uploads import Uploads
+from mailraft.node.services.writing.uploads import UploadHandler
 from mailraft.wire.server import tunnel
 
 
-def services_of(node: Node, maps: Maps, version: str, stopping: asyncio.Event) -> list[Service]:
+def create_services(
+    node: NodeBackend, maps: Maps, version: str, stopping: asyncio.Event
+) -> list[BoundService]:
     """Create the handlers of a node and bind them to the services of mailraft.v1.
 
     Handlers are found by name, so a new RPC in one of these modules or classes needs no entry here.
     """
-    steps = Steps()
+    steps = ReadScheduler()
     services = [
-        bind_service("AccountService", Accounts()),
+        bind_service("AccountService", AccountHandler()),
         bind_service("MailboxService", mailboxes),
         bind_service(
             "MessageService",
@@ -46,31 +48,31 @@ def services_of(node: Node, maps: Maps, version: str, stopping: asyncio.Event) -
             messages,
             moves,
             waiting,
-            messages.Lists(steps),
-            Searches(steps),
-            Threads(steps),
-            Watch(node, stopping),
-            WatchShard(stopping),
+            messages.ListingHandler(steps),
+            SearchHandler(steps),
+            ThreadHandler(steps),
+            WatchHandler(node, stopping),
+            WatchShardHandler(stopping),
         ),
-        bind_service("BlobService", blobs, Structures(), Uploads()),
-        bind_service("LoginService", logins, logins.PasswordChecks()),
+        bind_service("BlobService", blobs, StructureService(), UploadHandler()),
+        bind_service("LoginService", logins, logins.PasswordCheckHandler()),
     ]
     return [
         *services,
-        bind_service("BatchService", Batch(services)),
-        bind_service("ClusterService", Cluster(node, maps, version)),
+        bind_service("BatchService", BatchHandler(services)),
+        bind_service("ClusterService", ClusterHandler(node, maps, version)),
     ]
 
 
 async def register(
     server: grpc.aio.Server,
-    node: Node | None = None,
+    node: NodeBackend | None = None,
     maps: Maps | None = None,
     version: str | None = None,
     stopping: asyncio.Event | None = None,
     *,
-    extra: Sequence[Service] = (),
-    shards: Node | None = None,
+    extra: Sequence[BoundService] = (),
+    shards: NodeBackend | None = None,
 ) -> health.aio.HealthServicer:
     """Add the mailraft.v1, health and reflection services to a server that has not started yet.
 
@@ -86,9 +88,9 @@ async def register(
     if node is None or maps is None or version is None:
         raise TypeError("register() requires the arguments node, maps and version")
     stopping = stopping or asyncio.Event()
-    services = [*services_of(node, maps, version, stopping), *extra]
-    handlers = [generic_handler(each, node) for each in services]
-    server.add_generic_rpc_handlers((*handlers, tunnel.handler(handlers, stopping)))
+    services = [*create_services(node, maps, version, stopping), *extra]
+    handlers = [create_grpc_handler(each, node) for each in services]
+    server.add_generic_rpc_handlers((*handlers, tunnel.create_handler(handlers, stopping)))
     names = [each.descriptor.full_name for each in services]
     servicer = health.aio.HealthServicer()
     health_pb2_grpc.add_HealthServicer_to_server(servicer, server)

@@ -19,15 +19,15 @@ from mailraft.node.common.interfaces import LiveView, View
 from mailraft.wire import errors
 
 if TYPE_CHECKING:
-    from mailraft.node.services.base import Call
+    from mailraft.node.services.base import HandlerCall
 
 # When a slice of a long read has run for this long, it ends after the current message.
-STEP_S = 0.01
+READ_SLICE_S = 0.01
 # The share of the event loop's time that all long reads of a node may use together. grpc.aio
 # accepts about one call per loop iteration, so long iterations delay every client.
-SHARE = 0.5
+READ_SHARE = 0.5
 # Long reads may exceed their share by this much before they wait, because most searches are short.
-BURST_S = 0.005
+READ_BURST_S = 0.005
 
 # A call yields after running for this long. A single delivery needs about twenty loop iterations,
 # and may wait for another call's slice in each of them.
@@ -35,29 +35,29 @@ CALL_SLICE_S = 0.001
 
 # The calls that are waiting for their next slice. Only the first of them runs in the next loop
 # iteration.
-_line: deque[object] = deque()
+_waiting_calls: deque[object] = deque()
 
 Result = TypeVar("Result")
 
 
-class Step:
+class CallTimeSlice:
     """The current time slice of one call, or of all calls in one batch."""
 
     def __init__(self) -> None:
         self._until_s = time.monotonic() + CALL_SLICE_S
 
-    async def give_way(self) -> None:
+    async def yield_if_expired(self) -> None:
         """Yield to other calls if the time slice is used up, and otherwise return immediately.
 
         Call this between messages.
         """
         if time.monotonic() <= self._until_s:
             return
-        place = object()
-        _line.append(place)
+        ticket = object()
+        _waiting_calls.append(ticket)
         try:
             while True:
-                first = _line[0] is place
+                first = _waiting_calls[0] is ticket
                 await asyncio.sleep(0)
                 # Another call of the same batch has started a new slice.
                 if time.monotonic() <= self._until_s:
@@ -66,10 +66,10 @@ class Step:
                     self._until_s = time.monotonic() + CALL_SLICE_S
                     return
         finally:
-            _line.remove(place)
+            _waiting_calls.remove(ticket)
 
 
-class SteadyView:
+class PinnableView:
     """A View that shows one consistent state to a long read, even while the read pauses.
 
     Until pin() is called at the first pause, it reads the live view, which is cheaper.
@@ -101,35 +101,37 @@ class SteadyView:
         self._view = self._live
 
 
-class Steps:
+class ReadScheduler:
     """Runs the long reads of a node in time slices, within a share of the event loop's time."""
 
     def __init__(self) -> None:
         self._until_s = math.inf  # The end of the current slice.
-        self._paid_s = 0.0  # The time at which other work will have had its share of the loop.
-        self._line = asyncio.Lock()
+        self._share_repaid_s = (
+            0.0  # The time at which other work will have had its share of the loop.
+        )
+        self._queue = asyncio.Lock()
 
-    def over(self) -> bool:
+    def is_slice_expired(self) -> bool:
         """Return whether the current time slice of a long read is used up."""
         return time.monotonic() >= self._until_s
 
-    async def turn(self, call: Call) -> None:
+    async def wait_for_slice(self, call: HandlerCall) -> None:
         """Wait until a long read may start its next time slice, in first-come, first-served order.
 
         Raises DeadlineExceededError if the call's deadline passes first.
         """
-        if self._left_s() <= 0 and not self._line.locked():
+        if self._compute_delay_s() <= 0 and not self._queue.locked():
             return
         try:
-            async with asyncio.timeout(call.deadline_s - call.node.now_s()), self._line:
-                await asyncio.sleep(self._left_s())  # A negative delay does not wait.
+            async with asyncio.timeout(call.deadline_s - call.node.now_s()), self._queue:
+                await asyncio.sleep(self._compute_delay_s())  # A negative delay does not wait.
         except TimeoutError:
             raise errors.DeadlineExceededError(
                 "the read could not be completed before the call's deadline"
             ) from None
 
     async def run(
-        self, work: Generator[None, None, Result], view: SteadyView, call: Call
+        self, work: Generator[None, None, Result], view: PinnableView, call: HandlerCall
     ) -> Result:
         """Run the generator `work` in time slices, starting immediately, and return its result.
 
@@ -137,19 +139,19 @@ class Steps:
         Raises DeadlineExceededError if the call's deadline passes.
         """
         while True:
-            began_s = time.monotonic()
-            self._until_s = began_s + STEP_S
+            start_s = time.monotonic()
+            self._until_s = start_s + READ_SLICE_S
             try:
                 next(work)
             except StopIteration as done:
                 result: Result = done.value
                 return result
             finally:
-                took_s = time.monotonic() - began_s
-                self._paid_s = max(self._paid_s, began_s) + took_s / SHARE
+                elapsed_s = time.monotonic() - start_s
+                self._share_repaid_s = max(self._share_repaid_s, start_s) + elapsed_s / READ_SHARE
             view.pin()
             await asyncio.sleep(0)
-            await self.turn(call)
+            await self.wait_for_slice(call)
 
-    def _left_s(self) -> float:
-        return self._paid_s - BURST_S - time.monotonic()
+    def _compute_delay_s(self) -> float:
+        return self._share_repaid_s - READ_BURST_S - time.monotonic()

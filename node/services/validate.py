@@ -28,35 +28,40 @@ _VIEWS = frozenset(message_pb2.MessageView.values())
 _CONTROL = re.compile("[\x00-\x1f\x7f-\x9f]")
 
 
-def bad(field: str, what: str) -> errors.BadFieldError:
-    return errors.BadFieldError(f"{field}: {what}", fields={field: what})
+def bad_field_error(field: str, description: str) -> errors.BadFieldError:
+    return errors.BadFieldError(f"{field}: {description}", fields={field: description})
 
 
-def account_id(asked: str) -> None:
+def check_account_id(value: str) -> None:
     """Raise BAD_FIELD unless an account id is 1 to 255 bytes long. Any characters are allowed."""
-    if not 1 <= len(asked.encode()) <= limits.ACCOUNT_ID_MAX_BYTES:
-        raise bad("account_id", f"must be 1 to {limits.ACCOUNT_ID_MAX_BYTES} bytes long")
+    if not 1 <= len(value.encode()) <= limits.ACCOUNT_ID_MAX_BYTES:
+        raise bad_field_error(
+            "account_id", f"must be 1 to {limits.ACCOUNT_ID_MAX_BYTES} bytes long"
+        )
 
 
-def request_id(asked: bytes) -> None:
+def check_request_id(value: bytes) -> None:
     """Raise BAD_FIELD unless a request id is a UUIDv7 (RFC 9562 section 5.7).
 
     The state machine checks the id's timestamp against the shard's clock.
     """
-    if len(asked) != 16 or asked[6] >> 4 != 7 or asked[8] >> 6 != 2:
-        raise bad("request_id", "must be a 16-byte UUIDv7")
+    if len(value) != 16 or value[6] >> 4 != 7 or value[8] >> 6 != 2:
+        raise bad_field_error("request_id", "must be a 16-byte UUIDv7")
 
 
-def keywords(asked: Sequence[str], field: str) -> list[str]:
+def normalize_keywords(value: Sequence[str], field: str) -> list[str]:
     """Validate keywords and return them in lower case, sorted and without duplicates."""
-    if not asked:
+    if not value:
         return []
     folded = {
-        _keyword(keyword) if len(keyword) <= limits.KEYWORD_MAX_BYTES else None for keyword in asked
+        _normalize_keyword(keyword) if len(keyword) <= limits.KEYWORD_MAX_BYTES else None
+        for keyword in value
     }
     if None in folded:
-        what = 'each keyword must be 1 to 255 printable ASCII characters, except ( ) { ] % * " \\'
-        raise bad(field, what)
+        description = (
+            'each keyword must be 1 to 255 printable ASCII characters, except ( ) { ] % * " \\'
+        )
+        raise bad_field_error(field, description)
     if len(folded) > limits.KEYWORDS_PER_MESSAGE_MAX:
         raise errors.LimitReachedError(
             f"{field}: must contain at most {limits.KEYWORDS_PER_MESSAGE_MAX} keywords",
@@ -67,112 +72,116 @@ def keywords(asked: Sequence[str], field: str) -> list[str]:
 
 # Callers check the length first, so that long strings are not cached.
 @functools.lru_cache(maxsize=4096)
-def _keyword(keyword: str) -> str | None:
+def _normalize_keyword(keyword: str) -> str | None:
     return keyword.lower() if _KEYWORD.fullmatch(keyword) else None
 
 
-def targets(asked: Sequence[message_pb2.MailboxTarget], field: str) -> list[command_pb2.Target]:
+def parse_targets(
+    value: Sequence[message_pb2.MailboxTarget], field: str
+) -> list[command_pb2.Target]:
     """Validate the target mailboxes of a message and convert them for a command.
 
     Raises MAILBOX_NOT_FOUND for a malformed mailbox id.
     """
-    if not asked:
+    if not value:
         return []
-    if len(asked) > limits.TARGETS_PER_MESSAGE_MAX:
-        raise bad(field, f"must contain at most {limits.TARGETS_PER_MESSAGE_MAX} mailboxes")
-    found = []
-    for each in asked:
+    if len(value) > limits.TARGETS_PER_MESSAGE_MAX:
+        raise bad_field_error(
+            field, f"must contain at most {limits.TARGETS_PER_MESSAGE_MAX} mailboxes"
+        )
+    parsed = []
+    for each in value:
         match each.WhichOneof("target"):
             case "mailbox_id":
-                found.append(command_pb2.Target(mailbox=mailbox_id(each.mailbox_id)))
+                parsed.append(command_pb2.Target(mailbox=parse_mailbox_id(each.mailbox_id)))
             case "role":
-                found.append(command_pb2.Target(role=role(each.role, field)))
+                parsed.append(command_pb2.Target(role=check_role(each.role, field)))
             case _:
-                raise bad(field, "each target must have a mailbox_id or a role")
-    if len({(each.mailbox, each.role) for each in found}) != len(found):
-        raise bad(field, "must not contain duplicates")
-    return found
+                raise bad_field_error(field, "each target must have a mailbox_id or a role")
+    if len({(each.mailbox, each.role) for each in parsed}) != len(parsed):
+        raise bad_field_error(field, "must not contain duplicates")
+    return parsed
 
 
-def role(asked: int, field: str) -> int:
-    if not asked or asked not in _ROLES:
-        raise bad(field, f"{asked} is not a valid mailbox role")
-    return asked
+def check_role(value: int, field: str) -> int:
+    if not value or value not in _ROLES:
+        raise bad_field_error(field, f"{value} is not a valid mailbox role")
+    return value
 
 
-def view(
-    asked: message_pb2.MessageView.ValueType, *, with_bytes: bool = False
+def resolve_view(
+    value: message_pb2.MessageView.ValueType, *, with_bytes: bool = False
 ) -> message_pb2.MessageView.ValueType:
-    if asked not in _VIEWS:
-        raise bad("view", f"{asked} is not a valid message view")
-    if asked == message_pb2.MESSAGE_VIEW_HEADER and not with_bytes:
-        raise bad("view", "HEADER is supported only by GetMessage and BatchGetMessages")
-    return asked or message_pb2.MESSAGE_VIEW_BASIC
+    if value not in _VIEWS:
+        raise bad_field_error("view", f"{value} is not a valid message view")
+    if value == message_pb2.MESSAGE_VIEW_HEADER and not with_bytes:
+        raise bad_field_error("view", "HEADER is supported only by GetMessage and BatchGetMessages")
+    return value or message_pb2.MESSAGE_VIEW_BASIC
 
 
-def page_size(
-    asked: int, default: int = limits.PAGE_SIZE_DEFAULT, cap: int = limits.PAGE_SIZE_MAX
+def resolve_page_size(
+    value: int, default: int = limits.PAGE_SIZE_DEFAULT, cap: int = limits.PAGE_SIZE_MAX
 ) -> int:
     """Return the effective page size: `default` if the request has 0, and at most `cap`."""
-    return min(asked or default, cap)
+    return min(value or default, cap)
 
 
-def internal_time(asked: int, field: str) -> int:
-    if abs(asked) > INTERNAL_TIME_MAX_MS:
-        raise bad(field, "the time is out of range")
-    return asked
+def check_internal_time(value: int, field: str) -> int:
+    if abs(value) > INTERNAL_TIME_MAX_MS:
+        raise bad_field_error(field, "the time is out of range")
+    return value
 
 
-def mailbox_name(asked: str, field: str) -> None:
-    if not 1 <= len(asked.encode()) <= limits.MAILBOX_NAME_MAX_BYTES:
-        raise bad(field, f"must be 1 to {limits.MAILBOX_NAME_MAX_BYTES} bytes long")
-    if _CONTROL.search(asked):
-        raise bad(field, "must not contain control characters")
+def check_mailbox_name(value: str, field: str) -> None:
+    if not 1 <= len(value.encode()) <= limits.MAILBOX_NAME_MAX_BYTES:
+        raise bad_field_error(field, f"must be 1 to {limits.MAILBOX_NAME_MAX_BYTES} bytes long")
+    if _CONTROL.search(value):
+        raise bad_field_error(field, "must not contain control characters")
 
 
-def size(asked: str, field: str, maximum: int, *, least: int = 1) -> None:
+def check_size(value: str, field: str, maximum: int, *, minimum: int = 1) -> None:
     """Raise BAD_FIELD unless a string is `minimum` to `maximum` bytes long in UTF-8."""
-    if not least <= len(asked.encode()) <= maximum:
-        raise bad(field, f"must be {least} to {maximum} bytes long")
+    if not minimum <= len(value.encode()) <= maximum:
+        raise bad_field_error(field, f"must be {minimum} to {maximum} bytes long")
 
 
-def attributes(asked: Mapping[str, str], field: str) -> None:
-    if len(asked) > limits.ATTRIBUTES_MAX:
+def check_attributes(attributes: Mapping[str, str], field: str) -> None:
+    if len(attributes) > limits.ATTRIBUTES_MAX:
         raise errors.LimitReachedError(
             f"{field}: must contain at most {limits.ATTRIBUTES_MAX} attributes",
             metadata={"limit": "attributes", "max": str(limits.ATTRIBUTES_MAX)},
         )
-    for key, value in asked.items():
+    for key, value in attributes.items():
         if not key or max(len(key.encode()), len(value.encode())) > limits.ATTRIBUTE_MAX_BYTES:
-            raise bad(
+            raise bad_field_error(
                 field,
                 "keys must not be empty, and keys and values must be at most "
                 f"{limits.ATTRIBUTE_MAX_BYTES} bytes long",
             )
 
 
-def state(asked: str, field: str) -> tokens.State:
+def parse_state(value: str, field: str) -> tokens.StateToken:
     try:
-        return tokens.decode_state(asked)
+        return tokens.decode_state(value)
     except ValueError:
-        raise bad(field, "is not a valid state token") from None
+        raise bad_field_error(field, "is not a valid state token") from None
 
 
-def incarnation(asked: str) -> command_pb2.Incarnation:
+def parse_incarnation(value: str) -> command_pb2.Incarnation:
     """Parse an Account.incarnation that a client sent as a precondition, or raise BAD_FIELD."""
     try:
-        restore_epoch, creation_index = tokens.decode_incarnation(asked)
+        restore_epoch, creation_index = tokens.decode_incarnation(value)
         return command_pb2.Incarnation(restore_epoch=restore_epoch, creation_index=creation_index)
     except ValueError:
-        raise bad("incarnation", "is not a valid account incarnation") from None
+        raise bad_field_error("incarnation", "is not a valid account incarnation") from None
 
 
 # ---- Object ids: a malformed id is reported as not found -----------------------------------------
 
 
-def mailbox_id(asked: str) -> int:
+def parse_mailbox_id(value: str) -> int:
     try:
-        number = tokens.parse_mailbox_id(asked)
+        number = tokens.parse_mailbox_id(value)
     except ValueError:
         raise errors.MailboxNotFoundError from None
     if not 1 <= number <= UINT32_MAX:
@@ -180,16 +189,16 @@ def mailbox_id(asked: str) -> int:
     return number
 
 
-def message_id(asked: str) -> int:
+def parse_message_id(value: str) -> int:
     try:
-        return tokens.parse_message_id(asked)
+        return tokens.parse_message_id(value)
     except ValueError:
         raise errors.MessageNotFoundError from None
 
 
-def blob_id(asked: str) -> tuple[int, int]:
+def parse_blob_id(value: str) -> tuple[int, int]:
     try:
-        index, ordinal = tokens.parse_blob_id(asked)
+        index, ordinal = tokens.parse_blob_id(value)
     except ValueError:
         raise errors.BlobNotFoundError from None
     if ordinal > UINT32_MAX:
@@ -197,24 +206,24 @@ def blob_id(asked: str) -> tuple[int, int]:
     return index, ordinal
 
 
-def uid_set(asked: common_pb2.UidSet, field: str) -> list[tuple[int, int]]:
+def parse_uid_set(value: common_pb2.UidSet, field: str) -> list[tuple[int, int]]:
     """Validate a UID set and return its (first, last) pairs. A last UID of 4294967295 means `*`."""
-    if not asked.uid_validity:
-        raise bad(f"{field}.uid_validity", "must not be 0")
-    return uid_ranges(asked.ranges, f"{field}.ranges")
+    if not value.uid_validity:
+        raise bad_field_error(f"{field}.uid_validity", "must not be 0")
+    return parse_uid_ranges(value.ranges, f"{field}.ranges")
 
 
-def uid_ranges(numbers: Sequence[int], field: str) -> list[tuple[int, int]]:
+def parse_uid_ranges(numbers: Sequence[int], field: str) -> list[tuple[int, int]]:
     """Validate a flat list of UID range bounds and return its (first, last) pairs."""
     try:
         return uid_sets.parse_range_list(numbers, UID_RANGES_MAX)
     except ValueError as error:
-        raise bad(field, str(error)) from None
+        raise bad_field_error(field, str(error)) from None
 
 
-def unique(asked: Iterable[str], field: str) -> None:
+def check_unique(value: Iterable[str], field: str) -> None:
     seen: set[str] = set()
-    for each in asked:
+    for each in value:
         if each in seen:
-            raise bad(field, "must not contain duplicates")
+            raise bad_field_error(field, "must not contain duplicates")
         seen.add(each)

@@ -14,11 +14,11 @@ from collections import defaultdict
 from collections.abc import Hashable
 from typing import Any
 
-from mailraft.router.aio.batching import Kind, Lanes, Waiting
-from mailraft.router.core.attempts import Goal
+from mailraft.router.aio.batching import BatchKey, BatchQueues, QueuedItem
+from mailraft.router.core.attempts import Destination
 from mailraft.router.core.balancer import Balancer
-from mailraft.router.core.call import Ask, plan_first_attempt
-from mailraft.router.core.recipients import settles_one
+from mailraft.router.core.call import AttemptPlan, plan_first_attempt
+from mailraft.router.core.recipients import is_final_result
 from mailraft.wire import errors, tracing
 
 
@@ -33,31 +33,31 @@ class BatchedAttempt:
     def __init__(
         self,
         balancer: Balancer,
-        queues: Lanes,
-        destination: Goal,
-        plan: Ask,
+        queues: BatchQueues,
+        destination: Destination,
+        plan: AttemptPlan,
         started_s: float,
-        kind: Kind,
+        kind: BatchKey,
         item: Any,
         units: int,
         hedge_key: Hashable,
     ) -> None:
-        self.plan, endpoint, timeout_s = plan, plan.place, plan.timeout_s
+        self.plan, endpoint, timeout_s = plan, plan.endpoint, plan.timeout_s
         self.started_s = started_s
         self.epoch = balancer.table.topology.epoch  # The endpoint was chosen with this cluster map.
-        self._queue = queue = queues.of(endpoint, destination, timeout_s, kind)
+        self._queue = queue = queues.get_queue(endpoint, destination, timeout_s, kind)
         if type(kind) is bytes:  # Deliveries always go to the leader, so their load is not tracked.
             self.queued = queue.put(item, item.ByteSize(), started_s + timeout_s, units)
             self._loads = None
         else:
             self.queued = queue.put(item, item.size_bytes, started_s + timeout_s, units)
             self._loads, self._sampled = balancer.loads, bool(hedge_key)
-            balancer.loads.began(endpoint.address)
+            balancer.loads.start_attempt(endpoint.address)
 
     async def wait(self) -> Any:
         """Wait for the response and return it, or raise the error of the attempt."""
         try:
-            response = await self.queued.done
+            response = await self.queued.future
             if isinstance(response, errors.MailraftError):
                 raise response
         except BaseException as error:
@@ -68,14 +68,14 @@ class BatchedAttempt:
 
     def finish(self, error: BaseException | None) -> None:
         """Remove the attempt from its queue, and record its outcome in the node's load."""
-        self._queue.leave(self.queued)
+        self._queue.discard(self.queued)
         if self._loads is not None:
-            self._loads.ended(
-                self.plan.place.address,
+            self._loads.finish_attempt(
+                self.plan.endpoint.address,
                 self.started_s,
                 sampled=self._sampled,
                 error=error if isinstance(error, errors.MailraftError) else None,
-                answered=error is None,
+                succeeded=error is None,
             )
 
 
@@ -86,7 +86,7 @@ class _SlowAttemptTimer:
     """
 
     def __init__(self) -> None:
-        self.deadlines_s: dict[Waiting[Any, Any], float] = {}
+        self.deadlines_s: dict[QueuedItem[Any, Any], float] = {}
         self.expires_s = math.inf
         self._timer: asyncio.TimerHandle | None = None
 
@@ -111,23 +111,23 @@ class _SlowAttemptTimer:
             expired.append(queued)
         for queued in expired:
             del self.deadlines_s[queued]
-            if not queued.done.done():
-                queued.done.set_result(None)
-                queued.done = loop.create_future()  # The response will arrive in this new future.
+            if not queued.future.done():
+                queued.future.set_result(None)
+                queued.future = loop.create_future()  # The response will arrive in this new future.
 
 
 class FirstAttemptFastPath:
     """The fast path of one dispatcher, which makes a first attempt without any retry state."""
 
-    def __init__(self, balancer: Balancer, queues: Lanes) -> None:
+    def __init__(self, balancer: Balancer, queues: BatchQueues) -> None:
         self._balancer, self._queues = balancer, queues
         self._timers: defaultdict[Hashable, _SlowAttemptTimer] = defaultdict(_SlowAttemptTimer)
 
     async def send(
         self,
-        destination: Goal,
+        destination: Destination,
         end_s: float,
-        kind: Kind,
+        kind: BatchKey,
         item: Any,
         units: int,
         hedge_key: Hashable = None,
@@ -141,7 +141,7 @@ class FirstAttemptFastPath:
         """
         balancer = self._balancer
         started_s = balancer.now()
-        if tracing.enabled():
+        if tracing.is_enabled():
             return None
         plan = plan_first_attempt(balancer, destination, end_s - started_s, hedge_key)
         if plan is None:
@@ -149,14 +149,14 @@ class FirstAttemptFastPath:
         attempt = BatchedAttempt(
             balancer, self._queues, destination, plan, started_s, kind, item, units, hedge_key
         )
-        queued, slow_after_s = attempt.queued, plan.patience_s
+        queued, slow_after_s = attempt.queued, plan.slow_after_s
         timer = self._timers[None if slow_after_s is None else hedge_key]
         if slow_after_s is not None:
             deadline_s = timer.deadlines_s[queued] = started_s + slow_after_s
             if deadline_s < timer.expires_s:
                 timer.start(deadline_s)
         try:
-            response = await queued.done
+            response = await queued.future
         except errors.MailraftError:
             return attempt
         except BaseException as error:
@@ -165,14 +165,14 @@ class FirstAttemptFastPath:
         finally:
             timer.deadlines_s.pop(queued, None)
         if response is None or (
-            not settles_one(response)
+            not is_final_result(response)
             if type(kind) is bytes
             else isinstance(response, errors.MailraftError)
         ):
             return attempt
         attempt.finish(None)
         balancer.retries.budget.earn()
-        balancer.answered(destination, plan.place, balancer.now() - started_s, hedge_key)
+        balancer.record_success(destination, plan.endpoint, balancer.now() - started_s, hedge_key)
         return response
 
     def close(self) -> None:

@@ -21,12 +21,12 @@ from typing import Any, Generic, TypeVar
 
 from google.protobuf.message import Message
 
-from mailraft.router.aio.nodes import Nodes
-from mailraft.router.core.attempts import Goal
+from mailraft.router.aio.nodes import AsyncClusterView
+from mailraft.router.core.attempts import Destination
 from mailraft.router.core.failures import NoAnswerError
-from mailraft.router.core.goals import patience_of
-from mailraft.router.core.methods import METHODS, Method
-from mailraft.router.core.table import Place
+from mailraft.router.core.goals import classify_timeout
+from mailraft.router.core.methods import METHODS, ApiMethod
+from mailraft.router.core.table import Endpoint
 from mailraft.v1 import batch_pb2, common_pb2, delivery_pb2
 from mailraft.wire import errors, limits, tracing
 
@@ -35,7 +35,7 @@ Result = TypeVar("Result")
 # Items can share a batch if they have the same key. For small calls, the key encodes the read
 # consistency or write acknowledgement level, because a batch is as slow as its slowest item. For
 # deliveries, the key is the serialized WriteOptions.
-Kind = int | bytes
+BatchKey = int | bytes
 
 # With two calls in flight, the next batch is in transit while the server works on the first.
 CALLS_IN_FLIGHT_MAX = 2
@@ -48,48 +48,48 @@ TARGETS_PER_UNIT = limits.TARGETS_PER_CALL_MAX // BATCH_UNITS_MAX
 # A delivery to one recipient is charged for the maximum number of target mailboxes, which avoids
 # counting them. Nearly all deliveries have one recipient, and a full batch of them is still within
 # the limit.
-UNITS_OF_ONE = limits.TARGETS_PER_MESSAGE_MAX // TARGETS_PER_UNIT
+SINGLE_RECIPIENT_UNITS = limits.TARGETS_PER_MESSAGE_MAX // TARGETS_PER_UNIT
 # When a queue reaches either of these limits, new items are rejected with OVERLOADED.
 WAITING_ITEMS_MAX = 8_192
 WAITING_BYTES_MAX = 64 * 1024 * 1024
 # A call that has run this long no longer blocks the next batch. The first value applies to calls
 # that may wait for replicas, and the second to all other calls.
-WAITS_S, BUSY_S = 0.2, 1.0
+REPLICA_WAIT_BLOCKING_MAX_S, BLOCKING_MAX_S = 0.2, 1.0
 # This delay lets the gRPC call's own deadline expire first, because its error is more specific.
 DEADLINE_GRACE_S = 0.05
 # With these errors a node rejects a whole batch, before executing any of it, because of one item.
-REFUSED_FOR_ONE = (errors.InvalidArgumentError, errors.LimitReachedError)
+SINGLE_ITEM_REJECTIONS = (errors.InvalidArgumentError, errors.LimitReachedError)
 # Idle queues are dropped when there are this many queues. They are cheap to create again.
-LANES_KEPT = 512
+QUEUES_KEPT = 512
 
 _DELIVER = METHODS["/mailraft.v1.MessageService/DeliverMessages"]
 _EXECUTE = METHODS["/mailraft.v1.BatchService/Execute"]
 
 
 @dataclass(slots=True, eq=False)
-class Waiting(Generic[Item, Result]):
+class QueuedItem(Generic[Item, Result]):
     """An item in a batch queue, together with the future that receives its result."""
 
     item: Item
     size_bytes: int
     units: int
     deadline_s: float
-    done: asyncio.Future[Result]
+    future: asyncio.Future[Result]
     sent: bool = False
 
 
 @dataclass(slots=True)
-class LaneCounts:
+class BatchCounts:
     """Counters of batched calls and their items, for metrics and tests."""
 
     calls: int = 0
     items: int = 0
     largest: int = 0
-    refused: int = 0
+    rejected: int = 0
 
 
 @dataclass(slots=True)
-class Lane(Generic[Item, Result]):
+class BatchQueue(Generic[Item, Result]):
     """A queue that collects items for one node and sends them in batches.
 
     `send` receives the items of a batch and a deadline, and returns the results in the order of the
@@ -109,9 +109,9 @@ class Lane(Generic[Item, Result]):
     items_max: int = BATCH_ITEMS_MAX
     bytes_max: int = BATCH_BYTES_MAX
     calls_max: int = CALLS_IN_FLIGHT_MAX
-    waits: bool = False
-    counts: LaneCounts = field(default_factory=LaneCounts)
-    _queue: deque[Waiting[Item, Result]] = field(default_factory=deque)
+    waits_for_replicas: bool = False
+    counts: BatchCounts = field(default_factory=BatchCounts)
+    _queue: deque[QueuedItem[Item, Result]] = field(default_factory=deque)
     _waiting_bytes: int = 0
     # The value is the batch size.
     _in_flight: dict[asyncio.Task[None], int] = field(default_factory=dict)
@@ -121,7 +121,7 @@ class Lane(Generic[Item, Result]):
     _tasks: set[asyncio.Task[None]] = field(default_factory=set)
     # These are the items without a result, in arrival order. They share one timer, which fires at
     # the earliest deadline, because a timer per item would cost more than batching the item does.
-    _open: dict[Waiting[Item, Result], None] = field(default_factory=dict)
+    _pending: dict[QueuedItem[Item, Result], None] = field(default_factory=dict)
     _timer: asyncio.TimerHandle | None = None
     _timer_s: float = math.inf
 
@@ -148,77 +148,80 @@ class Lane(Generic[Item, Result]):
             NoAnswerError: The deadline expired after the item was sent.
             MailraftError: The `send` function failed.
         """
-        waiting = self.put(item, size_bytes, deadline_s, units)
+        queued = self.put(item, size_bytes, deadline_s, units)
         try:
-            return await waiting.done
+            return await queued.future
         finally:
-            self.leave(waiting)
+            self.discard(queued)
 
     def put(
         self, item: Item, size_bytes: int, deadline_s: float, units: int
-    ) -> Waiting[Item, Result]:
+    ) -> QueuedItem[Item, Result]:
         """Queue one item without waiting for its result.
 
         The caller must call `discard` afterwards.
         """
         loop = self._loop = self._loop or asyncio.get_running_loop()
         done: asyncio.Future[Result] = loop.create_future()
-        waiting = Waiting(item, size_bytes, units, deadline_s, done)
+        queued = QueuedItem(item, size_bytes, units, deadline_s, done)
         if (
             len(self._queue) >= WAITING_ITEMS_MAX
             or self._waiting_bytes + size_bytes > WAITING_BYTES_MAX
         ):
-            self.counts.refused += 1
+            self.counts.rejected += 1
             full = errors.OverloadedError(
                 f"the request queue for this node is full ({len(self._queue)} items are waiting)"
             )
-            waiting.done.set_exception(full)
-            return waiting
-        self._queue.append(waiting)
+            queued.future.set_exception(full)
+            return queued
+        self._queue.append(queued)
         self._waiting_bytes += size_bytes
         if not self._scheduled:
             self._schedule()
-        self._open[waiting] = None
+        self._pending[queued] = None
         if deadline_s < self._timer_s:
-            self._watch(deadline_s)
-        return waiting
+            self._set_timer(deadline_s)
+        return queued
 
-    def leave(self, waiting: Waiting[Item, Result]) -> None:
+    def discard(self, queued: QueuedItem[Item, Result]) -> None:
         """Stop tracking an item whose caller no longer waits. An unsent item is never sent."""
-        waiting.done.cancel()
-        self._open.pop(waiting, None)
+        queued.future.cancel()
+        self._pending.pop(queued, None)
 
-    def _watch(self, deadline_s: float) -> None:
+    def _set_timer(self, deadline_s: float) -> None:
         """Set the timer that fails all items whose deadline is `deadline_s` or earlier."""
         if self._timer is not None:
             self._timer.cancel()
         at = asyncio.get_running_loop().call_at
-        self._timer_s, self._timer = deadline_s, at(deadline_s + DEADLINE_GRACE_S, self._late)
+        self._timer_s, self._timer = (
+            deadline_s,
+            at(deadline_s + DEADLINE_GRACE_S, self._fail_expired),
+        )
 
-    def _late(self) -> None:
-        passed_s, self._timer_s, self._timer = self._timer_s, math.inf, None
-        for waiting in self._open:
-            if waiting.done.done():
+    def _fail_expired(self) -> None:
+        expired_s, self._timer_s, self._timer = self._timer_s, math.inf, None
+        for queued in self._pending:
+            if queued.future.done():
                 continue
-            if waiting.deadline_s <= passed_s:
-                waiting.done.set_exception(
+            if queued.deadline_s <= expired_s:
+                queued.future.set_exception(
                     NoAnswerError("the node did not respond before the timeout")
-                    if waiting.sent
+                    if queued.sent
                     else errors.DeadlineExceededError(
                         f"the deadline expired in the request queue, behind {self.load} other items"
                     )
                 )
             else:
-                self._timer_s = min(self._timer_s, waiting.deadline_s)
+                self._timer_s = min(self._timer_s, queued.deadline_s)
         if self._timer_s < math.inf:
-            self._watch(self._timer_s)
+            self._set_timer(self._timer_s)
 
     async def close(self) -> None:
         """Fail all queued items, and wait for the calls that are in flight."""
         while self._queue:
-            waiting = self._queue.popleft()
-            if not waiting.done.done():
-                waiting.done.set_exception(errors.ShuttingDownError())
+            queued = self._queue.popleft()
+            if not queued.future.done():
+                queued.future.set_exception(errors.ShuttingDownError())
         self._waiting_bytes = 0
         if self._tasks:
             await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -234,50 +237,54 @@ class Lane(Generic[Item, Result]):
 
     def _may_start(self) -> bool:
         calls = len(self._in_flight)
-        as_many = len(self._queue) * calls >= sum(self._in_flight.values())
-        return calls < self.calls_max and as_many
+        is_large_enough = len(self._queue) * calls >= sum(self._in_flight.values())
+        return calls < self.calls_max and is_large_enough
 
     def _start(self) -> None:
         self._scheduled = False
         while self._queue and self._may_start():
-            if batch := self._take():
-                self._begin(batch)
+            if batch := self._take_batch():
+                self._start_batch(batch)
 
-    def _begin(self, batch: list[Waiting[Item, Result]]) -> None:
+    def _start_batch(self, batch: list[QueuedItem[Item, Result]]) -> None:
         loop = asyncio.get_running_loop()
-        task = loop.create_task(self._carry(batch))
+        task = loop.create_task(self._send_batch(batch))
         self._in_flight[task] = len(batch)
         self._tasks.add(task)
-        timer = loop.call_later(WAITS_S if self.waits else BUSY_S, self._let_by, task)
-        task.add_done_callback(partial(self._carried, timer))
+        timer = loop.call_later(
+            REPLICA_WAIT_BLOCKING_MAX_S if self.waits_for_replicas else BLOCKING_MAX_S,
+            self._unblock,
+            task,
+        )
+        task.add_done_callback(partial(self._on_batch_done, timer))
 
-    def _carried(self, timer: asyncio.TimerHandle, task: asyncio.Task[None]) -> None:
+    def _on_batch_done(self, timer: asyncio.TimerHandle, task: asyncio.Task[None]) -> None:
         timer.cancel()
         self._tasks.discard(task)
 
-    def _let_by(self, task: asyncio.Task[None] | None) -> None:
+    def _unblock(self, task: asyncio.Task[None] | None) -> None:
         """Stop counting a call as in flight, so that the next batch can start."""
         if task is not None and self._in_flight.pop(task, 0):
             self._schedule()
 
-    def _take(self) -> list[Waiting[Item, Result]]:
-        batch: list[Waiting[Item, Result]] = []
+    def _take_batch(self) -> list[QueuedItem[Item, Result]]:
+        batch: list[QueuedItem[Item, Result]] = []
         size_bytes = units = 0
         now_s = time.monotonic()
         while self._queue and len(batch) < self.items_max:
             first = self._queue[0]
-            too_much = (
+            is_full = (
                 size_bytes + first.size_bytes > self.bytes_max
                 or units + first.units > BATCH_UNITS_MAX
             )
-            if batch and too_much:
+            if batch and is_full:
                 break
             self._queue.popleft()
             self._waiting_bytes -= first.size_bytes
-            if first.done.done():  # The caller no longer waits for this item.
+            if first.future.done():  # The caller no longer waits for this item.
                 continue
             if first.deadline_s <= now_s:
-                first.done.set_exception(errors.DeadlineExceededError())
+                first.future.set_exception(errors.DeadlineExceededError())
                 continue
             size_bytes += first.size_bytes
             units += first.units
@@ -285,22 +292,24 @@ class Lane(Generic[Item, Result]):
             batch.append(first)
         return batch
 
-    async def _carry(self, batch: list[Waiting[Item, Result]]) -> None:
+    async def _send_batch(self, batch: list[QueuedItem[Item, Result]]) -> None:
         self.counts.calls += 1
         self.counts.items += len(batch)
         self.counts.largest = max(self.counts.largest, len(batch))
         try:
-            results = await self.send([waiting.item for waiting in batch], self._until_s(batch))
+            results = await self.send(
+                [queued.item for queued in batch], self._choose_deadline_s(batch)
+            )
             if len(results) != len(batch):
                 raise errors.InternalError(
                     f"the server returned {len(results)} results for {len(batch)} items"
                 )
-            for waiting, result in zip(batch, results, strict=True):
-                if not waiting.done.done():
-                    waiting.done.set_result(result)
+            for queued, result in zip(batch, results, strict=True):
+                if not queued.future.done():
+                    queued.future.set_result(result)
         except errors.MailraftError as error:
-            if len(batch) > 1 and isinstance(error, REFUSED_FOR_ONE):
-                self._halve(batch)
+            if len(batch) > 1 and isinstance(error, SINGLE_ITEM_REJECTIONS):
+                self._resend_halves(batch)
             else:
                 self._fail(batch, error)
         except asyncio.CancelledError:
@@ -309,105 +318,116 @@ class Lane(Generic[Item, Result]):
         except Exception as error:  # noqa: BLE001 - a bug must not leave callers waiting
             self._fail(batch, errors.InternalError(f"{type(error).__name__}: {error}"))
         finally:
-            self._let_by(asyncio.current_task())
+            self._unblock(asyncio.current_task())
 
-    def _halve(self, batch: list[Waiting[Item, Result]]) -> None:
+    def _resend_halves(self, batch: list[QueuedItem[Item, Result]]) -> None:
         """Send both halves of a batch again, concurrently because either may wait for replicas."""
         half = len(batch) // 2
         for part in (batch[:half], batch[half:]):
-            if left := [waiting for waiting in part if not waiting.done.done()]:
-                self._begin(left)
+            if remaining := [queued for queued in part if not queued.future.done()]:
+                self._start_batch(remaining)
 
-    def _until_s(self, batch: list[Waiting[Item, Result]]) -> float:
-        latest_s = max(waiting.deadline_s for waiting in batch)
-        if not self.waits:
+    def _choose_deadline_s(self, batch: list[QueuedItem[Item, Result]]) -> float:
+        latest_s = max(queued.deadline_s for queued in batch)
+        if not self.waits_for_replicas:
             return latest_s
         # An item whose time has nearly run out in the queue must not shorten the time of the
         # others.
         half_s = (time.monotonic() + latest_s) / 2
         return min(each.deadline_s for each in batch if each.deadline_s >= half_s)
 
-    def _fail(self, batch: list[Waiting[Item, Result]], error: errors.MailraftError) -> None:
-        for waiting in batch:
-            if not waiting.done.done():
+    def _fail(self, batch: list[QueuedItem[Item, Result]], error: errors.MailraftError) -> None:
+        for queued in batch:
+            if not queued.future.done():
                 # Each item gets a copy, because raising one exception in many tasks would grow its
                 # traceback.
-                waiting.done.set_exception(copy.copy(error))
+                queued.future.set_exception(copy.copy(error))
 
 
 @dataclass(slots=True)
-class Small:
+class SmallCall:
     """A small unary call that can be sent as one item of a batch."""
 
-    method: Method
+    method: ApiMethod
     request: Message
     size_bytes: int
     traceparent: str
 
 
-class Lanes:
+class BatchQueues:
     """All batch queues of a dispatcher, indexed by node and by the kind of item that they carry.
 
     A shard that recently timed out gets separate queues for a while, because a batch that hangs on
     one shard would delay all its other items.
     """
 
-    def __init__(self, nodes: Nodes) -> None:
+    def __init__(self, nodes: AsyncClusterView) -> None:
         self._nodes = nodes
-        self._lanes: dict[Any, Lane[Any, Any]] = {}
-        self.counts = LaneCounts()  # These totals include queues that have been dropped.
+        self._queues: dict[Any, BatchQueue[Any, Any]] = {}
+        self.counts = BatchCounts()  # These totals include queues that have been dropped.
 
-    def of(self, place: Place, goal: Goal, timeout_s: float, kind: Kind) -> Lane[Any, Any]:
+    def get_queue(
+        self, endpoint: Endpoint, destination: Destination, timeout_s: float, batch_key: BatchKey
+    ) -> BatchQueue[Any, Any]:
         """Return the queue to a node for items with the same batch key and a similar timeout.
 
         The result of a Delivery is its DeliveryResult. The result of a SmallCall is its response or
         its error.
         """
-        alone = goal.shard if self._nodes.balancer.in_trouble(goal.shard) else None
-        patience = patience_of(timeout_s) if goal.whole_time else None
-        key = place.address, kind, alone, patience
-        lane = self._lanes.get(key)
-        if lane is None:
-            if len(self._lanes) >= LANES_KEPT:
-                self._lanes = {key: lane for key, lane in self._lanes.items() if not lane.idle}
-            send: Callable[..., Any] = partial(self._execute, place)
-            if isinstance(kind, bytes):
-                send = partial(self._deliver, place, common_pb2.WriteOptions.FromString(kind))
-            lane = self._lanes[key] = Lane(send, waits=patience is not None, counts=self.counts)
-        return lane
+        isolated_shard = (
+            destination.shard if self._nodes.balancer.is_degraded(destination.shard) else None
+        )
+        timeout_class = classify_timeout(timeout_s) if destination.uses_full_deadline else None
+        key = endpoint.address, batch_key, isolated_shard, timeout_class
+        queue = self._queues.get(key)
+        if queue is None:
+            if len(self._queues) >= QUEUES_KEPT:
+                self._queues = {key: queue for key, queue in self._queues.items() if not queue.idle}
+            send: Callable[..., Any] = partial(self._execute, endpoint)
+            if isinstance(batch_key, bytes):
+                send = partial(
+                    self._deliver, endpoint, common_pb2.WriteOptions.FromString(batch_key)
+                )
+            queue = self._queues[key] = BatchQueue(
+                send, waits_for_replicas=timeout_class is not None, counts=self.counts
+            )
+        return queue
 
     async def close(self) -> None:
-        for lane in list(self._lanes.values()):
-            await lane.close()
+        for queue in list(self._queues.values()):
+            await queue.close()
 
     # ---- sending a batch -------------------------------------------------------------------------
 
     async def _deliver(
         self,
-        place: Place,
+        endpoint: Endpoint,
         write_options: common_pb2.WriteOptions,
         items: Sequence[delivery_pb2.Delivery],
         end_s: float,
     ) -> Sequence[delivery_pb2.DeliveryResult]:
         request = delivery_pb2.DeliverMessagesRequest(deliveries=items, write_options=write_options)
-        response = await self._nodes.pool.node(place.address).unary(
+        response = await self._nodes.pool.get_connection(endpoint.address).unary(
             _DELIVER,
             request,
-            _left_s(end_s),
-            self._nodes.metadata(),
+            _compute_remaining_s(end_s),
+            self._nodes.make_metadata(),
             request.ByteSize(),
             frequent=True,
         )
         assert isinstance(response, delivery_pb2.DeliverMessagesResponse)
         for result in response.results[:1]:
             for recipient in result.recipients[:1]:
-                self._nodes.saw_epoch(recipient.served.map_epoch)
+                self._nodes.observe_epoch(recipient.served.map_epoch)
         return response.results[:]
 
     async def _execute(
-        self, place: Place, items: Sequence[Small], end_s: float
+        self, endpoint: Endpoint, items: Sequence[SmallCall], end_s: float
     ) -> Sequence[Message | errors.MailraftError]:
-        node, metadata = self._nodes.pool.node(place.address), self._nodes.metadata()
+        node, metadata = (
+            self._nodes.pool.get_connection(endpoint.address),
+            self._nodes.make_metadata(),
+        )
         if len(items) == 1:
             only = items[0]
             if only.traceparent:
@@ -416,7 +436,7 @@ class Lanes:
                 await node.unary(
                     only.method,
                     only.request,
-                    _left_s(end_s),
+                    _compute_remaining_s(end_s),
                     metadata,
                     only.size_bytes,
                     frequent=True,
@@ -430,25 +450,30 @@ class Lanes:
             inner.SetInParent()
             inner.CopyFrom(item.request)
         response = await node.unary(
-            _EXECUTE, request, _left_s(end_s), metadata, request.ByteSize(), frequent=True
+            _EXECUTE,
+            request,
+            _compute_remaining_s(end_s),
+            metadata,
+            request.ByteSize(),
+            frequent=True,
         )
         assert isinstance(response, batch_pb2.ExecuteResponse)
-        return [_opened(result) for result in response.results[:]]
+        return [_unpack_result(result) for result in response.results[:]]
 
 
-def kind_of(write_options: common_pb2.WriteOptions | None) -> Kind:
+def make_delivery_batch_key(write_options: common_pb2.WriteOptions | None) -> BatchKey:
     """Return the batch key of a delivery, which is its serialized write options."""
     return b"" if write_options is None else write_options.SerializeToString()
 
 
-def units_of(delivery: delivery_pb2.Delivery) -> int:
+def count_units(delivery: delivery_pb2.Delivery) -> int:
     """Return how many of a batch's BATCH_UNITS_MAX units a delivery to several recipients uses."""
     recipients = delivery.recipients[:]
     targets = sum([len(each.targets) for each in recipients])
     return max(len(recipients), -(-targets // TARGETS_PER_UNIT))
 
 
-def _opened(result: batch_pb2.BatchResult) -> Message | errors.MailraftError:
+def _unpack_result(result: batch_pb2.BatchResult) -> Message | errors.MailraftError:
     """Return the response or the error that one result of a batch contains."""
     field = result.WhichOneof("result")
     if field is None:
@@ -461,5 +486,5 @@ def _opened(result: batch_pb2.BatchResult) -> Message | errors.MailraftError:
     return response
 
 
-def _left_s(end_s: float) -> float:
+def _compute_remaining_s(end_s: float) -> float:
     return max(0.001, end_s - time.monotonic())

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from mailraft.router.aio.batching import LaneCounts
+from mailraft.router.aio.batching import BatchCounts
 from mailraft.router.aio.dispatch import Dispatcher
 
 
@@ -29,66 +29,68 @@ class DispatchCollector(Collector):
 
     def collect(self) -> Iterable[Metric]:
         dispatcher = self._dispatcher()
-        lanes = LaneCounts() if dispatcher is None else dispatcher.lanes.counts
+        counts = BatchCounts() if dispatcher is None else dispatcher.queues.counts
         epoch = 0 if dispatcher is None else dispatcher.table.epoch
-        yield self._counter("batch_calls", "Number of batched calls sent to nodes.", lanes.calls)
-        yield self._counter(
+        yield self._make_counter(
+            "batch_calls", "Number of batched calls sent to nodes.", counts.calls
+        )
+        yield self._make_counter(
             "batch_items",
             "Number of deliveries and small calls sent in batches. Divide by batch_calls "
             "for the mean batch size.",
-            lanes.items,
+            counts.items,
         )
-        yield self._counter(
+        yield self._make_counter(
             "batch_refused",
             "Number of items rejected because a batch queue was full.",
-            lanes.refused,
+            counts.rejected,
         )
-        yield self._gauge(
-            "batch_items_max", "Number of items in the largest batch so far.", lanes.largest
+        yield self._make_gauge(
+            "batch_items_max", "Number of items in the largest batch so far.", counts.largest
         )
         if dispatcher is not None:
-            yield from self._extra_calls(dispatcher)
-        yield self._gauge("map_epoch", "Epoch of the cluster map in use.", epoch)
+            yield from self._collect_retries_and_hedges(dispatcher)
+        yield self._make_gauge("map_epoch", "Epoch of the cluster map in use.", epoch)
 
-    def _extra_calls(self, dispatcher: Dispatcher) -> Iterable[Metric]:
+    def _collect_retries_and_hedges(self, dispatcher: Dispatcher) -> Iterable[Metric]:
         balancer = dispatcher.nodes.balancer
-        retried, hedging = balancer.retries, balancer.hedging
+        retry_state, hedging = balancer.retries, balancer.hedging
         retries = CounterMetricFamily(
             f"{self._prefix}_retries",
             "Number of retries, by the reason why the previous attempt failed.",
             labels=("reason",),
         )
-        for reason, count in retried.reasons.items():
+        for reason, count in retry_state.reasons.items():
             retries.add_metric((reason,), count)
         yield retries
-        yield self._counter(
+        yield self._make_counter(
             "retries_refused",
             "Number of calls that were not retried because the retry budget was exhausted.",
-            retried.budget.refused,
+            retry_state.budget.denied,
         )
-        yield self._counter(
+        yield self._make_counter(
             "hedges",
             "Number of slow reads that were also sent to a second replica.",
             hedging.budget.spent,
         )
-        yield self._counter(
+        yield self._make_counter(
             "hedges_won",
             "Number of hedged reads in which the second replica responded first.",
             hedging.won,
         )
-        yield self._counter(
+        yield self._make_counter(
             "hedges_refused",
             "Number of slow reads that were not hedged because the hedging budget was exhausted.",
-            hedging.budget.refused,
+            hedging.budget.denied,
         )
-        yield self._counter(
+        yield self._make_counter(
             "stale_routes",
             "Number of calls that a node rejected because it has a newer cluster map.",
             balancer.stale_routes,
         )
 
-    def _counter(self, name: str, documentation: str, value: float) -> Metric:
+    def _make_counter(self, name: str, documentation: str, value: float) -> Metric:
         return CounterMetricFamily(f"{self._prefix}_{name}", documentation, value)
 
-    def _gauge(self, name: str, documentation: str, value: float) -> Metric:
+    def _make_gauge(self, name: str, documentation: str, value: float) -> Metric:
         return GaugeMetricFamily(f"{self._prefix}_{name}", documentation, value)

@@ -22,31 +22,37 @@ from typing import Any, TypeVar
 from google.protobuf.message import Message
 
 from mailraft.router.aio.batched_attempts import BatchedAttempt, FirstAttemptFastPath
-from mailraft.router.aio.batching import UNITS_OF_ONE, Lanes, Small, kind_of, units_of
-from mailraft.router.aio.interrupt import Interrupt
-from mailraft.router.aio.nodes import Nodes, Refresh, run_query
-from mailraft.router.aio.pool import Pool
-from mailraft.router.core import own_map
-from mailraft.router.core.attempts import Target
-from mailraft.router.core.call import Ask, Call, FetchMap, Wait
-from mailraft.router.core.failures import LostError, NoAnswerError, commit_unknown
-from mailraft.router.core.goals import (
-    delivery_goal,
-    forwarded,
-    goal_of,
-    level_of,
-    read_anywhere,
+from mailraft.router.aio.batching import (
+    SINGLE_RECIPIENT_UNITS,
+    BatchQueues,
+    SmallCall,
+    count_units,
+    make_delivery_batch_key,
 )
-from mailraft.router.core.listing import Listing
+from mailraft.router.aio.interrupt import InterruptibleWait
+from mailraft.router.aio.nodes import AsyncClusterView, Refresh, run_query
+from mailraft.router.aio.pool import ConnectionPool
+from mailraft.router.core import own_map
+from mailraft.router.core.attempts import ReplicaTarget
+from mailraft.router.core.call import AttemptPlan, Backoff, FetchMap, RoutedCall
+from mailraft.router.core.failures import LostError, NoAnswerError, make_commit_unknown
+from mailraft.router.core.goals import (
+    encode_request_level,
+    find_delivery_destination,
+    find_destination,
+    find_router_destination,
+    is_hedgeable,
+)
+from mailraft.router.core.listing import AccountListing
 from mailraft.router.core.map_refresh import CapabilitiesQuery, MapQuery
 from mailraft.router.core.methods import (
-    Method,
+    ApiMethod,
     Route,
-    batched_method,
-    small_change,
+    get_batched_method,
+    is_small_mutation,
 )
-from mailraft.router.core.recipients import Part, split
-from mailraft.router.core.stand_in import stand_in_map
+from mailraft.router.core.recipients import ShardDelivery, split_by_shard
+from mailraft.router.core.stand_in import make_placeholder_map
 from mailraft.v1 import batch_pb2, cluster_pb2, common_pb2, delivery_pb2
 from mailraft.wire import batch_limit, errors, limits, tracing
 from mailraft.wire import credentials as wire_credentials
@@ -57,8 +63,8 @@ STREAM_START_S = 10.0
 # A request larger than this is never batched.
 SMALL_REQUEST_MAX_BYTES = 64 * 1024
 
-Answer = TypeVar("Answer")
-Send = Callable[[Ask], Coroutine[Any, Any, Answer]]
+Result = TypeVar("Result")
+SendAttempt = Callable[[AttemptPlan], Coroutine[Any, Any, Result]]
 
 
 class Dispatcher:
@@ -86,17 +92,21 @@ class Dispatcher:
         capabilities: cluster_pb2.GetCapabilitiesResponse | None = None,
         zone: str = "",
         direct: bool = True,
-        pool: Pool | None = None,
+        pool: ConnectionPool | None = None,
         seeds: Sequence[str] = (),
     ) -> None:
-        self.nodes = Nodes(
-            cluster_map, pool or Pool(credentials), refresh=refresh, zone=zone, seeds=seeds
+        self.nodes = AsyncClusterView(
+            cluster_map,
+            pool or ConnectionPool(credentials),
+            refresh=refresh,
+            zone=zone,
+            seeds=seeds,
         )
         self.table = self.nodes.table
-        self.lanes = Lanes(self.nodes)
-        self._fast_path = FirstAttemptFastPath(self.nodes.balancer, self.lanes)
+        self.queues = BatchQueues(self.nodes)
+        self._fast_path = FirstAttemptFastPath(self.nodes.balancer, self.queues)
         self._capabilities, self._direct = capabilities, direct
-        self._find_destination = goal_of if direct else forwarded
+        self._find_destination = find_destination if direct else find_router_destination
 
     @classmethod
     async def connect(
@@ -111,18 +121,18 @@ class Dispatcher:
 
         If `direct` is False, the addresses are routers, and every request is sent through them.
         """
-        pool = Pool(credentials)
+        pool = ConnectionPool(credentials)
         try:
             if direct:
                 cluster_map = await run_query(pool, MapQuery(addresses))
                 return cls(cluster_map, credentials, zone=zone, pool=pool, seeds=addresses)
             capabilities = await run_query(pool, CapabilitiesQuery(addresses))
-            stand_in = stand_in_map(addresses, capabilities)
+            placeholder_map = make_placeholder_map(addresses, capabilities)
 
             async def refresh() -> cluster_pb2.ClusterMap:
-                return stand_in
+                return placeholder_map
 
-            return cls(stand_in, credentials, refresh=refresh, direct=False, pool=pool)
+            return cls(placeholder_map, credentials, refresh=refresh, direct=False, pool=pool)
         except BaseException:
             await pool.close()
             raise
@@ -130,7 +140,7 @@ class Dispatcher:
     async def close(self) -> None:
         """Cancel all calls and close all connections."""
         await self.nodes.close()  # This comes first, because the queues wait for their calls.
-        await self.lanes.close()
+        await self.queues.close()
         self._fast_path.close()
 
     # ---- calls -----------------------------------------------------------------------------------
@@ -145,34 +155,42 @@ class Dispatcher:
 
         A failure for one recipient is reported in that recipient's result and is not raised.
         """
-        end_s, topology, first = _end_s(deadline_s), self.table.topology, None
+        end_s, topology, first = _resolve_deadline_s(deadline_s), self.table.topology, None
         recipients = delivery.recipients
         if len(recipients) == 1:
-            shard, repeatable = (
-                topology.shard_of(recipients[0].account_id),
+            shard, idempotent = (
+                topology.find_shard(recipients[0].account_id),
                 bool(delivery.request_id),
             )
-            goal = delivery_goal(topology, shard, write_options, repeatable=repeatable)
+            destination = find_delivery_destination(
+                topology, shard, write_options, idempotent=idempotent
+            )
             first = await self._fast_path.send(
-                goal, end_s, kind_of(write_options), delivery, UNITS_OF_ONE
+                destination,
+                end_s,
+                make_delivery_batch_key(write_options),
+                delivery,
+                SINGLE_RECIPIENT_UNITS,
             )
             if isinstance(first, delivery_pb2.DeliveryResult):
                 return first
         with tracing.span("deliver", parent=delivery.traceparent):
-            parts, results = split(delivery, topology.shard_of)
+            parts, results = split_by_shard(delivery, topology.find_shard)
             if len(parts) == 1:
-                await self._deliver(parts[0], write_options, end_s, first)
+                await self._deliver_to_shard(parts[0], write_options, end_s, first)
             else:
-                await _together(self._deliver(part, write_options, end_s) for part in parts)
+                await _run_concurrently(
+                    self._deliver_to_shard(part, write_options, end_s) for part in parts
+                )
             return delivery_pb2.DeliveryResult(recipients=results)
 
     async def unary(
-        self, method: Method, request: Message, deadline_s: float | None = None
+        self, method: ApiMethod, request: Message, deadline_s: float | None = None
     ) -> Message:
         """Send any unary request of the API and return its response, retrying until the
         deadline.
         """
-        end_s = _end_s(deadline_s)
+        end_s = _resolve_deadline_s(deadline_s)
         if not method.coalesced and self._direct:
             if isinstance(request, delivery_pb2.DeliverMessagesRequest):
                 return await self._deliver_all(request, end_s)
@@ -181,16 +199,16 @@ class Dispatcher:
             if method.route is Route.EVERY_SHARD:
                 return await self._list_accounts(method, request, end_s)
             if method.route is Route.MAP:
-                own = own_map.answer(self.table, request, self._capabilities)
-                if own is not None:
-                    return own
+                local_response = own_map.respond_locally(self.table, request, self._capabilities)
+                if local_response is not None:
+                    return local_response
         try:
-            return await self._ask(method, request, end_s)
+            return await self._call_shard(method, request, end_s)
         except errors.CommitUnknownError as error:
-            raise commit_unknown(error, getattr(request, "request_id", b"")) from None
+            raise make_commit_unknown(error, getattr(request, "request_id", b"")) from None
 
     async def stream(
-        self, method: Method, request: Message, deadline_s: float | None = None
+        self, method: ApiMethod, request: Message, deadline_s: float | None = None
     ) -> AsyncGenerator[Message, None]:
         """Yield the responses of a server-streaming call.
 
@@ -205,14 +223,16 @@ class Dispatcher:
                 await nodes.wait_for_change(version, own_map.HEARTBEAT_S)
         end_s = deadline_s or time.monotonic() + STREAM_START_S
 
-        async def begin(ask: Ask) -> tuple[AsyncGenerator[Message, None], Message | None]:
-            left_s = None if deadline_s is None else max(0.001, deadline_s - time.monotonic())
-            metadata = (*nodes.metadata(), *access.metadata())
-            node = nodes.pool.node(ask.place.address, streams=True)
-            responses = node.stream(method, request, left_s, metadata)
+        async def start_stream(
+            plan: AttemptPlan,
+        ) -> tuple[AsyncGenerator[Message, None], Message | None]:
+            remaining_s = None if deadline_s is None else max(0.001, deadline_s - time.monotonic())
+            metadata = (*nodes.make_metadata(), *access.build_forwarding_metadata())
+            node = nodes.pool.get_connection(plan.endpoint.address, streams=True)
+            responses = node.stream(method, request, remaining_s, metadata)
             try:
                 # WatchShard may send nothing until the shard changes.
-                async with asyncio.timeout(None if method.name == "WatchShard" else ask.timeout_s):
+                async with asyncio.timeout(None if method.name == "WatchShard" else plan.timeout_s):
                     return responses, await anext(responses, None)
             except TimeoutError:
                 await responses.aclose()
@@ -220,9 +240,9 @@ class Dispatcher:
                     "the node did not start the stream before the timeout"
                 ) from None
 
-        goal = self._find_destination(self.table.topology, method, request)
-        call = Call(nodes.balancer, goal, end_s, stream=True)
-        responses, response = await self.run(call, begin)
+        destination = self._find_destination(self.table.topology, method, request)
+        call = RoutedCall(nodes.balancer, destination, end_s, stream=True)
+        responses, response = await self.run(call, start_stream)
         try:
             while response is not None:
                 yield response
@@ -233,8 +253,8 @@ class Dispatcher:
             await responses.aclose()
 
     async def run(
-        self, call: Call, send: Send[Answer], begun: BatchedAttempt | None = None
-    ) -> Answer:
+        self, call: RoutedCall, send: SendAttempt[Result], adopted: BatchedAttempt | None = None
+    ) -> Result:
         """Execute the steps of `call` until it succeeds or fails, and return its result.
 
         `send` makes one attempt. If `adopted` is given, that attempt is already in flight, and the
@@ -242,137 +262,183 @@ class Dispatcher:
         """
         nodes = self.nodes
         step = (
-            call.next() if begun is None else call.adopt(begun.plan, begun.started_s, begun.epoch)
+            call.next_step()
+            if adopted is None
+            else call.adopt(adopted.plan, adopted.started_s, adopted.epoch)
         )
         while True:
             match step:
-                case Ask() as ask:
+                case AttemptPlan() as plan:
                     try:
-                        if ask.patience_s is None:
-                            answer = await send(ask)
-                        elif call.goal.target is Target.LEADER:
-                            with nodes.led_by(ask.place.address, call.goal.shard, ask.patience_s):
-                                answer = await send(ask)
+                        if plan.slow_after_s is None:
+                            outcome = await send(plan)
+                        elif call.destination.target is ReplicaTarget.LEADER:
+                            with nodes.monitor_leader(
+                                plan.endpoint.address, call.destination.shard, plan.slow_after_s
+                            ):
+                                outcome = await send(plan)
                         else:
-                            answer = await self._ask_two(call, ask, send)
+                            outcome = await self._send_hedged(call, plan, send)
                     except errors.MailraftError as error:
                         if nodes.closed:
                             call.end_s = 0.0
-                        call.failed(error)
+                        call.record_failure(error)
                     else:
-                        call.answered()
-                        return answer
-                case Wait(pause_s):
+                        call.record_success()
+                        return outcome
+                case Backoff(pause_s):
                     await asyncio.sleep(pause_s)
                 case FetchMap(timeout_s):
                     await nodes.refresh(timeout_s)
-            step = call.next()
+            step = call.next_step()
 
     # ---- calls to one shard ----------------------------------------------------------------------
 
-    async def _ask(self, method: Method, request: Message, end_s: float) -> Message:
+    async def _call_shard(self, method: ApiMethod, request: Message, end_s: float) -> Message:
         topology = self.table.topology
-        goal = self._find_destination(topology, method, request)
-        level = level_of(request)
+        destination = self._find_destination(topology, method, request)
+        level = encode_request_level(request)
         size_bytes = request.ByteSize()
-        together = (
-            (method.coalesced or (small_change(method, request) and not tracing.recorded()))
-            and goal.target is not Target.EXACT
+        is_batched = (
+            (
+                method.coalesced
+                or (is_small_mutation(method, request) and not tracing.recorded_traceparent())
+            )
+            and destination.target is not ReplicaTarget.EXACT
             and size_bytes <= SMALL_REQUEST_MAX_BYTES
         )
-        hedged = (method.name, level) if read_anywhere(goal, method) else None
-        small, answer = Small(method, request, size_bytes, ""), None
-        if together:
-            answer = await self._fast_path.send(goal, end_s, level, small, 1, hedged)
-        if answer is None or type(answer) is BatchedAttempt:
-            call = Call(self.nodes.balancer, goal, end_s, hedged=hedged)
-            answer = await self._keep_asking(call, small, level if together else None, answer)
-        response: Message = answer
+        hedge_key = (method.name, level) if is_hedgeable(destination, method) else None
+        small_call, outcome = SmallCall(method, request, size_bytes, ""), None
+        if is_batched:
+            outcome = await self._fast_path.send(
+                destination, end_s, level, small_call, 1, hedge_key
+            )
+        if outcome is None or type(outcome) is BatchedAttempt:
+            call = RoutedCall(self.nodes.balancer, destination, end_s, hedge_key=hedge_key)
+            outcome = await self._call_with_retries(
+                call, small_call, level if is_batched else None, outcome
+            )
+        response: Message = outcome
         served = getattr(response, "served", None)
         if type(served) is common_pb2.Served and served.map_epoch > topology.epoch:
-            self.nodes.saw_epoch(served.map_epoch)
+            self.nodes.observe_epoch(served.map_epoch)
         return response
 
-    async def _keep_asking(
-        self, call: Call, asked: Small, level: int | None, begun: BatchedAttempt | None
+    async def _call_with_retries(
+        self,
+        call: RoutedCall,
+        small_call: SmallCall,
+        level: int | None,
+        adopted: BatchedAttempt | None,
     ) -> Any:
         """Run a small call with retries. A `level` of None means that the call is not batched."""
-        nodes, goal, balancer = self.nodes, call.goal, self.nodes.balancer
+        nodes, destination, balancer = self.nodes, call.destination, self.nodes.balancer
 
-        async def send(ask: Ask) -> Any:
-            nonlocal begun
-            attempt, begun, address = begun, None, ask.place.address
-            with tracing.calling("try", {"shard": goal.shard, "node": address}):
+        async def send(plan: AttemptPlan) -> Any:
+            nonlocal adopted
+            attempt, adopted, address = adopted, None, plan.endpoint.address
+            with tracing.client_span("try", {"shard": destination.shard, "node": address}):
                 if level is None:
-                    metadata = (*nodes.metadata(), *access.metadata(), *tracing.metadata())
-                    with balancer.loads.measured(address, sampled=bool(call.hedged)):
-                        return await nodes.pool.node(address).unary(
-                            asked.method, asked.request, ask.timeout_s, metadata, asked.size_bytes
+                    metadata = (
+                        *nodes.make_metadata(),
+                        *access.build_forwarding_metadata(),
+                        *tracing.build_metadata(),
+                    )
+                    with balancer.loads.measure_attempt(address, sampled=bool(call.hedge_key)):
+                        return await nodes.pool.get_connection(address).unary(
+                            small_call.method,
+                            small_call.request,
+                            plan.timeout_s,
+                            metadata,
+                            small_call.size_bytes,
                         )
                 if attempt is None:
-                    item = Small(
-                        asked.method, asked.request, asked.size_bytes, tracing.traceparent()
+                    item = SmallCall(
+                        small_call.method,
+                        small_call.request,
+                        small_call.size_bytes,
+                        tracing.traceparent(),
                     )
                     attempt = BatchedAttempt(
-                        balancer, self.lanes, goal, ask, balancer.now(), level, item, 1, call.hedged
+                        balancer,
+                        self.queues,
+                        destination,
+                        plan,
+                        balancer.now(),
+                        level,
+                        item,
+                        1,
+                        call.hedge_key,
                     )
                 return await attempt.wait()
 
-        return await self.run(call, send, begun)
+        return await self.run(call, send, adopted)
 
-    async def _deliver(
+    async def _deliver_to_shard(
         self,
-        part: Part,
+        part: ShardDelivery,
         write_options: common_pb2.WriteOptions | None,
         end_s: float,
-        begun: BatchedAttempt | None = None,
+        adopted: BatchedAttempt | None = None,
     ) -> None:
-        balancer, kind = self.nodes.balancer, kind_of(write_options)
-        goal = delivery_goal(
-            self.table.topology, part.shard, write_options, repeatable=part.repeatable
+        balancer, batch_key = self.nodes.balancer, make_delivery_batch_key(write_options)
+        destination = find_delivery_destination(
+            self.table.topology, part.shard, write_options, idempotent=part.idempotent
         )
 
-        async def send(ask: Ask) -> None:
-            nonlocal begun
-            attempt, begun = begun, None
-            with tracing.calling("try", {"shard": part.shard, "node": ask.place.address}):
+        async def send(plan: AttemptPlan) -> None:
+            nonlocal adopted
+            attempt, adopted = adopted, None
+            with tracing.client_span("try", {"shard": part.shard, "node": plan.endpoint.address}):
                 if attempt is None:
-                    message = part.message()
+                    message = part.build_request()
                     if traceparent := tracing.traceparent():
                         message.traceparent = traceparent
-                    units = UNITS_OF_ONE if len(part.waiting) == 1 else units_of(message)
-                    attempt = BatchedAttempt(
-                        balancer, self.lanes, goal, ask, balancer.now(), kind, message, units, None
+                    units = (
+                        SINGLE_RECIPIENT_UNITS if len(part.pending) == 1 else count_units(message)
                     )
-                part.answered((await attempt.wait()).recipients[:])
+                    attempt = BatchedAttempt(
+                        balancer,
+                        self.queues,
+                        destination,
+                        plan,
+                        balancer.now(),
+                        batch_key,
+                        message,
+                        units,
+                        None,
+                    )
+                part.record_results((await attempt.wait()).recipients[:])
 
         try:
-            await self.run(Call(balancer, goal, end_s), send, begun)
+            await self.run(RoutedCall(balancer, destination, end_s), send, adopted)
         except errors.MailraftError as error:
-            part.failed(error)
+            part.record_failure(error)
 
-    async def _ask_two(self, call: Call, first: Ask, send: Send[Answer]) -> Answer:
+    async def _send_hedged(
+        self, call: RoutedCall, first: AttemptPlan, send: SendAttempt[Result]
+    ) -> Result:
         """Send a read, send it to a second replica if it is slow, and return the first response.
 
         The slower attempt is cancelled. If both replicas fail, the error of the first replica is
         raised.
         """
-        second: asyncio.Task[Answer] | None = None
+        second: asyncio.Task[Result] | None = None
 
-        def ask_second() -> None:
+        def start_second() -> None:
             nonlocal second
-            ask = call.second()
-            if ask is not None:
-                second = asyncio.ensure_future(send(ask))
-                second.add_done_callback(second_is_done)
+            plan = call.plan_hedge()
+            if plan is not None:
+                second = asyncio.ensure_future(send(plan))
+                second.add_done_callback(on_second_done)
 
-        def second_is_done(done: asyncio.Task[Answer]) -> None:
+        def on_second_done(done: asyncio.Task[Result]) -> None:
             if not done.cancelled() and done.exception() is None:
-                wait.end(NoAnswerError("another replica responded first"))
+                wait.interrupt(NoAnswerError("another replica responded first"))
 
-        assert first.patience_s is not None
-        timer = asyncio.get_running_loop().call_later(first.patience_s, ask_second)
-        wait = Interrupt({})
+        assert first.slow_after_s is not None
+        timer = asyncio.get_running_loop().call_later(first.slow_after_s, start_second)
+        wait = InterruptibleWait({})
         try:
             # The first attempt runs in the caller's task, because a new task costs more than a
             # batched read.
@@ -400,29 +466,29 @@ class Dispatcher:
         _check_count("deliveries", len(request.deliveries), limits.DELIVERIES_PER_CALL_MAX)
         recipients = sum(len(delivery.recipients) for delivery in request.deliveries)
         if recipients > limits.RECIPIENTS_PER_CALL_MAX:
-            what = f"must have at most {limits.RECIPIENTS_PER_CALL_MAX} recipients in total"
-            raise errors.BadFieldError(f"deliveries: {what}", fields={"deliveries": what})
+            problem = f"must have at most {limits.RECIPIENTS_PER_CALL_MAX} recipients in total"
+            raise errors.BadFieldError(f"deliveries: {problem}", fields={"deliveries": problem})
         write_options = request.write_options if request.HasField("write_options") else None
-        results = await _together(
+        results = await _run_concurrently(
             self.deliver(delivery, write_options, end_s) for delivery in request.deliveries
         )
         return delivery_pb2.DeliverMessagesResponse(results=results)
 
-    async def _list_accounts(self, method: Method, request: Any, end_s: float) -> Message:
-        listing = Listing(self.table, request, end_s)
-        while part := listing.next():
+    async def _list_accounts(self, method: ApiMethod, request: Any, end_s: float) -> Message:
+        listing = AccountListing(self.table, request, end_s)
+        while shard_request := listing.next_request():
             try:
-                listing.answered(await self._ask(method, *part))
+                listing.record_success(await self._call_shard(method, *shard_request))
             except errors.MailraftError as error:
-                listing.failed(error)
+                listing.record_failure(error)
         return listing.page
 
     async def _execute(
         self, request: batch_pb2.ExecuteRequest, end_s: float
     ) -> batch_pb2.ExecuteResponse:
         _check_count("items", len(request.items), limits.BATCH_ITEMS_MAX)
-        results = await _together(self._execute_one(item, end_s) for item in request.items)
-        return batch_pb2.ExecuteResponse(results=fitting(request.items, results))
+        results = await _run_concurrently(self._execute_one(item, end_s) for item in request.items)
+        return batch_pb2.ExecuteResponse(results=fit_results(request.items, results))
 
     async def _execute_one(self, item: batch_pb2.BatchItem, end_s: float) -> batch_pb2.BatchResult:
         field = item.WhichOneof("request")
@@ -430,7 +496,7 @@ class Dispatcher:
             error = errors.BadFieldError(fields={"items": "every item must contain a request"})
             return batch_pb2.BatchResult(error=error.to_status())
         try:
-            response = await self.unary(batched_method(field), getattr(item, field), end_s)
+            response = await self.unary(get_batched_method(field), getattr(item, field), end_s)
         except errors.MailraftError as error:
             return batch_pb2.BatchResult(error=error.to_status())
         result = batch_pb2.BatchResult()
@@ -438,14 +504,14 @@ class Dispatcher:
         return result
 
 
-def fitting(
+def fit_results(
     items: Sequence[batch_pb2.BatchItem], results: Sequence[batch_pb2.BatchResult]
 ) -> list[batch_pb2.BatchResult]:
     """Return the results of a batch, with errors in place of those that exceed the size limit."""
 
     def get_mutation_id(index: int) -> bytes | None:
         field = items[index].WhichOneof("request")
-        if field is None or not batched_method(field).mutation:
+        if field is None or not get_batched_method(field).mutation:
             return None
         return getattr(getattr(items[index], field), "request_id", b"")
 
@@ -454,7 +520,7 @@ def fitting(
     return [replacements.get(index, result) for index, result in enumerate(results)]
 
 
-async def _together(calls: Iterable[Coroutine[Any, Any, Answer]]) -> list[Answer]:
+async def _run_concurrently(calls: Iterable[Coroutine[Any, Any, Result]]) -> list[Result]:
     async with asyncio.TaskGroup() as group:
         tasks = [group.create_task(call) for call in calls]
     return [task.result() for task in tasks]
@@ -465,7 +531,7 @@ def _check_count(field: str, count: int, maximum: int) -> None:
         raise errors.BadFieldError(fields={field: f"must have 1 to {maximum} entries, not {count}"})
 
 
-def _end_s(deadline_s: float | None) -> float:
+def _resolve_deadline_s(deadline_s: float | None) -> float:
     now_s = time.monotonic()
     if deadline_s is None:
         return now_s + limits.DEADLINE_DEFAULT_MS / 1000

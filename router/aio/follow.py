@@ -6,7 +6,7 @@ import asyncio
 import random
 from contextlib import suppress
 
-from mailraft.router.aio.nodes import Nodes
+from mailraft.router.aio.nodes import AsyncClusterView
 from mailraft.router.core.methods import METHODS
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors
@@ -17,18 +17,18 @@ RETRY_S = 0.5
 _WATCH = METHODS["/mailraft.v1.ClusterService/WatchClusterMap"]
 
 
-async def follow(nodes: Nodes) -> None:
+async def follow_cluster_map(nodes: AsyncClusterView) -> None:
     """Watch the cluster map at one node at a time and install its updates, until cancelled."""
     while True:
         # After a failure another node is tried. Meanwhile, calls use the current map.
         with suppress(errors.MailraftError, TimeoutError, ValueError):
-            await _watch_one(nodes)
+            await _watch_random_node(nodes)
         await asyncio.sleep(RETRY_S)
 
 
-async def _watch_one(nodes: Nodes) -> None:
-    places = nodes.table.topology.cluster_places
-    node = nodes.pool.node(random.choice(places).address, streams=True)
+async def _watch_random_node(nodes: AsyncClusterView) -> None:
+    endpoints = nodes.table.topology.cluster_endpoints
+    node = nodes.pool.get_connection(random.choice(endpoints).address, streams=True)
     request = cluster_pb2.WatchClusterMapRequest(known_epoch=nodes.table.epoch)
     updates = node.stream(_WATCH, request, None, ())
     try:
@@ -39,12 +39,14 @@ async def _watch_one(nodes: Nodes) -> None:
             if update is None:
                 return
             assert isinstance(update, cluster_pb2.WatchClusterMapResponse)
-            await nodes.install(_map_of(nodes, update))
+            await nodes.install(_extract_map(nodes, update))
     finally:
         await updates.aclose()
 
 
-def _map_of(nodes: Nodes, update: cluster_pb2.WatchClusterMapResponse) -> cluster_pb2.ClusterMap:
+def _extract_map(
+    nodes: AsyncClusterView, update: cluster_pb2.WatchClusterMapResponse
+) -> cluster_pb2.ClusterMap:
     """Return the cluster map of an update, or a partial map with only the update's leader hints."""
     if update.HasField("map"):
         return update.map

@@ -10,7 +10,7 @@ from typing import Self
 from mailraft.wire import errors
 
 
-class Interrupt(AbstractContextManager["Interrupt"]):
+class InterruptibleWait(AbstractContextManager["InterruptibleWait"]):
     """A context in which the current task can be interrupted with an error by a call to
     `interrupt`.
 
@@ -23,15 +23,15 @@ class Interrupt(AbstractContextManager["Interrupt"]):
         loop: The running event loop, if known. Passing it saves a system call.
     """
 
-    __slots__ = ("_among", "_began_s", "_cancelling", "_error", "_loop", "_task")
+    __slots__ = ("_cancelling", "_error", "_loop", "_registry", "_started_s", "_task")
 
     def __init__(
         self,
-        among: dict[Interrupt, float],
-        began_s: float = 0.0,
+        registry: dict[InterruptibleWait, float],
+        started_s: float = 0.0,
         loop: asyncio.AbstractEventLoop | None = None,
     ) -> None:
-        self._among, self._began_s, self._loop = among, began_s, loop
+        self._registry, self._started_s, self._loop = registry, started_s, loop
         # This is None until the wait is interrupted.
         self._error: errors.MailraftError | None = None
 
@@ -39,15 +39,15 @@ class Interrupt(AbstractContextManager["Interrupt"]):
         task = asyncio.current_task(self._loop) or asyncio.current_task()
         assert task is not None
         self._task, self._cancelling = task, task.cancelling()
-        self._among[self] = self._began_s
+        self._registry[self] = self._started_s
         return self
 
-    def end(self, error: errors.MailraftError) -> None:
+    def interrupt(self, error: errors.MailraftError) -> None:
         """Make the waiting task raise `error`.
 
         This has no effect after the context has been exited.
         """
-        if self in self._among and self._error is None:
+        if self in self._registry and self._error is None:
             self._error = error
             self._task.cancel()
 
@@ -57,8 +57,8 @@ class Interrupt(AbstractContextManager["Interrupt"]):
         """Replace the cancellation caused by `interrupt` with its error, and let other ones
         propagate.
         """
-        del self._among[self]
+        del self._registry[self]
         if self._error is not None:
-            last = self._task.uncancel() <= self._cancelling
-            if last and kind is asyncio.CancelledError:
+            is_last_cancellation = self._task.uncancel() <= self._cancelling
+            if is_last_cancellation and kind is asyncio.CancelledError:
                 raise self._error from None

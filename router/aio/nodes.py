@@ -9,10 +9,10 @@ from typing import TypeVar
 
 from google.protobuf.message import Message
 
-from mailraft.router.aio.interrupt import Interrupt
-from mailraft.router.aio.pool import Metadata, Pool
+from mailraft.router.aio.interrupt import InterruptibleWait
+from mailraft.router.aio.pool import ConnectionPool, Metadata
 from mailraft.router.core.balancer import Balancer
-from mailraft.router.core.call import SILENT_S
+from mailraft.router.core.call import LEADER_SILENT_S
 from mailraft.router.core.leader_probe import PROBE_PAUSE_FIRST_S, PROBE_TIMEOUT_S, LeaderProbe
 from mailraft.router.core.map_refresh import (
     FETCH_ATTEMPT_TIMEOUT_S,
@@ -28,10 +28,10 @@ from mailraft.wire.metadata import EPOCH_KEY
 
 Result = TypeVar("Result")
 Refresh = Callable[[], Awaitable[cluster_pb2.ClusterMap]]
-_Leader = tuple[int, str]  # This is a shard and the address of its leader.
+_LeaderKey = tuple[int, str]  # This is a shard and the address of its leader.
 
 
-class Nodes:
+class AsyncClusterView:
     """The cluster map, load balancer and connections that all calls of one dispatcher share.
 
     `refresh` fetches a newer map; by default, the nodes and then the `seeds` are queried. Reads
@@ -41,7 +41,7 @@ class Nodes:
     def __init__(
         self,
         cluster_map: cluster_pb2.ClusterMap,
-        pool: Pool,
+        pool: ConnectionPool,
         *,
         refresh: Refresh | None = None,
         zone: str = "",
@@ -57,11 +57,11 @@ class Nodes:
         self.table.on_change = self._notify_table_changed
         # For each leader, _waiting holds the calls that wait for it, with their start times.
         # _monitors holds the timer that checks these calls, or the task that probes the leader.
-        self._waiting: dict[_Leader, dict[Interrupt, float]] = {}
-        self._watching: dict[_Leader, asyncio.TimerHandle | asyncio.Task[None]] = {}
+        self._waiting: dict[_LeaderKey, dict[InterruptibleWait, float]] = {}
+        self._monitors: dict[_LeaderKey, asyncio.TimerHandle | asyncio.Task[None]] = {}
         self.closed = False
 
-    def metadata(self) -> Metadata:
+    def make_metadata(self) -> Metadata:
         """Return the gRPC metadata for every call to a node, which is the epoch of the cluster
         map.
         """
@@ -71,29 +71,29 @@ class Nodes:
     async def close(self) -> None:
         """Close all connections, which also ends the calls that use them."""
         self.closed = True
-        ending = [each for each in self._watching.values() if isinstance(each, asyncio.Task)]
+        tasks = [each for each in self._monitors.values() if isinstance(each, asyncio.Task)]
         if self._refreshing is not None:
-            ending.append(self._refreshing)
-        for each in (*self._watching.values(), *ending):
+            tasks.append(self._refreshing)
+        for each in (*self._monitors.values(), *tasks):
             each.cancel()
-        if ending:
-            await asyncio.wait(ending)
+        if tasks:
+            await asyncio.wait(tasks)
         await self.pool.close()
 
     # ---- the cluster map -------------------------------------------------------------------------
 
     async def refresh(self, timeout_s: float = REFRESH_TIMEOUT_S) -> None:
         """Install a newer cluster map if one arrives within `timeout_s`. Failures are ignored."""
-        self._begin_refresh()
+        self._start_refresh()
         if self._refreshing is not None:
             await asyncio.wait((self._refreshing,), timeout=timeout_s)
 
-    def saw_epoch(self, epoch: int) -> None:
+    def observe_epoch(self, epoch: int) -> None:
         """Start a background refresh if a response reports a newer epoch than that of the local
         map.
         """
         if epoch > self.table.topology.epoch:
-            self._begin_refresh()
+            self._start_refresh()
 
     async def install(self, cluster_map: cluster_pb2.ClusterMap) -> None:
         """Install a cluster map if it is newer, and its leader hints in any case.
@@ -102,7 +102,7 @@ class Nodes:
         """
         addresses = self.balancer.install(cluster_map)
         if addresses is not None:
-            await self.pool.keep(addresses)
+            await self.pool.retain(addresses)
 
     async def wait_for_change(self, version: int, timeout_s: float) -> None:
         """Wait until the routing table is newer than `version`, for at most `timeout_s` seconds."""
@@ -115,7 +115,7 @@ class Nodes:
         self._table_changed.set()
         self._table_changed = asyncio.Event()
 
-    def _begin_refresh(self) -> None:
+    def _start_refresh(self) -> None:
         if self._refreshing is None and self._policy.try_start():
             self._refreshing = asyncio.get_running_loop().create_task(self._fetch())
 
@@ -131,41 +131,45 @@ class Nodes:
 
     # ---- silent leaders --------------------------------------------------------------------------
 
-    def led_by(self, address: str, shard: int, patience_s: float) -> Interrupt:
+    def monitor_leader(self, address: str, shard: int, slow_after_s: float) -> InterruptibleWait:
         """Return a context for awaiting a leader's response, which ends if that leader is replaced.
 
         After `slow_after_s` seconds without a response, the other voters are probed. If they name
         another leader, the waiting task raises NoAnswerError.
         """
         leader = shard, address
-        watching = self._watching.get(leader)
-        if watching is None:
+        monitor = self._monitors.get(leader)
+        if monitor is None:
             self._waiting[leader] = {}
-            self._watch(leader, patience_s)
-        elif patience_s < PROBE_PAUSE_FIRST_S and not isinstance(watching, asyncio.Task):
-            watching.cancel()  # The timer may have been set for a call that started later.
-            self._watch(leader, patience_s)
-        return Interrupt(self._waiting[leader], self.balancer.now() + patience_s - SILENT_S)
+            self._schedule_check(leader, slow_after_s)
+        elif slow_after_s < PROBE_PAUSE_FIRST_S and not isinstance(monitor, asyncio.Task):
+            monitor.cancel()  # The timer may have been set for a call that started later.
+            self._schedule_check(leader, slow_after_s)
+        return InterruptibleWait(
+            self._waiting[leader], self.balancer.now() + slow_after_s - LEADER_SILENT_S
+        )
 
-    def _watch(self, leader: _Leader, after_s: float) -> None:
-        self._watching[leader] = asyncio.get_running_loop().call_later(after_s, self._look, leader)
+    def _schedule_check(self, leader: _LeaderKey, after_s: float) -> None:
+        self._monitors[leader] = asyncio.get_running_loop().call_later(
+            after_s, self._check_leader, leader
+        )
 
-    def _look(self, leader: _Leader) -> None:
+    def _check_leader(self, leader: _LeaderKey) -> None:
         """Start probing a leader if a call has waited too long for it; otherwise reset the
         timer.
         """
         oldest_s = min(self._waiting[leader].values(), default=None)
         if oldest_s is None or self.closed:
-            del self._waiting[leader], self._watching[leader]
+            del self._waiting[leader], self._monitors[leader]
             return
-        left_s = oldest_s + SILENT_S - self.balancer.now()
-        if left_s > 0:
-            self._watch(leader, left_s)
+        remaining_s = oldest_s + LEADER_SILENT_S - self.balancer.now()
+        if remaining_s > 0:
+            self._schedule_check(leader, remaining_s)
         else:
-            asking = asyncio.get_running_loop().create_task(self._ask_who_leads(leader))
-            self._watching[leader] = asking
+            probing = asyncio.get_running_loop().create_task(self._probe_leader(leader))
+            self._monitors[leader] = probing
 
-    async def _ask_who_leads(self, leader: _Leader) -> None:
+    async def _probe_leader(self, leader: _LeaderKey) -> None:
         """Query the other voters until another node leads the shard or no call waits any more."""
         waiting, probe = self._waiting[leader], LeaderProbe(self.balancer, *leader)
         while waiting:
@@ -174,28 +178,30 @@ class Nodes:
             pause_s = probe.finish_round()
             if probe.is_replaced:
                 # Calls that started later may still get a response, even if it is NOT_LEADER.
-                late_s = self.balancer.now() - SILENT_S
-                for call, began_s in waiting.items():
-                    if began_s <= late_s:
-                        call.end(probe.abandon_attempt())
+                cutoff_s = self.balancer.now() - LEADER_SILENT_S
+                for call, started_s in waiting.items():
+                    if started_s <= cutoff_s:
+                        call.interrupt(probe.abandon_attempt())
                 break
             await asyncio.sleep(pause_s)
-        self._watch(leader, PROBE_PAUSE_FIRST_S)
+        self._schedule_check(leader, PROBE_PAUSE_FIRST_S)
 
     async def _query_peer(self, address: str, request: Message) -> None:
         # If this voter fails, another voter may still know the new leader.
         with suppress(errors.MailraftError, WrongClusterError, ValueError):
-            response = await self.pool.node(address).unary(GET_MAP, request, PROBE_TIMEOUT_S, ())
+            response = await self.pool.get_connection(address).unary(
+                GET_MAP, request, PROBE_TIMEOUT_S, ()
+            )
             assert isinstance(response, cluster_pb2.GetClusterMapResponse)
             await self.install(response.map)
 
 
-async def run_query(pool: Pool, query: ServerQuery[Result]) -> Result:
+async def run_query(pool: ConnectionPool, query: ServerQuery[Result]) -> Result:
     """Send a query to one server after another and return its result, or raise UnavailableError."""
     for address in query.addresses:
         outcome: Message | errors.MailraftError
         try:
-            node = pool.node(address)
+            node = pool.get_connection(address)
             outcome = await node.unary(query.method, query.request, FETCH_ATTEMPT_TIMEOUT_S, ())
         except errors.MailraftError as error:
             outcome = error

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any
 import grpc
 from google.protobuf.message import Message
 
-from mailraft.router.aio.tunnel import Tunnel
+from mailraft.router.aio.tunnel import ClientTunnel
 from mailraft.router.core.failures import UnreachableError
-from mailraft.router.core.loads import Loads
-from mailraft.router.core.methods import Method
+from mailraft.router.core.loads import NodeLoads
+from mailraft.router.core.methods import ApiMethod
 from mailraft.wire import credentials as wire_credentials
 from mailraft.wire import errors, tracing
 
@@ -28,31 +28,31 @@ STREAMS_PER_NODE_MAX = 1_024
 CONNECT_TIMEOUT_S = 1.0
 # Certificates are checked for changes at the first interval. After a change, calls on the old
 # connections get the second interval to finish.
-CERTIFICATES_S = 1.0
-OLD_CALLS_S = 60.0
+CERTIFICATE_CHECK_INTERVAL_S = 1.0
+OLD_CONNECTION_GRACE_S = 60.0
 
 Metadata = Sequence[tuple[str, str]]
 
 
-class Node:
+class NodeConnection:
     """One gRPC channel to a node. The outcome of every call is recorded in `loads`."""
 
-    def __init__(self, address: str, channel: grpc.aio.Channel, loads: Loads) -> None:
+    def __init__(self, address: str, channel: grpc.aio.Channel, loads: NodeLoads) -> None:
         self.address = address
         self.calls_in_flight = 0
         self.bytes_in_flight = 0
         self.streams = 0
         self._channel, self._loads = channel, loads
-        self._callables: dict[Method, Any] = {}
+        self._callables: dict[ApiMethod, Any] = {}
         self._connecting: asyncio.Task[None] | None = None
         self._closed = False
-        self._wanted = 0  # This counts the calls that could have used a new tunnel.
-        self._tunnel: Tunnel | None = None  # This is the newest tunnel.
+        self._tunnel_demand = 0  # This counts the calls that could have used a new tunnel.
+        self._tunnel: ClientTunnel | None = None  # This is the newest tunnel.
         self._tunnels: set[asyncio.Task[None]] = set()  # These tunnels have not ended yet.
 
     async def unary(
         self,
-        method: Method,
+        method: ApiMethod,
         request: Message,
         timeout_s: float,
         metadata: Metadata,
@@ -83,24 +83,24 @@ class Node:
         self.bytes_in_flight += size_bytes
         try:
             await self._connect(timeout_s)
-            began_s, tunnel = time.monotonic(), self._tunnel
+            started_s, tunnel = time.monotonic(), self._tunnel
             response: Message
             try:
-                if frequent and tunnel is not None and tunnel.takes(size_bytes):
+                if frequent and tunnel is not None and tunnel.accepts(size_bytes):
                     parent = dict(metadata).get(tracing.TRACEPARENT_KEY, "")
                     raw = await tunnel.call(
                         method.path, request.SerializeToString(), timeout_s, parent
                     )
                     response = method.response.FromString(raw)
                 else:
-                    call = self._callable(method)
+                    call = self._get_callable(method)
                     response = await call(request, timeout=timeout_s, metadata=metadata)
             except grpc.aio.AioRpcError as error:
-                raise self.failure(error, began_s) from None
+                raise self.classify_failure(error, started_s) from None
             except errors.MailraftError as error:
-                raise self._loads.failure(self.address, error, began_s) from None
-            self._loads.answered(self.address)
-            if frequent and (self._tunnel is None or self._tunnel.next_s <= began_s):
+                raise self._loads.record_failure(self.address, error, started_s) from None
+            self._loads.record_response(self.address)
+            if frequent and (self._tunnel is None or self._tunnel.replace_after_s <= started_s):
                 self._open_tunnel()
             return response
         finally:
@@ -108,21 +108,23 @@ class Node:
             self.bytes_in_flight -= size_bytes
 
     async def stream(
-        self, method: Method, request: Message, timeout_s: float | None, metadata: Metadata
+        self, method: ApiMethod, request: Message, timeout_s: float | None, metadata: Metadata
     ) -> AsyncGenerator[Message, None]:
         """Yield the responses of a server-streaming call. It raises the same errors as `unary`."""
-        with self._stream_slot():
+        with self._hold_stream_slot():
             await self._connect(timeout_s)
-            call = self._callable(method)(request, timeout=timeout_s, metadata=metadata)
+            call = self._get_callable(method)(request, timeout=timeout_s, metadata=metadata)
             try:
                 async for response in call:
                     yield response
             except grpc.aio.AioRpcError as error:
-                raise self.failure(error) from None
+                raise self.classify_failure(error) from None
             finally:
                 call.cancel()
 
-    async def open_stream(self, method: Method, timeout_s: float | None, metadata: Metadata) -> Any:
+    async def open_stream(
+        self, method: ApiMethod, timeout_s: float | None, metadata: Metadata
+    ) -> Any:
         """Start a client-streaming or bidirectional call and return the grpc.aio call object.
 
         The caller converts the errors of that call with `classify_failure`.
@@ -132,16 +134,16 @@ class Node:
                 f"too many streams to {self.address} are open ({self.streams})"
             )
         await self._connect(timeout_s)
-        call = self._callable(method)(timeout=timeout_s, metadata=metadata)
+        call = self._get_callable(method)(timeout=timeout_s, metadata=metadata)
         self.streams += 1
-        call.add_done_callback(self._stream_done)
+        call.add_done_callback(self._on_stream_done)
         return call
 
-    def failure(
-        self, error: grpc.aio.AioRpcError, began_s: float | None = None
+    def classify_failure(
+        self, error: grpc.aio.AioRpcError, started_s: float | None = None
     ) -> errors.MailraftError:
         """Convert a gRPC error to the node's own error, an UnreachableError or a LostError."""
-        return self._loads.failure(self.address, errors.from_rpc_error(error), began_s)
+        return self._loads.record_failure(self.address, errors.from_rpc_error(error), started_s)
 
     async def close(self, grace_s: float | None = None) -> None:
         if grace_s is None and self._connecting is not None:
@@ -159,14 +161,14 @@ class Node:
     # ---- internals -------------------------------------------------------------------------------
 
     def _open_tunnel(self) -> None:
-        self._wanted += 1
-        if Tunnel.pays(self._wanted) and not self._closed:
-            self._tunnel = Tunnel(self._channel)
+        self._tunnel_demand += 1
+        if ClientTunnel.is_worthwhile(self._tunnel_demand) and not self._closed:
+            self._tunnel = ClientTunnel(self._channel)
             self._tunnels.add(self._tunnel.task)
             self._tunnel.task.add_done_callback(self._tunnels.discard)
 
     @contextmanager
-    def _stream_slot(self) -> Iterator[None]:
+    def _hold_stream_slot(self) -> Iterator[None]:
         if self.streams >= STREAMS_PER_NODE_MAX:
             raise errors.OverloadedError(
                 f"too many streams to {self.address} are open ({self.streams})"
@@ -177,19 +179,19 @@ class Node:
         finally:
             self.streams -= 1
 
-    def _stream_done(self, _: object) -> None:
+    def _on_stream_done(self, _: object) -> None:
         self.streams -= 1
 
-    def _callable(self, method: Method) -> Any:
-        found = self._callables.get(method)
-        if found is None:
-            found = getattr(self._channel, method.kind)(
+    def _get_callable(self, method: ApiMethod) -> Any:
+        stub = self._callables.get(method)
+        if stub is None:
+            stub = getattr(self._channel, method.kind)(
                 method.path,
                 request_serializer=method.request.SerializeToString,
                 response_deserializer=method.response.FromString,
             )
-            self._callables[method] = found
-        return found
+            self._callables[method] = stub
+        return stub
 
     async def _connect(self, timeout_s: float | None) -> None:
         """Wait until the channel is connected, or raise UnreachableError.
@@ -200,14 +202,14 @@ class Node:
             return
         if self._connecting is None:
             self._connecting = asyncio.get_running_loop().create_task(self._wait_connected())
-            self._connecting.add_done_callback(self._connected)
+            self._connecting.add_done_callback(self._on_connect_done)
         limit_s = CONNECT_TIMEOUT_S if timeout_s is None else min(timeout_s, CONNECT_TIMEOUT_S)
         try:
             # asyncio.wait_for is avoided because it can lose a cancellation in Python 3.11.
             async with asyncio.timeout(limit_s):
                 await asyncio.shield(self._connecting)
         except TimeoutError:
-            self._loads.lost(self.address)
+            self._loads.mark_suspect(self.address)
             raise UnreachableError(f"the connection to {self.address} timed out") from None
 
     async def _wait_connected(self) -> None:
@@ -219,28 +221,28 @@ class Node:
                 grpc.ChannelConnectivity.TRANSIENT_FAILURE,
                 grpc.ChannelConnectivity.SHUTDOWN,
             }:
-                self._loads.lost(self.address)
+                self._loads.mark_suspect(self.address)
                 raise UnreachableError(f"cannot connect to {self.address}")
             await self._channel.wait_for_state_change(state)
 
-    def _connected(self, task: asyncio.Task[None]) -> None:
+    def _on_connect_done(self, task: asyncio.Task[None]) -> None:
         self._connecting = None
         if not task.cancelled():
             task.exception()  # This marks the exception as retrieved even if no caller waits.
 
 
-class Pool:
+class ConnectionPool:
     """The connections to all nodes, indexed by address."""
 
     def __init__(self, credentials: wire_credentials.AnyCredentials) -> None:
-        self.loads = Loads(time.monotonic)
+        self.loads = NodeLoads(time.monotonic)
         self._credentials = credentials
-        self._nodes: dict[tuple[str, bool], Node] = {}
-        self._stamp = credentials.stamp()
-        self._looked_s = float("-inf")
+        self._nodes: dict[tuple[str, bool], NodeConnection] = {}
+        self._stamp = credentials.file_version()
+        self._checked_s = float("-inf")
         self._closing: set[asyncio.Task[None]] = set()
 
-    def node(self, address: str, *, streams: bool = False) -> Node:
+    def get_connection(self, address: str, *, streams: bool = False) -> NodeConnection:
         """Return the connection to an address.
 
         Its channel connects on first use.
@@ -248,41 +250,47 @@ class Pool:
         With `streams`, a separate connection is returned. HTTP/2 limits the concurrent streams of a
         connection, so long-lived streams could otherwise block unary calls.
         """
-        self._follow_certificates()
-        found = self._nodes.get((address, streams))
-        if found is None:
+        self._reload_certificates()
+        connection = self._nodes.get((address, streams))
+        if connection is None:
             options = wire_credentials.OWN_CONNECTION if streams else ()
             channel = wire_credentials.open_channel(address, self._credentials, options)
-            found = self._nodes[address, streams] = Node(address, channel, self.loads)
-        return found
+            connection = self._nodes[address, streams] = NodeConnection(
+                address, channel, self.loads
+            )
+        return connection
 
-    def _follow_certificates(self) -> None:
+    def _reload_certificates(self) -> None:
         """Switch to new channels if the certificates have changed.
 
         Running calls keep the old ones.
         """
         now_s = time.monotonic()
-        if now_s < self._looked_s + CERTIFICATES_S:
+        if now_s < self._checked_s + CERTIFICATE_CHECK_INTERVAL_S:
             return
-        self._looked_s = now_s
-        stamp = self._credentials.stamp()
+        self._checked_s = now_s
+        stamp = self._credentials.file_version()
         if not stamp or stamp == self._stamp:
             return
         old, self._nodes, self._stamp = self._nodes, {}, stamp
-        for node in old.values():
-            task = asyncio.create_task(node.close(OLD_CALLS_S))
+        for get_connection in old.values():
+            task = asyncio.create_task(get_connection.close(OLD_CONNECTION_GRACE_S))
             self._closing.add(task)
             task.add_done_callback(self._closing.discard)
 
-    async def keep(self, addresses: Iterable[str]) -> None:
+    async def retain(self, addresses: Iterable[str]) -> None:
         """Close the idle connections to all nodes that are not in `addresses`."""
         kept = set(addresses)
-        for key, node in list(self._nodes.items()):
-            if node.address not in kept and not node.calls_in_flight and not node.streams:
+        for key, get_connection in list(self._nodes.items()):
+            if (
+                get_connection.address not in kept
+                and not get_connection.calls_in_flight
+                and not get_connection.streams
+            ):
                 del self._nodes[key]
-                await node.close()
+                await get_connection.close()
 
     async def close(self) -> None:
         nodes, self._nodes = self._nodes, {}
-        for node in nodes.values():
-            await node.close()
+        for get_connection in nodes.values():
+            await get_connection.close()

@@ -23,33 +23,33 @@ from mailraft.wire.server.tunnel import PATH
 
 # A tunnel accepts calls for this long. An idle client therefore holds no stream, and no tunnel
 # outlives the grace period of an old connection or of replaced certificates.
-TAKES_S = 30.0
+LIFETIME_S = 30.0
 # A larger request gains little from a tunnel and would delay the requests behind it.
 REQUEST_MAX_BYTES = 256 * 1024
 # If an open tunnel ends early, the next one is opened only after this delay.
-REST_S = 1.0
+REOPEN_DELAY_S = 1.0
 
 # For a client that makes fewer calls than this, a tunnel is not worth its setup cost.
-AFTER_CALLS = 8
+OPEN_AFTER_CALLS = 8
 # This limit is per process. Its clients share connections, and tunnels must not use up the streams
 # that those connections allow.
 TUNNELS_MAX = 256
 
 _running: WeakSet[asyncio.Task[None]] = WeakSet()
-_Answer = asyncio.Future[bytes]
+_ResponseFuture = asyncio.Future[bytes]
 
 
-class Tunnel:
+class ClientTunnel:
     """One tunnel stream, which opens in the background.
 
     `replace_after_s` is the earliest time at which a new tunnel may replace this one.
     """
 
     def __init__(self, channel: grpc.aio.Channel) -> None:
-        self.next_s = time.monotonic() + TAKES_S
+        self.replace_after_s = time.monotonic() + LIFETIME_S
         self._opened = self._retired = self._silent = False
         self._call_id = 0
-        self._answers: dict[int, _Answer] = {}
+        self._pending: dict[int, _ResponseFuture] = {}
         # Each request is queued with its deadline. None marks the end of the requests.
         self._unsent: asyncio.Queue[tuple[pb.TunnelRequest, float] | None] = asyncio.Queue()
         self.task = asyncio.create_task(self._run(channel))
@@ -57,14 +57,16 @@ class Tunnel:
         self.task.add_done_callback(_running.discard)
 
     @staticmethod
-    def pays(calls: int) -> bool:
+    def is_worthwhile(calls: int) -> bool:
         """Return True if a tunnel should be opened to a server that has answered `calls` calls."""
-        return calls >= AFTER_CALLS and len(_running) < TUNNELS_MAX
+        return calls >= OPEN_AFTER_CALLS and len(_running) < TUNNELS_MAX
 
-    def takes(self, size_bytes: int) -> bool:
+    def accepts(self, size_bytes: int) -> bool:
         """Return True if the tunnel can currently carry a request of this size."""
-        room = max(len(self._answers), self._unsent.qsize()) < limits.TUNNEL_CALLS_MAX
-        return room and self._opened and not self._retired and size_bytes <= REQUEST_MAX_BYTES
+        has_capacity = max(len(self._pending), self._unsent.qsize()) < limits.TUNNEL_CALLS_MAX
+        return (
+            has_capacity and self._opened and not self._retired and size_bytes <= REQUEST_MAX_BYTES
+        )
 
     async def call(self, path: str, request: bytes, timeout_s: float, traceparent: str) -> bytes:
         """Send a serialized request through the tunnel and return the serialized response.
@@ -72,19 +74,23 @@ class Tunnel:
         A failure raises the same error that errors.from_rpc_error returns for an ordinary RPC.
         """
         loop = asyncio.get_running_loop()
-        asked = pb.TunnelRequest()
-        call_id = asked.call_id = self._call_id = self._call_id + 1
-        asked.method, asked.request, asked.traceparent = path, request, traceparent
-        answer: _Answer = loop.create_future()
-        self._answers[call_id] = answer
-        self._unsent.put_nowait((asked, time.monotonic() + timeout_s))
-        timer = loop.call_later(timeout_s, self._late, answer)
+        tunnel_request = pb.TunnelRequest()
+        call_id = tunnel_request.call_id = self._call_id = self._call_id + 1
+        tunnel_request.method, tunnel_request.request, tunnel_request.traceparent = (
+            path,
+            request,
+            traceparent,
+        )
+        future: _ResponseFuture = loop.create_future()
+        self._pending[call_id] = future
+        self._unsent.put_nowait((tunnel_request, time.monotonic() + timeout_s))
+        timer = loop.call_later(timeout_s, self._on_timeout, future)
         try:
-            return await answer
+            return await future
         finally:
             timer.cancel()
-            del self._answers[call_id]
-            if self._silent and not self._answers:
+            del self._pending[call_id]
+            if self._silent and not self._pending:
                 self.task.cancel()
 
     def retire(self) -> None:
@@ -93,17 +99,17 @@ class Tunnel:
             self._retired = True
             self._unsent.put_nowait(None)
             if self._opened:
-                self.next_s = min(self.next_s, time.monotonic() + REST_S)
+                self.replace_after_s = min(self.replace_after_s, time.monotonic() + REOPEN_DELAY_S)
 
-    def _late(self, answer: _Answer) -> None:
+    def _on_timeout(self, future: _ResponseFuture) -> None:
         """Fail a call whose deadline has expired, and retire the tunnel.
 
         A healthy server responds before the deadline, so this server may be frozen. The stream is
         cancelled when no call waits any more, so that the server does not execute abandoned
         requests later.
         """
-        if not answer.done():
-            answer.set_exception(
+        if not future.done():
+            future.set_exception(
                 errors.TimedOutError("the server did not respond before the timeout")
             )
             self._silent = True
@@ -111,50 +117,50 @@ class Tunnel:
 
     async def _run(self, channel: Any) -> None:
         try:
-            opening = channel.stream_stream(
+            open_stream = channel.stream_stream(
                 PATH, pb.TunnelRequest.SerializeToString, pb.TunnelResponse.FromString
             )
-            stream = opening(timeout=TAKES_S + 2 * limits.DEADLINE_MAX_MS / 1000)
+            stream = open_stream(timeout=LIFETIME_S + 2 * limits.DEADLINE_MAX_MS / 1000)
         except grpc.aio.UsageError:  # The channel has been closed in the meantime.
             return
-        timer = asyncio.get_running_loop().call_later(TAKES_S, self.retire)
+        timer = asyncio.get_running_loop().call_later(LIFETIME_S, self.retire)
         writing = asyncio.create_task(self._write(stream))
-        why = "the stream ended"
+        cause = "the stream ended"
         try:
             async for response in stream:
-                self._take(response)
+                self._handle_response(response)
         except grpc.aio.AioRpcError as error:
-            why = error.details() or error.code().name
+            cause = error.details() or error.code().name
         finally:
             for each in (timer, writing, stream):
                 each.cancel()
             # Whatever the status of the stream is, the server may have executed its calls.
-            self._end(LostError, f"the tunnel was interrupted: {why}")
+            self._fail_pending(LostError, f"the tunnel was interrupted: {cause}")
 
     async def _write(self, stream: Any) -> None:
         with suppress(grpc.aio.AioRpcError, grpc.aio.BaseError, asyncio.InvalidStateError):
             while unsent := await self._unsent.get():
-                asked, end_s = unsent
-                if asked.call_id in self._answers:
-                    asked.timeout_ms = max(1, math.ceil((end_s - time.monotonic()) * 1000))
-                    await stream.write(asked)
+                tunnel_request, end_s = unsent
+                if tunnel_request.call_id in self._pending:
+                    tunnel_request.timeout_ms = max(1, math.ceil((end_s - time.monotonic()) * 1000))
+                    await stream.write(tunnel_request)
             await stream.done_writing()
         self.retire()  # The reader reports the cause of a failed write.
 
-    def _take(self, response: pb.TunnelResponse) -> None:
-        outcome, answer = response.WhichOneof("outcome"), self._answers.get(response.call_id)
+    def _handle_response(self, response: pb.TunnelResponse) -> None:
+        outcome, future = response.WhichOneof("outcome"), self._pending.get(response.call_id)
         if outcome == "opened":
             self._opened = True
         elif outcome == "closed":
-            self._end(errors.ShuttingDownError, "the server is shutting down")
-        elif answer is not None and not answer.done():
+            self._fail_pending(errors.ShuttingDownError, "the server is shutting down")
+        elif future is not None and not future.done():
             if outcome == "response":
-                answer.set_result(response.response)
+                future.set_result(response.response)
             elif outcome == "error":
-                answer.set_exception(errors.from_status(response.error))
+                future.set_exception(errors.from_status(response.error))
 
-    def _end(self, kind: type[errors.MailraftError], why: str) -> None:
+    def _fail_pending(self, error_class: type[errors.MailraftError], cause: str) -> None:
         self.retire()
-        for answer in self._answers.values():
-            if not answer.done():
-                answer.set_exception(kind(why))
+        for future in self._pending.values():
+            if not future.done():
+                future.set_exception(error_class(cause))

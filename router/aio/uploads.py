@@ -9,11 +9,11 @@ from collections.abc import AsyncIterator
 import grpc
 
 from mailraft.router.aio.dispatch import Dispatcher
-from mailraft.router.aio.nodes import Nodes
-from mailraft.router.aio.pool import Node
-from mailraft.router.core.call import Ask, Call
-from mailraft.router.core.failures import LostError, commit_unknown
-from mailraft.router.core.goals import upload_goal
+from mailraft.router.aio.nodes import AsyncClusterView
+from mailraft.router.aio.pool import NodeConnection
+from mailraft.router.core.call import AttemptPlan, RoutedCall
+from mailraft.router.core.failures import LostError, make_commit_unknown
+from mailraft.router.core.goals import make_upload_destination
 from mailraft.router.core.methods import METHODS
 from mailraft.v1 import blob_pb2
 from mailraft.wire import errors
@@ -40,39 +40,41 @@ async def upload(
     REPLAY_MAX_BYTES, a failure is raised and the caller must resume the upload.
     """
     nodes, request_id = dispatcher.nodes, header.header.request_id
-    shard = nodes.table.topology.shard_of(header.header.account_id)
-    goal = upload_goal(shard, repeatable=bool(request_id))
-    taken = _Chunks(chunks)
+    shard = nodes.table.topology.find_shard(header.header.account_id)
+    destination = make_upload_destination(shard, idempotent=bool(request_id))
+    buffer = _ReplayBuffer(chunks)
 
-    async def send(ask: Ask) -> blob_pb2.UploadBlobResponse:
-        taken.rewind()
-        node = nodes.pool.node(ask.place.address, streams=True)
-        timeout_s = None if deadline_s is None else ask.timeout_s
+    async def send(plan: AttemptPlan) -> blob_pb2.UploadBlobResponse:
+        buffer.rewind()
+        node = nodes.pool.get_connection(plan.endpoint.address, streams=True)
+        timeout_s = None if deadline_s is None else plan.timeout_s
         try:
-            return await _carry(nodes, node, header, taken, timeout_s)
+            return await _send_stream(nodes, node, header, buffer, timeout_s)
         except LostError as error:
-            if taken.whole:
+            if buffer.is_replayable:
                 raise
             unknown = errors.CommitUnknownError(
                 f"the upload was interrupted, and its outcome is unknown: {error.message}"
             )
-            raise _BrokenError(unknown) from None
+            raise _NotReplayableError(unknown) from None
         except errors.MailraftError as error:
-            if taken.broken or not taken.whole:
-                raise _BrokenError(error) from None
+            if buffer.source_failed or not buffer.is_replayable:
+                raise _NotReplayableError(error) from None
             raise
 
     end_s = deadline_s or time.monotonic() + UPLOAD_START_S
     try:
         try:
-            return await dispatcher.run(Call(nodes.balancer, goal, end_s, stream=True), send)
-        except _BrokenError as broken:
-            raise broken.error from None
+            return await dispatcher.run(
+                RoutedCall(nodes.balancer, destination, end_s, stream=True), send
+            )
+        except _NotReplayableError as not_replayable:
+            raise not_replayable.error from None
     except errors.CommitUnknownError as error:
-        raise commit_unknown(error, request_id) from None
+        raise make_commit_unknown(error, request_id) from None
 
 
-class _BrokenError(Exception):
+class _NotReplayableError(Exception):
     """A wrapper that stops the retry loop when an upload cannot be replayed to another node."""
 
     def __init__(self, error: errors.MailraftError) -> None:
@@ -80,23 +82,23 @@ class _BrokenError(Exception):
         self.error = error
 
 
-class _Chunks:
+class _ReplayBuffer:
     """The caller's chunks. The first ones are buffered in case a node responds NOT_LEADER late."""
 
     def __init__(self, chunks: AsyncIterator[blob_pb2.UploadBlobRequest]) -> None:
         self._chunks = chunks
-        self._kept: list[blob_pb2.UploadBlobRequest] = []
-        self._kept_bytes = self._at = 0
-        self.whole = True  # This is True while all chunks read so far can be sent again.
-        self.broken = False  # This is True if the caller's stream failed or timed out.
+        self._buffered: list[blob_pb2.UploadBlobRequest] = []
+        self._buffered_bytes = self._position = 0
+        self.is_replayable = True  # This is True while all chunks read so far can be sent again.
+        self.source_failed = False  # This is True if the caller's stream failed or timed out.
 
     def rewind(self) -> None:
-        self._at = 0
+        self._position = 0
 
-    async def next(self) -> blob_pb2.UploadBlobRequest | None:
-        if self._at < len(self._kept):
-            self._at += 1
-            return self._kept[self._at - 1]
+    async def read_chunk(self) -> blob_pb2.UploadBlobRequest | None:
+        if self._position < len(self._buffered):
+            self._position += 1
+            return self._buffered[self._position - 1]
         try:
             # asyncio.wait_for is avoided because it can lose a cancellation in Python 3.11.
             async with asyncio.timeout(CHUNK_TIMEOUT_S):
@@ -104,36 +106,36 @@ class _Chunks:
         except StopAsyncIteration:
             return None
         except TimeoutError:
-            self.broken = True
+            self.source_failed = True
             raise errors.DeadlineExceededError(
                 "the client did not send the next upload chunk before the timeout"
             ) from None
         except errors.MailraftError:
-            self.broken = True
+            self.source_failed = True
             raise
-        self._kept_bytes += len(chunk.chunk.data)
-        if self.whole and self._kept_bytes <= REPLAY_MAX_BYTES:
-            self._kept.append(chunk)
-            self._at += 1
+        self._buffered_bytes += len(chunk.chunk.data)
+        if self.is_replayable and self._buffered_bytes <= REPLAY_MAX_BYTES:
+            self._buffered.append(chunk)
+            self._position += 1
         else:
-            self.whole = False
-            self._kept.clear()
-            self._at = 0
+            self.is_replayable = False
+            self._buffered.clear()
+            self._position = 0
         return chunk
 
 
-async def _carry(
-    nodes: Nodes,
-    node: Node,
+async def _send_stream(
+    nodes: AsyncClusterView,
+    node: NodeConnection,
     header: blob_pb2.UploadBlobRequest,
-    taken: _Chunks,
+    buffer: _ReplayBuffer,
     timeout_s: float | None,
 ) -> blob_pb2.UploadBlobResponse:
-    call = await node.open_stream(_UPLOAD, timeout_s, nodes.metadata())
+    call = await node.open_stream(_UPLOAD, timeout_s, nodes.make_metadata())
     try:
         try:
             await call.write(header)
-            while not call.done() and (chunk := await taken.next()) is not None:
+            while not call.done() and (chunk := await buffer.read_chunk()) is not None:
                 async with asyncio.timeout(CHUNK_TIMEOUT_S):
                     await call.write(chunk)
             if not call.done():
@@ -144,7 +146,7 @@ async def _carry(
             raise LostError(f"{node.address} stopped accepting upload chunks") from None
         response = await call
     except grpc.aio.AioRpcError as error:
-        raise node.failure(error) from None
+        raise node.classify_failure(error) from None
     finally:
         call.cancel()
     assert isinstance(response, blob_pb2.UploadBlobResponse)

@@ -11,11 +11,11 @@ from typing import Any
 import grpc
 
 from mailraft.router.aio.dispatch import Dispatcher
-from mailraft.router.aio.nodes import Nodes
-from mailraft.router.core.attempts import Goal, Target
-from mailraft.router.core.call import Ask, Call
+from mailraft.router.aio.nodes import AsyncClusterView
+from mailraft.router.core.attempts import Destination, ReplicaTarget
+from mailraft.router.core.call import AttemptPlan, RoutedCall
 from mailraft.router.core.methods import METHODS
-from mailraft.router.core.subscriptions import ACCOUNTS_PER_STREAM_MAX, HEARTBEAT_S, SILENT_S
+from mailraft.router.core.subscriptions import ACCOUNTS_PER_STREAM_MAX, HEARTBEAT_S, STREAM_SILENT_S
 from mailraft.router.core.watch import CallerWatch, WatchStream, WatchStreamPool, make_heartbeat
 from mailraft.v1 import change_pb2
 from mailraft.wire import errors, limits
@@ -44,7 +44,7 @@ class Watches:
         """
         nodes, changed, drained = self._dispatcher.nodes, asyncio.Event(), asyncio.Event()
         watch: CallerWatch[_AsyncStream] = CallerWatch(
-            changed.set, lambda: nodes.saw_epoch(nodes.table.epoch + 1)
+            changed.set, lambda: nodes.observe_epoch(nodes.table.epoch + 1)
         )
         reader = asyncio.ensure_future(self._read_requests(watch, requests, drained))
         reader.add_done_callback(lambda _: changed.set())
@@ -105,8 +105,8 @@ class Watches:
             metadata = {"limit": "watched_accounts_per_stream", "max": str(ACCOUNTS_PER_STREAM_MAX)}
             raise errors.LimitReachedError(metadata=metadata)
 
-        async def send(attempt: Ask) -> None:
-            stream = self._streams.acquire(attempt.place.address, account_id)
+        async def send(attempt: AttemptPlan) -> None:
+            stream = self._streams.acquire(attempt.endpoint.address, account_id)
             watch.subscribe(account_id, stream)
             try:
                 await stream.send_and_wait(request)
@@ -115,15 +115,17 @@ class Watches:
                 raise
 
         # Every replica has the events, but the leader has them first.
-        destination = Goal(balancer.table.topology.shard_of(account_id), Target.LEADER)
+        destination = Destination(
+            balancer.table.topology.find_shard(account_id), ReplicaTarget.LEADER
+        )
         end_s = time.monotonic() + limits.DEADLINE_DEFAULT_MS / 1000
-        await self._dispatcher.run(Call(balancer, destination, end_s, stream=True), send)
+        await self._dispatcher.run(RoutedCall(balancer, destination, end_s, stream=True), send)
 
 
 class _AsyncStream(WatchStream):
     """A Watch stream to one node, served by a reader task and a writer task."""
 
-    def __init__(self, nodes: Nodes, address: str) -> None:
+    def __init__(self, nodes: AsyncClusterView, address: str) -> None:
         super().__init__(address)
         self._nodes = nodes
         self._requests: asyncio.Queue[change_pb2.WatchRequest] = asyncio.Queue()
@@ -149,9 +151,9 @@ class _AsyncStream(WatchStream):
                 await self._requests.join()
 
     async def _run(self) -> None:
-        node = self._nodes.pool.node(self.address, streams=True)
+        node = self._nodes.pool.get_connection(self.address, streams=True)
         try:
-            call = await node.open_stream(_WATCH, None, self._nodes.metadata())
+            call = await node.open_stream(_WATCH, None, self._nodes.make_metadata())
         except errors.MailraftError as rejection:
             self._close(rejection)
             return
@@ -161,10 +163,10 @@ class _AsyncStream(WatchStream):
         try:
             await self._read(call)
         except TimeoutError:
-            self._nodes.balancer.loads.lost(self.address)
+            self._nodes.balancer.loads.mark_suspect(self.address)
             error = errors.ShuttingDownError(f"{self.address} is silent: no heartbeat was received")
         except grpc.aio.AioRpcError as rpc_error:
-            error = node.failure(rpc_error)
+            error = node.classify_failure(rpc_error)
             if not error.reason:
                 error = errors.ShuttingDownError(error.message)
         finally:
@@ -188,7 +190,7 @@ class _AsyncStream(WatchStream):
     async def _read(self, call: Any) -> None:
         responses = aiter(call)
         while True:
-            async with asyncio.timeout(SILENT_S):
+            async with asyncio.timeout(STREAM_SILENT_S):
                 response = await anext(responses, None)
             if response is None:
                 return

@@ -15,19 +15,19 @@ from typing import Any, TypeVar
 import grpc
 
 from mailraft.router.blocking.nodes import BlockingClusterView
-from mailraft.router.core.attempts import Goal, Target
-from mailraft.router.core.call import Ask, Call, FetchMap, Wait
+from mailraft.router.core.attempts import Destination, ReplicaTarget
+from mailraft.router.core.call import AttemptPlan, Backoff, FetchMap, RoutedCall
 from mailraft.router.core.goals import (
-    delivery_goal,
-    forwarded,
-    goal_of,
-    level_of,
-    read_anywhere,
-    upload_goal,
+    encode_request_level,
+    find_delivery_destination,
+    find_destination,
+    find_router_destination,
+    is_hedgeable,
+    make_upload_destination,
 )
-from mailraft.router.core.listing import Listing
-from mailraft.router.core.methods import METHODS, Method, Route
-from mailraft.router.core.recipients import Part, split
+from mailraft.router.core.listing import AccountListing
+from mailraft.router.core.methods import METHODS, ApiMethod, Route
+from mailraft.router.core.recipients import ShardDelivery, split_by_shard
 from mailraft.router.core.table import CLUSTER
 from mailraft.v1 import blob_pb2, common_pb2, delivery_pb2
 from mailraft.wire import credentials as wire_credentials
@@ -57,31 +57,33 @@ class BlockingDispatcher:
         self.nodes = BlockingClusterView(tuple(targets), credentials, zone=zone, direct=direct)
         self._direct = direct
 
-    def unary(self, method: Method, request: Any, end_s: float) -> Any:
+    def unary(self, method: ApiMethod, request: Any, end_s: float) -> Any:
         """Send a unary request and return its response, retrying until the deadline `end_s`."""
         if method.route is not Route.EVERY_SHARD or not self._direct:
             return self._call_shard(method, request, end_s)
-        listing = Listing(self.nodes.balancer.table, request, end_s)
-        while shard_request := listing.next():
+        listing = AccountListing(self.nodes.balancer.table, request, end_s)
+        while shard_request := listing.next_request():
             try:
-                listing.answered(self._call_shard(method, *shard_request))
+                listing.record_success(self._call_shard(method, *shard_request))
             except errors.MailraftError as error:
-                listing.failed(error)
+                listing.record_failure(error)
         return listing.page
 
-    def stream(self, method: Method, request: Any, end_s: float) -> Generator[Any, None, None]:
+    def stream(self, method: ApiMethod, request: Any, end_s: float) -> Generator[Any, None, None]:
         """Yield the responses of a server-streaming call, retrying only before the first one."""
         nodes = self.nodes
 
-        def start(attempt: Ask) -> tuple[str, Any, Any]:
-            address, remaining_s = attempt.place.address, max(0.001, end_s - time.monotonic())
+        def start(attempt: AttemptPlan) -> tuple[str, Any, Any]:
+            address, remaining_s = attempt.endpoint.address, max(0.001, end_s - time.monotonic())
             responses = nodes.invoke(address, method, request, remaining_s)
             try:
                 return address, responses, next(responses, None)
             except grpc.RpcError as error:
                 raise nodes.classify_failure(address, error) from None
 
-        call = Call(nodes.balancer, self._find_destination(method, request), end_s, stream=True)
+        call = RoutedCall(
+            nodes.balancer, self._find_destination(method, request), end_s, stream=True
+        )
         address, responses, first = self.run(call, start)
         try:
             if first is not None:
@@ -101,8 +103,8 @@ class BlockingDispatcher:
         """Stream a blob to the leader of its account. `read_chunks` is called for each attempt."""
         nodes = self.nodes
 
-        def send(attempt: Ask) -> blob_pb2.UploadBlobResponse:
-            address, remaining_s = attempt.place.address, max(0.001, end_s - time.monotonic())
+        def send(attempt: AttemptPlan) -> blob_pb2.UploadBlobResponse:
+            address, remaining_s = attempt.endpoint.address, max(0.001, end_s - time.monotonic())
             requests = itertools.chain((header,), read_chunks())
             try:
                 response = nodes.invoke(address, _UPLOAD, requests, remaining_s)
@@ -111,11 +113,11 @@ class BlockingDispatcher:
             assert isinstance(response, blob_pb2.UploadBlobResponse)
             return response
 
-        destination = forwarded(nodes.balancer.table.topology, _UPLOAD, header.header)
+        destination = find_router_destination(nodes.balancer.table.topology, _UPLOAD, header.header)
         if self._direct:
             shard = self.find_shard(header.header.account_id)
-            destination = upload_goal(shard, repeatable=destination.repeatable)
-        return self.run(Call(nodes.balancer, destination, end_s, stream=True), send)
+            destination = make_upload_destination(shard, idempotent=destination.idempotent)
+        return self.run(RoutedCall(nodes.balancer, destination, end_s, stream=True), send)
 
     def deliver(
         self,
@@ -125,21 +127,21 @@ class BlockingDispatcher:
     ) -> delivery_pb2.DeliveryResult:
         """Deliver a message, one shard after another, and return one result per recipient."""
         balancer = self.nodes.balancer
-        with tracing.calling("deliver"):
+        with tracing.client_span("deliver"):
             delivery.traceparent = tracing.traceparent()
-            parts, results = split(delivery, self.find_shard)
-            timed_out: list[tuple[Part, Call]] = []
+            parts, results = split_by_shard(delivery, self.find_shard)
+            timed_out: list[tuple[ShardDelivery, RoutedCall]] = []
             for index, part in enumerate(parts):
                 # A failing shard must not use up the time of the shards that follow it.
                 share_s = (end_s - time.monotonic()) / (len(parts) - index)
-                destination = delivery_goal(
-                    balancer.table.topology, part.shard, write_options, repeatable=part.repeatable
+                destination = find_delivery_destination(
+                    balancer.table.topology, part.shard, write_options, idempotent=part.idempotent
                 )
                 if not self._direct:
-                    destination = destination._replace(target=Target.ANY)
-                call = Call(balancer, destination, time.monotonic() + share_s)
+                    destination = destination._replace(target=ReplicaTarget.ANY)
+                call = RoutedCall(balancer, destination, time.monotonic() + share_s)
                 self._deliver_to_shard(part, call, write_options)
-                if part.waiting and time.monotonic() >= call.end_s:
+                if part.pending and time.monotonic() >= call.end_s:
                     timed_out.append((part, call))
             for part, call in timed_out:  # These get the time that the other shards did not use.
                 if time.monotonic() < end_s:
@@ -147,50 +149,56 @@ class BlockingDispatcher:
                     self._deliver_to_shard(part, call, write_options)
             return delivery_pb2.DeliveryResult(recipients=results)
 
-    def run(self, call: Call, send: Callable[[Ask], Result]) -> Result:
+    def run(self, call: RoutedCall, send: Callable[[AttemptPlan], Result]) -> Result:
         """Execute the steps of `call` until it succeeds or fails. `send` makes one attempt."""
         while True:
-            match call.next():
-                case Ask() as attempt:
+            match call.next_step():
+                case AttemptPlan() as attempt:
                     try:
                         result = send(attempt)
                     except errors.MailraftError as error:
-                        call.failed(error)
+                        call.record_failure(error)
                     else:
-                        call.answered()
+                        call.record_success()
                         return result
-                case Wait(pause_s):
+                case Backoff(pause_s):
                     time.sleep(pause_s)
                 case FetchMap(timeout_s):
                     self.nodes.refresh_map(timeout_s)
 
     def find_shard(self, account_id: str) -> int:
         """Return the shard of an account, or CLUSTER if calls go through routers."""
-        return self.nodes.balancer.table.topology.shard_of(account_id) if self._direct else CLUSTER
+        return (
+            self.nodes.balancer.table.topology.find_shard(account_id) if self._direct else CLUSTER
+        )
 
-    def _call_shard(self, method: Method, request: Any, end_s: float) -> Any:
+    def _call_shard(self, method: ApiMethod, request: Any, end_s: float) -> Any:
         nodes, destination = self.nodes, self._find_destination(method, request)
-        hedge_key = (method.name, level_of(request)) if read_anywhere(destination, method) else None
-        call = Call(nodes.balancer, destination, end_s, hedged=hedge_key)
+        hedge_key = (
+            (method.name, encode_request_level(request))
+            if is_hedgeable(destination, method)
+            else None
+        )
+        call = RoutedCall(nodes.balancer, destination, end_s, hedge_key=hedge_key)
         return self.run(call, lambda attempt: nodes.send_attempt(call, attempt, method, request))
 
     def _deliver_to_shard(
-        self, part: Part, call: Call, write_options: common_pb2.WriteOptions
+        self, part: ShardDelivery, call: RoutedCall, write_options: common_pb2.WriteOptions
     ) -> None:
-        def send(attempt: Ask) -> None:
+        def send(attempt: AttemptPlan) -> None:
             request = delivery_pb2.DeliverMessagesRequest(
-                deliveries=[part.message()], write_options=write_options
+                deliveries=[part.build_request()], write_options=write_options
             )
             response = self.nodes.send_attempt(call, attempt, _DELIVER, request)
-            part.answered(response.results[0].recipients)
+            part.record_results(response.results[0].recipients)
 
         try:
             self.run(call, send)
         except errors.MailraftError as error:
-            part.failed(error)
+            part.record_failure(error)
 
-    def _find_destination(self, method: Method, request: Any) -> Goal:
+    def _find_destination(self, method: ApiMethod, request: Any) -> Destination:
         topology = self.nodes.balancer.table.topology
         if self._direct:
-            return goal_of(topology, method, request)
-        return forwarded(topology, method, request)
+            return find_destination(topology, method, request)
+        return find_router_destination(topology, method, request)

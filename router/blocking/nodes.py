@@ -12,12 +12,12 @@ from weakref import WeakValueDictionary
 
 import grpc
 
-from mailraft.router.core.attempts import Target
+from mailraft.router.core.attempts import ReplicaTarget
 from mailraft.router.core.balancer import Balancer
-from mailraft.router.core.call import Ask, Call
+from mailraft.router.core.call import AttemptPlan, RoutedCall
 from mailraft.router.core.failures import CLIENT_CLOSED
 from mailraft.router.core.leader_probe import PROBE_PAUSE_FIRST_S, PROBE_TIMEOUT_S, LeaderProbe
-from mailraft.router.core.loads import Loads
+from mailraft.router.core.loads import NodeLoads
 from mailraft.router.core.map_refresh import (
     FETCH_ATTEMPT_TIMEOUT_S,
     GET_MAP,
@@ -27,13 +27,13 @@ from mailraft.router.core.map_refresh import (
     MapRefresh,
     ServerQuery,
 )
-from mailraft.router.core.methods import Method
-from mailraft.router.core.stand_in import stand_in_map
-from mailraft.router.core.table import Topology, WrongClusterError
+from mailraft.router.core.methods import ApiMethod
+from mailraft.router.core.stand_in import make_placeholder_map
+from mailraft.router.core.table import ClusterTopology, WrongClusterError
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import credentials as wire_credentials
 from mailraft.wire import errors, tracing
-from mailraft.wire.greeting import greet_all
+from mailraft.wire.greeting import probe_servers
 from mailraft.wire.metadata import EPOCH_KEY
 
 Result = TypeVar("Result")
@@ -55,7 +55,7 @@ class BlockingClusterView:
     ) -> None:
         self._targets, self._credentials = targets, credentials
         self._zone, self._direct = zone, direct
-        self._loads = Loads(time.monotonic)
+        self._loads = NodeLoads(time.monotonic)
         self._lock = threading.Lock()
         self._map_lock = threading.Lock()
         self._refresh_lock = threading.Lock()
@@ -80,21 +80,23 @@ class BlockingClusterView:
         return self._balancer
 
     @property
-    def known_topology(self) -> Topology | None:
+    def known_topology(self) -> ClusterTopology | None:
         """The current topology, or None if the cluster map has not been fetched yet."""
         return None if self._balancer is None else self._balancer.table.topology
 
-    def send_attempt(self, call: Call, attempt: Ask, method: Method, request: Any) -> Any:
+    def send_attempt(
+        self, call: RoutedCall, attempt: AttemptPlan, method: ApiMethod, request: Any
+    ) -> Any:
         """Send one attempt of a unary call and return the response, or raise MailraftError."""
-        if attempt.patience_s is None:
-            address = attempt.place.address
-            with self._loads.measured(address, sampled=call.hedged is not None):
+        if attempt.slow_after_s is None:
+            address = attempt.endpoint.address
+            with self._loads.measure_attempt(address, sampled=call.hedge_key is not None):
                 return self._call_unary(address, method, request, attempt.timeout_s)
-        if call.goal.target is Target.LEADER:
-            return self._send_to_leader(call.goal.shard, attempt, method, request)
+        if call.destination.target is ReplicaTarget.LEADER:
+            return self._send_to_leader(call.destination.shard, attempt, method, request)
         return self._send_hedged(call, attempt, method, request)
 
-    def invoke(self, address: str, method: Method, request: Any, timeout_s: float | None) -> Any:
+    def invoke(self, address: str, method: ApiMethod, request: Any, timeout_s: float | None) -> Any:
         """Invoke a gRPC method and return its response, or the iterator of a response stream.
 
         For a client-streaming method, `request` is an iterator. Failures raise grpc.RpcError.
@@ -107,7 +109,7 @@ class BlockingClusterView:
         """Convert the gRPC error of an attempt to a MailraftError and update the node's health."""
         if self._closed:
             return errors.FailedPreconditionError(CLIENT_CLOSED)
-        return self._loads.failure(address, errors.from_rpc_error(error))
+        return self._loads.record_failure(address, errors.from_rpc_error(error))
 
     def refresh_map(self, timeout_s: float = REFRESH_TIMEOUT_S) -> None:
         """Install a newer cluster map if a server has one; otherwise keep the current map.
@@ -137,15 +139,15 @@ class BlockingClusterView:
 
     # ---- waiting for a response ------------------------------------------------------------------
 
-    def _call_unary(self, address: str, method: Method, request: Any, timeout_s: float) -> Any:
+    def _call_unary(self, address: str, method: ApiMethod, request: Any, timeout_s: float) -> Any:
         try:
             response = self.invoke(address, method, request, timeout_s)
         except grpc.RpcError as error:
             raise self.classify_failure(address, error) from None
-        self._loads.answered(address)
+        self._loads.record_response(address)
         return response
 
-    def _start_unary(self, address: str, method: Method, request: Any, timeout_s: float) -> Any:
+    def _start_unary(self, address: str, method: ApiMethod, request: Any, timeout_s: float) -> Any:
         """Start a unary call and return its grpc.Future, which the caller can cancel."""
         return self._get_callable(address, method).future(
             request, timeout=timeout_s, metadata=self._make_metadata()
@@ -157,12 +159,14 @@ class BlockingClusterView:
             response = future.result(timeout=timeout_s)
         except grpc.RpcError as error:
             raise self.classify_failure(address, error) from None
-        self._loads.answered(address)
+        self._loads.record_response(address)
         return response
 
-    def _send_to_leader(self, shard: int, attempt: Ask, method: Method, request: Any) -> Any:
+    def _send_to_leader(
+        self, shard: int, attempt: AttemptPlan, method: ApiMethod, request: Any
+    ) -> Any:
         """Return the leader's response, or fail the attempt once a silent leader is replaced."""
-        address, wait_s = attempt.place.address, attempt.patience_s
+        address, wait_s = attempt.endpoint.address, attempt.slow_after_s
         future = self._start_unary(address, method, request, attempt.timeout_s)
         try:
             while True:
@@ -195,7 +199,9 @@ class BlockingClusterView:
             probe.finish_round()
         return probe
 
-    def _send_hedged(self, call: Call, first: Ask, method: Method, request: Any) -> Any:
+    def _send_hedged(
+        self, call: RoutedCall, first: AttemptPlan, method: ApiMethod, request: Any
+    ) -> Any:
         """Send a read, send it to a second replica if it is slow, and return the first response.
 
         If both replicas fail, the error of the first replica is raised.
@@ -203,16 +209,16 @@ class BlockingClusterView:
         any_done = threading.Event()
         reads: list[_HedgedRead] = []
 
-        def start(attempt: Ask) -> None:
-            address = attempt.place.address
+        def start(attempt: AttemptPlan) -> None:
+            address = attempt.endpoint.address
             future = self._start_unary(address, method, request, attempt.timeout_s)
-            reads.append(_HedgedRead(address, future, self._loads.began(address)))
+            reads.append(_HedgedRead(address, future, self._loads.start_attempt(address)))
             future.add_done_callback(lambda _: any_done.set())
 
         try:
             start(first)
-            if not any_done.wait(first.patience_s):
-                second = call.second()
+            if not any_done.wait(first.slow_after_s):
+                second = call.plan_hedge()
                 if second is not None:
                     start(second)
             pending = list(reads)
@@ -234,17 +240,17 @@ class BlockingClusterView:
         finally:
             for read in reads:
                 read.future.cancel()
-                self._loads.ended(
+                self._loads.finish_attempt(
                     read.address,
                     read.started_s,
                     sampled=True,
                     error=read.error,
-                    answered=read.succeeded,
+                    succeeded=read.succeeded,
                 )
 
     # ---- channels and the cluster map ------------------------------------------------------------
 
-    def _get_callable(self, address: str, method: Method) -> Any:
+    def _get_callable(self, address: str, method: ApiMethod) -> Any:
         with self._lock:
             if self._closed:
                 raise errors.FailedPreconditionError(CLIENT_CLOSED)
@@ -269,7 +275,7 @@ class BlockingClusterView:
     def _make_metadata(self) -> Sequence[tuple[str, str]]:
         balancer = self._balancer
         epoch = 0 if balancer is None else balancer.table.epoch
-        return (*(((EPOCH_KEY, str(epoch)),) if epoch else ()), *tracing.metadata())
+        return (*(((EPOCH_KEY, str(epoch)),) if epoch else ()), *tracing.build_metadata())
 
     def _install(self, cluster_map: cluster_pb2.ClusterMap) -> None:
         """Install a newer cluster map and any leader hints. Ignore an invalid or foreign map."""
@@ -280,9 +286,11 @@ class BlockingClusterView:
         try:
             if self._direct:
                 return self._run_query(MapQuery(self._targets))
-            return stand_in_map(self._targets, self._run_query(CapabilitiesQuery(self._targets)))
+            return make_placeholder_map(
+                self._targets, self._run_query(CapabilitiesQuery(self._targets))
+            )
         except errors.UnavailableError:
-            greet_all(self._targets, self._credentials)
+            probe_servers(self._targets, self._credentials)
             raise
 
     def _run_query(self, query: ServerQuery[Result], end_s: float | None = None) -> Result:

@@ -15,10 +15,10 @@ import grpc
 
 from mailraft.router.blocking.dispatch import BlockingDispatcher
 from mailraft.router.blocking.nodes import BlockingClusterView
-from mailraft.router.core.attempts import Goal, Target
-from mailraft.router.core.call import Ask, Call
+from mailraft.router.core.attempts import Destination, ReplicaTarget
+from mailraft.router.core.call import AttemptPlan, RoutedCall
 from mailraft.router.core.methods import METHODS
-from mailraft.router.core.subscriptions import HEARTBEAT_S, SILENT_S
+from mailraft.router.core.subscriptions import HEARTBEAT_S, STREAM_SILENT_S
 from mailraft.router.core.watch import CallerWatch, WatchStream, WatchStreamPool, make_heartbeat
 from mailraft.v1 import change_pb2
 from mailraft.wire import errors
@@ -82,11 +82,11 @@ class BlockingWatches:
             if self._stale_route.is_set():
                 self._stale_route.clear()
                 nodes.refresh_map()
-            destination = Goal(self._dispatcher.find_shard(account_id), Target.LEADER)
-            attempt = Call(nodes.balancer, destination, math.inf, stream=True).next()
-            assert isinstance(attempt, Ask)
+            destination = Destination(self._dispatcher.find_shard(account_id), ReplicaTarget.LEADER)
+            attempt = RoutedCall(nodes.balancer, destination, math.inf, stream=True).next_step()
+            assert isinstance(attempt, AttemptPlan)
             with self._lock:
-                stream = self._streams.acquire(attempt.place.address, account_id)
+                stream = self._streams.acquire(attempt.endpoint.address, account_id)
                 watch.subscribe(account_id, stream)
                 stream.send(request)
 
@@ -112,8 +112,8 @@ class _BlockingStream(WatchStream):
 
     def cancel_if_silent(self) -> None:
         """Cancel the stream if the node has sent nothing, not even a heartbeat, for SILENT_S."""
-        if time.monotonic() - self._last_response_s > SILENT_S:
-            self._nodes.balancer.loads.lost(self.address)
+        if time.monotonic() - self._last_response_s > STREAM_SILENT_S:
+            self._nodes.balancer.loads.mark_suspect(self.address)
             self.cancel()
 
     def _read(self) -> None:

@@ -20,43 +20,43 @@ from typing import NamedTuple
 
 from mailraft.router.core.failures import LostError, NoAnswerError, UnreachableError
 from mailraft.router.core.methods import Duration
-from mailraft.router.core.retries import TRY_TIMEOUT_S, Retries
-from mailraft.router.core.table import CLUSTER, Place
+from mailraft.router.core.retries import ATTEMPT_TIMEOUT_S, RetryState
+from mailraft.router.core.table import CLUSTER, Endpoint
 from mailraft.v1 import error_pb2
 from mailraft.wire import errors
 
-LONG_TRY_TIMEOUT_S = 5.0
+LONG_ATTEMPT_TIMEOUT_S = 5.0
 PAUSE_FIRST_S = 0.02
 PAUSE_MAX_S = 0.5
-TRIES_MAX = 200
+ATTEMPTS_MAX = 200
 # When the retry budget is exhausted, callers get a random retry delay in this range of
 # milliseconds, so that they do not all return at once.
-SPENT_RETRY_MS = (200, 1_000)
+BUDGET_EXHAUSTED_RETRY_MS = (200, 1_000)
 
 
-class Target(enum.Enum):
+class ReplicaTarget(enum.Enum):
     LEADER = "the leader of the shard"
     ANY = "any replica, preferably a nearby one with little load"
     EXACT = "the replica that the request names"
 
 
-class Goal(NamedTuple):
+class Destination(NamedTuple):
     """The shard and replica that must serve a request, and the properties that govern its
     retries.
     """
 
     shard: int
-    target: Target
+    target: ReplicaTarget
     duration: Duration = Duration.SHORT
     mutation: bool = False
-    repeatable: bool = True
+    idempotent: bool = True
     replica_id: int = 0
     # If set, one attempt may use the entire deadline, because the write waits for replicas.
-    whole_time: bool = False
+    uses_full_deadline: bool = False
 
 
 # After these errors the request had no effect, and another attempt may succeed.
-_NOTHING_DONE = (
+_NO_EFFECT = (
     errors.NotLeaderError,
     errors.NoLeaderError,
     errors.StaleRouteError,
@@ -66,84 +66,90 @@ _NOTHING_DONE = (
     errors.ReplyFullError,
     UnreachableError,
 )
-_FATE_UNKNOWN = (errors.CommitUnknownError, LostError)
+_OUTCOME_UNKNOWN = (errors.CommitUnknownError, LostError)
 # These errors mean that the server did not respond within the timeout of the attempt.
-_TOO_LITTLE_TIME = (NoAnswerError, errors.CommitUnknownError, errors.DeadlineExceededError)
+_TIMED_OUT = (NoAnswerError, errors.CommitUnknownError, errors.DeadlineExceededError)
 # An attempt that had too little time ends with these errors. An earlier rejection is more useful to
 # the caller.
-_SAY_LESS = (LostError, UnreachableError, errors.DeadlineExceededError)
+_UNINFORMATIVE = (LostError, UnreachableError, errors.DeadlineExceededError)
 # These are the labels in the retry metrics for errors that have no reason in the API.
-_UNSAID: Mapping[type[errors.MailraftError], str] = {
+_TRANSPORT_ERROR_LABELS: Mapping[type[errors.MailraftError], str] = {
     UnreachableError: "UNREACHABLE",
     LostError: "LOST",
     NoAnswerError: "NO_ANSWER",
 }
 # After these errors the server may have done the work, or was too busy to do it.
-_COSTLY = (*_FATE_UNKNOWN, errors.DeadlineExceededError, errors.OverloadedError)
+_COSTLY = (*_OUTCOME_UNKNOWN, errors.DeadlineExceededError, errors.OverloadedError)
 
 
-def try_timeout_s(goal: Goal, retries: Retries, remaining_s: float, timeouts: int = 0) -> float:
+def compute_attempt_timeout_s(
+    destination: Destination, retries: RetryState, remaining_s: float, timeouts: int = 0
+) -> float:
     """Return the timeout of one attempt, which doubles after each attempt with an unknown outcome.
 
     An attempt at the leader gets a long timeout. It ends early anyway if the connection breaks or
     another node becomes leader, and repeating a request to a leader that is only busy would double
     its work.
     """
-    first_s = TRY_TIMEOUT_S
-    if goal.target is Target.LEADER or goal.duration is Duration.LONG:
-        first_s = max(LONG_TRY_TIMEOUT_S, remaining_s / 2)
-    learnt = retries.write_timeout if goal.mutation else retries.read_timeout
-    return max(first_s * (1 << timeouts), learnt.timeout_s)
+    first_s = ATTEMPT_TIMEOUT_S
+    if destination.target is ReplicaTarget.LEADER or destination.duration is Duration.LONG:
+        first_s = max(LONG_ATTEMPT_TIMEOUT_S, remaining_s / 2)
+    adaptive = retries.write_timeout if destination.mutation else retries.read_timeout
+    return max(first_s * (1 << timeouts), adaptive.timeout_s)
 
 
-def try_took(goal: Goal, retries: Retries, took_s: float) -> None:
+def record_attempt_latency(destination: Destination, retries: RetryState, latency_s: float) -> None:
     """Update the adaptive timeout with the latency of a successful attempt.
 
     Writes that wait for replicas are ignored, because their latency is not typical.
     """
-    if not goal.whole_time:
-        (retries.write_timeout if goal.mutation else retries.read_timeout).took(took_s)
+    if not destination.uses_full_deadline:
+        (retries.write_timeout if destination.mutation else retries.read_timeout).record_latency(
+            latency_s
+        )
 
 
-class Attempts:
+class AttemptHistory:
     """The history of one request's attempts, which decides whether and where to retry."""
 
     # These class attributes are the initial values, so a call without retries never sets them.
     count = rounds = 0
-    fresher = 0  # This is the id of a replica that is known to be more up to date.
-    sent_to_leader = False  # This is set after a replica has responded NOT_LEADER.
+    fresher_replica_id = 0  # This is the id of a replica that is known to be more up to date.
+    needs_leader = False  # This is set after a replica has responded NOT_LEADER.
     _timeouts = 0
-    _timeout_s = TRY_TIMEOUT_S  # This is the timeout of the last attempt.
-    _fate_unknown = False
-    _refusal: errors.MailraftError | None = None  # This is the last quorum or lag error.
+    _timeout_s = ATTEMPT_TIMEOUT_S  # This is the timeout of the last attempt.
+    _outcome_unknown = False
+    _last_rejection: errors.MailraftError | None = None  # This is the last quorum or lag error.
 
-    def __init__(self, goal: Goal, retries: Retries) -> None:
-        self.goal = goal
+    def __init__(self, destination: Destination, retries: RetryState) -> None:
+        self.destination = destination
         self.tried: set[str] = set()  # These addresses have been tried in the current round.
-        self.chance = retries.chance
+        self.rng = retries.rng
         self._retries = retries
-        self._timeout = retries.write_timeout if goal.mutation else retries.read_timeout
+        self._timeout = retries.write_timeout if destination.mutation else retries.read_timeout
         retries.budget.earn()
 
-    def timeout_s(self, remaining_s: float) -> float:
+    def next_timeout_s(self, remaining_s: float) -> float:
         """Return the timeout of the next attempt, given the time that remains until the
         deadline.
         """
-        if self.goal.whole_time:
+        if self.destination.uses_full_deadline:
             return remaining_s
-        self._timeout_s = try_timeout_s(self.goal, self._retries, remaining_s, self._timeouts)
+        self._timeout_s = compute_attempt_timeout_s(
+            self.destination, self._retries, remaining_s, self._timeouts
+        )
         return min(remaining_s, self._timeout_s)
 
-    def given(self, timeout_s: float) -> None:
+    def adopt_timeout(self, timeout_s: float) -> None:
         """Record the timeout of a first attempt that the fast path has already started."""
         self._timeout_s = timeout_s
 
-    def failed(
+    def record_failure(
         self,
         address: str,
         error: errors.MailraftError,
         remaining_s: float,
-        others: Callable[[], bool],
+        has_untried: Callable[[], bool],
     ) -> None:
         """Record a failed attempt.
 
@@ -155,35 +161,41 @@ class Attempts:
         # The next batch to that node may have space.
         if not isinstance(error, errors.ReplyFullError):
             self.tried.add(address)
-        if isinstance(error, _TOO_LITTLE_TIME) and remaining_s > 0 and not self.goal.whole_time:
-            self._timeout.missed(self._timeout_s)
-        if isinstance(error, _FATE_UNKNOWN):
+        if (
+            isinstance(error, _TIMED_OUT)
+            and remaining_s > 0
+            and not self.destination.uses_full_deadline
+        ):
+            self._timeout.record_timeout(self._timeout_s)
+        if isinstance(error, _OUTCOME_UNKNOWN):
             self._timeouts += 1
-            self._fate_unknown |= self.goal.mutation
-        self.sent_to_leader |= isinstance(error, errors.NotLeaderError)
+            self._outcome_unknown |= self.destination.mutation
+        self.needs_leader |= isinstance(error, errors.NotLeaderError)
         if isinstance(error.detail, error_pb2.ReplicaLagging):
-            self.fresher = error.detail.fresher_replica_id
+            self.fresher_replica_id = error.detail.fresher_replica_id
         if isinstance(error, errors.QuorumUnavailableError | errors.ReplicaLaggingError):
-            self._refusal = error
-        out_of_time = remaining_s <= 0 or self.count >= TRIES_MAX
-        if out_of_time or not self._may_retry(error, others):
-            raise self.last(error)
+            self._last_rejection = error
+        out_of_time = remaining_s <= 0 or self.count >= ATTEMPTS_MAX
+        if out_of_time or not self._may_retry(error, has_untried):
+            raise self.make_final_error(error)
         if isinstance(error, _COSTLY) and not self._retries.budget.spend():
-            raise self._spent(error)
-        self._retries.reasons[_UNSAID.get(type(error), error.name)] += 1
+            raise self._make_budget_error(error)
+        self._retries.reasons[_TRANSPORT_ERROR_LABELS.get(type(error), error.name)] += 1
 
-    def spare(self, choose: Callable[[], Place | None], place: Place) -> Place | None:
+    def choose_hedge_endpoint(
+        self, choose: Callable[[], Endpoint | None], endpoint: Endpoint
+    ) -> Endpoint | None:
         """Choose a second endpoint for a hedged read at `endpoint`, and mark the second one as
         tried.
         """
-        self.tried.add(place.address)
+        self.tried.add(endpoint.address)
         other = choose()
-        self.tried.discard(place.address)
+        self.tried.discard(endpoint.address)
         if other is not None:
             self.tried.add(other.address)
         return other
 
-    def next_round(self, error: errors.MailraftError) -> float:
+    def start_next_round(self, error: errors.MailraftError) -> float:
         """Start a new round in which all replicas are tried again, and return the pause before
         it.
         """
@@ -193,14 +205,16 @@ class Attempts:
         if isinstance(error, errors.NotLeaderError) and self.rounds == 1:
             # The leader was tried before another replica named it, so no pause is needed.
             return 0.0
-        return pause_s * self.chance.uniform(0.5, 1.0)
+        return pause_s * self.rng.uniform(0.5, 1.0)
 
-    def last(self, error: errors.MailraftError) -> errors.MailraftError:
+    def make_final_error(self, error: errors.MailraftError) -> errors.MailraftError:
         """Return the error that the caller gets when the last attempt has failed with `error`."""
-        shard = max(0, self.goal.shard)
+        shard = max(0, self.destination.shard)
         # A temporary error does not reveal the outcome of an earlier attempt. A permanent error
         # such as OVER_QUOTA does, because the store remembers its response to each request_id.
-        if self._fate_unknown and (error.retryable or isinstance(error, errors.UnavailableError)):
+        if self._outcome_unknown and (
+            error.retryable or isinstance(error, errors.UnavailableError)
+        ):
             if isinstance(error, errors.CommitUnknownError):
                 return error
             detail = error_pb2.CommitUnknown(shard=shard)
@@ -208,8 +222,8 @@ class Attempts:
                 f"the outcome is unknown; retry with the same request_id: {error.message}",
                 detail=detail,
             )
-        if self._refusal is not None and isinstance(error, _SAY_LESS):
-            return self._refusal
+        if self._last_rejection is not None and isinstance(error, _UNINFORMATIVE):
+            return self._last_rejection
         if isinstance(error, LostError):
             return errors.DeadlineExceededError(error.message)
         if isinstance(error, UnreachableError):
@@ -217,37 +231,41 @@ class Attempts:
             return errors.QuorumUnavailableError(error.message, detail=detail_quorum)
         return error
 
-    def nowhere(self) -> errors.MailraftError:
+    def make_no_replica_error(self) -> errors.MailraftError:
         """Return the error for a request for which the cluster map has no suitable replica."""
-        goal = self.goal
-        if goal.target is Target.EXACT:
+        destination = self.destination
+        if destination.target is ReplicaTarget.EXACT:
             return errors.ReplicaNotFoundError(
-                f"shard {goal.shard} has no replica {goal.replica_id} in the cluster map"
+                f"shard {destination.shard} has no replica {destination.replica_id} in the cluster map"
             )
-        what = "the cluster" if goal.shard == CLUSTER else f"shard {goal.shard}"
-        return errors.NoLeaderError(f"the cluster map lists no replica of {what}")
+        subject = "the cluster" if destination.shard == CLUSTER else f"shard {destination.shard}"
+        return errors.NoLeaderError(f"the cluster map lists no replica of {subject}")
 
     # ---- internals -------------------------------------------------------------------------------
 
-    def _may_retry(self, error: errors.MailraftError, others: Callable[[], bool]) -> bool:
-        if isinstance(error, _FATE_UNKNOWN):
-            return self.goal.repeatable
+    def _may_retry(self, error: errors.MailraftError, has_untried: Callable[[], bool]) -> bool:
+        if isinstance(error, _OUTCOME_UNKNOWN):
+            return self.destination.idempotent
         if isinstance(error, errors.QuorumUnavailableError):
             # Another replica may already lead with a quorum. After one round, the error is final.
-            return self.rounds == 0 and others()
+            return self.rounds == 0 and has_untried()
         if isinstance(error, errors.OverloadedError):
             # An overloaded leader is not sent more requests, but another replica may have capacity
             # for a read.
-            return self.goal.target is Target.ANY and not self.goal.mutation and others()
-        return isinstance(error, _NOTHING_DONE)
+            return (
+                self.destination.target is ReplicaTarget.ANY
+                and not self.destination.mutation
+                and has_untried()
+            )
+        return isinstance(error, _NO_EFFECT)
 
-    def _spent(self, error: errors.MailraftError) -> errors.MailraftError:
+    def _make_budget_error(self, error: errors.MailraftError) -> errors.MailraftError:
         """Return the final error of a call that is not retried because the retry budget is
         exhausted.
         """
-        if self._fate_unknown:
-            return self.last(error)
+        if self._outcome_unknown:
+            return self.make_final_error(error)
         return errors.OverloadedError(
             f"the retry budget is exhausted; the last attempt failed with: {error.message}",
-            retry_after_ms=self.chance.randint(*SPENT_RETRY_MS),
+            retry_after_ms=self.rng.randint(*BUDGET_EXHAUSTED_RETRY_MS),
         )

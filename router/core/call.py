@@ -17,18 +17,23 @@ from __future__ import annotations
 from collections.abc import Hashable
 from typing import NamedTuple
 
-from mailraft.router.core.attempts import Attempts, Goal, Target, try_timeout_s
+from mailraft.router.core.attempts import (
+    AttemptHistory,
+    Destination,
+    ReplicaTarget,
+    compute_attempt_timeout_s,
+)
 from mailraft.router.core.balancer import Balancer
-from mailraft.router.core.table import Place
+from mailraft.router.core.table import Endpoint
 from mailraft.v1 import error_pb2
 from mailraft.wire import errors
 
 # A leader counts as silent after this time, which is longer than a commit takes. Followers start an
 # election after 0.4 s without a heartbeat, so a new leader is known long before a call's deadline.
-SILENT_S = 0.4
+LEADER_SILENT_S = 0.4
 
 
-class Ask(NamedTuple):
+class AttemptPlan(NamedTuple):
     """The step that instructs a driver to send the request to `endpoint` with the given timeout.
 
     If no response has arrived after `slow_after_s`, the driver acts while it keeps waiting. For a
@@ -36,12 +41,12 @@ class Ask(NamedTuple):
     it sends a hedged attempt to a second replica. With None, the driver only waits.
     """
 
-    place: Place
+    endpoint: Endpoint
     timeout_s: float
-    patience_s: float | None
+    slow_after_s: float | None
 
 
-class Wait(NamedTuple):
+class Backoff(NamedTuple):
     """The step that instructs a driver to sleep, because all replicas were tried in this round."""
 
     pause_s: float
@@ -53,10 +58,10 @@ class FetchMap(NamedTuple):
     timeout_s: float
 
 
-Step = Ask | Wait | FetchMap
+Step = AttemptPlan | Backoff | FetchMap
 
 
-class Call:
+class RoutedCall:
     """The routing and retry state of one request, from its first attempt to its result.
 
     Args:
@@ -70,22 +75,22 @@ class Call:
     def __init__(
         self,
         balancer: Balancer,
-        goal: Goal,
+        destination: Destination,
         end_s: float,
         *,
-        hedged: Hashable = None,
+        hedge_key: Hashable = None,
         stream: bool = False,
     ) -> None:
-        self.goal, self.end_s, self.hedged = goal, end_s, hedged
+        self.destination, self.end_s, self.hedge_key = destination, end_s, hedge_key
         self._balancer, self._stream = balancer, stream
-        self._attempts = Attempts(goal, balancer.retries)
-        self._place: Place | None = None  # The last attempt went to this endpoint.
-        self._began_s = 0.0
+        self._attempts = AttemptHistory(destination, balancer.retries)
+        self._endpoint: Endpoint | None = None  # The last attempt went to this endpoint.
+        self._started_s = 0.0
         self._error: errors.MailraftError | None = None
         self._epoch = balancer.table.epoch  # The current round uses the map of this epoch.
-        self._map_is_old = False  # This is set when a node reports a newer map.
+        self._map_is_stale = False  # This is set when a node reports a newer map.
 
-    def next(self) -> Step:
+    def next_step(self) -> Step:
         """Return the next step for the driver.
 
         Raise the call's final error if the deadline has expired, or if the cluster map has no
@@ -95,96 +100,120 @@ class Call:
         now_s = balancer.now()
         if self._error is not None:
             if now_s >= self.end_s:
-                raise attempts.last(self._error)
-            if self._map_is_old:
-                self._map_is_old = False
+                raise attempts.make_final_error(self._error)
+            if self._map_is_stale:
+                self._map_is_stale = False
                 return FetchMap(self.end_s - now_s)
             if self._epoch != balancer.table.epoch:
                 self._epoch = balancer.table.epoch
                 attempts.tried.clear()
-        place = balancer.choose(attempts)
-        if place is None:
+        endpoint = balancer.choose(attempts)
+        if endpoint is None:
             if self._error is None or not attempts.tried:
-                raise attempts.nowhere()
-            pause_s = attempts.next_round(self._error)
+                raise attempts.make_no_replica_error()
+            pause_s = attempts.start_next_round(self._error)
             if pause_s:
-                return Wait(min(pause_s, self.end_s - now_s))
-            return self.next()
-        self._place, self._began_s = place, now_s
-        return Ask(place, attempts.timeout_s(max(0.0, self.end_s - now_s)), self._patience_s())
+                return Backoff(min(pause_s, self.end_s - now_s))
+            return self.next_step()
+        self._endpoint, self._started_s = endpoint, now_s
+        return AttemptPlan(
+            endpoint,
+            attempts.next_timeout_s(max(0.0, self.end_s - now_s)),
+            self._compute_slow_after_s(),
+        )
 
-    def adopt(self, ask: Ask, began_s: float, epoch: int) -> Ask:
+    def adopt(self, plan: AttemptPlan, started_s: float, epoch: int) -> AttemptPlan:
         """Adopt a first attempt that is already in flight, instead of calling `next_step`.
 
         `epoch` is that of the cluster map with which the endpoint was chosen. Return the same plan,
         with `slow_after_s` reduced by the time that has passed.
         """
-        self._place, self._began_s, self._epoch = ask.place, began_s, epoch
-        self._attempts.given(ask.timeout_s)
-        if ask.patience_s is None:
-            return ask
-        return ask._replace(patience_s=max(0.0, began_s + ask.patience_s - self._balancer.now()))
+        self._endpoint, self._started_s, self._epoch = plan.endpoint, started_s, epoch
+        self._attempts.adopt_timeout(plan.timeout_s)
+        if plan.slow_after_s is None:
+            return plan
+        return plan._replace(
+            slow_after_s=max(0.0, started_s + plan.slow_after_s - self._balancer.now())
+        )
 
-    def answered(self) -> None:
+    def record_success(self) -> None:
         """Record that the last attempt succeeded."""
-        assert self._place is not None
-        took_s = self._balancer.now() - self._began_s
-        self._balancer.answered(self.goal, self._place, took_s, self._hedged_now())
+        assert self._endpoint is not None
+        latency_s = self._balancer.now() - self._started_s
+        self._balancer.record_success(
+            self.destination, self._endpoint, latency_s, self._get_current_hedge_key()
+        )
 
-    def failed(self, error: errors.MailraftError) -> None:
+    def record_failure(self, error: errors.MailraftError) -> None:
         """Record that the last attempt failed, and raise the final error if no retry is allowed."""
         attempts, balancer = self._attempts, self._balancer
-        assert self._place is not None
+        assert self._endpoint is not None
         self._error = error
-        address, left_s = self._place.address, self.end_s - balancer.now()
-        attempts.failed(address, error, left_s, lambda: balancer.choose(attempts) is not None)
-        balancer.failed(self.goal.shard, address, error)
+        address, remaining_s = self._endpoint.address, self.end_s - balancer.now()
+        attempts.record_failure(
+            address, error, remaining_s, lambda: balancer.choose(attempts) is not None
+        )
+        balancer.record_failure(self.destination.shard, address, error)
         if isinstance(error, errors.StaleRouteError):
             balancer.stale_routes += 1
             epoch = error.detail.epoch if isinstance(error.detail, error_pb2.StaleRoute) else 0
-            self._map_is_old = not epoch or epoch > balancer.table.epoch
+            self._map_is_stale = not epoch or epoch > balancer.table.epoch
 
-    def second(self) -> Ask | None:
+    def plan_hedge(self) -> AttemptPlan | None:
         """Return a plan for sending a slow read to a second replica.
 
         Return None if no other replica is available or the hedging budget is exhausted.
         """
         balancer, attempts = self._balancer, self._attempts
-        assert self._place is not None
-        place = attempts.spare(lambda: balancer.choose(attempts), self._place)
-        if place is None or not balancer.hedging.budget.spend():
+        assert self._endpoint is not None
+        endpoint = attempts.choose_hedge_endpoint(lambda: balancer.choose(attempts), self._endpoint)
+        if endpoint is None or not balancer.hedging.budget.spend():
             return None
-        return Ask(place, attempts.timeout_s(max(0.0, self.end_s - balancer.now())), None)
+        return AttemptPlan(
+            endpoint, attempts.next_timeout_s(max(0.0, self.end_s - balancer.now())), None
+        )
 
-    def _patience_s(self) -> float | None:
-        return None if self._stream else patience_s(self._balancer, self.goal, self._hedged_now())
+    def _compute_slow_after_s(self) -> float | None:
+        return (
+            None
+            if self._stream
+            else compute_slow_after_s(
+                self._balancer, self.destination, self._get_current_hedge_key()
+            )
+        )
 
-    def _hedged_now(self) -> Hashable:
+    def _get_current_hedge_key(self) -> Hashable:
         """Return the hedge key during the first attempt, and None afterwards: retries are not
         hedged.
         """
-        return self.hedged if self._error is None else None
+        return self.hedge_key if self._error is None else None
 
 
-def patience_s(balancer: Balancer, goal: Goal, hedged: Hashable) -> float | None:
+def compute_slow_after_s(
+    balancer: Balancer, destination: Destination, hedge_key: Hashable
+) -> float | None:
     """Return the time after which a new attempt counts as slow, or None if it never does."""
-    if goal.target is Target.LEADER:
-        return SILENT_S
-    return None if hedged is None else balancer.hedging.after_s(hedged)
+    if destination.target is ReplicaTarget.LEADER:
+        return LEADER_SILENT_S
+    return None if hedge_key is None else balancer.hedging.start_read(hedge_key)
 
 
 def plan_first_attempt(
-    balancer: Balancer, goal: Goal, remaining_s: float, hedged: Hashable
-) -> Ask | None:
+    balancer: Balancer, destination: Destination, remaining_s: float, hedge_key: Hashable
+) -> AttemptPlan | None:
     """Return the first step that a new RoutedCall would take, without creating the call.
 
     Return None if the choice is not trivial: the leader is unknown, or a node has failed recently.
     """
-    place = balancer.first(goal)
-    if place is None:
+    endpoint = balancer.choose_first(destination)
+    if endpoint is None:
         return None
     timeout_s = remaining_s if remaining_s > 0 else 0.0
-    if not goal.whole_time:
-        timeout_s = min(timeout_s, try_timeout_s(goal, balancer.retries, timeout_s))
+    if not destination.uses_full_deadline:
+        timeout_s = min(
+            timeout_s, compute_attempt_timeout_s(destination, balancer.retries, timeout_s)
+        )
     # The generated constructor of a NamedTuple is a Python function, and this runs for every call.
-    return tuple.__new__(Ask, (place, timeout_s, patience_s(balancer, goal, hedged)))
+    return tuple.__new__(
+        AttemptPlan, (endpoint, timeout_s, compute_slow_after_s(balancer, destination, hedge_key))
+    )

@@ -26,7 +26,7 @@ class NoAnswerError(LostError):
     """The server did not respond within the timeout of one attempt."""
 
 
-def failure(address: str, error: errors.MailraftError) -> errors.MailraftError:
+def classify_transport_error(address: str, error: errors.MailraftError) -> errors.MailraftError:
     """Classify the error of a gRPC call to `address`.
 
     A transport failure becomes UnreachableError, NoAnswerError or LostError. Any other error is
@@ -49,7 +49,9 @@ def failure(address: str, error: errors.MailraftError) -> errors.MailraftError:
     return error
 
 
-def commit_unknown(error: errors.MailraftError, request_id: bytes) -> errors.CommitUnknownError:
+def make_commit_unknown(
+    error: errors.MailraftError, request_id: bytes
+) -> errors.CommitUnknownError:
     """Return a CommitUnknownError with the message of `error` and the request_id to retry with."""
     detail = error_pb2.CommitUnknown(request_id=request_id)
     if isinstance(error.detail, error_pb2.CommitUnknown):

@@ -8,102 +8,116 @@ from typing import Any
 
 from google.protobuf.message import Message
 
-from mailraft.router.core.attempts import Goal, Target
+from mailraft.router.core.attempts import Destination, ReplicaTarget
 from mailraft.router.core.methods import (
+    ApiMethod,
     Duration,
-    Method,
     Route,
-    account_of,
-    repeatable,
+    get_account_id,
+    is_idempotent,
     waits_for_replicas,
 )
-from mailraft.router.core.table import CLUSTER, Topology
+from mailraft.router.core.table import CLUSTER, ClusterTopology
 from mailraft.v1 import common_pb2
 
-PATIENCE_FACTOR = 1.25
+TIMEOUT_CLASS_FACTOR = 1.25
 
 
-def goal_of(topology: Topology, method: Method, request: Message) -> Goal:
+def find_destination(topology: ClusterTopology, method: ApiMethod, request: Message) -> Destination:
     """Return the destination of a unary or server-streaming request that is sent directly to a
     node.
     """
     typed: Any = request
     # This is the common case.
     if method.coalesced and not (options := typed.read_options).require_replica:
-        return _read_goal(topology.shard_of(typed.account_id), _is_ordered(topology, options))
+        return _make_read_destination(
+            topology.find_shard(typed.account_id), _is_linearizable(topology, options)
+        )
     if method.route in (Route.READ, Route.WRITE):
-        shard = topology.shard_of(account_of(request))
+        shard = topology.find_shard(get_account_id(request))
     elif method.route in {Route.SHARD, Route.EVERY_SHARD}:
         shard = typed.shard if method.route is Route.SHARD else typed.shards[0]
     else:
         shard = CLUSTER
     options = None if method.mutation else getattr(request, "read_options", None)
     if options is not None and options.require_replica:
-        return Goal(shard, Target.EXACT, method.duration, replica_id=options.require_replica)
+        return Destination(
+            shard, ReplicaTarget.EXACT, method.duration, replica_id=options.require_replica
+        )
     to_leader = method.mutation or method.route is Route.WRITE
     if options is not None:
-        to_leader = to_leader or _is_ordered(topology, options)
-    return Goal(
+        to_leader = to_leader or _is_linearizable(topology, options)
+    return Destination(
         shard,
-        Target.LEADER if to_leader else Target.ANY,
+        ReplicaTarget.LEADER if to_leader else ReplicaTarget.ANY,
         method.duration,
         mutation=method.mutation,
-        repeatable=repeatable(method, request),
-        whole_time=method.mutation
+        idempotent=is_idempotent(method, request),
+        uses_full_deadline=method.mutation
         and waits_for_replicas(getattr(request, "write_options", None), topology.policy),
     )
 
 
 @functools.lru_cache(maxsize=1024)
-def _read_goal(shard: int, ordered: bool) -> Goal:
-    return Goal(shard, Target.LEADER if ordered else Target.ANY)
+def _make_read_destination(shard: int, linearizable: bool) -> Destination:
+    return Destination(shard, ReplicaTarget.LEADER if linearizable else ReplicaTarget.ANY)
 
 
-def forwarded(topology: Topology, method: Method, request: Message) -> Goal:
+def find_router_destination(
+    topology: ClusterTopology, method: ApiMethod, request: Message
+) -> Destination:
     """Return the destination of a request that is sent through routers, any of which can forward
     it.
     """
     options = getattr(request, "write_options", None)
-    return Goal(
+    return Destination(
         CLUSTER,
-        Target.ANY,
+        ReplicaTarget.ANY,
         method.duration,
         mutation=method.mutation,
-        repeatable=repeatable(method, request),
-        whole_time=method.mutation and waits_for_replicas(options, topology.policy),
+        idempotent=is_idempotent(method, request),
+        uses_full_deadline=method.mutation and waits_for_replicas(options, topology.policy),
     )
 
 
-def delivery_goal(
-    topology: Topology,
+def find_delivery_destination(
+    topology: ClusterTopology,
     shard: int,
     write_options: common_pb2.WriteOptions | None,
     *,
-    repeatable: bool,
-) -> Goal:
+    idempotent: bool,
+) -> Destination:
     """Return the destination of a delivery to the recipients in one shard."""
     waits = waits_for_replicas(write_options, topology.policy)
-    return _delivery_goal(shard, repeatable, waits)
+    return _make_delivery_destination(shard, idempotent, waits)
 
 
 @functools.lru_cache(maxsize=1024)
-def _delivery_goal(shard: int, repeatable: bool, whole_time: bool) -> Goal:
-    return Goal(shard, Target.LEADER, mutation=True, repeatable=repeatable, whole_time=whole_time)
-
-
-def upload_goal(shard: int, *, repeatable: bool) -> Goal:
-    """Return the destination of a blob upload to a shard."""
-    return Goal(
+def _make_delivery_destination(
+    shard: int, idempotent: bool, uses_full_deadline: bool
+) -> Destination:
+    return Destination(
         shard,
-        Target.LEADER,
-        Duration.LONG,
+        ReplicaTarget.LEADER,
         mutation=True,
-        repeatable=repeatable,
-        whole_time=True,
+        idempotent=idempotent,
+        uses_full_deadline=uses_full_deadline,
     )
 
 
-def level_of(request: Message) -> int:
+def make_upload_destination(shard: int, *, idempotent: bool) -> Destination:
+    """Return the destination of a blob upload to a shard."""
+    return Destination(
+        shard,
+        ReplicaTarget.LEADER,
+        Duration.LONG,
+        mutation=True,
+        idempotent=idempotent,
+        uses_full_deadline=True,
+    )
+
+
+def encode_request_level(request: Message) -> int:
     """Return a number that identifies the consistency or acknowledgement level of a request.
 
     The number is the Consistency value for a read, -1 minus the AckLevel value for a mutation, and
@@ -111,39 +125,39 @@ def level_of(request: Message) -> int:
     waits for replicas would delay the others.
     """
     typed: Any = request
-    options = _options_of(typed.__class__)
+    options = _find_options_field(typed.__class__)
     if options == "read_options":
         return int(typed.read_options.consistency)
     return -1 - typed.write_options.ack if options else 0
 
 
 @functools.cache  # This is cached because accessing a missing field raises an expensive exception.
-def _options_of(kind: Any) -> str:
+def _find_options_field(request_class: Any) -> str:
     """Return "read_options" or "write_options" if a request class has that field, otherwise ""."""
-    fields = kind.DESCRIPTOR.fields_by_name
+    fields = request_class.DESCRIPTOR.fields_by_name
     return next((name for name in ("read_options", "write_options") if name in fields), "")
 
 
-def patience_of(timeout_s: float) -> int:
+def classify_timeout(timeout_s: float) -> int:
     """Return the logarithmic class of the timeout of a write that waits for replicas.
 
     If a replica is down, such a write waits until its deadline. Only writes whose timeouts are
     within about TIMEOUT_CLASS_FACTOR of each other share a batch; otherwise the response would
     arrive too late for some of them.
     """
-    return round(math.log(max(timeout_s, 0.001), PATIENCE_FACTOR))
+    return round(math.log(max(timeout_s, 0.001), TIMEOUT_CLASS_FACTOR))
 
 
-def read_anywhere(goal: Goal, method: Method) -> bool:
+def is_hedgeable(destination: Destination, method: ApiMethod) -> bool:
     """Return True for a short read that any replica may serve.
 
     The latency of such a read indicates the replica's load, and a slow one may be hedged. A
     mutation never qualifies.
     """
-    return goal.target is Target.ANY and method.coalesced and not method.mutation
+    return destination.target is ReplicaTarget.ANY and method.coalesced and not method.mutation
 
 
-def _is_ordered(topology: Topology, options: common_pb2.ReadOptions) -> bool:
+def _is_linearizable(topology: ClusterTopology, options: common_pb2.ReadOptions) -> bool:
     """Return True if a read is linearizable.
 
     It goes to the leader, which a follower would consult.

@@ -11,62 +11,64 @@ from collections import deque
 from collections.abc import Hashable
 from dataclasses import dataclass, field
 
-from mailraft.router.core.retries import Budget
+from mailraft.router.core.retries import RetryBudget
 
 # At most this share of reads is hedged, with bursts of up to HEDGE_RESERVE reads.
 HEDGE_RATIO = 0.05
 HEDGE_RESERVE = 16
 # Below this delay, the second call would cost more than it saves.
-AFTER_MIN_S = 0.005
+HEDGE_DELAY_MIN_S = 0.005
 
 SAMPLES_MAX = 512
 # Fewer samples than this do not give a meaningful 95th percentile.
 SAMPLES_MIN = 64
 # The percentile is recomputed after this many new samples.
-RENEWED_AFTER = 32
+RECOMPUTE_AFTER_SAMPLES = 32
 KINDS_MAX = 1_024
 
 
 @dataclass(slots=True)
-class _Kind:
-    newest: deque[float] = field(default_factory=lambda: deque(maxlen=SAMPLES_MAX))
+class _LatencySamples:
+    recent: deque[float] = field(default_factory=lambda: deque(maxlen=SAMPLES_MAX))
     p95_s: float | None = None
-    since: int = 0
+    new_samples: int = 0
 
 
-class Hedging:
+class HedgingPolicy:
     """The latency statistics per kind of read, and the hedging budget, of one client or router."""
 
     def __init__(self) -> None:
-        self.budget = Budget(HEDGE_RATIO, HEDGE_RESERVE)
+        self.budget = RetryBudget(HEDGE_RATIO, HEDGE_RESERVE)
         self.won = 0  # This counts hedged reads in which the second replica responded first.
-        self._kinds: dict[Hashable, _Kind] = {}
+        self._kinds: dict[Hashable, _LatencySamples] = {}
 
-    def after_s(self, kind: Hashable) -> float | None:
+    def start_read(self, kind: Hashable) -> float | None:
         """Record the start of a read and return its hedge delay, or None if it must not be
         hedged.
         """
         self.budget.earn()
-        p95_s = self.p95_s(kind)
-        return None if p95_s is None else max(p95_s, AFTER_MIN_S)
+        get_p95_s = self.get_p95_s(kind)
+        return None if get_p95_s is None else max(get_p95_s, HEDGE_DELAY_MIN_S)
 
-    def took(self, kind: Hashable, took_s: float) -> None:
+    def record_latency(self, kind: Hashable, latency_s: float) -> None:
         """Record the latency of a successful read. At most KINDS_MAX kinds of read are tracked."""
-        found = self._kinds.get(kind)
-        if found is None:
+        samples = self._kinds.get(kind)
+        if samples is None:
             if len(self._kinds) >= KINDS_MAX:
                 return
-            found = self._kinds[kind] = _Kind()
-        found.newest.append(took_s)
-        found.since += 1
-        if found.since >= (RENEWED_AFTER if found.p95_s is not None else SAMPLES_MIN):
-            found.since = 0
-            ordered = sorted(found.newest)
-            found.p95_s = ordered[len(ordered) * 95 // 100]
+            samples = self._kinds[kind] = _LatencySamples()
+        samples.recent.append(latency_s)
+        samples.new_samples += 1
+        if samples.new_samples >= (
+            RECOMPUTE_AFTER_SAMPLES if samples.p95_s is not None else SAMPLES_MIN
+        ):
+            samples.new_samples = 0
+            ordered = sorted(samples.recent)
+            samples.p95_s = ordered[len(ordered) * 95 // 100]
 
-    def p95_s(self, kind: Hashable) -> float | None:
+    def get_p95_s(self, kind: Hashable) -> float | None:
         """Return the 95th percentile latency of a kind of read, or None if there are too few
         samples.
         """
-        found = self._kinds.get(kind)
-        return None if found is None else found.p95_s
+        samples = self._kinds.get(kind)
+        return None if samples is None else samples.p95_s

@@ -36,7 +36,7 @@ class LeaderProbe:
     @property
     def is_replaced(self) -> bool:
         """Whether another node is now known to lead the shard."""
-        return self._balancer.table.replaced(self._shard, self._address)
+        return self._balancer.table.is_replaced(self._shard, self._address)
 
     def start_round(self) -> tuple[list[str], cluster_pb2.GetClusterMapRequest]:
         """Return the addresses to query in parallel, and the request to send to each of them.
@@ -45,7 +45,7 @@ class LeaderProbe:
         """
         table, self._next_round_s = self._balancer.table, math.inf
         request = cluster_pb2.GetClusterMapRequest(known_epoch=table.epoch)
-        return table.peers(self._shard, self._address), request
+        return table.list_other_voters(self._shard, self._address), request
 
     def finish_round(self) -> float:
         """Record the end of a round of queries, and return the pause before the next round."""
@@ -55,5 +55,5 @@ class LeaderProbe:
 
     def abandon_attempt(self) -> NoAnswerError:
         """Mark the replaced leader as suspect, and return the error that ends an attempt there."""
-        self._balancer.loads.lost(self._address)
+        self._balancer.loads.mark_suspect(self._address)
         return NoAnswerError(f"{self._address} does not respond and is no longer the leader")

@@ -25,7 +25,7 @@ PARTIAL_RESERVE_S = 0.2
 PAGE_BYTES = 512 * 1024
 
 
-class Listing:
+class AccountListing:
     """The state machine that assembles one ListAccounts page from the responses of several shards.
 
     The driver sends each request that `next_request` returns, and then calls `record_success` or
@@ -40,17 +40,17 @@ class Listing:
         self._request, self._end_s = request, end_s
         chosen = sorted(set(request.shards))
         for shard in chosen:
-            table.topology.places(shard)  # This raises an error for an unknown shard.
+            table.topology.get_endpoints(shard)  # This raises an error for an unknown shard.
         self._binding: tuple[str | int, ...] = ("ListAccounts", *chosen)
-        first, self._inner = _open(request.page_token, self._binding)
+        first, self._shard_token = _parse_page_token(request.page_token, self._binding)
         shards = chosen or sorted(table.topology.shards)
         self._shards = [shard for shard in shards if shard >= first]
         if self._shards[:1] != [first]:
-            self._inner = ""
-        self._room = min(request.page_size or limits.PAGE_SIZE_DEFAULT, limits.PAGE_SIZE_MAX)
-        self._asked = 0
+            self._shard_token = ""
+        self._remaining = min(request.page_size or limits.PAGE_SIZE_DEFAULT, limits.PAGE_SIZE_MAX)
+        self._shards_queried = 0
 
-    def next(self) -> tuple[account_pb2.ListAccountsRequest, float] | None:
+    def next_request(self) -> tuple[account_pb2.ListAccountsRequest, float] | None:
         """Return the request for the next shard with its deadline, or None if the page is
         complete.
         """
@@ -58,51 +58,51 @@ class Listing:
             return None
         partial, now_s = self._request.return_partial_success, time.monotonic()
         late = partial and now_s > self._end_s - PARTIAL_RESERVE_S
-        full = self._room <= 0 or self.page.ByteSize() >= PAGE_BYTES
-        if full or self._asked >= SHARDS_PER_PAGE_MAX or (late and self._asked):
-            self._stop(self._shards[0], self._inner)
+        full = self._remaining <= 0 or self.page.ByteSize() >= PAGE_BYTES
+        if full or self._shards_queried >= SHARDS_PER_PAGE_MAX or (late and self._shards_queried):
+            self._end_page(self._shards[0], self._shard_token)
             return None
-        self._asked += 1
-        part = account_pb2.ListAccountsRequest(
-            shards=self._shards[:1], page_size=self._room, page_token=self._inner
+        self._shards_queried += 1
+        shard_request = account_pb2.ListAccountsRequest(
+            shards=self._shards[:1], page_size=self._remaining, page_token=self._shard_token
         )
         if self._request.HasField("read_options"):
-            part.read_options.CopyFrom(self._request.read_options)
+            shard_request.read_options.CopyFrom(self._request.read_options)
         if partial:
-            return part, min(self._end_s - PARTIAL_RESERVE_S, now_s + PARTIAL_SHARD_S)
-        return part, self._end_s
+            return shard_request, min(self._end_s - PARTIAL_RESERVE_S, now_s + PARTIAL_SHARD_S)
+        return shard_request, self._end_s
 
-    def answered(self, answer: Any) -> None:
+    def record_success(self, response: Any) -> None:
         """Add the response of the current shard to the page."""
-        shard, self._inner = self._shards.pop(0), ""
-        self.page.accounts.extend(answer.accounts)
-        self.page.served.extend(answer.served)
-        self._room -= len(answer.accounts)
-        if answer.next_page_token:
-            self._stop(shard, answer.next_page_token)
+        shard, self._shard_token = self._shards.pop(0), ""
+        self.page.accounts.extend(response.accounts)
+        self.page.served.extend(response.served)
+        self._remaining -= len(response.accounts)
+        if response.next_page_token:
+            self._end_page(shard, response.next_page_token)
 
-    def failed(self, error: errors.MailraftError) -> None:
+    def record_failure(self, error: errors.MailraftError) -> None:
         """Handle the failure of the current shard.
 
         If the error is temporary and the caller accepts partial results, the shard is listed as
         unreachable. Otherwise the error is raised.
         """
-        passing = isinstance(error, errors.UnavailableError | errors.TimedOutError)
-        if not passing or not self._request.return_partial_success:
+        temporary = isinstance(error, errors.UnavailableError | errors.TimedOutError)
+        if not temporary or not self._request.return_partial_success:
             raise error
         self.page.unreachable.append(self._shards.pop(0))
-        self._inner = ""
+        self._shard_token = ""
 
-    def _stop(self, shard: int, inner: str) -> None:
+    def _end_page(self, shard: int, shard_token: str) -> None:
         """End the page with a token that resumes at the given shard and its own page token."""
-        token = f"{shard}.{inner}".encode()
-        self.page.next_page_token = tokens.page_token(self._binding, token)
+        token = f"{shard}.{shard_token}".encode()
+        self.page.next_page_token = tokens.encode_page_token(self._binding, token)
 
 
-def _open(page_token: str, binding: tuple[str | int, ...]) -> tuple[int, str]:
+def _parse_page_token(page_token: str, binding: tuple[str | int, ...]) -> tuple[int, str]:
     if not page_token:
         return 0, ""
-    shard, _, inner = tokens.open_page_token(page_token, binding).decode().partition(".")
+    shard, _, shard_token = tokens.decode_page_token(page_token, binding).decode().partition(".")
     if not shard.isdecimal():
         raise errors.BadPageTokenError
-    return int(shard), inner
+    return int(shard), shard_token

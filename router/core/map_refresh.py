@@ -18,7 +18,7 @@ from typing import Generic, TypeVar
 from google.protobuf.message import Message
 
 from mailraft.router.core.balancer import Balancer
-from mailraft.router.core.methods import METHODS, Method
+from mailraft.router.core.methods import METHODS, ApiMethod
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors
 
@@ -40,7 +40,7 @@ Result = TypeVar("Result")
 class ServerQuery(Generic[Result]):
     """A request that is sent to one server after another until a response is good enough."""
 
-    def __init__(self, method: Method, request: Message, addresses: Sequence[str]) -> None:
+    def __init__(self, method: ApiMethod, request: Message, addresses: Sequence[str]) -> None:
         self.method, self.request, self.addresses = method, request, addresses
         self._result: Result | None = None
         self._last_failure = "no server address is known"
@@ -127,6 +127,6 @@ class MapRefresh:
     def make_query(self) -> MapQuery:
         """Return a query for a newer map in which nodes that failed recently come last."""
         table = self._balancer.table
-        addresses = [endpoint.address for endpoint in table.topology.cluster_places]
-        addresses.sort(key=self._balancer.loads.suspect)
+        addresses = [endpoint.address for endpoint in table.topology.cluster_endpoints]
+        addresses.sort(key=self._balancer.loads.is_suspect)
         return MapQuery(addresses, table.epoch, self._seeds)

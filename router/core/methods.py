@@ -44,7 +44,7 @@ SMALL_CHANGE_MAX = 16
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Method:
+class ApiMethod:
     """One method of the public API, with the properties that routing needs."""
 
     service: str  # An example is mailraft.v1.MessageService.
@@ -71,12 +71,12 @@ class Method:
         return "_".join("stream" if streams else "unary" for streams in sides)
 
     @property
-    def may_change_together(self) -> bool:
+    def is_batchable_mutation(self) -> bool:
         """Whether the method is a short mutation whose small requests can be batched."""
         return self.mutation and self.duration is Duration.SHORT and bool(self.batch_field)
 
 
-def _build_methods() -> dict[str, Method]:
+def _build_methods() -> dict[str, ApiMethod]:
     batch_fields = {
         field.message_type.full_name: field.name
         for field in batch_pb2.BatchItem.DESCRIPTOR.fields
@@ -89,7 +89,7 @@ def _build_methods() -> dict[str, Method]:
         route = Route[MethodPolicy.Route.Name(policy.route).removeprefix("ROUTE_")]
         batch_field = batch_fields.get(rpc.input_type.full_name, "")
         has_request_id = "request_id" in rpc.input_type.fields_by_name
-        methods[path] = Method(
+        methods[path] = ApiMethod(
             service=rpc.containing_service.full_name,
             name=rpc.name,
             route=route,
@@ -105,43 +105,43 @@ def _build_methods() -> dict[str, Method]:
     return methods
 
 
-METHODS: Mapping[str, Method] = _build_methods()
+METHODS: Mapping[str, ApiMethod] = _build_methods()
 SERVICES: tuple[str, ...] = tuple(dict.fromkeys(method.service for method in METHODS.values()))
 _BY_REQUEST = {method.request: method for method in METHODS.values()}
 _BY_BATCH_FIELD = {method.batch_field: method for method in METHODS.values() if method.batch_field}
 
 
-def method_of(request: Message) -> Method:
+def get_method(request: Message) -> ApiMethod:
     """Return the API method of a request. Each method has its own request type."""
     return _BY_REQUEST[type(request)]
 
 
-def batched_method(field: str) -> Method:
+def get_batched_method(field: str) -> ApiMethod:
     """Return the API method that corresponds to a field name of BatchItem."""
     return _BY_BATCH_FIELD[field]
 
 
-def small_change(method: Method, request: Message) -> bool:
+def is_small_mutation(method: ApiMethod, request: Message) -> bool:
     """Return True if a mutation names so few message ids that it can be batched with other calls.
 
     The work and the response size of such a mutation are bounded, so it does not delay its batch.
     """
-    if not method.may_change_together:
+    if not method.is_batchable_mutation:
         return False
-    chosen = getattr(request, "messages", None)
+    selector = getattr(request, "messages", None)
     return (
-        isinstance(chosen, common_pb2.MessageSelector)
-        and chosen.HasField("ids")
-        and len(chosen.ids.ids) <= SMALL_CHANGE_MAX
+        isinstance(selector, common_pb2.MessageSelector)
+        and selector.HasField("ids")
+        and len(selector.ids.ids) <= SMALL_CHANGE_MAX
     )
 
 
-def account_of(request: Message) -> str:
+def get_account_id(request: Message) -> str:
     """Return the account_id of a request, or "" if the request is not about one account."""
     return cast("str", getattr(request, "account_id", ""))
 
 
-def repeatable(method: Method, request: Message) -> bool:
+def is_idempotent(method: ApiMethod, request: Message) -> bool:
     """Return True if a request is safe to send twice: it is a read, or every part has a
     request_id.
     """
@@ -161,5 +161,5 @@ _WAITING_ACKS = frozenset(
 def waits_for_replicas(
     write_options: common_pb2.WriteOptions | None, policy: cluster_pb2.LevelPolicy
 ) -> bool:
-    asked = write_options.ack if write_options is not None else 0
-    return (asked or policy.default_ack) in _WAITING_ACKS
+    requested = write_options.ack if write_options is not None else 0
+    return (requested or policy.default_ack) in _WAITING_ACKS

@@ -9,19 +9,19 @@ from google.protobuf.message import Message
 
 from mailraft.router.core.table import RoutingTable
 from mailraft.v1 import cluster_pb2
-from mailraft.wire.slots import slot_of
+from mailraft.wire.slots import compute_slot
 
 HEARTBEAT_S = 15.0
 
 
-def answer(
+def respond_locally(
     table: RoutingTable,
     request: Message,
     capabilities: cluster_pb2.GetCapabilitiesResponse | None,
 ) -> Message | None:
     """Return the response to a ClusterService request, or None if a node must answer it."""
     if isinstance(request, cluster_pb2.GetClusterMapRequest):
-        return cluster_pb2.GetClusterMapResponse(map=map_since(table, request.known_epoch))
+        return cluster_pb2.GetClusterMapResponse(map=build_map(table, request.known_epoch))
     if isinstance(request, cluster_pb2.LocateRequest):
         return _locate(table, request.account_id)
     if isinstance(request, cluster_pb2.GetCapabilitiesRequest) and capabilities is not None:
@@ -48,8 +48,8 @@ def generate_updates(
         update = cluster_pb2.WatchClusterMapResponse(epoch=table.epoch)
         if table.epoch != epoch:
             epoch = table.epoch
-            update.map.CopyFrom(map_since(table, 0))
-        for hint in table.leaders():
+            update.map.CopyFrom(build_map(table, 0))
+        for hint in table.list_leaders():
             leader = (hint.node_id, hint.term)
             if sent.get(hint.shard) != leader:
                 sent[hint.shard] = leader
@@ -57,29 +57,29 @@ def generate_updates(
         yield update
 
 
-def map_since(table: RoutingTable, known_epoch: int) -> cluster_pb2.ClusterMap:
+def build_map(table: RoutingTable, known_epoch: int) -> cluster_pb2.ClusterMap:
     """Return the cluster map with the newest leader hints, or only the hints if the epoch is
     known.
     """
     topology = table.topology
     current = cluster_pb2.ClusterMap(cluster_id=topology.cluster_id, epoch=topology.epoch)
-    hints = {hint.shard: hint for hint in table.leaders()}
+    hints = {hint.shard: hint for hint in table.list_leaders()}
     if known_epoch == topology.epoch:
         for shard, hint in sorted(hints.items()):
             current.shards.add(id=shard, leader=hint)
         return current
     current.CopyFrom(topology.map)
-    for shard_now in current.shards:
-        _set_leader(shard_now, hints)
+    for shard_entry in current.shards:
+        _set_leader(shard_entry, hints)
     return current
 
 
 def _locate(table: RoutingTable, account_id: str) -> cluster_pb2.LocateResponse:
     topology = table.topology
-    slot = slot_of(account_id)
+    slot = compute_slot(account_id)
     shard = cluster_pb2.Shard()
-    shard.CopyFrom(topology.shards[topology.shard_of_slot(slot)])
-    _set_leader(shard, {hint.shard: hint for hint in table.leaders()})
+    shard.CopyFrom(topology.shards[topology.find_shard_by_slot(slot)])
+    _set_leader(shard, {hint.shard: hint for hint in table.list_leaders()})
     nodes = [
         topology.nodes[replica.node_id]
         for replica in shard.replicas

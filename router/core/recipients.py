@@ -8,7 +8,7 @@ from mailraft.v1 import delivery_pb2, error_pb2
 from mailraft.wire import errors, limits
 
 # A recipient result with one of these reasons is retried. Any other result is final.
-RETRIED = frozenset(
+RETRYABLE_REASONS = frozenset(
     {
         error_pb2.ERROR_REASON_NOT_LEADER,
         error_pb2.ERROR_REASON_NO_LEADER,
@@ -21,7 +21,7 @@ RETRIED = frozenset(
 )
 
 
-class Part:
+class ShardDelivery:
     """The part of a delivery that goes to one shard.
 
     `pending` holds the indexes, within the delivery, of the recipients that have no final result
@@ -32,43 +32,43 @@ class Part:
         self,
         delivery: delivery_pb2.Delivery,
         shard: int,
-        waiting: list[int],
+        pending: list[int],
         results: list[delivery_pb2.RecipientResult],
     ) -> None:
-        self.shard, self.waiting = shard, waiting
-        self.repeatable = bool(delivery.request_id)
+        self.shard, self.pending = shard, pending
+        self.idempotent = bool(delivery.request_id)
         self._delivery, self._results = delivery, results
 
-    def message(self) -> delivery_pb2.Delivery:
+    def build_request(self) -> delivery_pb2.Delivery:
         """Return the Delivery message for the recipients that are still pending."""
         recipients = self._delivery.recipients
-        if len(self.waiting) == len(recipients):
+        if len(self.pending) == len(recipients):
             return self._delivery
-        message = delivery_pb2.Delivery()
-        message.CopyFrom(self._delivery)
-        del message.recipients[:]
-        message.recipients.extend(recipients[index] for index in self.waiting)
-        return message
+        request = delivery_pb2.Delivery()
+        request.CopyFrom(self._delivery)
+        del request.recipients[:]
+        request.recipients.extend(recipients[index] for index in self.pending)
+        return request
 
-    def answered(self, results: Sequence[delivery_pb2.RecipientResult]) -> None:
+    def record_results(self, results: Sequence[delivery_pb2.RecipientResult]) -> None:
         """Store the final results of an attempt, and raise an error if any recipient must be
         retried.
         """
-        if len(results) != len(self.waiting):
+        if len(results) != len(self.pending):
             raise errors.InternalError(
-                f"the server returned {len(results)} results for {len(self.waiting)} recipients"
+                f"the server returned {len(results)} results for {len(self.pending)} recipients"
             )
-        waiting: list[int] = []
+        pending: list[int] = []
         worst: delivery_pb2.RecipientResult | None = None
-        for index, result in zip(self.waiting, results, strict=True):
-            if result.reason not in RETRIED:
+        for index, result in zip(self.pending, results, strict=True):
+            if result.reason not in RETRYABLE_REASONS:
                 self._results[index] = result
                 continue
-            waiting.append(index)
+            pending.append(index)
             # COMMIT_UNKNOWN takes precedence, because it determines the final error of the call.
             if worst is None or result.reason == error_pb2.ERROR_REASON_COMMIT_UNKNOWN:
                 worst = result
-        self.waiting = waiting
+        self.pending = pending
         if worst is not None:
             raise errors.by_reason(
                 worst.reason,
@@ -77,15 +77,15 @@ class Part:
                 retry_after_ms=worst.retry_after_ms or None,
             )
 
-    def failed(self, error: errors.MailraftError) -> None:
+    def record_failure(self, error: errors.MailraftError) -> None:
         """Set the result of every pending recipient to `error`."""
-        for index in self.waiting:
-            self._results[index] = result_of(error)
+        for index in self.pending:
+            self._results[index] = to_recipient_result(error)
 
 
-def split(
-    delivery: delivery_pb2.Delivery, shard_of: Callable[[str], int]
-) -> tuple[list[Part], list[delivery_pb2.RecipientResult]]:
+def split_by_shard(
+    delivery: delivery_pb2.Delivery, find_shard: Callable[[str], int]
+) -> tuple[list[ShardDelivery], list[delivery_pb2.RecipientResult]]:
     """Split a delivery by shard, and return the parts and the result list that they fill in.
 
     The list has one result per recipient, in order. If the whole delivery is invalid, there are no
@@ -94,26 +94,28 @@ def split(
     recipients = delivery.recipients
     results = [_NO_RESULT] * len(recipients)
     if len(recipients) == 1:  # This is the common case.
-        return [Part(delivery, shard_of(recipients[0].account_id), [0], results)], results
-    refused = _refused(delivery)
-    if refused is not None:
-        return [], [result_of(refused)] * len(recipients)
+        return [
+            ShardDelivery(delivery, find_shard(recipients[0].account_id), [0], results)
+        ], results
+    rejection = _validate_recipients(delivery)
+    if rejection is not None:
+        return [], [to_recipient_result(rejection)] * len(recipients)
     by_shard: dict[int, list[int]] = {}
     for index, recipient in enumerate(recipients):
-        by_shard.setdefault(shard_of(recipient.account_id), []).append(index)
-    return [Part(delivery, *each, results) for each in by_shard.items()], results
+        by_shard.setdefault(find_shard(recipient.account_id), []).append(index)
+    return [ShardDelivery(delivery, *each, results) for each in by_shard.items()], results
 
 
 _NO_RESULT = delivery_pb2.RecipientResult()
 
 
-def settles_one(result: delivery_pb2.DeliveryResult) -> bool:
+def is_final_result(result: delivery_pb2.DeliveryResult) -> bool:
     """Return True if the result of a delivery to one recipient is final and needs no retry."""
     recipients = result.recipients
-    return len(recipients) == 1 and recipients[0].reason not in RETRIED
+    return len(recipients) == 1 and recipients[0].reason not in RETRYABLE_REASONS
 
 
-def result_of(error: errors.MailraftError) -> delivery_pb2.RecipientResult:
+def to_recipient_result(error: errors.MailraftError) -> delivery_pb2.RecipientResult:
     """Convert an error to a RecipientResult."""
     return delivery_pb2.RecipientResult(
         code=error.code.value[0],
@@ -123,7 +125,7 @@ def result_of(error: errors.MailraftError) -> delivery_pb2.RecipientResult:
     )
 
 
-def _refused(delivery: delivery_pb2.Delivery) -> errors.MailraftError | None:
+def _validate_recipients(delivery: delivery_pb2.Delivery) -> errors.MailraftError | None:
     """Return an error if a delivery has too many recipients or a duplicate one, otherwise None.
 
     A node rejects such a delivery entirely, so splitting it by shard must not let parts of it
@@ -131,9 +133,9 @@ def _refused(delivery: delivery_pb2.Delivery) -> errors.MailraftError | None:
     """
     names = [each.account_id for each in delivery.recipients]
     if len(names) > limits.RECIPIENTS_PER_DELIVERY_MAX:
-        what = f"must have 1 to {limits.RECIPIENTS_PER_DELIVERY_MAX} entries"
+        problem = f"must have 1 to {limits.RECIPIENTS_PER_DELIVERY_MAX} entries"
     elif len(set(names)) != len(names):
-        what = "must not contain duplicates"
+        problem = "must not contain duplicates"
     else:
         return None
-    return errors.BadFieldError(f"recipients: {what}", fields={"recipients": what})
+    return errors.BadFieldError(f"recipients: {problem}", fields={"recipients": problem})

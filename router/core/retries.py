@@ -16,13 +16,13 @@ RETRY_RATIO = 0.2
 RETRY_RESERVE = 2_048
 
 # This is the initial and the minimum timeout of an attempt (RFC 6298, sections 2.1 and 2.4).
-TRY_TIMEOUT_S = 1.0
+ATTEMPT_TIMEOUT_S = 1.0
 # These are the weights of a new sample in the mean and in the deviation, and the number of
 # deviations that the timeout adds to the mean (RFC 6298, section 2.3).
 _MEAN_SHARE, _DEVIATION_SHARE, _DEVIATIONS = 1 / 8, 1 / 4, 4
 
 
-class Budget:
+class RetryBudget:
     """A thread-safe token bucket that limits retries or hedged reads to a share of all calls.
 
     For n calls, it allows at most ratio * n + reserve extra attempts. It works like gRPC's retry
@@ -30,7 +30,7 @@ class Budget:
     """
 
     def __init__(self, ratio: float, reserve: float) -> None:
-        self.spent = self.refused = 0
+        self.spent = self.denied = 0
         self._ratio, self._reserve, self._tokens = ratio, reserve, reserve
         self._lock = threading.Lock()
 
@@ -44,14 +44,14 @@ class Budget:
         """Take a token for one extra attempt and return True, or return False if there is none."""
         with self._lock:
             if self._tokens < 1:
-                self.refused += 1
+                self.denied += 1
                 return False
             self._tokens -= 1
             self.spent += 1
             return True
 
 
-class TryTimeout:
+class AdaptiveTimeout:
     """An attempt timeout that adapts to observed latencies, like TCP's retransmission timeout.
 
     If the cluster is only slow, a fixed timeout would make it execute every request twice and would
@@ -60,20 +60,20 @@ class TryTimeout:
     """
 
     def __init__(self) -> None:
-        self.timeout_s = TRY_TIMEOUT_S  # This applies to the first attempt of a call.
+        self.timeout_s = ATTEMPT_TIMEOUT_S  # This applies to the first attempt of a call.
         self._mean_s = self._deviation_s = 0.0
 
-    def took(self, answer_s: float) -> None:
+    def record_latency(self, latency_s: float) -> None:
         """Update the timeout with the latency of a successful attempt."""
         if not self._mean_s:
-            self._mean_s, self._deviation_s = answer_s, answer_s / 2
+            self._mean_s, self._deviation_s = latency_s, latency_s / 2
         else:
-            away_s = answer_s - self._mean_s
-            self._deviation_s += _DEVIATION_SHARE * (abs(away_s) - self._deviation_s)
-            self._mean_s += _MEAN_SHARE * away_s
-        self.timeout_s = max(TRY_TIMEOUT_S, self._mean_s + _DEVIATIONS * self._deviation_s)
+            difference_s = latency_s - self._mean_s
+            self._deviation_s += _DEVIATION_SHARE * (abs(difference_s) - self._deviation_s)
+            self._mean_s += _MEAN_SHARE * difference_s
+        self.timeout_s = max(ATTEMPT_TIMEOUT_S, self._mean_s + _DEVIATIONS * self._deviation_s)
 
-    def missed(self, timeout_s: float) -> None:
+    def record_timeout(self, timeout_s: float) -> None:
         """Raise the timeout to twice `timeout_s`, which has just expired, until the next
         response.
         """
@@ -81,11 +81,11 @@ class TryTimeout:
 
 
 @dataclass(slots=True)
-class Retries:
+class RetryState:
     """The retry budget, retry counters and adaptive timeouts of one client or router."""
 
-    budget: Budget = field(default_factory=lambda: Budget(RETRY_RATIO, RETRY_RESERVE))
+    budget: RetryBudget = field(default_factory=lambda: RetryBudget(RETRY_RATIO, RETRY_RESERVE))
     reasons: Counter[str] = field(default_factory=Counter)  # This counts retries by cause.
-    read_timeout: TryTimeout = field(default_factory=TryTimeout)
-    write_timeout: TryTimeout = field(default_factory=TryTimeout)
-    chance: random.Random = field(default_factory=random.Random)
+    read_timeout: AdaptiveTimeout = field(default_factory=AdaptiveTimeout)
+    write_timeout: AdaptiveTimeout = field(default_factory=AdaptiveTimeout)
+    rng: random.Random = field(default_factory=random.Random)

@@ -20,7 +20,7 @@ POINTS_PER_SHARE = 32  # A node of weight 1,000 has this many virtual nodes.
 WEIGHT_SHARE_MILLI = 1_000
 
 
-def slot_ranges(shards: int) -> list[tuple[int, int]]:
+def divide_slots(shards: int) -> list[tuple[int, int]]:
     """Return the first and last slot of each shard. The range sizes differ by at most one."""
     if not 1 <= shards <= SHARDS_MAX:
         raise ValueError(f"the number of shards must be 1 to {SHARDS_MAX}, not {shards}")
@@ -44,9 +44,9 @@ class Ring:
         """Yield every node id once, in ring order, starting at the hash of `key`."""
         start = bisect.bisect(self._points, _hash(key))
         seen = set()
-        for stretch in (range(start, len(self._owners)), range(start)):
-            for at in stretch:
-                node = self._owners[at]
+        for segment in (range(start, len(self._owners)), range(start)):
+            for index in segment:
+                node = self._owners[index]
                 if node not in seen:
                     seen.add(node)
                     yield node

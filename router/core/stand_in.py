@@ -8,7 +8,7 @@ from mailraft.v1 import cluster_pb2
 from mailraft.wire.slots import SLOTS
 
 
-def stand_in_map(
+def make_placeholder_map(
     targets: Sequence[str], capabilities: cluster_pb2.GetCapabilitiesResponse | None = None
 ) -> cluster_pb2.ClusterMap:
     """Return a map with a single shard, which every target holds and the first target leads.

@@ -14,7 +14,7 @@ EVENTS_WAITING_MAX = 4_096
 # Nodes and routers send a heartbeat on an idle stream at this interval. A client switches to
 # another server after two intervals of silence.
 HEARTBEAT_S = 15.0
-SILENT_S = 2 * HEARTBEAT_S
+STREAM_SILENT_S = 2 * HEARTBEAT_S
 
 Watch = TypeVar("Watch")
 
@@ -36,7 +36,7 @@ class Subscriptions(Generic[Watch]):
         """The watch of each subscribed account, by account id."""
         return self._watches
 
-    def has_room(self, account_id: str) -> bool:
+    def can_subscribe(self, account_id: str) -> bool:
         """Return True if this stream can accept a new subscription to the account."""
         taken = account_id in self._watches or account_id in self._leaving
         return not taken and len(self._watches) + len(self._leaving) < ACCOUNTS_PER_STREAM_MAX
@@ -53,7 +53,7 @@ class Subscriptions(Generic[Watch]):
         unsubscribe = change_pb2.WatchUnsubscribe()
         return change_pb2.WatchRequest(account_id=account_id, unsubscribe=unsubscribe)
 
-    def take(self, response: change_pb2.WatchResponse) -> Watch | None:
+    def route_event(self, response: change_pb2.WatchResponse) -> Watch | None:
         """Update the subscriptions for an event, and return the watch that should receive it.
 
         Return None for a heartbeat, or for an event of an account that has been unsubscribed.

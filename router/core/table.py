@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 from mailraft.v1 import cluster_pb2, error_pb2
 from mailraft.wire import bodies, errors
-from mailraft.wire.slots import SLOTS, slot_of
+from mailraft.wire.slots import SLOTS, compute_slot
 
 # This pseudo shard number stands for the whole cluster. Its leader is that of the meta group.
 CLUSTER = -1
@@ -24,7 +24,7 @@ class WrongClusterError(ValueError):
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class Endpoint:
     """The location of a replica or node. A `node_id` of 0 means that only the address is known."""
 
     node_id: int
@@ -35,15 +35,15 @@ class Place:
 
 
 @dataclass(frozen=True, slots=True)
-class Leader:
-    place: Place | None  # None means that the leader is unknown, but the term still applies.
+class KnownLeader:
+    endpoint: Endpoint | None  # None means that the leader is unknown, but the term still applies.
     term: int
 
 
-_NOBODY = Leader(None, 0)
+_NO_LEADER = KnownLeader(None, 0)
 
 
-class Topology:
+class ClusterTopology:
     """An immutable cluster map with indexes for looking up shards and replicas."""
 
     def __init__(self, cluster_map: cluster_pb2.ClusterMap) -> None:
@@ -56,53 +56,55 @@ class Topology:
         self.epoch = cluster_map.epoch
         self.policy = cluster_map.policy
         self.feature_level = cluster_map.feature_level
-        self.dictionary = bodies.dictionary_at(cluster_map.feature_level)  # All nodes support it.
+        self.dictionary = bodies.max_dictionary_for_level(
+            cluster_map.feature_level
+        )  # All nodes support it.
         self.nodes: Mapping[int, cluster_pb2.Node] = {node.id: node for node in cluster_map.nodes}
         self.shards: Mapping[int, cluster_pb2.Shard] = {
             shard.id: shard for shard in cluster_map.shards
         }
         ranges = sorted(cluster_map.slots, key=lambda each: each.first_slot)
-        after = 0
+        next_slot = 0
         for each in ranges:
-            if each.first_slot != after or each.shard not in self.shards:
-                raise ValueError(f"slot {after} has no shard in the cluster map")
-            after = each.last_slot + 1
-        if after != SLOTS:
-            raise ValueError(f"slot {after} has no shard in the cluster map")
-        self._firsts = [each.first_slot for each in ranges]
+            if each.first_slot != next_slot or each.shard not in self.shards:
+                raise ValueError(f"slot {next_slot} has no shard in the cluster map")
+            next_slot = each.last_slot + 1
+        if next_slot != SLOTS:
+            raise ValueError(f"slot {next_slot} has no shard in the cluster map")
+        self._first_slots = [each.first_slot for each in ranges]
         self._range_shards = [each.shard for each in ranges]
-        self._places = {shard.id: self._places_of(shard) for shard in cluster_map.shards}
-        self.cluster_places = tuple(
-            Place(node.id, node.address, zone=node.zone)
+        self._endpoints = {shard.id: self._list_endpoints(shard) for shard in cluster_map.shards}
+        self.cluster_endpoints = tuple(
+            Endpoint(node.id, node.address, zone=node.zone)
             for node in cluster_map.nodes
             if node.state != cluster_pb2.NODE_STATE_REMOVED and node.address
         )
-        self.voters: Mapping[int, tuple[Place, ...]] = {
-            shard: tuple(place for place in self.places(shard) if place.voter)
+        self.voters: Mapping[int, tuple[Endpoint, ...]] = {
+            shard: tuple(endpoint for endpoint in self.get_endpoints(shard) if endpoint.voter)
             for shard in (CLUSTER, *self.shards)
         }
 
-    def shard_of(self, account_id: str) -> int:
-        return self.shard_of_slot(slot_of(account_id))
+    def find_shard(self, account_id: str) -> int:
+        return self.find_shard_by_slot(compute_slot(account_id))
 
-    def shard_of_slot(self, slot: int) -> int:
-        return self._range_shards[bisect(self._firsts, slot) - 1]
+    def find_shard_by_slot(self, slot: int) -> int:
+        return self._range_shards[bisect(self._first_slots, slot) - 1]
 
-    def places(self, shard: int) -> tuple[Place, ...]:
+    def get_endpoints(self, shard: int) -> tuple[Endpoint, ...]:
         """Return the endpoints of a shard's replicas, or of all nodes for CLUSTER.
 
         Raises ShardNotFoundError for an unknown shard.
         """
         if shard == CLUSTER:
-            return self.cluster_places
+            return self.cluster_endpoints
         try:
-            return self._places[shard]
+            return self._endpoints[shard]
         except KeyError:
             raise errors.ShardNotFoundError(f"shard {shard} does not exist") from None
 
-    def _places_of(self, shard: cluster_pb2.Shard) -> tuple[Place, ...]:
+    def _list_endpoints(self, shard: cluster_pb2.Shard) -> tuple[Endpoint, ...]:
         return tuple(
-            Place(
+            Endpoint(
                 replica.node_id,
                 self.nodes[replica.node_id].address,
                 replica.replica_id,
@@ -118,11 +120,11 @@ class RoutingTable:
     """The newest known cluster map, together with the last known leader of each shard."""
 
     def __init__(self, cluster_map: cluster_pb2.ClusterMap) -> None:
-        self.topology = Topology(cluster_map)
-        self._leaders: dict[int, Leader] = {}
+        self.topology = ClusterTopology(cluster_map)
+        self._leaders: dict[int, KnownLeader] = {}
         self._version = 0
         self.on_change: Callable[[], None] = lambda: None  # This is called when `version` rises.
-        self._take_hints(cluster_map)
+        self._install_hints(cluster_map)
 
     @property
     def epoch(self) -> int:
@@ -145,21 +147,23 @@ class RoutingTable:
             )
         newer = cluster_map.epoch > self.epoch
         if newer:
-            self.topology = Topology(cluster_map)
+            self.topology = ClusterTopology(cluster_map)
             self._leaders = {
-                shard: leader if self._is_placed(shard, leader.place) else Leader(None, leader.term)
-                for shard, leader in self._leaders.items()
+                shard: get_leader
+                if self._hosts_shard(shard, get_leader.endpoint)
+                else KnownLeader(None, get_leader.term)
+                for shard, get_leader in self._leaders.items()
                 if shard == CLUSTER or shard in self.topology.shards
             }
-            self._bump()
-        self._take_hints(cluster_map)
+            self._bump_version()
+        self._install_hints(cluster_map)
         return newer
 
-    def leader(self, shard: int) -> Place | None:
+    def get_leader(self, shard: int) -> Endpoint | None:
         known = self._leaders.get(shard)
-        return known.place if known else None
+        return known.endpoint if known else None
 
-    def peers(self, shard: int, leader: str) -> list[str]:
+    def list_other_voters(self, shard: int, leader: str) -> list[str]:
         """Return the addresses of a shard's other voters, which know if `leader` has been replaced.
 
         The list is empty for a placeholder map, because a client that uses routers must not install
@@ -167,68 +171,68 @@ class RoutingTable:
         """
         if not self.epoch or shard not in self.topology.shards:
             return []
-        places = self.topology.places(shard)
-        return [each.address for each in places if each.voter and each.address != leader]
+        endpoints = self.topology.get_endpoints(shard)
+        return [each.address for each in endpoints if each.voter and each.address != leader]
 
-    def replaced(self, shard: int, leader: str) -> bool:
+    def is_replaced(self, shard: int, leader: str) -> bool:
         """Return True if the known leader of a shard has an address other than `leader`."""
-        known = self.leader(shard)
+        known = self.get_leader(shard)
         return known is not None and known.address != leader
 
-    def leaders(self) -> list[cluster_pb2.LeaderHint]:
+    def list_leaders(self) -> list[cluster_pb2.LeaderHint]:
         """Return the known leaders of all shards as LeaderHint messages."""
         return [
             cluster_pb2.LeaderHint(
                 shard=shard,
-                node_id=leader.place.node_id,
-                replica_id=leader.place.replica_id,
-                term=leader.term,
+                node_id=get_leader.endpoint.node_id,
+                replica_id=get_leader.endpoint.replica_id,
+                term=get_leader.term,
             )
-            for shard, leader in self._leaders.items()
-            if shard != CLUSTER and leader.place is not None and leader.place.node_id
+            for shard, get_leader in self._leaders.items()
+            if shard != CLUSTER and get_leader.endpoint is not None and get_leader.endpoint.node_id
         ]
 
-    def hint(
+    def record_hint(
         self, shard: int, *, term: int, node_id: int = 0, replica_id: int = 0, address: str = ""
     ) -> bool:
         """Record the leader of a shard unless a higher term is known. Return True if it changed."""
-        known = self._leaders.get(shard, _NOBODY)
-        place = self._place(shard, node_id, replica_id, address)
-        if term < known.term or place is None:
+        known = self._leaders.get(shard, _NO_LEADER)
+        endpoint = self._find_endpoint(shard, node_id, replica_id, address)
+        if term < known.term or endpoint is None:
             return False
-        self._leaders[shard] = Leader(place, term)
-        if known.place is not None and known.place.address == place.address:
+        self._leaders[shard] = KnownLeader(endpoint, term)
+        if known.endpoint is not None and known.endpoint.address == endpoint.address:
             return False
-        self._bump()
+        self._bump_version()
         return True
 
-    def confirm(self, shard: int, place: Place) -> None:
+    def confirm_leader(self, shard: int, endpoint: Endpoint) -> None:
         """Record an endpoint as a shard's leader because it has served a request that needs the
         leader.
         """
-        known = self._leaders.get(shard, _NOBODY)
-        if known.place is None or known.place.address != place.address:
-            self._leaders[shard] = Leader(place, known.term)
-            self._bump()
+        known = self._leaders.get(shard, _NO_LEADER)
+        if known.endpoint is None or known.endpoint.address != endpoint.address:
+            self._leaders[shard] = KnownLeader(endpoint, known.term)
+            self._bump_version()
 
-    def doubt(self, shard: int, address: str) -> None:
+    def forget_leader(self, shard: int, address: str) -> None:
         """Forget the leader of a shard if it has this address, which failed or is not the
         leader.
         """
         known = self._leaders.get(shard)
-        if known is not None and known.place is not None and known.place.address == address:
-            self._leaders[shard] = Leader(None, known.term)
+        if known is not None and known.endpoint is not None and known.endpoint.address == address:
+            self._leaders[shard] = KnownLeader(None, known.term)
 
-    def failed(self, shard: int, address: str, error: errors.MailraftError) -> None:
+    def record_failure(self, shard: int, address: str, error: errors.MailraftError) -> None:
         """Update the known leader of a shard after an attempt at `address` has failed."""
         if isinstance(
             error, errors.ReplicaLaggingError | errors.ReplyFullError | errors.OverloadedError
         ):
             return
-        self.doubt(shard, address)
-        self.learn(shard, error)
+        self.forget_leader(shard, address)
+        self.record_redirect(shard, error)
 
-    def learn(self, shard: int, error: errors.MailraftError) -> bool:
+    def record_redirect(self, shard: int, error: errors.MailraftError) -> bool:
         """Record the leader that a NOT_LEADER error names.
 
         Return True if the known leader changed.
@@ -238,7 +242,7 @@ class RoutingTable:
             return False
         if shard not in {detail.shard, CLUSTER}:
             return False
-        return self.hint(
+        return self.record_hint(
             shard,
             term=detail.term,
             node_id=detail.leader_node_id,
@@ -246,32 +250,34 @@ class RoutingTable:
             address=detail.leader_address,
         )
 
-    def _place(self, shard: int, node_id: int, replica_id: int, address: str) -> Place | None:
-        for place in self.topology.places(shard):
-            if replica_id and place.replica_id == replica_id:
-                return place
-            if node_id and place.node_id == node_id:
-                return place
+    def _find_endpoint(
+        self, shard: int, node_id: int, replica_id: int, address: str
+    ) -> Endpoint | None:
+        for endpoint in self.topology.get_endpoints(shard):
+            if replica_id and endpoint.replica_id == replica_id:
+                return endpoint
+            if node_id and endpoint.node_id == node_id:
+                return endpoint
         node = self.topology.nodes.get(node_id)
         if node is not None and node.address:
-            return Place(node_id, node.address, replica_id)
-        return Place(node_id, address, replica_id) if address else None
+            return Endpoint(node_id, node.address, replica_id)
+        return Endpoint(node_id, address, replica_id) if address else None
 
-    def _is_placed(self, shard: int, place: Place | None) -> bool:
-        places = self.topology.places(shard)
-        return place is not None and any(place.address == each.address for each in places)
+    def _hosts_shard(self, shard: int, endpoint: Endpoint | None) -> bool:
+        endpoints = self.topology.get_endpoints(shard)
+        return endpoint is not None and any(endpoint.address == each.address for each in endpoints)
 
-    def _take_hints(self, cluster_map: cluster_pb2.ClusterMap) -> None:
+    def _install_hints(self, cluster_map: cluster_pb2.ClusterMap) -> None:
         for shard in cluster_map.shards:
             if shard.HasField("leader") and shard.id in self.topology.shards:
-                leader = shard.leader
-                self.hint(
+                get_leader = shard.leader
+                self.record_hint(
                     shard.id,
-                    term=leader.term,
-                    node_id=leader.node_id,
-                    replica_id=leader.replica_id,
+                    term=get_leader.term,
+                    node_id=get_leader.node_id,
+                    replica_id=get_leader.replica_id,
                 )
 
-    def _bump(self) -> None:
+    def _bump_version(self) -> None:
         self._version += 1
         self.on_change()

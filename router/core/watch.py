@@ -98,7 +98,7 @@ class WatchStream(abc.ABC):
 
     def receive(self, response: change_pb2.WatchResponse) -> None:
         """Pass an event from the node to the watch that subscribes to its account, if any."""
-        watch = self.subscriptions.take(response)
+        watch = self.subscriptions.route_event(response)
         if watch is not None:
             watch.put(response)
 
@@ -123,7 +123,7 @@ class WatchStreamPool(Generic[Stream]):
         streams = [stream for stream in self._streams.get(address, ()) if not stream.is_closed]
         self._streams[address] = streams
         for stream in streams:
-            if stream.subscriptions.has_room(account_id):
+            if stream.subscriptions.can_subscribe(account_id):
                 return stream
         streams.append(self._open_stream(address))
         return streams[-1]

@@ -18,18 +18,18 @@ from prometheus_client import CollectorRegistry
 
 from mailraft.router.aio.collector import DispatchCollector
 from mailraft.router.aio.dispatch import Dispatcher
-from mailraft.router.aio.follow import follow
+from mailraft.router.aio.follow import follow_cluster_map
 from mailraft.router.aio.nodes import Refresh
 from mailraft.router.aio.uploads import upload
 from mailraft.router.aio.watch import Watches
-from mailraft.router.core.methods import METHODS, SERVICES, Method, Route, account_of
+from mailraft.router.core.methods import METHODS, SERVICES, ApiMethod, Route, get_account_id
 from mailraft.v1 import blob_pb2, change_pb2, cluster_pb2
 from mailraft.wire import credentials as wire_credentials
 from mailraft.wire import errors, metadata
-from mailraft.wire.deadlines import passed_on
+from mailraft.wire.deadlines import compute_time_budget
 from mailraft.wire.server import access, tunnel
 from mailraft.wire.server.audit import AuditLog
-from mailraft.wire.server.callers import Admission, CallerLimits, Callers
+from mailraft.wire.server.callers import AdmissionControl, CallerLimiter, CallerLimits
 from mailraft.wire.server.incoming import drain
 from mailraft.wire.server.interceptor import Interceptor
 from mailraft.wire.server.rpc_metrics import RpcMetrics
@@ -84,14 +84,14 @@ class RouterServer:
         self.dispatcher = dispatcher
         self._server = server
         self._health, self._stopping = servicer, stopping
-        self._following = asyncio.create_task(follow(dispatcher.nodes))
+        self._following = asyncio.create_task(follow_cluster_map(dispatcher.nodes))
 
     def checks(self) -> Mapping[str, str]:
         """Return the readiness checks by name, each with its failure message or "" if it passes."""
         balancer = self.dispatcher.nodes.balancer
-        places = balancer.table.topology.cluster_places
-        lost = all(balancer.loads.suspect(place.address) for place in places)
-        return {"serving": "", "nodes": "no node responds" if places and lost else ""}
+        endpoints = balancer.table.topology.cluster_endpoints
+        all_suspect = all(balancer.loads.is_suspect(place.address) for place in endpoints)
+        return {"serving": "", "nodes": "no node responds" if endpoints and all_suspect else ""}
 
     async def wait(self) -> None:
         """Wait until the router has stopped."""
@@ -152,13 +152,13 @@ async def serve(
         registry.register(DispatchCollector(lambda: dispatcher))
     interceptor = Interceptor(
         AuditLog(audit_file).record,
-        Callers(caller_limits or CallerLimits()),
-        (calls.ended, SlowLog(slow_call_ms, "nodes").ended),
-        (calls.stream_began,),
-        admission=Admission(calls_max, STREAMS_MAX),
+        CallerLimiter(caller_limits or CallerLimits()),
+        (calls.on_call_end, SlowLog(slow_call_ms, "nodes").on_call_end),
+        (calls.on_stream_start,),
+        admission=AdmissionControl(calls_max, STREAMS_MAX),
     )
     server = grpc.aio.server(
-        options=wire_credentials.server_options(connections_max),
+        options=wire_credentials.build_server_options(connections_max),
         interceptors=[interceptor],
     )
     stopping = asyncio.Event()
@@ -166,8 +166,8 @@ async def serve(
     for service in SERVICES:
         await servicer.set(service, health_pb2.HealthCheckResponse.SERVING)
     health_pb2_grpc.add_HealthServicer_to_server(servicer, server)
-    served = handlers(dispatcher, stopping)
-    server.add_generic_rpc_handlers((*served, tunnel.handler(served, stopping)))
+    served = make_handlers(dispatcher, stopping)
+    server.add_generic_rpc_handlers((*served, tunnel.create_handler(served, stopping)))
     reflection.enable_server_reflection(
         (*SERVICES, tunnel.SERVICE, health.SERVICE_NAME, reflection.SERVICE_NAME), server
     )
@@ -176,13 +176,13 @@ async def serve(
     return RouterServer(server, port, dispatcher, servicer, stopping)
 
 
-def handlers(
+def make_handlers(
     dispatcher: Dispatcher, stopping: asyncio.Event
 ) -> tuple[grpc.GenericRpcHandler[Any, Any], ...]:
     """Return the gRPC handlers that forward every method in the method table to the dispatcher."""
     by_service: dict[str, dict[str, grpc.RpcMethodHandler[Any, Any]]] = {}
     for method in METHODS.values():
-        by_service.setdefault(method.service, {})[method.name] = _handler(
+        by_service.setdefault(method.service, {})[method.name] = _make_handler(
             dispatcher, method, stopping
         )
     return tuple(
@@ -191,19 +191,28 @@ def handlers(
     )
 
 
-def _handler(
-    dispatcher: Dispatcher, method: Method, stopping: asyncio.Event
+def _make_handler(
+    dispatcher: Dispatcher, method: ApiMethod, stopping: asyncio.Event
 ) -> grpc.RpcMethodHandler[Any, Any]:
     make: Callable[..., grpc.RpcMethodHandler[Any, Any]]
     behavior: Callable[..., Any]
     if method.route is Route.UPLOAD:
-        make, behavior = grpc.stream_unary_rpc_method_handler, _upload(dispatcher)
+        make, behavior = grpc.stream_unary_rpc_method_handler, _make_upload_handler(dispatcher)
     elif method.route is Route.WATCH:
-        make, behavior = grpc.stream_stream_rpc_method_handler, _watch(dispatcher, stopping)
+        make, behavior = (
+            grpc.stream_stream_rpc_method_handler,
+            _make_watch_handler(dispatcher, stopping),
+        )
     elif method.server_streaming:
-        make, behavior = grpc.unary_stream_rpc_method_handler, _stream(dispatcher, method, stopping)
+        make, behavior = (
+            grpc.unary_stream_rpc_method_handler,
+            _make_stream_handler(dispatcher, method, stopping),
+        )
     else:
-        make, behavior = grpc.unary_unary_rpc_method_handler, _unary(dispatcher, method)
+        make, behavior = (
+            grpc.unary_unary_rpc_method_handler,
+            _make_unary_handler(dispatcher, method),
+        )
     return make(
         behavior,
         request_deserializer=method.request.FromString,
@@ -211,26 +220,28 @@ def _handler(
     )
 
 
-def _unary(dispatcher: Dispatcher, method: Method) -> Callable[..., Any]:
+def _make_unary_handler(dispatcher: Dispatcher, method: ApiMethod) -> Callable[..., Any]:
     async def call(request: Message, context: Context) -> Message:
         try:
             check_account(context, request)
-            return await dispatcher.unary(method, request, deadline_of(context))
+            return await dispatcher.unary(method, request, compute_deadline_s(context))
         except errors.MailraftError as error:
             await errors.abort(context, error)
 
     return call
 
 
-def _stream(dispatcher: Dispatcher, method: Method, stopping: asyncio.Event) -> Callable[..., Any]:
+def _make_stream_handler(
+    dispatcher: Dispatcher, method: ApiMethod, stopping: asyncio.Event
+) -> Callable[..., Any]:
     async def call(request: Message, context: Context) -> AsyncIterator[Message]:
         try:
             check_account(context, request)
             responses: AsyncIterator[Message] = dispatcher.stream(
-                method, request, _stream_deadline(context)
+                method, request, _compute_stream_deadline_s(context)
             )
             if method.name.startswith("Watch"):
-                responses = _until(stopping, responses)
+                responses = _forward_until_stopped(stopping, responses)
             async for response in responses:
                 yield response
         except errors.MailraftError as error:
@@ -239,7 +250,7 @@ def _stream(dispatcher: Dispatcher, method: Method, stopping: asyncio.Event) -> 
     return call
 
 
-def _upload(dispatcher: Dispatcher) -> Callable[..., Any]:
+def _make_upload_handler(dispatcher: Dispatcher) -> Callable[..., Any]:
     async def call(
         requests: AsyncIterator[blob_pb2.UploadBlobRequest], context: Context
     ) -> blob_pb2.UploadBlobResponse:
@@ -251,7 +262,7 @@ def _upload(dispatcher: Dispatcher) -> Callable[..., Any]:
                 )
             check_account(context, header.header)
             access.check_account(header.header.account_id)
-            return await upload(dispatcher, header, requests, _stream_deadline(context))
+            return await upload(dispatcher, header, requests, _compute_stream_deadline_s(context))
         except errors.MailraftError as error:
             await drain(requests)
             await errors.abort(context, error)
@@ -259,14 +270,14 @@ def _upload(dispatcher: Dispatcher) -> Callable[..., Any]:
     return call
 
 
-def _watch(dispatcher: Dispatcher, stopping: asyncio.Event) -> Callable[..., Any]:
+def _make_watch_handler(dispatcher: Dispatcher, stopping: asyncio.Event) -> Callable[..., Any]:
     watches = Watches(dispatcher)
 
     async def call(
         requests: AsyncIterator[change_pb2.WatchRequest], context: Context
     ) -> AsyncIterator[change_pb2.WatchResponse]:
         try:
-            async for response in _until(stopping, watches.watch(requests)):
+            async for response in _forward_until_stopped(stopping, watches.watch(requests)):
                 yield response
         except errors.MailraftError as error:
             await errors.abort(context, error)
@@ -274,38 +285,38 @@ def _watch(dispatcher: Dispatcher, stopping: asyncio.Event) -> Callable[..., Any
     return call
 
 
-async def _until(
+async def _forward_until_stopped(
     stopping: asyncio.Event, responses: AsyncIterator[Response]
 ) -> AsyncIterator[Response]:
     """Yield the responses of a stream, and raise ShuttingDownError when the router stops."""
     stop = asyncio.ensure_future(stopping.wait())
-    following = asyncio.ensure_future(anext(responses, None))
+    next_response = asyncio.ensure_future(anext(responses, None))
     try:
         while True:
-            await asyncio.wait({stop, following}, return_when=asyncio.FIRST_COMPLETED)
-            if not following.done():
+            await asyncio.wait({stop, next_response}, return_when=asyncio.FIRST_COMPLETED)
+            if not next_response.done():
                 raise errors.ShuttingDownError("the router is shutting down")
-            response = following.result()
+            response = next_response.result()
             if response is None:
                 return
             yield response
-            following = asyncio.ensure_future(anext(responses, None))
+            next_response = asyncio.ensure_future(anext(responses, None))
     finally:
         stop.cancel()
-        following.cancel()
+        next_response.cancel()
 
 
 def check_account(context: Context, request: Message) -> None:
     """Reject a request whose account_id differs from the account named in the call's metadata."""
-    metadata.check_account(context.invocation_metadata(), account_of(request), "account_id")
+    metadata.check_account(context.invocation_metadata(), get_account_id(request), "account_id")
 
 
-def deadline_of(context: Context) -> float:
+def compute_deadline_s(context: Context) -> float:
     """Return the deadline of a call on the event loop's clock, using the default if it has none."""
-    return asyncio.get_running_loop().time() + passed_on(context.time_remaining())
+    return asyncio.get_running_loop().time() + compute_time_budget(context.time_remaining())
 
 
-def _stream_deadline(context: Context) -> float | None:
+def _compute_stream_deadline_s(context: Context) -> float | None:
     remaining_s = context.time_remaining()
     if remaining_s is None:
         return None

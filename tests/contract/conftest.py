@@ -18,10 +18,16 @@ from one_node import OneNode
 LEVELS = os.environ.get("MAILRAFT_CONTRACT_LEVELS", "machine node").split()
 
 # The reasons why some tests run only against the state machine.
-_FEED = "reads raw change records, whereas the API reports each object once (see test_on_node)"
-_FORM = "uses empty or duplicate values, which the handlers reject before the state machine"
-_BELOW = "inspects internals that a Driver does not expose: steps, paths, queries or body counts"
-_PARTS = "sends single upload parts, whereas the API has one stream per upload"
+_RAW_CHANGE_RECORDS = (
+    "reads raw change records, whereas the API reports each object once (see test_on_node)"
+)
+_REJECTED_BY_HANDLERS = (
+    "uses empty or duplicate values, which the handlers reject before the state machine"
+)
+_INTERNALS = (
+    "inspects internals that a Driver does not expose: steps, paths, queries or body counts"
+)
+_UPLOAD_PARTS = "sends single upload parts, whereas the API has one stream per upload"
 MACHINE_ONLY = {
     **dict.fromkeys(
         (
@@ -31,7 +37,7 @@ MACHINE_ONLY = {
             "test_every_change_has_a_higher_modseq",
             "test_expunge_raises_highest_modseq",
         ),
-        _FEED,
+        _RAW_CHANGE_RECORDS,
     ),
     **dict.fromkeys(
         (
@@ -41,7 +47,7 @@ MACHINE_ONLY = {
             "test_a_message_is_added_to_each_target_once",
             "test_quota_is_exact",
         ),
-        _FORM,
+        _REJECTED_BY_HANDLERS,
     ),
     **dict.fromkeys(
         (
@@ -69,7 +75,7 @@ MACHINE_ONLY = {
             "test_uid_ranges_are_listed_in_pages",
             "test_expired_messages_are_purged",
         ),
-        _BELOW,
+        _INTERNALS,
     ),
     **dict.fromkeys(
         (
@@ -80,7 +86,7 @@ MACHINE_ONLY = {
             "test_an_unreferenced_upload_expires",
             "test_the_quota_holds_for_uploads",
         ),
-        _PARTS,
+        _UPLOAD_PARTS,
     ),
 }
 

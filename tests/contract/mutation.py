@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 from tests.support.mutated import mutated
 
-FOLDER = Path(__file__).parent
+TEST_DIRECTORY = Path(__file__).parent
 # The mutants change only the state machine, so the tests do not need to run against a node.
 os.environ["MAILRAFT_CONTRACT_LEVELS"] = "machine"
 
@@ -183,8 +183,8 @@ MUTANTS = (
         11,
         "a rejected append changes nothing",
         "machine",
-        "context.txn.begin()\n    reply = run(context, asked)\n    context.txn.commit()",
-        "reply = run(context, asked)",
+        "context.txn.begin()\n    reply = handler(context, arguments)\n    context.txn.commit()",
+        "reply = handler(context, arguments)",
         "adding_mail::a_batch_append_is_all_or_nothing",
     ),
     Mutant(
@@ -232,7 +232,7 @@ MUTANTS = (
         14,
         "unreferenced new bodies are freed",
         "machine",
-        "blobs.free_untaken(context)",
+        "blobs.free_unreferenced(context)",
         "pass",
         "maintenance::no_unreferenced_body_outlives_its_grace",
     ),
@@ -264,7 +264,7 @@ MUTANTS = (
         14,
         "all parts of a large message are freed with it",
         "messages.blobs",
-        "bodies.update(((each.index, each.ordinal), None) for each in blob.parts)",
+        "bodies.update(((membership.index, membership.ordinal), None) for membership in blob.parts)",
         "pass",
         "uploading::a_message_keeps_all_its_parts",
     ),
@@ -322,7 +322,7 @@ MUTANTS = (
 def fails(*tests: str) -> bool:
     """Run the given tests in this process, and return whether any of them fails."""
     parts = [test.split("::") for test in tests]
-    nodes = [f"{FOLDER / f'test_{file}.py'}::test_{name}" for file, name in parts]
+    nodes = [f"{TEST_DIRECTORY / f'test_{file}.py'}::test_{name}" for file, name in parts]
     with contextlib.redirect_stdout(io.StringIO()) as output:
         code = pytest.main(["-q", "-x", "-p", "no:cacheprovider", "-p", "no:xdist", *nodes])
     if code not in {pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED}:
@@ -330,7 +330,7 @@ def fails(*tests: str) -> bool:
     return code == pytest.ExitCode.TESTS_FAILED
 
 
-def caught(mutant: Mutant) -> bool:
+def is_detected(mutant: Mutant) -> bool:
     """Apply a mutant, and return whether its test detects it."""
     with mutated(f"mailraft.node.mailstore.{mutant.module}", (mutant.old, mutant.new)):
         return fails(mutant.test)
@@ -343,10 +343,10 @@ def main() -> int:
         print("the tests fail without any mutant, so mutation testing would be meaningless")
         return 1
     for mutant in MUTANTS:
-        seen = caught(mutant)
-        survivors += not seen
-        how = f"detected by test_{mutant.test.partition('::')[2]}" if seen else "SURVIVES"
-        print(f"{mutant.invariant:2}  {mutant.promise:48} {how}", flush=True)
+        detected = is_detected(mutant)
+        survivors += not detected
+        verdict = f"detected by test_{mutant.test.partition('::')[2]}" if detected else "SURVIVES"
+        print(f"{mutant.invariant:2}  {mutant.promise:48} {verdict}", flush=True)
     print(f"{len(MUTANTS)} mutants, {survivors} survive")
     return 1 if survivors else 0
 

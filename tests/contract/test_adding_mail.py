@@ -14,13 +14,13 @@ from mailbox_driver import (
 )
 
 
-def done(outcome: object) -> Done:
+def expect_success(outcome: object) -> Done:
     """Assert that a call succeeded, and return its outcome."""
     assert isinstance(outcome, Done), outcome
     return outcome
 
 
-def delivered(outcome: object) -> tuple[Done | Refusal, ...]:
+def expect_delivery(outcome: object) -> tuple[Done | Refusal, ...]:
     """Assert that an outcome is that of a delivery, and return its per-recipient results."""
     assert isinstance(outcome, Delivered), outcome
     return outcome.each
@@ -36,8 +36,8 @@ def test_uids_rise_in_commit_order(mail: Driver, alice: str) -> None:
     uids = [
         place.uid
         for outcome in outcomes
-        for one in (delivered(outcome) if isinstance(outcome, Delivered) else (outcome,))
-        for stored in done(one).stored
+        for one in (expect_delivery(outcome) if isinstance(outcome, Delivered) else (outcome,))
+        for stored in expect_success(one).stored
         for place in stored.places
     ]
     assert uids == [1, 2, 3, 4]
@@ -46,8 +46,8 @@ def test_uids_rise_in_commit_order(mail: Driver, alice: str) -> None:
 def test_uidnext_changes_only_when_mail_is_added(mail: Driver, alice: str) -> None:
     """UIDNEXT is not changed by rejected messages or by messages in other mailboxes."""
     mail.run(Deliver(b"one", (To(alice),)))
-    (made,) = mail.run(CreateMailbox(alice, "Other"))
-    other = done(made).mailbox
+    (created,) = mail.run(CreateMailbox(alice, "Other"))
+    other = expect_success(created).mailbox
     mail.run(
         Append(alice, (Item(b"x", mailboxes=(other,)),)),
         Append(alice, (Item(b"y"), Item(b"z", mailboxes=("77",)))),
@@ -61,28 +61,28 @@ def test_uidnext_changes_only_when_mail_is_added(mail: Driver, alice: str) -> No
 def test_uid_validity_is_never_reused(mail: Driver, alice: str) -> None:
     """Mailboxes that are created within one second get distinct, ascending UIDVALIDITY values."""
     mail.run(*(CreateMailbox(alice, f"box {number}") for number in range(5)))
-    given = [box.uid_validity for box in mail.mailboxes(alice)]
-    assert given == sorted(set(given))
-    assert len(given) == 6
+    validities = [box.uid_validity for box in mail.mailboxes(alice)]
+    assert validities == sorted(set(validities))
+    assert len(validities) == 6
 
 
 def test_counters_equal_a_scan(mail: Driver, alice: str) -> None:
     """A mailbox's total, unseen and size counters are exact, also for shared messages."""
-    (made,) = mail.run(CreateMailbox(alice, "Archive"))
-    archive = done(made).mailbox
+    (created,) = mail.run(CreateMailbox(alice, "Archive"))
+    archive = expect_success(created).mailbox
     mail.run(
         Append(alice, (Item(b"12345", mailboxes=("1", archive), keywords=("$Seen",)),)),
         Deliver(b"123", (To(alice),)),
     )
-    seen = {box.name: (box.total, box.unseen, box.size_bytes) for box in mail.mailboxes(alice)}
-    assert seen == {"INBOX": (2, 1, 8), "Archive": (1, 0, 5)}
+    counters = {box.name: (box.total, box.unseen, box.size_bytes) for box in mail.mailboxes(alice)}
+    assert counters == {"INBOX": (2, 1, 8), "Archive": (1, 0, 5)}
     mail.audit()
 
 
 def test_a_delivery_has_a_result_for_each_recipient(mail: Driver, alice: str) -> None:
     """Rejecting one recipient does not affect the others, and results are in request order."""
     mail.run(CreateAccount("bob", quota_bytes=3), CreateAccount("carol"))
-    answers = delivered(
+    results = expect_delivery(
         mail.run(
             Deliver(
                 b"12345",
@@ -90,20 +90,20 @@ def test_a_delivery_has_a_result_for_each_recipient(mail: Driver, alice: str) ->
             )
         )[0]
     )
-    assert answers[0] == Refusal("ACCOUNT_NOT_FOUND")
-    assert done(answers[1]).stored[0].places[0].uid == 1
-    assert answers[2] == Refusal("OVER_QUOTA")
-    assert answers[3] == Refusal("MAILBOX_NOT_FOUND")
-    assert done(answers[4]).stored[0].places[0].uid == 1
+    assert results[0] == Refusal("ACCOUNT_NOT_FOUND")
+    assert expect_success(results[1]).stored[0].places[0].uid == 1
+    assert results[2] == Refusal("OVER_QUOTA")
+    assert results[3] == Refusal("MAILBOX_NOT_FOUND")
+    assert expect_success(results[4]).stored[0].places[0].uid == 1
     mail.audit()
 
 
 def test_recipients_share_one_body(mail: Driver, alice: str) -> None:
     """A delivered body is stored once for all recipients in a shard, and each can fetch it."""
     mail.run(CreateAccount("bob"))
-    one, other = delivered(mail.run(Deliver(b"shared", (To(alice), To("bob"))))[0])
-    blob = done(one).stored[0].blob
-    assert done(other).stored[0].blob == blob
+    one, other = expect_delivery(mail.run(Deliver(b"shared", (To(alice), To("bob"))))[0])
+    blob = expect_success(one).stored[0].blob
+    assert expect_success(other).stored[0].blob == blob
     assert mail.fetch(alice, blob) == mail.fetch("bob", blob) == b"shared"
     mail.audit()
 
@@ -121,14 +121,16 @@ def test_a_batch_append_is_all_or_nothing(mail: Driver, alice: str) -> None:
 def test_fetched_bytes_are_the_appended_bytes(mail: Driver, alice: str) -> None:
     """Any content is returned unchanged: empty, NUL, 8-bit, bare LF, incompressible or long."""
     raws = [b"", b"\0", b"a\nb\r\n", bytes(range(256)) * 40, b"x" * 100_000]
-    stored = done(mail.run(Append(alice, tuple(map(Item, raws))))[0]).stored
+    stored = expect_success(mail.run(Append(alice, tuple(map(Item, raws))))[0]).stored
     assert [mail.fetch(alice, one.blob) for one in stored] == raws
 
 
 def test_an_acknowledged_message_is_visible_in_all_reads(mail: Driver, alice: str) -> None:
     """An acknowledged message is listed, counted, in the change feed, and can be fetched."""
-    answer = done(delivered(mail.run(Deliver(b"news", (To(alice, (), ("Work",)),)))[0])[0])
-    (stored,) = answer.stored
+    result = expect_success(
+        expect_delivery(mail.run(Deliver(b"news", (To(alice, (), ("Work",)),)))[0])[0]
+    )
+    (stored,) = result.stored
     (listed,) = mail.messages(alice, "1")
     assert (listed.id, listed.blob, listed.modseq) == (stored.message, stored.blob, stored.modseq)
     assert listed.keywords == ("work",)
@@ -136,16 +138,16 @@ def test_an_acknowledged_message_is_visible_in_all_reads(mail: Driver, alice: st
     assert mail.mailboxes(alice)[0].total == 1
     assert mail.fetch(alice, stored.blob) == b"news"
     last = mail.changes(alice)[-1]
-    assert last.modseq == stored.modseq == answer.state.modseq
+    assert last.modseq == stored.modseq == result.state.modseq
     assert last.changes == (("message", "created", stored.message), ("mailbox", "updated", "1"))
 
 
 def test_a_message_is_added_to_each_target_once(mail: Driver, alice: str) -> None:
     """A message gets one membership in each distinct target mailbox of its delivery."""
-    (made,) = mail.run(CreateMailbox(alice, "Lists"))
-    lists = done(made).mailbox
-    (answer,) = delivered(mail.run(Deliver(b"m", (To(alice, (lists, "1", lists)),)))[0])
-    places = done(answer).stored[0].places
+    (created,) = mail.run(CreateMailbox(alice, "Lists"))
+    lists = expect_success(created).mailbox
+    (result,) = expect_delivery(mail.run(Deliver(b"m", (To(alice, (lists, "1", lists)),)))[0])
+    places = expect_success(result).stored[0].places
     assert [(place.mailbox, place.uid) for place in places] == [(lists, 1), ("1", 1)]
     assert all(place.uid_validity for place in places)
     assert [one.id for one in mail.messages(alice, lists)] == ["1"]
@@ -153,8 +155,8 @@ def test_a_message_is_added_to_each_target_once(mail: Driver, alice: str) -> Non
 
 def test_an_existing_blob_can_be_appended_again(mail: Driver, alice: str) -> None:
     """A message that is appended by blob id shares the body but counts its size again."""
-    first = done(mail.run(Append(alice, (Item(b"again"),)))[0]).stored[0]
-    second = done(mail.run(Append(alice, (Item(blob=first.blob),)))[0]).stored[0]
+    first = expect_success(mail.run(Append(alice, (Item(b"again"),)))[0]).stored[0]
+    second = expect_success(mail.run(Append(alice, (Item(blob=first.blob),)))[0]).stored[0]
     assert second.blob == first.blob
     assert second.message != first.message
     assert [box.size_bytes for box in mail.mailboxes(alice)] == [10]

@@ -19,8 +19,8 @@ from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.common.interfaces import Entry, EntryKind, Proposal, Put
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import uid_sets
-from mailraft.node.mailstore.accounts.account_change import prefix_of
-from mailraft.node.mailstore.errors import Refused
+from mailraft.node.mailstore.accounts.account_change import account_key_prefix
+from mailraft.node.mailstore.errors import MailstoreError
 from mailraft.node.mailstore.machine import MailStateMachine
 from mailraft.node.mailstore.maintenance import chores
 from mailraft.node.mailstore.queries import (
@@ -38,7 +38,7 @@ START_MS = 1_750_000_000_000
 MESSAGE, MAILBOX = record_pb2.OBJECT_KIND_MESSAGE, record_pb2.OBJECT_KIND_MAILBOX
 
 
-class Store:
+class SingleAccountStore:
     """A state machine that contains a single account."""
 
     def __init__(self) -> None:
@@ -47,10 +47,10 @@ class Store:
         self.index = 1
         self.run(command_pb2.Command(create_account=command_pb2.CreateAccount(account_id=ACCOUNT)))
 
-    def run(self, command: command_pb2.Command, *packed: bytes) -> command_pb2.Reply:
+    def run(self, command: command_pb2.Command, *compressed: bytes) -> command_pb2.Reply:
         self.index += 1
         command.time_ms = START_MS + self.index
-        payload, stored = self.machine.encode([Proposal(command, packed)])
+        payload, stored = self.machine.encode([Proposal(command, compressed)])
         applied = self.machine.apply(
             self.view, Entry(self.index, 1, EntryKind.COMMAND, payload, stored)
         )
@@ -62,32 +62,32 @@ class Store:
     def append(self, count: int, mailbox: int, thread: int) -> None:
         command = command_pb2.Command()
         command.append.account_id = ACCOUNT
-        packed = []
+        compressed = []
         for ordinal in range(count):
             raw = b"%d" % ordinal
-            packed.append(bodies.pack(raw))
+            compressed.append(bodies.encode(raw))
             envelope = message_pb2.Envelope(message_id=f"thread{thread}@example.org")
             derived = message_pb2.Derived(parser_version=1, envelope=envelope)
             command.append.items.add(
                 body=command_pb2.NewBody(
                     ordinal=ordinal,
                     size_bytes=len(raw),
-                    stored_bytes=len(packed[-1]),
+                    stored_bytes=len(compressed[-1]),
                     sha256=hashlib.sha256(raw).digest(),
                 ),
                 targets=[command_pb2.Target(mailbox=mailbox)],
                 derived=derived.SerializeToString(),
             )
-        self.run(command, *packed)
+        self.run(command, *compressed)
 
     @property
     def modseq(self) -> int:
-        return queries.account(self.view, ACCOUNT).modseq
+        return queries.get_account(self.view, ACCOUNT).modseq
 
     def numbers(self) -> list[int]:
         rows = self.view.scan(
-            keys.message_record(prefix_of(ACCOUNT)),
-            keys.message_record(prefix_of(ACCOUNT), 2**63),
+            keys.message_record(account_key_prefix(ACCOUNT)),
+            keys.message_record(account_key_prefix(ACCOUNT), 2**63),
         )
         return [record_pb2.MessageRecord.FromString(value).message for _, value in rows]
 
@@ -96,46 +96,46 @@ class Store:
 
         The version is a MODSEQ or, for a thread, its number of messages.
         """
-        found: dict[tuple[int, int], int] = {}
-        for mailbox in queries.mailboxes(self.view, ACCOUNT, 0, 100)[0]:
-            found[MAILBOX, mailbox.mailbox] = mailbox.highest_modseq + mailbox.object_modseq
-        for record in queries.messages(self.view, ACCOUNT, self.numbers())[0]:
-            found[MESSAGE, record.message] = record.modseq
+        result: dict[tuple[int, int], int] = {}
+        for mailbox in queries.list_mailboxes(self.view, ACCOUNT, 0, 100)[0]:
+            result[MAILBOX, mailbox.mailbox] = mailbox.highest_modseq + mailbox.object_modseq
+        for record in queries.get_messages(self.view, ACCOUNT, self.numbers())[0]:
+            result[MESSAGE, record.message] = record.modseq
             key = (changes.THREAD, record.thread)
-            found[key] = found.get(key, 0) + 1
-        return found
+            result[key] = result.get(key, 0) + 1
+        return result
 
-    def shown(self, mailbox: int) -> dict[int, tuple[int, tuple[str, ...], bool]]:
+    def list_flags(self, mailbox: int) -> dict[int, tuple[int, tuple[str, ...], bool]]:
         """Return the MODSEQ, keywords and Deleted flag of each message in a mailbox, by UID."""
-        page = queries.page(
+        page = queries.list_messages(
             self.view,
             ACCOUNT,
-            queries.mailbox(self.view, ACCOUNT, mailbox),
-            queries.Order.UID_ASCENDING,
+            queries.get_mailbox(self.view, ACCOUNT, mailbox),
+            queries.ListingOrder.UID_ASCENDING,
             1000,
         )
-        found = {}
+        result = {}
         for record, uid in zip(page.messages, page.uids, strict=True):
             member = next(each for each in record.memberships if each.mailbox == mailbox)
-            found[uid] = (member.modseq, tuple(record.keywords), member.deleted)
-        return found
+            result[uid] = (member.modseq, tuple(record.keywords), member.deleted)
+        return result
 
 
 @dataclass
-class Copy:
+class ClientCopy:
     """A client's cached copy of an account's objects, which it updates from the change feed."""
 
-    place: changes.Place
+    position: changes.ChangePosition
     objects: dict[tuple[int, int], int]
     stale: set[tuple[int, int]] = field(default_factory=set)
 
-    def take(self, store: Store, count: int) -> bool:
-        found = changes.changes(store.view, ACCOUNT, self.place, None, count)
-        for kind, each in found.kinds.items():
+    def apply_page(self, store: SingleAccountStore, count: int) -> bool:
+        result = changes.list_changes(store.view, ACCOUNT, self.position, None, count)
+        for kind, each in result.kinds.items():
             if kind == record_pb2.OBJECT_KIND_ACCOUNT:
                 continue
-            told = [*each.created, *each.updated, *each.destroyed]
-            assert len(told) == len(set(told)), "each id must be listed only once"
+            reported = [*each.created, *each.updated, *each.destroyed]
+            assert len(reported) == len(set(reported)), "each id must be listed only once"
             for number in each.created:
                 self.objects.setdefault((kind, number), -1)
             for number in (*each.created, *each.updated):
@@ -143,10 +143,10 @@ class Copy:
                 self.objects.setdefault((kind, number), -1)
             for number in each.destroyed:
                 self.objects.pop((kind, number), None)
-        self.place = found.place
-        return found.more
+        self.position = result.position
+        return result.more
 
-    def refresh(self, store: Store) -> None:
+    def refresh(self, store: SingleAccountStore) -> None:
         """Fetch the current version of each object that the feed reported as changed."""
         now = store.objects()
         for key in self.stale:
@@ -170,16 +170,16 @@ STEPS = st.lists(
 )
 
 
-def carry_out(store: Store, step: tuple[str, int, int]) -> None:
+def run_step(store: SingleAccountStore, step: tuple[str, int, int]) -> None:
     """Run one generated command on some of the store's existing or expunged messages."""
-    name, pick, many = step
-    numbers = store.numbers()[pick % 3 :: 2][:many] or [pick]
+    name, pick, count = step
+    numbers = store.numbers()[pick % 3 :: 2][:count] or [pick]
     selection = command_pb2.Selection(messages=numbers)
     target = command_pb2.Target(mailbox=1 + pick % 3)
     command = command_pb2.Command()
     match name:
         case "append":
-            store.append(many, 1 + pick % 2, pick)
+            store.append(count, 1 + pick % 2, pick)
             return
         case "flag":
             flagged = command_pb2.ModifyKeywords(messages=selection, add=[f"k{pick}"])
@@ -202,8 +202,8 @@ def carry_out(store: Store, step: tuple[str, int, int]) -> None:
             marked.deleted.add(mailbox=1, deleted=pick % 2 == 0)
             command.update_memberships.CopyFrom(marked)
         case _:
-            made = command_pb2.CreateMailbox(account_id=ACCOUNT, name=f"box{pick}")
-            command.create_mailbox.CopyFrom(made)
+            create = command_pb2.CreateMailbox(account_id=ACCOUNT, name=f"box{pick}")
+            command.create_mailbox.CopyFrom(create)
     action = command.WhichOneof("action")
     assert action is not None
     getattr(command, action).account_id = ACCOUNT
@@ -223,30 +223,32 @@ def test_applying_changes_to_a_copy_yields_the_current_state(
 
     This holds with expunges, undeletes, small pages and changes between two pages.
     """
-    store = Store()
+    store = SingleAccountStore()
     for step in before:
-        carry_out(store, step)
-    copy = Copy(changes.Place(store.modseq), store.objects())
+        run_step(store, step)
+    copy = ClientCopy(changes.ChangePosition(store.modseq), store.objects())
     for step in between:
-        carry_out(store, step)
+        run_step(store, step)
     for _ in range(pages):
-        if not copy.take(store, count):
+        if not copy.apply_page(store, count):
             break
     for step in after:
-        carry_out(store, step)
-    while copy.take(store, count):
+        run_step(store, step)
+    while copy.apply_page(store, count):
         pass
     copy.refresh(store)
     assert copy.objects == store.objects()
-    assert copy.place == changes.Place(store.modseq)
+    assert copy.position == changes.ChangePosition(store.modseq)
 
 
-def memberships(store: Store) -> dict[int, set[int]]:
+def read_memberships(store: SingleAccountStore) -> dict[int, set[int]]:
     """Return the mailboxes of each visible message, by message number."""
     numbers = store.numbers()
     pages = (numbers[at : at + 1000] for at in range(0, len(numbers), 1000))
-    records = (each for page in pages for each in queries.messages(store.view, ACCOUNT, page)[0])
-    return {each.message: {place.mailbox for place in each.memberships} for each in records}
+    records = (
+        each for page in pages for each in queries.get_messages(store.view, ACCOUNT, page)[0]
+    )
+    return {each.message: {position.mailbox for position in each.memberships} for each in records}
 
 
 def test_a_destroyed_mailbox_implies_the_removal_of_its_memberships() -> None:
@@ -254,9 +256,9 @@ def test_a_destroyed_mailbox_implies_the_removal_of_its_memberships() -> None:
 
     It only has to drop the memberships of a mailbox that is reported as destroyed.
     """
-    store = Store()
-    made = command_pb2.CreateMailbox(account_id=ACCOUNT, name="large")
-    mailbox = store.run(command_pb2.Command(create_mailbox=made)).mailbox.mailbox
+    store = SingleAccountStore()
+    create = command_pb2.CreateMailbox(account_id=ACCOUNT, name="large")
+    mailbox = store.run(command_pb2.Command(create_mailbox=create)).mailbox.mailbox
     for thread in range(7):
         store.append(300, mailbox, thread)
     numbers = store.numbers()
@@ -266,25 +268,27 @@ def test_a_destroyed_mailbox_implies_the_removal_of_its_memberships() -> None:
         target=command_pb2.Target(mailbox=1),
     )
     store.run(command_pb2.Command(copy_messages=both))
-    place, copy = changes.Place(store.modseq), memberships(store)
+    position, copy = changes.ChangePosition(store.modseq), read_memberships(store)
     assert len(copy) == 2100
     command = command_pb2.Command(
         delete_mailbox=command_pb2.DeleteMailbox(account_id=ACCOUNT, mailbox=mailbox, force=True)
     )
     for steps_left in (2, 1, 0):
         store.run(command)
-        found = changes.changes(store.view, ACCOUNT, place, None, 10_000)
-        place = found.place
-        there = memberships(store)
-        for number in found.kinds.get(MAILBOX, changes.Changed()).destroyed:
+        result = changes.list_changes(store.view, ACCOUNT, position, None, 10_000)
+        position = result.position
+        current = read_memberships(store)
+        for number in result.kinds.get(MAILBOX, changes.ChangedObjects()).destroyed:
             copy = {message: places - {number} for message, places in copy.items()}
             copy = {message: places for message, places in copy.items() if places}
-        told = found.kinds.get(MESSAGE, changes.Changed())
-        for message in told.destroyed:
+        reported = result.kinds.get(MESSAGE, changes.ChangedObjects())
+        for message in reported.destroyed:
             copy.pop(message, None)
-        copy.update({message: there[message] for message in told.updated if message in there})
-        assert copy == there == {numbers[0]: {1}, numbers[-1]: {1}}
-        due = list(chores.due_commands(store.view, START_MS + store.index + 1, 1))
+        copy.update(
+            {message: current[message] for message in reported.updated if message in current}
+        )
+        assert copy == current == {numbers[0]: {1}, numbers[-1]: {1}}
+        due = list(chores.list_due_commands(store.view, START_MS + store.index + 1, 1))
         assert len(due) == (steps_left > 0)
         command = due[0] if due else command
 
@@ -302,16 +306,16 @@ def test_applying_mailbox_changes_yields_the_current_mailbox(
 
     This holds both from a known MODSEQ and for an initial synchronization (RFC 7162 section 3.2.5).
     """
-    store = Store()
+    store = SingleAccountStore()
     for step in before:
-        carry_out(store, step)
-    mailbox = queries.mailbox(store.view, ACCOUNT, 1)
-    copy = store.shown(1) if known else {}
+        run_step(store, step)
+    mailbox = queries.get_mailbox(store.view, ACCOUNT, 1)
+    copy = store.list_flags(1) if known else {}
     since = mailbox.highest_modseq if known else 0
 
     def take() -> bool:
         nonlocal since
-        page = changes_mailbox.mailbox_changes(
+        page = changes_mailbox.list_mailbox_changes(
             store.view, ACCOUNT, 1, mailbox.uid_validity, since, count
         )
         uids = [each.uid for each in page.changed]
@@ -325,46 +329,50 @@ def test_applying_mailbox_changes_yields_the_current_mailbox(
         return page.more
 
     for step in between:
-        carry_out(store, step)
+        run_step(store, step)
     take()
     for step in after:
-        carry_out(store, step)
+        run_step(store, step)
     while take():
         pass
-    assert copy == store.shown(1)
-    assert since == queries.mailbox(store.view, ACCOUNT, 1).highest_modseq
+    assert copy == store.list_flags(1)
+    assert since == queries.get_mailbox(store.view, ACCOUNT, 1).highest_modseq
 
 
 def test_an_idle_mailbox_can_be_resynchronized_after_trimming() -> None:
     """A client that has a mailbox's last MODSEQ can resynchronize after history is trimmed."""
-    store = Store()
-    made = command_pb2.CreateMailbox(account_id=ACCOUNT, name="quiet")
-    quiet = store.run(command_pb2.Command(create_mailbox=made)).mailbox.mailbox
+    store = SingleAccountStore()
+    create = command_pb2.CreateMailbox(account_id=ACCOUNT, name="quiet")
+    quiet = store.run(command_pb2.Command(create_mailbox=create)).mailbox.mailbox
     store.append(3, quiet, 1)
-    record = queries.mailbox(store.view, ACCOUNT, quiet)
+    record = queries.get_mailbox(store.view, ACCOUNT, quiet)
     for thread in range(5):
         store.append(2, 1, thread)
     account = record_pb2.AccountRecord()
-    account.CopyFrom(queries.account(store.view, ACCOUNT))
+    account.CopyFrom(queries.get_account(store.view, ACCOUNT))
     account.trimmed_modseq = account.modseq - 1
-    store.view.apply([Put(keys.account_record(prefix_of(ACCOUNT)), account.SerializeToString())])
+    store.view.apply(
+        [Put(keys.account_record(account_key_prefix(ACCOUNT)), account.SerializeToString())]
+    )
 
-    def changes_of(mailbox: int, since: int) -> changes_mailbox.MailboxChanges:
-        validity = queries.mailbox(store.view, ACCOUNT, mailbox).uid_validity
-        return changes_mailbox.mailbox_changes(store.view, ACCOUNT, mailbox, validity, since, 10)
+    def list_changes(mailbox: int, since: int) -> changes_mailbox.MailboxChangePage:
+        validity = queries.get_mailbox(store.view, ACCOUNT, mailbox).uid_validity
+        return changes_mailbox.list_mailbox_changes(
+            store.view, ACCOUNT, mailbox, validity, since, 10
+        )
 
-    page = changes_of(quiet, record.highest_modseq)
+    page = list_changes(quiet, record.highest_modseq)
     assert (page.changed, page.vanished, page.modseq) == ([], [], record.highest_modseq)
     for mailbox, since in ((quiet, record.highest_modseq - 1), (1, account.trimmed_modseq - 1)):
-        with pytest.raises(Refused, match="no longer retained"):
-            changes_of(mailbox, since)
+        with pytest.raises(MailstoreError, match="no longer retained"):
+            list_changes(mailbox, since)
 
 
 @settings(max_examples=100, deadline=None)
 @given(gaps=st.lists(st.integers(0, 3), min_size=1, max_size=40), data=st.data())
 def test_the_first_change_since_a_time_is_found(gaps: list[int], data: st.DataObject) -> None:
     """The search for the first change since a time agrees with a full scan, even after trimming."""
-    view, prefix, times = DictView(), prefix_of(ACCOUNT), list(accumulate(gaps))
+    view, prefix, times = DictView(), account_key_prefix(ACCOUNT), list(accumulate(gaps))
     trimmed = data.draw(st.integers(0, len(times)))
     for modseq, time_ms in enumerate(times, 1):
         if modseq > trimmed:
@@ -372,27 +380,27 @@ def test_the_first_change_since_a_time_is_found(gaps: list[int], data: st.DataOb
             view.apply([Put(keys.change(prefix, modseq), row)])
     account = record_pb2.AccountRecord(modseq=len(times), trimmed_modseq=trimmed)
     since_ms = data.draw(st.integers(0, times[-1] + 1))
-    held = enumerate(times[trimmed:], trimmed + 1)
-    expected = next((at for at, time_ms in held if time_ms >= since_ms), len(times) + 1)
-    assert changes_shard._first_since(view, prefix, account, since_ms) == expected
+    retained = enumerate(times[trimmed:], trimmed + 1)
+    expected = next((at for at, time_ms in retained if time_ms >= since_ms), len(times) + 1)
+    assert changes_shard._find_first_modseq_since(view, prefix, account, since_ms) == expected
 
 
 def test_a_page_ends_within_a_command() -> None:
     """A command with more changes than fit in a page is split, and each id is listed once."""
-    store = Store()
-    place = changes.Place(store.modseq)
+    store = SingleAccountStore()
+    position = changes.ChangePosition(store.modseq)
     store.append(25, 1, 1)
-    told: list[int] = []
+    reported: list[int] = []
     pages = 0
     while True:
-        found = changes.changes(store.view, ACCOUNT, place, {MESSAGE}, 10)
-        told += found.kinds[MESSAGE].created
-        place, pages = found.place, pages + 1
-        if not found.more:
+        result = changes.list_changes(store.view, ACCOUNT, position, {MESSAGE}, 10)
+        reported += result.kinds[MESSAGE].created
+        position, pages = result.position, pages + 1
+        if not result.more:
             break
-        assert place == changes.Place(store.modseq - 1, place.position)
-    assert (pages, told) == (3, store.numbers())
-    assert place == changes.Place(store.modseq)
+        assert position == changes.ChangePosition(store.modseq - 1, position.position)
+    assert (pages, reported) == (3, store.numbers())
+    assert position == changes.ChangePosition(store.modseq)
 
 
 def test_successive_changes_are_reported_by_their_net_effect() -> None:
@@ -401,66 +409,66 @@ def test_successive_changes_are_reported_by_their_net_effect() -> None:
     An object that was created and destroyed is omitted, and one that was destroyed and undeleted is
     reported as updated.
     """
-    store = Store()
+    store = SingleAccountStore()
     store.append(1, 1, 1)
-    place = changes.Place(store.modseq)
+    position = changes.ChangePosition(store.modseq)
     old = store.numbers()[0]
     store.append(1, 1, 2)
     expunge = command_pb2.ExpungeMessages(account_id=ACCOUNT)
     expunge.messages.messages.extend(store.numbers())
     store.run(command_pb2.Command(expunge_messages=expunge))
-    found = changes.changes(store.view, ACCOUNT, place, {MESSAGE, changes.THREAD}, 10)
+    result = changes.list_changes(store.view, ACCOUNT, position, {MESSAGE, changes.THREAD}, 10)
     for kind in (MESSAGE, changes.THREAD):
-        assert found.kinds[kind] == changes.Changed(destroyed=[old])
+        assert result.kinds[kind] == changes.ChangedObjects(destroyed=[old])
     undelete = command_pb2.UndeleteMessages(account_id=ACCOUNT, messages=[old])
     store.run(command_pb2.Command(undelete_messages=undelete))
-    found = changes.changes(store.view, ACCOUNT, place, {MESSAGE, changes.THREAD}, 10)
+    result = changes.list_changes(store.view, ACCOUNT, position, {MESSAGE, changes.THREAD}, 10)
     for kind in (MESSAGE, changes.THREAD):
-        assert found.kinds[kind] == changes.Changed(updated=[old])
-    assert threads.members(store.view, ACCOUNT, old)[0].message == old
+        assert result.kinds[kind] == changes.ChangedObjects(updated=[old])
+    assert threads.list_members(store.view, ACCOUNT, old)[0].message == old
 
 
 def test_counter_only_mailbox_changes_are_marked() -> None:
     """`only_counts` is set if only a mailbox's counters changed (updatedProperties in JMAP)."""
-    store = Store()
-    place = changes.Place(store.modseq)
+    store = SingleAccountStore()
+    position = changes.ChangePosition(store.modseq)
     store.append(1, 1, 1)
-    found = changes.changes(store.view, ACCOUNT, place, {MAILBOX}, 10)
-    assert found.kinds[MAILBOX] == changes.Changed(updated=[1], only_counts=True)
+    result = changes.list_changes(store.view, ACCOUNT, position, {MAILBOX}, 10)
+    assert result.kinds[MAILBOX] == changes.ChangedObjects(updated=[1], only_counts=True)
     rename = command_pb2.UpdateMailbox(account_id=ACCOUNT, mailbox=1, sort_order=7)
     store.run(command_pb2.Command(update_mailbox=rename))
-    found = changes.changes(store.view, ACCOUNT, place, {MAILBOX}, 10)
-    assert found.kinds[MAILBOX] == changes.Changed(updated=[1], only_counts=False)
+    result = changes.list_changes(store.view, ACCOUNT, position, {MAILBOX}, 10)
+    assert result.kinds[MAILBOX] == changes.ChangedObjects(updated=[1], only_counts=False)
 
 
 @pytest.mark.parametrize("gone", ["first", "middle", "all"])
 def test_a_gap_is_never_silent(gone: str) -> None:
     """A missing change record anywhere in the requested range raises STATE_TOO_OLD."""
-    store = Store()
-    place = changes.Place(store.modseq)
+    store = SingleAccountStore()
+    position = changes.ChangePosition(store.modseq)
     for _ in range(3):
         store.append(1, 1, 1)
-    first = place.modseq + 1
+    first = position.modseq + 1
     lost = {"first": [first], "middle": [first + 1], "all": [first, first + 1, first + 2]}[gone]
     for modseq in lost:
-        del store.view.rows[keys.change(prefix_of(ACCOUNT), modseq)]
+        del store.view.rows[keys.change(account_key_prefix(ACCOUNT), modseq)]
     store.view.apply(())
     counts = (2, 100) if gone != "middle" else (100,)  # A page that ends before the gap is valid.
     for count in counts:
-        with pytest.raises(Refused) as refused:
-            changes.changes(store.view, ACCOUNT, place, None, count)
+        with pytest.raises(MailstoreError) as refused:
+            changes.list_changes(store.view, ACCOUNT, position, None, count)
         assert refused.value.reason == error_pb2.ERROR_REASON_STATE_TOO_OLD
 
 
 def test_pages_of_a_mailbox_are_bounded() -> None:
     """A page of mailbox changes ends at the first MODSEQ boundary after `count` changes."""
-    store = Store()
+    store = SingleAccountStore()
     for size in (3, 1, 4, 1, 5):
         store.append(size, 1, 1)
-    uid_validity = queries.mailbox(store.view, ACCOUNT, 1).uid_validity
+    uid_validity = queries.get_mailbox(store.view, ACCOUNT, 1).uid_validity
     sizes, since = [], 0
     while True:
-        page = changes_mailbox.mailbox_changes(store.view, ACCOUNT, 1, uid_validity, since, 4)
+        page = changes_mailbox.list_mailbox_changes(store.view, ACCOUNT, 1, uid_validity, since, 4)
         sizes.append(len(page.changed))
         since = page.modseq
         if not page.more:
@@ -470,7 +478,7 @@ def test_pages_of_a_mailbox_are_bounded() -> None:
 
 def test_listing_mailbox_changes_reads_only_changed_rows() -> None:
     """The cost of listing a mailbox's changes depends on neither its size nor other mailboxes."""
-    store = Store()
+    store = SingleAccountStore()
     store.run(
         command_pb2.Command(
             create_mailbox=command_pb2.CreateMailbox(account_id=ACCOUNT, name="other")
@@ -478,7 +486,7 @@ def test_listing_mailbox_changes_reads_only_changed_rows() -> None:
     )
     for _ in range(5):
         store.append(50, 1, 1)
-    mailbox = queries.mailbox(store.view, ACCOUNT, 1)
+    mailbox = queries.get_mailbox(store.view, ACCOUNT, 1)
     for _ in range(20):
         store.append(10, 2, 1)
     store.append(1, 1, 1)
@@ -490,7 +498,7 @@ def test_listing_mailbox_changes_reads_only_changed_rows() -> None:
             read += 1
             return super().get(key)
 
-    page = changes_mailbox.mailbox_changes(
+    page = changes_mailbox.list_mailbox_changes(
         Counting(store.view.rows), ACCOUNT, 1, mailbox.uid_validity, mailbox.highest_modseq, 100
     )
     assert [each.uid for each in page.changed] == [mailbox.uid_next]

@@ -3,7 +3,6 @@
 import pytest
 
 from mailbox_driver import (
-    AccountSeen,
     Append,
     CreateAccount,
     CreateMailbox,
@@ -12,6 +11,7 @@ from mailbox_driver import (
     Done,
     Driver,
     Item,
+    ObservedAccount,
     Refusal,
     SetQuota,
     To,
@@ -20,10 +20,10 @@ from mailbox_driver import (
 LONG = "x" * 256
 
 
-def state(mail: Driver, account: str) -> AccountSeen:
+def expect_account(mail: Driver, account: str) -> ObservedAccount:
     """Assert that an account exists, and return it."""
     seen = mail.account(account)
-    assert isinstance(seen, AccountSeen)
+    assert isinstance(seen, ObservedAccount)
     return seen
 
 
@@ -38,7 +38,7 @@ def test_every_change_has_a_higher_modseq(mail: Driver, alice: str) -> None:
     )
     feed = mail.changes(alice)
     assert [change.modseq for change in feed] == [1, 2, 3, 4, 5]
-    assert state(mail, alice).state.modseq == 5
+    assert expect_account(mail, alice).state.modseq == 5
 
 
 def test_the_change_feed_rebuilds_the_account(mail: Driver, alice: str) -> None:
@@ -47,8 +47,8 @@ def test_the_change_feed_rebuilds_the_account(mail: Driver, alice: str) -> None:
     mail.run(Append(alice, (Item(b"4", mailboxes=("2",)), Item(b"5"))))
     found = set()
     for change in mail.changes(alice):
-        for kind, what, number in change.changes:
-            assert (what == "created") == ((kind, number) not in found)
+        for kind, change_kind, number in change.changes:
+            assert (change_kind == "created") == ((kind, number) not in found)
             found.add((kind, number))
     assert {number for kind, number in found if kind == "mailbox"} == {
         box.id for box in mail.mailboxes(alice)
@@ -76,7 +76,7 @@ def test_quota_is_exact(mail: Driver) -> None:
     assert isinstance(fits, Done)
     assert isinstance(rest, Done)
     assert over == full == Refusal("OVER_QUOTA")
-    seen = state(mail, "small")
+    seen = expect_account(mail, "small")
     assert (seen.used_bytes, seen.used_messages) == (10, 3)
     mail.audit()
 
@@ -85,7 +85,7 @@ def test_an_append_over_quota_counts_all_its_messages(mail: Driver) -> None:
     """An append is rejected if its messages exceed the quota together, even if each one fits."""
     mail.run(CreateAccount("small", quota_bytes=10))
     assert mail.run(Append("small", (Item(b"12345"),) * 3)) == [Refusal("OVER_QUOTA")]
-    assert state(mail, "small").used_bytes == 0
+    assert expect_account(mail, "small").used_bytes == 0
 
 
 def test_a_lower_quota_only_rejects_additions(mail: Driver, alice: str) -> None:
@@ -95,9 +95,9 @@ def test_a_lower_quota_only_rejects_additions(mail: Driver, alice: str) -> None:
     assert refused == [Delivered((Refusal("OVER_QUOTA"),))]
     assert len(mail.messages(alice, "1")) == 1
     mail.run(SetQuota(alice))
-    (answer,) = mail.run(Deliver(b"1", (To(alice),)))
-    assert isinstance(answer, Delivered)
-    assert isinstance(answer.each[0], Done)
+    (result,) = mail.run(Deliver(b"1", (To(alice),)))
+    assert isinstance(result, Delivered)
+    assert isinstance(result.each[0], Done)
 
 
 def test_a_rejected_delivery_references_no_body(mail: Driver) -> None:
@@ -111,9 +111,9 @@ def test_a_rejected_delivery_references_no_body(mail: Driver) -> None:
 def test_no_account_can_read_the_blobs_of_another(mail: Driver, alice: str) -> None:
     """An account can neither fetch nor append a blob that belongs to another account."""
     mail.run(CreateAccount("mallory"))
-    (answer,) = mail.run(Append(alice, (Item(b"secret"),)))
-    assert isinstance(answer, Done)
-    blob = answer.stored[0].blob
+    (result,) = mail.run(Append(alice, (Item(b"secret"),)))
+    assert isinstance(result, Done)
+    blob = result.stored[0].blob
     assert mail.fetch("mallory", blob) == Refusal("BLOB_NOT_FOUND")
     assert mail.run(Append("mallory", (Item(blob=blob),))) == [Refusal("BLOB_NOT_FOUND")]
     assert mail.messages("mallory", "1") == []
@@ -133,10 +133,10 @@ def test_accounts_with_similar_names_do_not_mix(mail: Driver) -> None:
 
 def test_a_condition_on_the_state_is_exact(mail: Driver, alice: str) -> None:
     """A write with `if_in_state` succeeds only if the account is in exactly that state."""
-    then = state(mail, alice).state
+    original = expect_account(mail, alice).state
     first, second = mail.run(
-        Append(alice, (Item(b"1"),), if_in_state=then),
-        Append(alice, (Item(b"2"),), if_in_state=then),
+        Append(alice, (Item(b"1"),), if_in_state=original),
+        Append(alice, (Item(b"2"),), if_in_state=original),
     )
     assert isinstance(first, Done)
     assert second == Refusal("STATE_MISMATCH")
@@ -196,8 +196,8 @@ def test_mailboxes_nest_sixteen_deep(mail: Driver, alice: str) -> None:
     """A mailbox at depth 17, or under a missing parent, is rejected."""
     parent = ""
     for level in range(16):
-        (made,) = mail.run(CreateMailbox(alice, str(level), parent=parent))
-        assert isinstance(made, Done)
-        parent = made.mailbox
+        (created,) = mail.run(CreateMailbox(alice, str(level), parent=parent))
+        assert isinstance(created, Done)
+        parent = created.mailbox
     assert mail.run(CreateMailbox(alice, "deep", parent=parent)) == [Refusal("LIMIT_REACHED")]
     assert mail.run(CreateMailbox(alice, "x", parent="999")) == [Refusal("MAILBOX_NOT_FOUND")]

@@ -6,7 +6,6 @@ from apply_driver import ApplyDriver
 from mailbox_driver import (
     DAY_MS,
     START_MS,
-    AccountSeen,
     Append,
     CreateAccount,
     CreateMailbox,
@@ -17,6 +16,7 @@ from mailbox_driver import (
     Driver,
     Expunge,
     Item,
+    ObservedAccount,
     Refusal,
     To,
     Which,
@@ -25,27 +25,27 @@ from mailbox_driver import (
 
 
 @pytest.fixture(autouse=True)
-def two(mail: Driver, alice: str) -> None:
+def two_accounts(mail: Driver, alice: str) -> None:
     """Create two accounts that share one body, and give the first account another message."""
     mail.at(START_MS)
     mail.run(CreateAccount("bob"), Deliver(b"shared", (To(alice), To("bob"))))
     mail.run(Append(alice, (Item(b"own"),)))
 
 
-def state_of(mail: Driver, account: str) -> AccountSeen:
+def expect_account(mail: Driver, account: str) -> ObservedAccount:
     """Assert that an account exists, and return it."""
     seen = mail.account(account)
-    assert isinstance(seen, AccountSeen)
+    assert isinstance(seen, ObservedAccount)
     return seen
 
 
 def test_deleting_a_nonempty_account_requires_force(mail: Driver, alice: str) -> None:
     """A nonempty account is deleted only with `force`, and other accounts keep shared bodies."""
     assert mail.run(DeleteAccount(alice)) == [Refusal("ACCOUNT_NOT_EMPTY")]
-    before = state_of(mail, alice).state
-    (gone,) = mail.run(DeleteAccount(alice, force=True))
-    assert isinstance(gone, Done)
-    assert gone.state == before
+    before = expect_account(mail, alice).state
+    (deleted,) = mail.run(DeleteAccount(alice, force=True))
+    assert isinstance(deleted, Done)
+    assert deleted.state == before
     assert mail.account(alice) == Refusal("ACCOUNT_NOT_FOUND")
     assert mail.run(Append(alice, (Item(b"x"),))) == [Refusal("ACCOUNT_NOT_FOUND")]
     assert mail.run(Deliver(b"x", (To(alice),))) == [Delivered((Refusal("ACCOUNT_NOT_FOUND"),))]
@@ -71,7 +71,7 @@ def test_a_recreated_account_starts_above_the_old_counters(mail: Driver, alice: 
     This holds even if it is deleted and created repeatedly within one log entry.
     """
     mail.run(*(CreateMailbox(alice, f"box {n}") for n in range(20)))
-    states = [state_of(mail, alice).state]
+    states = [expect_account(mail, alice).state]
     validities = [max(box.uid_validity for box in mail.mailboxes(alice))]
     for _ in range(3):
         _, first, _, second = mail.run(
@@ -134,15 +134,15 @@ def test_deleting_can_be_retried(mail: Driver, alice: str) -> None:
     mail.run(CreateAccount(alice))
     assert mail.run(call) == [first]
     assert again == first
-    assert isinstance(mail.account(alice), AccountSeen)
+    assert isinstance(mail.account(alice), ObservedAccount)
 
 
 def test_old_maintenance_tasks_do_not_affect_a_recreated_account(mail: Driver, alice: str) -> None:
     """Maintenance tasks queued for a deleted account do not change its successor."""
     mail.run(Expunge(alice, Which(("1",))), DeleteAccount(alice, force=True))
     mail.run(CreateAccount(alice), Append(alice, (Item(b"new"),)))
-    state = state_of(mail, alice)
+    state = expect_account(mail, alice)
     mail.at(START_MS + 20 * DAY_MS)
     mail.work()
-    assert state_of(mail, alice) == state
+    assert expect_account(mail, alice) == state
     mail.audit()

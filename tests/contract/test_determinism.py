@@ -37,17 +37,17 @@ def scenario() -> str:
     mail.run(*(CreateAccount(name, quota_messages=20) for name in names))
     mail.run(*(CreateMailbox(name, f"box {n}", role=n) for name in names for n in (2, 7, 9)))
     for number in range(10):
-        words = tuple(f"word{(number * k) % 11}" for k in range(6))
-        to = tuple(To(name, ("1", "3"), words) for name in names)
+        keywords = tuple(f"word{(number * k) % 11}" for k in range(6))
+        to = tuple(To(name, ("1", "3"), keywords) for name in names)
         mail.run(
             Deliver(b"m", to, message_id=f"{number}@x", references=(f"{number // 3}@x", "r@x")),
-            Append(names[number % 7], (Item(b"a", keywords=words), Item(b"b"))),
+            Append(names[number % 7], (Item(b"a", keywords=keywords), Item(b"b"))),
         )
     for number, name in enumerate(names):
-        words = tuple(f"word{(number * k) % 7}" for k in range(5))
+        keywords = tuple(f"word{(number * k) % 7}" for k in range(5))
         inbox = Which(mailbox="1", uids=((1, 9),))
         mail.run(
-            ModifyKeywords(name, inbox, add=words, remove=("word9", "word8"), deleted=True),
+            ModifyKeywords(name, inbox, add=keywords, remove=("word9", "word8"), deleted=True),
             UpdateMemberships(name, inbox, add=("4", "2"), remove=("3",)),
             Copy(name, inbox, "2", duplicate=True),
             Move(name, Which(mailbox="1", uids=((2, 4),)), "3"),
@@ -58,13 +58,13 @@ def scenario() -> str:
         mail.at(mail.now_ms + 3 * DAY_MS)
         mail.work()
     digest = hashlib.sha256()
-    rows = rows_of(mail)
+    rows = get_rows(mail)
     for key in sorted(rows):
         digest.update(key + b"\0" + rows[key] + b"\0")
     return digest.hexdigest()
 
 
-def rows_of(mail: ApplyDriver) -> dict[bytes, bytes]:
+def get_rows(mail: ApplyDriver) -> dict[bytes, bytes]:
     """Return all rows of a driver's store."""
     assert isinstance(mail.view, DictView)
     return mail.view.rows
@@ -95,4 +95,4 @@ def test_replaying_the_log_yields_the_same_state(mail: Driver) -> None:
     late = ApplyDriver()
     for entry in mail.entries:
         late.apply(type(entry)(entry.index, entry.term, entry.kind, entry.payload))
-    assert rows_of(late) == rows_of(mail)
+    assert get_rows(late) == get_rows(mail)

@@ -5,7 +5,6 @@ import pytest
 from mailbox_driver import (
     DAY_MS,
     START_MS,
-    AccountSeen,
     Append,
     Copy,
     CreateAccount,
@@ -17,6 +16,7 @@ from mailbox_driver import (
     Item,
     ModifyKeywords,
     Move,
+    ObservedAccount,
     Refusal,
     Rule,
     SetQuota,
@@ -31,7 +31,7 @@ WINDOW_MS = 7 * DAY_MS  # The default undelete window.
 
 
 @pytest.fixture(autouse=True)
-def four(mail: Driver, alice: str) -> None:
+def four_messages(mail: Driver, alice: str) -> None:
     """Put four messages into the INBOX, and link the second into another mailbox."""
     mail.at(START_MS)
     mail.run(
@@ -41,38 +41,40 @@ def four(mail: Driver, alice: str) -> None:
     )
 
 
-def done(outcome: object) -> Done:
+def expect_success(outcome: object) -> Done:
     """Assert that a call succeeded, and return its outcome."""
     assert isinstance(outcome, Done), outcome
     return outcome
 
 
-def used(mail: Driver) -> tuple[int, int]:
+def get_usage(mail: Driver) -> tuple[int, int]:
     """Return the number of bytes and messages that count against alice's quota."""
     seen = mail.account("alice")
-    assert isinstance(seen, AccountSeen)
+    assert isinstance(seen, ObservedAccount)
     return seen.used_bytes, seen.used_messages
 
 
-def ids(mail: Driver, box: str) -> list[str]:
+def list_ids(mail: Driver, box: str) -> list[str]:
     """Return the ids of the messages in one of alice's mailboxes."""
     return [message.id for message in mail.messages("alice", box)]
 
 
 def test_expunge_by_uid_affects_one_mailbox(mail: Driver, alice: str) -> None:
     """An expunge by UID keeps a message that is also in another mailbox and destroys the rest."""
-    gone = done(mail.run(Expunge(alice, Which(mailbox=INBOX, uids=((1, 2), (4, 9)))))[0])
-    assert (gone.destroyed, gone.vanished) == (("1", "4"), ((1, 2), (4, 4)))
-    assert (ids(mail, INBOX), ids(mail, OTHER)) == (["3"], ["2"])
-    assert used(mail) == (10, 2)
+    expunged = expect_success(
+        mail.run(Expunge(alice, Which(mailbox=INBOX, uids=((1, 2), (4, 9)))))[0]
+    )
+    assert (expunged.destroyed, expunged.vanished) == (("1", "4"), ((1, 2), (4, 4)))
+    assert (list_ids(mail, INBOX), list_ids(mail, OTHER)) == (["3"], ["2"])
+    assert get_usage(mail) == (10, 2)
     mail.audit()
 
 
 def test_expunge_by_id_affects_all_mailboxes(mail: Driver, alice: str) -> None:
     """An expunge by id removes a message from all its mailboxes and reports unknown ids."""
-    gone = done(mail.run(Expunge(alice, Which(("2", "77"))))[0])
-    assert (gone.destroyed, gone.missing) == (("2",), ("77",))
-    assert (ids(mail, INBOX), ids(mail, OTHER)) == (["1", "3", "4"], [])
+    expunged = expect_success(mail.run(Expunge(alice, Which(("2", "77"))))[0])
+    assert (expunged.destroyed, expunged.missing) == (("2",), ("77",))
+    assert (list_ids(mail, INBOX), list_ids(mail, OTHER)) == (["1", "3", "4"], [])
     mail.audit()
 
 
@@ -80,9 +82,9 @@ def test_only_deleted_expunges_flagged_messages(mail: Driver, alice: str) -> Non
     """`only_deleted` expunges the messages flagged Deleted in that mailbox (RFC 9051, 6.4.9)."""
     mail.run(ModifyKeywords(alice, Which(mailbox=INBOX, uids=((2, 3),)), deleted=True))
     (there,) = mail.run(Expunge(alice, Which(mailbox=OTHER, uids=ALL), only_deleted=True))
-    assert done(there).vanished == ()
+    assert expect_success(there).vanished == ()
     (here,) = mail.run(Expunge(alice, Which(mailbox=INBOX, uids=ALL), only_deleted=True))
-    assert (done(here).destroyed, done(here).vanished) == (("3",), ((2, 3),))
+    assert (expect_success(here).destroyed, expect_success(here).vanished) == (("3",), ((2, 3),))
     by_id = Expunge(alice, Which(("1",)), only_deleted=True)
     assert mail.run(by_id) == [Refusal("BAD_FIELD")]
     mail.audit()
@@ -112,7 +114,7 @@ def test_removing_messages_does_not_change_uidnext(mail: Driver, alice: str) -> 
 def test_expunge_raises_highest_modseq(mail: Driver, alice: str) -> None:
     """An expunge raises only the affected mailbox's HIGHESTMODSEQ (RFC 7162 section 3.1.2.1)."""
     before = [box.highest_modseq for box in mail.mailboxes(alice)]
-    state = done(mail.run(Expunge(alice, Which(("1",))))[0]).state
+    state = expect_success(mail.run(Expunge(alice, Which(("1",))))[0]).state
     after = [box.highest_modseq for box in mail.mailboxes(alice)]
     assert after == [state.modseq, before[1]]
     assert mail.changes(alice)[-1].changes == (
@@ -125,8 +127,8 @@ def test_undelete_restores_the_message(mail: Driver, alice: str) -> None:
     """An undeleted message keeps its id, content, thread, keywords and mailboxes, with new UIDs."""
     before = mail.messages(alice, INBOX)[1]
     mail.run(Expunge(alice, Which(("2",))))
-    assert used(mail) == (15, 3)
-    assert done(mail.run(Undelete(alice, ("2",)))[0]).restored == ("2",)
+    assert get_usage(mail) == (15, 3)
+    assert expect_success(mail.run(Undelete(alice, ("2",)))[0]).restored == ("2",)
     after = mail.messages(alice, INBOX)[-1]
     assert (after.id, after.blob, after.thread, after.keywords) == (
         before.id,
@@ -134,9 +136,9 @@ def test_undelete_restores_the_message(mail: Driver, alice: str) -> None:
         before.thread,
         before.keywords,
     )
-    assert (after.uid, ids(mail, OTHER)) == (5, ["2"])
+    assert (after.uid, list_ids(mail, OTHER)) == (5, ["2"])
     assert mail.fetch(alice, after.blob) == b"22222"
-    assert used(mail) == (20, 4)
+    assert get_usage(mail) == (20, 4)
     mail.audit()
 
 
@@ -146,10 +148,10 @@ def test_undelete_by_time_and_mailbox(mail: Driver, alice: str) -> None:
     mail.at(START_MS + 1000)
     mail.run(Expunge(alice, Which(("2", "3"))))
     (outcome,) = mail.run(Undelete(alice, since_ms=START_MS + 1000, mailbox=INBOX, target=OTHER))
-    assert done(outcome).restored == ("3", "2")
-    assert ids(mail, OTHER) == ["3", "2"]
+    assert expect_success(outcome).restored == ("3", "2")
+    assert list_ids(mail, OTHER) == ["3", "2"]
     (rest,) = mail.run(Undelete(alice))
-    assert done(rest).restored == ("1",)
+    assert expect_success(rest).restored == ("1",)
     mail.audit()
 
 
@@ -157,9 +159,9 @@ def test_undelete_from_a_deleted_mailbox_uses_the_inbox(mail: Driver, alice: str
     """A message whose mailbox was deleted is restored to the INBOX."""
     mail.run(Move(alice, Which(("4",)), OTHER, source=INBOX))
     mail.run(DeleteMailbox(alice, OTHER, force=True))
-    assert ids(mail, INBOX) == ["1", "2", "3"]
-    assert done(mail.run(Undelete(alice, ("4",)))[0]).restored == ("4",)
-    assert ids(mail, INBOX) == ["1", "2", "3", "4"]
+    assert list_ids(mail, INBOX) == ["1", "2", "3"]
+    assert expect_success(mail.run(Undelete(alice, ("4",)))[0]).restored == ("4",)
+    assert list_ids(mail, INBOX) == ["1", "2", "3", "4"]
     mail.audit()
 
 
@@ -167,8 +169,8 @@ def test_undelete_needs_quota(mail: Driver, alice: str) -> None:
     """An undelete that would exceed the quota is rejected entirely."""
     mail.run(Expunge(alice, Which(("1", "3"))), SetQuota(alice, quota_bytes=19))
     assert mail.run(Undelete(alice, ("1", "3"))) == [Refusal("OVER_QUOTA")]
-    assert used(mail) == (10, 2)
-    assert done(mail.run(Undelete(alice, ("1",)))[0]).restored == ("1",)
+    assert get_usage(mail) == (10, 2)
+    assert expect_success(mail.run(Undelete(alice, ("1",)))[0]).restored == ("1",)
     mail.audit()
 
 
@@ -176,10 +178,10 @@ def test_the_undelete_window_ends(mail: Driver, alice: str) -> None:
     """A message can be undeleted until its window ends, and not afterwards even if unpurged."""
     mail.run(Expunge(alice, Which(("1", "3"))))
     mail.at(START_MS + WINDOW_MS - 1)
-    assert done(mail.run(Undelete(alice, ("1",)))[0]).restored == ("1",)
+    assert expect_success(mail.run(Undelete(alice, ("1",)))[0]).restored == ("1",)
     mail.at(START_MS + WINDOW_MS)
-    assert done(mail.run(Undelete(alice, ("3",)))[0]).missing == ("3",)
-    assert done(mail.run(Undelete(alice))[0]).restored == ()
+    assert expect_success(mail.run(Undelete(alice, ("3",)))[0]).missing == ("3",)
+    assert expect_success(mail.run(Undelete(alice))[0]).restored == ()
     mail.audit()
 
 
@@ -201,7 +203,7 @@ def test_an_undelete_window_of_zero_keeps_nothing(mail: Driver, alice: str) -> N
     """A zero undelete window purges a message at once, unless another of its mailboxes has one."""
     mail.run(UpdateMailbox(alice, INBOX, rule=Rule(undelete_window_ms=0)))
     mail.run(Expunge(alice, Which(("1", "2"))))
-    outcome = done(mail.run(Undelete(alice, ("1", "2")))[0])
+    outcome = expect_success(mail.run(Undelete(alice, ("1", "2")))[0])
     assert (outcome.restored, outcome.missing) == (("2",), ("1",))
     mail.audit()
 
@@ -211,15 +213,15 @@ def test_recoverable_messages_are_bounded_by_the_quota(mail: Driver) -> None:
     mail.run(CreateAccount("small", quota_bytes=10))
     for number in range(5):
         mail.run(Append("small", (Item(b"12345"),)), Expunge("small", Which((str(number + 1),))))
-    assert done(mail.run(Undelete("small"))[0]).restored == ("2", "1")
+    assert expect_success(mail.run(Undelete("small"))[0]).restored == ("2", "1")
     mail.audit()
 
 
 def test_an_undeleted_message_is_reported_as_created(mail: Driver, alice: str) -> None:
     """The change feed records an expunge as destroyed and the following undelete as created."""
     mail.run(Expunge(alice, Which(("1",))), Undelete(alice, ("1",)))
-    gone, back = mail.changes(alice)[-2:]
-    assert ("message", "destroyed", "1") in gone.changes
+    expunged, back = mail.changes(alice)[-2:]
+    assert ("message", "destroyed", "1") in expunged.changes
     assert ("message", "created", "1") in back.changes
 
 
@@ -228,9 +230,9 @@ def test_expunging_proceeds_in_batches(mail: Driver, alice: str) -> None:
     for _ in range(5):
         mail.run(Append(alice, tuple(Item(b"x") for _ in range(240))))
     everything = Expunge(alice, Which(mailbox=INBOX, uids=ALL))
-    first = done(mail.run(everything)[0])
+    first = expect_success(mail.run(everything)[0])
     assert (first.vanished, first.rest) == (((1, 1000),), 1001)
     mail.audit()
-    assert done(mail.run(everything)[0]).rest == 0
+    assert expect_success(mail.run(everything)[0]).rest == 0
     assert mail.messages(alice, INBOX) == []
     mail.audit()

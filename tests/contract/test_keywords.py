@@ -9,30 +9,30 @@ from mailbox_driver import (
     Done,
     Driver,
     Item,
-    MessageSeen,
     ModifyKeywords,
+    ObservedMessage,
     Refusal,
     UpdateMemberships,
     Which,
 )
 
-FOREVER = 4_294_967_295
+UID_MAX = 4_294_967_295
 INBOX = "1"
 
 
-def done(outcome: object) -> Done:
+def expect_success(outcome: object) -> Done:
     """Assert that a call succeeded, and return its outcome."""
     assert isinstance(outcome, Done), outcome
     return outcome
 
 
-def fill(mail: Driver, alice: str, count: int = 3, **item: object) -> list[MessageSeen]:
+def fill(mail: Driver, alice: str, count: int = 3, **item: object) -> list[ObservedMessage]:
     """Append `count` messages to the INBOX, and return all its messages."""
     mail.run(Append(alice, tuple(Item(b"%d" % n, **item) for n in range(count))))  # type: ignore[arg-type]
     return list(mail.messages(alice, INBOX))
 
 
-def words(mail: Driver, alice: str) -> list[tuple[str, ...]]:
+def list_keywords(mail: Driver, alice: str) -> list[tuple[str, ...]]:
     """Return the keywords of each message in the INBOX."""
     return [message.keywords for message in mail.messages(alice, INBOX)]
 
@@ -45,31 +45,34 @@ def test_concurrent_additions_leave_both(mail: Driver, alice: str) -> None:
         ModifyKeywords(alice, Which(mailbox=INBOX, uids=((1, 1),)), add=("B",)),
         ModifyKeywords(alice, Which(("1",)), add=("C",), remove=("a",)),
     )
-    assert words(mail, alice) == [("b", "c")]
+    assert list_keywords(mail, alice) == [("b", "c")]
     mail.audit()
 
 
 def test_a_conditional_change_touches_exactly_the_unmodified(mail: Driver, alice: str) -> None:
     """A change with `unchanged_since` skips and reports modified messages, and changes the rest."""
-    known = fill(mail, alice)[0].modseq
+    known_modseq = fill(mail, alice)[0].modseq
     mail.run(ModifyKeywords(alice, Which(("2",)), add=("late",)))
-    outcome = done(
+    outcome = expect_success(
         mail.run(
             ModifyKeywords(
-                alice, Which(mailbox=INBOX, uids=((1, FOREVER),)), add=("x",), unchanged_since=known
+                alice,
+                Which(mailbox=INBOX, uids=((1, UID_MAX),)),
+                add=("x",),
+                unchanged_since=known_modseq,
             )
         )[0]
     )
     assert outcome.modified == ("2",)
     assert [change.message for change in outcome.changed] == ["1", "3"]
-    assert words(mail, alice) == [("x",), ("late",), ("x",)]
+    assert list_keywords(mail, alice) == [("x",), ("late",), ("x",)]
 
 
 def test_zero_is_a_value_of_unchanged_since(mail: Driver, alice: str) -> None:
     """UNCHANGEDSINCE 0 fails every message (RFC 7162 section 3.1.3) and changes nothing."""
     fill(mail, alice)
     before = mail.account(alice)
-    outcome = done(
+    outcome = expect_success(
         mail.run(ModifyKeywords(alice, Which(("1", "3")), add=("x",), unchanged_since=0))[0]
     )
     assert (outcome.modified, outcome.changed) == (("1", "3"), ())
@@ -79,13 +82,15 @@ def test_zero_is_a_value_of_unchanged_since(mail: Driver, alice: str) -> None:
 def test_unchanged_since_by_uid_uses_the_mailbox_modseq(mail: Driver, alice: str) -> None:
     """A Deleted flag set in another mailbox fails `unchanged_since` by id, but not by UID."""
     mail.run(CreateMailbox(alice, "A"), Append(alice, (Item(b"x", mailboxes=(INBOX, "2")),)))
-    known = mail.messages(alice, INBOX)[0].modseq
+    known_modseq = mail.messages(alice, INBOX)[0].modseq
     mail.run(UpdateMemberships(alice, Which(("1",)), deleted=(("2", True),)))
     by_uid = Which(mailbox=INBOX, uids=((1, 1),))
-    (by_id,) = mail.run(ModifyKeywords(alice, Which(("1",)), add=("x",), unchanged_since=known))
-    assert done(by_id).modified == ("1",)
-    (here,) = mail.run(ModifyKeywords(alice, by_uid, add=("x",), unchanged_since=known))
-    assert done(here).modified == ()
+    (by_id,) = mail.run(
+        ModifyKeywords(alice, Which(("1",)), add=("x",), unchanged_since=known_modseq)
+    )
+    assert expect_success(by_id).modified == ("1",)
+    (here,) = mail.run(ModifyKeywords(alice, by_uid, add=("x",), unchanged_since=known_modseq))
+    assert expect_success(here).modified == ()
 
 
 def test_the_deleted_flag_is_per_mailbox(mail: Driver, alice: str) -> None:
@@ -123,7 +128,7 @@ def test_unseen_is_exact(mail: Driver, alice: str) -> None:
     ]
     counts = []
     for call in calls:
-        done(mail.run(call)[0])
+        expect_success(mail.run(call)[0])
         mail.audit()
         counts.append(mail.mailboxes(alice)[0].unseen)
     assert counts == [1, 0, 1, 2, 3]
@@ -133,7 +138,7 @@ def test_a_redundant_change_keeps_the_modseq(mail: Driver, alice: str) -> None:
     """Adding a keyword that a message already has changes neither its MODSEQ nor the account."""
     (message,) = fill(mail, alice, 1, keywords=("a",))
     before = mail.account(alice)
-    outcome = done(mail.run(ModifyKeywords(alice, Which(("1",)), add=("A",)))[0])
+    outcome = expect_success(mail.run(ModifyKeywords(alice, Which(("1",)), add=("A",)))[0])
     assert outcome.changed == (Changed("1", message.modseq, ("a",)),)
     assert mail.account(alice) == before
 
@@ -142,20 +147,20 @@ def test_missing_ids_are_reported_and_missing_uids_ignored(mail: Driver, alice: 
     """Unknown message ids are reported, and unknown UIDs are ignored (RFC 9051 section 6.4.9)."""
     fill(mail, alice, 1)
     (by_id,) = mail.run(ModifyKeywords(alice, Which(("9", "1")), add=("x",)))
-    assert (done(by_id).missing, len(done(by_id).changed)) == (("9",), 1)
+    assert (expect_success(by_id).missing, len(expect_success(by_id).changed)) == (("9",), 1)
     (by_uid,) = mail.run(ModifyKeywords(alice, Which(mailbox=INBOX, uids=((2, 9),)), add=("x",)))
-    assert (done(by_uid).missing, done(by_uid).changed) == ((), ())
+    assert (expect_success(by_uid).missing, expect_success(by_uid).changed) == ((), ())
 
 
 def test_a_long_set_of_uids_is_done_in_steps(mail: Driver, alice: str) -> None:
     """One command changes at most 1,000 messages and returns the UID at which to continue."""
     for _ in range(6):
         mail.run(Append(alice, tuple(Item(b"x") for _ in range(200))))
-    everything = Which(mailbox=INBOX, uids=((1, FOREVER),))
-    first = done(mail.run(ModifyKeywords(alice, everything, add=("x",)))[0])
+    everything = Which(mailbox=INBOX, uids=((1, UID_MAX),))
+    first = expect_success(mail.run(ModifyKeywords(alice, everything, add=("x",)))[0])
     assert (len(first.changed), first.rest) == (1000, 1001)
-    going_on = Which(mailbox=INBOX, uids=((first.rest, FOREVER),))
-    second = done(mail.run(ModifyKeywords(alice, going_on, add=("x",)))[0])
+    remainder = Which(mailbox=INBOX, uids=((first.rest, UID_MAX),))
+    second = expect_success(mail.run(ModifyKeywords(alice, remainder, add=("x",)))[0])
     assert (len(second.changed), second.rest) == (200, 0)
     mail.audit()
 

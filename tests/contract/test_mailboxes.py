@@ -2,9 +2,8 @@
 
 import pytest
 
-from apply_driver import ApplyDriver, mailbox_at
+from apply_driver import ApplyDriver, find_mailbox
 from mailbox_driver import (
-    AccountSeen,
     Append,
     Call,
     Copy,
@@ -14,9 +13,10 @@ from mailbox_driver import (
     Driver,
     Expunge,
     Item,
-    MessageSeen,
     ModifyKeywords,
     Move,
+    ObservedAccount,
+    ObservedMessage,
     Refusal,
     Rule,
     State,
@@ -42,16 +42,16 @@ def tree(mail: Driver, alice: str) -> None:
     )
 
 
-def done(outcome: object) -> Done:
+def expect_success(outcome: object) -> Done:
     """Assert that a call succeeded, and return its outcome."""
     assert isinstance(outcome, Done), outcome
     return outcome
 
 
-def at_path(mail: Driver, *names: str) -> str:
+def find_by_path(mail: Driver, *names: str) -> str:
     """Return the id of the mailbox at a path, or an empty string if there is none."""
     assert isinstance(mail, ApplyDriver)
-    found = mailbox_at(mail.view, "alice", names)
+    found = find_mailbox(mail.view, "alice", names)
     return "" if found is None else str(found.mailbox)
 
 
@@ -59,7 +59,7 @@ def fill(mail: Driver, alice: str, box: str, count: int) -> None:
     """Append `count` messages to a mailbox."""
     for start in range(0, count, 200):
         items = tuple(Item(b"x", mailboxes=(box,)) for _ in range(min(200, count - start)))
-        done(mail.run(Append(alice, items))[0])
+        expect_success(mail.run(Append(alice, items))[0])
 
 
 # ---- Renaming ------------------------------------------------------------------------------------
@@ -69,19 +69,19 @@ def test_renaming_a_parent_renames_the_children(mail: Driver, alice: str) -> Non
     """Renaming a mailbox atomically changes the paths of all its descendants."""
     fill(mail, alice, C, 1)
     before = {box.id: (box.uid_validity, box.uid_next) for box in mail.mailboxes(alice)}
-    done(mail.run(UpdateMailbox(alice, A, name="Z"))[0])
-    assert (at_path(mail, "Z"), at_path(mail, "Z", "B", "C")) == (A, C)
-    assert (at_path(mail, "A"), at_path(mail, "A", "B", "C")) == ("", "")
+    expect_success(mail.run(UpdateMailbox(alice, A, name="Z"))[0])
+    assert (find_by_path(mail, "Z"), find_by_path(mail, "Z", "B", "C")) == (A, C)
+    assert (find_by_path(mail, "A"), find_by_path(mail, "A", "B", "C")) == ("", "")
     assert {b.id: (b.uid_validity, b.uid_next) for b in mail.mailboxes(alice)} == before
     mail.audit()
 
 
 def test_a_mailbox_moves_with_its_children(mail: Driver, alice: str) -> None:
     """A mailbox that is moved to another parent or to the top level keeps its children."""
-    done(mail.run(UpdateMailbox(alice, B, parent=INBOX, name="b"))[0])
-    assert at_path(mail, "INBOX", "b", "C") == C
-    done(mail.run(UpdateMailbox(alice, C, parent=""))[0])
-    assert at_path(mail, "C") == C
+    expect_success(mail.run(UpdateMailbox(alice, B, parent=INBOX, name="b"))[0])
+    assert find_by_path(mail, "INBOX", "b", "C") == C
+    expect_success(mail.run(UpdateMailbox(alice, C, parent=""))[0])
+    assert find_by_path(mail, "C") == C
     mail.audit()
 
 
@@ -97,7 +97,9 @@ def test_a_moved_tree_is_not_too_deep(mail: Driver, alice: str) -> None:
     """A move is rejected if any descendant of the mailbox would be deeper than 16 levels."""
     parent = ""
     for level in range(14):
-        parent = done(mail.run(CreateMailbox(alice, f"d{level}", parent=parent))[0]).mailbox
+        parent = expect_success(
+            mail.run(CreateMailbox(alice, f"d{level}", parent=parent))[0]
+        ).mailbox
     assert mail.run(UpdateMailbox(alice, A, parent=parent)) == [Refusal("LIMIT_REACHED")]
     assert isinstance(mail.run(UpdateMailbox(alice, B, parent=parent))[0], Done)
     mail.audit()
@@ -116,10 +118,10 @@ def test_a_rename_to_a_sibling_name_is_rejected(mail: Driver, alice: str) -> Non
 
 def test_a_role_can_be_reassigned(mail: Driver, alice: str) -> None:
     """A role can be assigned only while no other mailbox has it, and the INBOX keeps its role."""
-    done(mail.run(UpdateMailbox(alice, A, role=JUNK))[0])
+    expect_success(mail.run(UpdateMailbox(alice, A, role=JUNK))[0])
     assert mail.run(UpdateMailbox(alice, B, role=JUNK)) == [Refusal("MAILBOX_ROLE_EXISTS")]
-    done(mail.run(UpdateMailbox(alice, A, role=TRASH))[0])
-    done(mail.run(UpdateMailbox(alice, B, role=JUNK))[0])
+    expect_success(mail.run(UpdateMailbox(alice, A, role=TRASH))[0])
+    expect_success(mail.run(UpdateMailbox(alice, B, role=JUNK))[0])
     assert mail.run(UpdateMailbox(alice, INBOX, role=0)) == [Refusal("BAD_FIELD")]
     assert mail.run(UpdateMailbox(alice, C, role=1)) == [Refusal("MAILBOX_ROLE_EXISTS")]
     mail.audit()
@@ -128,19 +130,19 @@ def test_a_role_can_be_reassigned(mail: Driver, alice: str) -> None:
 def test_an_etag_guards_a_rename(mail: Driver, alice: str) -> None:
     """A mailbox's etag is invalidated by an update of the mailbox, but not by new messages."""
     seen = mail.account(alice)
-    assert isinstance(seen, AccountSeen)
+    assert isinstance(seen, ObservedAccount)
     known = State(seen.state.incarnation, mail.mailboxes(alice)[1].object_modseq)
     fill(mail, alice, A, 1)
-    done(mail.run(UpdateMailbox(alice, A, name="A1", if_object=known))[0])
+    expect_success(mail.run(UpdateMailbox(alice, A, name="A1", if_object=known))[0])
     again = UpdateMailbox(alice, A, name="A2", if_object=known)
     assert mail.run(again) == [Refusal("ETAG_MISMATCH")]
-    assert at_path(mail, "A1") == A
+    assert find_by_path(mail, "A1") == A
 
 
 def test_a_mailbox_update_keeps_highest_modseq(mail: Driver, alice: str) -> None:
     """Updating a mailbox's properties appears in the change feed but keeps its HIGHESTMODSEQ."""
     before = mail.mailboxes(alice)[1].highest_modseq
-    done(mail.run(UpdateMailbox(alice, A, subscribed=True))[0])
+    expect_success(mail.run(UpdateMailbox(alice, A, subscribed=True))[0])
     assert mail.mailboxes(alice)[1].highest_modseq == before
     assert mail.changes(alice)[-1].changes == (("mailbox", "updated", A),)
 
@@ -158,23 +160,23 @@ def test_only_an_empty_mailbox_is_deleted_without_force(mail: Driver, alice: str
         (DeleteMailbox(alice, "99"), "MAILBOX_NOT_FOUND"),
     ):
         assert mail.run(call) == [Refusal(reason)]
-    done(mail.run(DeleteMailbox(alice, C, force=True))[0])
-    done(mail.run(DeleteMailbox(alice, B))[0])
+    expect_success(mail.run(DeleteMailbox(alice, C, force=True))[0])
+    expect_success(mail.run(DeleteMailbox(alice, B))[0])
     assert [box.id for box in mail.mailboxes(alice)] == [INBOX, A]
     mail.audit()
 
 
 def test_a_recreated_mailbox_has_a_new_identity(mail: Driver, alice: str) -> None:
     """A mailbox that is deleted and created again gets a new id and a higher UIDVALIDITY."""
-    given = [box.uid_validity for box in mail.mailboxes(alice)]
+    validities = [box.uid_validity for box in mail.mailboxes(alice)]
     for _ in range(3):
-        old = at_path(mail, "A", "B", "C")
+        old = find_by_path(mail, "A", "B", "C")
         mail.run(DeleteMailbox(alice, old), CreateMailbox(alice, "C", parent=B))
-        new = at_path(mail, "A", "B", "C")
+        new = find_by_path(mail, "A", "B", "C")
         (validity,) = (box.uid_validity for box in mail.mailboxes(alice) if box.id == new)
         assert new != old
-        assert validity > max(given)
-        given.append(validity)
+        assert validity > max(validities)
+        validities.append(validity)
     mail.audit()
 
 
@@ -184,7 +186,7 @@ def test_messages_elsewhere_outlive_a_mailbox(mail: Driver, alice: str) -> None:
     mail.run(Copy(alice, Which(("1",)), A), DeleteMailbox(alice, C, force=True))
     assert [(m.id, m.mailboxes) for m in mail.messages(alice, A)] == [("1", (A,))]
     assert mail.message(alice, "2") == Refusal("MESSAGE_NOT_FOUND")
-    assert done(mail.run(Undelete(alice))[0]).restored == ("2",)
+    assert expect_success(mail.run(Undelete(alice))[0]).restored == ("2",)
     mail.audit()
 
 
@@ -197,21 +199,21 @@ def test_a_large_mailbox_disappears_immediately(mail: Driver, alice: str) -> Non
     fill(mail, alice, C, 2500)
     mail.run(Copy(alice, Which(("2000", "2001", "2002")), A))
     (outcome,) = mail.run(DeleteMailbox(alice, C, force=True))
-    done(outcome)
-    assert at_path(mail, "A", "B", "C") == ""
+    expect_success(outcome)
+    assert find_by_path(mail, "A", "B", "C") == ""
     assert mail.message(alice, "2400") == Refusal("MESSAGE_NOT_FOUND")
-    assert isinstance(mail.message(alice, "2001"), MessageSeen)
+    assert isinstance(mail.message(alice, "2001"), ObservedMessage)
     assert [message.mailboxes for message in mail.messages(alice, A)] == [(A,)] * 3
     mail.audit()
-    done(mail.run(CreateMailbox(alice, "C", parent=B))[0])
+    expect_success(mail.run(CreateMailbox(alice, "C", parent=B))[0])
     for _ in range(2):
         mail.step()
         mail.audit()
     assert mail.work() == 0
     seen = mail.account(alice)
-    assert isinstance(seen, AccountSeen)
+    assert isinstance(seen, ObservedAccount)
     assert seen.used_messages == 3
-    assert len(done(mail.run(Undelete(alice))[0]).restored) == 1000
+    assert len(expect_success(mail.run(Undelete(alice))[0]).restored) == 1000
     mail.audit()
 
 
@@ -222,13 +224,16 @@ def test_changes_while_a_mailbox_is_cleared(mail: Driver, alice: str) -> None:
     both = ("1400", "1401", "1402")
     mail.run(Copy(alice, Which(both), A), DeleteMailbox(alice, C, force=True))
     (flagged,) = mail.run(ModifyKeywords(alice, Which(("1400", "1500")), add=("x", "$seen")))
-    assert (done(flagged).missing, len(done(flagged).changed)) == (("1500",), 1)
+    assert (expect_success(flagged).missing, len(expect_success(flagged).changed)) == (("1500",), 1)
     mail.audit()
-    alone = UpdateMemberships(alice, Which(("1401",)), remove=(A,))
-    assert mail.run(alone) == [Refusal("LAST_MEMBERSHIP")]
-    done(mail.run(Move(alice, Which(("1401",)), INBOX, source=A))[0])
-    (gone,) = mail.run(Expunge(alice, Which(("1402", "1499"))))
-    assert (done(gone).destroyed, done(gone).missing) == (("1402",), ("1499",))
+    remove_last = UpdateMemberships(alice, Which(("1401",)), remove=(A,))
+    assert mail.run(remove_last) == [Refusal("LAST_MEMBERSHIP")]
+    expect_success(mail.run(Move(alice, Which(("1401",)), INBOX, source=A))[0])
+    (expunged,) = mail.run(Expunge(alice, Which(("1402", "1499"))))
+    assert (expect_success(expunged).destroyed, expect_success(expunged).missing) == (
+        ("1402",),
+        ("1499",),
+    )
     mail.audit()
     mail.work()
     mail.audit()

@@ -6,7 +6,6 @@ from apply_driver import ApplyDriver
 from mailbox_driver import (
     DAY_MS,
     START_MS,
-    AccountSeen,
     Append,
     CreateAccount,
     CreateMailbox,
@@ -17,6 +16,7 @@ from mailbox_driver import (
     Expunge,
     Item,
     Move,
+    ObservedAccount,
     Rule,
     To,
     Undelete,
@@ -25,7 +25,7 @@ from mailbox_driver import (
     request_id,
 )
 from mailraft.node.mailstore import rules
-from mailraft.node.mailstore.errors import Refused
+from mailraft.node.mailstore.errors import MailstoreError
 from mailraft.node.mailstore.queries import changes
 from mailraft.v1 import error_pb2
 
@@ -41,7 +41,7 @@ def clock(mail: Driver, alice: str) -> None:
     mail.run(CreateMailbox(alice, "Other"))
 
 
-def ids(mail: Driver, box: str) -> list[str]:
+def list_ids(mail: Driver, box: str) -> list[str]:
     """Return the ids of the messages in one of alice's mailboxes."""
     return [message.id for message in mail.messages("alice", box)]
 
@@ -61,13 +61,13 @@ def test_retention_expunges_by_age(mail: Driver, alice: str) -> None:
     mail.work()
     mail.run(Append(alice, (Item(b"new", received_ms=5),)))
     mail.run(Move(alice, Which(("2",)), INBOX, source=OTHER))
-    assert ids(mail, INBOX) == ["1", "3", "2"]
+    assert list_ids(mail, INBOX) == ["1", "3", "2"]
     mail.at(START_MS + 2 * DAY_MS)
     mail.work()
-    assert ids(mail, INBOX) == ["3", "2"]
+    assert list_ids(mail, INBOX) == ["3", "2"]
     mail.audit()
     assert isinstance(mail.run(Undelete(alice, ("1",)))[0], Done)
-    assert ids(mail, INBOX) == ["3", "2", "1"]
+    assert list_ids(mail, INBOX) == ["3", "2", "1"]
 
 
 def test_retention_expunges_by_count(mail: Driver, alice: str) -> None:
@@ -75,11 +75,11 @@ def test_retention_expunges_by_count(mail: Driver, alice: str) -> None:
     mail.run(UpdateMailbox(alice, INBOX, rule=Rule(messages_max=2)))
     mail.run(Append(alice, tuple(Item(b"x") for _ in range(5))))
     mail.work()
-    assert ids(mail, INBOX) == ["4", "5"]
+    assert list_ids(mail, INBOX) == ["4", "5"]
     mail.run(Append(alice, (Item(b"y"),)))
     mail.at(START_MS + HOUR_MS)
     mail.work()
-    assert ids(mail, INBOX) == ["5", "6"]
+    assert list_ids(mail, INBOX) == ["5", "6"]
     mail.audit()
 
 
@@ -111,10 +111,10 @@ def test_a_replaced_retention_rule_expunges_nothing(mail: Driver, alice: str) ->
     mail.at(START_MS + DAY_MS)
     mail.work()
     mail.audit()
-    assert (ids(mail, INBOX), ids(mail, OTHER)) == (["1"], ["1"])
+    assert (list_ids(mail, INBOX), list_ids(mail, OTHER)) == (["1"], ["1"])
     mail.at(START_MS + 9 * DAY_MS)
     mail.work()
-    assert (ids(mail, INBOX), ids(mail, OTHER)) == ([], ["1"])
+    assert (list_ids(mail, INBOX), list_ids(mail, OTHER)) == ([], ["1"])
 
 
 # ---- Bodies --------------------------------------------------------------------------------------
@@ -153,7 +153,7 @@ def test_no_referenced_body_is_missing(mail: Driver, alice: str) -> None:
         mail.audit()
         for message in mail.messages(alice, INBOX):
             assert isinstance(mail.fetch(alice, message.blob), bytes)
-    assert ids(mail, INBOX) == ["4", "5", "6", "2"]
+    assert list_ids(mail, INBOX) == ["4", "5", "6", "2"]
     assert mail.body_count() == 4
 
 
@@ -176,12 +176,14 @@ def test_body_collection_proceeds_in_batches(mail: Driver, alice: str) -> None:
 # ---- Changes -------------------------------------------------------------------------------------
 
 
-def since(mail: ApplyDriver, modseq: int) -> int:
+def follow_changes(mail: ApplyDriver, modseq: int) -> int:
     """Return the MODSEQ that the changes since `modseq` reach, or 0 for STATE_TOO_OLD."""
     try:
-        return changes.changes(mail.view, "alice", changes.Place(modseq), None, 1000).place.modseq
-    except Refused as refused:
-        return 0 if refused.reason == error_pb2.ERROR_REASON_STATE_TOO_OLD else -1
+        return changes.list_changes(
+            mail.view, "alice", changes.ChangePosition(modseq), None, 1000
+        ).position.modseq
+    except MailstoreError as error:
+        return 0 if error.reason == error_pb2.ERROR_REASON_STATE_TOO_OLD else -1
 
 
 def test_changes_are_retained_for_thirty_days(mail: Driver, alice: str) -> None:
@@ -193,13 +195,15 @@ def test_changes_are_retained_for_thirty_days(mail: Driver, alice: str) -> None:
         mail.at(now)
         mail.run(Append(alice, (Item(b"x"),)), Expunge(alice, Which((str(day // 5 + 1),))))
         seen = mail.account(alice)
-        assert isinstance(seen, AccountSeen)
+        assert isinstance(seen, ObservedAccount)
         states.append((now, seen.state.modseq))
         mail.work()
         mail.audit()
         for then, modseq in states:
-            told = since(mail, modseq)
-            assert told == seen.state.modseq or (told == 0 and now - then > 30 * DAY_MS)
+            reached_modseq = follow_changes(mail, modseq)
+            assert reached_modseq == seen.state.modseq or (
+                reached_modseq == 0 and now - then > 30 * DAY_MS
+            )
     assert states[-1][0] - START_MS > 60 * DAY_MS
     assert len(mail.changes(alice)) < 20
 

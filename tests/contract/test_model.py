@@ -8,11 +8,10 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
 from apply_driver import ApplyDriver
-from mail_model import SEEN, Account, MailModel
+from mail_model import SEEN, MailModel, ModelAccount
 from mailbox_driver import (
     DAY_MS,
     START_MS,
-    AccountSeen,
     Append,
     BeginUpload,
     Call,
@@ -28,9 +27,10 @@ from mailbox_driver import (
     DropUpload,
     Expunge,
     Item,
-    MailboxSeen,
     ModifyKeywords,
     Move,
+    ObservedAccount,
+    ObservedMailbox,
     Outcome,
     Refusal,
     SetQuota,
@@ -49,8 +49,10 @@ from upload_model import PART_MIN_BYTES
 ACCOUNTS = st.sampled_from(["ann"] * 8 + ["bob", "nobody"])
 BOX = st.sampled_from(["1", "2", "3"] * 3 + ["4", "9"])
 BOXES = st.lists(BOX, max_size=3).map(tuple)
-WORDS = st.lists(st.sampled_from(["$Seen", "$seen", "Work"] * 3 + ["b a d"]), max_size=2).map(tuple)
-GOOD_WORDS = st.lists(st.sampled_from(["$seen", "work", "$flagged"]), max_size=2).map(tuple)
+KEYWORDS = st.lists(st.sampled_from(["$Seen", "$seen", "Work"] * 3 + ["b a d"]), max_size=2).map(
+    tuple
+)
+VALID_KEYWORDS = st.lists(st.sampled_from(["$seen", "work", "$flagged"]), max_size=2).map(tuple)
 RAW = st.binary(max_size=12)
 REQUESTS = st.integers(0, 40).map(lambda n: request_id(n) if n > 30 else b"")
 IDS = st.lists(st.integers(1, 9).map(str), min_size=1, max_size=4, unique=True).map(tuple)
@@ -58,7 +60,7 @@ UIDS = st.sampled_from([((1, 1),), ((2, 4),), ((1, 2), (4, 4_294_967_295)), ((1,
 WHICH = st.one_of(st.builds(Which, ids=IDS), st.builds(Which, mailbox=BOX, uids=UIDS))
 SINCE = st.one_of(st.none(), st.integers(0, 9))
 ITEMS = st.lists(
-    st.builds(Item, raw=RAW, mailboxes=BOXES, keywords=WORDS), min_size=1, max_size=3
+    st.builds(Item, raw=RAW, mailboxes=BOXES, keywords=KEYWORDS), min_size=1, max_size=3
 ).map(tuple)
 LARGE = bytes(PART_MIN_BYTES) + b"tail"  # Just large enough to need two parts.
 UPLOADED = st.sampled_from([LARGE, LARGE, b"up", b"other"])
@@ -72,9 +74,9 @@ PARTS = st.sampled_from(
         (1, b"x"),
     ]
 )
-_OF_UPLOADS = BeginUpload | UploadPart | DropUpload | Upload
+_UPLOAD_CALLS = BeginUpload | UploadPart | DropUpload | Upload
 WINDOW_MS = 7 * DAY_MS
-TOGETHER_MAX = 4
+BATCH_SIZE_MAX = 4
 
 
 class MailMachine(RuleBasedStateMachine):
@@ -85,7 +87,7 @@ class MailMachine(RuleBasedStateMachine):
         self.mail: Driver = self.make()
         self.model = MailModel()
         self.pending: list[Call] = []
-        self.remembered: dict[tuple[bytes, str], tuple[object, Outcome]] = {}
+        self.stored_replies: dict[tuple[bytes, str], tuple[object, Outcome]] = {}
         self.contents: dict[tuple[str, int, int], tuple[str, bytes]] = {}
         self.uid_next: dict[tuple[str, int], int] = {}
         self.uploaded: list[str] = []  # Every blob id that an upload has produced.
@@ -96,7 +98,7 @@ class MailMachine(RuleBasedStateMachine):
         return ApplyDriver()
 
     @initialize(
-        items=st.lists(st.builds(Item, RAW, mailboxes=BOXES, keywords=GOOD_WORDS), max_size=6)
+        items=st.lists(st.builds(Item, RAW, mailboxes=BOXES, keywords=VALID_KEYWORDS), max_size=6)
     )
     def begin(self, items: list[Item]) -> None:
         """Create an initial account with some mailboxes and messages."""
@@ -111,7 +113,7 @@ class MailMachine(RuleBasedStateMachine):
     def call(self, call: Call) -> None:
         """Queue a call, and send the batch when it is full."""
         self.pending.append(call)
-        if len(self.pending) >= TOGETHER_MAX:
+        if len(self.pending) >= BATCH_SIZE_MAX:
             self.send(0)
 
     # ---- Rules that queue calls ------------------------------------------------------------------
@@ -122,8 +124,8 @@ class MailMachine(RuleBasedStateMachine):
             self.call(CreateAccount(account, quota_bytes=quota, request=request))
 
     @rule(account=ACCOUNTS, force=st.booleans(), sure=st.integers(0, 5), request=REQUESTS)
-    def delete(self, account: str, force: bool, sure: int, request: bytes) -> None:
-        if not sure:
+    def delete(self, account: str, force: bool, die_roll: int, request: bytes) -> None:
+        if not die_roll:
             self.call(DeleteAccount(account, force=force, request=request))
 
     @rule(
@@ -157,7 +159,7 @@ class MailMachine(RuleBasedStateMachine):
 
     @rule(
         raw=RAW,
-        to=st.lists(st.builds(To, ACCOUNTS, BOXES, WORDS), min_size=1, max_size=4),
+        to=st.lists(st.builds(To, ACCOUNTS, BOXES, KEYWORDS), min_size=1, max_size=4),
         request=REQUESTS,
     )
     def deliver(self, raw: bytes, to: list[To], request: bytes) -> None:
@@ -172,17 +174,17 @@ class MailMachine(RuleBasedStateMachine):
             ModifyKeywords,
             ACCOUNTS,
             WHICH,
-            add=GOOD_WORDS,
+            add=VALID_KEYWORDS,
             unchanged_since=SINCE,
             request=REQUESTS,
         )
-        | st.builds(ModifyKeywords, ACCOUNTS, WHICH, replace=GOOD_WORDS)
-        | st.builds(ModifyKeywords, ACCOUNTS, WHICH, remove=GOOD_WORDS)
+        | st.builds(ModifyKeywords, ACCOUNTS, WHICH, replace=VALID_KEYWORDS)
+        | st.builds(ModifyKeywords, ACCOUNTS, WHICH, remove=VALID_KEYWORDS)
         | st.builds(
             ModifyKeywords,
             ACCOUNTS,
             st.builds(Which, mailbox=BOX, uids=UIDS),
-            add=GOOD_WORDS,
+            add=VALID_KEYWORDS,
             unchanged_since=SINCE,
             deleted=st.booleans(),
         )
@@ -199,7 +201,7 @@ class MailMachine(RuleBasedStateMachine):
         since=SINCE,
         request=REQUESTS,
     )
-    def place(
+    def update_memberships(
         self,
         account: str,
         which: Which,
@@ -235,9 +237,9 @@ class MailMachine(RuleBasedStateMachine):
         self.call(Undelete(account, mailbox=box, since_ms=since_ms))
 
     @rule(account=ACCOUNTS, raw=UPLOADED, request=UPLOADS, whole=st.booleans())
-    def upload(self, account: str, raw: bytes, request: bytes, whole: bool) -> None:
+    def upload(self, account: str, raw: bytes, request: bytes, complete: bool) -> None:
         self.call(BeginUpload(account, raw, request))
-        if whole:
+        if complete:
             for offset in range(0, len(raw), PART_MIN_BYTES):
                 data = raw[offset : offset + PART_MIN_BYTES]
                 self.call(UploadPart(account, offset, data, request))
@@ -273,7 +275,7 @@ class MailMachine(RuleBasedStateMachine):
         self.model.begin()
         if hours:
             self.mail.work()
-            self.model.cleared()
+            self.model.purge_expired()
         if not calls:
             return
         for call, outcome in zip(calls, self.mail.run(*calls), strict=True):
@@ -287,32 +289,32 @@ class MailMachine(RuleBasedStateMachine):
             self.check_one(call.account, call.request, call, outcome, call)
             return
         assert isinstance(outcome, Delivered)
-        for one, answer in zip(call.to, outcome.each, strict=True):
-            self.check_one(one.account, call.request, (call.raw, one), answer, call, one)
+        for one, result in zip(call.to, outcome.each, strict=True):
+            self.check_one(one.account, call.request, (call.raw, one), result, call, one)
 
     def check_one(
         self,
         account: str,
         request: bytes,
-        asked: object,
+        content: object,
         outcome: Outcome,
         call: Call,
         to: To | None = None,
     ) -> None:
         # Uploads are idempotent through their own state, not through stored replies.
-        if isinstance(call, _OF_UPLOADS):
+        if isinstance(call, _UPLOAD_CALLS):
             request = b""
-        known = self.remembered.get((request, account)) if request else None
+        known = self.stored_replies.get((request, account)) if request else None
         if known is not None:
-            expected = known[1] if known[0] == asked else Refusal("REQUEST_ID_REUSED")
+            expected = known[1] if known[0] == content else Refusal("REQUEST_ID_REUSED")
             assert outcome == expected
             return
-        said = self.model.run(call, to)
-        if isinstance(said, str):
-            assert outcome == Refusal(said), call
+        model_result = self.model.run(call, to)
+        if isinstance(model_result, str):
+            assert outcome == Refusal(model_result), call
             return
         assert isinstance(outcome, Done), (call, outcome)
-        for name, value in said.items():  # tidy: a plain dict
+        for name, value in model_result.items():  # tidy: a plain dict
             found = getattr(outcome, name)
             if name == "mapped":
                 found = tuple((each.message, each.source_uid, each.place.uid) for each in found)
@@ -323,22 +325,22 @@ class MailMachine(RuleBasedStateMachine):
             assert found == value, (call, name)
         if account in self.model.accounts:
             assert outcome.state.modseq == self.model.accounts[account].modseq
-        self.remembered[request, account] = (asked, outcome)
-        if isinstance(call, _OF_UPLOADS) and outcome.blob:
-            self.model.accounts[account].uploads.composed(call.request, outcome.blob)
+        self.stored_replies[request, account] = (content, outcome)
+        if isinstance(call, _UPLOAD_CALLS) and outcome.blob:
+            self.model.accounts[account].uploads.record_blob(call.request, outcome.blob)
             self.uploaded.append(outcome.blob)
 
     # ---- Invariants ------------------------------------------------------------------------------
 
     @invariant()
-    def the_store_is_as_the_model(self) -> None:
+    def store_matches_model(self) -> None:
         if self.pending:
             return
         for name, account in self.model.accounts.items():  # tidy: a plain dict
             seen = self.mail.account(name)
-            assert isinstance(seen, AccountSeen)
+            assert isinstance(seen, ObservedAccount)
             assert seen.state.modseq == account.modseq
-            used = (account.used_bytes(), len(account.mails))
+            used = (account.used_bytes(), len(account.messages))
             assert (seen.used_bytes, seen.used_messages) == used
             found = self.mail.mailboxes(name)
             assert {box.id: (box.name, box.parent) for box in found} == {
@@ -353,13 +355,13 @@ class MailMachine(RuleBasedStateMachine):
                 assert self.mail.account(name) == Refusal("ACCOUNT_NOT_FOUND")
         self.mail.audit()
 
-    def check_mailbox(self, name: str, account: Account, box: MailboxSeen) -> None:
+    def check_mailbox(self, name: str, account: ModelAccount, box: ObservedMailbox) -> None:
         expected, mails = account.boxes[box.id], account.listed(box.id)
         assert (box.total, box.uid_next) == (len(mails), expected.uid_next)
         assert box.highest_modseq == expected.highest_modseq
-        assert box.unseen == sum(SEEN not in mail.words for mail in mails)
-        assert box.deleted == sum(mail.places[box.id].deleted for mail in mails)
-        assert box.keywords == tuple(sorted({word for mail in mails for word in mail.words}))
+        assert box.unseen == sum(SEEN not in mail.keywords for mail in mails)
+        assert box.deleted == sum(mail.memberships[box.id].deleted for mail in mails)
+        assert box.keywords == tuple(sorted({word for mail in mails for word in mail.keywords}))
         listed = self.mail.messages(name, box.id)
         assert [
             (m.id, m.uid, m.modseq, m.keywords, m.deleted, self.mail.fetch(name, m.blob))
@@ -367,10 +369,10 @@ class MailMachine(RuleBasedStateMachine):
         ] == [
             (
                 mail.id,
-                mail.places[box.id].uid,
+                mail.memberships[box.id].uid,
                 mail.modseq,
-                tuple(sorted(mail.words)),
-                mail.places[box.id].deleted,
+                tuple(sorted(mail.keywords)),
+                mail.memberships[box.id].deleted,
                 mail.raw,
             )
             for mail in mails
@@ -380,26 +382,26 @@ class MailMachine(RuleBasedStateMachine):
         assert before <= box.uid_next
         self.uid_next[name, box.uid_validity] = box.uid_next
         for mail in mails:
-            key = (name, box.uid_validity, mail.places[box.id].uid)
+            key = (name, box.uid_validity, mail.memberships[box.id].uid)
             content = (f"{box.id} {mail.id}", mail.raw)
             assert self.contents.setdefault(key, content) == content
 
-    def check_feed(self, name: str, account: Account) -> None:
+    def check_feed(self, name: str, account: ModelAccount) -> None:
         """Check invariant 5: replaying the change feed yields exactly the existing objects."""
-        there: set[tuple[str, str]] = set()
+        existing: set[tuple[str, str]] = set()
         for change in self.mail.changes(name):
-            for kind, what, number in change.changes:
-                if what == "destroyed":
-                    there.remove((kind, number))
-                elif what == "created":
-                    assert (kind, number) not in there
-                    there.add((kind, number))
+            for kind, change_kind, number in change.changes:
+                if change_kind == "destroyed":
+                    existing.remove((kind, number))
+                elif change_kind == "created":
+                    assert (kind, number) not in existing
+                    existing.add((kind, number))
                 else:
-                    assert (kind, number) in there
-        assert there == {
+                    assert (kind, number) in existing
+        assert existing == {
             ("account", "0"),
             *(("mailbox", number) for number in account.boxes),
-            *(("message", number) for number in account.mails),
+            *(("message", number) for number in account.messages),
         }
 
 

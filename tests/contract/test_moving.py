@@ -3,7 +3,6 @@
 import pytest
 
 from mailbox_driver import (
-    AccountSeen,
     Append,
     Call,
     Copy,
@@ -15,6 +14,7 @@ from mailbox_driver import (
     Item,
     ModifyKeywords,
     Move,
+    ObservedAccount,
     Refusal,
     UpdateMemberships,
     Which,
@@ -25,7 +25,7 @@ ALL = ((1, 4_294_967_295),)
 
 
 @pytest.fixture(autouse=True)
-def three(mail: Driver, alice: str) -> None:
+def three_messages(mail: Driver, alice: str) -> None:
     """Put three messages into the INBOX, and create two empty mailboxes."""
     mail.run(
         CreateMailbox(alice, "Other"),
@@ -34,27 +34,29 @@ def three(mail: Driver, alice: str) -> None:
     )
 
 
-def done(outcome: object) -> Done:
+def expect_success(outcome: object) -> Done:
     """Assert that a call succeeded, and return its outcome."""
     assert isinstance(outcome, Done), outcome
     return outcome
 
 
-def ids(mail: Driver, box: str) -> list[str]:
+def list_ids(mail: Driver, box: str) -> list[str]:
     """Return the ids of the messages in one of alice's mailboxes."""
     return [message.id for message in mail.messages("alice", box)]
 
 
 def test_a_move_neither_loses_nor_duplicates_messages(mail: Driver, alice: str) -> None:
     """After a move, each message is in exactly one mailbox, and all counters are exact."""
-    mapped = done(mail.run(Move(alice, Which(mailbox=INBOX, uids=((2, 3),)), OTHER))[0]).mapped
-    assert (ids(mail, INBOX), ids(mail, OTHER)) == (["1"], ["2", "3"])
+    mapped = expect_success(
+        mail.run(Move(alice, Which(mailbox=INBOX, uids=((2, 3),)), OTHER))[0]
+    ).mapped
+    assert (list_ids(mail, INBOX), list_ids(mail, OTHER)) == (["1"], ["2", "3"])
     assert [(each.message, each.source_uid, each.place.uid) for each in mapped] == [
         ("2", 2, 1),
         ("3", 3, 2),
     ]
     seen = mail.account(alice)
-    assert isinstance(seen, AccountSeen)
+    assert isinstance(seen, ObservedAccount)
     assert seen.used_messages == 3
     mail.audit()
 
@@ -64,7 +66,7 @@ def test_each_index_shows_a_message_in_one_mailbox(mail: Driver, alice: str) -> 
     for step, target in enumerate((OTHER, THIRD, INBOX, THIRD)):
         source = (INBOX, OTHER, THIRD, INBOX)[step]
         mail.run(Move(alice, Which(("3", "1")), target, source=source))
-        listed = [one for box in (INBOX, OTHER, THIRD) for one in ids(mail, box)]
+        listed = [one for box in (INBOX, OTHER, THIRD) for one in list_ids(mail, box)]
         assert sorted(listed) == ["1", "2", "3"]
         mail.audit()
 
@@ -86,26 +88,28 @@ def test_an_id_follows_a_move(mail: Driver, alice: str) -> None:
 
 def test_uids_of_the_target_rise_in_the_order_of_the_source(mail: Driver, alice: str) -> None:
     """Moved messages get UIDs in the order of their source UIDs, not in request order."""
-    mapped = done(mail.run(Move(alice, Which(("3", "1", "2")), OTHER, source=INBOX))[0]).mapped
+    mapped = expect_success(
+        mail.run(Move(alice, Which(("3", "1", "2")), OTHER, source=INBOX))[0]
+    ).mapped
     assert [(each.source_uid, each.place.uid) for each in mapped] == [(1, 1), (2, 2), (3, 3)]
 
 
 def test_a_move_into_a_current_mailbox_keeps_the_uid(mail: Driver, alice: str) -> None:
     """A message that is moved into a mailbox that already contains it keeps its UID there."""
     state = mail.account(alice)
-    mapped = done(mail.run(Move(alice, Which(("1",)), INBOX, source=INBOX))[0]).mapped
+    mapped = expect_success(mail.run(Move(alice, Which(("1",)), INBOX, source=INBOX))[0]).mapped
     assert mapped[0].place.uid == 1
     assert mail.account(alice) == state
     mail.run(Copy(alice, Which(("2", "1")), OTHER))
-    mapped = done(mail.run(Move(alice, Which(("1",)), OTHER, source=INBOX))[0]).mapped
+    mapped = expect_success(mail.run(Move(alice, Which(("1",)), OTHER, source=INBOX))[0]).mapped
     assert mapped[0].place.uid == 2
-    assert (ids(mail, INBOX), ids(mail, OTHER)) == (["2", "3"], ["2", "1"])
+    assert (list_ids(mail, INBOX), list_ids(mail, OTHER)) == (["2", "3"], ["2", "1"])
     mail.audit()
 
 
 def test_messages_outside_the_source_are_not_moved(mail: Driver, alice: str) -> None:
     """A message that is not in the source mailbox is reported as missing and is not moved."""
-    outcome = done(mail.run(Move(alice, Which(("1", "99")), THIRD, source=OTHER))[0])
+    outcome = expect_success(mail.run(Move(alice, Which(("1", "99")), THIRD, source=OTHER))[0])
     assert (set(outcome.missing), outcome.mapped) == ({"1", "99"}, ())
 
 
@@ -115,17 +119,17 @@ def test_a_linked_copy_is_the_same_message(mail: Driver, alice: str) -> None:
     mail.run(ModifyKeywords(alice, Which(mailbox=OTHER, uids=ALL), add=("new",)))
     assert mail.messages(alice, INBOX)[0].keywords == ("k", "new")
     seen = mail.account(alice)
-    assert isinstance(seen, AccountSeen)
+    assert isinstance(seen, ObservedAccount)
     assert seen.used_messages == 3
-    again = done(mail.run(Copy(alice, Which(("1",)), OTHER))[0])
+    again = expect_success(mail.run(Copy(alice, Which(("1",)), OTHER))[0])
     assert again.mapped[0].place.uid == 1
     mail.audit()
 
 
 def test_a_duplicate_is_a_message_of_its_own(mail: Driver, alice: str) -> None:
     """A duplicate has its own id and keywords, and shares the original's content and thread."""
-    (made,) = done(mail.run(Copy(alice, Which(("1",)), INBOX, duplicate=True))[0]).mapped
-    mail.run(ModifyKeywords(alice, Which((made.made,)), replace=("own",)))
+    (made,) = expect_success(mail.run(Copy(alice, Which(("1",)), INBOX, duplicate=True))[0]).mapped
+    mail.run(ModifyKeywords(alice, Which((made.new_message,)), replace=("own",)))
     first, *_, last = mail.messages(alice, INBOX)
     assert (last.id, last.blob, last.thread, last.keywords) == (
         "4",
@@ -159,7 +163,7 @@ def test_memberships_change_in_one_step(mail: Driver, alice: str) -> None:
             deleted=((THIRD, True), (INBOX, True)),
         )
     )
-    (changed,) = done(outcome).changed
+    (changed,) = expect_success(outcome).changed
     assert [(place.mailbox, place.uid) for place in changed.places] == [(OTHER, 1), (THIRD, 1)]
     assert [box.deleted for box in mail.mailboxes(alice)] == [0, 0, 1]
     state = mail.account(alice)
@@ -171,10 +175,10 @@ def test_memberships_change_in_one_step(mail: Driver, alice: str) -> None:
 def test_the_last_membership_cannot_be_removed(mail: Driver, alice: str) -> None:
     """UpdateMemberships changes nothing if it would leave any message in no mailbox."""
     mail.run(Copy(alice, Which(("1",)), OTHER))
-    before = (mail.account(alice), ids(mail, INBOX), ids(mail, OTHER))
+    before = (mail.account(alice), list_ids(mail, INBOX), list_ids(mail, OTHER))
     both = UpdateMemberships(alice, Which(("1", "2")), remove=(INBOX,))
     assert mail.run(both) == [Refusal("LAST_MEMBERSHIP")]
-    assert (mail.account(alice), ids(mail, INBOX), ids(mail, OTHER)) == before
+    assert (mail.account(alice), list_ids(mail, INBOX), list_ids(mail, OTHER)) == before
     assert isinstance(mail.run(UpdateMemberships(alice, Which(("1",)), remove=(INBOX,)))[0], Done)
 
 
@@ -182,7 +186,7 @@ def test_a_conditional_move_reports_modified_messages(mail: Driver, alice: str) 
     """UpdateMemberships with `unchanged_since` reports modified messages and changes the rest."""
     known = mail.messages(alice, INBOX)[0].modseq
     mail.run(ModifyKeywords(alice, Which(("2",)), add=("x",)))
-    outcome = done(
+    outcome = expect_success(
         mail.run(
             UpdateMemberships(
                 alice, Which(("1", "2")), add=(OTHER,), remove=(INBOX,), unchanged_since=known
@@ -190,7 +194,7 @@ def test_a_conditional_move_reports_modified_messages(mail: Driver, alice: str) 
         )[0]
     )
     assert outcome.modified == ("2",)
-    assert (ids(mail, INBOX), ids(mail, OTHER)) == (["2", "3"], ["1"])
+    assert (list_ids(mail, INBOX), list_ids(mail, OTHER)) == (["2", "3"], ["1"])
 
 
 @pytest.mark.parametrize(

@@ -28,7 +28,7 @@ class EngineDriver(ApplyDriver):
         self.views = (self.engine, self.other)
 
     def apply(self, entry: Entry) -> list[command_pb2.Reply]:
-        self.engine.take(entry)
+        self.engine.append_entry(entry)
         return super().apply(entry)
 
     def rows(self) -> dict[bytes, bytes]:
@@ -66,9 +66,11 @@ class EngineMachine(MailMachine):
     @invariant()
     def both_replicas_hold_the_same(self) -> None:
         assert self.store.rows() == self.store.other.rows
-        for index, ordinal in self.store.packed:
+        for index, ordinal in self.store.compressed_bodies:
             stored = self.store.engine.body(index, ordinal)
-            assert stored == self.store.packed[index, ordinal], "a referenced body must be stored"
+            assert stored == self.store.compressed_bodies[index, ordinal], (
+                "a referenced body must be stored"
+            )
 
     def teardown(self) -> None:
         """Check that no unreferenced body remains after the log has been compacted."""
@@ -77,8 +79,10 @@ class EngineMachine(MailMachine):
             last = self.store.entries[-1].index
             for entry in self.store.entries:
                 for ordinal in range(len(entry.bodies)):
-                    there = self.store.engine.body(entry.index, ordinal) is not None
-                    assert there == ((entry.index, ordinal) in self.store.packed), last
+                    is_stored = self.store.engine.body(entry.index, ordinal) is not None
+                    assert is_stored == ((entry.index, ordinal) in self.store.compressed_bodies), (
+                        last
+                    )
         self.store.engine.close()
 
 

@@ -115,6 +115,6 @@ def test_each_object_is_reported_once(mail: GrpcDriver, alice: str) -> None:
         Expunge(alice, Which(("2",))),
         ModifyKeywords(alice, Which(("1",)), add=("y",)),
     )
-    told = [each for page in mail.changes(alice) for each in page.changes]
-    messages = [each for each in told if each[0] == "message" and each[1] == "created"]
+    reported = [each for page in mail.changes(alice) for each in page.changes]
+    messages = [each for each in reported if each[0] == "message" and each[1] == "created"]
     assert messages == [("message", "created", "1")]

@@ -4,9 +4,9 @@ import dataclasses
 
 import pytest
 
-from apply_driver import ApplyDriver, mailbox_at
+from apply_driver import ApplyDriver, find_mailbox
 from mailbox_driver import Append, CreateAccount, CreateMailbox, Deliver, Driver, Item, To
-from mailraft.node.mailstore.errors import Refused
+from mailraft.node.mailstore.errors import MailstoreError
 from mailraft.node.mailstore.queries import queries
 from mailraft.v1 import error_pb2
 
@@ -15,7 +15,7 @@ TIMES_MS = [50, 10, 30, 10, -5, 40, 20]
 
 
 @pytest.fixture(autouse=True)
-def seven(mail: Driver, alice: str) -> None:
+def seven_messages(mail: Driver, alice: str) -> None:
     """Add seven INBOX messages whose times are not in UID order, and one to another mailbox."""
     mail.run(
         CreateMailbox(alice, "Other"),
@@ -47,65 +47,71 @@ def test_every_order_lists_all_once(mail: Driver, alice: str, page_size: int) ->
 
 def test_a_token_stays_valid_while_mail_arrives(store: ApplyDriver) -> None:
     """A listing resumes after the last message returned, and includes new messages in order."""
-    up, down = queries.Order.UID_ASCENDING, queries.Order.UID_DESCENDING
-    inbox = queries.mailbox(store.view, "alice", 1)
-    first_up = queries.page(store.view, "alice", inbox, up, 5)
-    first_down = queries.page(store.view, "alice", inbox, down, 5)
+    up, down = queries.ListingOrder.UID_ASCENDING, queries.ListingOrder.UID_DESCENDING
+    inbox = queries.get_mailbox(store.view, "alice", 1)
+    first_up = queries.list_messages(store.view, "alice", inbox, up, 5)
+    first_down = queries.list_messages(store.view, "alice", inbox, down, 5)
     store.run(Deliver(b"new", (To("alice"),)))
-    assert queries.page(store.view, "alice", inbox, up, 9, first_up.following).uids == (6, 7, 8)
-    assert queries.page(store.view, "alice", inbox, down, 9, first_down.following).uids == (2, 1)
+    assert queries.list_messages(store.view, "alice", inbox, up, 9, first_up.next_cursor).uids == (
+        6,
+        7,
+        8,
+    )
+    assert queries.list_messages(
+        store.view, "alice", inbox, down, 9, first_down.next_cursor
+    ).uids == (2, 1)
 
 
 def test_a_token_of_another_listing_is_rejected(store: ApplyDriver) -> None:
     """A cursor is rejected if its order, mailbox or UIDVALIDITY differs from the listing's."""
-    order = queries.Order.UID_ASCENDING
-    inbox = queries.mailbox(store.view, "alice", 1)
-    token = queries.page(store.view, "alice", inbox, order, 2).following
+    order = queries.ListingOrder.UID_ASCENDING
+    inbox = queries.get_mailbox(store.view, "alice", 1)
+    token = queries.list_messages(store.view, "alice", inbox, order, 2).next_cursor
     assert token is not None
-    other_life = dataclasses.replace(token, uid_validity=token.uid_validity + 1)
-    for mailbox, asked, cursor, reason in (
-        (1, queries.Order.UID_DESCENDING, token, error_pb2.ERROR_REASON_BAD_PAGE_TOKEN),
+    stale_cursor = dataclasses.replace(token, uid_validity=token.uid_validity + 1)
+    for mailbox, requested_order, cursor, reason in (
+        (1, queries.ListingOrder.UID_DESCENDING, token, error_pb2.ERROR_REASON_BAD_PAGE_TOKEN),
         (2, order, token, error_pb2.ERROR_REASON_BAD_PAGE_TOKEN),
-        (1, order, other_life, error_pb2.ERROR_REASON_UID_VALIDITY_MISMATCH),
+        (1, order, stale_cursor, error_pb2.ERROR_REASON_UID_VALIDITY_MISMATCH),
     ):
-        with pytest.raises(Refused) as refused:
-            queries.page(
+        with pytest.raises(MailstoreError) as raised:
+            queries.list_messages(
                 store.view,
                 "alice",
-                queries.mailbox(store.view, "alice", mailbox),
-                asked,
+                queries.get_mailbox(store.view, "alice", mailbox),
+                requested_order,
                 2,
                 cursor,
             )
-        assert refused.value.reason == reason
+        assert raised.value.reason == reason
 
 
 def test_messages_by_uid(store: ApplyDriver) -> None:
     """A read by UID ignores missing UIDs and returns the UID at which to continue."""
-    validity = queries.mailbox(store.view, "alice", 1).uid_validity
+    validity = queries.get_mailbox(store.view, "alice", 1).uid_validity
     ranges = [(2, 3), (6, 4_294_967_295)]
-    found, rest = queries.messages_by_uid(store.view, "alice", 1, validity, ranges, 3)
+    found, rest = queries.get_messages_by_uid(store.view, "alice", 1, validity, ranges, 3)
     assert [uid for uid, _ in found] == [2, 3, 6]
     assert rest == 7
-    with pytest.raises(Refused):
-        queries.messages_by_uid(store.view, "alice", 1, validity + 1, ranges, 3)
+    with pytest.raises(MailstoreError):
+        queries.get_messages_by_uid(store.view, "alice", 1, validity + 1, ranges, 3)
 
 
 def test_uid_ranges_are_listed_in_pages(store: ApplyDriver) -> None:
     """The UIDs of a mailbox are listed in bounded pages that together cover all of them."""
-    assert queries.uid_ranges(store.view, "alice", 1, 0, 4) == ([(1, 4)], 4)
-    assert queries.uid_ranges(store.view, "alice", 1, 4, 4) == ([(5, 7)], 0)
+    assert queries.list_uid_ranges(store.view, "alice", 1, 0, 4) == ([(1, 4)], 4)
+    assert queries.list_uid_ranges(store.view, "alice", 1, 4, 4) == ([(5, 7)], 0)
 
 
 def test_mailboxes_by_path_and_role(store: ApplyDriver) -> None:
     """A mailbox can be found by its role, or by its full path of names from the top level."""
     store.run(CreateMailbox("alice", "Below", parent="2"))
-    below = mailbox_at(store.view, "alice", ["Other", "Below"])
+    below = find_mailbox(store.view, "alice", ["Other", "Below"])
     assert below is not None
     assert below.mailbox == 3
-    assert queries.mailbox_by_role(store.view, "alice", 1).name == "INBOX"
+    assert queries.get_mailbox_by_role(store.view, "alice", 1).name == "INBOX"
     for path in ([], ["Below"], ["Other", "Below", "x"]):
-        assert mailbox_at(store.view, "alice", path) is None
+        assert find_mailbox(store.view, "alice", path) is None
 
 
 def test_accounts_of_a_shard(store: ApplyDriver) -> None:
@@ -115,7 +121,7 @@ def test_accounts_of_a_shard(store: ApplyDriver) -> None:
     found: list[str] = []
     after = ""
     while True:
-        page, after = queries.accounts(store.view, after, 3)
+        page, after = queries.list_accounts(store.view, after, 3)
         found += [name for name, _ in page]
         if not after:
             break

@@ -5,7 +5,6 @@ import pytest
 from mailbox_driver import (
     DAY_MS,
     START_MS,
-    AccountSeen,
     Append,
     Call,
     CreateAccount,
@@ -15,6 +14,7 @@ from mailbox_driver import (
     Done,
     Driver,
     Item,
+    ObservedAccount,
     Refusal,
     SetQuota,
     To,
@@ -54,7 +54,7 @@ def test_every_mutation_can_be_retried(mail: Driver) -> None:
         assert isinstance(first, Done), call
         assert second == first
     seen = mail.account("a")
-    assert isinstance(seen, AccountSeen)
+    assert isinstance(seen, ObservedAccount)
     assert seen.state.modseq == 3
 
 
@@ -150,8 +150,8 @@ def test_the_shard_clock_never_goes_back(mail: Driver, alice: str) -> None:
     append = Append(alice, (Item(b"x"),), request=ID)
     assert mail.run(append) == [Refusal("REQUEST_ID_TOO_OLD")]
     mail.run(CreateMailbox(alice, "later"))
-    given = [box.uid_validity for box in mail.mailboxes(alice)]
-    assert given == sorted(set(given))
+    validities = [box.uid_validity for box in mail.mailboxes(alice)]
+    assert validities == sorted(set(validities))
 
 
 def test_a_full_request_table_rejects_new_requests(
@@ -161,7 +161,7 @@ def test_a_full_request_table_rejects_new_requests(
     monkeypatch.setattr(rules, "REQUESTS_PER_SHARD_MAX", 2)
     monkeypatch.setattr(
         core,
-        "why_not",
+        "unavailable_reason",
         "the limit is compiled into the native core, and tests/unit/node/native tests it",
     )
     one, two, three = (

@@ -6,7 +6,6 @@ from apply_driver import ApplyDriver
 from mailbox_driver import (
     DAY_MS,
     START_MS,
-    AccountSeen,
     Append,
     BeginUpload,
     CreateAccount,
@@ -14,6 +13,7 @@ from mailbox_driver import (
     DropUpload,
     Expunge,
     Item,
+    ObservedAccount,
     Refusal,
     SetQuota,
     UploadPart,
@@ -25,7 +25,7 @@ from upload_model import PART_MIN_BYTES
 
 FIRST, LAST = b"first".ljust(PART_MIN_BYTES, b"."), b"last"
 ID = request_id(1)
-MISPLACED = Refusal("UPLOAD_OFFSET_MISMATCH")
+OFFSET_MISMATCH = Refusal("UPLOAD_OFFSET_MISMATCH")
 
 
 @pytest.fixture(autouse=True)
@@ -43,7 +43,7 @@ def begin(mail: ApplyDriver, account: str, *parts: bytes) -> None:
         offset += len(part)
 
 
-def uploaded(mail: ApplyDriver, account: str) -> str:
+def complete_upload(mail: ApplyDriver, account: str) -> str:
     """Complete an upload of FIRST + LAST, and return its blob id."""
     begin(mail, account, FIRST, LAST)
     (done,) = mail.run(BeginUpload(account, FIRST + LAST, ID))
@@ -52,7 +52,7 @@ def uploaded(mail: ApplyDriver, account: str) -> str:
     return done.blob
 
 
-def after(mail: ApplyDriver, wait_ms: int) -> int:
+def count_bodies_after(mail: ApplyDriver, wait_ms: int) -> int:
     """Advance the clock, run maintenance, and return the number of stored bodies."""
     mail.at(START_MS + wait_ms)
     mail.work()
@@ -62,11 +62,11 @@ def after(mail: ApplyDriver, wait_ms: int) -> int:
 
 def test_a_part_must_have_the_next_offset(mail: ApplyDriver, alice: str) -> None:
     """A duplicate, premature or orphaned upload part is rejected, and valid parts are stored."""
-    assert mail.run(UploadPart(alice, 0, FIRST, ID)) == [MISPLACED]
+    assert mail.run(UploadPart(alice, 0, FIRST, ID)) == [OFFSET_MISMATCH]
     begin(mail, alice)
-    assert mail.run(UploadPart(alice, PART_MIN_BYTES, LAST, ID)) == [MISPLACED]
+    assert mail.run(UploadPart(alice, PART_MIN_BYTES, LAST, ID)) == [OFFSET_MISMATCH]
     (first,) = mail.run(UploadPart(alice, 0, FIRST, ID))
-    assert mail.run(UploadPart(alice, 0, FIRST, ID)) == [MISPLACED]
+    assert mail.run(UploadPart(alice, 0, FIRST, ID)) == [OFFSET_MISMATCH]
     (last,) = mail.run(UploadPart(alice, PART_MIN_BYTES, LAST, ID))
     assert isinstance(first, Done)
     assert isinstance(last, Done)
@@ -89,15 +89,15 @@ def test_the_quota_holds_for_uploads(mail: ApplyDriver, alice: str) -> None:
     mail.run(SetQuota(alice, quota_bytes=len(FIRST + LAST)))
     over = BeginUpload(alice, FIRST + LAST + b"x", request_id(2))
     assert mail.run(over) == [Refusal("OVER_QUOTA")]
-    blob = uploaded(mail, alice)
+    blob = complete_upload(mail, alice)
     unused = mail.account(alice)
-    assert isinstance(unused, AccountSeen)
+    assert isinstance(unused, ObservedAccount)
     assert unused.used_bytes == 0
     one, more = mail.run(Append(alice, (Item(blob=blob),)), Append(alice, (Item(blob=blob),)))
     assert isinstance(one, Done)
     assert more == Refusal("OVER_QUOTA")
     used = mail.account(alice)
-    assert isinstance(used, AccountSeen)
+    assert isinstance(used, ObservedAccount)
     assert used.used_bytes == len(FIRST + LAST)
 
 
@@ -105,9 +105,9 @@ def test_a_dropped_upload_leaves_nothing(mail: ApplyDriver, alice: str) -> None:
     """The parts of an aborted upload are freed, but aborting a completed upload does nothing."""
     begin(mail, alice, FIRST)
     mail.run(DropUpload(alice, ID))
-    assert mail.run(UploadPart(alice, PART_MIN_BYTES, LAST, ID)) == [MISPLACED]
-    assert after(mail, rules.BODY_GRACE_MS) == 0
-    blob = uploaded(mail, alice)
+    assert mail.run(UploadPart(alice, PART_MIN_BYTES, LAST, ID)) == [OFFSET_MISMATCH]
+    assert count_bodies_after(mail, rules.BODY_GRACE_MS) == 0
+    blob = complete_upload(mail, alice)
     mail.run(DropUpload(alice, ID))
     assert mail.fetch(alice, blob) == FIRST + LAST
 
@@ -118,19 +118,19 @@ def test_an_unreferenced_upload_expires(
 ) -> None:
     """An upload that no message references expires after one day, complete or not."""
     begin(mail, alice, *parts)
-    assert after(mail, DAY_MS - 1) == len(parts)
-    after(mail, DAY_MS)
-    assert after(mail, DAY_MS + rules.BODY_GRACE_MS) == 0
+    assert count_bodies_after(mail, DAY_MS - 1) == len(parts)
+    count_bodies_after(mail, DAY_MS)
+    assert count_bodies_after(mail, DAY_MS + rules.BODY_GRACE_MS) == 0
 
 
 def test_a_message_keeps_all_its_parts(mail: ApplyDriver, alice: str) -> None:
     """The parts of a large message are private to its account and are freed with the message."""
     mail.run(CreateAccount("bob"))
-    blob = uploaded(mail, alice)
+    blob = complete_upload(mail, alice)
     assert mail.run(Append("bob", (Item(blob=blob),))) == [Refusal("BLOB_NOT_FOUND")]
     mail.run(Append(alice, (Item(blob=blob),)))
-    assert after(mail, 2 * DAY_MS) == 2
+    assert count_bodies_after(mail, 2 * DAY_MS) == 2
     assert mail.fetch(alice, blob) == FIRST + LAST
     mail.run(Expunge(alice, Which(("1",))))
-    after(mail, 30 * DAY_MS)
-    assert after(mail, 30 * DAY_MS + rules.BODY_GRACE_MS) == 0
+    count_bodies_after(mail, 30 * DAY_MS)
+    assert count_bodies_after(mail, 30 * DAY_MS + rules.BODY_GRACE_MS) == 0

@@ -9,15 +9,21 @@ from pathlib import Path
 import pytest
 from google.protobuf.message import Message
 
-from golden_samples import FOLDER, covers, sample, stored_types, text_of
-from releases import CHANGELOG, Release, releases
+from golden_samples import (
+    GOLDEN_DIRECTORY,
+    build_sample,
+    list_covered_fields,
+    list_stored_types,
+    to_text,
+)
+from releases import CHANGELOG, Release, parse_releases
 
-TYPES = {kind.DESCRIPTOR.name: kind for kind in stored_types()}
-ROOT = FOLDER.parents[1]
-FILES = sorted(FOLDER.glob("*/*.hex"))
+TYPES = {kind.DESCRIPTOR.name: kind for kind in list_stored_types()}
+ROOT = GOLDEN_DIRECTORY.parents[1]
+FILES = sorted(GOLDEN_DIRECTORY.glob("*/*.hex"))
 
 
-def read(kind: type[Message], name: str) -> list[Message]:
+def read_samples(kind: type[Message], name: str) -> list[Message]:
     """Return the decoded samples of a type from every release that has one."""
     samples = [path.read_text() for path in FILES if path.stem == name]
     return [kind.FromString(bytes.fromhex(text)) for text in samples]
@@ -27,28 +33,30 @@ def read(kind: type[Message], name: str) -> list[Message]:
 def test_released_samples_decode_to_recorded_values(path: Path) -> None:
     """The current code decodes every sample of every release to its original values."""
     message = TYPES[path.stem].FromString(bytes.fromhex(path.read_text()))
-    assert text_of(message) == path.with_suffix(".txt").read_text()
+    assert to_text(message) == path.with_suffix(".txt").read_text()
 
 
 @pytest.mark.parametrize("name", sorted(TYPES))
 def test_every_stored_type_has_a_sample(name: str) -> None:
     """Every field of every record and command has a sample that later versions must decode."""
     kind = TYPES[name]
-    covered = {field for message in read(kind, name) for field in covers(message)}
-    assert covered == covers(sample(kind)), "run tests/golden/make.py"
-    assert read(kind, name), "run tests/golden/make.py"
+    covered = {
+        field for message in read_samples(kind, name) for field in list_covered_fields(message)
+    }
+    assert covered == list_covered_fields(build_sample(kind)), "run tests/golden/make.py"
+    assert read_samples(kind, name), "run tests/golden/make.py"
 
 
 def test_no_stored_type_has_a_map() -> None:
     """Stored types have no map fields, whose undefined order would make replicas differ."""
-    for kind in stored_types():
+    for kind in list_stored_types():
         for field in kind.DESCRIPTOR.fields:
             nested = field.message_type
             assert nested is None or not nested.GetOptions().map_entry, field.full_name
 
 
 @pytest.mark.parametrize(
-    "release", releases(CHANGELOG.read_text("utf-8")), ids=lambda it: it.version
+    "release", parse_releases(CHANGELOG.read_text("utf-8")), ids=lambda it: it.version
 )
 def test_released_samples_are_unchanged(release: Release) -> None:
     """The sample directory of a release is identical to that in the release commit."""

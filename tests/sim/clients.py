@@ -11,15 +11,15 @@ from tests.sim.world import SimNode, World
 
 from mailraft.node.common.interfaces import Entry, EntryKind
 from mailraft.node.consensus.messages import (
-    Appended,
-    ChangeRefused,
-    Discarded,
+    ChangeRejected,
     Outcome,
+    ProposalAppended,
+    ProposalDiscarded,
+    ProposalRejected,
     Propose,
     ReadIndex,
     ReadReady,
-    ReadRefused,
-    Rejected,
+    ReadRejected,
 )
 
 ATTEMPT_S = (0.3, 1.5)  # The range of the timeout for one attempt.
@@ -45,11 +45,11 @@ class Operation:
     index: int = 0  # The log index of the append, or the applied index that a read saw.
     seen: bytes = b""
     attempts: int = 0
-    at: int = 0  # The node that received the last attempt.
+    node: int = 0  # The node that received the last attempt.
 
 
 @dataclass(slots=True)
-class _Open:
+class _PendingOperations:
     """The operations that are pending on one node."""
 
     waiting: dict[int, Operation] = field(default_factory=dict)  # By token.
@@ -75,21 +75,23 @@ class SimClients:
         self.reads, self.think_s = reads, think_s
         self.operations: list[Operation] = []
         self._tokens = 0
-        self._open: dict[int, _Open] = {number: _Open() for number in world.nodes}
+        self._pending: dict[int, _PendingOperations] = {
+            number: _PendingOperations() for number in world.nodes
+        }
         world.clients = self
         for _ in range(count):
             world.after(1.0 + self._pause(), self._next)
 
     def _pause(self) -> float:
-        return self.world.chance.expovariate(1 / self.think_s)
+        return self.world.rng.expovariate(1 / self.think_s)
 
     def _next(self) -> None:
         if self.world.now > self.stop_s:
             return
-        chance = self.world.chance
-        value = None if chance.random() < self.reads else b"v%d" % len(self.operations)
-        group = chance.choice(list(self.world.groups))
-        self.begin(group, chance.choice(list(self.accounts)), value)
+        rng = self.world.rng
+        value = None if rng.random() < self.reads else b"v%d" % len(self.operations)
+        group = rng.choice(list(self.world.groups))
+        self.begin(group, rng.choice(list(self.accounts)), value)
 
     # ---- one operation ---------------------------------------------------------------------------
 
@@ -105,29 +107,29 @@ class SimClients:
             return
         operation.attempts += 1
         attempt = operation.attempts
-        operation.at = self._choose(operation)
-        world.after(world.chance.uniform(*ATTEMPT_S), lambda: self._again(operation, attempt))
+        operation.node = self._choose(operation)
+        world.after(world.rng.uniform(*ATTEMPT_S), lambda: self._retry(operation, attempt))
         self._tokens += 1
-        self._open[operation.at].waiting[self._tokens] = operation
+        self._pending[operation.node].waiting[self._tokens] = operation
         if operation.value is None:
-            world.give(operation.at, ReadIndex(operation.group, self._tokens))
+            world.deliver_event(operation.node, ReadIndex(operation.group, self._tokens))
         else:
             payload = operation.account + b":" + operation.value
-            world.give(
-                operation.at,
+            world.deliver_event(
+                operation.node,
                 Propose(operation.group, self._tokens, EntryKind.COMMAND, payload),
             )
 
     def _choose(self, operation: Operation) -> int:
         """Choose the node for an attempt: normally the leader, and sometimes a random node."""
         world = self.world
-        anybody = world.chance.choice(sorted(world.nodes))
-        lost = FOLLOWER_READS if operation.value is None else 0.1
-        if operation.attempts % 3 == 0 or world.chance.random() < lost:
-            return anybody
-        return world.leader(operation.group) or anybody
+        random_node = world.rng.choice(sorted(world.nodes))
+        random_probability = FOLLOWER_READS if operation.value is None else 0.1
+        if operation.attempts % 3 == 0 or world.rng.random() < random_probability:
+            return random_node
+        return world.leader(operation.group) or random_node
 
-    def _again(self, operation: Operation, attempt: int) -> None:
+    def _retry(self, operation: Operation, attempt: int) -> None:
         """Retry an operation after a rejection or a timeout, with the same value as its request
         id.
         """
@@ -149,39 +151,39 @@ class SimClients:
 
     # ---- callbacks from the nodes ----------------------------------------------------------------
 
-    def outcome(self, node: SimNode, outcome: Outcome) -> None:
-        here = self._open[node.number]
-        operation = here.waiting.get(outcome.token)
+    def on_outcome(self, node: SimNode, on_outcome: Outcome) -> None:
+        pending = self._pending[node.number]
+        operation = pending.waiting.get(on_outcome.token)
         if operation is None:
             return
-        match outcome:
-            case Appended(_, group, index, term):
-                here.placed[group, index] = (term, operation)
+        match on_outcome:
+            case ProposalAppended(_, group, index, term):
+                pending.placed[group, index] = (term, operation)
             case ReadReady(token, group, index):
-                del here.waiting[token]
-                here.reading.append((group, index, operation))
+                del pending.waiting[token]
+                pending.reading.append((group, index, operation))
                 self._serve_reads(node, group)
-            case Rejected() | Discarded() | ReadRefused() | ChangeRefused():
+            case ProposalRejected() | ProposalDiscarded() | ReadRejected() | ChangeRejected():
                 attempt = operation.attempts
-                pause_s = self.world.chance.uniform(*PAUSE_S)
-                self.world.after(pause_s, lambda: self._again(operation, attempt))
+                pause_s = self.world.rng.uniform(*PAUSE_S)
+                self.world.after(pause_s, lambda: self._retry(operation, attempt))
 
-    def applied(self, node: SimNode, group: int, entry: Entry, value: int) -> None:
-        placed = self._open[node.number].placed.pop((group, entry.index), None)
+    def on_applied(self, node: SimNode, group: int, entry: Entry, value: int) -> None:
+        placed = self._pending[node.number].placed.pop((group, entry.index), None)
         if placed is not None and placed[0] == entry.term:
             self._complete(placed[1], value)
         self._serve_reads(node, group)
 
-    def crashed(self, node: SimNode) -> None:
-        self._open[node.number] = _Open()
+    def on_crash(self, node: SimNode) -> None:
+        self._pending[node.number] = _PendingOperations()
 
     def _serve_reads(self, node: SimNode, group: int) -> None:
-        here = self._open[node.number]
+        pending = self._pending[node.number]
         applied_index = node.disk.applied(group)[0]
-        waiting, here.reading = here.reading, []
-        for of, index, operation in waiting:
-            if of == group and index <= applied_index:
+        waiting, pending.reading = pending.reading, []
+        for read_group, index, operation in waiting:
+            if read_group == group and index <= applied_index:
                 seen = node.disk.view(group).get(operation.account) or b""
                 self._complete(operation, applied_index, seen)
             else:
-                here.reading.append((of, index, operation))
+                pending.reading.append((read_group, index, operation))

@@ -8,15 +8,15 @@ from random import Random
 
 from tests.sim.watch import PropertyError
 
-from mailraft.cluster.control.observed import Change
+from mailraft.cluster.control.observed import ChangeMembersAction
 from mailraft.internal.v1 import control_pb2, raft_pb2
-from mailraft.node.common.interfaces import Configuration, GroupId, ReplicaId, node_of
-from mailraft.node.consensus.membership import PROMOTION_LAG_ENTRIES, invalid_change
+from mailraft.node.common.interfaces import Configuration, GroupId, ReplicaId, get_node_number
+from mailraft.node.consensus.membership import PROMOTION_LAG_ENTRIES, validate_change
 from mailraft.node.consensus.messages import ChangeConfiguration
 from mailraft.v1 import cluster_pb2
 
 LOG_ENTRIES = 400  # The initial length of the log, which a learner has to catch up with.
-CAUGHT_UP_A_STEP = 90
+CATCH_UP_PER_STEP = 90
 
 
 class SimGroup:
@@ -30,83 +30,83 @@ class SimGroup:
         self.match = dict.fromkeys(voters, LOG_ENTRIES)
         self.ever_voted = set(voters)
         # The replicas that lost their data and are not counted.
-        self.amnesic: set[ReplicaId] = set()
+        self.rejoining: set[ReplicaId] = set()
         # The reports of partitioned leaders that do not know that they were deposed.
         self.old_leaders: dict[int, control_pb2.ReplicaReport] = {}
 
     def __str__(self) -> str:
-        told = self.configuration
-        names = [f"{node_of(each)}" for each in told.voters]
-        learners = [f"({node_of(each)})" for each in told.learners]
-        sign = "" if told == self.committed else "?"
+        configuration = self.configuration
+        names = [f"{get_node_number(each)}" for each in configuration.voters]
+        learners = [f"({get_node_number(each)})" for each in configuration.learners]
+        sign = "" if configuration == self.committed else "?"
         members = " ".join(names + learners)
-        return f"g{self.id} v{told.version}{sign} {members} led by {node_of(self.leader)}"
+        return f"g{self.id} v{configuration.version}{sign} {members} led by {get_node_number(self.leader)}"
 
     @property
     def members(self) -> tuple[ReplicaId, ...]:
         return (*self.configuration.voters, *self.configuration.learners)
 
-    def step(self, random: Random, nodes: Mapping[int, SimNode], *, restless: bool) -> None:
+    def step(self, random: Random, nodes: Mapping[int, ControlNode], *, restless: bool) -> None:
         voters = self.configuration.voters
-        live = [each for each in voters if nodes[node_of(each)].serves(self.id, each)]
+        live = [each for each in voters if nodes[get_node_number(each)].serves(self.id, each)]
         if self.leader and self.leader not in live:
             self._lose_leader(random, nodes)
             voters = self.configuration.voters
-            live = [each for each in voters if nodes[node_of(each)].serves(self.id, each)]
+            live = [each for each in voters if nodes[get_node_number(each)].serves(self.id, each)]
         if len(live) <= len(voters) // 2:
             return
         if not self.leader or (restless and random.random() < 0.02):
             if random.random() < 0.5:
                 return
             furthest = max(self.match[each] for each in live)
-            able = [each for each in live if self.match[each] == furthest]
-            self.term, self.leader = self.term + 1, random.choice(able)
+            eligible = [each for each in live if self.match[each] == furthest]
+            self.term, self.leader = self.term + 1, random.choice(eligible)
         self.last_index += random.randrange(6)
         for each in self.members:
-            if nodes[node_of(each)].serves(self.id, each):
-                most = self.match.get(each, 0) + random.randrange(1, CAUGHT_UP_A_STEP)
+            if nodes[get_node_number(each)].serves(self.id, each):
+                most = self.match.get(each, 0) + random.randrange(1, CATCH_UP_PER_STEP)
                 self.match[each] = min(self.last_index, most)
         self.match[self.leader] = self.last_index
         self.committed = self.configuration
         self.ever_voted.update(self.committed.voters)
 
-    def change(self, asked: Change) -> bool:
+    def change(self, request: ChangeMembersAction) -> bool:
         """Apply a configuration change if `Membership` would accept it, and return whether it
         did.
         """
-        now = self.configuration
+        current = self.configuration
         wanted = ChangeConfiguration(
-            self.id, 0, asked.expected_version, asked.voters, asked.learners
+            self.id, 0, request.expected_version, request.voters, request.learners
         )
-        if asked.expected_version != now.version or now != self.committed:
+        if request.expected_version != current.version or current != self.committed:
             return False
-        if invalid_change(now, wanted):
+        if validate_change(current, wanted):
             return False
-        for replica in set(asked.voters) - set(now.voters):
+        for replica in set(request.voters) - set(current.voters):
             match = self.match.get(replica, 0)
             behind = self.last_index - match
-            if replica not in now.learners or not match or behind > PROMOTION_LAG_ENTRIES:
+            if replica not in current.learners or not match or behind > PROMOTION_LAG_ENTRIES:
                 return False
-            if replica in self.amnesic:
+            if replica in self.rejoining:
                 return False
-        self.configuration = Configuration(now.version + 1, asked.voters, asked.learners)
+        self.configuration = Configuration(current.version + 1, request.voters, request.learners)
         for replica in self.members:
             self.match.setdefault(replica, 0)
         return True
 
-    def hand_over(self, to: ReplicaId, nodes: Mapping[int, SimNode]) -> None:
-        if to in self.configuration.voters and nodes[node_of(to)].serves(self.id, to):
+    def transfer_leadership(self, to: ReplicaId, nodes: Mapping[int, ControlNode]) -> None:
+        if to in self.configuration.voters and nodes[get_node_number(to)].serves(self.id, to):
             self.term, self.leader = self.term + 1, to
 
     def report(self, replica: ReplicaId) -> control_pb2.ReplicaReport:
-        told = control_pb2.ReplicaReport(
+        report = control_pb2.ReplicaReport(
             group=self.id,
             replica_id=replica,
             leading=replica == self.leader,
             leader=self.leader,
             term=self.term,
             last_index=self.last_index,
-            amnesic=replica in self.amnesic,
+            amnesic=replica in self.rejoining,
             configuration=raft_pb2.Configuration(
                 version=self.configuration.version,
                 voters=self.configuration.voters,
@@ -114,14 +114,14 @@ class SimGroup:
             ),
             configuration_committed=self.configuration == self.committed,
         )
-        if told.leading:
+        if report.leading:
             for other in self.members:
                 if other != replica:
-                    told.progress.add(replica_id=other, match_index=self.match[other])
-        return told
+                    report.progress.add(replica_id=other, match_index=self.match[other])
+        return report
 
-    def _lose_leader(self, random: Random, nodes: Mapping[int, SimNode]) -> None:
-        old = nodes[node_of(self.leader)]
+    def _lose_leader(self, random: Random, nodes: Mapping[int, ControlNode]) -> None:
+        old = nodes[get_node_number(self.leader)]
         if old.split:
             self.old_leaders[old.number] = self.report(self.leader)
         self.leader = 0
@@ -131,7 +131,7 @@ class SimGroup:
 
 
 @dataclass(slots=True)
-class SimNode:
+class ControlNode:
     number: int
     up: bool = True
     cut: bool = False  # Unreachable for everybody.
@@ -154,33 +154,33 @@ class SimNode:
         return self.serving and self.rows.get(group) == replica
 
     def report(self, address: str, groups: Mapping[int, SimGroup]) -> control_pb2.ReportResponse:
-        told = control_pb2.ReportResponse(node_id=self.number, address=address)
+        report = control_pb2.ReportResponse(node_id=self.number, address=address)
         for number, replica in self.rows.items():
             group = groups[number]
             if self.split and self.number in group.old_leaders:
-                told.replicas.append(group.old_leaders[self.number])
+                report.replicas.append(group.old_leaders[self.number])
             else:
-                told.replicas.append(group.report(replica))
-        return told
+                report.replicas.append(group.report(replica))
+        return report
 
     def adopt(self, newest: cluster_pb2.ClusterMap, groups: Mapping[int, SimGroup]) -> None:
         """Create and remove replicas to match a newer cluster map, as `ReplicaManager` does."""
         if newest.epoch <= self.epoch:
             return
         self.epoch = newest.epoch
-        mine = next(node for node in newest.nodes if node.id == self.number)
-        if mine.state == cluster_pb2.NODE_STATE_REMOVED:
+        own_entry = next(node for node in newest.nodes if node.id == self.number)
+        if own_entry.state == cluster_pb2.NODE_STATE_REMOVED:
             self.up, self.gone = False, True
             return
         for shard in (newest.meta, *newest.shards):
-            group, held = groups[shard.id], self.rows.get(shard.id, 0)
+            group, stored = groups[shard.id], self.rows.get(shard.id, 0)
             wanted = sum(each.replica_id for each in shard.replicas if each.node_id == self.number)
             ahead = group.configuration.version > shard.configuration_version
-            if held and held != wanted and not (ahead and held in group.members):
-                if held in group.configuration.voters or held in group.committed.voters:
+            if stored and stored != wanted and not (ahead and stored in group.members):
+                if stored in group.configuration.voters or stored in group.committed.voters:
                     raise PropertyError(f"members stay: a voter of {group} is removed")
                 del self.rows[shard.id]
-                self.removed.add((shard.id, held))
+                self.removed.add((shard.id, stored))
             if wanted and shard.id not in self.rows:
                 if (shard.id, wanted) in self.removed and wanted in group.ever_voted:
                     raise PropertyError(

@@ -11,18 +11,23 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from random import Random
 
-from tests.sim.control_groups import SimGroup, SimNode
+from tests.sim.control_groups import ControlNode, SimGroup
 from tests.sim.watch import PropertyError
 
 from dict_view import DictView
-from mailraft.cluster.control.controller import command_of
+from mailraft.cluster.control.controller import build_command
 from mailraft.cluster.control.meta import settings, state
 from mailraft.cluster.control.meta.machine import MetaStateMachine
-from mailraft.cluster.control.observed import Action, Change, HandOver, Observed
+from mailraft.cluster.control.observed import (
+    ChangeMembersAction,
+    ClusterObservation,
+    ControlAction,
+    TransferLeaderAction,
+)
 from mailraft.cluster.control.plan import plan
 from mailraft.cluster.control.topology import mapfile
 from mailraft.internal.v1 import control_pb2, meta_pb2
-from mailraft.node.common.interfaces import META_GROUP, Entry, EntryKind, Proposal, node_of
+from mailraft.node.common.interfaces import META_GROUP, Entry, EntryKind, Proposal, get_node_number
 from mailraft.v1 import admin_pb2, cluster_pb2, job_pb2
 
 STEP_S = 0.5
@@ -57,7 +62,7 @@ class ControlWorld:
         self.faults = False
         # If this is False, a deposed controller keeps planning with the jobs that it last knew.
         self.reads_before_it_plans = True
-        self.delivered: list[Action] = []
+        self.delivered: list[ControlAction] = []
         self.after_delivery: Callable[[int], None] = lambda _sender: None
         first = mapfile.make(
             [
@@ -74,16 +79,16 @@ class ControlWorld:
             shards,
         )
         self.groups = {each.id: SimGroup(each) for each in (first.meta, *first.shards)}
-        self.nodes = {each.id: SimNode(each.id) for each in first.nodes}
+        self.nodes = {each.id: ControlNode(each.id) for each in first.nodes}
         for group in self.groups.values():
             for replica in group.configuration.voters:
-                self.nodes[node_of(replica)].rows[group.id] = replica
+                self.nodes[get_node_number(replica)].rows[group.id] = replica
         self._machine, self._views, self._index = MetaStateMachine(), (DictView(), DictView()), 0
         self._controllers: dict[int, _Controller] = {}
         # Each item is (step at which to plan, controller, its observations).
-        self._plans: list[tuple[int, int, Observed]] = []
+        self._plans: list[tuple[int, int, ClusterObservation]] = []
         # Each item is (delivery step, sending step, controller, its term, action).
-        self._messages: list[tuple[int, int, int, int, Action]] = []
+        self._messages: list[tuple[int, int, int, int, ControlAction]] = []
         self._epoch = 0
         self.decide(meta_pb2.MetaCommand(bootstrap=meta_pb2.BootstrapMeta(map=first)))
         wanted = admin_pb2.Settings(replace_after_ms=REPLACE_AFTER_MS)
@@ -94,31 +99,33 @@ class ControlWorld:
 
     @property
     def map(self) -> cluster_pb2.ClusterMap:
-        found = state.cluster_map(self._views[0])
-        assert found is not None
-        return found
+        result = state.build_cluster_map(self._views[0])
+        assert result is not None
+        return result
 
     @property
     def open_jobs(self) -> list[job_pb2.Job]:
-        return [each.job for each in state.open_jobs(self._views[0])]
+        return [each.job for each in state.list_open_jobs(self._views[0])]
 
     @property
     def open_moves(self) -> list[meta_pb2.MetaJobRecord]:
-        return [each for each in state.open_jobs(self._views[0]) if each.job.spec.HasField("move")]
+        return [
+            each for each in state.list_open_jobs(self._views[0]) if each.job.spec.HasField("move")
+        ]
 
     @property
     def controller(self) -> int:
         """The node that leads the meta group, or 0 if there is no leader."""
-        return node_of(self.groups[META_GROUP].leader)
+        return get_node_number(self.groups[META_GROUP].leader)
 
-    def replicas_of(self, shard: int) -> list[cluster_pb2.Replica]:
+    def shard_replicas(self, shard: int) -> list[cluster_pb2.Replica]:
         """Return the replicas of a shard according to the cluster map."""
-        found = state.shard(self._views[0], shard)
-        assert found is not None
-        return list(found.replicas)
+        result = state.read_shard(self._views[0], shard)
+        assert result is not None
+        return list(result.replicas)
 
     def job(self, job_id: str) -> job_pb2.Job:
-        record = state.job(self._views[0], job_id)
+        record = state.read_job(self._views[0], job_id)
         assert record is not None
         return record.job
 
@@ -145,13 +152,13 @@ class ControlWorld:
         return self.decide(meta_pb2.MetaCommand(begin_job=meta_pb2.BeginJob(spec=spec))).job.job.id
 
     def cancel(self, job: job_pb2.Job) -> None:
-        told = job_pb2.Job()
-        told.CopyFrom(job)
-        told.state = job_pb2.JOB_STATE_CANCELLING
-        advance = meta_pb2.AdvanceJob(job_id=job.id, expected_version=job.version, job=told)
+        cancelling = job_pb2.Job()
+        cancelling.CopyFrom(job)
+        cancelling.state = job_pb2.JOB_STATE_CANCELLING
+        advance = meta_pb2.AdvanceJob(job_id=job.id, expected_version=job.version, job=cancelling)
         self.decide(meta_pb2.MetaCommand(advance_job=advance))
 
-    def stay(self, number: int) -> None:
+    def reactivate(self, number: int) -> None:
         """Make a node active again, which ends its drain or decommission."""
         active = meta_pb2.SetNodeState(node_id=number, state=_ACTIVE)
         self.decide(meta_pb2.MetaCommand(set_node_state=active))
@@ -161,7 +168,7 @@ class ControlWorld:
         node = cluster_pb2.Node(name=f"n{number}", address=f"n{number}:1")
         reply = self.decide(meta_pb2.MetaCommand(admit_node=meta_pb2.AdmitNode(node=node)))
         assert reply.node.id == number
-        self.nodes[number] = SimNode(number)
+        self.nodes[number] = ControlNode(number)
         return number
 
     def crash(self, number: int) -> None:
@@ -177,18 +184,18 @@ class ControlWorld:
         node.split, node.cut = heard, not heard
         node.away_since = min(node.away_since, self.step_number)
 
-    def come_back(self, number: int) -> None:
+    def restore(self, number: int) -> None:
         node = self.nodes[number]
         if not node.gone:
             node.up, node.cut, node.split = True, False, False
             node.away_since = 1 << 30
 
-    def forget(self, number: int) -> None:
+    def lose_learner_data(self, number: int) -> None:
         """Make the learners on a node lose their data, so that they can never be promoted."""
         for group in self.groups.values():
             for replica in group.configuration.learners:
-                if node_of(replica) == number:
-                    group.amnesic.add(replica)
+                if get_node_number(replica) == number:
+                    group.rejoining.add(replica)
                     group.match[replica] = 0
 
     def step(self) -> None:
@@ -200,26 +207,26 @@ class ControlWorld:
             if node.reachable and not node.split and self.random.random() < 0.5:
                 node.adopt(self.map, self.groups)
         self._listen()
-        for due, who, heard in self._taken(self._plans):
+        for due, controller_node, heard in self._take_due(self._plans):
             if due >= 0:
-                self._plan(who, heard)
-        for _, asked, who, term, action in self._taken(self._messages):
-            self._deliver(asked, who, term, action)
+                self._plan(controller_node, heard)
+        for _, sent_step, controller_node, term, action in self._take_due(self._messages):
+            self._deliver(sent_step, controller_node, term, action)
 
-    def run_until(self, done: Callable[[], bool], steps: int, what: str) -> int:
+    def run_until(self, done: Callable[[], bool], steps: int, description: str) -> int:
         """Run until `done` returns True, and return the number of steps. Raises PropertyError."""
         for taken in range(steps):
             if done():
                 return taken
             self.step()
-        raise PropertyError(f"progress: not {what} after {steps} steps: {self.describe()}")
+        raise PropertyError(f"progress: not {description} after {steps} steps: {self.describe()}")
 
-    def calm(self, lost: Sequence[int] = ()) -> None:
+    def heal(self, lost: Sequence[int] = ()) -> None:
         """Stop all faults, restart every node that is not in `lost`, and run until all jobs end."""
         self.faults = False
         for number in self.nodes:
             if number not in lost:
-                self.come_back(number)
+                self.restore(number)
         self.run_until(lambda: self._settled(lost), CALM_STEPS, "settled")
 
     def describe(self) -> str:
@@ -236,7 +243,7 @@ class ControlWorld:
 
     # ---- internals -------------------------------------------------------------------------------
 
-    def _taken(self, queue: list[tuple]) -> list[tuple]:  # type: ignore[type-arg]  # of two kinds
+    def _take_due(self, queue: list[tuple]) -> list[tuple]:  # type: ignore[type-arg]  # of two kinds
         due = [each for each in queue if each[0] <= self.step_number]
         queue[:] = [each for each in queue if each[0] > self.step_number]
         return due
@@ -249,9 +256,11 @@ class ControlWorld:
         number, term = self.controller, self.groups[META_GROUP].term
         if number and self._controllers.get(number, _Controller()).term != term:
             self._controllers[number] = _Controller(term)
-        for who, known in self._controllers.items():
-            goes_on = who == number or (self.faults and not self.reads_before_it_plans)
-            if not self.nodes[who].serving or not goes_on:
+        for controller_node, known in self._controllers.items():
+            is_planning = controller_node == number or (
+                self.faults and not self.reads_before_it_plans
+            )
+            if not self.nodes[controller_node].serving or not is_planning:
                 continue
             for node in self.map.nodes:
                 known.heard.setdefault(node.id, self.step_number)
@@ -260,118 +269,124 @@ class ControlWorld:
                     report = self.nodes[node.id].report(node.address, self.groups)
                     known.reports[node.id] = report
                     known.heard[node.id] = self.step_number
-            if who == number:
-                known.jobs = state.open_jobs(self._views[0])
-            self._plans.append((self._delay(), who, self._observed(known)))
+            if controller_node == number:
+                known.jobs = state.list_open_jobs(self._views[0])
+            self._plans.append((self._delay(), controller_node, self._observed(known)))
 
-    def seen(self) -> Observed:
+    def observations(self) -> ClusterObservation:
         """Return the current controller's observations."""
         return self._observed(self._controllers[self.controller])
 
-    def _observed(self, known: _Controller) -> Observed:
-        head = state.head(self._views[0])
+    def _observed(self, known: _Controller) -> ClusterObservation:
+        head = state.read_head(self._views[0])
         assert head is not None
         silent_s: Mapping[int, float] = {
             node: (self.step_number - heard) * STEP_S for node, heard in known.heard.items()
         }
-        return Observed(
+        return ClusterObservation(
             self.map,
-            settings.in_force(head),
+            settings.get_current(head),
             known.jobs,
             dict(known.reports),
             silent_s,
         )
 
-    def _plan(self, who: int, heard: Observed) -> None:
-        seen = heard
+    def _plan(self, controller_node: int, heard: ClusterObservation) -> None:
+        observations = heard
         if self.reads_before_it_plans:
-            if who != self.controller:
+            if controller_node != self.controller:
                 return
-            jobs = state.open_jobs(self._views[0])
-            seen = Observed(self.map, heard.settings, jobs, heard.reports, heard.silent_s)
-        if who not in self._controllers:
+            jobs = state.list_open_jobs(self._views[0])
+            observations = ClusterObservation(
+                self.map, heard.settings, jobs, heard.reports, heard.report_age_s
+            )
+        if controller_node not in self._controllers:
             return
-        term = self._controllers[who].term
-        for action in plan(seen, balance=self.step_number % 4 == 0):
+        term = self._controllers[controller_node].term
+        for action in plan(observations, balance=self.step_number % 4 == 0):
             copies = self.random.choice((0, 1, 1, 1, 1, 1, 1, 1, 2, 2)) if self.faults else 1
             for copy in range(copies):
                 due = self.step_number + self.random.randrange(LATE_MAX) if copy else self._delay()
-                self._messages.append((due, self.step_number, who, term, action))
+                self._messages.append((due, self.step_number, controller_node, term, action))
 
-    def _deliver(self, asked: int, who: int, term: int, action: Action) -> None:
-        if self.faults and not self.nodes[who].reachable and self.random.random() < 0.5:
+    def _deliver(
+        self, sent_step: int, controller_node: int, term: int, action: ControlAction
+    ) -> None:
+        if self.faults and not self.nodes[controller_node].reachable and self.random.random() < 0.5:
             return
-        if isinstance(action, Change | HandOver):
+        if isinstance(action, ChangeMembersAction | TransferLeaderAction):
             group = self.groups[action.group]
-            if not self.nodes[action.node].serving or node_of(group.leader) != action.node:
+            if not self.nodes[action.node].serving or get_node_number(group.leader) != action.node:
                 return
-            if isinstance(action, HandOver):
-                group.hand_over(action.to, self.nodes)
+            if isinstance(action, TransferLeaderAction):
+                group.transfer_leadership(action.to, self.nodes)
             elif not group.change(action):
                 return
             else:
-                self._check_voters(group, asked)
-        elif (who, term) == (self.controller, self.groups[META_GROUP].term):
-            self.decide(command_of(action))
+                self._check_voters(group, sent_step)
+        elif (controller_node, term) == (self.controller, self.groups[META_GROUP].term):
+            self.decide(build_command(action))
         else:
             return
         self.delivered.append(action)
-        self.after_delivery(who)
+        self.after_delivery(controller_node)
 
     # ---- invariants ------------------------------------------------------------------------------
 
     def _check_map(self) -> None:
-        now = self.map
-        mapfile.check(now)
-        if now.epoch < self._epoch:
-            raise PropertyError(f"epochs rise: {now.epoch} after {self._epoch}")
-        self._epoch = now.epoch
-        removed = {node.id for node in now.nodes if node.state == _REMOVED}
+        cluster_map = self.map
+        mapfile.check(cluster_map)
+        if cluster_map.epoch < self._epoch:
+            raise PropertyError(f"epochs rise: {cluster_map.epoch} after {self._epoch}")
+        self._epoch = cluster_map.epoch
+        removed = {node.id for node in cluster_map.nodes if node.state == _REMOVED}
         moving = [job.spec.move.shard for job in self.open_jobs if job.spec.HasField("move")]
         if len(set(moving)) != len(moving):
             raise PropertyError(f"one move per shard: {moving}")
-        for shard in (now.meta, *now.shards):
+        for shard in (cluster_map.meta, *cluster_map.shards):
             if removed & {each.node_id for each in shard.replicas}:
                 raise PropertyError(f"removed nodes hold nothing: shard {shard.id}")
 
-    def _check_voters(self, group: SimGroup, asked: int) -> None:
+    def _check_voters(self, group: SimGroup, sent_step: int) -> None:
         """Check that a change leaves a group with three voters and with a reachable majority."""
 
         def trusted(replica: int) -> bool:
-            node = self.nodes[node_of(replica)]
-            return node.serving or asked - node.away_since < TRUSTED_STEPS
+            node = self.nodes[get_node_number(replica)]
+            return node.serving or sent_step - node.away_since < TRUSTED_STEPS
 
         voters = group.configuration.voters
         if len(voters) < 3:
             raise PropertyError(f"replicas: a change leaves {group}")
-        serving = sum(self.nodes[node_of(each)].serving for each in group.committed.voters)
+        serving = sum(self.nodes[get_node_number(each)].serving for each in group.committed.voters)
         could = serving > len(group.committed.voters) // 2
         if could and sum(map(trusted, voters)) <= len(voters) // 2:
             raise PropertyError(f"quorum: a change leaves {group} without a reachable majority")
 
     def _settled(self, lost: Sequence[int]) -> bool:
-        now = self.map
+        cluster_map = self.map
         if self._messages or not all(self._may_wait(job, lost) for job in self.open_jobs):
             return False
-        for shard in (now.meta, *now.shards):
+        for shard in (cluster_map.meta, *cluster_map.shards):
             group = self.groups[shard.id]
             voters = tuple(sorted(each.replica_id for each in shard.replicas))
             if voters != group.committed.voters or group.configuration.learners:
                 return False
-            if any(node_of(each) in lost for each in voters):
+            if any(get_node_number(each) in lost for each in voters):
                 if not self._too_few(lost):
                     return False
                 continue
             if len(voters) != 3:
                 raise PropertyError(f"replicas: {group} settled with {len(voters)} voters")
             hosts = [
-                node.host or f"#{node.id}" for node in now.nodes if node.id in map(node_of, voters)
+                node.host or f"#{node.id}"
+                for node in cluster_map.nodes
+                if node.id in map(get_node_number, voters)
             ]
             if len(set(hosts)) != 3:
                 raise PropertyError(f"hosts: shard {shard.id} is on {hosts}")
-        return all(self._is_tidy(node) for node in self.nodes.values() if node.up)
+        return all(self._matches_map(node) for node in self.nodes.values() if node.up)
 
-    def _is_tidy(self, node: SimNode) -> bool:
+    def _matches_map(self, node: ControlNode) -> bool:
         """Return whether a node is still a member and stores exactly the replicas in the map."""
         wanted = {
             shard.id: each.replica_id
@@ -385,19 +400,19 @@ class ControlWorld:
     def _may_wait(self, job: job_pb2.Job, lost: Sequence[int]) -> bool:
         """Return whether an open job is legitimately waiting for nodes, and reports that it is."""
         if job.spec.HasField("decommission"):
-            told = job.activity == "waiting for nodes that can accept its replicas"
-            return told and self._too_few(lost)
+            is_reported = job.activity == "waiting for nodes that can accept its replicas"
+            return is_reported and self._too_few(lost)
         active = {node.id for node in self.map.nodes if node.state == _ACTIVE} - {*lost}
         return job.activity == "waiting for other nodes that can lead" and any(
-            active.isdisjoint(map(node_of, group.committed.voters))
+            active.isdisjoint(map(get_node_number, group.committed.voters))
             for group in self.groups.values()
-            if node_of(group.leader) == job.spec.drain.node_id
+            if get_node_number(group.leader) == job.spec.drain.node_id
         )
 
     def _too_few(self, lost: Sequence[int]) -> bool:
-        able = {
+        eligible = {
             node.host or str(node.id)
             for node in self.map.nodes
             if node.state == _ACTIVE and node.id not in lost
         }
-        return len(able) < 3
+        return len(eligible) < 3

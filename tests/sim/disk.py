@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from mailraft.node.engine import keys, records
-from mailraft.node.engine.backend import Batch, DiskUsage, Table
+from mailraft.node.engine.backend import DiskUsage, TableWriter, WriteBatchBuilder
 from mailraft.node.engine.errors import (
     CorruptionError,
     DiskError,
@@ -20,7 +20,7 @@ from mailraft.node.engine.errors import (
     StoreClosedError,
 )
 from mailraft.node.engine.generations import Generations
-from mailraft.node.engine.records import Identity
+from mailraft.node.engine.records import StoreIdentity
 from mailraft.node.engine.store import Store
 
 CAPACITY_BYTES = 1 << 40
@@ -30,10 +30,10 @@ class SimDisk(Store):
     """A synchronous in-memory Store that keeps only its durable data across `crash`."""
 
     def __init__(self, *, cluster_id: str = "sim", node: int = 1) -> None:
-        self._identity = Identity(cluster_id, node)
+        self._identity = StoreIdentity(cluster_id, node)
         self._memory = MemoryBackend()
         super().__init__(self._memory, MemoryWatermark())
-        self.claim(self._identity, where=f"disk of node {node}")
+        self.claim(self._identity, location=f"disk of node {node}")
 
     # ---- fault injection -------------------------------------------------------------------------
 
@@ -68,7 +68,7 @@ class SimDisk(Store):
         self._groups = {}
         self._generations = Generations(self._memory)
         self._failed = None
-        self.claim(self._identity, where=f"disk of node {self._identity.node}")
+        self.claim(self._identity, location=f"disk of node {self._identity.node}")
 
     def holds_durably(self, group: int, index: int, term: int) -> bool:
         """Return whether a power failure now would leave this exact entry in the group's log.
@@ -76,15 +76,15 @@ class SimDisk(Store):
         A compacted entry was committed, so it counts as durable.
         """
         durable = self._memory.durable
-        birth = durable[keys.META].values.get(keys.group_record(group))
-        if birth is not None and records.decode_group(birth).base.index >= index:
+        metadata_row = durable[keys.META].values.get(keys.group_record(group))
+        if metadata_row is not None and records.decode_group(metadata_row).base.index >= index:
             return True
         row = durable[keys.LOG].values.get(keys.log_entry(group, index))
         return row is not None and records.parse_entry(group, index, row).term == term
 
     def term(self, group: int, index: int) -> int | None:
         """Return the term of a log entry, or of the log's base entry."""
-        base = self._state(group).birth.base
+        base = self._state(group).metadata.base
         return base.term if index == base.index else self.log(group).term(index)
 
     def damage(self, family: str, key: bytes) -> None:
@@ -139,14 +139,14 @@ class MemoryBatch:
         return sum(len(key) + len(value) + 8 for _, _, key, value in self.steps)
 
 
-class Rows:
+class SortedRows:
     """One column family, stored as a dict and a sorted list of its keys."""
 
     def __init__(self, values: dict[bytes, bytes] | None = None) -> None:
         self.values = dict(values or {})
         self.order = sorted(self.values)
 
-    def carry_out(self, step: str, key: bytes, value: bytes) -> None:
+    def apply_step(self, step: str, key: bytes, value: bytes) -> None:
         if step == "put":
             if key not in self.values:
                 insort(self.order, key)
@@ -156,8 +156,8 @@ class Rows:
                 del self.order[bisect_left(self.order, key)]
         else:
             low, high = bisect_left(self.order, key), bisect_left(self.order, value)
-            for gone in self.order[low:high]:
-                del self.values[gone]
+            for deleted in self.order[low:high]:
+                del self.values[deleted]
             del self.order[low:high]
 
 
@@ -183,16 +183,16 @@ class MemoryTable:
         self.rows.clear()
 
 
-Families = dict[str, Rows]
+Families = dict[str, SortedRows]
 
 
-def _carry_out(families: Families, batch: MemoryBatch) -> None:
+def _apply_batch(families: Families, batch: MemoryBatch) -> None:
     for step, family, key, value in batch.steps:
-        families[family].carry_out(step, key, value)
+        families[family].apply_step(step, key, value)
 
 
 def _copy(families: Families) -> Families:
-    return {family: Rows(families[family].values) for family in keys.COLUMN_FAMILIES}
+    return {family: SortedRows(families[family].values) for family in keys.COLUMN_FAMILIES}
 
 
 class MemoryPinned:
@@ -204,15 +204,17 @@ class MemoryPinned:
     def rows(
         self, start: bytes, end: bytes, limit: int, *, reverse: bool = False
     ) -> list[tuple[bytes, bytes]]:
-        found = self._pairs[bisect_left(self._pairs, (start,)) : bisect_left(self._pairs, (end,))]
-        return (found[::-1] if reverse else found)[:limit]
+        matching = self._pairs[
+            bisect_left(self._pairs, (start,)) : bisect_left(self._pairs, (end,))
+        ]
+        return (matching[::-1] if reverse else matching)[:limit]
 
 
 class MemoryBackend:
     """An in-memory backend.Backend. Readers see `live`, and a crash leaves only `durable`."""
 
     def __init__(self) -> None:
-        self.live: Families = {family: Rows() for family in keys.COLUMN_FAMILIES}
+        self.live: Families = {family: SortedRows() for family in keys.COLUMN_FAMILIES}
         self.durable = _copy(self.live)
         self.damaged: set[tuple[str, bytes]] = set()
         self.on_damage: Callable[[FileDamagedError], None] = lambda _: None
@@ -234,7 +236,7 @@ class MemoryBackend:
 
     def get(self, family: str, key: bytes) -> bytes | None:
         self._check_open()
-        self._check_whole(family, key)
+        self._check_intact(family, key)
         return self.live[family].values.get(key)
 
     def get_many(self, family: str, keys: Sequence[bytes]) -> list[bytes | None]:
@@ -245,10 +247,10 @@ class MemoryBackend:
     ) -> Iterator[tuple[bytes, bytes]]:
         self._check_open()
         rows = self.live[family]
-        found = rows.order[bisect_left(rows.order, start) : bisect_left(rows.order, end)]
+        matching = rows.order[bisect_left(rows.order, start) : bisect_left(rows.order, end)]
         if reverse:
-            found.reverse()
-        return self._walk(family, [(key, rows.values[key]) for key in found])
+            matching.reverse()
+        return self._walk(family, [(key, rows.values[key]) for key in matching])
 
     def pin(self, family: str, end: bytes) -> MemoryPinned:
         return MemoryPinned(list(self.scan(family, b"", end)))
@@ -257,14 +259,14 @@ class MemoryBackend:
         self._check_open()
         return MemoryBatch()
 
-    def write(self, batch: Batch) -> int:
+    def write(self, batch: WriteBatchBuilder) -> int:
         assert isinstance(batch, MemoryBatch)
         self._check_open()
         self._check_works()
         if batch.steps:
             self._sequence += len(batch.steps)
             self._unflushed.append((self._sequence, batch))
-            _carry_out(self.live, batch)
+            _apply_batch(self.live, batch)
             self.damaged.difference_update(
                 (family, key) for step, family, key, _ in batch.steps if step == "put"
             )
@@ -276,7 +278,7 @@ class MemoryBackend:
         limit = self._sequence if self.flush_limit is None else self.flush_limit
         kept = [(sequence, batch) for sequence, batch in self._unflushed if sequence > limit]
         for sequence, batch in self._unflushed[: len(self._unflushed) - len(kept)]:
-            _carry_out(self.durable, batch)
+            _apply_batch(self.durable, batch)
             self._durable_sequence = sequence
         self._unflushed = kept
         return self._durable_sequence
@@ -284,12 +286,12 @@ class MemoryBackend:
     def copy_to(self, path: Path) -> None:
         raise AssertionError(f"a simulated disk cannot be copied to {path}")
 
-    def table(self, family: str) -> MemoryTable:
+    def create_table(self, family: str) -> MemoryTable:
         self._check_open()
         self._check_works()
         return MemoryTable()
 
-    def ingest(self, family: str, tables: Sequence[Table]) -> None:
+    def ingest(self, family: str, tables: Sequence[TableWriter]) -> None:
         """Ingest tables, which are durable immediately and bypass the log, as in RocksDB."""
         self._check_open()
         self._check_works()
@@ -298,8 +300,8 @@ class MemoryBackend:
             assert table.finished
             for key, value in table.rows:
                 assert key not in self.live[family].values, "a generation must never be reused"
-                self.live[family].carry_out("put", key, value)
-                self.durable[family].carry_out("put", key, value)
+                self.live[family].apply_step("put", key, value)
+                self.durable[family].apply_step("put", key, value)
 
     def drop_tables(self) -> None:
         """Do nothing, because uningested tables exist only in memory."""
@@ -311,7 +313,7 @@ class MemoryBackend:
         """Return False, because deleted rows take no space in memory."""
         return False
 
-    def figures(self, names: Sequence[str]) -> dict[str, dict[str, int]]:
+    def statistics(self, names: Sequence[str]) -> dict[str, dict[str, int]]:
         return {}
 
     def approximate_bytes(self) -> int:
@@ -328,21 +330,21 @@ class MemoryBackend:
         """Return the backend after a crash: flushed writes, and complete ones in
         `survive_bytes`.
         """
-        found = MemoryBackend()
-        found.live = _copy(self.durable)
-        found.damaged = set(self.damaged)
-        found._sequence = self._durable_sequence
+        recovered = MemoryBackend()
+        recovered.live = _copy(self.durable)
+        recovered.damaged = set(self.damaged)
+        recovered._sequence = self._durable_sequence
         for sequence, batch in self._unflushed:
             survive_bytes -= batch.size_bytes
             if survive_bytes < 0:
                 break
-            found._sequence = sequence
-            _carry_out(found.live, batch)
-        found._durable_sequence = found._sequence
+            recovered._sequence = sequence
+            _apply_batch(recovered.live, batch)
+        recovered._durable_sequence = recovered._sequence
         # RocksDB's recovery writes what it finds into synced tables, so it is durable before any
         # read.
-        found.durable = _copy(found.live)
-        return found
+        recovered.durable = _copy(recovered.live)
+        return recovered
 
     def flip_bit(self, family: str, key: bytes, bit: int) -> None:
         for rows in (self.live[family], self.durable[family]):
@@ -354,14 +356,14 @@ class MemoryBackend:
     def _walk(self, family: str, pairs: list[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
         for key, value in pairs:
             self._check_open()
-            self._check_whole(family, key)
+            self._check_intact(family, key)
             yield key, value
 
     def _check_open(self) -> None:
         if self.closed:
             raise StoreClosedError("the store was closed, or its machine has crashed")
 
-    def _check_whole(self, family: str, key: bytes) -> None:
+    def _check_intact(self, family: str, key: bytes) -> None:
         if (family, key) in self.damaged:
             raise CorruptionError(f"damaged row {key.hex()} in {family}")
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.sim.scenarios import Scenario, hold
+from tests.sim.scenarios import Scenario, expect
 from tests.sim.scene import GROUP, SETTINGS, Scene
 
 
@@ -14,13 +14,13 @@ def leader_is_killed() -> Scene:
     """
     scene = Scene(3)
     scene.elect(1)
-    scene.live_s(0.2)
+    scene.run_for(0.2)
     scene.drop(1)
-    scene.lose(1, 2, 3)
-    scene.live_s(SETTINGS.leader_lost_max_s + SETTINGS.heartbeat_s, 2, 3)
-    hold(len(scene.leaders()) == 2, "progress: n2 or n3 replaces n1")
+    scene.break_streams(1, 2, 3)
+    scene.run_for(SETTINGS.leader_lost_max_s + SETTINGS.heartbeat_s, 2, 3)
+    expect(len(scene.leaders()) == 2, "progress: n2 or n3 replaces n1")
     terms = {scene.status(number).term for number in (2, 3)}
-    hold(terms == {2}, "no needless election: one of them is elected, in the next term")
+    expect(terms == {2}, "no needless election: one of them is elected, in the next term")
     return scene
 
 
@@ -32,22 +32,24 @@ def streams_to_a_live_leader_break() -> Scene:
     """
     scene = Scene(3)
     scene.elect(1)
-    scene.live_s(0.2)
-    scene.lose(1, 2, 3)
+    scene.run_for(0.2)
+    scene.break_streams(1, 2, 3)
     scene.reconnect(1, 2, 3)
-    scene.live_s(0.6)
-    hold(
+    scene.run_for(0.6)
+    expect(
         not any("pre-vote" in line for line in scene.transcript[-10:]),
         "no needless election: a follower that hears its leader campaigns",
     )
-    scene.lose(1, 3)
+    scene.break_streams(1, 3)
     for _ in range(6):
-        scene.live_s(0.1, 1, 2)
+        scene.run_for(0.1, 1, 2)
         scene.drop_between(1, 3)
         scene.step(3)
         scene.settle(2, 3)
-    hold(any("rejects the pre-vote" in line for line in scene.transcript), "progress: n3 campaigns")
-    hold(
+    expect(
+        any("rejects the pre-vote" in line for line in scene.transcript), "progress: n3 campaigns"
+    )
+    expect(
         scene.leaders() == [1] and scene.status(1).term == scene.status(3).term == 1,
         "no needless election: a leader that is heard by the others is deposed",
     )
@@ -58,22 +60,22 @@ def leader_shuts_down() -> Scene:
     """A stopping node transfers its leadership, never becomes leader again, and still votes."""
     scene = Scene(3)
     scene.elect(1)
-    scene.live_s(0.2)
+    scene.run_for(0.2)
     scene.propose(1, b"before")
-    scene.retire(1)
+    scene.prepare_shutdown(1)
     scene.settle()
     (leader,) = scene.leaders()
-    hold(leader != 1 and scene.values(leader) == [b"before"], "progress: another node leads")
+    expect(leader != 1 and scene.values(leader) == [b"before"], "progress: another node leads")
     scene.transfer(leader, 1)
-    scene.live_s(0.7)
-    hold(
+    scene.run_for(0.7)
+    expect(
         scene.leaders() == [leader] and scene.status(leader).term == 2,
         "transfer: a node that stops is made leader again",
     )
     other = 5 - leader
     scene.drop(leader)
     scene.elect(other, 1)
-    hold(scene.status(other).leading, "progress: its vote still counts")
+    expect(scene.status(other).leading, "progress: its vote still counts")
     return scene
 
 
@@ -84,17 +86,17 @@ def no_transfer_to_a_rejoining_voter() -> Scene:
     """
     scene = Scene(3)
     scene.elect(1)
-    scene.live_s(0.2)
+    scene.run_for(0.2)
     scene.lose_disk(2)
     scene.recall(2, 1)
     scene.drop(3)  # n3 has not answered the recall request yet.
-    scene.live_s(0.2, 1, 2)
-    hold(scene.disks[2].load(GROUP).amnesic, "progress: n2 waits for n3")
-    hold(scene.log(2) == scene.log(1), "progress: n2 has caught up")
-    scene.retire(1)
+    scene.run_for(0.2, 1, 2)
+    expect(scene.disks[2].load(GROUP).rejoining, "progress: n2 waits for n3")
+    expect(scene.log(2) == scene.log(1), "progress: n2 has caught up")
+    scene.prepare_shutdown(1)
     scene.settle(1, 3)
     scene.settle(1, 3)
-    hold(scene.leaders() == [3], "transfer: nobody takes over")
+    expect(scene.leaders() == [3], "transfer: nobody takes over")
     return scene
 
 

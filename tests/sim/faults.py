@@ -39,39 +39,39 @@ _KINDS = (
 )
 
 
-_OF_LEADERS = frozenset({"power cut", "stop", "partition", "broken streams"})
+_CAN_TARGET_LEADER = frozenset({"power cut", "stop", "partition", "broken streams"})
 
 
-def draw_faults(chance: Random, nodes: int, from_s: float, until_s: float) -> list[Fault]:
+def draw_faults(rng: Random, nodes: int, from_s: float, until_s: float) -> list[Fault]:
     """Return a random sequence of faults for a cluster of `nodes` nodes. The faults may overlap."""
     faults: list[Fault] = []
-    at_s = chance.uniform(from_s, from_s + 1.0)
+    at_s = rng.uniform(from_s, from_s + 1.0)
     numbers = range(1, nodes + 1)
     while at_s < until_s:
-        kind = chance.choice(_KINDS)
-        some = tuple(number for number in numbers if chance.random() < 0.5)
-        one = (chance.choice(list(numbers)),)
+        kind = rng.choice(_KINDS)
+        subset = tuple(number for number in numbers if rng.random() < 0.5)
+        single = (rng.choice(list(numbers)),)
         faults.append(
             Fault(
                 at_s,
                 kind,
-                some if kind in {"partition", "one-way cut"} else one,
-                chance.choice((0.05, chance.uniform(0.1, 1.0), chance.uniform(0.5, 3.0))),
-                leader=kind in _OF_LEADERS and chance.random() < 0.5,
-                amount=chance.random(),
+                subset if kind in {"partition", "one-way cut"} else single,
+                rng.choice((0.05, rng.uniform(0.1, 1.0), rng.uniform(0.5, 3.0))),
+                leader=kind in _CAN_TARGET_LEADER and rng.random() < 0.5,
+                amount=rng.random(),
             )
         )
-        at_s += chance.uniform(0.1, 1.5)
+        at_s += rng.uniform(0.1, 1.5)
     return faults
 
 
-class Havoc:
+class FaultInjector:
     """Schedules faults in a simulated world, and ends each after its duration."""
 
     def __init__(self, world: World, faults: list[Fault]) -> None:
         self.world = world
         self._cuts: dict[int, set[tuple[int, int]]] = {}
-        self._calm, self._flush_s = world.network, world.flush_s
+        self._normal_network, self._flush_s = world.network, world.flush_s
         for number, fault in enumerate(faults):
             self._schedule(number, fault)
 
@@ -104,12 +104,12 @@ class Havoc:
                     world.change_members(group, fault.amount)
             case "bad network":
                 world.network = replace(
-                    self._calm, drop=0.3 * fault.amount, duplicate=0.3, slow=0.2
+                    self._normal_network, drop=0.3 * fault.amount, duplicate=0.3, slow=0.2
                 )
-                world.after(fault.for_s, self._calm_down)
+                world.after(fault.for_s, self._restore)
             case "slow disk":
                 world.flush_s = (0.05, 0.1 + fault.amount)
-                world.after(fault.for_s, self._calm_down)
+                world.after(fault.for_s, self._restore)
             case _:
                 self._cut(number, fault, set(nodes))
 
@@ -135,5 +135,5 @@ class Havoc:
     def _relink(self) -> None:
         self.world.cut_links(set().union(*self._cuts.values()))
 
-    def _calm_down(self) -> None:
-        self.world.network, self.world.flush_s = self._calm, self._flush_s
+    def _restore(self) -> None:
+        self.world.network, self.world.flush_s = self._normal_network, self._flush_s

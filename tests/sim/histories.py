@@ -7,12 +7,12 @@ from dataclasses import dataclass
 from random import Random
 
 from tests.sim.clients import Operation, SimClients
-from tests.sim.faults import Fault, Havoc, draw_faults
+from tests.sim.faults import Fault, FaultInjector, draw_faults
 from tests.sim.properties import check_all
 from tests.sim.world import Network, World
 
 from mailraft.node.consensus.compaction import CompactionLimits
-from mailraft.node.consensus.settings import Settings
+from mailraft.node.consensus.settings import RaftSettings
 
 ACCOUNTS = (b"alice", b"bob", b"carol", b"dave")
 FAULT_TIME_S = 12.0
@@ -29,7 +29,7 @@ TRANSCRIPT_LINES = 60
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class HistoryPlan:
     """All random parameters of a history, which are chosen before it runs."""
 
     seed: int
@@ -50,7 +50,7 @@ class Plan:
 class History:
     """A history that ran to completion without violating any property."""
 
-    plan: Plan
+    plan: HistoryPlan
     world: World
     operations: list[Operation]
 
@@ -63,12 +63,12 @@ class History:
         return len(self.world.watch.leaders)
 
 
-def draw_plan(seed: int) -> Plan:
+def draw_plan(seed: int) -> HistoryPlan:
     """Derive the parameters and the faults of a history from a seed."""
     draw = Random(seed)  # The world has its own generator with the same seed.
     nodes = draw.choice((1, 2, 3, 3, 3, 3, 4, 4, 5, 5))
     spares = draw.choice((0, 1, 2)) if nodes < 5 else 0
-    return Plan(
+    return HistoryPlan(
         seed,
         nodes,
         spares,
@@ -90,7 +90,7 @@ def draw_plan(seed: int) -> Plan:
 def run_history(
     seed: int,
     *,
-    plan: Plan | None = None,
+    plan: HistoryPlan | None = None,
     watch: Callable[[World], None] | None = None,
 ) -> History:
     """Run one history: about 12 simulated seconds with faults, followed by recovery.
@@ -109,19 +109,19 @@ def run_history(
         flush_s=plan.flush_s,
         clock_skew=plan.clock_skew,
         apply_s=plan.apply_s,
-        settings=Settings(compaction=plan.compaction),
+        settings=RaftSettings(compaction=plan.compaction),
     )
     if watch is not None:
         watch(world)
     clients = SimClients(world, count=plan.clients, accounts=ACCOUNTS, stop_s=plan.fault_time_s)
-    Havoc(world, list(plan.faults))
+    FaultInjector(world, list(plan.faults))
     world.run(plan.fault_time_s)
     _heal(world, clients, plan)
     check_all(world, clients.operations)
     return History(plan, world, clients.operations)
 
 
-def _heal(world: World, clients: SimClients, plan: Plan) -> None:
+def _heal(world: World, clients: SimClients, plan: HistoryPlan) -> None:
     last_fault_s = max((fault.at_s + fault.for_s for fault in plan.faults), default=0.0)
     world.run(max(0.0, last_fault_s - world.now) + 0.01)
     world.network = Network()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from tests.sim.disk import SimDisk
-from tests.sim.histories import History, Plan, draw_plan, run_history
+from tests.sim.histories import History, HistoryPlan, draw_plan, run_history
 from tests.sim.world import World
 
 from mailraft.node.common.interfaces import Configuration, replica_id
@@ -37,12 +37,16 @@ def lose_disk(world: World, number: int, voters: int, *, damaged: bool = False) 
     world.crash(number)
     node = world.nodes[number]
     node.disk = EmptyDisk(node.disk, node=number)
-    birth = Configuration(1, tuple(replica_id(voter, 1) for voter in range(1, voters + 1)))
+    initial_configuration = Configuration(
+        1, tuple(replica_id(voter, 1) for voter in range(1, voters + 1))
+    )
     for group in world.groups:
-        node.disk.create_group(group, replica_id(number, 1), birth, amnesic=True, lost=damaged)
-        world.watch.forgets(group, number)
+        node.disk.create_group(
+            group, replica_id(number, 1), initial_configuration, rejoining=True, lost=damaged
+        )
+        world.watch.on_disk_lost(group, number)
     world.note(f"n{number} has lost its disk")
-    world.after(world.chance.uniform(*RETURN_S), lambda: world.start(number))
+    world.after(world.rng.uniform(*RETURN_S), lambda: world.start(number))
 
 
 def grow(world: World) -> None:
@@ -51,7 +55,7 @@ def grow(world: World) -> None:
         world.change_members(group, 0.0)
 
 
-def plan_of(seed: int) -> Plan:
+def make_plan(seed: int) -> HistoryPlan:
     """Return a plan without membership changes, for a group that tolerates one lost disk."""
     drawn = draw_plan(seed)
     faults = tuple(fault for fault in drawn.faults if fault.kind != "membership")
@@ -66,16 +70,16 @@ def run_with_lost_disk(seed: int, *, damaged: bool = False, joins: int = 0) -> H
 
     `joins` is the number of times that a spare node is added or promoted around that time.
     """
-    plan = plan_of(seed)
+    plan = make_plan(seed)
     if joins:
         plan = replace(plan, spares=max(1, plan.spares))
 
     def schedule(world: World) -> None:
-        number = world.chance.randint(1, plan.nodes)
-        at_s = world.chance.uniform(2.0, plan.fault_time_s - 2.0)
+        number = world.rng.randint(1, plan.nodes)
+        at_s = world.rng.uniform(2.0, plan.fault_time_s - 2.0)
         world.after(at_s, lambda: lose_disk(world, number, plan.nodes, damaged=damaged))
         for _ in range(joins):
-            world.after(at_s + world.chance.uniform(-1.0, 3.0), lambda: grow(world))
+            world.after(at_s + world.rng.uniform(-1.0, 3.0), lambda: grow(world))
 
     return run_history(seed, plan=plan, watch=schedule)
 
@@ -92,7 +96,7 @@ def leader_after_all_are_lost(seed: int, *, damaged: bool) -> int | None:
 
 def run_first_start(seed: int) -> History:
     """Run a history in which all nodes start with empty disks, as on a first start."""
-    plan = plan_of(seed)
+    plan = make_plan(seed)
 
     def schedule(world: World) -> None:
         for number in range(1, plan.nodes + 1):

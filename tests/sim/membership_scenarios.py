@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from tests.sim.scenarios import hold
+from tests.sim.scenarios import expect
 from tests.sim.scene import GROUP, Scene
 
-from mailraft.node.consensus.messages import ChangeRefused
+from mailraft.node.consensus.messages import ChangeRejected
 
 
-def _led(voters: int, *, spares: int = 0) -> Scene:
+def _scene_with_leader(voters: int, *, spares: int = 0) -> Scene:
     scene = Scene(voters, spares=spares)
     scene.elect(1)
     scene.settle()
-    scene.live_s(0.2)
+    scene.run_for(0.2)
     return scene
 
 
@@ -21,23 +21,23 @@ def one_change_at_a_time() -> Scene:
 
     Otherwise two majorities could be disjoint (thesis section 4.1).
     """
-    scene = _led(3)
+    scene = _scene_with_leader(3)
     first = scene.change(1, (1, 2))
-    hold(
+    expect(
         scene.appended(first) and scene.voters(1) == [1, 2],
         "progress: a change takes effect when it is appended",
     )
     second = scene.change(1, (1,))
-    hold(
-        [type(outcome) for outcome in scene.outcomes[second]] == [ChangeRefused],
+    expect(
+        [type(outcome) for outcome in scene.outcomes[second]] == [ChangeRejected],
         "one change at a time: a second one is appended while the first is uncommitted",
     )
     scene.settle()
-    scene.live_s(0.2)
+    scene.run_for(0.2)
     late = scene.change(1, (1,), version=1)
     reason = "the configuration has version 2, not 1"
-    hold(
-        scene.outcomes[late] == [ChangeRefused(late, GROUP, reason)],
+    expect(
+        scene.outcomes[late] == [ChangeRejected(late, GROUP, reason)],
         "version: a change of a stale controller is appended",
     )
     return scene
@@ -45,25 +45,25 @@ def one_change_at_a_time() -> Scene:
 
 def change_is_undone() -> Scene:
     """A configuration is reverted when its log entry is truncated (thesis section 4.1)."""
-    scene = _led(3)
+    scene = _scene_with_leader(3)
     scene.change(1, (1, 2))
     scene.drop(1)
     scene.elect(2, 3)
     scene.settle(2, 3)
-    scene.live_s(0.3)
-    hold(scene.log(1) == scene.log(2), "log matching: n1 has the log of n2")
-    hold(scene.voters(1) == [1, 2, 3], "membership: a truncated configuration stays in force")
+    scene.run_for(0.3)
+    expect(scene.log(1) == scene.log(2), "log matching: n1 has the log of n2")
+    expect(scene.voters(1) == [1, 2, 3], "membership: a truncated configuration stays in force")
     return scene
 
 
 def change_survives_a_restart() -> Scene:
     """After a restart, a replica uses the configuration in its log, not its initial one."""
-    scene = _led(3)
+    scene = _scene_with_leader(3)
     scene.change(1, (1, 2))
     scene.settle()
-    scene.live_s(0.2)
+    scene.run_for(0.2)
     scene.power_cut(1, 2)
-    hold(
+    expect(
         scene.voters(1) == [1, 2] and scene.voters(2) == [1, 2],
         "membership: the initial configuration is in effect after a restart",
     )
@@ -73,53 +73,53 @@ def change_survives_a_restart() -> Scene:
 
 def learners_have_no_vote() -> Scene:
     """Learners receive every entry, but neither count nor campaign (thesis section 4.2.1)."""
-    scene = _led(3, spares=2)
+    scene = _scene_with_leader(3, spares=2)
     for learners in ((4,), (4, 5)):
         scene.change(1, (1, 2, 3), learners)
         scene.settle()
-        scene.live_s(0.2)
+        scene.run_for(0.2)
     scene.propose(1, b"value")
     scene.settle(1, 4, 5)
     scene.settle(1, 4, 5)
-    hold(scene.log(4) == scene.log(1), "progress: a learner gets the entry")
-    hold(scene.values(1) == [], "durable majority: learners count")
+    expect(scene.log(4) == scene.log(1), "progress: a learner gets the entry")
+    expect(scene.values(1) == [], "durable majority: learners count")
     term = scene.status(4).term
     scene.time_out(4)
-    hold(scene.status(4).term == term, "no needless election: a learner campaigns")
+    expect(scene.status(4).term == term, "no needless election: a learner campaigns")
     scene.settle()
-    scene.live_s(0.3)
-    hold(scene.values(5) == [b"value"], "progress: learners apply")
+    scene.run_for(0.3)
+    expect(scene.values(5) == [b"value"], "progress: learners apply")
     return scene
 
 
 def non_member_never_campaigns() -> Scene:
     """A replica that is not a member and knows no members does not elect itself."""
-    scene = _led(3, spares=1)
+    scene = _scene_with_leader(3, spares=1)
     log = scene.log(4)
     scene.time_out(4)
-    scene.live_s(0.2)
-    hold(scene.leaders() == [1], "election safety: a replica without peers elects itself")
-    hold(scene.log(4) == log, "election safety: it led long enough to write to its log")
-    hold(scene.status(4).term <= scene.status(1).term, "no needless election: its term rises")
+    scene.run_for(0.2)
+    expect(scene.leaders() == [1], "election safety: a replica without peers elects itself")
+    expect(scene.log(4) == log, "election safety: it led long enough to write to its log")
+    expect(scene.status(4).term <= scene.status(1).term, "no needless election: its term rises")
     return scene
 
 
 def promotion_waits_for_the_log() -> Scene:
     """A learner that is far behind is promoted only after it has caught up, and then votes."""
-    scene = _led(3, spares=1)
+    scene = _scene_with_leader(3, spares=1)
     scene.change(1, (1, 2, 3), (4,))
     scene.settle(1, 2, 3)
     for number in range(80):
         scene.propose(1, b"%d" % number)
         scene.settle(1, 2, 3)
     early = scene.change(1, (1, 2, 3, 4))
-    hold(not scene.appended(early), "promotion: a voter that has nothing costs a majority")
+    expect(not scene.appended(early), "promotion: a voter that has nothing costs a majority")
     scene.settle()
-    scene.live_s(0.2)
-    hold(len(scene.values(4)) == 80, "progress: the learner catches up")
-    hold(scene.appended(scene.change(1, (1, 2, 3, 4))), "progress: it is promoted")
+    scene.run_for(0.2)
+    expect(len(scene.values(4)) == 80, "progress: the learner catches up")
+    expect(scene.appended(scene.change(1, (1, 2, 3, 4))), "progress: it is promoted")
     scene.settle()
-    scene.live_s(0.2)
+    scene.run_for(0.2)
     scene.elect(4, 2, 3)
     return scene
 
@@ -130,17 +130,17 @@ def promotion_waits_for_a_response() -> Scene:
     With one voter lost, the group could commit nothing, not even the decision to create the
     learner.
     """
-    scene = _led(3, spares=1)
+    scene = _scene_with_leader(3, spares=1)
     scene.change(1, (1, 2, 3), (4,))
     scene.settle(1, 2)
     early = scene.change(1, (1, 2, 3, 4))
-    hold(not scene.appended(early), "promotion: a voter that may not exist costs the majority")
+    expect(not scene.appended(early), "promotion: a voter that may not exist costs the majority")
     scene.propose(1, b"value")
     scene.settle(1, 2)
-    hold(scene.values(1) == [b"value"], "progress: two of three voters commit")
+    expect(scene.values(1) == [b"value"], "progress: two of three voters commit")
     scene.settle(1, 2, 4)
-    scene.live_s(0.2, 1, 2, 4)
-    hold(scene.appended(scene.change(1, (1, 2, 3, 4))), "progress: it is promoted")
+    scene.run_for(0.2, 1, 2, 4)
+    expect(scene.appended(scene.change(1, (1, 2, 3, 4))), "progress: it is promoted")
     return scene
 
 
@@ -149,15 +149,15 @@ def dead_learner_is_not_promoted() -> Scene:
 
     If a voter were lost as well, the group could commit nothing.
     """
-    scene = _led(3, spares=1)
+    scene = _scene_with_leader(3, spares=1)
     scene.change(1, (1, 2, 3), (4,))
     scene.settle()
-    scene.live_s(0.2)
-    scene.live_s(1.0, 1, 2)
+    scene.run_for(0.2)
+    scene.run_for(1.0, 1, 2)
     late = scene.change(1, (1, 2, 3, 4))
-    hold(not scene.appended(late), "promotion: a voter that is dead costs the majority")
-    scene.live_s(0.2)
-    hold(scene.appended(scene.change(1, (1, 2, 3, 4))), "progress: it is back, and promoted")
+    expect(not scene.appended(late), "promotion: a voter that is dead costs the majority")
+    scene.run_for(0.2)
+    expect(scene.appended(scene.change(1, (1, 2, 3, 4))), "progress: it is back, and promoted")
     return scene
 
 
@@ -166,17 +166,17 @@ def rejoining_learner_is_not_promoted() -> Scene:
 
     It would never vote, and would permanently weaken the majority.
     """
-    scene = _led(3, spares=1)
+    scene = _scene_with_leader(3, spares=1)
     scene.change(1, (1, 2, 3), (4,))
     scene.settle()
-    scene.live_s(0.2)
+    scene.run_for(0.2)
     scene.lose_disk(4)
     scene.recall(4, 1)
-    scene.live_s(1.0)
-    hold(scene.log(4) == scene.log(1), "progress: the learner catches up")
-    hold(scene.disks[4].load(GROUP).amnesic, "rejoin: a learner cannot finish rejoining")
+    scene.run_for(1.0)
+    expect(scene.log(4) == scene.log(1), "progress: the learner catches up")
+    expect(scene.disks[4].load(GROUP).rejoining, "rejoin: a learner cannot finish rejoining")
     late = scene.change(1, (1, 2, 3, 4))
-    hold(not scene.appended(late), "promotion: a voter that never votes costs the majority")
+    expect(not scene.appended(late), "promotion: a voter that never votes costs the majority")
     return scene
 
 
@@ -185,22 +185,24 @@ def membership_changes_during_rejoin() -> Scene:
 
     The proof in consensus/rejoin.py explains why an even count is not enough.
     """
-    scene = _led(3, spares=2)
+    scene = _scene_with_leader(3, spares=2)
     scene.lose_disk(3)
     scene.drop(3)
     for wanted in (((1, 2, 3), (4,)), ((1, 2, 3, 4), ())):
         scene.change(1, *wanted)
         scene.settle(1, 2, 4)
-        scene.live_s(0.2, 1, 2, 4)
+        scene.run_for(0.2, 1, 2, 4)
         scene.drop(3)
-    hold(scene.disks[3].load(GROUP).amnesic, "progress: n3 has received no recall reply")
-    scene.live_s(1.0)
-    hold(scene.voters(3) == [1, 2, 3, 4], "progress: n3 has the new configuration")
-    hold(scene.disks[3].load(GROUP).amnesic, "rejoin: n3 finishes with an even number of voters")
+    expect(scene.disks[3].load(GROUP).rejoining, "progress: n3 has received no recall reply")
+    scene.run_for(1.0)
+    expect(scene.voters(3) == [1, 2, 3, 4], "progress: n3 has the new configuration")
+    expect(
+        scene.disks[3].load(GROUP).rejoining, "rejoin: n3 finishes with an even number of voters"
+    )
     for wanted in (((1, 2, 3, 4), (5,)), ((1, 2, 3, 4, 5), ())):
         scene.change(1, *wanted)
-        scene.live_s(1.0)
-    hold(not scene.disks[3].load(GROUP).amnesic, "rejoin: n3 never votes again")
+        scene.run_for(1.0)
+    expect(not scene.disks[3].load(GROUP).rejoining, "rejoin: n3 never votes again")
     scene.drop(1)
     scene.elect(3, 2, 4, 5)
     return scene
@@ -212,26 +214,28 @@ def uncommitted_change_does_not_end_rejoin() -> Scene:
     The leader was replaced with the help of a voter that then lost its disk, and it now removes its
     successor. If that voter accepted the change as proof, two leaders could commit.
     """
-    scene = _led(3)
-    scene.lose(1, 2, 3)
-    scene.pass_s(0.3)
+    scene = _scene_with_leader(3)
+    scene.break_streams(1, 2, 3)
+    scene.advance_time(0.3)
     scene.time_out(2)
     scene.settle(2, 3)
     scene.propose(2, b"acknowledged")
     scene.settle(2, 3)
-    hold(scene.values(2) == [b"acknowledged"], "progress: n2 leads, with n3")
+    expect(scene.values(2) == [b"acknowledged"], "progress: n2 leads, with n3")
     scene.drop(1)
     scene.lose_disk(3)
     scene.drop(2)
     scene.recall(3, 1)
     scene.change(1, (1, 3))
     scene.settle(1, 3)
-    hold(scene.voters(3) == [1, 3], "progress: n3 has what n1 appended")
+    expect(scene.voters(3) == [1, 3], "progress: n3 has what n1 appended")
     scene.power_cut(3)
     scene.drop(2)
     for _ in range(3):
         scene.recall(3, 1)
-    hold(scene.disks[3].load(GROUP).amnesic, "rejoin: n3 votes because of an uncommitted change")
+    expect(
+        scene.disks[3].load(GROUP).rejoining, "rejoin: n3 votes because of an uncommitted change"
+    )
     return scene
 
 
@@ -240,21 +244,21 @@ def leader_removes_itself() -> Scene:
 
     No request is lost (thesis section 4.2.2).
     """
-    scene = _led(3)
+    scene = _scene_with_leader(3)
     scene.propose(1, b"before")
     scene.change(1, (2, 3))
     scene.deliver(1, 2)
     scene.deliver(2, 1)
     scene.deliver(1, 2)
     scene.deliver(2, 1)
-    hold(scene.status(1).leading, "membership: one of two voters is no majority")
+    expect(scene.status(1).leading, "membership: one of two voters is no majority")
     scene.settle()
-    scene.live_s(0.3)
+    scene.run_for(0.3)
     (leader,) = scene.leaders()
-    hold(leader in (2, 3), "progress: another node leads")
+    expect(leader in (2, 3), "progress: another node leads")
     scene.propose(leader, b"after")
-    scene.live_s(0.3)
-    hold(scene.values(2) == scene.values(3) == [b"before", b"after"], "nothing is lost")
+    scene.run_for(0.3)
+    expect(scene.values(2) == scene.values(3) == [b"before", b"after"], "nothing is lost")
     return scene
 
 
@@ -263,20 +267,22 @@ def leader_being_removed_still_campaigns() -> Scene:
 
     Its log may be the only one that can win an election (thesis section 4.2.2).
     """
-    scene = _led(2)
+    scene = _scene_with_leader(2)
     scene.change(1, (2,))
     scene.drop(1)
-    scene.pass_s(0.6)
+    scene.advance_time(0.6)
     scene.step(1)
-    hold(scene.leaders() == [] and scene.voters(1) == [2], "progress: n1 has stepped down")
+    expect(scene.leaders() == [] and scene.voters(1) == [2], "progress: n1 has stepped down")
     scene.drop(1)
     scene.campaign(2)
     scene.settle()
-    hold(scene.leaders() == [], "progress: n2 lacks the entry, and cannot win")
+    expect(scene.leaders() == [], "progress: n2 lacks the entry, and cannot win")
     scene.elect(1, 2)
     scene.settle()
-    scene.live_s(0.2)
-    hold(scene.leaders() == [2] and scene.voters(2) == [2], "progress: n2 leads as the only voter")
+    scene.run_for(0.2)
+    expect(
+        scene.leaders() == [2] and scene.voters(2) == [2], "progress: n2 leads as the only voter"
+    )
     return scene
 
 
@@ -285,30 +291,30 @@ def new_voter_wins_with_a_stale_voter() -> Scene:
 
     Otherwise a live majority could fail to elect a leader (thesis section 4.1, last paragraph).
     """
-    scene = _led(2, spares=1)
+    scene = _scene_with_leader(2, spares=1)
     scene.change(1, (1, 2), (3,))
     scene.settle()
-    scene.live_s(0.2)
+    scene.run_for(0.2)
     scene.change(1, (1, 2, 3))
     scene.settle(1, 3)
-    hold(scene.voters(2) == [1, 2], "progress: n2 has not received the change")
+    expect(scene.voters(2) == [1, 2], "progress: n2 has not received the change")
     scene.drop(1)
     scene.elect(3, 2)
     scene.settle(2, 3)
-    hold(scene.voters(2) == [1, 2, 3], "progress: n2 has the new configuration")
+    expect(scene.voters(2) == [1, 2, 3], "progress: n2 has the new configuration")
     return scene
 
 
 def removed_node_disturbs_nobody() -> Scene:
     """A node that does not know of its removal cannot disrupt the group (thesis section 4.2.3)."""
-    scene = _led(3)
+    scene = _scene_with_leader(3)
     scene.change(1, (1, 2))
     scene.settle(1, 2)
     scene.drop(3)
-    scene.live_s(0.6, 1, 2)
+    scene.run_for(0.6, 1, 2)
     scene.time_out(3)
     scene.settle()
-    hold(scene.leaders() == [1] and scene.status(1).term == 1, "no needless election")
+    expect(scene.leaders() == [1] and scene.status(1).term == 1, "no needless election")
     return scene
 
 

@@ -183,7 +183,7 @@ def rewritten(journal: Journal) -> tuple[tuple[LogWrite, ...], list[LogWrite]]:
 
 
 @contextmanager
-def applied(mutant: Mutant) -> Iterator[None]:
+def apply_mutant(mutant: Mutant) -> Iterator[None]:
     """Apply a mutant to the Raft code for the duration of the `with` block."""
     with ExitStack() as stack:
         for module, changes in mutant.changes().items():
@@ -191,7 +191,7 @@ def applied(mutant: Mutant) -> Iterator[None]:
         yield
 
 
-def caught_by(mutant: Mutant) -> Iterator[tuple[str, str]]:
+def find_detections(mutant: Mutant) -> Iterator[tuple[str, str]]:
     """Yield each scenario, and then the first seed, that detects a mutant, with the failure."""
     for scenario in (*SCENARIOS, *FAILOVER_SCENARIOS, *MEMBERSHIP_SCENARIOS, *SNAPSHOT_SCENARIOS):
         failed = _failure(mutant, scenario)
@@ -209,7 +209,7 @@ def _failure(mutant: Mutant, run: Callable[[], object]) -> str:
 
     Any exception counts, whether it comes from a property, the engine or pysyncobj.
     """
-    with applied(mutant), redirect_stderr(StringIO()):
+    with apply_mutant(mutant), redirect_stderr(StringIO()):
         try:
             run()
         except Exception as error:  # noqa: BLE001
@@ -221,10 +221,10 @@ def main() -> int:
     """Print one line per mutant, and return 1 if any mutant survives."""
     survivors = 0
     for mutant in MUTANTS:
-        where, failed = next(caught_by(mutant), ("", ""))
-        survivors += not where
-        seen = f"{where}: {failed[:140]}" if where else "SURVIVES"
-        print(f"{mutant.name:34} {seen}", flush=True)
+        detector, failed = next(find_detections(mutant), ("", ""))
+        survivors += not detector
+        outcome = f"{detector}: {failed[:140]}" if detector else "SURVIVES"
+        print(f"{mutant.name:34} {outcome}", flush=True)
     print(f"{len(MUTANTS)} mutants, {survivors} survive")
     return 1 if survivors else 0
 

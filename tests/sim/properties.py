@@ -79,7 +79,7 @@ def _states(world: World, group: int) -> dict[bytes, tuple[list[int], list[bytes
     return states
 
 
-def _place(operation: Operation) -> int:
+def _rank(operation: Operation) -> int:
     """Return an operation's rank in the total order. A read follows the last entry that it saw."""
     return 2 * operation.index + (operation.value is None)
 
@@ -90,9 +90,9 @@ def _check_real_time(done: list[Operation]) -> None:
     position = 0
     for operation in sorted(done, key=lambda op: op.invoked):
         while position < len(completions) and completions[position].completed < operation.invoked:
-            highest = max(highest, _place(completions[position]))
+            highest = max(highest, _rank(completions[position]))
             position += 1
-        if _place(operation) < highest:
+        if _rank(operation) < highest:
             raise PropertyError(
                 f"linearizability: {operation} is ordered at {operation.index}, before "
                 f"{highest // 2}, which had completed when it began"

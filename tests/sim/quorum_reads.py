@@ -9,10 +9,10 @@ from tests.sim.clients import SimClients
 from tests.sim.watch import PropertyError
 from tests.sim.world import SimNode, World
 
-from mailraft.node.common.interfaces import node_of
-from mailraft.node.consensus.quorum_reads import Position, covers, freshest
+from mailraft.node.common.interfaces import get_node_number
+from mailraft.node.consensus.quorum_reads import ReplicaPosition, covers, freshest
 
-Rule = Callable[[Sequence[Position], int], bool]
+Rule = Callable[[Sequence[ReplicaPosition], int], bool]
 EVERY_S = 0.02
 CATCH_UP_S, POLL_S = 0.2, 0.005
 GIVE_UP_S = 0.5
@@ -22,10 +22,10 @@ GIVE_UP_S = 0.5
 class _Read:
     group: int
     node: SimNode
-    life: int
+    run_number: int
     wanted: int
-    began: float
-    positions: list[Position]
+    start_s: float
+    positions: list[ReplicaPosition]
     index: int = 0  # The applied index that the read saw, or 0 if it was not served.
     complete: bool = False
 
@@ -53,7 +53,7 @@ class QuorumReads:
                 if (
                     operation.value is not None
                     and operation.group == read.group
-                    and operation.completed < read.began
+                    and operation.completed < read.start_s
                     and operation.index > read.index
                 ):
                     raise PropertyError(f"complete: {read} does not show {operation}")
@@ -61,49 +61,49 @@ class QuorumReads:
     # ---- one read --------------------------------------------------------------------------------
 
     def _next(self) -> None:
-        chance = self.world.chance
+        rng = self.world.rng
         self.world.after(EVERY_S, self._next)
-        number, group = chance.choice(sorted(self.world.nodes)), chance.choice(self.world.groups)
+        number, group = rng.choice(sorted(self.world.nodes)), rng.choice(self.world.groups)
         node = self.world.nodes[number]
-        own = _position(node, group)
-        if own is None or not own.voters:
+        local = _position(node, group)
+        if local is None or not local.voters:
             return
-        wanted = chance.randint(1, len(own.voters))
-        read = _Read(group, node, node.life, wanted, self.world.now, [own])
+        wanted = rng.randint(1, len(local.voters))
+        read = _Read(group, node, node.run_number, wanted, self.world.now, [local])
         self.reads.append(read)
-        for voter in own.voters:
-            if node_of(voter) != number:
-                self._ask(read, node_of(voter))
-        self._gathered(read)
+        for voter in local.voters:
+            if get_node_number(voter) != number:
+                self._query(read, get_node_number(voter))
+        self._on_position(read)
 
-    def _ask(self, read: _Read, number: int) -> None:
+    def _query(self, read: _Read, number: int) -> None:
         """Query a node for its position over a separate channel, which fails if the link is cut."""
         world = self.world
 
-        def there() -> None:
-            told = _position(world.nodes[number], read.group)
-            if told is not None and (read.node.number, number) not in world.cut:
-                world.after(self._delay_s(), lambda: back(told))
+        def on_request() -> None:
+            position = _position(world.nodes[number], read.group)
+            if position is not None and (read.node.number, number) not in world.cut:
+                world.after(self._delay_s(), lambda: on_response(position))
 
-        def back(told: Position) -> None:
+        def on_response(position: ReplicaPosition) -> None:
             if (number, read.node.number) not in world.cut and len(read.positions) < read.wanted:
-                read.positions.append(told)
-                self._gathered(read)
+                read.positions.append(position)
+                self._on_position(read)
 
-        world.after(self._delay_s(), there)
+        world.after(self._delay_s(), on_request)
 
     def _delay_s(self) -> float:
         network = self.world.network
-        slow = self.world.chance.random() < network.slow
-        return self.world.chance.uniform(network.delay_min_s, network.delay_max_s) + slow * 0.3
+        slow = self.world.rng.random() < network.slow
+        return self.world.rng.uniform(network.delay_min_s, network.delay_max_s) + slow * 0.3
 
-    def _gathered(self, read: _Read) -> None:
-        if len(read.positions) == read.wanted and self.world.now - read.began < GIVE_UP_S:
+    def _on_position(self, read: _Read) -> None:
+        if len(read.positions) == read.wanted and self.world.now - read.start_s < GIVE_UP_S:
             self._serve(read, freshest(read.positions).applied_index, self.world.now + CATCH_UP_S)
 
     def _serve(self, read: _Read, index: int, until_s: float) -> None:
         node = read.node
-        if node.life != read.life or node.stopped or self.world.now > until_s:
+        if node.run_number != read.run_number or node.stopped or self.world.now > until_s:
             return
         applied_index = node.disk.applied(read.group)[0]
         if applied_index < index:
@@ -113,7 +113,7 @@ class QuorumReads:
         read.complete = self._rule(read.positions, applied_index)
 
 
-def _position(node: SimNode, group: int) -> Position | None:
+def _position(node: SimNode, group: int) -> ReplicaPosition | None:
     if node.host is None or node.stopped:
         return None
     return node.host.position(group, node.disk.applied(group)[0])

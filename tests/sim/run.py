@@ -15,7 +15,7 @@ from tests.sim.shrink import shrink
 CHUNK = 5
 
 
-def counts_of(history: History) -> Counter[str]:
+def count_events(history: History) -> Counter[str]:
     """Count the operations, faults and elections in a history."""
     done = history.acknowledged
     return Counter(
@@ -36,7 +36,7 @@ def run_chunk(first: int, *, end: int) -> tuple[Counter[str], str]:
     counts: Counter[str] = Counter()
     for seed in range(first, min(first + CHUNK, end)):
         try:
-            counts += counts_of(run_history(seed))
+            counts += count_events(run_history(seed))
         except Exception:  # noqa: BLE001 - whatever it was, it is tried again with fewer faults
             return counts, str(shrink(seed))
     return counts, ""
@@ -53,19 +53,19 @@ def main(argv: list[str]) -> int:
     parser.add_argument("--workers", type=int, default=2)
     options = parser.parse_args(argv)
     end = options.seed0 + options.seeds
-    began_s = time.monotonic()
+    start_s = time.monotonic()
     counts: Counter[str] = Counter()
     with ProcessPoolExecutor(options.workers) as pool:
         chunks = range(options.seed0, end, CHUNK)
-        for found, failure in pool.map(partial(run_chunk, end=end), chunks):
-            counts += found
+        for chunk_counts, failure in pool.map(partial(run_chunk, end=end), chunks):
+            counts += chunk_counts
             if failure:
                 pool.shutdown(wait=False, cancel_futures=True)
                 print(failure)
                 return 1
-    took_s = time.monotonic() - began_s
-    told = ", ".join(f"{count:,} {name}" for name, count in counts.items())
-    print(f"no failure in seeds {options.seed0} to {end - 1} ({took_s:.0f} s): {told}")
+    elapsed_s = time.monotonic() - start_s
+    summary = ", ".join(f"{count:,} {name}" for name, count in counts.items())
+    print(f"no failure in seeds {options.seed0} to {end - 1} ({elapsed_s:.0f} s): {summary}")
     return 0
 
 

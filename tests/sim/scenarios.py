@@ -15,12 +15,17 @@ from tests.sim.watch import PropertyError
 
 from mailraft.internal.v1 import raft_pb2
 from mailraft.node.common.interfaces import replica_id
-from mailraft.node.consensus.messages import ReadReady, ReadRefused, Received, Rejected
+from mailraft.node.consensus.messages import (
+    FrameReceived,
+    ProposalRejected,
+    ReadReady,
+    ReadRejected,
+)
 
 Scenario = Callable[[], Scene]
 
 
-def hold(condition: object, promise: str) -> None:
+def expect(condition: object, promise: str) -> None:
     """Raise PropertyError with the text `promise` if the condition is false."""
     if not condition:
         raise PropertyError(promise)
@@ -46,9 +51,9 @@ def figure_7() -> Scene:
     )
     scene.campaign(1)
     scene.settle()
-    hold(scene.status(1).term == 8, "progress: n1 leads in term 8")
+    expect(scene.status(1).term == 8, "progress: n1 leads in term 8")
     for number in range(2, 8):
-        hold(scene.log(number) == scene.log(1), f"log matching: n{number} has the leader's log")
+        expect(scene.log(number) == scene.log(1), f"log matching: n{number} has the leader's log")
     return scene
 
 
@@ -58,12 +63,12 @@ def figure_8_overwritten() -> Scene:
     A later leader may still overwrite it (Raft section 5.4.2, figure 8 c and d).
     """
     scene = _figure_8_until_c()
-    hold(scene.status(1).commit_index < 3, "commit rule: an old term's entry counts by copies")
+    expect(scene.status(1).commit_index < 3, "commit rule: an old term's entry counts by copies")
     scene.drop(1)
     scene.elect(5, 3, 4)  # (d)
     scene.settle(3, 5)
-    hold(scene.log(3)[1] == scene.log(5)[1], "log matching: n3 has n5's entry at 3")
-    hold(scene.values(5) == [], "state machine safety: nothing was applied")
+    expect(scene.log(3)[1] == scene.log(5)[1], "log matching: n3 has n5's entry at 3")
+    expect(scene.values(5) == [], "state machine safety: nothing was applied")
     return scene
 
 
@@ -71,17 +76,17 @@ def figure_8_committed() -> Scene:
     """Committing an entry of the leader's term commits all earlier entries (Raft figure 8 e)."""
     scene = _figure_8_until_c()
     scene.settle(1, 2, 3)
-    hold(scene.values(1) == [b"old"], "progress: the old entry is committed below the new one")
+    expect(scene.values(1) == [b"old"], "progress: the old entry is committed below the new one")
     scene.campaign(5)  # Its log is now older than those of a majority.
     scene.settle()
-    hold(scene.leaders() == [1] or not scene.status(5).leading, "leader completeness: n5 leads")
+    expect(scene.leaders() == [1] or not scene.status(5).leading, "leader completeness: n5 leads")
     return scene
 
 
 def _figure_8_until_c() -> Scene:
     scene = Scene(5, settings=replace(SETTINGS, message_bytes=1))  # Each message carries one entry.
     scene.elect(1)
-    scene.live_s(0.2)
+    scene.run_for(0.2)
     scene.propose(1, b"old")  # (a): The entry reaches only n2.
     scene.deliver(1, 2)
     scene.drop(1, 2)
@@ -92,7 +97,7 @@ def _figure_8_until_c() -> Scene:
         scene.deliver(1, 3)
         scene.deliver(3, 1)
     held = [number for number in (1, 2, 3) if (3, 1) in scene.log(number)]
-    hold(held == [1, 2, 3], "progress: the old entry is on a majority")
+    expect(held == [1, 2, 3], "progress: the old entry is on a majority")
     return scene
 
 
@@ -105,22 +110,22 @@ def returning_node() -> Scene:
     """
     scene = Scene(3)
     scene.elect(1)
-    scene.live_s(0.2)
+    scene.run_for(0.2)
     for _ in range(3):
         scene.time_out(3)
         scene.drop(3)
-        scene.live_s(0.6, 1, 2)
+        scene.run_for(0.6, 1, 2)
     scene.propose(1, b"meanwhile")
     scene.settle(1, 2)
     scene.drop(3)
     scene.time_out(3)
     scene.settle()
-    hold(
+    expect(
         scene.leaders() == [1] and scene.status(1).term == 1,
         "no needless election: the healthy leader is deposed",
     )
-    scene.live_s(0.6)
-    hold(scene.values(3) == [b"meanwhile"], "progress: the node that came back follows")
+    scene.run_for(0.6)
+    expect(scene.values(3) == [b"meanwhile"], "progress: the node that came back follows")
     return scene
 
 
@@ -131,25 +136,27 @@ def lower_term_is_answered() -> Scene:
     """
     scene = Scene(3)
     scene.elect(1)
-    scene.live_s(0.2)
-    scene.pass_s(0.1)
+    scene.run_for(0.2)
+    scene.advance_time(0.1)
     scene.step(1)
     scene.deliver(1, 2)
-    scene.pass_s(0.45)
+    scene.advance_time(0.45)
     # This reply is slow, so n1 still leads although n2 has not heard from it for a while.
     scene.deliver(2, 1)
-    scene.pass_s(0.1)
+    scene.advance_time(0.1)
     scene.time_out(3)
     scene.deliver(3, 2)
     scene.deliver(2, 3)  # n2 would vote for n3, but never receives the vote request.
     scene.drop(3)
-    hold(scene.status(3).term == 2, "progress: n3 is a candidate in term 2")
-    scene.live_s(0.6)
+    expect(scene.status(3).term == 2, "progress: n3 is a candidate in term 2")
+    scene.run_for(0.6)
     if not scene.leaders():
         scene.elect(1)
     scene.propose(scene.leaders()[0], b"together")
-    scene.live_s(0.3)
-    hold(scene.values(3) == [b"together"], "progress: the node with the higher term follows again")
+    scene.run_for(0.3)
+    expect(
+        scene.values(3) == [b"together"], "progress: the node with the higher term follows again"
+    )
     return scene
 
 
@@ -162,7 +169,7 @@ def duplicate_votes(voters: int) -> Scene:
         for a_to_b in (True, False):
             for voter in (3, 4):
                 scene.deliver(*((candidate, voter) if a_to_b else (voter, candidate)))
-        scene.pass_s(2 * SETTINGS.heartbeat_s)
+        scene.advance_time(2 * SETTINGS.heartbeat_s)
     scene.drop_between(1, 2)
     scene.deliver(1, 3)  # Both then request votes in the same term.
     scene.put(3, 1, 2 * scene.take(3, 1))
@@ -171,7 +178,7 @@ def duplicate_votes(voters: int) -> Scene:
         scene.deliver(2, other)
         scene.put(other, 2, (1 if voters == 5 else 2) * scene.take(other, 2))
         scene.deliver(other, 2)
-    hold(
+    expect(
         scene.leaders() == ([2] if voters == 5 else []),
         f"election safety: {scene.leaders()} lead after a vote was counted twice",
     )
@@ -198,8 +205,8 @@ def vote_of_another_incarnation() -> Scene:
         to_replica=replica_id(1, 1),
         vote_reply=raft_pb2.VoteReply(granted=True, pre_vote=True),
     )
-    scene.step(1, Received(2, 1, raft_pb2.ExchangeRequest(envelopes=[stranger])))
-    hold(scene.status(1).term == 0, "election safety: the vote of a non-member counts")
+    scene.step(1, FrameReceived(2, 1, raft_pb2.ExchangeRequest(envelopes=[stranger])))
+    expect(scene.status(1).term == 0, "election safety: the vote of a non-member counts")
     return scene
 
 
@@ -215,7 +222,7 @@ def vote_waits_for_the_disk() -> Scene:
     if not scene.leaders():
         scene.flush(3)
         scene.deliver(3, 1)
-        hold(scene.leaders() == [1], "progress: the vote arrives once it is on disk")
+        expect(scene.leaders() == [1], "progress: the vote arrives once it is on disk")
         return scene
     scene.power_cut(3)
     scene.campaign(2)
@@ -230,7 +237,7 @@ def stale_acknowledgement() -> Scene:
     """An acknowledgement from an earlier term commits nothing in this term (Raft section 5.3)."""
     scene = Scene(5)
     scene.elect(1)
-    scene.live_s(0.2)
+    scene.run_for(0.2)
     for value in (b"a", b"b", b"c"):
         scene.propose(1, value)
     scene.deliver(1, 2)
@@ -240,14 +247,14 @@ def stale_acknowledgement() -> Scene:
     scene.settle(2, 3, 4, 5)  # n2's entries are overwritten.
     scene.deliver(3, 1)
     scene.settle(1, 3, 4, 5)
-    scene.live_s(0.2)
+    scene.run_for(0.2)
     scene.elect(1, 3, 4, 5)  # This starts term 3, at index 4.
     scene.drop(2, 3, 5)
     scene.propose(1, b"d")
     scene.settle(1, 4)  # Two of the five voters have the entry.
     scene.put(2, 1, late)
     scene.deliver(2, 1)
-    hold(scene.values(1) == [], "durable majority: an old acknowledgement counts")
+    expect(scene.values(1) == [], "durable majority: an old acknowledgement counts")
     return scene
 
 
@@ -259,9 +266,9 @@ def single_voter_flushes_first() -> Scene:
     scene.flush(1)
     scene.propose(1, b"precious")
     scene.step(1)
-    hold(scene.values(1) == [], "durable majority: committed before the flush")
+    expect(scene.values(1) == [], "durable majority: committed before the flush")
     scene.flush(1)
-    hold(scene.values(1) == [b"precious"], "progress: committed after the flush")
+    expect(scene.values(1) == [b"precious"], "progress: committed after the flush")
     return scene
 
 
@@ -272,7 +279,7 @@ def nothing_is_sent_twice() -> Scene:
     """
     scene = Scene(3)
     scene.elect(1)
-    scene.live_s(0.2)
+    scene.run_for(0.2)
     values = [b"%d" % number + bytes(100) for number in range(10)]
     scene.entry_bytes.clear()
     for value in values:
@@ -282,11 +289,11 @@ def nothing_is_sent_twice() -> Scene:
         scene.deliver(follower, 1)
     scene.settle()
     once = sum(map(len, values))
-    hold(
+    expect(
         scene.entry_bytes == {(1, 2): once, (1, 3): once},
         f"nothing is sent twice: {scene.entry_bytes}, of {once} bytes",
     )
-    hold(scene.values(3) == values, "progress: all values arrive")
+    expect(scene.values(3) == values, "progress: all values arrive")
     return scene
 
 
@@ -297,11 +304,11 @@ def stopped_leader() -> Scene:
     """A leader that was paused and resumed steps down within an election timeout."""
     scene = Scene(3)
     scene.elect(1)
-    scene.live_s(0.2)
+    scene.run_for(0.2)
     scene.elect(2, 3)
     scene.drop(1)
     scene.step(1)
-    hold(scene.leaders() == [2], "one leader: the stopped one still says that it leads")
+    expect(scene.leaders() == [2], "one leader: the stopped one still says that it leads")
     return scene
 
 
@@ -309,16 +316,16 @@ def hung_disk() -> Scene:
     """A leader with a hung disk transfers leadership, and its successor commits its entries."""
     scene = Scene(3)
     scene.elect(1)
-    scene.live_s(0.2)
+    scene.run_for(0.2)
     scene.flushing.discard(1)
     scene.propose(1, b"value")
-    scene.live_s(0.9)
-    hold(scene.leaders() == [1], "progress: a briefly slow disk does not cause a transfer")
-    scene.live_s(0.4)
+    scene.run_for(0.9)
+    expect(scene.leaders() == [1], "progress: a briefly slow disk does not cause a transfer")
+    scene.run_for(0.4)
     (leader,) = scene.leaders()
-    hold(leader != 1, "progress: leadership moves")
-    scene.live_s(0.2)
-    hold(scene.values(leader) == [b"value"], "progress: the value is committed")
+    expect(leader != 1, "progress: leadership moves")
+    scene.run_for(0.2)
+    expect(scene.values(leader) == [b"value"], "progress: the value is committed")
     return scene
 
 
@@ -329,14 +336,14 @@ def leader_is_found_again() -> Scene:
     """
     scene = Scene(3)
     scene.elect(1)
-    scene.live_s(0.2)
+    scene.run_for(0.2)
     scene.time_out(3)
     scene.settle()
-    scene.live_s(0.2)
-    hold(scene.status(3).leader == replica_id(1, 1), "progress: n3 knows its leader again")
+    scene.run_for(0.2)
+    expect(scene.status(3).leader == replica_id(1, 1), "progress: n3 knows its leader again")
     token = scene.read(3)
     scene.settle()
-    hold(isinstance(scene.outcomes[token][0], ReadReady), "progress: n3 serves a read")
+    expect(isinstance(scene.outcomes[token][0], ReadReady), "progress: n3 serves a read")
     return scene
 
 
@@ -347,19 +354,19 @@ def transfer_under_load() -> Scene:
     """
     scene = Scene(3)
     scene.elect(1)
-    scene.live_s(0.2)
+    scene.run_for(0.2)
     scene.propose(1, b"before")  # The entry is in flight to n2, the transfer target.
     scene.transfer(1, 2)
     held = scene.propose(1, b"meanwhile")
-    hold(not scene.outcomes.get(held), "transfer: a proposal is appended during the transfer")
+    expect(not scene.outcomes.get(held), "transfer: a proposal is appended during the transfer")
     scene.settle()
-    hold(scene.leaders() == [2], "progress: n2 leads")
-    scene.live_s(0.2)
-    hold(
-        scene.outcomes[held] == [Rejected(held, GROUP, replica_id(2, 1))],
+    expect(scene.leaders() == [2], "progress: n2 leads")
+    scene.run_for(0.2)
+    expect(
+        scene.outcomes[held] == [ProposalRejected(held, GROUP, replica_id(2, 1))],
         "transfer: the deferred request is redirected to the new leader",
     )
-    hold(all(scene.values(n) == [b"before"] for n in (1, 2, 3)), "transfer: a request is lost")
+    expect(all(scene.values(n) == [b"before"] for n in (1, 2, 3)), "transfer: a request is lost")
     return scene
 
 
@@ -367,15 +374,15 @@ def transfer_to_a_dead_target() -> Scene:
     """A failed leadership transfer delays requests for at most one election timeout."""
     scene = Scene(3)
     scene.elect(1)
-    scene.live_s(0.2)
+    scene.run_for(0.2)
     scene.transfer(1, 2)
     scene.drop(2)
     held = scene.propose(1, b"patient")
-    scene.live_s(0.4, 1, 3)
-    hold(not scene.outcomes.get(held), "transfer: the proposal waits")
-    scene.live_s(0.3, 1, 3)
-    hold(scene.leaders() == [1] and scene.appended(held), "progress: the leader continues")
-    hold(scene.values(1) == [b"patient"], "progress: the proposal is committed")
+    scene.run_for(0.4, 1, 3)
+    expect(not scene.outcomes.get(held), "transfer: the proposal waits")
+    scene.run_for(0.3, 1, 3)
+    expect(scene.leaders() == [1] and scene.appended(held), "progress: the leader continues")
+    expect(scene.values(1) == [b"patient"], "progress: the proposal is committed")
     return scene
 
 
@@ -386,19 +393,19 @@ def read_at_a_deposed_leader() -> Scene:
     """A leader that does not know that it was deposed serves no read (thesis section 6.4)."""
     scene = Scene(3)
     scene.elect(1)
-    scene.live_s(0.2)
+    scene.run_for(0.2)
     scene.transfer(1, 2)
     scene.deliver(1, 2)
     scene.settle(2, 3)
     scene.propose(2, b"newer")
     scene.settle(2, 3)
-    hold(scene.leaders() == [1, 2] and scene.values(2) == [b"newer"], "progress: both lead")
+    expect(scene.leaders() == [1, 2] and scene.values(2) == [b"newer"], "progress: both lead")
     token = scene.read(1)
-    hold(not scene.outcomes.get(token), "linearizability: a deposed leader answers a read")
+    expect(not scene.outcomes.get(token), "linearizability: a deposed leader answers a read")
     scene.settle()
-    scene.live_s(0.2)
-    hold(
-        [type(outcome) for outcome in scene.outcomes[token]] == [ReadRefused],
+    scene.run_for(0.2)
+    expect(
+        [type(outcome) for outcome in scene.outcomes[token]] == [ReadRejected],
         "linearizability: the read is rejected",
     )
     return scene
@@ -411,23 +418,23 @@ def read_at_a_new_leader() -> Scene:
     """
     scene = Scene(3)
     scene.elect(1)
-    scene.live_s(0.2)
+    scene.run_for(0.2)
     scene.propose(1, b"acknowledged")
     scene.deliver(1, 2)
     scene.deliver(2, 1)
-    hold(scene.values(1) == [b"acknowledged"], "progress: n1 acknowledges")
+    expect(scene.values(1) == [b"acknowledged"], "progress: n1 acknowledges")
     written = scene.status(1).commit_index
     scene.drop(1)
     scene.campaign(2)
     for a, b in ((2, 3), (3, 2)) * 2:
         scene.deliver(a, b)
-    hold(scene.status(2).leading, "progress: n2 leads")
+    expect(scene.status(2).leading, "progress: n2 leads")
     token = scene.read(2)
     for a, b in ((2, 3), (3, 2)) * 3:
         scene.deliver(a, b)
     scene.settle(2, 3)
     indexes = [outcome.index for outcome in scene.outcomes[token] if isinstance(outcome, ReadReady)]
-    hold(
+    expect(
         len(indexes) == 1 and indexes[0] >= written,
         f"linearizability: {scene.outcomes[token]} is answered, {written} was acknowledged",
     )
@@ -438,13 +445,13 @@ def read_at_a_follower() -> Scene:
     """A follower gets a read index from its leader, and one round serves all waiting reads."""
     scene = Scene(3)
     scene.elect(1)
-    scene.live_s(0.2)
+    scene.run_for(0.2)
     scene.propose(1, b"value")
     scene.settle()
     tokens = [scene.read(2), scene.read(3), scene.read(1), scene.read(1)]
     scene.settle()
     for token in tokens:
-        hold(
+        expect(
             scene.outcomes[token] == [ReadReady(token, GROUP, scene.status(1).commit_index)],
             "progress: the read gets its index",
         )

@@ -14,7 +14,7 @@ from types import MappingProxyType
 
 from tests.sim.disk import SimDisk
 from tests.sim.transcript import describe
-from tests.sim.watch import PropertyError, Watch
+from tests.sim.watch import PropertyError, SafetyMonitor
 
 from mailraft.internal.v1 import raft_pb2
 from mailraft.node.common.interfaces import (
@@ -27,36 +27,39 @@ from mailraft.node.common.interfaces import (
     LogBase,
     ReplicaId,
     SaveHardState,
-    node_of,
+    get_node_number,
     replica_id,
 )
-from mailraft.node.consensus.host import Host
+from mailraft.node.consensus.host import RaftHost
 from mailraft.node.consensus.messages import (
-    Appended,
     AppliedUpTo,
     ChangeConfiguration,
-    Discarded,
     Event,
+    FrameReceived,
     GroupStatus,
     Outcome,
     PeerDown,
     PeerUp,
+    PrepareShutdown,
+    ProposalAppended,
+    ProposalDiscarded,
     Propose,
     ReadIndex,
     Ready,
-    Received,
-    Retire,
     SnapshotArrived,
-    Transfer,
+    TransferLeadership,
 )
-from mailraft.node.consensus.settings import Settings
+from mailraft.node.consensus.settings import RaftSettings
 from mailraft.node.engine.snapshot import SnapshotSource
 
 GROUP = 1
 # No node campaigns by itself: election deadlines are far away until a scenario advances one. Time
 # stands still, so short delays are set to zero and expire in the next step.
-SETTINGS = Settings(
-    election_timeout_min_s=0.5, election_timeout_max_s=1e6, commit_notice_s=0.0, read_patience_s=0.0
+SETTINGS = RaftSettings(
+    election_timeout_min_s=0.5,
+    election_timeout_max_s=1e6,
+    commit_notice_s=0.0,
+    read_hedge_delay_s=0.0,
 )
 TIMEOUT_S = SETTINGS.election_timeout_min_s
 
@@ -75,30 +78,34 @@ class Scene:
         *,
         logs: Mapping[int, Sequence[int]] = MappingProxyType({}),
         terms: Mapping[int, int] = MappingProxyType({}),
-        settings: Settings = SETTINGS,
+        settings: RaftSettings = SETTINGS,
         spares: int = 0,
     ) -> None:
         self.settings = settings
         self.now = 100.0
         self.transcript: list[str] = []
-        self.watch = Watch()
-        birth = Configuration(1, tuple(_replica(n) for n in range(1, voters + 1)))
-        self.birth = birth
+        self.watch = SafetyMonitor()
+        initial_configuration = Configuration(1, tuple(_replica(n) for n in range(1, voters + 1)))
+        self.initial_configuration = initial_configuration
         self.disks = {n: SimDisk(node=n) for n in range(1, voters + spares + 1)}
-        self.hosts: dict[int, Host] = {}
+        self.hosts: dict[int, RaftHost] = {}
         self.links: dict[tuple[int, int], deque[bytes]] = {}
         self.flushing = set(self.disks)  # The nodes whose flushes complete immediately.
         self.outcomes: dict[int, list[Outcome]] = {}  # By token.
         self.applied: dict[int, list[Entry]] = {n: [] for n in self.disks}
         self.entry_bytes: dict[tuple[int, int], int] = {}  # The payload bytes sent on each link.
         # Each item is (sending node, receiving replica).
-        self.snapshots_wanted: set[tuple[int, int]] = set()
+        self.snapshot_requests: set[tuple[int, int]] = set()
         self._written: dict[int, int] = {}
         self._durable: dict[int, int] = {}
         self._tokens = 0
         for number, disk in self.disks.items():
-            alone = Configuration(0, ())
-            disk.create_group(GROUP, _replica(number), birth if number <= voters else alone)
+            empty_configuration = Configuration(0, ())
+            disk.create_group(
+                GROUP,
+                _replica(number),
+                initial_configuration if number <= voters else empty_configuration,
+            )
             if number in logs:
                 _fill(disk, logs[number], terms.get(number, logs[number][-1]))
         for number in self.disks:
@@ -107,10 +114,10 @@ class Scene:
     # ---- nodes -----------------------------------------------------------------------------------
 
     def start(self, number: int) -> None:
-        host = Host(number, seed=number, settings=self.settings)
+        host = RaftHost(number, seed=number, settings=self.settings)
         stored = self.disks[number].load(GROUP)
         host.add_group(self.now, GROUP, stored, self.disks[number].log(GROUP))
-        self.watch.restarts(GROUP, number, stored.hard_state.term)
+        self.watch.on_restart(GROUP, number, stored.hard_state.term)
         self.hosts[number] = host
         self._written[number] = self._durable[number] = 0
         for other in self.hosts:
@@ -134,26 +141,30 @@ class Scene:
         """Restart a node with an empty disk, under its old replica id."""
         self._note(f"n{number} restarts with an empty disk")
         self.disks[number] = SimDisk(node=number)
-        self.disks[number].create_group(GROUP, _replica(number), self.birth, amnesic=True)
-        self.watch.forgets(GROUP, number)
+        self.disks[number].create_group(
+            GROUP, _replica(number), self.initial_configuration, rejoining=True
+        )
+        self.watch.on_disk_lost(GROUP, number)
         self.start(number)
 
     def recall(self, number: int, leader: int) -> None:
         """Let a rejoining node query its leader twice: once to learn the term, and again in it."""
         for _ in range(2):
-            self.pass_s(SETTINGS.heartbeat_s)
+            self.advance_time(SETTINGS.heartbeat_s)
             self.step(number)
             self.deliver(number, leader)
             self.deliver(leader, number)
 
-    def begin_again(self, number: int) -> None:
+    def recreate_empty(self, number: int) -> None:
         """Recreate a node's replica empty, as the repair of a damaged replica does."""
         self._note(f"the replica of n{number} is recreated empty")
         disk, host = self.disks[number], self.hosts[number]
         host.remove_group(GROUP)
         disk.remove_group(GROUP)
-        disk.create_group(GROUP, _replica(number), self.birth, amnesic=True, lost=True)
-        self.watch.forgets(GROUP, number)
+        disk.create_group(
+            GROUP, _replica(number), self.initial_configuration, rejoining=True, lost=True
+        )
+        self.watch.on_disk_lost(GROUP, number)
         host.add_group(self.now, GROUP, disk.load(GROUP), disk.log(GROUP))
 
     def step(self, number: int, *events: Event) -> None:
@@ -161,7 +172,7 @@ class Scene:
         inbox = list(events)
         while True:
             ready = self.hosts[number].step(self.now, inbox, self._durable[number])
-            inbox = self._carry_out(number, ready)
+            inbox = self._execute(number, ready)
             if number in self.flushing and self._written[number] > self._durable[number]:
                 self.disks[number].flush()
                 self._durable[number] = self._written[number]
@@ -174,7 +185,7 @@ class Scene:
         self._note(f"n{number} flushes")
         self.step(number)
 
-    def _carry_out(self, number: int, ready: Ready) -> list[Event]:
+    def _execute(self, number: int, ready: Ready) -> list[Event]:
         if ready.stopped:
             raise PropertyError(f"replica stopped itself: {ready.stopped[0].reason}")
         if ready.writes:
@@ -183,33 +194,35 @@ class Scene:
         self._watch(number, ready)
         for peer, frame in ready.messages:
             self._post(number, peer, frame)
-        self.snapshots_wanted.update((number, wanted.replica) for wanted in ready.snapshots_wanted)
-        for taken in ready.snapshots_taken:
-            what = "installs" if taken.installed else "does not need"
-            self._note(f"n{number} {what} the snapshot at {taken.index}")
+        self.snapshot_requests.update(
+            (number, wanted.replica) for wanted in ready.snapshot_requests
+        )
+        for taken in ready.snapshot_results:
+            verb = "installs" if taken.installed else "does not need"
+            self._note(f"n{number} {verb} the snapshot at {taken.index}")
         for outcome in ready.outcomes:
             self.outcomes.setdefault(outcome.token, []).append(outcome)
-        told: list[Event] = []
+        events: list[Event] = []
         for committed in ready.committed:
             for entry in committed.entries:
-                self.watch.applies(GROUP, entry)
+                self.watch.on_apply(GROUP, entry)
                 self.applied[number].append(entry)
                 self.disks[number].write([ApplyWrite(GROUP, entry.index, entry.term, ())])
-            told.append(AppliedUpTo(GROUP, committed.entries[-1].index))
-        return told
+            events.append(AppliedUpTo(GROUP, committed.entries[-1].index))
+        return events
 
     def _watch(self, number: int, ready: Ready) -> None:
         for status in ready.changed:
             if status.leading:
-                self.watch.leads(GROUP, status.term, number)
+                self.watch.on_leader(GROUP, status.term, number)
                 self._note(f"n{number} leads in term {status.term}")
         status_now = self.status(number)
         index = status_now.commit_index
         if not status_now.leading:
-            self.watch.learns(GROUP, number, index)
+            self.watch.on_commit_learned(GROUP, number, index)
         else:
             term = self.disks[number].term(GROUP, index) or 0
-            self.watch.commits(GROUP, number, index, term, self.configuration(number), self.disks)
+            self.watch.on_commit(GROUP, number, index, term, self.configuration(number), self.disks)
 
     # ---- messages --------------------------------------------------------------------------------
 
@@ -227,7 +240,7 @@ class Scene:
         """Deliver all frames in flight from node `a` to node `b`, one per step."""
         for _ in range(len(self.links[a, b])):
             data = self.links[a, b].popleft()
-            self.step(b, Received(a, 1, raft_pb2.ExchangeRequest.FromString(data)))
+            self.step(b, FrameReceived(a, 1, raft_pb2.ExchangeRequest.FromString(data)))
 
     def drop(self, *nodes: int) -> None:
         """Drop all frames in flight to or from the given nodes."""
@@ -261,19 +274,19 @@ class Scene:
 
     # ---- actions of a scenario -------------------------------------------------------------------
 
-    def pass_s(self, seconds: float) -> None:
+    def advance_time(self, seconds: float) -> None:
         self.now += seconds
 
     def campaign(self, number: int) -> None:
         """Let an election timeout pass, and make this node the first to notice it."""
-        self.pass_s(TIMEOUT_S + 0.01)
+        self.advance_time(TIMEOUT_S + 0.01)
         self.time_out(number)
 
     def time_out(self, number: int) -> None:
         """Expire the election timer of this node only."""
         self._note(f"n{number} times out")
         host = self.hosts[number]
-        host._groups[GROUP].election.call_in(-1.0)
+        host._groups[GROUP].election.schedule_in(-1.0)
         host._touch(host._groups[GROUP])
         self.step(number)
 
@@ -291,7 +304,7 @@ class Scene:
                     return
         raise PropertyError(f"progress: n{number} does not win its election")
 
-    def lose(self, number: int, *peers: int) -> None:
+    def break_streams(self, number: int, *peers: int) -> None:
         """Break the streams from `peers` to a node. Frames that the node sends may still arrive."""
         for peer in peers:
             self._note(f"n{peer} loses its stream to n{number}")
@@ -317,26 +330,26 @@ class Scene:
 
     def transfer(self, number: int, target: int) -> None:
         self._note(f"n{number} is asked to transfer leadership to n{target}")
-        self.step(number, Transfer(GROUP, _replica(target)))
+        self.step(number, TransferLeadership(GROUP, _replica(target)))
 
-    def retire(self, number: int) -> None:
+    def prepare_shutdown(self, number: int) -> None:
         self._note(f"n{number} is about to stop")
-        self.step(number, Retire())
+        self.step(number, PrepareShutdown())
 
-    def snapshot(self, number: int) -> SnapshotInHand:
+    def snapshot(self, number: int) -> SnapshotInTransit:
         """Take a snapshot of a node's applied state, which `deliver_snapshot` can deliver later."""
         source = self.disks[number].snapshot(GROUP)
         self._note(f"n{number} begins a snapshot at {source.applied.index}/t{source.applied.term}")
-        return SnapshotInHand(_replica(number), source)
+        return SnapshotInTransit(_replica(number), source)
 
-    def bring(self, number: int, snapshot: SnapshotInHand) -> None:
+    def deliver_snapshot(self, number: int, snapshot: SnapshotInTransit) -> None:
         """Deliver a snapshot to a node and pass it to its Raft host."""
         self.step(number, self.receive(number, snapshot))
 
-    def receive(self, number: int, snapshot: SnapshotInHand) -> SnapshotArrived:
+    def receive(self, number: int, snapshot: SnapshotInTransit) -> SnapshotArrived:
         """Write a snapshot to a node's disk, and return the event that announces it to the host."""
         disk, source = self.disks[number], snapshot.source
-        generation = disk.burn_generation(GROUP)
+        generation = disk.reserve_generation(GROUP)
         disk.flush()
         sink = disk.receive(GROUP, generation)
         for pack in source.packs():
@@ -344,7 +357,9 @@ class Scene:
         assert source.totals is not None
         sink.finish(source.totals, source.applied)
         applied = source.applied
-        configuration = self.hosts[node_of(snapshot.sender)].configuration_at(GROUP, applied.index)
+        configuration = self.hosts[get_node_number(snapshot.sender)].configuration_at(
+            GROUP, applied.index
+        )
         assert configuration is not None
         base = LogBase(applied.index, applied.term, configuration)
         return SnapshotArrived(GROUP, snapshot.sender, generation, base, applied.digest)
@@ -361,8 +376,10 @@ class Scene:
         self._tokens += 1
         if version is None:
             version = self.configuration(number).version
-        told = f"voters {_names(voters)}" + (f", learners {_names(learners)}" if learners else "")
-        self._note(f"n{number} is asked to change the configuration to {told}")
+        description = f"voters {_names(voters)}" + (
+            f", learners {_names(learners)}" if learners else ""
+        )
+        self._note(f"n{number} is asked to change the configuration to {description}")
         wanted = ChangeConfiguration(
             GROUP,
             self._tokens,
@@ -373,10 +390,10 @@ class Scene:
         self.step(number, wanted)
         return self._tokens
 
-    def live_s(self, seconds: float, *nodes: int) -> None:
+    def run_for(self, seconds: float, *nodes: int) -> None:
         """Let time pass normally among the given nodes (by default all), with heartbeats."""
         for _ in range(round(seconds / SETTINGS.heartbeat_s)):
-            self.pass_s(SETTINGS.heartbeat_s)
+            self.advance_time(SETTINGS.heartbeat_s)
             for number in nodes or self.hosts:
                 self.step(number)
             self.settle(*nodes)
@@ -395,7 +412,7 @@ class Scene:
         return configuration
 
     def voters(self, number: int) -> list[int]:
-        return [node_of(replica) for replica in self.configuration(number).voters]
+        return [get_node_number(replica) for replica in self.configuration(number).voters]
 
     def leaders(self) -> list[int]:
         return [number for number in self.hosts if self.status(number).leading]
@@ -415,17 +432,21 @@ class Scene:
         return [(entry.index, entry.term) for entry in entries]
 
     def appended(self, token: int) -> bool:
-        return any(isinstance(outcome, Appended) for outcome in self.outcomes.get(token, []))
+        return any(
+            isinstance(outcome, ProposalAppended) for outcome in self.outcomes.get(token, [])
+        )
 
     def discarded(self, token: int) -> bool:
-        return any(isinstance(outcome, Discarded) for outcome in self.outcomes.get(token, []))
+        return any(
+            isinstance(outcome, ProposalDiscarded) for outcome in self.outcomes.get(token, [])
+        )
 
     def _note(self, text: str) -> None:
         self.transcript.append(text)
 
 
 @dataclass(frozen=True, slots=True)
-class SnapshotInHand:
+class SnapshotInTransit:
     """A snapshot in transit from its sender."""
 
     sender: ReplicaId

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
-from tests.sim.histories import Plan, draw_plan, run_history
+from tests.sim.histories import HistoryPlan, draw_plan, run_history
 from tests.sim.world import Network, World
 
 RUNS_MAX = 60
@@ -13,10 +13,10 @@ TRANSCRIPT_LINES = 60
 
 
 @dataclass(frozen=True, slots=True)
-class Failure:
+class HistoryFailure:
     """A property violation, with the plan that caused it and the end of its transcript."""
 
-    plan: Plan
+    plan: HistoryPlan
     error: str
     transcript: tuple[str, ...]
 
@@ -37,7 +37,7 @@ class Failure:
         )
 
 
-def failure_of(plan: Plan, *, trace: bool = False) -> Failure | None:
+def run_plan(plan: HistoryPlan, *, trace: bool = False) -> HistoryFailure | None:
     """Run a plan, and return its failure, or None if all properties hold."""
     worlds: list[World] = []
 
@@ -49,14 +49,14 @@ def failure_of(plan: Plan, *, trace: bool = False) -> Failure | None:
         run_history(plan.seed, plan=plan, watch=watch)
     except Exception as error:  # noqa: BLE001 - the engine and pysyncobj object too
         log = worlds[0].log if worlds else []
-        said = f"{type(error).__name__}: {error}".removeprefix("PropertyError: ")
-        return Failure(plan, said, tuple(log[-TRANSCRIPT_LINES:]))
+        message = f"{type(error).__name__}: {error}".removeprefix("PropertyError: ")
+        return HistoryFailure(plan, message, tuple(log[-TRANSCRIPT_LINES:]))
     return None
 
 
-def shrink(seed: int) -> Failure | None:
+def shrink(seed: int) -> HistoryFailure | None:
     """Return the smallest failure that can be derived from a seed, or None if the seed passes."""
-    smallest = failure_of(draw_plan(seed))
+    smallest = run_plan(draw_plan(seed))
     if smallest is None:
         return None
     runs = 0
@@ -65,16 +65,16 @@ def shrink(seed: int) -> Failure | None:
         progress = False
         for plan in _smaller(smallest.plan):
             runs += 1
-            found = failure_of(plan)
-            if found is not None and _property(found) == _property(smallest):
-                smallest, progress = found, True
+            failure = run_plan(plan)
+            if failure is not None and _property(failure) == _property(smallest):
+                smallest, progress = failure, True
                 break
             if runs >= RUNS_MAX:
                 break
-    return failure_of(smallest.plan, trace=True) or smallest
+    return run_plan(smallest.plan, trace=True) or smallest
 
 
-def _smaller(plan: Plan) -> Iterator[Plan]:
+def _smaller(plan: HistoryPlan) -> Iterator[HistoryPlan]:
     """Yield simpler variants of a plan, starting with the largest reductions."""
     faults = plan.faults
     size = (len(faults) + 1) // 2
@@ -92,5 +92,5 @@ def _smaller(plan: Plan) -> Iterator[Plan]:
         yield replace(plan, clients=2)
 
 
-def _property(failure: Failure) -> str:
+def _property(failure: HistoryFailure) -> str:
     return failure.error.split(":", 1)[0]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from tests.sim.scenarios import Scenario, hold
+from tests.sim.scenarios import Scenario, expect
 from tests.sim.scene import GROUP, SETTINGS, Scene
 
 from mailraft.node.common.interfaces import replica_id
@@ -27,23 +27,23 @@ def follower_behind_the_log() -> Scene:
     """
     scene = Scene(3, settings=SMALL)
     scene.elect(1)
-    scene.live_s(0.2)
+    scene.run_for(0.2)
     for number in range(8):
         scene.propose(1, b"v%d" % number)
         scene.settle(1, 2)
-    hold(base_index(scene, 1) > 2, "progress: the leader's log is compacted")
+    expect(base_index(scene, 1) > 2, "progress: the leader's log is compacted")
     scene.drop(3)
-    scene.live_s(1.0)
-    hold((1, replica_id(3, 1)) in scene.snapshots_wanted, "progress: a snapshot is requested")
-    scene.bring(3, scene.snapshot(1))
+    scene.run_for(1.0)
+    expect((1, replica_id(3, 1)) in scene.snapshot_requests, "progress: a snapshot is requested")
+    scene.deliver_snapshot(3, scene.snapshot(1))
     scene.step(1, SnapshotSent(GROUP, replica_id(3, 1)))
     scene.propose(1, b"after")
-    scene.live_s(0.3)
-    hold(
-        scene.values(3) == [b"after"] and scene.status(3) == _followed(scene, 3),
+    scene.run_for(0.3)
+    expect(
+        scene.values(3) == [b"after"] and scene.status(3) == _expected_follower_status(scene, 3),
         "progress: n3 continues after the snapshot",
     )
-    hold(scene.disks[3].applied(GROUP) == scene.disks[1].applied(GROUP), "digests: n3 is equal")
+    expect(scene.disks[3].applied(GROUP) == scene.disks[1].applied(GROUP), "digests: n3 is equal")
     return scene
 
 
@@ -54,29 +54,29 @@ def snapshot_for_an_earlier_incarnation() -> Scene:
     """
     scene = Scene(3, settings=SMALL)
     scene.elect(1)
-    scene.live_s(0.2)
+    scene.run_for(0.2)
     for number in range(8):
         scene.propose(1, b"v%d" % number)
         scene.settle(1, 2)
     scene.drop(3)
     arrived = scene.receive(3, scene.snapshot(1))
-    scene.begin_again(3)
+    scene.recreate_empty(3)
     scene.step(3, arrived)
-    hold(
+    expect(
         scene.disks[3].applied(GROUP)[0] == 1,
         "unique incarnations: the snapshot for the earlier replica is installed",
     )
     scene.drop(3)
-    scene.live_s(0.2)
-    scene.bring(3, scene.snapshot(1))
+    scene.run_for(0.2)
+    scene.deliver_snapshot(3, scene.snapshot(1))
     scene.step(1, SnapshotSent(GROUP, replica_id(3, 1)))
-    scene.live_s(0.5)
-    hold(scene.disks[3].applied(GROUP) == scene.disks[1].applied(GROUP), "digests: n3 is equal")
-    hold(not scene.disks[3].load(GROUP).amnesic, "progress: n3 votes again")
+    scene.run_for(0.5)
+    expect(scene.disks[3].applied(GROUP) == scene.disks[1].applied(GROUP), "digests: n3 is equal")
+    expect(not scene.disks[3].load(GROUP).rejoining, "progress: n3 votes again")
     return scene
 
 
-def _followed(scene: Scene, number: int) -> object:
+def _expected_follower_status(scene: Scene, number: int) -> object:
     leads = scene.status(1)
     return replace(leads, replica=replica_id(number, 1), leading=False)
 
@@ -93,13 +93,13 @@ def late_snapshot() -> Scene:
     scene.deliver(2, 1)
     snapshot = scene.snapshot(1)
     scene.deliver(3, 1)
-    hold(b"acknowledged" in scene.values(1), "progress: it is committed by n1 and n3")
+    expect(b"acknowledged" in scene.values(1), "progress: it is committed by n1 and n3")
     scene.drop(3)
-    scene.bring(3, snapshot)
+    scene.deliver_snapshot(3, snapshot)
     scene.drop(1)
     scene.elect(3, 2)
     scene.settle(2, 3)
-    hold(
+    expect(
         b"acknowledged" in scene.values(3) + scene.values(2),
         "nothing acknowledged lost: n2 and n3 know nothing of it",
     )
@@ -126,16 +126,16 @@ def power_cut_while_compacting() -> Scene:
     scene.drop_between(1, 3)
     # The earlier entries are now committed, so n2 applies them and compacts its log.
     scene.deliver(1, 2)
-    hold(base_index(scene, 2) > 2, "progress: n2 compacts its log")
+    expect(base_index(scene, 2) > 2, "progress: n2 compacts its log")
     scene.flush(2)
     scene.deliver(2, 1)
-    hold(b"acknowledged" in scene.values(1), "progress: it is committed by n1 and n2")
+    expect(b"acknowledged" in scene.values(1), "progress: it is committed by n1 and n2")
     scene.power_cut(2)
     scene.flushing.add(2)
     scene.drop(1)
     scene.elect(2, 3)
     scene.settle(2, 3)
-    hold(
+    expect(
         b"acknowledged" in scene.values(2),
         "nothing acknowledged lost: n2 has lost what it had acknowledged",
     )
@@ -153,18 +153,18 @@ def lost_disk() -> Scene:
     scene.propose(1, b"acknowledged")
     scene.deliver(1, 2)
     scene.deliver(2, 1)
-    hold(scene.values(1) == [b"acknowledged"], "progress: it is committed by n1 and n2")
+    expect(scene.values(1) == [b"acknowledged"], "progress: it is committed by n1 and n2")
     scene.drop(3)
     scene.lose_disk(2)
     scene.drop(1)
     scene.campaign(3)
     scene.settle(2, 3)
-    hold(not scene.status(3).leading, "leader completeness: n3 leads without the entry")
+    expect(not scene.status(3).leading, "leader completeness: n3 leads without the entry")
     scene.step(1)  # n1 has had no contact with a quorum, so it steps down.
     scene.elect(1, 3)
-    scene.live_s(1.0)
-    hold(not scene.disks[2].load(GROUP).amnesic, "progress: n2 has finished rejoining")
-    hold(b"acknowledged" in scene.values(2), "nothing acknowledged lost: n2 does not get it")
+    scene.run_for(1.0)
+    expect(not scene.disks[2].load(GROUP).rejoining, "progress: n2 has finished rejoining")
+    expect(b"acknowledged" in scene.values(2), "nothing acknowledged lost: n2 does not get it")
     for number in (1, 3):
         scene.drop(number)
     scene.elect(2, 3)

@@ -6,9 +6,9 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from mailraft.node.common.interfaces import GroupId, LogBase, ReplicaId, node_of
-from mailraft.node.consensus.messages import Ready, SnapshotArrived, SnapshotSent, SnapshotTaken
-from mailraft.node.engine.snapshot import Pack, SnapshotSink, SnapshotSource
+from mailraft.node.common.interfaces import GroupId, LogBase, ReplicaId, get_node_number
+from mailraft.node.consensus.messages import Ready, SnapshotArrived, SnapshotResult, SnapshotSent
+from mailraft.node.engine.snapshot import SnapshotPack, SnapshotSink, SnapshotSource
 
 if TYPE_CHECKING:
     from tests.sim.world import SimNode, World
@@ -25,15 +25,15 @@ class _Sending:
     sender: ReplicaId
     receiver: ReplicaId
     source: SnapshotSource
-    packs: Iterator[Pack]
+    packs: Iterator[SnapshotPack]
     base: LogBase
-    lives: tuple[int, int]
+    run_numbers: tuple[int, int]
     generation: int = 0
     sink: SnapshotSink | None = None
 
 
 @dataclass(slots=True)
-class Snapshots:
+class SnapshotNetwork:
     """Transfers the snapshots that the simulated Raft hosts request."""
 
     world: World
@@ -42,12 +42,12 @@ class Snapshots:
     # Each item is (node, process run, group).
     _receiving: set[tuple[int, int, GroupId]] = field(default_factory=set)
 
-    def carry_out(self, node: SimNode, ready: Ready) -> None:
+    def handle_ready(self, node: SimNode, ready: Ready) -> None:
         """Start the snapshot transfers that a Ready requests, and finish those that it decided."""
-        for wanted in ready.snapshots_wanted:
+        for wanted in ready.snapshot_requests:
             self._begin(node, wanted.group, wanted.replica)
-        for taken in ready.snapshots_taken:
-            self._taken(node, taken)
+        for taken in ready.snapshot_results:
+            self._on_result(node, taken)
 
     def _begin(self, node: SimNode, group: GroupId, receiver: ReplicaId) -> None:
         assert node.host is not None
@@ -56,40 +56,43 @@ class Snapshots:
         status = node.host.status(group)
         assert configuration is not None
         assert status is not None
-        lives = node.life, self.world.nodes[node_of(receiver)].life
+        run_numbers = node.run_number, self.world.nodes[get_node_number(receiver)].run_number
         base = LogBase(source.applied.index, source.applied.term, configuration)
-        sending = _Sending(group, status.replica, receiver, source, source.packs(), base, lives)
+        sending = _Sending(
+            group, status.replica, receiver, source, source.packs(), base, run_numbers
+        )
         self.world.note(
-            f"n{node.number} sends n{node_of(receiver)} a snapshot of group {group} "
+            f"n{node.number} sends n{get_node_number(receiver)} a snapshot of group {group} "
             f"at {base.index}/t{base.term}"
         )
         self._soon(PACK_S, lambda: self._next_pack(sending))
 
-    def _soon(self, range_s: tuple[float, float], do: Callable[[], None]) -> None:
-        self.world.after(self.world.chance.uniform(*range_s), do)
+    def _soon(self, range_s: tuple[float, float], action: Callable[[], None]) -> None:
+        self.world.after(self.world.rng.uniform(*range_s), action)
 
-    def _ends(self, sending: _Sending) -> tuple[SimNode, SimNode] | None:
+    def _get_endpoints(self, sending: _Sending) -> tuple[SimNode, SimNode] | None:
         """Return the sender and the receiver, or None after aborting a transfer that has failed."""
         sender, receiver = (
-            self.world.nodes[node_of(replica)] for replica in (sending.sender, sending.receiver)
+            self.world.nodes[get_node_number(replica)]
+            for replica in (sending.sender, sending.receiver)
         )
         link = (sender.number, receiver.number)
-        alive = receiver.host is not None and receiver.life == sending.lives[1]
-        if sender.host is None or sender.life != sending.lives[0]:
+        alive = receiver.host is not None and receiver.run_number == sending.run_numbers[1]
+        if sender.host is None or sender.run_number != sending.run_numbers[0]:
             return None  # The receiver will discard its partial snapshot, or receive another one.
-        if not alive or link in self.world.cut or self.world.chance.random() < 0.05:
+        if not alive or link in self.world.cut or self.world.rng.random() < 0.05:
             self._sent(sending, (RETRY_S, 2 * RETRY_S))
             return None
         return sender, receiver
 
     def _next_pack(self, sending: _Sending) -> None:
-        ends = self._ends(sending)
-        if ends is None:
+        endpoints = self._get_endpoints(sending)
+        if endpoints is None:
             return
-        _, receiver = ends
+        _, receiver = endpoints
         if sending.sink is None:
             # The generation is reserved durably before the first row is ingested.
-            sending.generation = receiver.disk.burn_generation(sending.group)
+            sending.generation = receiver.disk.reserve_generation(sending.group)
             receiver.disk.flush()
             sending.sink = receiver.disk.receive(sending.group, sending.generation)
         pack = next(sending.packs, None)
@@ -107,20 +110,22 @@ class Snapshots:
             sending.base,
             sending.source.applied.digest,
         )
-        self.world.give(receiver.number, arrived)
+        self.world.deliver_event(receiver.number, arrived)
         self._sent(sending, PACK_S)
 
     def _sent(self, sending: _Sending, range_s: tuple[float, float]) -> None:
-        life = sending.lives[0]
+        run_number = sending.run_numbers[0]
 
-        def tell() -> None:
-            sender = self.world.nodes[node_of(sending.sender)]
-            if sender.life == life:
-                self.world.give(sender.number, SnapshotSent(sending.group, sending.receiver))
+        def notify() -> None:
+            sender = self.world.nodes[get_node_number(sending.sender)]
+            if sender.run_number == run_number:
+                self.world.deliver_event(
+                    sender.number, SnapshotSent(sending.group, sending.receiver)
+                )
 
-        self._soon(range_s, tell)
+        self._soon(range_s, notify)
 
-    def _taken(self, node: SimNode, taken: SnapshotTaken) -> None:
+    def _on_result(self, node: SimNode, taken: SnapshotResult) -> None:
         if taken.installed:
             self.installed += 1
             self.world.note(f"n{node.number} installs group {taken.group} at {taken.index}")

@@ -7,7 +7,7 @@ from tests.sim.world import World
 GROUP = 1
 
 
-def hold(world: World, number: int, for_s: float) -> None:
+def stall(world: World, number: int, for_s: float) -> None:
     """Stall a node, and delay its reading of the messages that arrived during the stall."""
     node = world.nodes[number]
     world.stop(number)
@@ -18,7 +18,7 @@ def hold(world: World, number: int, for_s: float) -> None:
     node.inbox[:0] = arrived
 
 
-def led_by(world: World, number: int) -> int:
+def known_leader(world: World, number: int) -> int:
     """Return the leader that a node follows, or 0 if it knows none."""
     host = world.nodes[number].host
     assert host is not None
@@ -34,11 +34,11 @@ def test_a_busy_follower_keeps_its_leader() -> None:
     leader = world.leader(GROUP)
     assert leader is not None
     busy = leader % 3 + 1
-    before = led_by(world, busy)
-    hold(world, busy, 1.5)
-    assert led_by(world, busy) == before
+    before = known_leader(world, busy)
+    stall(world, busy, 1.5)
+    assert known_leader(world, busy) == before
     world.run(2.0)
-    assert led_by(world, busy) == before
+    assert known_leader(world, busy) == before
     assert world.leader(GROUP) == leader
 
 
@@ -48,13 +48,13 @@ def test_a_stalled_leader_keeps_leading() -> None:
     world.run(3.0)
     leader = world.leader(GROUP)
     assert leader is not None
-    own = led_by(world, leader)
-    hold(world, leader, 0.33)
-    assert led_by(world, leader) == own
+    own = known_leader(world, leader)
+    stall(world, leader, 0.33)
+    assert known_leader(world, leader) == own
     world.partition({leader}, {1, 2, 3} - {leader})
-    hold(world, leader, 1.0)
+    stall(world, leader, 1.0)
     world.run(0.5)
-    assert led_by(world, leader) != own
+    assert known_leader(world, leader) != own
 
 
 def test_a_leader_that_stalls_repeatedly_keeps_leading() -> None:
@@ -63,7 +63,7 @@ def test_a_leader_that_stalls_repeatedly_keeps_leading() -> None:
     world.run(3.0)
     leader = world.leader(GROUP)
     assert leader is not None
-    own = led_by(world, leader)
+    own = known_leader(world, leader)
     for _ in range(20):
-        hold(world, leader, 0.28)
-        assert led_by(world, leader) == own
+        stall(world, leader, 0.28)
+        assert known_leader(world, leader) == own

@@ -13,8 +13,13 @@ import pytest
 from tests.sim.control_world import REPLACE_AFTER_MS, STEP_S, ControlWorld
 
 from mailraft.cluster.control import moves
-from mailraft.cluster.control.observed import HEARD_LATELY_S, Change, HandOver, Observed
-from mailraft.node.common.interfaces import META_GROUP, node_of
+from mailraft.cluster.control.observed import (
+    UNREACHABLE_AFTER_S,
+    ChangeMembersAction,
+    ClusterObservation,
+    TransferLeaderAction,
+)
+from mailraft.node.common.interfaces import META_GROUP, get_node_number
 from mailraft.v1 import cluster_pb2, job_pb2
 
 SEEDS = int(os.environ.get("MAILRAFT_SIM_SEEDS", "25"))
@@ -27,61 +32,61 @@ ALL_NODES = range(1, len(HOSTS) + 1)
 
 def move(world: ControlWorld, shard: int = 1) -> tuple[str, int, int]:
     """Start moving a replica of a shard, and return the job id, source node and target node."""
-    on = [each.node_id for each in world.replicas_of(shard)]
-    apart = [node for node in (1, 2, 3, 6, 7) if node not in on]
-    spec = job_pb2.MoveSpec(shard=shard, from_node_id=on[0], to_node_id=apart[0])
+    current_nodes = [each.node_id for each in world.shard_replicas(shard)]
+    other_nodes = [node for node in (1, 2, 3, 6, 7) if node not in current_nodes]
+    spec = job_pb2.MoveSpec(shard=shard, from_node_id=current_nodes[0], to_node_id=other_nodes[0])
     job = world.begin(job_pb2.JobSpec(move=spec))
     assert job
-    return job, on[0], apart[0]
+    return job, current_nodes[0], other_nodes[0]
 
 
-def ask_something(world: ControlWorld, chance: Random) -> None:
+def random_operator_action(world: ControlWorld, rng: Random) -> None:
     """Perform a random operator action, such as a move, a drain or a cancellation."""
-    node = chance.choice([each.id for each in world.map.nodes])
-    there = [each for each in world.map.nodes if each.state == cluster_pb2.NODE_STATE_ACTIVE]
+    node = rng.choice([each.id for each in world.map.nodes])
+    active = [each for each in world.map.nodes if each.state == cluster_pb2.NODE_STATE_ACTIVE]
     spec = job_pb2.JobSpec()
-    match chance.choice("mmmdurrcca-"):
+    match rng.choice("mmmdurrcca-"):
         case "m":
-            shard = chance.randrange(SHARDS + 1)
-            on = [each.node_id for each in world.replicas_of(shard)]
-            spec.move.shard, spec.move.from_node_id = shard, chance.choice(on)
-            apart = [each.id for each in there if each.id not in on]
-            spec.move.to_node_id = chance.choice(apart or [1])
+            shard = rng.randrange(SHARDS + 1)
+            current_nodes = [each.node_id for each in world.shard_replicas(shard)]
+            spec.move.shard, spec.move.from_node_id = shard, rng.choice(current_nodes)
+            other_nodes = [each.id for each in active if each.id not in current_nodes]
+            spec.move.to_node_id = rng.choice(other_nodes or [1])
             world.begin(spec)
         case "d":
             spec.drain.node_id = node
             world.begin(spec)
         case "u":
-            world.stay(node)
+            world.reactivate(node)
         case "r":
             spec.rebalance.SetInParent()
             world.begin(spec)
         case "c" if world.open_jobs:
-            world.cancel(chance.choice(world.open_jobs))
+            world.cancel(rng.choice(world.open_jobs))
         case "a" if len(world.nodes) < 10:
             world.add_node()
-        case "-" if len(there) > 6:
+        case "-" if len(active) > 6:
             spec.decommission.node_id = node
             world.begin(spec)
         case _:
             pass
 
 
-def disturb(world: ControlWorld, chance: Random, lost: list[int]) -> None:
+def disturb(world: ControlWorld, rng: Random, lost: list[int]) -> None:
     """Inject a random fault.
 
     One node is down temporarily at a time, and one may be lost forever.
     """
     away = [node for node in world.nodes.values() if not node.serving and not node.gone]
     for node in away:
-        if node.number not in lost and chance.random() < 0.08:
-            world.come_back(node.number)
-            if chance.random() < 0.3:
-                world.forget(node.number)
-    if [node for node in away if node.number not in lost] or chance.random() > 0.1:
+        if node.number not in lost and rng.random() < 0.08:
+            world.restore(node.number)
+            if rng.random() < 0.3:
+                world.lose_learner_data(node.number)
+    if [node for node in away if node.number not in lost] or rng.random() > 0.1:
         return
-    number = chance.choice([node.number for node in world.nodes.values() if node.serving])
-    match chance.choice(("crash", "crash", "cut", "split", "leader", "lost")):
+    number = rng.choice([node.number for node in world.nodes.values() if node.serving])
+    match rng.choice(("crash", "crash", "cut", "split", "leader", "lost")):
         case "cut":
             world.cut(number)
         case "split":
@@ -95,18 +100,18 @@ def disturb(world: ControlWorld, chance: Random, lost: list[int]) -> None:
             world.crash(number)
 
 
-def history(seed: int) -> ControlWorld:
+def run_history(seed: int) -> ControlWorld:
     """Run a cluster with random faults, and then let it recover. Raises PropertyError."""
-    world, chance, lost = ControlWorld(seed, HOSTS, SHARDS), Random(~seed), list[int]()
+    world, rng, lost = ControlWorld(seed, HOSTS, SHARDS), Random(~seed), list[int]()
     world.faults = True
     for _ in range(FAULT_STEPS):
-        if chance.random() < 0.08:
-            ask_something(world, chance)
-        disturb(world, chance, lost)
+        if rng.random() < 0.08:
+            random_operator_action(world, rng)
+        disturb(world, rng, lost)
         world.step()
     for number in lost:  # The controller would wait forever for a lost node that is drained.
-        world.stay(number)
-    world.calm(lost)
+        world.reactivate(number)
+    world.heal(lost)
     return world
 
 
@@ -118,14 +123,14 @@ def test_jobs_end_and_leave_nothing_behind(seed: int) -> None:
     that the map places elsewhere. Meanwhile no change costs a group its majority, no member loses
     its data, and no replica id is reused.
     """
-    history(seed)
+    run_history(seed)
 
 
 def deliveries_of_a_move() -> int:
     """Return the number of controller actions that a move needs without faults."""
     world = ControlWorld(1, HOSTS, SHARDS)
     job, _, _ = move(world)
-    world.calm()
+    world.heal()
     assert world.job(job).state == job_pb2.JOB_STATE_SUCCEEDED
     return len(world.delivered)
 
@@ -146,27 +151,29 @@ def test_a_node_that_dies_at_any_step_of_a_move_changes_nothing(
     for last in range(1, steps + 1):
         world = ControlWorld(last, HOSTS, SHARDS)
         job, source, target = move(world, shard)
-        fallen: list[int] = []
+        crashed: list[int] = []
 
-        def fall(sender: int, world: ControlWorld = world, fallen: list[int] = fallen) -> None:
-            if len(world.delivered) == last and not fallen:  # noqa: B023 - of this round
-                leader = node_of(world.groups[shard].leader)
+        def crash_victim(
+            sender: int, world: ControlWorld = world, crashed: list[int] = crashed
+        ) -> None:
+            if len(world.delivered) == last and not crashed:  # noqa: B023 - of this round
+                leader = get_node_number(world.groups[shard].leader)
                 names = {"source": source, "target": target, "leader": leader}  # noqa: B023
-                fallen.append(names.get(who) or sender)
-                world.crash(fallen[0])
+                crashed.append(names.get(who) or sender)
+                world.crash(crashed[0])
 
-        world.after_delivery = fall
+        world.after_delivery = crash_victim
         for _ in range(away + 10):
             world.step()
-        world.calm()
+        world.heal()
         state = world.job(job).state
         assert state == job_pb2.JOB_STATE_SUCCEEDED or (
             state == job_pb2.JOB_STATE_CANCELLED and who == "target"
         ), (last, state)
-        on = {each.node_id for each in world.replicas_of(shard)}
+        current_nodes = {each.node_id for each in world.shard_replicas(shard)}
         if who != "target" and away * STEP_S * 1000 < REPLACE_AFTER_MS:
-            assert target in on
-            assert source not in on
+            assert target in current_nodes
+            assert source not in current_nodes
 
 
 def test_a_move_to_a_permanently_lost_target_is_cancelled() -> None:
@@ -174,7 +181,7 @@ def test_a_move_to_a_permanently_lost_target_is_cancelled() -> None:
     target.
     """
     world = ControlWorld(3, HOSTS, SHARDS)
-    source = world.replicas_of(1)[0].node_id
+    source = world.shard_replicas(1)[0].node_id
     spec = job_pb2.JobSpec(decommission=job_pb2.DecommissionSpec(node_id=source))
     job = world.begin(spec)
     world.run_until(
@@ -183,8 +190,8 @@ def test_a_move_to_a_permanently_lost_target_is_cancelled() -> None:
     [learner, *_] = [
         each for group in world.groups.values() for each in group.configuration.learners
     ]
-    world.crash(node_of(learner))
-    world.calm([node_of(learner)])
+    world.crash(get_node_number(learner))
+    world.heal([get_node_number(learner)])
     assert world.job(job).state == job_pb2.JOB_STATE_SUCCEEDED
     assert not any(learner in group.members for group in world.groups.values())
 
@@ -196,7 +203,7 @@ def test_a_move_is_cancelled_if_the_new_replica_loses_its_data() -> None:
     the same node.
     """
     world = ControlWorld(3, HOSTS, SHARDS)
-    source = world.replicas_of(1)[0].node_id
+    source = world.shard_replicas(1)[0].node_id
     spec = job_pb2.JobSpec(decommission=job_pb2.DecommissionSpec(node_id=source))
     job = world.begin(spec)
     world.run_until(lambda: bool(world.groups[1].configuration.learners), 60, "begun")
@@ -204,8 +211,8 @@ def test_a_move_is_cancelled_if_the_new_replica_loses_its_data() -> None:
         world.groups[1].configuration.learners,
         [each.job.id for each in world.open_moves if each.job.spec.move.shard == 1],
     )
-    world.forget(node_of(learner))
-    world.calm()
+    world.lose_learner_data(get_node_number(learner))
+    world.heal()
     assert learner not in world.groups[1].ever_voted
     assert world.job(move).state == job_pb2.JOB_STATE_CANCELLED
     assert "lost its data" in world.job(move).activity
@@ -224,28 +231,35 @@ def test_a_move_does_not_count_on_silent_replicas() -> None:
     world.run_until(lambda: 1 in world.nodes[target].rows, 20, "begun")
     group.match[new] = group.last_index
     world.step()
-    promoted = moves.next_step(world.seen(), job)
-    assert isinstance(promoted, Change)
+    promoted = moves.plan_next_step(world.observations(), job)
+    assert isinstance(promoted, ChangeMembersAction)
     assert new in promoted.voters
-    assert not isinstance(moves.next_step(without(world.seen(), target), job), Change)
-    damaged = world.seen()
-    told = damaged.replica(target, 1)
-    assert told is not None
-    told.stopped = True
-    assert not isinstance(moves.next_step(damaged, job), Change)
+    assert not isinstance(
+        moves.plan_next_step(with_silent_nodes(world.observations(), target), job),
+        ChangeMembersAction,
+    )
+    damaged = world.observations()
+    reported = damaged.find_replica(target, 1)
+    assert reported is not None
+    reported.stopped = True
+    assert not isinstance(moves.plan_next_step(damaged, job), ChangeMembersAction)
 
     world.run_until(lambda: new in group.committed.voters, 9, "promoted")
-    seen = world.seen()
-    assert isinstance(moves.next_step(seen, job), Change | HandOver)
-    others = {node_of(each) for each in group.committed.voters if each != old}
-    minority = without(seen, *(others - {node_of(group.leader)}))
+    seen = world.observations()
+    assert isinstance(moves.plan_next_step(seen, job), ChangeMembersAction | TransferLeaderAction)
+    others = {get_node_number(each) for each in group.committed.voters if each != old}
+    minority = with_silent_nodes(seen, *(others - {get_node_number(group.leader)}))
     assert source not in others
-    assert not isinstance(moves.next_step(minority, job), Change | HandOver)
+    assert not isinstance(
+        moves.plan_next_step(minority, job), ChangeMembersAction | TransferLeaderAction
+    )
 
 
-def without(seen: Observed, *silent: int) -> Observed:
+def with_silent_nodes(seen: ClusterObservation, *silent: int) -> ClusterObservation:
     """Return a copy of the observations in which the given nodes have been silent for too long."""
-    return replace(seen, silent_s={**seen.silent_s, **dict.fromkeys(silent, 2 * HEARD_LATELY_S)})
+    return replace(
+        seen, report_age_s={**seen.report_age_s, **dict.fromkeys(silent, 2 * UNREACHABLE_AFTER_S)}
+    )
 
 
 def test_a_decommission_without_a_target_node_reports_that_and_waits() -> None:
@@ -257,14 +271,14 @@ def test_a_decommission_without_a_target_node_reports_that_and_waits() -> None:
     job = world.begin(job_pb2.JobSpec(decommission=job_pb2.DecommissionSpec(node_id=1)))
     for _ in range(50):
         world.step()
-    told = world.job(job)
-    assert told.activity == "waiting for nodes that can accept its replicas"
-    assert told.state == job_pb2.JOB_STATE_RUNNING
-    assert told.version == 2
+    reported = world.job(job)
+    assert reported.activity == "waiting for nodes that can accept its replicas"
+    assert reported.state == job_pb2.JOB_STATE_RUNNING
+    assert reported.version == 2
     assert all(len(group.committed.voters) == 3 for group in world.groups.values())
     world.add_node()
     world.run_until(lambda: world.open_jobs == [], 200, "moved")
-    world.calm()
+    world.heal()
     assert world.job(job).state == job_pb2.JOB_STATE_SUCCEEDED
     assert world.nodes[1].gone
 
@@ -283,16 +297,16 @@ def test_a_drained_node_leads_nothing_until_it_is_undrained() -> None:
     """A drain moves only leadership, which returns when the node is undrained."""
     world = ControlWorld(6, ("", "", ""), 6)
     job = world.begin(job_pb2.JobSpec(drain=job_pb2.DrainSpec(node_id=2)))
-    world.calm()
+    world.heal()
     assert world.job(job).state == job_pb2.JOB_STATE_SUCCEEDED
-    leading = [node_of(group.leader) for group in world.groups.values()]
+    leading = [get_node_number(group.leader) for group in world.groups.values()]
     assert 2 not in leading
-    world.stay(2)
+    world.reactivate(2)
     for _ in range(30):
         world.step()
-    leading = [node_of(group.leader) for number, group in world.groups.items() if number]
+    leading = [get_node_number(group.leader) for number, group in world.groups.items() if number]
     assert leading.count(2) == 2
-    assert not any(isinstance(each, Change) for each in world.delivered)
+    assert not any(isinstance(each, ChangeMembersAction) for each in world.delivered)
 
 
 @pytest.mark.parametrize("dies", [False, True])
@@ -316,9 +330,9 @@ def test_a_drain_of_the_last_eligible_leader_reports_that_and_waits() -> None:
         world.step()
     assert world.job(job).activity == "waiting for other nodes that can lead"
     assert all(group.leader for group in world.groups.values())
-    world.stay(1)
+    world.reactivate(1)
     world.run_until(lambda: world.open_jobs == [], 40, "drained")
-    assert {node_of(group.leader) for group in world.groups.values()} == {1}
+    assert {get_node_number(group.leader) for group in world.groups.values()} == {1}
 
 
 @pytest.mark.parametrize("kind", ["drain", "decommission"])
@@ -330,6 +344,6 @@ def test_a_node_whose_leaving_is_cancelled_stays(kind: str) -> None:
     job = world.begin(spec)
     world.run_until(lambda: world.job(job).state == job_pb2.JOB_STATE_RUNNING, 9, "begun")
     world.cancel(world.job(job))
-    world.calm()
+    world.heal()
     assert world.job(job).state == job_pb2.JOB_STATE_CANCELLED
     assert world.map.nodes[3].state == cluster_pb2.NODE_STATE_ACTIVE

@@ -20,7 +20,7 @@ TERMS_MAX = 2
 class Failover:
     """The longest failover time and the most elections among the groups that a dead node led."""
 
-    took_s: float
+    duration_s: float
     terms: int
 
 
@@ -34,22 +34,22 @@ def fail_over(seed: int, nodes: int, *, unnoticed: bool) -> Failover:
     led = [group for group in world.groups if world.leader(group) == dead]
     before = {group: _term(world, group) for group in led}
     world.crash(dead, unnoticed=unnoticed)
-    began_s = world.now
+    start_s = world.now
     world.run_until(lambda: all(map(world.leader, led)), 5.0, "other nodes take over its groups")
-    took_s = world.now - began_s
-    return Failover(took_s, max(_term(world, group) - before[group] for group in led))
+    duration_s = world.now - start_s
+    return Failover(duration_s, max(_term(world, group) - before[group] for group in led))
 
 
 def _term(world: World, group: int) -> int:
-    return max(term for of, term in world.watch.leaders if of == group)
+    return max(term for led_group, term in world.watch.leaders if led_group == group)
 
 
 @pytest.mark.parametrize("nodes", [3, 5])
 def test_a_killed_leader_is_replaced_at_once(nodes: int) -> None:
     """Followers react to broken streams without an election timeout, and rarely split the vote."""
-    found = [fail_over(seed, nodes, unnoticed=False) for seed in range(SEEDS)]
-    slowest_s = sorted(each.took_s for each in found)
-    terms = [each.terms for each in found]
+    results = [fail_over(seed, nodes, unnoticed=False) for seed in range(SEEDS)]
+    slowest_s = sorted(each.duration_s for each in results)
+    terms = [each.terms for each in results]
     print(f"{nodes} nodes: p50 {slowest_s[SEEDS // 2]:.3f} s, max {slowest_s[-1]:.3f} s, {terms}")
     assert slowest_s[SEEDS // 2] <= NOTICED_P50_S
     assert slowest_s[-1] <= NOTICED_MAX_S
@@ -59,9 +59,9 @@ def test_a_killed_leader_is_replaced_at_once(nodes: int) -> None:
 @pytest.mark.parametrize("nodes", [3, 5])
 def test_a_silent_failure_is_detected_by_the_election_timeout(nodes: int) -> None:
     """If no stream breaks, the election timeout detects a dead leader before keepalive does."""
-    found = [fail_over(seed, nodes, unnoticed=True) for seed in range(SEEDS)]
-    slowest_s = sorted(each.took_s for each in found)
-    terms = [each.terms for each in found]
+    results = [fail_over(seed, nodes, unnoticed=True) for seed in range(SEEDS)]
+    slowest_s = sorted(each.duration_s for each in results)
+    terms = [each.terms for each in results]
     print(f"{nodes} nodes: p50 {slowest_s[SEEDS // 2]:.3f} s, max {slowest_s[-1]:.3f} s, {terms}")
     assert slowest_s[SEEDS // 2] < KEEPALIVE_S
     assert max(terms) <= TERMS_MAX

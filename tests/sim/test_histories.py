@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from tests.sim.histories import run_history
-from tests.sim.mutation import COMMIT_BEFORE_OWN_FLUSH, applied
+from tests.sim.mutation import COMMIT_BEFORE_OWN_FLUSH, apply_mutant
 from tests.sim.run import CHUNK, run_chunk
 from tests.sim.shrink import shrink
 
@@ -69,7 +69,7 @@ def test_same_seed_same_transcript_in_another_process() -> None:
 
 def test_a_failure_is_minimized() -> None:
     """A failure is reported with the fewest faults that cause it, and the end of its transcript."""
-    with applied(COMMIT_BEFORE_OWN_FLUSH):
+    with apply_mutant(COMMIT_BEFORE_OWN_FLUSH):
         failure = shrink(0)
     assert failure is not None
     assert failure.error.startswith("durable majority: ")

@@ -9,10 +9,10 @@ from tests.sim.scene import Scene
 from tests.sim.world import World
 
 from mailraft.internal.v1 import raft_pb2
-from mailraft.node.consensus.group import Group
-from mailraft.node.consensus.heartbeat import Outgoing
-from mailraft.node.consensus.host import Timers
-from mailraft.node.consensus.settings import Settings
+from mailraft.node.consensus.group import RaftGroup
+from mailraft.node.consensus.heartbeat import OutgoingHeartbeats
+from mailraft.node.consensus.host import GroupTimers
+from mailraft.node.consensus.settings import RaftSettings
 
 GROUPS = 20
 IDLE_S = 10.0
@@ -24,16 +24,16 @@ def test_an_idle_group_is_rarely_advanced(monkeypatch: pytest.MonkeyPatch) -> No
     world.run_until(lambda: all(map(world.leader, world.groups)), 5.0, "all groups have leaders")
     world.run(2.0)
     leaders = dict(world.watch.leaders)
-    turns: Counter[int] = Counter()
-    advance = Group.advance
+    steps: Counter[int] = Counter()
+    advance = RaftGroup.advance
 
-    def counted(group: Group) -> None:
-        turns[group.id] += 1
+    def counted(group: RaftGroup) -> None:
+        steps[group.id] += 1
         advance(group)
 
-    monkeypatch.setattr(Group, "advance", counted)
+    monkeypatch.setattr(RaftGroup, "advance", counted)
     world.run(IDLE_S)
-    assert sum(turns.values()) <= GROUPS, turns
+    assert sum(steps.values()) <= GROUPS, steps
     assert world.watch.leaders == leaders
     for node in world.nodes.values():
         assert node.host is not None
@@ -57,23 +57,23 @@ def test_nodes_that_lead_nothing_for_each_other_send_few_heartbeats(
     world.run(2.0)
     leader = world.leader(1)
     beats: Counter[bool] = Counter()
-    beat = Outgoing.beat
+    beat = OutgoingHeartbeats.build_heartbeat
 
-    def counted(outgoing: Outgoing, now: float) -> raft_pb2.Heartbeat:
+    def counted(outgoing: OutgoingHeartbeats, now: float) -> raft_pb2.Heartbeat:
         beats[bool(outgoing.led)] += 1
         return beat(outgoing, now)
 
-    monkeypatch.setattr(Outgoing, "beat", counted)
+    monkeypatch.setattr(OutgoingHeartbeats, "build_heartbeat", counted)
     world.run(IDLE_S)
-    a_period = IDLE_S / world.settings.heartbeat_s
+    intervals = IDLE_S / world.settings.heartbeat_s
     assert world.leader(1) == leader
-    assert beats[True] >= 2 * 0.8 * a_period, "the leader sends heartbeats to both followers"
+    assert beats[True] >= 2 * 0.8 * intervals, "the leader sends heartbeats to both followers"
     assert 4 <= beats[False] <= 4 * (1 + IDLE_S / world.settings.idle_heartbeat_s)
 
 
 def test_timers_yield_each_group_once_at_its_earliest_deadline() -> None:
     """A group's earliest deadline applies until it expires, and then a later one can be set."""
-    timers = Timers()
+    timers = GroupTimers()
     timers.set(1, 5.0)
     timers.set(2, 3.0)
     timers.set(1, 2.0)
@@ -87,9 +87,9 @@ def test_timers_yield_each_group_once_at_its_earliest_deadline() -> None:
     assert list(timers.take(20.0)) == [1]
 
 
-def _led() -> Scene:
+def _scene_with_leader() -> Scene:
     """Return a scene of three nodes with production delays, in which node 1 is the known leader."""
-    scene = Scene(3, settings=Settings(election_timeout_max_s=1e6))
+    scene = Scene(3, settings=RaftSettings(election_timeout_max_s=1e6))
     scene.elect(1)
     scene.settle()
     return scene
@@ -100,7 +100,7 @@ def test_a_commit_index_is_piggybacked_or_sent_after_a_delay() -> None:
 
     The commit index of the last entry is sent by itself after `commit_notice_s`.
     """
-    scene = _led()
+    scene = _scene_with_leader()
     scene.transcript.clear()
     for number in range(4):
         scene.propose(1, b"%d" % number)
@@ -108,7 +108,7 @@ def test_a_commit_index_is_piggybacked_or_sent_after_a_delay() -> None:
     assert sum("appends" in line for line in scene.transcript) == 2 * 4, scene.transcript
     last = scene.status(1).commit_index
     assert scene.status(2).commit_index < last, "the commit index waits for the next entry"
-    scene.pass_s(scene.settings.commit_notice_s)
+    scene.advance_time(scene.settings.commit_notice_s)
     scene.step(1)
     scene.settle()
     assert {scene.status(each).commit_index for each in (1, 2, 3)} == {last}
@@ -116,7 +116,7 @@ def test_a_commit_index_is_piggybacked_or_sent_after_a_delay() -> None:
 
 def test_a_follower_with_a_waiting_read_gets_the_commit_index_immediately() -> None:
     """A follower that requests a read index receives the commit index together with the reply."""
-    scene = _led()
+    scene = _scene_with_leader()
     scene.propose(1, b"a")
     scene.settle()
     last = scene.status(1).commit_index
@@ -128,24 +128,24 @@ def test_a_follower_with_a_waiting_read_gets_the_commit_index_immediately() -> N
 
 def test_a_read_queries_the_second_voter_only_if_the_first_is_slow() -> None:
     """A read queries the fastest voter first, and the other one after a short hedge delay."""
-    scene = _led()
+    scene = _scene_with_leader()
     scene.propose(1, b"a")
     scene.settle()
     scene.transcript.clear()
     first = scene.read(1)
-    asked = [line for line in scene.transcript if "requests confirmation" in line]
-    assert len(asked) == 1, asked
-    quick = 2 if "n1 -> n2" in asked[0] else 3
+    queries = [line for line in scene.transcript if "requests confirmation" in line]
+    assert len(queries) == 1, queries
+    quick = 2 if "n1 -> n2" in queries[0] else 3
     scene.drop(quick)
     scene.settle()
     assert first not in scene.outcomes
-    scene.pass_s(scene.settings.read_patience_s)
+    scene.advance_time(scene.settings.read_hedge_delay_s)
     scene.step(1)
     scene.deliver(1, 5 - quick)
     scene.deliver(5 - quick, 1)
     assert first in scene.outcomes
     scene.transcript.clear()
     scene.read(1)
-    asked = [line for line in scene.transcript if "requests confirmation" in line]
-    assert len(asked) == 1
-    assert f"n1 -> n{5 - quick}" in asked[0], "the voter that replied is queried first"
+    queries = [line for line in scene.transcript if "requests confirmation" in line]
+    assert len(queries) == 1
+    assert f"n1 -> n{5 - quick}" in queries[0], "the voter that replied is queried first"

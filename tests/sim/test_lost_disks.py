@@ -9,19 +9,19 @@ from tests.sim.histories import History
 from tests.sim.lost_disks import leader_after_all_are_lost, run_first_start, run_with_lost_disk
 from tests.sim.watch import PropertyError
 
-from mailraft.node.common.interfaces import node_of
+from mailraft.node.common.interfaces import get_node_number
 
 SEEDS = max(10, int(os.environ.get("MAILRAFT_SIM_SEEDS", "200")) // 10)
 SEED0 = int(os.environ.get("MAILRAFT_SIM_SEED0", "0"))
 
 
-def nobody_is_left_out(history: History) -> None:
+def assert_all_rejoined(history: History) -> None:
     """Assert that every replica has finished rejoining and can vote."""
     history.world.run(2.0)
     for node in history.world.nodes.values():
         assert node.host is not None
         for group in history.world.groups:
-            assert not node.disk.load(group).amnesic
+            assert not node.disk.load(group).rejoining
 
 
 @pytest.mark.parametrize("first", range(SEED0, SEED0 + SEEDS, 10))
@@ -31,7 +31,7 @@ def test_a_lost_disk_loses_nothing(first: int) -> None:
     No acknowledged write is lost, no term has two leaders, and the voter eventually votes again.
     """
     for seed in range(first, first + 10):
-        nobody_is_left_out(run_with_lost_disk(seed, damaged=seed % 2 == 0))
+        assert_all_rejoined(run_with_lost_disk(seed, damaged=seed % 2 == 0))
 
 
 @pytest.mark.parametrize("first", range(SEED0, SEED0 + SEEDS // 2, 5))
@@ -49,11 +49,11 @@ def test_a_lost_disk_while_members_change(first: int) -> None:
             assert leader is not None
             host = history.world.nodes[leader].host
             assert host is not None
-            now = host.configuration(group)
-            assert now is not None
-            changed += now.version > 1
-            for voter in now.voters if len(now.voters) % 2 else ():
-                assert not history.world.nodes[node_of(voter)].disk.load(group).amnesic
+            configuration = host.configuration(group)
+            assert configuration is not None
+            changed += configuration.version > 1
+            for voter in configuration.voters if len(configuration.voters) % 2 else ():
+                assert not history.world.nodes[get_node_number(voter)].disk.load(group).rejoining
     assert changed
 
 
@@ -71,4 +71,4 @@ def test_a_cluster_whose_data_is_all_damaged_does_not_restart_empty() -> None:
 def test_a_new_cluster_finds_out_that_it_is_new() -> None:
     """Nodes that all start with empty disks elect a leader, in any order and despite faults."""
     for seed in range(SEED0, SEED0 + 5):
-        nobody_is_left_out(run_first_start(seed))
+        assert_all_rejoined(run_first_start(seed))

@@ -27,9 +27,9 @@ def test_scenario(scenario: Scenario) -> None:
     """Each scenario satisfies the property in its docstring and matches its stored transcript."""
     scene = scenario()
     promise = " ".join((scenario.__doc__ or "").split())
-    told = "\n".join([f"# {promise}", "", *scene.transcript, ""])
+    transcript = "\n".join([f"# {promise}", "", *scene.transcript, ""])
     file = TESTDATA / f"{scenario.__name__}.txt"
     if os.environ.get("MAILRAFT_REWRITE"):
         file.parent.mkdir(exist_ok=True)
-        file.write_text(told, "utf-8")
-    assert told == file.read_text("utf-8")
+        file.write_text(transcript, "utf-8")
+    assert transcript == file.read_text("utf-8")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from mailraft.internal.v1 import raft_pb2
-from mailraft.node.common.interfaces import node_of
+from mailraft.node.common.interfaces import get_node_number
 
 
 def describe(frame: raft_pb2.ExchangeRequest, *, groups: bool = True) -> Iterator[str]:
@@ -13,7 +13,7 @@ def describe(frame: raft_pb2.ExchangeRequest, *, groups: bool = True) -> Iterato
     for envelope in frame.envelopes:
         group = f"g{envelope.group} " if groups else ""
         yield (
-            f"n{node_of(envelope.from_replica)} -> n{node_of(envelope.to_replica)} "
+            f"n{get_node_number(envelope.from_replica)} -> n{get_node_number(envelope.to_replica)} "
             f"{group}t{envelope.term} {_body(envelope)}"
         )
 
@@ -24,17 +24,17 @@ def _body(envelope: raft_pb2.Envelope) -> str:
         case "request_vote":
             vote = envelope.request_vote
             name = "requests a pre-vote" if vote.pre_vote else "requests a vote"
-            handed = ", by transfer" if vote.transfer else ""
-            return f"{name}, log ends at {vote.last_log_index}/t{vote.last_log_term}{handed}"
+            transfer_note = ", by transfer" if vote.transfer else ""
+            return f"{name}, log ends at {vote.last_log_index}/t{vote.last_log_term}{transfer_note}"
         case "vote_reply":
             vote_reply = envelope.vote_reply
             name = "pre-vote" if vote_reply.pre_vote else "vote"
             return f"grants the {name}" if vote_reply.granted else f"rejects the {name}"
         case "append_entries":
             append = envelope.append_entries
-            what = " ".join(f"{entry.index}/t{entry.term}" for entry in append.entries)
+            entries = " ".join(f"{entry.index}/t{entry.term}" for entry in append.entries)
             return (
-                f"appends [{what}] after {append.prev_log_index}/t{append.prev_log_term}, "
+                f"appends [{entries}] after {append.prev_log_index}/t{append.prev_log_term}, "
                 f"commit {append.commit_index}"
             )
         case "append_reply":

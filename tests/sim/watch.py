@@ -9,27 +9,27 @@ from collections.abc import Iterator, Mapping
 
 from tests.sim.disk import SimDisk
 
-from mailraft.node.common.interfaces import Configuration, Entry, node_of
+from mailraft.node.common.interfaces import Configuration, Entry, get_node_number
 
-Applied = tuple[int, bytes]  # The term and the payload of an entry.
+AppliedEntry = tuple[int, bytes]  # The term and the payload of an entry.
 
 
 class PropertyError(AssertionError):
     """A property of Raft or of the store is violated. The message starts with its name."""
 
 
-class Watch:
+class SafetyMonitor:
     """Observes the leaders, commits and applied entries of all replicas, and checks safety."""
 
     def __init__(self) -> None:
         self.leaders: dict[tuple[int, int], int] = {}  # Maps (group, term) to the leading node.
         # Maps (group, index) to the applied entry.
-        self._applied: dict[tuple[int, int], Applied] = {}
+        self._applied: dict[tuple[int, int], AppliedEntry] = {}
         self._committed: dict[tuple[int, int], int] = {}  # Maps (group, node) to its commit index.
         # Maps (group, node) to the highest term that it has revealed.
         self._terms: dict[tuple[int, int], int] = {}
 
-    def leads(self, group: int, term: int, node: int) -> bool:
+    def on_leader(self, group: int, term: int, node: int) -> bool:
         """Record a leader, and check that its term has no other (election safety, Raft section
         5.2).
         """
@@ -40,20 +40,20 @@ class Watch:
             )
         return first == node
 
-    def applies(self, group: int, entry: Entry) -> None:
+    def on_apply(self, group: int, entry: Entry) -> None:
         """Check that all replicas apply the same entry at an index (Raft section 5.4.3)."""
-        what = (entry.term, entry.payload)
-        first = self._applied.setdefault((group, entry.index), what)
-        if first != what:
+        applied = (entry.term, entry.payload)
+        first = self._applied.setdefault((group, entry.index), applied)
+        if first != applied:
             raise PropertyError(
-                f"state machine safety: index {entry.index} of group {group} is {first} and {what}"
+                f"state machine safety: index {entry.index} of group {group} is {first} and {applied}"
             )
 
-    def learns(self, group: int, node: int, index: int) -> None:
+    def on_commit_learned(self, group: int, node: int, index: int) -> None:
         """Record the commit index that a follower has learned, which needs no majority check."""
         self._committed[group, node] = max(index, self._committed.get((group, node), 0))
 
-    def commits(
+    def on_commit(
         self,
         group: int,
         node: int,
@@ -69,28 +69,28 @@ class Watch:
         holders = [
             voter
             for voter in configuration.voters
-            if disks[node_of(voter)].holds_durably(group, index, term)
+            if disks[get_node_number(voter)].holds_durably(group, index, term)
         ]
         if 2 * len(holders) <= len(configuration.voters):
             raise PropertyError(
                 f"durable majority: n{node} commits {index} of group {group} in term {term}, on "
-                f"the disks of {[node_of(voter) for voter in holders]} only"
+                f"the disks of {[get_node_number(voter) for voter in holders]} only"
             )
 
-    def restarts(self, group: int, node: int, term: int) -> None:
+    def on_restart(self, group: int, node: int, term: int) -> None:
         """Check that a restarted node has not lost a term that it revealed (Raft figure 2)."""
-        said = self._terms.get((group, node), 0)
+        revealed = self._terms.get((group, node), 0)
         self._committed.pop((group, node), None)
-        if term < said:
+        if term < revealed:
             raise PropertyError(
-                f"durable term: n{node} revealed term {said}, but restarted with term {term}"
+                f"durable term: n{node} revealed term {revealed}, but restarted with term {term}"
             )
 
-    def forgets(self, group: int, node: int) -> None:
+    def on_disk_lost(self, group: int, node: int) -> None:
         """Forget the term of a node that has lost its disk."""
         self._terms.pop((group, node), None)
 
-    def says(self, group: int, node: int, term: int) -> None:
+    def on_term_revealed(self, group: int, node: int, term: int) -> None:
         """Record that a node has revealed a term in a vote, an acknowledgement or a
         confirmation.
         """
@@ -98,6 +98,6 @@ class Watch:
 
     def applied_entries(self, group: int) -> Iterator[tuple[int, bytes]]:
         """Yield the index and payload of every entry that any replica applied, in index order."""
-        for (of, index), (_, payload) in sorted(self._applied.items()):
-            if of == group:
+        for (entry_group, index), (_, payload) in sorted(self._applied.items()):
+            if entry_group == group:
                 yield index, payload

@@ -17,9 +17,9 @@ from random import Random
 from typing import Protocol
 
 from tests.sim.disk import SimDisk
-from tests.sim.snapshots import Snapshots
+from tests.sim.snapshots import SnapshotNetwork
 from tests.sim.transcript import describe
-from tests.sim.watch import PropertyError, Watch
+from tests.sim.watch import PropertyError, SafetyMonitor
 
 from mailraft.internal.v1 import raft_pb2
 from mailraft.node.common.interfaces import (
@@ -28,23 +28,23 @@ from mailraft.node.common.interfaces import (
     Entry,
     EntryKind,
     Put,
-    node_of,
+    get_node_number,
     replica_id,
 )
-from mailraft.node.consensus.host import Host
+from mailraft.node.consensus.host import RaftHost
 from mailraft.node.consensus.messages import (
     AppliedUpTo,
     ChangeConfiguration,
-    Committed,
+    CommittedEntries,
     Event,
+    FrameReceived,
     Outcome,
     PeerDown,
     PeerUp,
     Ready,
-    Received,
-    Transfer,
+    TransferLeadership,
 )
-from mailraft.node.consensus.settings import Settings
+from mailraft.node.consensus.settings import RaftSettings
 
 # These messages reveal that a term was adopted, so a later power failure must not lower the term.
 _REVEALING = frozenset({"append_reply", "confirm_reply"})
@@ -70,15 +70,15 @@ class Network:
 class SimNode:
     number: int
     disk: SimDisk
-    host: Host | None = None
+    host: RaftHost | None = None
     inbox: list[Event] = field(default_factory=list)
     durable: int = 0
     flushing: bool = False
     flush_wanted: int = 0
     # Increases at each crash and start, which invalidates the events of earlier runs.
-    life: int = 0
+    run_number: int = 0
     step_due: bool = False
-    wakes_s: float = math.inf  # The time of a step that was scheduled before the next tick.
+    alarm_s: float = math.inf  # The time of a step that was scheduled before the next tick.
     stopped: bool = False  # As after SIGSTOP: nothing runs, and messages accumulate.
     stopped_s: float = 0.0  # The time of the pause, on the node's own clock.
     clock_rate: float = 1.0
@@ -88,11 +88,11 @@ class SimNode:
 class Clients(Protocol):
     """The callbacks through which simulated clients learn of outcomes and applied entries."""
 
-    def outcome(self, node: SimNode, outcome: Outcome) -> None: ...
+    def on_outcome(self, node: SimNode, on_outcome: Outcome) -> None: ...
 
-    def applied(self, node: SimNode, group: int, entry: Entry, value: int) -> None: ...
+    def on_applied(self, node: SimNode, group: int, entry: Entry, value: int) -> None: ...
 
-    def crashed(self, node: SimNode) -> None: ...
+    def on_crash(self, node: SimNode) -> None: ...
 
 
 class World:
@@ -110,26 +110,26 @@ class World:
         spares: int = 0,
         groups: int = 1,
         network: Network | None = None,
-        settings: Settings | None = None,
+        settings: RaftSettings | None = None,
         flush_s: tuple[float, float] = (0.0005, 0.01),
         clock_skew: float = 0.0,
         apply_s: tuple[float, float] | None = None,
     ) -> None:
-        self.seed, self.chance = seed, Random(seed)
+        self.seed, self.rng = seed, Random(seed)
         self.network = network or Network()
-        self.settings = settings or Settings()
+        self.settings = settings or RaftSettings()
         self.flush_s = flush_s
         # The time to apply one entry. None applies all committed entries immediately.
         self.apply_s = apply_s
         self.now = 0.0
         self.log: list[str] = []
         self.trace = False  # If set, every message is written to the log.
-        self.watch = Watch()
-        self.snapshots = Snapshots(self)
+        self.watch = SafetyMonitor()
+        self.snapshots = SnapshotNetwork(self)
         self.clients: Clients | None = None
         self.cut: set[tuple[int, int]] = set()
         self.power_cuts = 0
-        self._coming: list[tuple[float, int, Callable[[], None]]] = []
+        self._events: list[tuple[float, int, Callable[[], None]]] = []
         self._order = 0
         self._sessions: dict[tuple[int, int], int] = {}
         self._linked: set[tuple[int, int]] = set()
@@ -137,44 +137,48 @@ class World:
         self._broken: set[tuple[int, int]] = set()
         self._unnoticed: set[int] = set()  # The crashed nodes whose peers have not noticed yet.
         self.groups = range(1, groups + 1)
-        birth = Configuration(1, tuple(replica_id(number, 1) for number in range(1, nodes + 1)))
-        alone = Configuration(0, ())
+        initial_configuration = Configuration(
+            1, tuple(replica_id(number, 1) for number in range(1, nodes + 1))
+        )
+        empty_configuration = Configuration(0, ())
         self.nodes = {
             number: SimNode(number, SimDisk(node=number)) for number in range(1, nodes + spares + 1)
         }
         for node in self.nodes.values():
-            node.clock_rate = 1 + self.chance.uniform(-clock_skew, clock_skew)
-            node.clock_ahead_s = self.chance.uniform(0, 1000 * clock_skew)
+            node.clock_rate = 1 + self.rng.uniform(-clock_skew, clock_skew)
+            node.clock_ahead_s = self.rng.uniform(0, 1000 * clock_skew)
             for group in self.groups:
-                configuration = birth if node.number <= nodes else alone
+                configuration = (
+                    initial_configuration if node.number <= nodes else empty_configuration
+                )
                 node.disk.create_group(group, replica_id(node.number, 1), configuration)
         for number in self.nodes:
             self.start(number)
 
     # ---- time ------------------------------------------------------------------------------------
 
-    def after(self, delay_s: float, do: Callable[[], None]) -> None:
+    def after(self, delay_s: float, action: Callable[[], None]) -> None:
         self._order += 1
-        heapq.heappush(self._coming, (self.now + delay_s, self._order, do))
+        heapq.heappush(self._events, (self.now + delay_s, self._order, action))
 
     def run(self, for_s: float) -> None:
         until = self.now + for_s
-        while self._coming and self._coming[0][0] <= until:
-            self.now, _, do = heapq.heappop(self._coming)
-            do()
+        while self._events and self._events[0][0] <= until:
+            self.now, _, action = heapq.heappop(self._events)
+            action()
         self.now = until
 
-    def run_until(self, condition: Callable[[], bool], within_s: float, why: str) -> None:
+    def run_until(self, condition: Callable[[], bool], within_s: float, description: str) -> None:
         """Run until `condition` is true.
 
         Raises PropertyError if that takes longer than `within_s`.
         """
         until = self.now + within_s
         while not condition():
-            if not self._coming or self._coming[0][0] > until:
-                raise PropertyError(f"progress: {why} within {within_s} s")
-            self.now, _, do = heapq.heappop(self._coming)
-            do()
+            if not self._events or self._events[0][0] > until:
+                raise PropertyError(f"progress: {description} within {within_s} s")
+            self.now, _, action = heapq.heappop(self._events)
+            action()
 
     def note(self, text: str) -> None:
         self.log.append(f"{self.now:9.4f} {text}")
@@ -186,18 +190,18 @@ class World:
         if node.host is not None:
             return
         self._notice(number)
-        node.life += 1
-        node.host = Host(number, seed=self.chance.getrandbits(64), settings=self.settings)
+        node.run_number += 1
+        node.host = RaftHost(number, seed=self.rng.getrandbits(64), settings=self.settings)
         node.inbox, node.durable, node.flushing, node.flush_wanted = [], 0, False, 0
         node.step_due = node.stopped = False
-        node.wakes_s = math.inf
+        node.alarm_s = math.inf
         for group in self.groups:
             stored = node.disk.load(group)
             node.host.add_group(self._clock(node), group, stored, node.disk.log(group))
-            self.watch.restarts(group, number, stored.hard_state.term)
+            self.watch.on_restart(group, number, stored.hard_state.term)
         self.note(f"n{number} starts")
         self._relink()
-        self._tick(number, node.life)
+        self._tick(number, node.run_number)
 
     def crash(self, number: int, *, unnoticed: bool = False) -> None:
         """Crash a node with a power failure, keeping its flushed data and a random unflushed
@@ -209,8 +213,8 @@ class World:
         if node.host is None:
             return
         node.host = None
-        node.life += 1
-        survive = self.chance.choice((0, self.chance.randint(0, node.disk.unflushed_bytes)))
+        node.run_number += 1
+        survive = self.rng.choice((0, self.rng.randint(0, node.disk.unflushed_bytes)))
         self.note(
             f"n{number} loses power ({node.disk.unflushed_bytes} bytes unflushed, "
             f"{survive} survive)"
@@ -218,7 +222,7 @@ class World:
         node.disk.crash(survive_bytes=survive)
         self.power_cuts += 1
         if self.clients is not None:
-            self.clients.crashed(node)
+            self.clients.on_crash(node)
         if unnoticed:
             self._unnoticed.add(number)
             self.after(KEEPALIVE_S, lambda: self._notice(number))
@@ -241,14 +245,14 @@ class World:
         if node.host is not None and node.stopped:
             node.stopped = False
             self.note(f"n{number} resumes")
-            node.host.held_up(self._clock(node), self._clock(node) - node.stopped_s)
-            self._tick(number, node.life)
+            node.host.on_stall(self._clock(node), self._clock(node) - node.stopped_s)
+            self._tick(number, node.run_number)
 
     def transfer(self, group: int, target: int) -> None:
         leader = self.leader(group)
         if leader is not None and leader != target:
             self.note(f"n{leader} is asked to transfer group {group} to n{target}")
-            self.give(leader, Transfer(group, replica_id(target, 1)))
+            self.deliver_event(leader, TransferLeadership(group, replica_id(target, 1)))
 
     def change_members(self, group: int, draw: float) -> None:
         """Ask a group's leader to add a learner, promote a learner or remove a voter.
@@ -258,26 +262,34 @@ class World:
         leader = self.leader(group)
         if leader is None:
             return
-        now = self._configuration(self.nodes[leader], group)
-        voters, learners = list(now.voters), list(now.learners)
+        configuration = self._configuration(self.nodes[leader], group)
+        voters, learners = list(configuration.voters), list(configuration.learners)
         everyone = [replica_id(number, 1) for number in self.nodes]
-        strangers = [one for one in everyone if one not in voters and one not in learners]
-        steps = [("join", one) for one in strangers] + [("promote", one) for one in learners]
+        non_members = [
+            replica for replica in everyone if replica not in voters and replica not in learners
+        ]
+        steps = [("join", replica) for replica in non_members] + [
+            ("promote", replica) for replica in learners
+        ]
         if len(voters) > 1:
-            steps += [("leave", one) for one in voters]
+            steps += [("leave", replica) for replica in voters]
         if not steps:
             return
-        what, one = steps[int(draw * len(steps))]
-        self.note(f"n{leader} is asked to let n{node_of(one)} {what} group {group}")
-        if what == "join":
-            learners.append(one)
-        elif what == "promote":
-            learners.remove(one)
-            voters.append(one)
+        operation, replica = steps[int(draw * len(steps))]
+        self.note(
+            f"n{leader} is asked to let n{get_node_number(replica)} {operation} group {group}"
+        )
+        if operation == "join":
+            learners.append(replica)
+        elif operation == "promote":
+            learners.remove(replica)
+            voters.append(replica)
         else:
-            voters.remove(one)
-        wanted = ChangeConfiguration(group, 0, now.version, tuple(voters), tuple(learners))
-        self.give(leader, wanted)
+            voters.remove(replica)
+        wanted = ChangeConfiguration(
+            group, 0, configuration.version, tuple(voters), tuple(learners)
+        )
+        self.deliver_event(leader, wanted)
 
     def members(self, group: int) -> list[int]:
         """Return the node numbers of a group's members according to its leader, or all if it has
@@ -286,8 +298,10 @@ class World:
         leader = self.leader(group)
         if leader is None:
             return sorted(self.nodes)
-        now = self._configuration(self.nodes[leader], group)
-        return sorted(node_of(one) for one in (*now.voters, *now.learners))
+        configuration = self._configuration(self.nodes[leader], group)
+        return sorted(
+            get_node_number(replica) for replica in (*configuration.voters, *configuration.learners)
+        )
 
     def _clock(self, node: SimNode) -> float:
         return self.now * node.clock_rate + node.clock_ahead_s
@@ -333,24 +347,24 @@ class World:
                 if up and link not in self._linked:
                     self._linked.add(link)
                     self._sessions[link] = self._sessions.get(link, 0) + 1
-                    self.give(a, PeerUp(b))
+                    self.deliver_event(a, PeerUp(b))
                 elif not up and link in self._linked:
                     self._linked.discard(link)
-                    self.give(a, PeerDown(b))
+                    self.deliver_event(a, PeerDown(b))
 
     def _send(self, a: int, b: int, frame: raft_pb2.ExchangeRequest) -> None:
         self._note_revealed(a, frame)
         session = self._sessions.get((a, b), 0)
-        copies = 2 if self.chance.random() < self.network.duplicate else 1
-        life = self.nodes[b].life
+        copies = 2 if self.rng.random() < self.network.duplicate else 1
+        run_number = self.nodes[b].run_number
         data = frame.SerializeToString()  # The receiver gets a copy, as it would through a socket.
         for _ in range(copies):
-            if (a, b) in self.cut or self.chance.random() < self.network.drop:
+            if (a, b) in self.cut or self.rng.random() < self.network.drop:
                 continue
-            delay_s = self.chance.uniform(self.network.delay_min_s, self.network.delay_max_s)
-            if self.chance.random() < self.network.slow:
-                delay_s += self.chance.random() * self.network.slow_s
-            self.after(delay_s, lambda: self._arrive(a, b, session, life, data))
+            delay_s = self.rng.uniform(self.network.delay_min_s, self.network.delay_max_s)
+            if self.rng.random() < self.network.slow:
+                delay_s += self.rng.random() * self.network.slow_s
+            self.after(delay_s, lambda: self._arrive(a, b, session, run_number, data))
 
     def _note_revealed(self, a: int, frame: raft_pb2.ExchangeRequest) -> None:
         for envelope in frame.envelopes:
@@ -358,26 +372,26 @@ class World:
             if kind in _REVEALING or (
                 kind in {"request_vote", "vote_reply"} and not getattr(envelope, kind).pre_vote
             ):
-                self.watch.says(envelope.group, a, envelope.term)
+                self.watch.on_term_revealed(envelope.group, a, envelope.term)
         if self.trace:
             for line in describe(frame, groups=len(self.groups) > 1):
                 self.note(line)
 
-    def _arrive(self, a: int, b: int, session: int, life: int, data: bytes) -> None:
-        if self.nodes[b].life == life and (a, b) not in self.cut:
+    def _arrive(self, a: int, b: int, session: int, run_number: int, data: bytes) -> None:
+        if self.nodes[b].run_number == run_number and (a, b) not in self.cut:
             frame = raft_pb2.ExchangeRequest.FromString(data)
-            self.give(b, Received(a, session, frame))
+            self.deliver_event(b, FrameReceived(a, session, frame))
 
     # ---- steps -----------------------------------------------------------------------------------
 
-    def _tick(self, number: int, life: int) -> None:
+    def _tick(self, number: int, run_number: int) -> None:
         node = self.nodes[number]
-        if node.life != life or node.host is None or node.stopped:
+        if node.run_number != run_number or node.host is None or node.stopped:
             return
         self._step(node)
-        self.after(self.settings.tick_s, lambda: self._tick(number, life))
+        self.after(self.settings.tick_s, lambda: self._tick(number, run_number))
 
-    def give(self, number: int, event: Event) -> None:
+    def deliver_event(self, number: int, event: Event) -> None:
         """Add an event to a node's inbox, unless the node is down."""
         node = self.nodes[number]
         if node.host is None:
@@ -385,11 +399,11 @@ class World:
         node.inbox.append(event)
         if not node.step_due:
             node.step_due = True
-            life = node.life
-            self.after(0.0002, lambda: self._due(node, life))
+            run_number = node.run_number
+            self.after(0.0002, lambda: self._run_requested_step(node, run_number))
 
-    def _due(self, node: SimNode, life: int) -> None:
-        if node.life == life and node.host is not None:
+    def _run_requested_step(self, node: SimNode, run_number: int) -> None:
+        if node.run_number == run_number and node.host is not None:
             node.step_due = False
             if not node.stopped:
                 self._step(node)
@@ -403,30 +417,33 @@ class World:
         if ready.writes:
             node.disk.write(ready.writes)
             node.flush_wanted = ready.sequence
-        self.snapshots.carry_out(node, ready)
+        self.snapshots.handle_ready(node, ready)
         self._watch(node, ready)
         self._begin_flush(node)
         for peer, frame in ready.messages:
             self._send(node.number, peer, frame)
         if self.clients is not None:
             for outcome in ready.outcomes:
-                self.clients.outcome(node, outcome)
+                self.clients.on_outcome(node, outcome)
         for committed in ready.committed:
             if self.apply_s is None:
                 for entry in committed.entries:
                     self._apply(node, committed.group, entry)
-                self.give(node.number, AppliedUpTo(committed.group, committed.entries[-1].index))
+                self.deliver_event(
+                    node.number, AppliedUpTo(committed.group, committed.entries[-1].index)
+                )
             else:
                 self._apply_later(node, committed)
-        if ready.soon_s < node.wakes_s:
-            node.wakes_s, life = ready.soon_s, node.life
+        if ready.urgent_step_s < node.alarm_s:
+            node.alarm_s, run_number = ready.urgent_step_s, node.run_number
             self.after(
-                max(0.0002, ready.soon_s - self._clock(node)), lambda: self._wake(node, life)
+                max(0.0002, ready.urgent_step_s - self._clock(node)),
+                lambda: self._wake(node, run_number),
             )
 
-    def _wake(self, node: SimNode, life: int) -> None:
-        if node.life == life and node.host is not None:
-            node.wakes_s = math.inf
+    def _wake(self, node: SimNode, run_number: int) -> None:
+        if node.run_number == run_number and node.host is not None:
+            node.alarm_s = math.inf
             if not node.stopped:
                 self._step(node)
 
@@ -434,10 +451,10 @@ class World:
         if node.flushing or node.durable >= node.flush_wanted:
             return
         node.flushing = True
-        covers, upto, life = node.flush_wanted, node.disk.sequence, node.life
+        covers, upto, run_number = node.flush_wanted, node.disk.sequence, node.run_number
 
         def done() -> None:
-            if node.life != life or node.host is None:
+            if node.run_number != run_number or node.host is None:
                 return
             node.disk.flush(upto)
             node.flushing, node.durable = False, covers
@@ -445,30 +462,30 @@ class World:
                 return
             # This mirrors the decision of the real runtime.
             is_idle = not node.inbox and covers == node.flush_wanted
-            frames = node.host.flushed(self._clock(node), covers) if is_idle else None
+            frames = node.host.on_flushed(self._clock(node), covers) if is_idle else None
             if frames is None:
                 self._step(node)
             for peer, frame in frames or ():
                 self._send(node.number, peer, frame)
 
-        self.after(self.chance.uniform(*self.flush_s), done)
+        self.after(self.rng.uniform(*self.flush_s), done)
 
-    def _apply_later(self, node: SimNode, committed: Committed) -> None:
+    def _apply_later(self, node: SimNode, committed: CommittedEntries) -> None:
         """Apply committed entries one at a time, with Raft steps in between.
 
         One of those steps may install a snapshot that covers the remaining entries.
         """
         assert self.apply_s is not None
-        group, entries, life = committed.group, deque(committed.entries), node.life
+        group, entries, run_number = committed.group, deque(committed.entries), node.run_number
 
         def apply_one() -> None:
-            if node.life != life or entries[0].index <= node.disk.applied(group)[0]:
+            if node.run_number != run_number or entries[0].index <= node.disk.applied(group)[0]:
                 return
             if not node.stopped:
                 entry = entries.popleft()
                 self._apply(node, group, entry)
                 if not entries:
-                    self.give(node.number, AppliedUpTo(group, entry.index))
+                    self.deliver_event(node.number, AppliedUpTo(group, entry.index))
                     return
             self._soon(apply_one)
 
@@ -476,11 +493,11 @@ class World:
 
     def _soon(self, apply_one: Callable[[], None]) -> None:
         assert self.apply_s is not None
-        self.after(self.chance.uniform(*self.apply_s), apply_one)
+        self.after(self.rng.uniform(*self.apply_s), apply_one)
 
     def _apply(self, node: SimNode, group: int, entry: Entry) -> None:
         """Apply an entry: append its value to its account once, however often it is retried."""
-        self.watch.applies(group, entry)
+        self.watch.on_apply(group, entry)
         effects: tuple[Put, ...] = ()
         first_index = entry.index
         if entry.kind == EntryKind.COMMAND:
@@ -497,7 +514,7 @@ class World:
                 first_index = int(known)
         node.disk.write([ApplyWrite(group, entry.index, entry.term, effects)])
         if self.clients is not None:
-            self.clients.applied(node, group, entry, first_index)
+            self.clients.on_applied(node, group, entry, first_index)
 
     # ---- continuous safety checks ----------------------------------------------------------------
 
@@ -515,7 +532,7 @@ class World:
         assert node.host is not None
         for changed in ready.changed:
             if changed.leading:
-                self.watch.leads(changed.group, changed.term, node.number)
+                self.watch.on_leader(changed.group, changed.term, node.number)
                 self.note(f"n{node.number} leads group {changed.group} in term {changed.term}")
         disks = {number: other.disk for number, other in self.nodes.items()}
         for group in self.groups:
@@ -523,10 +540,10 @@ class World:
             if status is None:
                 continue
             if not status.leading:
-                self.watch.learns(group, node.number, status.commit_index)
+                self.watch.on_commit_learned(group, node.number, status.commit_index)
             else:
                 term = node.disk.term(group, status.commit_index)
-                self.watch.commits(
+                self.watch.on_commit(
                     group,
                     node.number,
                     status.commit_index,

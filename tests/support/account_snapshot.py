@@ -18,7 +18,7 @@ from mailraft.v1 import (
     message_service_pb2,
 )
 from mailraft.wire import tokens
-from plain_stubs import CALL_DEADLINE_S, Door, refusal_of
+from plain_stubs import CALL_DEADLINE_S, ProcessStubs, decode_rpc_error
 
 INBOX = common_pb2.MAILBOX_ROLE_INBOX
 PAGE_SIZE = 1_000
@@ -27,7 +27,7 @@ ORDINALS = range(2)
 
 
 @dataclass(frozen=True, slots=True)
-class Snapshot:
+class AccountSnapshot:
     """The readable state of an account. Two snapshots are equal only if all of it is equal."""
 
     state: str
@@ -37,7 +37,9 @@ class Snapshot:
     uids: tuple[int, ...]
 
 
-async def take(router: Door, shard: cluster_pb2.Shard, account: str) -> tuple[Snapshot, int]:
+async def take_snapshot(
+    router: ProcessStubs, shard: cluster_pb2.Shard, account: str
+) -> tuple[AccountSnapshot, int]:
     """Return the account's current snapshot and the log index at which it was read.
 
     Fail if two replicas return different data.
@@ -45,35 +47,44 @@ async def take(router: Door, shard: cluster_pb2.Shard, account: str) -> tuple[Sn
     now = common_pb2.ReadOptions(consistency=common_pb2.CONSISTENCY_LINEARIZABLE)
     request = account_pb2.GetAccountRequest(account_id=account, read_options=now)
     newest = await router.accounts.GetAccount(request, timeout=CALL_DEADLINE_S)
-    seen = [
-        await _at(router, account, newest.state, replica.replica_id) for replica in shard.replicas
+    snapshots = [
+        await _read_from_replica(router, account, newest.state, replica.replica_id)
+        for replica in shard.replicas
     ]
-    assert set(seen) == {seen[0]}, "replicas of one shard return different data for the same state"
-    return seen[0], newest.served.index
+    assert set(snapshots) == {snapshots[0]}, (
+        "replicas of one shard return different data for the same state"
+    )
+    return snapshots[0], newest.served.index
 
 
 @asynccontextmanager
-async def unchanged(router: Door, shard: cluster_pb2.Shard, *accounts: str) -> AsyncIterator[None]:
+async def assert_unchanged(
+    router: ProcessStubs, shard: cluster_pb2.Shard, *accounts: str
+) -> AsyncIterator[None]:
     """Fail if the enclosed block changes any of the accounts, which must be on one shard.
 
     The block must not leave hidden data either: no log entry written in the meantime may hold a
     body that one of the accounts can read.
     """
-    before = [await take(router, shard, account) for account in accounts]
+    before = [await take_snapshot(router, shard, account) for account in accounts]
     yield
-    after = [await take(router, shard, account) for account in accounts]
-    for account, (was, first), (is_now, last) in zip(accounts, before, after, strict=True):
-        assert is_now == was, f"{account} has changed"
+    after = [await take_snapshot(router, shard, account) for account in accounts]
+    for account, (old, first), (new, last) in zip(accounts, before, after, strict=True):
+        assert new == old, f"{account} has changed"
         for index in range(first + 1, last + 1):
             for ordinal in ORDINALS:
-                assert not await _readable(router, account, tokens.blob_id(index, ordinal))
+                assert not await _is_blob_readable(
+                    router, account, tokens.format_blob_id(index, ordinal)
+                )
 
 
-async def _at(router: Door, account: str, state: str, replica: int) -> Snapshot:
+async def _read_from_replica(
+    router: ProcessStubs, account: str, state: str, replica: int
+) -> AccountSnapshot:
     options = common_pb2.ReadOptions(
         consistency=common_pb2.CONSISTENCY_SESSION, min_state=state, require_replica=replica
     )
-    found = await router.accounts.GetAccount(
+    account_reply = await router.accounts.GetAccount(
         account_pb2.GetAccountRequest(account_id=account, read_options=options),
         timeout=CALL_DEADLINE_S,
     )
@@ -99,26 +110,26 @@ async def _at(router: Door, account: str, state: str, replica: int) -> Snapshot:
         ),
         timeout=CALL_DEADLINE_S,
     )
-    for reply in (found, mailboxes, messages, uids):
+    for reply in (account_reply, mailboxes, messages, uids):
         assert reply.state == state, "the account was changed concurrently"
         assert reply.served.replica_id == replica
     assert not mailboxes.next_page_token
     assert not messages.next_page_token
-    return Snapshot(
+    return AccountSnapshot(
         state,
-        found.account.SerializeToString(deterministic=True),
+        account_reply.account.SerializeToString(deterministic=True),
         tuple(each.SerializeToString(deterministic=True) for each in mailboxes.mailboxes),
         tuple(each.SerializeToString(deterministic=True) for each in messages.messages),
         tuple(uids.ranges),
     )
 
 
-async def _readable(router: Door, account: str, blob_id: str) -> bool:
+async def _is_blob_readable(router: ProcessStubs, account: str, blob_id: str) -> bool:
     request = blob_pb2.GetBlobRequest(account_id=account, blob_id=blob_id)
     try:
         await router.blobs.GetBlob(request, timeout=CALL_DEADLINE_S)
     except grpc.aio.AioRpcError as error:
-        if refusal_of(error).reason == "BLOB_NOT_FOUND":
+        if decode_rpc_error(error).reason == "BLOB_NOT_FOUND":
             return False
         raise
     return True

@@ -13,13 +13,13 @@ import both_cores
 import driver_outcomes as seen
 import mailbox_driver as d
 from dict_view import DictView
-from driver_commands import proposal
+from driver_commands import build_proposal
 from mailbox_audit import audit
 from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.common.interfaces import DeleteBody, Effect, Entry, EntryKind, Proposal, View
 from mailraft.node.engine import keys
-from mailraft.node.mailstore.accounts.account_change import prefix_of
-from mailraft.node.mailstore.errors import Refused
+from mailraft.node.mailstore.accounts.account_change import account_key_prefix
+from mailraft.node.mailstore.errors import MailstoreError
 from mailraft.node.mailstore.machine import MailStateMachine
 from mailraft.node.mailstore.maintenance import chores
 from mailraft.node.mailstore.queries import queries
@@ -28,12 +28,14 @@ from mailraft.wire import bodies
 T = TypeVar("T")
 
 _ORDERS = {
-    "uid": queries.Order.UID_ASCENDING,
-    "-uid": queries.Order.UID_DESCENDING,
-    "received": queries.Order.RECEIVED_ASCENDING,
-    "-received": queries.Order.RECEIVED_DESCENDING,
+    "uid": queries.ListingOrder.UID_ASCENDING,
+    "-uid": queries.ListingOrder.UID_DESCENDING,
+    "received": queries.ListingOrder.RECEIVED_ASCENDING,
+    "-received": queries.ListingOrder.RECEIVED_DESCENDING,
 }
-_CHORES_MAX = 10_000  # more maintenance steps than this at one time indicate an endless loop
+_MAINTENANCE_STEPS_MAX = (
+    10_000  # more maintenance steps than this at one time indicate an endless loop
+)
 
 
 class AppliedView(View, Protocol):
@@ -49,7 +51,7 @@ class ApplyDriver:
         self.views: tuple[AppliedView, AppliedView] = (DictView(), DictView())
         self.machines = (MailStateMachine(), MailStateMachine(native=False))
         self.entries: list[Entry] = []
-        self.packed: dict[tuple[int, int], bytes] = {}
+        self.compressed_bodies: dict[tuple[int, int], bytes] = {}
         self.now_ms = d.START_MS
 
     @property
@@ -60,14 +62,14 @@ class ApplyDriver:
         self.now_ms = time_ms
 
     def run(self, *calls: d.Call) -> list[d.Outcome]:
-        proposals = [proposal(call, self.now_ms, self._uid_validity) for call in calls]
-        return [seen.outcome(reply) for reply in self.propose(*proposals)]
+        proposals = [build_proposal(call, self.now_ms, self._uid_validity) for call in calls]
+        return [seen.to_outcome(reply) for reply in self.propose(*proposals)]
 
     def propose(self, *proposals: Proposal) -> list[command_pb2.Reply]:
         """Apply the proposals as one log entry and return their replies."""
-        payload, packed = self.machines[0].encode(proposals)
+        payload, compressed_bodies = self.machines[0].encode(proposals)
         index = len(self.entries) + 2  # index 1 is the entry that creates the group
-        return self.apply(Entry(index, 1, EntryKind.COMMAND, payload, packed))
+        return self.apply(Entry(index, 1, EntryKind.COMMAND, payload, compressed_bodies))
 
     def apply(self, entry: Entry) -> list[command_pb2.Reply]:
         """Apply an entry to both replicas, and fail if their results differ in any byte."""
@@ -79,11 +81,11 @@ class ApplyDriver:
         for view in self.views:
             view.apply(one.effects)
         self.entries.append(entry)
-        for ordinal, packed in enumerate(entry.bodies):
-            self.packed[entry.index, ordinal] = packed
+        for ordinal, compressed_bodies in enumerate(entry.bodies):
+            self.compressed_bodies[entry.index, ordinal] = compressed_bodies
         for effect in one.effects:
             if isinstance(effect, DeleteBody):
-                del self.packed[effect.index, effect.ordinal]
+                del self.compressed_bodies[effect.index, effect.ordinal]
         replies = []
         for reply in one.replies:
             assert isinstance(reply, command_pb2.Reply)
@@ -91,8 +93,8 @@ class ApplyDriver:
         return replies
 
     def work(self) -> int:
-        for steps in range(_CHORES_MAX):
-            due = chores.due_commands(self.view, self.now_ms, 1)
+        for steps in range(_MAINTENANCE_STEPS_MAX):
+            due = chores.list_due_commands(self.view, self.now_ms, 1)
             if not due:
                 return steps
             self.step()
@@ -100,65 +102,67 @@ class ApplyDriver:
 
     def step(self) -> None:
         """Run one step of the scheduled maintenance tasks."""
-        (command,) = chores.due_commands(self.view, self.now_ms, 1)
+        (command,) = chores.list_due_commands(self.view, self.now_ms, 1)
         command.time_ms = self.now_ms
         (reply,) = self.propose(Proposal(command))
         assert reply.WhichOneof("outcome") == "chore", reply
 
     # ---- reads
 
-    def account(self, account: str) -> d.AccountSeen | d.Refusal:
-        def read() -> d.AccountSeen:
-            found = queries.account(self.view, account)
-            state = seen.state_seen(queries.account_state(self.view, account))
-            return d.AccountSeen(state, found.used_bytes, found.used_messages)
+    def account(self, account: str) -> d.ObservedAccount | d.Refusal:
+        def read() -> d.ObservedAccount:
+            found = queries.get_account(self.view, account)
+            state = seen.to_state(queries.get_account_state(self.view, account))
+            return d.ObservedAccount(state, found.used_bytes, found.used_messages)
 
         return _or_refusal(read)
 
-    def mailboxes(self, account: str) -> Sequence[d.MailboxSeen]:
+    def mailboxes(self, account: str) -> Sequence[d.ObservedMailbox]:
         found: list[record_pb2.MailboxRecord] = []
         after = 0
         while True:
-            page, after = queries.mailboxes(self.view, account, after, 2)
+            page, after = queries.list_mailboxes(self.view, account, after, 2)
             found += page
             if not after:
                 break
         return [
-            seen.mailbox_seen(each, queries.keywords_in_use(self.view, account, each.mailbox))
+            seen.to_mailbox(each, queries.list_keywords(self.view, account, each.mailbox))
             for each in found
         ]
 
-    def message(self, account: str, message: str) -> d.MessageSeen | d.Refusal:
+    def message(self, account: str, message: str) -> d.ObservedMessage | d.Refusal:
         return _or_refusal(
-            lambda: seen.message_seen(queries.message(self.view, account, int(message)))
+            lambda: seen.to_message(queries.get_message(self.view, account, int(message)))
         )
 
     def messages(
         self, account: str, mailbox: str, *, order: str = "uid", page_size: int = 3
-    ) -> Sequence[d.MessageSeen]:
-        found: list[d.MessageSeen] = []
+    ) -> Sequence[d.ObservedMessage]:
+        found: list[d.ObservedMessage] = []
         cursor = None
         while True:
-            listed = queries.mailbox(self.view, account, int(mailbox))
-            page = queries.page(self.view, account, listed, _ORDERS[order], page_size, cursor)
+            listed = queries.get_mailbox(self.view, account, int(mailbox))
+            page = queries.list_messages(
+                self.view, account, listed, _ORDERS[order], page_size, cursor
+            )
             assert len(page.messages) <= page_size
             for record, uid in zip(page.messages, page.uids, strict=True):
-                found.append(seen.message_seen(record, int(mailbox), uid))
-            cursor = page.following
+                found.append(seen.to_message(record, int(mailbox), uid))
+            cursor = page.next_cursor
             if cursor is None:
                 return found
 
     def uids(self, account: str, mailbox: str) -> Sequence[tuple[int, int]]:
-        ranges, following = queries.uid_ranges(self.view, account, int(mailbox))
-        assert following == 0
+        ranges, next_cursor = queries.list_uid_ranges(self.view, account, int(mailbox))
+        assert next_cursor == 0
         return ranges
 
     def fetch(self, account: str, blob: str) -> bytes | d.Refusal:
         def read() -> bytes:
             index, ordinal = map(int, blob.split("-"))
-            row = queries.body(self.view, account, index, ordinal)
+            row = queries.get_body(self.view, account, index, ordinal)
             raw = b"".join(
-                bodies.unpack(self.packed[part.index, part.ordinal], part.size_bytes)
+                bodies.decode(self.compressed_bodies[part.index, part.ordinal], part.size_bytes)
                 for part in row.parts or (row,)
             )
             assert hashlib.sha256(raw).digest() == row.sha256
@@ -167,37 +171,37 @@ class ApplyDriver:
         return _or_refusal(read)
 
     def changes(self, account: str) -> Sequence[d.Change]:
-        start = keys.change(prefix_of(account))
+        start = keys.change(account_key_prefix(account))
         found = []
         for key, value in self.view.scan(start, keys.after(start[:-8])):
             record = record_pb2.ChangeRecord.FromString(value)
-            each = tuple(map(seen.change_seen, record.changes))
+            each = tuple(map(seen.to_change, record.changes))
             found.append(d.Change(keys.U64.unpack(key[-8:])[0], each))
         return found
 
     def body_count(self) -> int:
-        return len(self.packed)
+        return len(self.compressed_bodies)
 
     def audit(self) -> None:
-        audit(self.view, self.packed)
+        audit(self.view, self.compressed_bodies)
 
     def _uid_validity(self, account: str, mailbox: int) -> int:
         try:
-            return queries.mailbox(self.view, account, mailbox).uid_validity
-        except Refused:
+            return queries.get_mailbox(self.view, account, mailbox).uid_validity
+        except MailstoreError:
             return 1
 
 
-def mailbox_at(
+def find_mailbox(
     view: View, account_id: str, names: Sequence[str]
 ) -> record_pb2.MailboxRecord | None:
     """Return the mailbox whose path from the top level is `names`, or None."""
-    listed, following = queries.mailboxes(view, account_id, 0, queries.ROWS_MAX)
-    assert not following
-    at = {(each.parent, each.name): each for each in listed}
+    listed, next_cursor = queries.list_mailboxes(view, account_id, 0, queries.ROWS_MAX)
+    assert not next_cursor
+    by_parent_and_name = {(each.parent, each.name): each for each in listed}
     found = None
     for name in names:
-        found = at.get((0 if found is None else found.mailbox, name))
+        found = by_parent_and_name.get((0 if found is None else found.mailbox, name))
         if found is None:
             return None
     return found
@@ -206,5 +210,5 @@ def mailbox_at(
 def _or_refusal(read: Callable[[], T]) -> T | d.Refusal:
     try:
         return read()
-    except Refused as refused:
-        return seen.refusal(refused.to_refusal())
+    except MailstoreError as refused:
+        return seen.to_refusal(refused.to_refusal())

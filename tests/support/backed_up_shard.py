@@ -6,10 +6,10 @@ import hashlib
 from collections.abc import Iterable
 from pathlib import Path
 
-from mailraft.cluster.backup.format.archive import Archive, Reach
+from mailraft.cluster.backup.format.archive import ArchivePosition, LogArchive
 from mailraft.cluster.backup.format.chunks import ShardWriter
-from mailraft.cluster.backup.format.history import history_of
-from mailraft.cluster.backup.format.manifest import Manifest, taken_over
+from mailraft.cluster.backup.format.history import compute_history
+from mailraft.cluster.backup.format.manifest import BackupManifest, find_reusable_shard
 from mailraft.cluster.backup.format.store import BackupStore
 from mailraft.cluster.backup.nodes import LogRead
 from mailraft.internal.v1 import command_pb2
@@ -25,8 +25,8 @@ from mailraft.node.common.interfaces import (
 )
 from mailraft.node.consensus import forcing
 from mailraft.node.consensus.messages import entry_to_wire
-from mailraft.node.engine.records import configuration_of
-from mailraft.node.engine.snapshot import rows_of
+from mailraft.node.engine.records import decode_configuration_entry
+from mailraft.node.engine.snapshot import decode_pack
 from mailraft.node.engine.store import Store
 from mailraft.node.mailstore.machine import MailStateMachine
 from mailraft.node.mailstore.maintenance import chores
@@ -59,14 +59,18 @@ class BackedUpShard:
     def index(self) -> int:
         return self.engine.applied(GROUP)[0]
 
-    def do(self, *commands: command_pb2.Command, raw: bytes | None = None) -> None:
+    def execute(self, *commands: command_pb2.Command, raw: bytes | None = None) -> None:
         """Apply the commands as one log entry. `raw` is the body if there is only one command."""
-        packed = () if raw is None else (bodies.pack(raw),)
-        payload, own = self._machine.encode([Proposal(each, packed) for each in commands])
+        compressed = () if raw is None else (bodies.encode(raw),)
+        payload, entry_bodies = self._machine.encode(
+            [Proposal(each, compressed) for each in commands]
+        )
         last = self.engine.load(GROUP).last_index  # the log starts after the group's creation entry
-        self.take([Entry(last + 1, self._term, EntryKind.COMMAND, payload, own)])
+        self.append_and_apply(
+            [Entry(last + 1, self._term, EntryKind.COMMAND, payload, entry_bodies)]
+        )
 
-    def take(self, entries: Iterable[Entry]) -> None:
+    def append_and_apply(self, entries: Iterable[Entry]) -> None:
         """Append and apply entries, which may come from another replica."""
         for entry in entries:
             self.engine.write([AppendEntries(GROUP, (entry,))])
@@ -82,48 +86,53 @@ class BackedUpShard:
         self.entries.append(entry)
         self.digests[entry.index] = self.engine.applied(GROUP)[2]
         if entry.kind is EntryKind.CONFIGURATION:
-            self.configuration_version = configuration_of(entry).version
+            self.configuration_version = decode_configuration_entry(entry).version
 
     def force(self) -> None:
         """Force this replica to be the only member and elect it, as after losing the others."""
-        self.engine.write(forcing.writes(GROUP, self.engine.load(GROUP)))
+        self.engine.write(forcing.build_writes(GROUP, self.engine.load(GROUP)))
         last = self.engine.load(GROUP).last_index
         [forced] = self.engine.log(GROUP).entries(last, last, 0)
         self._apply(forced)
-        self.take([Entry(last + 1, forced.term + 1, EntryKind.NOOP)])
+        self.append_and_apply([Entry(last + 1, forced.term + 1, EntryKind.NOOP)])
 
     def create(self, account: str, at_ms: int = 0) -> None:
         """Create an account."""
         action = command_pb2.CreateAccount(account_id=account)
-        self.do(command_pb2.Command(time_ms=START_MS + at_ms, create_account=action))
+        self.execute(command_pb2.Command(time_ms=START_MS + at_ms, create_account=action))
 
     def deliver(self, account: str, raw: bytes, at_ms: int = 0) -> None:
         """Deliver one message to an account."""
-        self.do(delivery(account, raw, at_ms), raw=raw)
+        self.execute(delivery(account, raw, at_ms), raw=raw)
 
-    def keep_up(self, now_ms: int) -> None:
+    def run_maintenance(self, now_ms: int) -> None:
         """Run the maintenance tasks scheduled up to `now_ms`, then garbage-collect bodies."""
-        for command in chores.due_commands(self.engine.view(GROUP), now_ms, 1_000):
+        for command in chores.list_due_commands(self.engine.view(GROUP), now_ms, 1_000):
             command.time_ms = now_ms
-            self.do(command)
+            self.execute(command)
         collect = command_pb2.CollectBodies()
-        self.do(command_pb2.Command(time_ms=now_ms, collect_bodies=collect))
+        self.execute(command_pb2.Command(time_ms=now_ms, collect_bodies=collect))
 
     def backup(
-        self, store: BackupStore, name: str, parent: Manifest | None = None, *, began_ms: int = 0
-    ) -> Manifest:
+        self,
+        store: BackupStore,
+        name: str,
+        parent: BackupManifest | None = None,
+        *,
+        began_ms: int = 0,
+    ) -> BackupManifest:
         """Write a backup of the shard in the same way as `backup create`."""
-        history = history_of(self.index, self.configuration_version)
-        before = taken_over(parent, GROUP, history)
+        history = compute_history(self.index, self.configuration_version)
+        before = find_reusable_shard(parent, GROUP, history)
         above = before.index if before is not None else 0
         source = self.engine.snapshot(GROUP, bodies_above=above)
         writer = ShardWriter(store, GROUP, source.applied, before)
         for pack in source.packs():
-            for key, value in rows_of(pack):
+            for key, value in decode_pack(pack):
                 writer.add(pack.family, key, value)
         shard = writer.finish()
-        told = {"id": GROUP, "configurationVersion": str(self.configuration_version)}
-        manifest = Manifest(
+        shard_json = {"id": GROUP, "configurationVersion": str(self.configuration_version)}
+        manifest = BackupManifest(
             id=name,
             cluster_id=CLUSTER,
             release="0.4.0",
@@ -131,17 +140,20 @@ class BackedUpShard:
             ended_ms=0,
             parent=parent.id if parent is not None else "",
             new_bytes=writer.new_bytes,
-            cluster_map={"shards": [told], "slots": [{"lastSlot": SLOTS - 1, "shard": GROUP}]},
+            cluster_map={
+                "shards": [shard_json],
+                "slots": [{"lastSlot": SLOTS - 1, "shard": GROUP}],
+            },
             shards=(shard,),
         )
         store.put(manifest.name, manifest.encode())
         return manifest
 
-    def archive(self, archive: Archive, after: int, until: int, proven_ms: int) -> None:
+    def archive(self, archive: LogArchive, after: int, until: int, proven_ms: int) -> None:
         """Archive the entries in (after, until] in the same way as a backup stream."""
-        some = [entry_to_wire(each) for each in self.entries if after < each.index <= until]
-        reach = Reach(until, START_MS + proven_ms, self.configuration_version)
-        archive.add({GROUP: some}, {GROUP: reach})
+        entries = [entry_to_wire(each) for each in self.entries if after < each.index <= until]
+        reach = ArchivePosition(until, START_MS + proven_ms, self.configuration_version)
+        archive.add({GROUP: entries}, {GROUP: reach})
 
 
 class ShardNodes:
@@ -153,27 +165,27 @@ class ShardNodes:
     def __init__(self, shard: BackedUpShard, now_ms: int = 0) -> None:
         self.shard, self.now_ms = shard, now_ms
 
-    async def renew(self) -> None:
+    async def refresh_map(self) -> None:
         """Do nothing, because the fake cluster map never changes."""
 
     async def read_log(self, group: int, after_index: int, _bytes_per_s: int) -> LogRead:
         engine, version = self.shard.engine, self.shard.configuration_version
         last, at = engine.applied(group)[0], after_index
-        found = LogRead(last, START_MS + self.now_ms, configuration_version=version)
+        log_read = LogRead(last, START_MS + self.now_ms, configuration_version=version)
         while at < last:
             entries = engine.log(group).entries(at + 1, last, STEP_BYTES)
             if not entries or entries[0].index != at + 1:
                 return LogRead(gap=True, configuration_version=version)
-            found.entries += map(entry_to_wire, entries)
+            log_read.entries += map(entry_to_wire, entries)
             at = entries[-1].index
-        return found
+        return log_read
 
 
 def delivery(account: str, raw: bytes, at_ms: int) -> command_pb2.Command:
     """Return a command that delivers `raw`, as its first body, to one account."""
-    packed = bodies.pack(raw)
+    compressed = bodies.encode(raw)
     body = command_pb2.NewBody(
-        size_bytes=len(raw), stored_bytes=len(packed), sha256=hashlib.sha256(raw).digest()
+        size_bytes=len(raw), stored_bytes=len(compressed), sha256=hashlib.sha256(raw).digest()
     )
     recipients = [command_pb2.DeliverRecipient(account_id=account)]
     action = command_pb2.Deliver(body=body, recipients=recipients)

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from mailraft.internal.v1 import command_pb2
-from mailraft.node.common.interfaces import Rows
+from mailraft.node.common.interfaces import EffectRows
 from mailraft.node.engine import keys
 from mailraft.node.engine.errors import EngineError
 from mailraft.node.engine.files.checksum import chain_digest
@@ -21,12 +21,14 @@ from mailraft.node.services.writing import content, native_parts, parts, results
 
 if "MAILRAFT_TEST_CORE" in os.environ:  # `make fuzz-native` supplies a build with sanitizers
     core.load(Path(os.environ["MAILRAFT_TEST_CORE"]), check_build=False)
-    assert not core.why_not
+    assert not core.unavailable_reason
 
-needs_core = pytest.mark.skipif(bool(core.why_not), reason=f"no native core: {core.why_not}")
+needs_core = pytest.mark.skipif(
+    bool(core.unavailable_reason), reason=f"no native core: {core.unavailable_reason}"
+)
 NATIVE_ACTIONS = {"deliver", "append", "modify_keywords", "move_messages"}
 
-_apply, _run = MailStateMachine.apply, native_parts.run
+_apply, _run = MailStateMachine.apply, native_parts.build_commands
 
 
 def assert_same(native, python):
@@ -35,53 +37,57 @@ def assert_same(native, python):
     assert chain_digest(b"", native.effects) == chain_digest(b"", python.effects)
     for one, other in zip(native.replies, python.replies, strict=True):
         assert one.SerializeToString() == other.SerializeToString(), (one, other)
-    if isinstance(native.effects, Rows):
+    if isinstance(native.effects, EffectRows):
         accounts = [each for each in python.effects if keys.is_account_record(each.key)]
-        assert list(native.effects.of_accounts()) == accounts
+        assert list(native.effects.account_effects()) == accounts
 
 
-def _check_apply(done, machine, view, entry):
-    if not machine._native or not done.replies:
+def _check_apply(applied, machine, view, entry):
+    if not machine._native or not applied.replies:
         return
     commands = command_pb2.CommandBatch.FromString(entry.payload).commands
-    if isinstance(done.effects, Rows) or NATIVE_ACTIONS & {
+    if isinstance(applied.effects, EffectRows) or NATIVE_ACTIONS & {
         c.WhichOneof("action") for c in commands
     }:
-        assert_same(done, _apply(MailStateMachine(native=False), view, entry))
+        assert_same(applied, _apply(MailStateMachine(native=False), view, entry))
 
 
-def _check_derive(begun, _core, raw):
-    right, made = derive.derive(raw), derive.completed(begun, raw)
-    assert made.SerializeToString() == right.SerializeToString(), (made, right)
-    if derive.is_complete(begun):
-        assert begun.derived == right.SerializeToString()
-        assert list(map(threads.key_of, begun.thread_ids)) == threads.keys_of(right)
+def _check_derive(partial, _core, raw):
+    expected, actual = derive.derive(raw), derive.complete_derivation(partial, raw)
+    assert actual.SerializeToString() == expected.SerializeToString(), (actual, expected)
+    if derive.is_complete(partial):
+        assert partial.derived == expected.SerializeToString()
+        assert list(map(threads.hash_message_id, partial.thread_ids)) == threads.compute_keys(
+            expected
+        )
 
 
-def _check_results(made, _core, reply):
-    answers = command_pb2.DeliverReply.FromString(reply).recipients
-    for result, answer in zip(made.results, answers, strict=True):
-        right = results.accepted(answer.message, answer.state).SerializeToString()
-        assert result == (b"" if answer.HasField("refusal") else right)
+def _check_results(actual, _core, reply):
+    replies = command_pb2.DeliverReply.FromString(reply).recipients
+    for result, recipient_reply in zip(actual.results, replies, strict=True):
+        expected = results.to_success_result(
+            recipient_reply.message, recipient_reply.state
+        ).SerializeToString()
+        assert result == (b"" if recipient_reply.HasField("refusal") else expected)
 
 
 class _UnlimitedTimeSlice:
     """A time slice that never expires, so that the comparison runs without interruption."""
 
-    async def give_way(self):
+    async def yield_if_expired(self):
         """Return without yielding to the event loop."""
 
 
-def _said(part):
+def _describe_part(part):
     return (
         part.replica.group,
         part.command.SerializeToString(),
-        part.packed,
+        part.compressed,
         [*map(id, part.results)],
     )
 
 
-async def _check_parts(made, asked, call):
+async def _check_parts(actual, deliveries, call):
     """Compare the native core's delivery parts with those that Python builds.
 
     The native run yielded to the event loop, so leadership may have changed since. The comparison
@@ -95,15 +101,19 @@ async def _check_parts(made, asked, call):
         )
 
     node = SimpleNamespace(cluster=cluster, replica_for_account=replica_for_account)
-    at_once = SimpleNamespace(node=node, step=_UnlimitedTimeSlice())
-    right = [
-        each for mail in asked for each in await parts.parts_of(mail, content.Budget(), at_once)
+    non_yielding_call = SimpleNamespace(node=node, step=_UnlimitedTimeSlice())
+    expected = [
+        each
+        for mail in deliveries
+        for each in await parts.build_commands(
+            mail, content.DecompressionBudget(), non_yielding_call
+        )
     ]
-    assert [*map(_said, made)] == [*map(_said, right)]
+    assert [*map(_describe_part, actual)] == [*map(_describe_part, expected)]
 
 
 @contextmanager
-def compared():
+def compare_with_python():
     """Compare the native core with Python while the block runs.
 
     A difference is raised immediately and again on exit, because a node may have caught the first
@@ -111,39 +121,39 @@ def compared():
     """
     differences = []
 
-    def checked(function, check):
+    def wrap_with_check(function, check):
         def call(*arguments):
-            made = function(*arguments)
+            actual = function(*arguments)
             try:
-                if made is not None and not core.why_not:
-                    check(made, *arguments)
+                if actual is not None and not core.unavailable_reason:
+                    check(actual, *arguments)
             except EngineError:  # the test has closed or damaged the store
                 raise
             except Exception as error:
                 differences.append(error)
                 raise
-            return made
+            return actual
 
         return call
 
-    async def run(request, asked, first, budget, call):
-        count, made = await _run(request, asked, first, budget, call)
+    async def run(request, deliveries, first, budget, call):
+        count, actual = await _run(request, deliveries, first, budget, call)
         try:
-            if made is not None:
-                await _check_parts(made, asked[first : first + count], call)
+            if actual is not None:
+                await _check_parts(actual, deliveries[first : first + count], call)
         except Exception as error:
             differences.append(error)
             raise
-        return count, made
+        return count, actual
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(native_parts, "run", run)
+        patch.setattr(native_parts, "build_commands", run)
         patch.setattr(library.log, "error", differences.append)
         for owner, name, check in (
             (MailStateMachine, "apply", _check_apply),
-            (library.Core, "derive", _check_derive),
-            (library.Core, "results", _check_results),
+            (library.NativeCore, "derive", _check_derive),
+            (library.NativeCore, "results", _check_results),
         ):
-            patch.setattr(owner, name, checked(getattr(owner, name), check))
+            patch.setattr(owner, name, wrap_with_check(getattr(owner, name), check))
         yield
     assert not differences, f"the native core differs from Python: {differences[0]!r}"

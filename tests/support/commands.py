@@ -15,42 +15,42 @@ DEADLINE_S = 300.0
 COMMAND = (sys.executable, "-P", "-m", "mailraft.cluster.cli")
 
 
-def where(cluster: LocalCluster) -> tuple[str, ...]:
+def build_connection_options(cluster: LocalCluster) -> tuple[str, ...]:
     """Return the command-line options that connect to `cluster`."""
     return ("--server", cluster.router_address, "--certs", str(cluster.certs_folder))
 
 
-async def run(*arguments: str, expect: int = 0, folder: Path | None = None, typed: str = "") -> str:
+async def run(*arguments: str, expect: int = 0, folder: Path | None = None, stdin: str = "") -> str:
     """Run the command and return its stdout, plus its stderr if a failure is expected.
 
     Fail if the exit status is not `expect`.
     """
-    done = await _done(*arguments, expect=expect, folder=folder, typed=typed)
-    return (done.stdout + done.stderr if expect else done.stdout).decode()
+    result = await _run_process(*arguments, expect=expect, folder=folder, stdin=stdin)
+    return (result.stdout + result.stderr if expect else result.stdout).decode()
 
 
-async def told(*arguments: str, expect: int = 0) -> Any:
+async def run_json(*arguments: str, expect: int = 0) -> Any:
     """Run the command with `-o json` and return the parsed output."""
-    return json.loads((await _done(*arguments, "-o", "json", expect=expect)).stdout)
+    return json.loads((await _run_process(*arguments, "-o", "json", expect=expect)).stdout)
 
 
-async def _done(
-    *arguments: str, expect: int, folder: Path | None = None, typed: str = ""
+async def _run_process(
+    *arguments: str, expect: int, folder: Path | None = None, stdin: str = ""
 ) -> subprocess.CompletedProcess[bytes]:
-    done = await asyncio.to_thread(
+    result = await asyncio.to_thread(
         subprocess.run,
         (*COMMAND, *arguments),
         check=False,
         capture_output=True,
         timeout=DEADLINE_S,
         cwd=folder,
-        input=typed.encode(),
+        input=stdin.encode(),
     )
-    assert done.returncode == expect, (done.stdout + done.stderr).decode()
-    return done
+    assert result.returncode == expect, (result.stdout + result.stderr).decode()
+    return result
 
 
-class Background:
+class BackgroundCommand:
     """A `mailraft` command that runs until it is killed and writes its output to `log`."""
 
     def __init__(self, log: Path, *arguments: str) -> None:

@@ -15,12 +15,12 @@ from mailraft.wire import bodies
 Validity = Callable[[str, int], int]
 
 
-def proposal(call: d.Call, now_ms: int, validity: Validity) -> Proposal:
+def build_proposal(call: d.Call, now_ms: int, validity: Validity) -> Proposal:
     """Return the proposal that a gRPC service would build for `call`."""
     command = command_pb2.Command(
         time_ms=now_ms, request_id=call.request, fingerprint=_fingerprint(call)
     )
-    packed: list[bytes] = []
+    compressed_bodies: list[bytes] = []
     match call:
         case d.CreateAccount():
             command.create_account.account_id = call.account
@@ -36,20 +36,20 @@ def proposal(call: d.Call, now_ms: int, validity: Validity) -> Proposal:
         case d.CreateMailbox() | d.UpdateMailbox() | d.DeleteMailbox():
             _fill_mailbox(command, call)
         case d.Deliver():
-            _fill_deliver(command.deliver, call, packed)
+            _fill_deliver(command.deliver, call, compressed_bodies)
         case d.Append():
-            _fill_append(command.append, call, packed)
+            _fill_append(command.append, call, compressed_bodies)
         case d.Undelete():
             _fill_undelete(command.undelete_messages, call)
         case d.BeginUpload() | d.UploadPart() | d.DropUpload():
-            _fill_upload(command, call, packed)
+            _fill_upload(command, call, compressed_bodies)
         case d.Upload():
             raise AssertionError(
                 "an Upload call consists of several commands and has no single proposal"
             )
         case _:
             _fill_change(command, call, _selection(call.account, call.which, validity))
-    return Proposal(command, tuple(packed))
+    return Proposal(command, tuple(compressed_bodies))
 
 
 def _fill_mailbox(
@@ -57,11 +57,11 @@ def _fill_mailbox(
 ) -> None:
     match call:
         case d.CreateMailbox():
-            made = command.create_mailbox
-            made.account_id, made.name, made.role = call.account, call.name, call.role
-            made.parent = int(call.parent or 0)
+            create = command.create_mailbox
+            create.account_id, create.name, create.role = call.account, call.name, call.role
+            create.parent = int(call.parent or 0)
             if call.rule is not None:
-                made.retention.CopyFrom(_rule(call.rule))
+                create.retention.CopyFrom(_rule(call.rule))
         case d.DeleteMailbox():
             command.delete_mailbox.account_id = call.account
             command.delete_mailbox.mailbox = int(call.mailbox)
@@ -92,8 +92,10 @@ def _rule(rule: d.Rule) -> record_pb2.RetentionRule:
     )
 
 
-def _fill_deliver(command: command_pb2.Deliver, call: d.Deliver, packed: list[bytes]) -> None:
-    command.body.CopyFrom(_new_body(call.raw, packed))
+def _fill_deliver(
+    command: command_pb2.Deliver, call: d.Deliver, compressed_bodies: list[bytes]
+) -> None:
+    command.body.CopyFrom(_new_body(call.raw, compressed_bodies))
     command.internal_time_ms = call.received_ms
     envelope = message_pb2.Envelope(message_id=call.message_id)
     command.derived = message_pb2.Derived(
@@ -108,7 +110,9 @@ def _fill_deliver(command: command_pb2.Deliver, call: d.Deliver, packed: list[by
         )
 
 
-def _fill_append(command: command_pb2.Append, call: d.Append, packed: list[bytes]) -> None:
+def _fill_append(
+    command: command_pb2.Append, call: d.Append, compressed_bodies: list[bytes]
+) -> None:
     command.account_id = call.account
     if call.if_in_state is not None:
         command.if_in_state.CopyFrom(_state(call.if_in_state))
@@ -122,13 +126,13 @@ def _fill_append(command: command_pb2.Append, call: d.Append, packed: list[bytes
         if item.blob:
             added.blob.index, added.blob.ordinal = map(int, item.blob.split("-"))
         else:
-            added.body.CopyFrom(_new_body(item.raw, packed))
+            added.body.CopyFrom(_new_body(item.raw, compressed_bodies))
 
 
 def _fill_upload(
     command: command_pb2.Command,
     call: d.BeginUpload | d.UploadPart | d.DropUpload,
-    packed: list[bytes],
+    compressed_bodies: list[bytes],
 ) -> None:
     match call:
         case d.BeginUpload():
@@ -138,17 +142,17 @@ def _fill_upload(
         case d.UploadPart():
             command.upload_part.account_id = call.account
             command.upload_part.offset_bytes = call.offset
-            command.upload_part.body.CopyFrom(_new_body(call.data, packed))
+            command.upload_part.body.CopyFrom(_new_body(call.data, compressed_bodies))
         case d.DropUpload():
             command.drop_upload.account_id = call.account
 
 
-def _new_body(raw: bytes, packed: list[bytes]) -> command_pb2.NewBody:
-    packed.append(bodies.pack(raw))
+def _new_body(raw: bytes, compressed_bodies: list[bytes]) -> command_pb2.NewBody:
+    compressed_bodies.append(bodies.encode(raw))
     return command_pb2.NewBody(
-        ordinal=len(packed) - 1,
+        ordinal=len(compressed_bodies) - 1,
         size_bytes=len(raw),
-        stored_bytes=len(packed[-1]),
+        stored_bytes=len(compressed_bodies[-1]),
         sha256=hashlib.sha256(raw).digest(),
     )
 
@@ -211,10 +215,10 @@ def _fill_change(
             )
             command.copy_messages.CopyFrom(copied)
         case d.Expunge():
-            gone = command_pb2.ExpungeMessages(
+            expunge = command_pb2.ExpungeMessages(
                 account_id=call.account, messages=selection, only_deleted=call.only_deleted
             )
-            command.expunge_messages.CopyFrom(gone)
+            command.expunge_messages.CopyFrom(expunge)
 
 
 def _fill_undelete(command: command_pb2.UndeleteMessages, call: d.Undelete) -> None:
@@ -235,5 +239,5 @@ def _state(state: d.State) -> command_pb2.AccountState:
     )
 
 
-def _fingerprint(asked: object) -> bytes:
-    return hashlib.sha256(repr(asked).encode()).digest()
+def _fingerprint(arguments: object) -> bytes:
+    return hashlib.sha256(repr(arguments).encode()).digest()

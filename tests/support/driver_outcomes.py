@@ -9,63 +9,63 @@ from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.v1 import error_pb2
 
 
-def outcome(reply: command_pb2.Reply) -> d.Outcome:
+def to_outcome(reply: command_pb2.Reply) -> d.Outcome:
     """Convert a state machine reply to the outcome of a Driver call."""
-    state = state_seen(reply.state)
+    state = to_state(reply.state)
     match reply.WhichOneof("outcome"):
         case "refusal":
-            return refusal(reply.refusal)
+            return to_refusal(reply.refusal)
         case "deliver":
             return d.Delivered(tuple(_recipient(one) for one in reply.deliver.recipients))
         case "append":
             return d.Done(state, stored=tuple(map(_stored, reply.append.messages)))
         case "changed":
-            said = reply.changed
+            changed = reply.changed
             return d.Done(
                 state,
-                changed=tuple(map(_changed, said.changed)),
-                modified=tuple(str(each.message) for each in said.modified),
-                missing=_names(said.not_found),
-                rest=said.resume_uid,
+                changed=tuple(map(_changed, changed.changed)),
+                modified=tuple(str(each.message) for each in changed.modified),
+                missing=_names(changed.not_found),
+                rest=changed.resume_uid,
             )
         case "mapped":
             mapped = tuple(map(_mapped, reply.mapped.mapped))
             missing = _names(reply.mapped.not_found)
             return d.Done(state, mapped=mapped, missing=missing, rest=reply.mapped.resume_uid)
         case "expunged":
-            gone = reply.expunged
+            expunged = reply.expunged
             return d.Done(
                 state,
-                destroyed=_names(gone.destroyed),
-                vanished=tuple(zip(gone.vanished[::2], gone.vanished[1::2], strict=True)),
-                missing=_names(gone.not_found),
-                rest=gone.resume_uid,
+                destroyed=_names(expunged.destroyed),
+                vanished=tuple(zip(expunged.vanished[::2], expunged.vanished[1::2], strict=True)),
+                missing=_names(expunged.not_found),
+                rest=expunged.resume_uid,
             )
         case "undeleted":
-            back = reply.undeleted
-            restored = tuple(str(each.message) for each in back.messages)
-            return d.Done(state, restored=restored, missing=_names(back.not_found))
+            undeleted = reply.undeleted
+            restored = tuple(str(each.message) for each in undeleted.messages)
+            return d.Done(state, restored=restored, missing=_names(undeleted.not_found))
         case _:
             upload, mailbox = reply.upload, str(reply.mailbox.mailbox or "")
             blob = _blob(upload.blob) if upload.HasField("blob") else ""
             return d.Done(state, mailbox=mailbox, offset=upload.offset_bytes, blob=blob)
 
 
-def refusal(said: command_pb2.Refusal) -> d.Refusal:
+def to_refusal(refusal: command_pb2.Refusal) -> d.Refusal:
     """Convert a stored refusal to a Driver refusal that holds the name of the reason."""
     # The stubs expose enum values as numbers, so the name is taken from the descriptor.
-    value = error_pb2.ErrorReason.DESCRIPTOR.values_by_number[said.reason]
+    value = error_pb2.ErrorReason.DESCRIPTOR.values_by_number[refusal.reason]
     return d.Refusal(value.name.removeprefix("ERROR_REASON_"))
 
 
-def state_seen(state: command_pb2.AccountState) -> d.State:
+def to_state(state: command_pb2.AccountState) -> d.State:
     """Convert an account state to a Driver state, which can be compared and ordered."""
     return d.State((state.restore_epoch, state.creation_index), state.modseq)
 
 
-def mailbox_seen(record: record_pb2.MailboxRecord, keywords: Iterable[str]) -> d.MailboxSeen:
+def to_mailbox(record: record_pb2.MailboxRecord, keywords: Iterable[str]) -> d.ObservedMailbox:
     """Convert a mailbox record, including its counters, to the Driver's form."""
-    return d.MailboxSeen(
+    return d.ObservedMailbox(
         id=str(record.mailbox),
         parent=str(record.parent or ""),
         name=record.name,
@@ -82,9 +82,11 @@ def mailbox_seen(record: record_pb2.MailboxRecord, keywords: Iterable[str]) -> d
     )
 
 
-def message_seen(record: record_pb2.MessageRecord, mailbox: int = 0, uid: int = 0) -> d.MessageSeen:
+def to_message(
+    record: record_pb2.MessageRecord, mailbox: int = 0, uid: int = 0
+) -> d.ObservedMessage:
     """Convert a message record to the Driver's form, optionally as listed in `mailbox`."""
-    return d.MessageSeen(
+    return d.ObservedMessage(
         id=str(record.message),
         blob=_blob(record.body),
         thread=str(record.thread),
@@ -98,17 +100,17 @@ def message_seen(record: record_pb2.MessageRecord, mailbox: int = 0, uid: int = 
     )
 
 
-def change_seen(change: record_pb2.ObjectChange) -> tuple[str, str, str]:
+def to_change(change: record_pb2.ObjectChange) -> tuple[str, str, str]:
     """Convert an object change to a tuple of object kind, change kind and ID."""
     kind = record_pb2.ObjectKind.Name(change.object).removeprefix("OBJECT_KIND_").lower()
-    what = record_pb2.ChangeKind.Name(change.change).removeprefix("CHANGE_KIND_").lower()
-    return kind, what, str(change.number)
+    change_kind = record_pb2.ChangeKind.Name(change.change).removeprefix("CHANGE_KIND_").lower()
+    return kind, change_kind, str(change.number)
 
 
 def _recipient(reply: command_pb2.RecipientReply) -> d.Done | d.Refusal:
     if reply.HasField("refusal"):
-        return refusal(reply.refusal)
-    return d.Done(state_seen(reply.state), stored=(_stored(reply.message),))
+        return to_refusal(reply.refusal)
+    return d.Done(to_state(reply.state), stored=(_stored(reply.message),))
 
 
 def _names(numbers: Iterable[int]) -> tuple[str, ...]:
@@ -119,8 +121,10 @@ def _blob(position: record_pb2.BodyPosition) -> str:
     return f"{position.index}-{position.ordinal}"
 
 
-def _place(member: command_pb2.StoredMembership | command_pb2.MappedMessage) -> d.Place:
-    return d.Place(str(member.mailbox), member.uid_validity, member.uid)
+def _to_membership(
+    member: command_pb2.StoredMembership | command_pb2.MappedMessage,
+) -> d.MailboxMembership:
+    return d.MailboxMembership(str(member.mailbox), member.uid_validity, member.uid)
 
 
 def _stored(message: command_pb2.StoredMessage) -> d.Stored:
@@ -129,7 +133,7 @@ def _stored(message: command_pb2.StoredMessage) -> d.Stored:
         str(message.thread),
         _blob(message.body),
         message.modseq,
-        tuple(map(_place, message.memberships)),
+        tuple(map(_to_membership, message.memberships)),
     )
 
 
@@ -139,10 +143,10 @@ def _changed(changed: command_pb2.ChangedMessage) -> d.Changed:
         changed.modseq,
         tuple(changed.keywords),
         changed.deleted,
-        tuple(map(_place, changed.memberships)),
+        tuple(map(_to_membership, changed.memberships)),
     )
 
 
 def _mapped(mapped: command_pb2.MappedMessage) -> d.Mapped:
-    made = str(mapped.new_message) if mapped.new_message else ""
-    return d.Mapped(str(mapped.message), mapped.source_uid, _place(mapped), made)
+    new_message = str(mapped.new_message) if mapped.new_message else ""
+    return d.Mapped(str(mapped.message), mapped.source_uid, _to_membership(mapped), new_message)

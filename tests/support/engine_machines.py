@@ -22,13 +22,13 @@ from mailraft.node.engine.store import Store
 
 GROUP, OTHER = 7, 8
 REPLICA = replica_id(1, 1)
-BIRTH = Configuration(1, (replica_id(1, 1), replica_id(2, 1), replica_id(3, 1)))
+INITIAL_CONFIGURATION = Configuration(1, (replica_id(1, 1), replica_id(2, 1), replica_id(3, 1)))
 EVERYTHING = (b"", b"\xff\xff\xff")
 NO_LIMIT = 1 << 40
 KINDS = ("rocksdb", "simulated")
 
 
-class Machine(Protocol):
+class StoreMachine(Protocol):
     """A test host with a store that can be restarted."""
 
     @property
@@ -83,14 +83,14 @@ def _overwrite(store: Store, family: str, key: bytes, value: bytes | None) -> No
     store._backend.write(batch)
 
 
-def machine_on(kind: str, path: Path) -> Machine:
+def create_machine(kind: str, path: Path) -> StoreMachine:
     """Create a test host of one of KINDS whose store contains GROUP."""
-    machine: Machine = RocksMachine(path) if kind == "rocksdb" else SimMachine()
-    machine.store.create_group(GROUP, REPLICA, BIRTH)
+    machine: StoreMachine = RocksMachine(path) if kind == "rocksdb" else SimMachine()
+    machine.store.create_group(GROUP, REPLICA, INITIAL_CONFIGURATION)
     return machine
 
 
-def lives(machine: Machine) -> Iterator[Store]:
+def iter_across_restart(machine: StoreMachine) -> Iterator[Store]:
     """Yield the current store, then restart the host and yield the reopened store."""
     yield machine.store
     yield machine.restart()
@@ -98,8 +98,8 @@ def lives(machine: Machine) -> Iterator[Store]:
 
 def command(index: int, *bodies: bytes, term: int = 1, payload: bytes | None = None) -> Entry:
     """Return a log entry of kind COMMAND."""
-    said = b"command %d" % index if payload is None else payload
-    return Entry(index, term, EntryKind.COMMAND, said, bodies)
+    entry_payload = b"command %d" % index if payload is None else payload
+    return Entry(index, term, EntryKind.COMMAND, entry_payload, bodies)
 
 
 def append(*entries: Entry, group: int = GROUP) -> AppendEntries:

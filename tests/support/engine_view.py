@@ -6,7 +6,7 @@ import tempfile
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
-from engine_machines import GROUP, RocksMachine, append, machine_on
+from engine_machines import GROUP, RocksMachine, append, create_machine
 from mailraft.node.common.interfaces import (
     ApplyWrite,
     CompactLog,
@@ -25,12 +25,12 @@ class EngineView:
         self._open()
 
     def _open(self) -> None:
-        self._folder = tempfile.TemporaryDirectory(prefix="mailraft-")
-        machine = machine_on("rocksdb", Path(self._folder.name))
+        self._directory = tempfile.TemporaryDirectory(prefix="mailraft-")
+        machine = create_machine("rocksdb", Path(self._directory.name))
         assert isinstance(machine, RocksMachine)
         self.machine = machine
 
-    def take(self, entry: Entry) -> None:
+    def append_entry(self, entry: Entry) -> None:
         """Append an entry to the log."""
         self.machine.store.write([append(entry)])
         self._entry = entry
@@ -66,26 +66,26 @@ class EngineView:
 
     def move(self) -> None:
         """Move the data to a new, empty store through a snapshot, as a shard move does."""
-        before, folder = self.machine.store, self._folder
-        before.flush()
-        source = before.snapshot(GROUP)
+        old_store, directory = self.machine.store, self._directory
+        old_store.flush()
+        source = old_store.snapshot(GROUP)
         packs = list(source.packs())
         assert source.totals is not None
         self._open()
         store = self.machine.store
-        generation = store.burn_generation(GROUP)
+        generation = store.reserve_generation(GROUP)
         store.flush()
         sink = store.receive(GROUP, generation)
         for pack in packs:
             sink.add(pack)
         sink.finish(source.totals, source.applied)
         applied = source.applied
-        base = LogBase(applied.index, applied.term, before.load(GROUP).base.configuration)
+        base = LogBase(applied.index, applied.term, old_store.load(GROUP).base.configuration)
         store.write([InstallSnapshot(GROUP, generation, base, applied.digest)])
         del source  # the snapshot source holds a view of the old store
-        before.close()
-        folder.cleanup()
+        old_store.close()
+        directory.cleanup()
 
     def close(self) -> None:
         self.machine.store.close()
-        self._folder.cleanup()
+        self._directory.cleanup()

@@ -31,17 +31,17 @@ _TOKENS = (
 )
 
 
-def inputs() -> int:
+def get_input_count() -> int:
     """Return the number of inputs to generate for each fuzz target."""
     return int(os.environ.get("MAILRAFT_FUZZ_INPUTS", str(INPUTS_DEFAULT)))
 
 
-def seed() -> int:
+def get_seed() -> int:
     """Return the random seed, which failures print so that they can be reproduced."""
     return int(os.environ.get("MAILRAFT_FUZZ_SEED", "1"))
 
 
-def changed(rng: random.Random, seeds: Sequence[bytes]) -> bytes:
+def mutate_bytes(rng: random.Random, seeds: Sequence[bytes]) -> bytes:
     """Return a seed input with a few random mutations, possibly spliced with another seed."""
     data = bytearray(rng.choice(seeds))
     for _ in range(rng.choice((1, 1, 1, 2, 4, 8))):
@@ -101,7 +101,7 @@ _TEXTS = (
 )
 
 
-def altered(rng: random.Random, message: Message) -> None:
+def mutate_message(rng: random.Random, message: Message) -> None:
     """Set one random, possibly nested field of `message` to a value that its type allows."""
     if not message.DESCRIPTOR.fields:
         return
@@ -119,7 +119,7 @@ def altered(rng: random.Random, message: Message) -> None:
             value.extend(list(value)[: rng.randrange(3)] or [value.add()])
             value = rng.choice(list(value))
         value.SetInParent()
-        altered(rng, value)
+        mutate_message(rng, value)
     elif field.is_repeated:
         for _ in range(1 << rng.randrange(5)):
             _set(value.append, _scalar(rng, field))
@@ -140,70 +140,78 @@ def _set(put: Callable[[Any], None], value: Any) -> None:
 
 
 def run_messages(
-    what: str, seeds: Sequence[Message], feed: Callable[[Any], object], *, share: int = 1
+    target_name: str, seeds: Sequence[Message], feed: Callable[[Any], object], *, share: int = 1
 ) -> int:
     """Fuzz a target like `run()`, but mutate protobuf fields so that every input parses.
 
     An expensive target can set `share` to run only one in `share` of the configured inputs.
     """
-    rng = random.Random(f"{what}:{seed()}")
-    wanted = inputs() // share
+    rng = random.Random(f"{target_name}:{get_seed()}")
+    wanted = get_input_count() // share
     for count in range(wanted):
         chosen = rng.choice(seeds)
         message = type(chosen)()
         message.CopyFrom(chosen)
         for _ in range(rng.randrange(4)):
-            altered(rng, message)
-        _feed(what, count, message, feed)
-    print(f"{what}: {wanted:,} inputs, seed {seed()}")
+            mutate_message(rng, message)
+        _feed(target_name, count, message, feed)
+    print(f"{target_name}: {wanted:,} inputs, seed {get_seed()}")
     return wanted
 
 
-def _feed(what: str, count: int, data: Any, feed: Callable[[Any], object]) -> None:
-    began_s = time.process_time()
+def _feed(target_name: str, count: int, data: Any, feed: Callable[[Any], object]) -> None:
+    start_s = time.process_time()
     try:
         feed(data)
     except Exception as error:
-        told = f"{what}, seed {seed()}, input {count}: {error!r} for {repr(data)[:2_000]}"
-        raise AssertionError(told) from error
-    took_s = time.process_time() - began_s
-    assert took_s < INPUT_MAX_S, f"{what}, seed {seed()}, input {count}: {took_s:.1f} s"
+        description = (
+            f"{target_name}, seed {get_seed()}, input {count}: {error!r} for {repr(data)[:2_000]}"
+        )
+        raise AssertionError(description) from error
+    elapsed_s = time.process_time() - start_s
+    assert elapsed_s < INPUT_MAX_S, (
+        f"{target_name}, seed {get_seed()}, input {count}: {elapsed_s:.1f} s"
+    )
 
 
-def run(what: str, seeds: Sequence[bytes], feed: Callable[[bytes], object]) -> int:
+def run(target_name: str, seeds: Sequence[bytes], feed: Callable[[bytes], object]) -> int:
     """Pass every seed and the configured number of mutated inputs to `feed`; return the count.
 
     Raise AssertionError, with the details needed to reproduce it, if an input raises an exception
     or takes longer than INPUT_MAX_S.
     """
-    rng = random.Random(f"{what}:{seed()}")
+    rng = random.Random(f"{target_name}:{get_seed()}")
     count = 0
-    for count, data in enumerate(_all(rng, seeds), start=1):
-        _feed(what, count, data, feed)
-    print(f"{what}: {count:,} inputs, seed {seed()}")
+    for count, data in enumerate(_generate_inputs(rng, seeds), start=1):
+        _feed(target_name, count, data, feed)
+    print(f"{target_name}: {count:,} inputs, seed {get_seed()}")
     return count
 
 
-def _all(rng: random.Random, seeds: Sequence[bytes]) -> Iterator[bytes]:
+def _generate_inputs(rng: random.Random, seeds: Sequence[bytes]) -> Iterator[bytes]:
     yield from seeds
-    for _ in range(inputs()):
-        yield changed(rng, seeds)
+    for _ in range(get_input_count()):
+        yield mutate_bytes(rng, seeds)
 
 
-def malformed_mail() -> list[bytes]:
+def load_malformed_messages() -> list[bytes]:
     """Return the repository's sample messages plus the corpus's malformed ones, if available."""
-    found = [message.raw[:INPUT_MAX_BYTES] for message in Corpus(default_path())]
-    named = os.environ.get("MAILRAFT_CORPUS", "")
-    beside = Path(named) if named else default_path().parents[2] / "shared" / "corpus"
-    manifest = beside / "MANIFEST.tsv"
+    messages = [message.raw[:INPUT_MAX_BYTES] for message in Corpus(default_path())]
+    configured_path = os.environ.get("MAILRAFT_CORPUS", "")
+    corpus_directory = (
+        Path(configured_path)
+        if configured_path
+        else default_path().parents[2] / "shared" / "corpus"
+    )
+    manifest = corpus_directory / "MANIFEST.tsv"
     if not manifest.is_file():
-        return found
+        return messages
     with manifest.open(encoding="utf-8", newline="") as file:
         rows = csv.DictReader(file, delimiter="\t", quoting=csv.QUOTE_NONE)
         malformed = {row["id"] for row in rows if "malformed" in row["flags"].split(",")}
-    found += [
+    messages += [
         message.raw[:INPUT_MAX_BYTES]
-        for message in Corpus(beside)
+        for message in Corpus(corpus_directory)
         if Path(message.name).stem in malformed
     ]
-    return found
+    return messages

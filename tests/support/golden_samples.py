@@ -11,56 +11,56 @@ from google.protobuf.message_factory import GetMessageClass
 
 from mailraft.internal.v1 import command_pb2, meta_pb2, raft_pb2, record_pb2
 
-FOLDER = Path(__file__).parents[1] / "golden"
+GOLDEN_DIRECTORY = Path(__file__).parents[1] / "golden"
 _STORED = (record_pb2, command_pb2, meta_pb2)  # every message in these files is stored on disk
 _ALSO_STORED = (raft_pb2.Configuration,)  # stored in a GroupRecord and as a log entry
 _DEPTH_MAX = 4
 
 
-def stored_types() -> list[type[Message]]:
+def list_stored_types() -> list[type[Message]]:
     """Return every protobuf message type that is stored on disk."""
-    found: list[type[Message]] = list(_ALSO_STORED)
+    types: list[type[Message]] = list(_ALSO_STORED)
     for module in _STORED:
         for name in sorted(module.DESCRIPTOR.message_types_by_name):
-            found.append(getattr(module, name))  # noqa: PERF401 - reads better with the loop above
-    return found
+            types.append(getattr(module, name))  # noqa: PERF401 - reads better with the loop above
+    return types
 
 
-def sample(kind: type[Message]) -> Message:
+def build_sample(kind: type[Message]) -> Message:
     """Return a message with a distinct value in every field. A oneof uses its last member."""
-    return _filled(kind, 1)
+    return _build_filled(kind, 1)
 
 
-def covers(message: Message) -> set[str]:
+def list_covered_fields(message: Message) -> set[str]:
     """Return the top-level fields that a sample sets. All members of a oneof count as set."""
     chosen = {field.name for field, _ in message.ListFields()}
-    either = {
+    oneof_fields = {
         field.name
         for oneof in message.DESCRIPTOR.oneofs
         if len(oneof.fields) > 1
         for field in oneof.fields
     }
-    return chosen | either
+    return chosen | oneof_fields
 
 
-def files_of(version: str, kind: type[Message]) -> tuple[Path, Path]:
+def get_sample_paths(version: str, kind: type[Message]) -> tuple[Path, Path]:
     """Return the paths of a sample's hex file (the bytes) and text file (the values)."""
-    stem = FOLDER / version / kind.DESCRIPTOR.name
+    stem = GOLDEN_DIRECTORY / version / kind.DESCRIPTOR.name
     return stem.with_suffix(".hex"), stem.with_suffix(".txt")
 
 
-def text_of(message: Message) -> str:
+def to_text(message: Message) -> str:
     """Format a message in the protobuf text format."""
     return text_format.MessageToString(message, as_utf8=True, print_unknown_fields=True)
 
 
-def hex_of(message: Message) -> str:
+def to_hex(message: Message) -> str:
     """Format the serialized message as hex, 32 bytes per line."""
     wire = message.SerializeToString(deterministic=True)
     return "".join(wire[at : at + 32].hex() + "\n" for at in range(0, len(wire), 32))
 
 
-def _filled(kind: type[Message], depth: int) -> Message:
+def _build_filled(kind: type[Message], depth: int) -> Message:
     message = kind()
     if depth > _DEPTH_MAX:
         return message
@@ -70,7 +70,7 @@ def _filled(kind: type[Message], depth: int) -> Message:
             setattr(message, field.name, 1)
         elif field.message_type is not None:
             assert isinstance(field.message_type, Descriptor)
-            child = _filled(GetMessageClass(field.message_type), depth + 1)
+            child = _build_filled(GetMessageClass(field.message_type), depth + 1)
             if field.is_repeated:
                 getattr(message, field.name).add().CopyFrom(child)
             else:
@@ -82,8 +82,8 @@ def _filled(kind: type[Message], depth: int) -> Message:
     return message
 
 
-def _value(field: FieldDescriptor, place: int) -> object:
-    number = field.number * 16 + place
+def _value(field: FieldDescriptor, position: int) -> object:
+    number = field.number * 16 + position
     match field.cpp_type:
         case FieldDescriptor.CPPTYPE_STRING:
             text = f"{field.name} {number} é"

@@ -18,17 +18,17 @@ from typing import Any, Protocol, TypeVar
 import grpc_outcomes as seen
 import mailbox_driver as d
 from grpc_requests import (
-    OneAccount,
+    SingleAccountCall,
     blob_id,
-    delivery_of,
+    build_delivery,
+    build_request,
     mailbox_id,
     message_ids,
-    request_of,
     state_token,
 )
 from mailraft.client import AsyncClient, Consistency, MessageOrder, ObjectType
-from mailraft.client.calls import write_options
-from mailraft.client.results import receipt_of
+from mailraft.client.calls import build_write_options
+from mailraft.client.results import build_receipt
 from mailraft.v1 import blob_pb2, mailbox_pb2
 from mailraft.wire import errors
 
@@ -42,12 +42,14 @@ _ORDERS = {
 }
 CHANGES_PAGE = 3
 _TYPES = (ObjectType.ACCOUNT, ObjectType.MAILBOX, ObjectType.MESSAGE)
-_OWN_IDS = 1 << 60  # the first number used to generate request IDs for calls that have none
-_numbers = itertools.count(_OWN_IDS)
+_FIRST_GENERATED_ID = (
+    1 << 60
+)  # the first number used to generate request IDs for calls that have none
+_numbers = itertools.count(_FIRST_GENERATED_ID)
 _drivers = itertools.count(1)
 
 
-class Server(Protocol):
+class DriverServer(Protocol):
     """The server-side interface that a GrpcDriver needs."""
 
     @property
@@ -72,15 +74,15 @@ class Server(Protocol):
 class GrpcDriver:
     """A `mailbox_driver.Driver` that sends each call over gRPC."""
 
-    def __init__(self, server: Server) -> None:
+    def __init__(self, server: DriverServer) -> None:
         self._server = server
         self._client = server.client
         self._prefix = f"{next(_drivers)}-"
-        self._ahead_ms = server.now_ms() - d.START_MS
+        self._clock_offset_ms = server.now_ms() - d.START_MS
         # The UIDVALIDITY that was sent with each call that may be retried.
-        self._meant: dict[tuple[d.Call, str], int] = {}
+        self._sent_validities: dict[tuple[d.Call, str], int] = {}
         # Reads alternate between session and linearizable consistency.
-        self._levels: Iterator[Consistency] = itertools.cycle(
+        self._consistency_levels: Iterator[Consistency] = itertools.cycle(
             (Consistency.SESSION, Consistency.LINEARIZABLE)
         )
 
@@ -89,7 +91,7 @@ class GrpcDriver:
         return self._prefix + account if account else account
 
     def at(self, time_ms: int) -> None:
-        self._server.at(time_ms + self._ahead_ms)
+        self._server.at(time_ms + self._clock_offset_ms)
 
     def work(self) -> int:
         return self._server.work()
@@ -103,31 +105,32 @@ class GrpcDriver:
         return self._server.wait(self._run(calls))
 
     async def _run(self, calls: Sequence[d.Call]) -> list[d.Outcome]:
-        before = [await self._validity_of(call) for call in calls]
+        before = [await self._resolve_uid_validity(call) for call in calls]
         return [
-            await self._one(call, validity) for call, validity in zip(calls, before, strict=True)
+            await self._run_call(call, validity)
+            for call, validity in zip(calls, before, strict=True)
         ]
 
-    async def _validity_of(self, call: d.Call) -> int:
+    async def _resolve_uid_validity(self, call: d.Call) -> int:
         """Return the UIDVALIDITY to send with a call, or 1 if there is no such mailbox."""
         which = getattr(call, "which", None)
         if not isinstance(which, d.Which) or not which.mailbox:
             return 1
-        known = self._meant.get((call, which.mailbox))
+        known = self._sent_validities.get((call, which.mailbox))
         if known is not None:  # a retry must be identical to the original request
             return known
         try:
             found = await self._client.get_mailbox(
                 self.name(call.account),  # type: ignore[union-attr]  # it has messages
                 mailbox_id(which.mailbox),
-                consistency=next(self._levels),
+                consistency=next(self._consistency_levels),
             )
         except errors.MailraftError as error:
-            seen.refusal(error)
+            seen.to_refusal(error)
             return 1
         return found.uid_validity
 
-    async def _one(self, call: d.Call, validity: int) -> d.Outcome:
+    async def _run_call(self, call: d.Call, validity: int) -> d.Outcome:
         request_id = self._request_id(call.request)
         try:
             if isinstance(call, d.Deliver):
@@ -137,36 +140,36 @@ class GrpcDriver:
             assert not isinstance(call, d.BeginUpload | d.UploadPart | d.DropUpload)
             done = await self._mutate(call, request_id, validity)
         except errors.MailraftError as error:
-            return seen.refusal(error)
+            return seen.to_refusal(error)
         which = getattr(call, "which", None)
         if call.request and isinstance(which, d.Which):
-            self._meant[call, which.mailbox] = validity
+            self._sent_validities[call, which.mailbox] = validity
         return done
 
     async def _deliver(self, call: d.Deliver, request_id: bytes) -> d.Outcome:
         to = tuple(dataclasses.replace(one, account=self.name(one.account)) for one in call.to)
-        delivery = delivery_of(dataclasses.replace(call, to=to), request_id)
+        delivery = build_delivery(dataclasses.replace(call, to=to), request_id)
         client = self._client
-        end_s = time.monotonic() + client._deadline_s({})
+        end_s = time.monotonic() + client._get_deadline_s({})
         dispatcher = await client._transport.connect(end_s)
-        result = await dispatcher.deliver(delivery, write_options({}, {}), end_s)
-        receipt = receipt_of(delivery, result)
+        result = await dispatcher.deliver(delivery, build_write_options({}, {}), end_s)
+        receipt = build_receipt(delivery, result)
         for each in receipt.recipients:
             client.session.observe(each.account_id, each.state)
-        return seen.delivered(receipt.recipients)
+        return seen.to_delivery_outcome(receipt.recipients)
 
     async def _upload(self, call: d.Upload, request_id: bytes) -> d.Done:
         account = self.name(call.account)
         blob_id = await self._client.upload(account, call.raw, request_id=request_id)
-        found = seen.account_seen(await self._client.get_account(account))
-        blob = seen.blob_place(blob_id)
+        found = seen.to_account(await self._client.get_account(account))
+        blob = seen.to_body_position(blob_id)
         return d.Done(found.state, offset=len(call.raw), blob=blob)
 
-    async def _mutate(self, call: OneAccount, request_id: bytes, validity: int) -> d.Done:
-        named: OneAccount = dataclasses.replace(call, account=self.name(call.account))
+    async def _mutate(self, call: SingleAccountCall, request_id: bytes, validity: int) -> d.Done:
+        named: SingleAccountCall = dataclasses.replace(call, account=self.name(call.account))
         if isinstance(named, d.Undelete) and named.since_ms:
-            named = dataclasses.replace(named, since_ms=named.since_ms + self._ahead_ms)
-        request = request_of(named, validity)
+            named = dataclasses.replace(named, since_ms=named.since_ms + self._clock_offset_ms)
+        request = build_request(named, validity)
         args: dict[str, Any] = {"request_id": request_id}
         state = getattr(call, "if_in_state", None)
         if isinstance(state, d.State):
@@ -174,51 +177,51 @@ class GrpcDriver:
         reply = await self._client._write(request, args)  # type: ignore[arg-type]  # WriteArgs
         if isinstance(call, d.DeleteAccount):
             self._client.session.forget(named.account)
-        return seen.outcome(reply)
+        return seen.to_outcome(reply)
 
     # ---- reads
 
-    def account(self, account: str) -> d.AccountSeen | d.Refusal:
-        async def read() -> d.AccountSeen:
+    def account(self, account: str) -> d.ObservedAccount | d.Refusal:
+        async def read() -> d.ObservedAccount:
             found = await self._client.get_account(
-                self.name(account), consistency=next(self._levels)
+                self.name(account), consistency=next(self._consistency_levels)
             )
-            return seen.account_seen(found)
+            return seen.to_account(found)
 
-        return self._asked(read)
+        return self._read_or_refusal(read)
 
-    def mailboxes(self, account: str) -> Sequence[d.MailboxSeen]:
-        async def read() -> list[d.MailboxSeen]:
+    def mailboxes(self, account: str) -> Sequence[d.ObservedMailbox]:
+        async def read() -> list[d.ObservedMailbox]:
             token = ""
-            found: list[d.MailboxSeen] = []
+            found: list[d.ObservedMailbox] = []
             while True:
                 request = mailbox_pb2.ListMailboxesRequest(
                     account_id=self.name(account), page_size=2, page_token=token
                 )
                 reply = await self._client._read(request, {})
-                found += map(seen.mailbox_seen, reply.mailboxes)
+                found += map(seen.to_mailbox, reply.mailboxes)
                 token = reply.next_page_token
                 if not token:
                     return found
 
         return self._server.wait(read())
 
-    def message(self, account: str, message: str) -> d.MessageSeen | d.Refusal:
-        async def read() -> d.MessageSeen:
+    def message(self, account: str, message: str) -> d.ObservedMessage | d.Refusal:
+        async def read() -> d.ObservedMessage:
             (number,) = message_ids([message])
             found = await self._client.get_message(
-                self.name(account), number, consistency=next(self._levels)
+                self.name(account), number, consistency=next(self._consistency_levels)
             )
-            return seen.message_seen(found)
+            return seen.to_message(found)
 
-        return self._asked(read)
+        return self._read_or_refusal(read)
 
     def messages(
         self, account: str, mailbox: str, *, order: str = "uid", page_size: int = 3
-    ) -> Sequence[d.MessageSeen]:
-        async def read() -> list[d.MessageSeen]:
+    ) -> Sequence[d.ObservedMessage]:
+        async def read() -> list[d.ObservedMessage]:
             token = ""
-            found: list[d.MessageSeen] = []
+            found: list[d.ObservedMessage] = []
             while True:
                 page = await self._client.list_messages(
                     self.name(account),
@@ -226,10 +229,10 @@ class GrpcDriver:
                     page_token=token,
                     order=_ORDERS[order],
                     page_size=page_size,
-                    consistency=next(self._levels),
+                    consistency=next(self._consistency_levels),
                 )
                 assert len(page.messages) <= page_size
-                found += [seen.message_seen(each, mailbox) for each in page.messages]
+                found += [seen.to_message(each, mailbox) for each in page.messages]
                 token = page.next_page_token
                 if not token:
                     return found
@@ -247,12 +250,12 @@ class GrpcDriver:
             assert len(reply.content.raw) == reply.size_bytes
             return reply.content.raw
 
-        return self._asked(read)
+        return self._read_or_refusal(read)
 
     def changes(self, account: str) -> Sequence[d.Change]:
         """Return one Change per page of the change feed; a page lists each object once."""
         found = self.account(account)
-        assert isinstance(found, d.AccountSeen)
+        assert isinstance(found, d.ObservedAccount)
         return self.changes_since(account, d.State(found.state.incarnation, 0))
 
     def changes_since(self, account: str, since: d.State) -> list[d.Change]:
@@ -267,9 +270,9 @@ class GrpcDriver:
                     token,
                     types=_TYPES,
                     page_size=CHANGES_PAGE,
-                    consistency=next(self._levels),
+                    consistency=next(self._consistency_levels),
                 )
-                found.append(seen.change_seen(page))
+                found.append(seen.to_change(page))
                 token = page.new_state
                 if not page.more:
                     return found
@@ -281,26 +284,28 @@ class GrpcDriver:
 
     # ---- helpers ---------------------------------------------------------------------------------
 
-    def _request_id(self, asked: bytes) -> bytes:
+    def _request_id(self, requested_id: bytes) -> bytes:
         """Shift a request ID to the server's time base, or generate one if it is empty."""
-        if not asked:
+        if not requested_id:
             return d.request_id(next(_numbers), self._server.now_ms())
-        if len(asked) != 16 or asked[6] >> 4 != 7:  # an invalid request ID is sent unchanged
-            return asked
-        time_ms = int.from_bytes(asked[:6]) + self._ahead_ms
-        return time_ms.to_bytes(6) + asked[6:]
+        if (
+            len(requested_id) != 16 or requested_id[6] >> 4 != 7
+        ):  # an invalid request ID is sent unchanged
+            return requested_id
+        time_ms = int.from_bytes(requested_id[:6]) + self._clock_offset_ms
+        return time_ms.to_bytes(6) + requested_id[6:]
 
-    def _asked(self, read: Callable[[], Awaitable[T]]) -> T | d.Refusal:
+    def _read_or_refusal(self, read: Callable[[], Awaitable[T]]) -> T | d.Refusal:
         async def ask() -> T | d.Refusal:
             try:
                 return await read()
             except errors.MailraftError as error:
-                return seen.refusal(error)
+                return seen.to_refusal(error)
 
         return self._server.wait(ask())
 
 
-class Loop:
+class OnDemandLoop:
     """An event loop for a server and its client that runs only during `wait()`."""
 
     def __init__(self) -> None:

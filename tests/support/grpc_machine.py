@@ -8,9 +8,8 @@ from collections.abc import Iterable
 from tests.contract.test_model import MailMachine
 
 from grpc_driver import GrpcDriver
-from mail_model import Account
+from mail_model import ModelAccount
 from mailbox_driver import (
-    AccountSeen,
     Append,
     BeginUpload,
     Call,
@@ -19,6 +18,7 @@ from mailbox_driver import (
     DropUpload,
     Item,
     ModifyKeywords,
+    ObservedAccount,
     State,
     To,
     UpdateMailbox,
@@ -54,68 +54,71 @@ class GrpcMachine(MailMachine):
             case UploadPart() | DropUpload():
                 pass
             case _:
-                super().call(well_formed(call))
+                super().call(make_well_formed(call))
 
-    def check_feed(self, name: str, account: Account) -> None:
+    def check_feed(self, name: str, account: ModelAccount) -> None:
         """Check invariant 5: state(A) + ListChanges(A to B) = state(B).
 
         A is, in turn, the first, an intermediate and the last observed state.
         """
         assert isinstance(self.mail, GrpcDriver)
         seen = self.mail.account(name)
-        assert isinstance(seen, AccountSeen)
-        there = {
+        assert isinstance(seen, ObservedAccount)
+        existing = {
             "account 0",
             *(f"mailbox {number}" for number in account.boxes),
-            *(f"message {number}" for number in account.mails),
+            *(f"message {number}" for number in account.messages),
         }
-        life = seen.state.incarnation
-        known = self.known.setdefault((name, life), [(State(life, 0), set())])
-        for place in {0, len(known) // 2, len(known) - 1}:
-            since, before = known[place]
-            assert self.told(name, since, before) == there
+        incarnation = seen.state.incarnation
+        known = self.known.setdefault((name, incarnation), [(State(incarnation, 0), set())])
+        for index in {0, len(known) // 2, len(known) - 1}:
+            since, before = known[index]
+            assert self.replay_changes(name, since, before) == existing
         if known[-1][0] != seen.state:
-            known.append((seen.state, there))
+            known.append((seen.state, existing))
 
-    def told(self, name: str, since: State, before: set[str]) -> set[str]:
+    def replay_changes(self, name: str, since: State, before: set[str]) -> set[str]:
         """Return the objects that a client has after applying the change feed to `before`."""
         assert isinstance(self.mail, GrpcDriver)
-        have = set(before)
+        objects = set(before)
         for page in self.mail.changes_since(name, since):
-            for kind, what, number in page.changes:
-                if what == "created":
-                    have.add(f"{kind} {number}")
-                elif what == "destroyed":
-                    have.discard(f"{kind} {number}")
+            for kind, change_kind, number in page.changes:
+                if change_kind == "created":
+                    objects.add(f"{kind} {number}")
+                elif change_kind == "destroyed":
+                    objects.discard(f"{kind} {number}")
                 else:
-                    assert f"{kind} {number}" in have, (
+                    assert f"{kind} {number}" in objects, (
                         "the change feed updates an object that was never created"
                     )
-        return have
+        return objects
 
 
-def well_formed(call: Call) -> Call:
+def make_well_formed(call: Call) -> Call:
     """Return the call without the values that the services reject during validation."""
     match call:
         case Deliver():
             each = {to.account: to for to in call.to}
             to = tuple(
-                To(one.account, _once(one.mailboxes), _words(one.keywords))
+                To(one.account, _deduplicate(one.mailboxes), _normalize_keywords(one.keywords))
                 for one in each.values()  # tidy: a plain dict
             )
             return dataclasses.replace(call, raw=call.raw or b"\0", to=to)
         case Append():
             return dataclasses.replace(call, items=tuple(map(_item, call.items)))
         case ModifyKeywords():
-            replace = None if call.replace is None else _words(call.replace)
+            replace = None if call.replace is None else _normalize_keywords(call.replace)
             return dataclasses.replace(
-                call, add=_words(call.add), remove=_words(call.remove), replace=replace
+                call,
+                add=_normalize_keywords(call.add),
+                remove=_normalize_keywords(call.remove),
+                replace=replace,
             )
         case UpdateMemberships():
             return dataclasses.replace(
                 call,
-                add=_once(call.add),
-                remove=_once(call.remove),
+                add=_deduplicate(call.add),
+                remove=_deduplicate(call.remove),
                 deleted=tuple(dict(call.deleted).items()),  # tidy: a plain dict
             )
         case UpdateMailbox() if call.name is None and call.parent is None:
@@ -128,15 +131,15 @@ def _item(item: Item) -> Item:
     return dataclasses.replace(
         item,
         raw=b"" if item.blob else item.raw or b"\0",
-        mailboxes=_once(item.mailboxes),
-        keywords=_words(item.keywords),
+        mailboxes=_deduplicate(item.mailboxes),
+        keywords=_normalize_keywords(item.keywords),
     )
 
 
-def _once(asked: Iterable[str]) -> tuple[str, ...]:
-    return tuple(dict.fromkeys(asked))
+def _deduplicate(values: Iterable[str]) -> tuple[str, ...]:
+    return tuple(dict.fromkeys(values))
 
 
-def _words(asked: Iterable[str]) -> tuple[str, ...]:
+def _normalize_keywords(values: Iterable[str]) -> tuple[str, ...]:
     """Normalize keywords as the services do, including when they compare a call with its retry."""
-    return tuple(sorted({word.lower() for word in asked if " " not in word}))
+    return tuple(sorted({word.lower() for word in values if " " not in word}))

@@ -28,9 +28,9 @@ _KINDS = {
 }
 
 
-def outcome(reply: Any) -> d.Done:
+def to_outcome(reply: Any) -> d.Done:
     """Convert the response to a single-account call to a Driver result."""
-    state = state_seen(reply.state)
+    state = to_state(reply.state)
     match reply:
         case delivery_pb2.AppendMessagesResponse():
             return d.Done(state, stored=tuple(map(_appended, reply.messages)))
@@ -67,7 +67,7 @@ def outcome(reply: Any) -> d.Done:
             return d.Done(state)
 
 
-def delivered(receipts: Iterable[RecipientReceipt]) -> d.Outcome:
+def to_delivery_outcome(receipts: Iterable[RecipientReceipt]) -> d.Outcome:
     """Convert per-recipient receipts to a Driver outcome.
 
     If the request ID is too old for every recipient, return that single refusal.
@@ -77,29 +77,29 @@ def delivered(receipts: Iterable[RecipientReceipt]) -> d.Outcome:
     return too_old if set(each) == {too_old} else d.Delivered(each)
 
 
-def refusal(error: errors.MailraftError) -> d.Refusal:
+def to_refusal(error: errors.MailraftError) -> d.Refusal:
     """Convert an error to a Driver refusal; re-raise it unless the store rejected the call."""
     if not error.reason or isinstance(error, errors.CommitUnknownError):
         raise error
     return d.Refusal(error.name)
 
 
-def state_seen(token: str) -> d.State:
+def to_state(token: str) -> d.State:
     """Decode a state token to a Driver state, which can be compared and ordered."""
     state = tokens.decode_state(token)
     return d.State(state.incarnation, state.modseq)
 
 
-def account_seen(account: account_pb2.Account) -> d.AccountSeen:
+def to_account(account: account_pb2.Account) -> d.ObservedAccount:
     """Convert an account to the Driver's form, taking the incarnation from its etag."""
-    life = tokens.decode_state(account.etag.removeprefix("E")).incarnation
-    state = d.State(life, account.highest_modseq)
-    return d.AccountSeen(state, account.usage.bytes, account.usage.messages)
+    incarnation = tokens.decode_state(account.etag.removeprefix("E")).incarnation
+    state = d.State(incarnation, account.highest_modseq)
+    return d.ObservedAccount(state, account.usage.bytes, account.usage.messages)
 
 
-def mailbox_seen(mailbox: mailbox_pb2.Mailbox) -> d.MailboxSeen:
+def to_mailbox(mailbox: mailbox_pb2.Mailbox) -> d.ObservedMailbox:
     """Convert a mailbox, including its counters, to the Driver's form."""
-    return d.MailboxSeen(
+    return d.ObservedMailbox(
         id=mailbox_number(mailbox.id),
         parent=mailbox_number(mailbox.parent_id),
         name=mailbox.name,
@@ -116,76 +116,80 @@ def mailbox_seen(mailbox: mailbox_pb2.Mailbox) -> d.MailboxSeen:
     )
 
 
-def message_seen(message: message_pb2.Message, mailbox: str = "") -> d.MessageSeen:
+def to_message(message: message_pb2.Message, mailbox: str = "") -> d.ObservedMessage:
     """Convert a message to the Driver's form, optionally as listed in `mailbox`."""
-    places = [_place(each) for each in message.memberships]
-    there = [each for each in message.memberships if mailbox_number(each.mailbox_id) == mailbox]
-    return d.MessageSeen(
+    places = [_to_membership(each) for each in message.memberships]
+    in_mailbox = [
+        each for each in message.memberships if mailbox_number(each.mailbox_id) == mailbox
+    ]
+    return d.ObservedMessage(
         id=message_number(message.id),
-        blob=blob_place(message.blob_id),
+        blob=to_body_position(message.blob_id),
         thread=str(tokens.parse_thread_id(message.thread_id)),
-        uid=there[0].uid if there else 0,
+        uid=in_mailbox[0].uid if in_mailbox else 0,
         modseq=message.modseq,
         size_bytes=message.size_bytes,
         keywords=tuple(message.keywords),
         received_ms=message.internal_time_ms,
-        deleted=any(each.deleted for each in there),
+        deleted=any(each.deleted for each in in_mailbox),
         mailboxes=tuple(sorted(place.mailbox for place in places)),
     )
 
 
-def change_seen(page: change_pb2.ListChangesResponse) -> d.Change:
+def to_change(page: change_pb2.ListChangesResponse) -> d.Change:
     """Convert a change feed page, which lists each object once with its net change."""
-    found = []
+    changes = []
     for each in page.changes:
         kind = _KINDS[each.type]
-        for what, ids in (
+        for change_kind, ids in (
             ("created", each.created),
             ("updated", each.updated),
             ("destroyed", each.destroyed),
         ):
-            found += [(kind, what, _number(kind, one)) for one in ids]
-    return d.Change(state_seen(page.new_state).modseq, tuple(found))
+            changes += [(kind, change_kind, _number(kind, one)) for one in ids]
+    return d.Change(to_state(page.new_state).modseq, tuple(changes))
 
 
-def mailbox_number(found: str) -> str:
+def mailbox_number(object_id: str) -> str:
     """Return the number in a mailbox ID, or an empty string for an empty ID."""
-    return str(tokens.parse_mailbox_id(found)) if found else ""
+    return str(tokens.parse_mailbox_id(object_id)) if object_id else ""
 
 
-def message_number(found: str) -> str:
+def message_number(object_id: str) -> str:
     """Return the number in a message ID."""
-    return str(tokens.parse_message_id(found))
+    return str(tokens.parse_message_id(object_id))
 
 
-def blob_place(found: str) -> str:
+def to_body_position(object_id: str) -> str:
     """Return the body position in a blob ID, as "index-ordinal"."""
-    index, ordinal = tokens.parse_blob_id(found)
+    index, ordinal = tokens.parse_blob_id(object_id)
     return f"{index}-{ordinal}"
 
 
-def _number(kind: str, found: str) -> str:
+def _number(kind: str, object_id: str) -> str:
     match kind:
         case "mailbox":
-            return mailbox_number(found)
+            return mailbox_number(object_id)
         case "message":
-            return message_number(found)
+            return message_number(object_id)
         case "thread":
-            return str(tokens.parse_thread_id(found))
+            return str(tokens.parse_thread_id(object_id))
         case _:
             return "0"
 
 
-def _messages(found: Iterable[str]) -> tuple[str, ...]:
-    return tuple(map(message_number, found))
+def _messages(message_ids: Iterable[str]) -> tuple[str, ...]:
+    return tuple(map(message_number, message_ids))
 
 
 def _rest(reply: Any) -> int:
     return reply.remaining.ranges[0] if reply.HasField("remaining") else 0
 
 
-def _place(member: message_pb2.Membership | message_pb2.MessageMapping) -> d.Place:
-    return d.Place(mailbox_number(member.mailbox_id), member.uid_validity, member.uid)
+def _to_membership(
+    member: message_pb2.Membership | message_pb2.MessageMapping,
+) -> d.MailboxMembership:
+    return d.MailboxMembership(mailbox_number(member.mailbox_id), member.uid_validity, member.uid)
 
 
 def _appended(message: delivery_pb2.AppendedMessage) -> d.Stored:
@@ -195,18 +199,18 @@ def _appended(message: delivery_pb2.AppendedMessage) -> d.Stored:
 
 def _recipient(receipt: RecipientReceipt) -> d.Done | d.Refusal:
     if receipt.error is not None:
-        return refusal(receipt.error)
+        return to_refusal(receipt.error)
     modseq = max(each.modseq for each in receipt.memberships)
-    return d.Done(state_seen(receipt.state), stored=(_stored(receipt, modseq),))
+    return d.Done(to_state(receipt.state), stored=(_stored(receipt, modseq),))
 
 
 def _stored(message: delivery_pb2.AppendedMessage | RecipientReceipt, modseq: int) -> d.Stored:
     return d.Stored(
         message_number(message.message_id),
         str(tokens.parse_thread_id(message.thread_id)),
-        blob_place(message.blob_id),
+        to_body_position(message.blob_id),
         modseq,
-        tuple(map(_place, message.memberships)),
+        tuple(map(_to_membership, message.memberships)),
     )
 
 
@@ -216,17 +220,17 @@ def _keywords(changed: message_service_pb2.KeywordChange) -> d.Changed:
 
 
 def _memberships(changed: message_service_pb2.MembershipChange) -> d.Changed:
-    places = tuple(map(_place, changed.memberships))
+    places = tuple(map(_to_membership, changed.memberships))
     return d.Changed(message_number(changed.message_id), changed.modseq, places=places)
 
 
-def _mapped(found: Iterable[message_pb2.MessageMapping]) -> tuple[d.Mapped, ...]:
+def _mapped(mappings: Iterable[message_pb2.MessageMapping]) -> tuple[d.Mapped, ...]:
     return tuple(
         d.Mapped(
             message_number(each.message_id),
             each.source_uid,
-            _place(each),
+            _to_membership(each),
             message_number(each.new_message_id) if each.new_message_id else "",
         )
-        for each in found
+        for each in mappings
     )

@@ -9,7 +9,7 @@ from google.protobuf.message import Message
 
 import mailbox_driver as d
 from mailraft.client import calls
-from mailraft.client.content import Packing
+from mailraft.client.content import BodyCompression
 from mailraft.v1 import (
     account_pb2,
     common_pb2,
@@ -20,7 +20,7 @@ from mailraft.v1 import (
 )
 from mailraft.wire import tokens
 
-OneAccount = (
+SingleAccountCall = (
     d.CreateAccount
     | d.SetQuota
     | d.DeleteAccount
@@ -37,7 +37,7 @@ OneAccount = (
 )
 
 
-def request_of(call: OneAccount, uid_validity: int) -> Message:
+def build_request(call: SingleAccountCall, uid_validity: int) -> Message:
     """Build the request for a call, without its request_id and options.
 
     `uid_validity` qualifies the call's UIDs unless the call specifies its own UIDVALIDITY.
@@ -56,7 +56,7 @@ def request_of(call: OneAccount, uid_validity: int) -> Message:
         case d.DeleteAccount():
             return account_pb2.DeleteAccountRequest(account_id=call.account, force=call.force)
         case d.CreateMailbox() | d.UpdateMailbox() | d.DeleteMailbox():
-            return _of_mailbox(call)
+            return _build_mailbox_request(call)
         case d.Append():
             items = map(_item, call.items)
             return delivery_pb2.AppendMessagesRequest(account_id=call.account, messages=items)
@@ -66,57 +66,57 @@ def request_of(call: OneAccount, uid_validity: int) -> Message:
             return _change(call, _selector(call.which, uid_validity))
 
 
-def delivery_of(call: d.Deliver, request_id: bytes) -> delivery_pb2.Delivery:
+def build_delivery(call: d.Deliver, request_id: bytes) -> delivery_pb2.Delivery:
     """Build a Delivery with uncompressed content, so that the service compresses it."""
-    found = calls.delivery(
-        call.raw, [], (), None, {"request_id": request_id}, Packing(compress=False)
+    delivery = calls.build_delivery(
+        call.raw, [], (), None, {"request_id": request_id}, BodyCompression(compress=False)
     )
-    found.content.raw = call.raw
-    found.internal_time_ms = call.received_ms
+    delivery.content.raw = call.raw
+    delivery.internal_time_ms = call.received_ms
     for to in call.to:
-        found.recipients.add(
+        delivery.recipients.add(
             account_id=to.account, targets=map(_target, to.mailboxes), keywords=to.keywords
         )
     if call.message_id or call.references:
         envelope = message_pb2.Envelope(message_id=call.message_id)
-        found.derived.CopyFrom(
+        delivery.derived.CopyFrom(
             message_pb2.Derived(parser_version=1, envelope=envelope, references=call.references)
         )
-    return found
+    return delivery
 
 
 def state_token(state: d.State) -> str:
     """Encode a Driver state as an API state token."""
-    return tokens.encode_state(tokens.State(*state.incarnation, state.modseq))
+    return tokens.encode_state(tokens.StateToken(*state.incarnation, state.modseq))
 
 
 def mailbox_id(number: str) -> str:
     """Return the API ID for a mailbox number, or an empty string for an empty number."""
-    return tokens.mailbox_id(int(number)) if number else ""
+    return tokens.format_mailbox_id(int(number)) if number else ""
 
 
 def message_ids(numbers: Iterable[str]) -> list[str]:
     """Return the API IDs for the message numbers."""
-    return [tokens.message_id(int(number)) for number in numbers]
+    return [tokens.format_message_id(int(number)) for number in numbers]
 
 
-def blob_id(place: str) -> str:
+def blob_id(position: str) -> str:
     """Return the API blob ID for a body position of the form "index-ordinal"."""
-    index, ordinal = map(int, place.split("-"))
-    return tokens.blob_id(index, ordinal)
+    index, ordinal = map(int, position.split("-"))
+    return tokens.format_blob_id(index, ordinal)
 
 
 # ---- builders for individual request types -------------------------------------------------------
 
 
-def _of_mailbox(call: d.CreateMailbox | d.UpdateMailbox | d.DeleteMailbox) -> Message:
+def _build_mailbox_request(call: d.CreateMailbox | d.UpdateMailbox | d.DeleteMailbox) -> Message:
     match call:
         case d.CreateMailbox():
-            made = mailbox_pb2.Mailbox(name=call.name, parent_id=mailbox_id(call.parent))
-            made.role = call.role  # type: ignore[assignment]  # stored as the number of the role
+            mailbox = mailbox_pb2.Mailbox(name=call.name, parent_id=mailbox_id(call.parent))
+            mailbox.role = call.role  # type: ignore[assignment]  # stored as the number of the role
             if call.rule is not None:
-                made.retention.CopyFrom(_rule(call.rule))
-            return mailbox_pb2.CreateMailboxRequest(account_id=call.account, mailbox=made)
+                mailbox.retention.CopyFrom(_rule(call.rule))
+            return mailbox_pb2.CreateMailboxRequest(account_id=call.account, mailbox=mailbox)
         case d.DeleteMailbox():
             return mailbox_pb2.DeleteMailboxRequest(
                 account_id=call.account, mailbox_id=mailbox_id(call.mailbox), force=call.force
@@ -131,7 +131,7 @@ def _of_mailbox(call: d.CreateMailbox | d.UpdateMailbox | d.DeleteMailbox) -> Me
             }
             etag = "" if call.if_object is None else "E" + state_token(call.if_object)
             number = mailbox_id(call.mailbox)
-            return calls.update_mailbox(call.account, number, values, etag)
+            return calls.build_update_mailbox_request(call.account, number, values, etag)
 
 
 def _rule(rule: d.Rule) -> mailbox_pb2.Retention:
@@ -143,17 +143,17 @@ def _rule(rule: d.Rule) -> mailbox_pb2.Retention:
 
 
 def _item(item: d.Item) -> delivery_pb2.AppendItem:
-    made = delivery_pb2.AppendItem(
+    append_item = delivery_pb2.AppendItem(
         targets=map(_target, item.mailboxes),
         keywords=item.keywords,
         internal_time_ms=item.received_ms,
         deleted=item.deleted,
     )
     if item.blob:
-        made.blob_id = blob_id(item.blob)
+        append_item.blob_id = blob_id(item.blob)
     else:
-        made.content.raw = item.raw
-    return made
+        append_item.content.raw = item.raw
+    return append_item
 
 
 def _target(number: str) -> message_pb2.MailboxTarget:
@@ -174,26 +174,26 @@ def _selector(which: d.Which, uid_validity: int) -> common_pb2.MessageSelector:
 
 def _change(
     call: d.ModifyKeywords | d.UpdateMemberships | d.Move | d.Copy | d.Expunge,
-    chosen: common_pb2.MessageSelector,
+    selector: common_pb2.MessageSelector,
 ) -> Message:
     match call:
         case d.ModifyKeywords():
-            words = None
+            keywords = None
             if call.replace is not None:
-                words = message_service_pb2.KeywordSet(keywords=call.replace)
+                keywords = message_service_pb2.KeywordSet(keywords=call.replace)
             return message_service_pb2.ModifyKeywordsRequest(
                 account_id=call.account,
-                messages=chosen,
+                messages=selector,
                 add=call.add,
                 remove=call.remove,
-                replace=words,
+                replace=keywords,
                 unchanged_since=call.unchanged_since,
                 deleted=call.deleted,
             )
         case d.UpdateMemberships():
             return message_service_pb2.UpdateMembershipsRequest(
                 account_id=call.account,
-                messages=chosen,
+                messages=selector,
                 add=map(_target, call.add),
                 remove_mailbox_ids=map(mailbox_id, call.remove),
                 deleted=[
@@ -205,7 +205,7 @@ def _change(
         case d.Move():
             return message_service_pb2.MoveMessagesRequest(
                 account_id=call.account,
-                messages=chosen,
+                messages=selector,
                 source_mailbox_id=mailbox_id(call.source),
                 target=_target(call.target),
             )
@@ -213,13 +213,13 @@ def _change(
             modes = message_service_pb2.CopyMode
             return message_service_pb2.CopyMessagesRequest(
                 account_id=call.account,
-                messages=chosen,
+                messages=selector,
                 target=_target(call.target),
                 mode=modes.COPY_MODE_DUPLICATE if call.duplicate else modes.COPY_MODE_LINK,
             )
         case d.Expunge():
             return message_service_pb2.ExpungeMessagesRequest(
-                account_id=call.account, messages=chosen, only_deleted=call.only_deleted
+                account_id=call.account, messages=selector, only_deleted=call.only_deleted
             )
 
 

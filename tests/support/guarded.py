@@ -18,7 +18,7 @@ from types import TracebackType
 from typing import Self
 
 from mailraft.cluster.ops.local import ports
-from mailraft.cluster.ops.local.child import ENV_PREFIX, Child
+from mailraft.cluster.ops.local.child import ENV_PREFIX, ChildProcess
 from unpickling_guard import ARMED, UNPICKLED
 
 GUARD = Path(__file__).with_name("unpickling_guard.py")
@@ -45,24 +45,24 @@ class Traps:
     marker: Path
 
     @classmethod
-    def below(cls, folder: Path) -> Traps:
+    def create_in(cls, folder: Path) -> Traps:
         """Create empty traps in an existing directory."""
         traps = cls(folder / "records", folder / "marker")
         traps.records.mkdir()
         return traps
 
-    def sprung(self) -> str:
+    def report_unpickling(self) -> str:
         """Return a report of every detected unpickling, or an empty string if there was none."""
         stacks = [path.read_text("utf-8") for path in self.records.glob(f"{UNPICKLED}*")]
-        made = [f"{self.marker} was created"] if self.marker.exists() else []
-        return "\n".join([*made, *stacks])
+        marker_notes = [f"{self.marker} was created"] if self.marker.exists() else []
+        return "\n".join([*marker_notes, *stacks])
 
-    def armed(self, pid: int) -> bool:
+    def is_armed(self, pid: int) -> bool:
         """Return whether the guard was installed in the process `pid`."""
         return (self.records / f"{ARMED}{pid}").exists()
 
 
-class GuardedChild(Child):
+class GuardedChild(ChildProcess):
     """A LocalCluster child that runs under the guard and records in the cluster's directory."""
 
     def __init__(self, name: str, arguments: Sequence[str], log_path: Path) -> None:
@@ -74,7 +74,7 @@ class GuardedChild(Child):
 
 
 @dataclass(frozen=True, slots=True)
-class Ended:
+class GuardedResult:
     """The exit status and log of a guarded process, and whether it ever served."""
 
     pid: int
@@ -83,7 +83,7 @@ class Ended:
     log: str
 
 
-class Starter:
+class ForkServer:
     """A fork server that starts guarded nodes and routers in turn, importing modules only once.
 
     The processes listen on a free port regardless of their settings, and exit with the test
@@ -122,15 +122,15 @@ class Starter:
             self._process.wait()
             self._process.stdout.close()
 
-    def start(self, kind: str, config: Path, log_path: Path) -> Alone:
+    def start(self, kind: str, config: Path, log_path: Path) -> StandaloneProcess:
         """Start `mailraft node` or `mailraft router`. The previous process must be stopped."""
         assert self._process.stdin is not None
         arguments = (kind, "--config", str(config), "--with-parent")
-        order = json.dumps([arguments, str(log_path)])
-        self._process.stdin.write(order.encode() + b"\n")
+        request = json.dumps([arguments, str(log_path)])
+        self._process.stdin.write(request.encode() + b"\n")
         pid = self.read(START_DEADLINE_S)
         assert pid is not None, "the fork server did not report a process ID in time"
-        return Alone(self, pid, log_path)
+        return StandaloneProcess(self, pid, log_path)
 
     def read(self, deadline_s: float) -> int | None:
         """Return the next number that the fork server prints, or None on timeout."""
@@ -140,10 +140,10 @@ class Starter:
         return int(stdout.readline()) if ready else None
 
 
-class Alone:
+class StandaloneProcess:
     """A single guarded node or router that runs without the rest of a cluster."""
 
-    def __init__(self, starter: Starter, pid: int, log_path: Path) -> None:
+    def __init__(self, starter: ForkServer, pid: int, log_path: Path) -> None:
         self._starter, self._pid, self._log_path = starter, pid, log_path
         self._status: int | None = None
 
@@ -154,11 +154,11 @@ class Alone:
             return ""
         return self._log_path.read_text("utf-8", "replace")
 
-    def wait_serves(self) -> str:
+    def wait_until_serving(self) -> str:
         """Wait until the process serves and return its address, or "" if it exits first."""
         until_s = time.monotonic() + START_DEADLINE_S
         while time.monotonic() < until_s:
-            ended = self._has_ended(POLL_S)
+            ended = self._has_exited(POLL_S)
             serves = _SERVES.search(self.log)
             if serves is not None:
                 return serves["address"]
@@ -166,17 +166,19 @@ class Alone:
                 return ""
         raise AssertionError(f"the process neither started serving nor exited: {self.log}")
 
-    def stop(self) -> Ended:
+    def stop(self) -> GuardedResult:
         """Stop the process with SIGTERM, or SIGKILL after a timeout, and return its result."""
-        if not self._has_ended(0):
+        if not self._has_exited(0):
             os.kill(self._pid, signal.SIGTERM)
-        if not self._has_ended(STOP_DEADLINE_S):
+        if not self._has_exited(STOP_DEADLINE_S):
             os.kill(self._pid, signal.SIGKILL)
-            assert self._has_ended(STOP_DEADLINE_S)
+            assert self._has_exited(STOP_DEADLINE_S)
         assert self._status is not None
-        return Ended(self._pid, self._status, _SERVES.search(self.log) is not None, self.log)
+        return GuardedResult(
+            self._pid, self._status, _SERVES.search(self.log) is not None, self.log
+        )
 
-    def _has_ended(self, deadline_s: float) -> bool:
+    def _has_exited(self, deadline_s: float) -> bool:
         if self._status is None:
             self._status = self._starter.read(deadline_s)
         return self._status is not None

@@ -38,7 +38,7 @@ SERVICES: list[ServiceDescriptor] = [
 
 
 @dataclass(frozen=True, slots=True)
-class Filling:
+class MessageFiller:
     """Builds protobuf messages in which every field is set to a test payload.
 
     `known` gives valid values for some fields by name, so that a request passes its first checks.
@@ -50,37 +50,37 @@ class Filling:
     known: Mapping[str, str | bytes] = field(default_factory=dict)
     choice: int = 0
 
-    def message(self, kind: Descriptor, depth: int = 0) -> Message:
+    def build(self, kind: Descriptor, depth: int = 0) -> Message:
         """Return a message of the given type with all fields set, down to a maximum depth."""
-        message = message_factory.GetMessageClass(kind)()
-        left_out = {
+        build = message_factory.GetMessageClass(kind)()
+        omitted = {
             each.name
             for oneof in kind.oneofs
             for number, each in enumerate(oneof.fields)
             if number != self.choice % len(oneof.fields)
         }
         for each in kind.fields:
-            if each.name not in left_out:
-                self._fill(message, each, depth)
-        return message
+            if each.name not in omitted:
+                self._fill(build, each, depth)
+        return build
 
-    def _fill(self, message: Message, each: FieldDescriptor, depth: int) -> None:
+    def _fill(self, build: Message, each: FieldDescriptor, depth: int) -> None:
         inner = each.message_type
         if inner is None:
             value = self._scalar(each)
             if each.is_repeated:
-                getattr(message, each.name).append(value)
+                getattr(build, each.name).append(value)
             else:
-                setattr(message, each.name, value)
+                setattr(build, each.name, value)
         elif inner.GetOptions().map_entry:
             if inner.fields_by_name["value"].type == FieldDescriptor.TYPE_STRING:
-                getattr(message, each.name)[self.text] = self.text
+                getattr(build, each.name)[self.text] = self.text
         elif depth < DEPTH_MAX:
-            filled = self.message(inner, depth + 1)
+            filled = self.build(inner, depth + 1)
             if each.is_repeated:
-                getattr(message, each.name).append(filled)
+                getattr(build, each.name).append(filled)
             else:
-                getattr(message, each.name).CopyFrom(filled)
+                getattr(build, each.name).CopyFrom(filled)
 
     def _scalar(self, each: FieldDescriptor) -> str | bytes | int:
         if each.name in self.known:
@@ -96,28 +96,28 @@ class Filling:
                 return 1
 
 
-def choices(kind: Descriptor, depth: int = 0) -> int:
+def count_variants(kind: Descriptor, depth: int = 0) -> int:
     """Return the number of messages that are needed to set every member of every oneof once."""
-    found = max((len(oneof.fields) for oneof in kind.oneofs), default=1)
+    count = max((len(oneof.fields) for oneof in kind.oneofs), default=1)
     for each in kind.fields:
         if each.message_type is not None and depth < DEPTH_MAX:
-            found = max(found, choices(each.message_type, depth + 1))
-    return found
+            count = max(count, count_variants(each.message_type, depth + 1))
+    return count
 
 
-def requests(kind: Descriptor, filling: Filling) -> Iterator[bytes]:
+def generate_requests(kind: Descriptor, filler: MessageFiller) -> Iterator[bytes]:
     """Yield serialized messages of a type that together set every member of every oneof."""
-    for choice in range(choices(kind)):
-        chosen = Filling(filling.payload, filling.text, filling.known, choice)
-        yield chosen.message(kind).SerializeToString()
+    for choice in range(count_variants(kind)):
+        chosen = MessageFiller(filler.payload, filler.text, filler.known, choice)
+        yield chosen.build(kind).SerializeToString()
 
 
 # A grpc.aio client reports this if the server rejects a call while the client is still sending.
-_CUT_OFF = "Internal error from Core"
+_INTERRUPTED_WRITE = "Internal error from Core"
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class CallStatus:
     """The final status of a call. A stream that is still open counts as OK."""
 
     path: str
@@ -125,12 +125,12 @@ class Answer:
     details: str
 
     @property
-    def is_clear(self) -> bool:
+    def is_expected(self) -> bool:
         """Whether the status is a deliberate result, as opposed to the result of a handler
         crash.
         """
-        fell = self.code in {grpc.StatusCode.UNKNOWN, grpc.StatusCode.INTERNAL}
-        return not fell or self.details == _CUT_OFF
+        crashed = self.code in {grpc.StatusCode.UNKNOWN, grpc.StatusCode.INTERNAL}
+        return not crashed or self.details == _INTERRUPTED_WRITE
 
 
 async def send(
@@ -138,22 +138,24 @@ async def send(
     path: str,
     messages: Sequence[bytes],
     metadata: Sequence[tuple[str, str | bytes]] = (),
-) -> Answer:
+) -> CallStatus:
     """Send raw messages to an RPC of any type, and return its status after the first response."""
     untyped: Any = channel  # gRPC's type stubs allow neither raw bytes nor EOF.
     method = untyped.stream_stream(path)
     call = method(iter(messages), timeout=CALL_DEADLINE_S, metadata=tuple(metadata))
     try:
         if await call.read():
-            return Answer(path, grpc.StatusCode.OK, "")
-        return Answer(path, await call.code(), await call.details())
+            return CallStatus(path, grpc.StatusCode.OK, "")
+        return CallStatus(path, await call.code(), await call.details())
     except grpc.aio.AioRpcError as error:
-        return Answer(path, error.code(), error.details() or "")
+        return CallStatus(path, error.code(), error.details() or "")
     finally:
         call.cancel()
 
 
-async def send_instead(channel: grpc.aio.Channel, payloads: Sequence[bytes]) -> list[Answer]:
+async def send_as_requests(
+    channel: grpc.aio.Channel, payloads: Sequence[bytes]
+) -> list[CallStatus]:
     """Send each payload to every RPC in place of a request.
 
     A stream also receives all in one call.
@@ -163,18 +165,18 @@ async def send_instead(channel: grpc.aio.Channel, payloads: Sequence[bytes]) -> 
         calls += [(path, [each]) for each in payloads]
         if method.client_streaming:
             calls.append((path, payloads))
-    return await _at_once(channel, calls)
+    return await _send_concurrently(channel, calls)
 
 
-async def send_within(channel: grpc.aio.Channel, filling: Filling) -> list[Answer]:
+async def send_in_fields(channel: grpc.aio.Channel, filler: MessageFiller) -> list[CallStatus]:
     """Send requests filled with a payload to every RPC. A stream also receives all in one call."""
     calls: list[tuple[str, Sequence[bytes]]] = []
     for path, method in _methods():
-        filled = list(requests(method.input_type, filling))
+        filled = list(generate_requests(method.input_type, filler))
         calls += [(path, [each]) for each in filled]
         if method.client_streaming:
             calls.append((path, filled))
-    return await _at_once(channel, calls)
+    return await _send_concurrently(channel, calls)
 
 
 def _methods() -> Iterator[tuple[str, MethodDescriptor]]:
@@ -183,13 +185,13 @@ def _methods() -> Iterator[tuple[str, MethodDescriptor]]:
             yield f"/{service.full_name}/{method.name}", method
 
 
-async def _at_once(
+async def _send_concurrently(
     channel: grpc.aio.Channel, calls: Sequence[tuple[str, Sequence[bytes]]]
-) -> list[Answer]:
+) -> list[CallStatus]:
     at_once = asyncio.Semaphore(CALLS_AT_ONCE)
 
-    async def one(path: str, messages: Sequence[bytes]) -> Answer:
+    async def send_one(path: str, messages: Sequence[bytes]) -> CallStatus:
         async with at_once:
             return await send(channel, path, messages)
 
-    return list(await asyncio.gather(*(one(path, messages) for path, messages in calls)))
+    return list(await asyncio.gather(*(send_one(path, messages) for path, messages in calls)))

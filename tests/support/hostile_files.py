@@ -10,7 +10,7 @@ from pathlib import Path
 import grpc
 from rocksdict import Options, Rdict, WriteBatch  # noqa: TID251
 
-from guarded import Ended, Starter
+from guarded import ForkServer, GuardedResult
 from mailraft.node.engine import keys
 from mailraft.v1 import (
     blob_pb2,
@@ -26,73 +26,79 @@ READ_DEADLINE_S = 10.0
 SIDE_FILES = ("IDENTITY", "LOCK", "LOG", "OPTIONS", "rocksdict-config")
 LOCAL = common_pb2.ReadOptions(consistency=common_pb2.CONSISTENCY_LOCAL)
 
-Spoil = Callable[[Path], None]
+Corrupter = Callable[[Path], None]
 
 
 @dataclass(frozen=True, slots=True)
-class Case:
+class CorruptionCase:
     """One way to corrupt the directory of a stopped cluster before one of its processes starts."""
 
     name: str
     kind: str  # This is "node" or "router".
     config: str  # The path is relative to the cluster's directory.
-    spoil: Spoil
+    corrupt: Corrupter
 
 
-def text_cases(kind: str, config: str, pickle: bytes) -> Iterator[Case]:
+def generate_text_cases(kind: str, config: str, pickle: bytes) -> Iterator[CorruptionCase]:
     """Yield cases that replace each text file of a process with a pickle, or append one to it."""
     name = {"node": "node-1", "router": "router"}[kind]
     certificates = (f"certs/{file}" for file in ("ca.pem", f"{name}.pem", f"{name}.key"))
     for path in (config, "map.json", *certificates):
-        yield Case(f"{path} replaced", kind, config, _replacing([path], pickle))
-        yield Case(f"{path} appended", kind, config, _appending([path], pickle))
+        yield CorruptionCase(f"{path} replaced", kind, config, _make_replacer([path], pickle))
+        yield CorruptionCase(f"{path} appended", kind, config, _make_appender([path], pickle))
 
 
-def data_cases(home: Path, pickles: list[bytes]) -> Iterator[Case]:
+def generate_data_cases(home: Path, pickles: list[bytes]) -> Iterator[CorruptionCase]:
     """Yield cases that replace each data file of a node with pickles, or append them to it."""
     files = [path for path in sorted((home / "n1/data").rglob("*")) if path.is_file()]
-    aside = [path for path in files if path.name.startswith(SIDE_FILES)]
-    for group in (aside, *([path] for path in files if path not in aside)):
+    side_files = [path for path in files if path.name.startswith(SIDE_FILES)]
+    for group in (side_files, *([path] for path in files if path not in side_files)):
         paths = [str(path.relative_to(home)) for path in group]
         label, content = ", ".join(path.name for path in group), b"".join(pickles)
-        yield Case(f"{label} replaced", "node", "n1/node.toml", _replacing(paths, content))
-        yield Case(f"{label} appended", "node", "n1/node.toml", _appending(paths, content))
+        yield CorruptionCase(
+            f"{label} replaced", "node", "n1/node.toml", _make_replacer(paths, content)
+        )
+        yield CorruptionCase(
+            f"{label} appended", "node", "n1/node.toml", _make_appender(paths, content)
+        )
 
 
-def value_cases(pickles: list[bytes]) -> Iterator[Case]:
+def generate_value_cases(pickles: list[bytes]) -> Iterator[CorruptionCase]:
     """Yield cases that replace every value in one column family with a RocksDict-style pickle.
 
     Each case also changes RocksDict's settings to declare that values are Python objects.
     """
     for family in keys.COLUMN_FAMILIES:
-        yield Case(f"rows of {family}", "node", "n1/node.toml", _storing([family], pickles, ()))
+        yield CorruptionCase(
+            f"rows of {family}", "node", "n1/node.toml", _make_row_overwriter([family], pickles, ())
+        )
     # A corrupt node identity would stop the start before the other rows are read, so it is spared.
-    spared = _storing([keys.META], pickles, (keys.NODE,))
-    yield Case("rows of meta except the identity", "node", "n1/node.toml", spared)
+    spared = _make_row_overwriter([keys.META], pickles, (keys.NODE,))
+    yield CorruptionCase("rows of meta except the identity", "node", "n1/node.toml", spared)
 
 
 def run(
-    case: Case, home: Path, folder: Path, starter: Starter
-) -> tuple[Ended, list[grpc.StatusCode]]:
+    case: CorruptionCase, home: Path, directory: Path, starter: ForkServer
+) -> tuple[GuardedResult, list[grpc.StatusCode]]:
     """Start a process on a corrupted copy of the cluster, read all messages, and stop it.
 
     Returns how the process exited and the status of each read.
     """
-    shutil.copytree(home, folder)
-    case.spoil(folder)
-    process = starter.start(case.kind, folder / case.config, folder.with_suffix(".log"))
+    shutil.copytree(home, directory)
+    case.corrupt(directory)
+    process = starter.start(case.kind, directory / case.config, directory.with_suffix(".log"))
     reads: list[grpc.StatusCode] = []
     try:
-        address = process.wait_serves()
+        address = process.wait_until_serving()
         if address and case.kind == "node":
             reads = list(_read_all(address, home / "certs"))
     finally:
         ended = process.stop()
-        shutil.rmtree(folder)
+        shutil.rmtree(directory)
     return ended, reads
 
 
-def in_log(database: Path, pickles: list[bytes]) -> set[bytes]:
+def find_in_log(database: Path, pickles: list[bytes]) -> set[bytes]:
     """Return the pickles that occur in the Raft log of a stopped node."""
     db, families = _open(database)
     rows = families[keys.LOG].iter()
@@ -108,26 +114,28 @@ def in_log(database: Path, pickles: list[bytes]) -> set[bytes]:
     return found
 
 
-def _replacing(paths: list[str], content: bytes) -> Spoil:
-    def spoil(folder: Path) -> None:
+def _make_replacer(paths: list[str], content: bytes) -> Corrupter:
+    def corrupt(directory: Path) -> None:
         for path in paths:
-            (folder / path).write_bytes(content)
+            (directory / path).write_bytes(content)
 
-    return spoil
+    return corrupt
 
 
-def _appending(paths: list[str], content: bytes) -> Spoil:
-    def spoil(folder: Path) -> None:
+def _make_appender(paths: list[str], content: bytes) -> Corrupter:
+    def corrupt(directory: Path) -> None:
         for path in paths:
-            with (folder / path).open("ab") as file:
+            with (directory / path).open("ab") as file:
                 file.write(content)
 
-    return spoil
+    return corrupt
 
 
-def _storing(names: list[str], pickles: list[bytes], spared: tuple[bytes, ...]) -> Spoil:
-    def spoil(folder: Path) -> None:
-        database = folder / "n1/data/db"
+def _make_row_overwriter(
+    names: list[str], pickles: list[bytes], spared: tuple[bytes, ...]
+) -> Corrupter:
+    def corrupt(directory: Path) -> None:
+        database = directory / "n1/data/db"
         db, families = _open(database)
         batch = WriteBatch(raw_mode=True)
         for name in names:
@@ -148,7 +156,7 @@ def _storing(names: list[str], pickles: list[bytes], spared: tuple[bytes, ...]) 
         assert '"raw_mode":true' in config.read_text("utf-8")
         config.write_text('{"raw_mode":false,"prefix_extractors":{}}', "utf-8")
 
-    return spoil
+    return corrupt
 
 
 def _open(database: Path) -> tuple[Rdict, dict[str, Rdict]]:

@@ -16,7 +16,7 @@ ROCKSDICT_MARK = b"\x06"
 PYSYNCOBJ_COMMANDS = (b"\x00", b"\x01", b"\x02", b"\x03")
 
 
-def text(marker: Path) -> str:
+def build_text_pickle(marker: Path) -> str:
     """Return a protocol 0 pickle that creates the marker file.
 
     It is ASCII, so it fits text fields.
@@ -24,7 +24,7 @@ def text(marker: Path) -> str:
     return f"cbuiltins\nopen\n(V{marker}\nVw\ntR."
 
 
-def binary(marker: Path) -> bytes:
+def build_binary_pickle(marker: Path) -> bytes:
     """Return a protocol 4 pickle that creates the marker file."""
     words = [
         b"\x8c" + bytes([len(word)]) + word
@@ -33,19 +33,19 @@ def binary(marker: Path) -> bytes:
     return b"\x80\x04" + words[0] + words[1] + b"\x93" + words[2] + words[3] + b"\x86R."
 
 
-def token(marker: Path) -> str:
+def build_token_pickle(marker: Path) -> str:
     """Return a pickle that is encoded like an opaque token of the API."""
-    return "1" + base64.urlsafe_b64encode(binary(marker)).rstrip(b"=").decode()
+    return "1" + base64.urlsafe_b64encode(build_binary_pickle(marker)).rstrip(b"=").decode()
 
 
-def framed(marker: Path) -> bytes:
+def build_framed_pickle(marker: Path) -> bytes:
     """Return a pickle as pysyncobj sends it over TCP: compressed, with a length prefix."""
-    packed = zlib.compress(binary(marker), 3)
-    return struct.pack("i", len(packed)) + packed
+    compressed = zlib.compress(build_binary_pickle(marker), 3)
+    return struct.pack("i", len(compressed)) + compressed
 
 
-def everyhow(marker: Path) -> list[bytes]:
+def build_all_pickles(marker: Path) -> list[bytes]:
     """Return the pickle in every encoding that a known library would unpickle."""
-    plain = [text(marker).encode(), binary(marker)]
+    plain = [build_text_pickle(marker).encode(), build_binary_pickle(marker)]
     marked = [mark + plain[1] for mark in (ROCKSDICT_MARK, *PYSYNCOBJ_COMMANDS)]
-    return [*plain, *marked, framed(marker)]
+    return [*plain, *marked, build_framed_pickle(marker)]

@@ -23,7 +23,7 @@ from google.protobuf.descriptor import MethodDescriptor
 import fuzzing
 import hostile_calls
 import hostile_ports
-from hostile_calls import Filling
+from hostile_calls import MessageFiller
 from mailraft.cluster.ops.certs import authority
 from mailraft.internal.v1 import raft_pb2
 from mailraft.v1 import delivery_pb2
@@ -35,7 +35,7 @@ from two_ports import methods
 CALL_S_MAX = 2.0
 WORKERS = 48
 CONNECTIONS_AT_ONCE = 16
-SERVED_BY_ROLE = {
+ROLES_BY_CERTIFICATE = {
     "client": Role.SERVICE,
     "limited": Role.SERVICE,
     "auditor": Role.AUDITOR,
@@ -44,13 +44,13 @@ SERVED_BY_ROLE = {
     "node-1": Role.NODE,
 }
 # gRPC itself reports these texts for a call that it interrupted or rejected before any handler ran.
-_CUT_OFF = ("Internal error from Core", "Stream removed", "RST_STREAM", "Too many pings")
+_TRANSPORT_ERRORS = ("Internal error from Core", "Stream removed", "RST_STREAM", "Too many pings")
 EXCHANGE = "/mailraft.internal.v1.PeerService/Exchange"
 DELIVER = "/mailraft.v1.MessageService/DeliverMessages"
 
 
 @dataclass(frozen=True, slots=True)
-class Targets:
+class FuzzTargets:
     """The cluster under test: its gRPC and metrics ports, certificate directory, ID and
     accounts.
     """
@@ -63,50 +63,50 @@ class Targets:
 
 
 @dataclass(slots=True)
-class Tally:
+class FuzzResults:
     """The counts of what the fuzzer sent and received, and a list of the unexpected responses."""
 
     sent: Counter[str] = field(default_factory=Counter)
-    answered: Counter[str] = field(default_factory=Counter)
-    unclear: list[str] = field(default_factory=list)
+    responses: Counter[str] = field(default_factory=Counter)
+    unexpected: list[str] = field(default_factory=list)
 
     def __str__(self) -> str:
         kinds = ", ".join(f"{count:,} {kind}" for kind, count in self.sent.most_common())
-        codes = ", ".join(f"{code} {count:,}" for code, count in self.answered.most_common())
+        codes = ", ".join(f"{code} {count:,}" for code, count in self.responses.most_common())
         return f"{self.sent.total():,} calls and connections: {kinds}\nresponses: {codes}"
 
 
-class Storm:
+class RpcFuzzer:
     """Sends randomly chosen malformed calls to a test cluster.
 
     Use it as an async context manager, which issues its certificates and closes its channels.
     """
 
-    def __init__(self, targets: Targets, *, seed: int) -> None:
+    def __init__(self, targets: FuzzTargets, *, seed: int) -> None:
         self._targets, self._seed = targets, seed
-        self.tally = Tally()
+        self.results = FuzzResults()
         self._channels: dict[tuple[str, str], grpc.aio.Channel] = {}
         self._connecting = asyncio.Semaphore(CONNECTIONS_AT_ONCE)
-        self._mail = fuzzing.malformed_mail()
+        self._mail = fuzzing.load_malformed_messages()
         self._paths = list(methods())
         self._seeds: dict[str, list[bytes]] = {}
         self._kinds: list[tuple[int, Callable[[random.Random], Awaitable[None]]]] = [
-            (640, self._nearly_right),
-            (100, self._another_type),
-            (90, self._nested),
-            (60, self._metadata),
-            (60, self._mail_of_the_corpus),
-            (30, self._peer),
-            (4, self._oversized),
-            (4, self._raw_bytes),
-            (4, self._half_spoken_http2),
-            (4, self._at_the_metrics_port),
-            (2, self._without_certificate),
+            (640, self._send_mutated_request),
+            (100, self._send_wrong_type),
+            (90, self._send_deep_nesting),
+            (60, self._send_bad_metadata),
+            (60, self._send_malformed_mail),
+            (30, self._send_bad_raft_frames),
+            (4, self._send_oversized),
+            (4, self._send_raw_bytes),
+            (4, self._send_bad_http2),
+            (4, self._send_to_metrics_port),
+            (2, self._call_without_certificate),
         ]
 
-    async def __aenter__(self) -> Storm:
+    async def __aenter__(self) -> RpcFuzzer:
         folder = self._targets.certs
-        for name, role in SERVED_BY_ROLE.items():
+        for name, role in ROLES_BY_CERTIFICATE.items():
             if not (folder / f"{name}.pem").exists():
                 limited = ["nobody-*"] if name == "limited" else []
                 authority.issue(folder, name, role, accounts=limited)
@@ -116,46 +116,48 @@ class Storm:
                 "request_id": os.urandom(16),
             }
             text = self._targets.accounts[-1]
-            filled = list(hostile_calls.requests(method.input_type, Filling(b"x", text, known)))
+            filled = list(
+                hostile_calls.generate_requests(method.input_type, MessageFiller(b"x", text, known))
+            )
             self._seeds[path] = [b"", *filled]
         return self
 
     async def __aexit__(self, *_: object) -> None:
         await asyncio.gather(*(channel.close(None) for channel in self._channels.values()))
 
-    async def run(self, calls: int) -> Tally:
+    async def run(self, calls: int) -> FuzzResults:
         """Send the given number of malformed calls as fast as the servers respond."""
-        left = iter(range(calls))
+        remaining = iter(range(calls))
 
         async def worker(number: int) -> None:
             rng = random.Random(f"{self._seed}-{number}")
             weights = [weight for weight, _ in self._kinds]
             kinds = [kind for _, kind in self._kinds]
-            for _ in left:
+            for _ in remaining:
                 (kind,) = rng.choices(kinds, weights)
-                self.tally.sent[kind.__name__.strip("_").replace("_", " ")] += 1
+                self.results.sent[kind.__name__.strip("_").replace("_", " ")] += 1
                 await kind(rng)
 
         async with asyncio.TaskGroup() as group:
             for number in range(WORKERS):
                 group.create_task(worker(number))
-        return self.tally
+        return self.results
 
     # ---- Malformed calls -------------------------------------------------------------------------
 
-    async def _nearly_right(self, rng: random.Random) -> None:
+    async def _send_mutated_request(self, rng: random.Random) -> None:
         """Send a valid request with a few mutated bytes, to a random RPC with a random role."""
         path, method = rng.choice(self._paths)
         many = rng.randrange(1, 4) if method.client_streaming else 1
-        changed = [fuzzing.changed(rng, self._seeds[path]) for _ in range(many)]
+        changed = [fuzzing.mutate_bytes(rng, self._seeds[path]) for _ in range(many)]
         await self._call(rng, path, changed)
 
-    async def _another_type(self, rng: random.Random) -> None:
+    async def _send_wrong_type(self, rng: random.Random) -> None:
         path, _ = rng.choice(self._paths)
         other, _ = rng.choice(self._paths)
         await self._call(rng, path, [rng.choice(self._seeds[other])])
 
-    async def _nested(self, rng: random.Random) -> None:
+    async def _send_deep_nesting(self, rng: random.Random) -> None:
         """Send a request whose messages are nested around or beyond the parser's depth limit."""
         path, method = rng.choice(self._paths)
         inner = b""
@@ -164,7 +166,7 @@ class Storm:
             inner = tag + _varint(len(inner)) + inner
         await self._call(rng, path, [inner])
 
-    async def _metadata(self, rng: random.Random) -> None:
+    async def _send_bad_metadata(self, rng: random.Random) -> None:
         """Send a call with oversized or invalid metadata, or metadata that only a router may
         send.
         """
@@ -181,11 +183,11 @@ class Storm:
         pair = rng.choice(pairs)
         await self._call(rng, path, [rng.choice(self._seeds[path])], [pair] * rng.choice((1, 2, 3)))
 
-    async def _mail_of_the_corpus(self, rng: random.Random) -> None:
+    async def _send_malformed_mail(self, rng: random.Random) -> None:
         """Send a well-formed delivery that contains a malformed email message."""
         raw = rng.choice(self._mail)
         if rng.random() < 0.5:
-            raw = fuzzing.changed(rng, [raw])[: 256 * 1024]
+            raw = fuzzing.mutate_bytes(rng, [raw])[: 256 * 1024]
         accounts = rng.sample(list(self._targets.accounts), k=min(2, len(self._targets.accounts)))
         request = delivery_pb2.DeliverMessagesRequest(
             deliveries=[
@@ -198,7 +200,7 @@ class Storm:
         )
         await self._call(rng, DELIVER, [request.SerializeToString()], name="client")
 
-    async def _peer(self, rng: random.Random) -> None:
+    async def _send_bad_raft_frames(self, rng: random.Random) -> None:
         """Send Raft frames with a wrong cluster, node or replica ID, or with corrupt bytes."""
         ours, name = rng.random() < 0.5, rng.choice(("node-9", "node-1", "client"))
         hello = raft_pb2.Hello(
@@ -219,10 +221,10 @@ class Storm:
             raft_pb2.ExchangeRequest(envelopes=[envelope]).SerializeToString(),
         ]
         if rng.random() < 0.5:
-            frames = [fuzzing.changed(rng, frames) for _ in range(3)]
+            frames = [fuzzing.mutate_bytes(rng, frames) for _ in range(3)]
         await self._call(rng, EXCHANGE, frames, name=name)
 
-    async def _oversized(self, rng: random.Random) -> None:
+    async def _send_oversized(self, rng: random.Random) -> None:
         path, _ = rng.choice(self._paths)
         size_bytes = limits.RPC_MAX_BYTES * rng.choice((1, 2, 5))
         await self._call(rng, path, [b"\n" + _varint(size_bytes) + bytes(size_bytes)])
@@ -236,46 +238,46 @@ class Storm:
         name: str = "",
     ) -> None:
         port = rng.choice(list(self._targets.grpc))
-        channel = self._channel(port, name or rng.choice(list(SERVED_BY_ROLE)))
-        code, details = await _answer(channel, path, messages, metadata)
-        self.tally.answered[code.name] += 1
-        fell = code in (grpc.StatusCode.UNKNOWN, grpc.StatusCode.INTERNAL)
-        if fell and not any(each in details for each in _CUT_OFF):
-            self.tally.unclear.append(f"{port} {path}: {code.name} {details[:200]}")
+        channel = self._channel(port, name or rng.choice(list(ROLES_BY_CERTIFICATE)))
+        code, details = await _call_for_status(channel, path, messages, metadata)
+        self.results.responses[code.name] += 1
+        crashed = code in (grpc.StatusCode.UNKNOWN, grpc.StatusCode.INTERNAL)
+        if crashed and not any(each in details for each in _TRANSPORT_ERRORS):
+            self.results.unexpected.append(f"{port} {path}: {code.name} {details[:200]}")
 
     def _channel(self, port: str, name: str) -> grpc.aio.Channel:
         if (port, name) not in self._channels:
-            shown = Credentials(self._targets.certs, name)
+            credentials = Credentials(self._targets.certs, name)
             own = (("grpc.max_send_message_length", -1), ("grpc.max_metadata_size", 1 << 20))
             address = self._targets.grpc[port]
-            self._channels[port, name] = open_channel(address, shown, own)
+            self._channels[port, name] = open_channel(address, credentials, own)
         return self._channels[port, name]
 
     # ---- Malformed connections -------------------------------------------------------------------
 
-    async def _raw_bytes(self, rng: random.Random) -> None:
+    async def _send_raw_bytes(self, rng: random.Random) -> None:
         """Send random bytes that are not TLS, or that only start like TLS."""
         start = rng.choice(
             (b"", b"\x16\x03\x01", b"\x16\x03\x03\x02\x00\x01", b"GET / HTTP/1.1\r\n")
         )
-        await self._throw(rng, start + rng.randbytes(rng.choice((0, 1, 50, 5_000))), None)
+        await self._send_raw(rng, start + rng.randbytes(rng.choice((0, 1, 50, 5_000))), None)
 
-    async def _half_spoken_http2(self, rng: random.Random) -> None:
+    async def _send_bad_http2(self, rng: random.Random) -> None:
         """Connect with a valid certificate, and send an arbitrary or truncated HTTP/2 frame."""
         name = rng.choice(("client", "node-9"))
-        session = hostile_ports.tls(self._targets.certs, name)
-        said = rng.choice(hostile_ports.over_http2(rng.randbytes(rng.choice((0, 8, 300)))))
+        session = hostile_ports.create_tls_context(self._targets.certs, name)
+        data = rng.choice(hostile_ports.wrap_in_http2(rng.randbytes(rng.choice((0, 8, 300)))))
         if rng.random() < 0.5:
-            said = said[: rng.randrange(len(said))]
-        await self._throw(rng, said, session)
+            data = data[: rng.randrange(len(data))]
+        await self._send_raw(rng, data, session)
 
-    async def _at_the_metrics_port(self, rng: random.Random) -> None:
+    async def _send_to_metrics_port(self, rng: random.Random) -> None:
         if not self._targets.http:
             return
-        said = rng.choice(hostile_ports.over_http1(rng.randbytes(rng.choice((0, 8, 20_000)))))
-        await self._throw(rng, said, None, rng.choice(list(self._targets.http)))
+        data = rng.choice(hostile_ports.wrap_in_http1(rng.randbytes(rng.choice((0, 8, 20_000)))))
+        await self._send_raw(rng, data, None, rng.choice(list(self._targets.http)))
 
-    async def _without_certificate(self, rng: random.Random) -> None:
+    async def _call_without_certificate(self, rng: random.Random) -> None:
         """Make a call without a client certificate, either over TLS or in plaintext."""
         address = rng.choice(list(self._targets.grpc.values()))
         if rng.random() < 0.5:
@@ -285,25 +287,29 @@ class Storm:
         else:
             channel = grpc.aio.insecure_channel(address)
         async with self._connecting, channel:
-            code, details = await _answer(channel, "/grpc.health.v1.Health/Check", [b""], ())
-        self.tally.answered[f"{code.name} (no certificate)"] += 1
+            code, details = await _call_for_status(
+                channel, "/grpc.health.v1.Health/Check", [b""], ()
+            )
+        self.results.responses[f"{code.name} (no certificate)"] += 1
         if code is grpc.StatusCode.OK:
-            self.tally.unclear.append(f"{address} accepted a call without a certificate: {details}")
+            self.results.unexpected.append(
+                f"{address} accepted a call without a certificate: {details}"
+            )
 
-    async def _throw(
-        self, rng: random.Random, said: bytes, session: ssl.SSLContext | None, address: str = ""
+    async def _send_raw(
+        self, rng: random.Random, data: bytes, session: ssl.SSLContext | None, address: str = ""
     ) -> None:
         address = address or rng.choice(list(self._targets.grpc.values()))
         async with self._connecting:
             try:
-                await hostile_ports.throw(address, [said], session)
+                await hostile_ports.send_raw(address, [data], session)
             except (OSError, ssl.SSLError) as error:
-                self.tally.answered[f"connection: {type(error).__name__}"] += 1
+                self.results.responses[f"connection: {type(error).__name__}"] += 1
             else:
-                self.tally.answered["connection"] += 1
+                self.results.responses["connection"] += 1
 
 
-async def _answer(
+async def _call_for_status(
     channel: grpc.aio.Channel,
     path: str,
     messages: Sequence[bytes],

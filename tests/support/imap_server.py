@@ -16,20 +16,20 @@ PASSWORD = "secret, ü"  # noqa: S105
 
 
 @dataclass
-class Mail:
+class ScriptedMessage:
     """A message in a mailbox of the scripted IMAP server."""
 
     raw: bytes
     flags: str = ""
     date: str = "02-Mar-2010 10:11:12 +0000"
-    more: str = ""  # These are additional FETCH items, such as those of an extension.
+    extra_items: str = ""  # These are additional FETCH items, such as those of an extension.
 
 
 @dataclass
-class Box:
+class ScriptedMailbox:
     """A mailbox of the scripted IMAP server, with its messages by UID."""
 
-    mails: dict[int, Mail] = field(default_factory=dict)
+    messages: dict[int, ScriptedMessage] = field(default_factory=dict)
     uid_validity: int = 7
     attributes: str = ""
     subscribed: bool = True
@@ -37,19 +37,21 @@ class Box:
 
 
 @dataclass
-class ImapServer:
+class ScriptedImapServer:
     """A scripted IMAP server that serves fixed mailboxes and can inject faults.
 
     `mailboxes` is keyed by the name as the server sends it. A FETCH of the body fails for the UIDs
     in `refused`.
     """
 
-    boxes: dict[str, Box]
+    mailboxes: dict[str, ScriptedMailbox]
     capabilities: str = "IMAP4rev1 AUTH=PLAIN"
     namespaces: str = '(("" "/")) NIL NIL'
     separator: str = "/"
     refused: set[int] = field(default_factory=set)
-    breaks_after: int = 0  # If this is not 0, each connection is closed after this many commands.
+    disconnect_after: int = (
+        0  # If this is not 0, each connection is closed after this many commands.
+    )
     context: ssl.SSLContext | None = None  # This context is used for implicit TLS or for STARTTLS.
     raw_list: bytes = b""  # If set, these bytes replace the LIST responses.
     unsolicited: str = ""  # If set, this response follows the responses of every FETCH.
@@ -59,7 +61,7 @@ class ImapServer:
     commands: list[str] = field(default_factory=list)
 
     @contextmanager
-    def running(self, *, tls: bool = False) -> Iterator[ImapServer]:
+    def run(self, *, tls: bool = False) -> Iterator[ScriptedImapServer]:
         """Accept connections in a thread until the block ends."""
         with socket.create_server(("127.0.0.1", 0)) as listening:
             self.port = listening.getsockname()[1]
@@ -82,16 +84,16 @@ class ImapServer:
                 if tls:
                     assert self.context
                     connection = self.context.wrap_socket(connection, server_side=True)
-                with contextlib.closing(_Connection(self, connection)) as served:
+                with contextlib.closing(_ScriptedConnection(self, connection)) as served:
                     served.serve()
             connection.close()
 
 
-class _Connection:
-    def __init__(self, server: ImapServer, connection: socket.socket) -> None:
+class _ScriptedConnection:
+    def __init__(self, server: ScriptedImapServer, connection: socket.socket) -> None:
         self._server, self._socket = server, connection
         self._file = connection.makefile("rb")
-        self._box, self._condstore = Box(), False
+        self._box, self._condstore = ScriptedMailbox(), False
 
     def close(self) -> None:
         self._file.close()
@@ -99,17 +101,17 @@ class _Connection:
 
     def serve(self) -> None:
         self._send("* OK ready")
-        done = 0
+        command_count = 0
         while line := self._file.readline():
             tag, _, command = line.decode(errors="surrogateescape").strip().partition(" ")
             self._server.commands.append(command)
-            done += 1
-            if self._server.breaks_after and done > self._server.breaks_after:
+            command_count += 1
+            if self._server.disconnect_after and command_count > self._server.disconnect_after:
                 return
             verb, _, rest = command.removeprefix("UID ").partition(" ")
             failures = self._server.failures.get(verb)
-            answer = failures.pop(0) if failures else getattr(self, f"_{verb.lower()}")(rest)
-            self._send(f"{tag} {answer or 'OK done'}")
+            response = failures.pop(0) if failures else getattr(self, f"_{verb.lower()}")(rest)
+            self._send(f"{tag} {response or 'OK done'}")
             if verb == "STARTTLS":
                 assert self._server.context
                 self._socket = self._server.context.wrap_socket(self._socket, server_side=True)
@@ -144,11 +146,11 @@ class _Connection:
         if self._server.raw_list:
             self._send("", self._server.raw_list)
             return
-        for name, box in self._server.boxes.items():
+        for name, box in self._server.mailboxes.items():
             self._send(f'* LIST ({box.attributes}) "{self._server.separator}" "{name}"')
 
     def _lsub(self, _: str) -> None:
-        for name, box in self._server.boxes.items():
+        for name, box in self._server.mailboxes.items():
             if box.subscribed:
                 self._send(f'* LSUB () "{self._server.separator}" "{name}"')
 
@@ -160,32 +162,34 @@ class _Connection:
             name = re.sub(r"\\(.)", r"\1", name[1:-1])
         else:
             return "BAD 8-bit data in a quoted string"
-        box = self._server.boxes.get(name)
+        box = self._server.mailboxes.get(name)
         if box is None or "Closed" in name:
             return "NO [NOPERM] not yours"
         self._box = box
-        self._send(f"* {len(box.mails)} EXISTS")
+        self._send(f"* {len(box.messages)} EXISTS")
         self._send(f"* OK [UIDVALIDITY {box.uid_validity}] ")
-        self._send(f"* OK [UIDNEXT {max(box.mails, default=0) + 1}] ")
+        self._send(f"* OK [UIDNEXT {max(box.messages, default=0) + 1}] ")
         if self._condstore:
             self._send(f"* OK [HIGHESTMODSEQ {box.highest_modseq}] ")
         return "OK [READ-ONLY] done"
 
     def _search(self, rest: str) -> None:
         first, last = map(int, re.findall(r"\d+", rest))
-        found = [str(uid) for uid in self._box.mails if first <= uid <= last]
-        self._send(" ".join(["* SEARCH", *found]))
+        matching_uids = [str(uid) for uid in self._box.messages if first <= uid <= last]
+        self._send(" ".join(["* SEARCH", *matching_uids]))
 
     def _fetch(self, rest: str) -> str:
         uids, _, items = rest.partition(" ")
         for uid in map(int, uids.split(",")):
-            mail = self._box.mails.get(uid)
+            mail = self._box.messages.get(uid)
             if mail is None:
                 continue
             if "BODY" not in items:
                 size = f"RFC822.SIZE {len(mail.raw)}"
                 date = f'INTERNALDATE "{mail.date}"'
-                self._send(f"* 1 FETCH (UID {uid} FLAGS ({mail.flags}) {date} {size}{mail.more})")
+                self._send(
+                    f"* 1 FETCH (UID {uid} FLAGS ({mail.flags}) {date} {size}{mail.extra_items})"
+                )
             elif uid in self._server.refused:
                 return "NO [SERVERBUG] cannot read it"
             else:

@@ -10,10 +10,10 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import account_snapshot
-from grpc_driver import Loop
+from grpc_driver import OnDemandLoop
 from mailraft.client import AsyncClient
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
-from plain_stubs import Doors
+from plain_stubs import ClusterStubs
 
 T = TypeVar("T")
 
@@ -28,7 +28,7 @@ class KilledCluster:
     def __init__(self, folder: Path, *, shards: int, seed: int) -> None:
         self.kills = 0
         self._random = random.Random(seed)
-        self._loop = Loop()
+        self._loop = OnDemandLoop()
         self._cluster = LocalCluster(folder, LocalOptions(shards=shards))
         try:
             self.wait(self._start())
@@ -54,8 +54,8 @@ class KilledCluster:
 
     def audit(self) -> None:
         """Fail if the task that kills nodes has ended, since no faults would be injected."""
-        if self._killing.done():
-            self._killing.result()
+        if self._kill_task.done():
+            self._kill_task.result()
             raise AssertionError("the task that kills nodes has ended")
 
     def check_replicas(self, accounts: Iterable[str]) -> None:
@@ -74,19 +74,19 @@ class KilledCluster:
         await self._cluster.launch()
         await self._cluster.wait_ready()
         self._client = self._cluster.client(deadline_s=DEADLINE_S)
-        self._whole = asyncio.Lock()  # held while a node is down or all nodes are needed
-        self._killing = asyncio.create_task(self._kill_now_and_then())
+        self._all_nodes_lock = asyncio.Lock()  # held while a node is down or all nodes are needed
+        self._kill_task = asyncio.create_task(self._kill_periodically())
 
     async def _stop(self) -> None:
-        self._killing.cancel()
-        await asyncio.wait([self._killing])
+        self._kill_task.cancel()
+        await asyncio.wait([self._kill_task])
         await self._client.close()
         await self._cluster.stop()
 
-    async def _kill_now_and_then(self) -> None:
+    async def _kill_periodically(self) -> None:
         while True:
             await asyncio.sleep(self._random.uniform(*UP_S))
-            async with self._whole:
+            async with self._all_nodes_lock:
                 leaders = list((await self._cluster.leaders()).values())  # tidy: a plain dict
                 node = self._random.choice([*leaders, *self._cluster.nodes])
                 self._cluster.kill(node)
@@ -96,7 +96,7 @@ class KilledCluster:
                 await self._cluster.wait_ready()
 
     async def _check_replicas(self, accounts: list[str]) -> None:
-        async with self._whole, Doors(self._cluster) as doors:
+        async with self._all_nodes_lock, ClusterStubs(self._cluster) as stubs:
             for account in accounts:
                 located = await self._client.locate(account)
-                await account_snapshot.take(doors.router, located.shard, account)
+                await account_snapshot.take_snapshot(stubs.router, located.shard, account)

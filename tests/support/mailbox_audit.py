@@ -12,7 +12,7 @@ from mailraft.internal.v1 import record_pb2
 from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
-from mailraft.node.mailstore.accounts.account_change import prefix_of
+from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.maintenance import chores
 from mailraft.node.mailstore.queries import queries
 
@@ -28,13 +28,13 @@ def audit(view: View, bodies: Iterable[_Position]) -> None:
     references: Counter[_Position] = Counter()
     after = ""
     while True:
-        page, after = queries.accounts(view, after, 2)
+        page, after = queries.list_accounts(view, after, 2)
         for name, record in page:
-            references += _Audit(view, name, record).run()
+            references += _AccountAudit(view, name, record).run()
         if not after:
             break
-    references += _being_deleted(view)
-    references += _parts(view)
+    references += _count_deleted_account_references(view)
+    references += _count_part_references(view)
     _audit_bodies(view, references, set(bodies))
     _audit_requests(view)
 
@@ -53,12 +53,12 @@ def _audit_bodies(view: View, references: Counter[_Position], bodies: set[_Posit
             assert blob.stored_bytes == sum(each.stored_bytes for each in blob.parts)
         if blob.upload_id:
             assert not blob.references
-            prefix = prefix_of(blob.upload_account_id)
+            prefix = account_key_prefix(blob.upload_account_id)
             assert view.get(keys.upload(prefix, blob.upload_id)) is not None
         if blob.free_ms:
             waiting.add((blob.free_ms, index, ordinal))
     assert {place: count for place, count in counted.items() if count} == dict(references)
-    rows = {keys.free_body_of(key) for key, _ in _below(view, keys.free_body(0)[:3])}
+    rows = {keys.parse_free_body(key) for key, _ in _scan_prefix(view, keys.free_body(0)[:3])}
     assert waiting <= rows
     free = {(index, ordinal) for _, index, ordinal in rows}
     assert len(free) == len(rows), "a body is on the free list more than once"
@@ -68,9 +68,9 @@ def _audit_bodies(view: View, references: Counter[_Position], bodies: set[_Posit
     assert bodies == used | free, f"bodies are neither referenced nor free: {bodies - used - free}"
 
 
-def _parts(view: View) -> Counter[_Position]:
+def _count_part_references(view: View) -> Counter[_Position]:
     """Count body references from unfinished uploads and from the later parts of split blobs."""
-    found: Counter[_Position] = Counter()
+    references: Counter[_Position] = Counter()
     for key, value in view.scan(keys.account_prefix(0, b"")[:2], keys.SHARD_ROWS):
         if key[3 + key[2]] != keys.upload(b"")[0]:
             continue
@@ -78,50 +78,50 @@ def _parts(view: View) -> Counter[_Position]:
         assert upload.received_bytes == sum(each.size_bytes for each in upload.parts)
         assert upload.received_bytes <= upload.size_bytes
         if upload.received_bytes < upload.size_bytes:
-            found.update((each.index, each.ordinal) for each in upload.parts)
+            references.update((each.index, each.ordinal) for each in upload.parts)
     for _, value in view.scan(keys.blob(0, 0), keys.request_bucket(0)):
         blob = record_pb2.BlobRecord.FromString(value)
-        found.update((each.index, each.ordinal) for each in blob.parts[1:])
-    return found
+        references.update((each.index, each.ordinal) for each in blob.parts[1:])
+    return references
 
 
-def _being_deleted(view: View) -> Counter[_Position]:
+def _count_deleted_account_references(view: View) -> Counter[_Position]:
     """Count body references from deleted accounts that still have a cleanup task scheduled."""
-    found: Counter[_Position] = Counter()
-    for key, _ in _below(view, keys.chore(0)[:3]):
-        due_ms, kind, name, _ = keys.chore_of(key)
+    references: Counter[_Position] = Counter()
+    for key, _ in _scan_prefix(view, keys.maintenance_task(0)[:3]):
+        due_ms, kind, name, _ = keys.parse_maintenance_task(key)
         if kind != chores.CLEAR_ACCOUNT:
             continue
-        prefix = prefix_of(name.decode())
+        prefix = account_key_prefix(name.decode())
         row = view.get(keys.tombstone(prefix))
         assert due_ms == chores.NOW
         assert row is not None
         if not record_pb2.AccountTombstone.FromString(row).clearing:
             continue
-        for _, value in _below(view, keys.message_record(prefix)[:-8]):
+        for _, value in _scan_prefix(view, keys.message_record(prefix)[:-8]):
             message = record_pb2.MessageRecord.FromString(value)
-            found[message.body.index, message.body.ordinal] += 1
-        for _, value in _below(view, keys.expunged(prefix)[:-8]):
+            references[message.body.index, message.body.ordinal] += 1
+        for _, value in _scan_prefix(view, keys.expunged(prefix)[:-8]):
             message = record_pb2.ExpungedRecord.FromString(value).message
-            found[message.body.index, message.body.ordinal] += 1
-    return found
+            references[message.body.index, message.body.ordinal] += 1
+    return references
 
 
-class _Audit:
+class _AccountAudit:
     """The audit of a single account."""
 
     def __init__(self, view: View, name: str, account: record_pb2.AccountRecord) -> None:
         self.view, self.name, self.account = view, name, account
-        self.prefix = prefix_of(name)
+        self.prefix = account_key_prefix(name)
         self.messages = [
             record_pb2.MessageRecord.FromString(value)
             for value in self.rows(keys.message_record(self.prefix)[:-8]).values()
         ]
-        self.kept = [
+        self.expunged = [
             record_pb2.ExpungedRecord.FromString(value)
             for value in self.rows(keys.expunged(self.prefix)[:-8]).values()
         ]
-        self.doomed = {
+        self.deleted_mailboxes = {
             int.from_bytes(key[-4:]) for key in self.rows(keys.doomed_mailbox(self.prefix)[:-4])
         }
 
@@ -129,19 +129,21 @@ class _Audit:
         account, messages = self.account, self.messages
         assert account.used_bytes == sum(message.size_bytes for message in messages)
         assert account.used_messages == len(messages)
-        given = [each.message for each in (*messages, *(row.message for row in self.kept))]
-        assert account.next_message > max(given, default=0)
+        assigned_numbers = [
+            each.message for each in (*messages, *(row.message for row in self.expunged))
+        ]
+        assert account.next_message > max(assigned_numbers, default=0)
         self.check_mailboxes(self.members())
         self.check_threads()
         self.check_changes()
-        self.check_kept()
+        self.check_expunged()
         return self.check_access()
 
     def rows(self, prefix: bytes) -> dict[bytes, bytes]:
-        return dict(_below(self.view, prefix))
+        return dict(_scan_prefix(self.view, prefix))
 
-    def has_chore(self, due_ms: int, kind: chores.Kind, number: int = 0) -> bool:
-        return self.view.get(keys.chore(due_ms, kind, self.prefix, number)) is not None
+    def has_maintenance_task(self, due_ms: int, kind: chores.TaskKind, number: int = 0) -> bool:
+        return self.view.get(keys.maintenance_task(due_ms, kind, self.prefix, number)) is not None
 
     def members(self) -> _Members:
         members: _Members = defaultdict(list)
@@ -155,7 +157,7 @@ class _Audit:
         return members
 
     def check_mailboxes(self, members: _Members) -> None:
-        mailboxes, rest = queries.mailboxes(self.view, self.name, 0, 1_000)
+        mailboxes, rest = queries.list_mailboxes(self.view, self.name, 0, 1_000)
         assert rest == 0
         assert self.account.mailbox_count == len(mailboxes)
         for mailbox in mailboxes:
@@ -165,7 +167,7 @@ class _Audit:
             assert mailbox.mailbox < self.account.next_mailbox
             if mailbox.retention_due_ms:
                 due_ms = mailbox.retention_due_ms
-                assert self.has_chore(due_ms, chores.APPLY_RETENTION, mailbox.mailbox)
+                assert self.has_maintenance_task(due_ms, chores.APPLY_RETENTION, mailbox.mailbox)
         names = {
             keys.mailbox_name(self.prefix, box.parent, box.name.encode()): box.mailbox
             for box in mailboxes
@@ -176,11 +178,13 @@ class _Audit:
             keys.mailbox_role(self.prefix, box.role): box.mailbox for box in mailboxes if box.role
         }
         assert self.numbers(keys.mailbox_role(self.prefix, 0)[:-4]) == roles
-        assert self.account.doomed_mailboxes == len(self.doomed)
-        assert members.keys() <= self.doomed, "memberships refer to mailboxes that do not exist"
-        for number in self.doomed:
-            assert self.has_chore(chores.NOW, chores.CLEAR_MAILBOX, number)
-        alive = {box.mailbox for box in mailboxes} | self.doomed
+        assert self.account.doomed_mailboxes == len(self.deleted_mailboxes)
+        assert members.keys() <= self.deleted_mailboxes, (
+            "memberships refer to mailboxes that do not exist"
+        )
+        for number in self.deleted_mailboxes:
+            assert self.has_maintenance_task(chores.NOW, chores.CLEAR_MAILBOX, number)
+        alive = {box.mailbox for box in mailboxes} | self.deleted_mailboxes
         for family in (keys.uid, keys.received_mailbox, keys.touched, keys.vanished, keys.keyword):
             head = len(self.prefix) + 1
             for key in self.rows(family(self.prefix, 0)[:head]):
@@ -230,12 +234,14 @@ class _Audit:
 
     def check_vanished(self, mailbox: record_pb2.MailboxRecord, present: set[int]) -> None:
         rows = self.rows(keys.vanished(self.prefix, mailbox.mailbox)[:-12])
-        gone = [keys.mailbox_change_of(key)[1] for key in rows]
-        assert len(gone) == len(set(gone)), "a UID is recorded as vanished more than once"
-        assert not present & set(gone), "a vanished UID is in use again"
-        assert all(uid < mailbox.uid_next for uid in gone)
+        vanished_uids = [keys.parse_mailbox_change(key)[1] for key in rows]
+        assert len(vanished_uids) == len(set(vanished_uids)), (
+            "a UID is recorded as vanished more than once"
+        )
+        assert not present & set(vanished_uids), "a vanished UID is in use again"
+        assert all(uid < mailbox.uid_next for uid in vanished_uids)
         if not self.account.trimmed_modseq:
-            assert present | set(gone) == set(range(1, mailbox.uid_next))
+            assert present | set(vanished_uids) == set(range(1, mailbox.uid_next))
 
     def check_threads(self) -> None:
         members = {
@@ -244,7 +250,7 @@ class _Audit:
         assert set(self.rows(keys.thread_member(self.prefix, 0)[:-16])) == members
         named = Counter(
             key
-            for each in (*self.messages, *(row.message for row in self.kept))
+            for each in (*self.messages, *(row.message for row in self.expunged))
             for key in each.thread_keys
         )
         counted = {
@@ -259,28 +265,28 @@ class _Audit:
         assert modseqs == list(held), "the change records do not match the retained MODSEQs"
         assert bool(self.account.trim_due_ms) == bool(modseqs)
         if modseqs:
-            assert self.has_chore(self.account.trim_due_ms, chores.TRIM_CHANGES)
+            assert self.has_maintenance_task(self.account.trim_due_ms, chores.TRIM_CHANGES)
 
-    def check_kept(self) -> None:
+    def check_expunged(self) -> None:
         prefix = self.prefix
-        assert self.account.kept_messages == len(self.kept)
-        assert self.account.kept_bytes == sum(row.message.size_bytes for row in self.kept)
+        assert self.account.kept_messages == len(self.expunged)
+        assert self.account.kept_bytes == sum(row.message.size_bytes for row in self.expunged)
         alive = {message.message for message in self.messages}
         expires, at = set(), set()
-        for row in self.kept:
+        for row in self.expunged:
             number = row.message.message
             assert number not in alive, "a message is both live and expunged"
             expires.add(keys.expires(prefix, row.expires_ms, number))
             boxes = {0, *(place.mailbox for place in row.message.memberships)}
             at |= {keys.expunged_at(prefix, box, row.modseq, number) for box in boxes}
-            step = -(-row.expires_ms // rules.FORGET_STEP_MS) * rules.FORGET_STEP_MS
-            assert self.has_chore(step, chores.FORGET_EXPUNGED)
+            step = -(-row.expires_ms // rules.PURGE_INTERVAL_MS) * rules.PURGE_INTERVAL_MS
+            assert self.has_maintenance_task(step, chores.FORGET_EXPUNGED)
         assert set(self.rows(keys.expires(prefix)[:-16])) == expires
         assert set(self.rows(keys.expunged_at(prefix, 0)[:-20])) == at
 
     def check_access(self) -> Counter[_Position]:
         access: Counter[_Position] = Counter()
-        for message in (*self.messages, *(row.message for row in self.kept)):
+        for message in (*self.messages, *(row.message for row in self.expunged)):
             access[message.body.index, message.body.ordinal] += 1
         start = keys.blob_access(self.prefix, 0, 0)[:-12]
         counted = {
@@ -298,7 +304,9 @@ class _Audit:
         for key, value in self.rows(keys.upload(self.prefix)).items():
             upload = record_pb2.UploadRecord.FromString(value)
             complete = upload.received_bytes == upload.size_bytes
-            assert complete or self.has_chore(upload.expires_ms, chores.EXPIRE_UPLOADS), key
+            assert complete or self.has_maintenance_task(
+                upload.expires_ms, chores.EXPIRE_UPLOADS
+            ), key
         return access
 
 
@@ -311,10 +319,10 @@ def _audit_requests(view: View) -> None:
     assert clock.request_count == buckets.total()
     counts = {
         key[3:7]: record_pb2.RequestBucketRecord.FromString(value).request_count
-        for key, value in _below(view, keys.request_count(0)[:-4])
+        for key, value in _scan_prefix(view, keys.request_count(0)[:-4])
     }
     assert counts == dict(buckets)
 
 
-def _below(view: View, prefix: bytes) -> list[tuple[bytes, bytes]]:
+def _scan_prefix(view: View, prefix: bytes) -> list[tuple[bytes, bytes]]:
     return list(view.scan(prefix, keys.after(prefix)))

@@ -275,7 +275,7 @@ class Refusal:
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class MailboxMembership:
     mailbox: str
     uid_validity: int
     uid: int
@@ -287,7 +287,7 @@ class Stored:
     thread: str
     blob: str
     modseq: int
-    places: tuple[Place, ...]
+    places: tuple[MailboxMembership, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -296,15 +296,15 @@ class Changed:
     modseq: int
     keywords: tuple[str, ...] = ()  # set by ModifyKeywords
     deleted: bool = False
-    places: tuple[Place, ...] = ()  # set by UpdateMemberships
+    places: tuple[MailboxMembership, ...] = ()  # set by UpdateMemberships
 
 
 @dataclass(frozen=True, slots=True)
 class Mapped:
     message: str
     source_uid: int
-    place: Place
-    made: str = ""  # the ID of the new message, if the copy is a duplicate
+    place: MailboxMembership
+    new_message: str = ""  # the ID of the new message, if the copy is a duplicate
 
 
 @dataclass(frozen=True, slots=True)
@@ -335,14 +335,14 @@ Outcome = Done | Delivered | Refusal
 
 
 @dataclass(frozen=True, slots=True)
-class AccountSeen:
+class ObservedAccount:
     state: State
     used_bytes: int
     used_messages: int
 
 
 @dataclass(frozen=True, slots=True)
-class MailboxSeen:
+class ObservedMailbox:
     id: str
     parent: str
     name: str
@@ -359,7 +359,7 @@ class MailboxSeen:
 
 
 @dataclass(frozen=True, slots=True)
-class MessageSeen:
+class ObservedMessage:
     id: str
     blob: str
     thread: str
@@ -391,19 +391,19 @@ class Driver(Protocol):
     def work(self) -> int:
         """Run all maintenance tasks scheduled up to now, and return the number of steps."""
 
-    def message(self, account: str, message: str) -> MessageSeen | Refusal:
+    def message(self, account: str, message: str) -> ObservedMessage | Refusal:
         """Return a message by its ID. The `uid` of the result is 0."""
 
     def body_count(self) -> int:
         """Return the number of stored bodies, including unreferenced ones."""
 
-    def account(self, account: str) -> AccountSeen | Refusal: ...
+    def account(self, account: str) -> ObservedAccount | Refusal: ...
 
-    def mailboxes(self, account: str) -> Sequence[MailboxSeen]: ...
+    def mailboxes(self, account: str) -> Sequence[ObservedMailbox]: ...
 
     def messages(
         self, account: str, mailbox: str, *, order: str = "uid", page_size: int = 3
-    ) -> Sequence[MessageSeen]:
+    ) -> Sequence[ObservedMessage]:
         """Return all messages of a mailbox, read page by page.
 
         `order` is one of "uid", "-uid", "received" and "-received".

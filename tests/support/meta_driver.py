@@ -18,19 +18,19 @@ REMOVED = cluster_pb2.NODE_STATE_REMOVED
 
 def node(number: int, **more: object) -> cluster_pb2.Node:
     """Return a node as an operator would add it. `number` sets its name and address, not its ID."""
-    made = cluster_pb2.Node(name=f"n{number}", address=f"n{number}:1", weight_milli=1_000)
+    new_node = cluster_pb2.Node(name=f"n{number}", address=f"n{number}:1", weight_milli=1_000)
     for name, value in more.items():
-        setattr(made, name, value)
-    return made
+        setattr(new_node, name, value)
+    return new_node
 
 
-def first_map(count: int = 4, shards: int = 3, **more: object) -> cluster_pb2.ClusterMap:
+def make_initial_map(count: int = 4, shards: int = 3, **more: object) -> cluster_pb2.ClusterMap:
     """Return the initial cluster map for `count` active nodes."""
-    there = [node(number, id=number, state=ACTIVE, **more) for number in range(1, count + 1)]
-    return mapfile.make(there, shards, cluster_id="c")
+    nodes = [node(number, id=number, state=ACTIVE, **more) for number in range(1, count + 1)]
+    return mapfile.make(nodes, shards, cluster_id="c")
 
 
-class Meta:
+class MetaDriver:
     """Two replicas of the meta group's state machine, compared after every entry."""
 
     def __init__(self, first: cluster_pb2.ClusterMap | None = None) -> None:
@@ -45,13 +45,13 @@ class Meta:
 
     @property
     def map(self) -> cluster_pb2.ClusterMap:
-        found = state.cluster_map(self.views[0])
+        found = state.build_cluster_map(self.views[0])
         assert found is not None
         return found
 
     @property
     def head(self) -> meta_pb2.MetaHeadRecord:
-        found = state.head(self.views[0])
+        found = state.read_head(self.views[0])
         assert found is not None
         return found
 
@@ -80,22 +80,24 @@ class Meta:
         [reply] = self.apply(command)
         return reply
 
-    def admit(self, told: cluster_pb2.Node, **more: bytes) -> meta_pb2.MetaReply:
-        return self.run(admit_node=meta_pb2.AdmitNode(node=told), **more)  # type: ignore[arg-type]
+    def admit(self, new_node: cluster_pb2.Node, **more: bytes) -> meta_pb2.MetaReply:
+        return self.run(admit_node=meta_pb2.AdmitNode(node=new_node), **more)  # type: ignore[arg-type]
 
     def set_state(self, number: int, wanted: cluster_pb2.NodeState.ValueType) -> meta_pb2.MetaReply:
         return self.run(set_node_state=meta_pb2.SetNodeState(node_id=number, state=wanted))
 
     def describe(self, number: int, version: str, address: str = "") -> meta_pb2.MetaReply:
-        told = meta_pb2.DescribeNode(node_id=number, version=version, address=address)
-        return self.run(describe_node=told)
+        description = meta_pb2.DescribeNode(node_id=number, version=version, address=address)
+        return self.run(describe_node=description)
 
-    def record(self, shard: int, version: int, *on: int, learners: tuple[int, ...] = ()) -> object:
-        told = cluster_pb2.Shard(id=shard, configuration_version=version)
-        for each in (*on, *learners):
+    def record(
+        self, shard: int, version: int, *list_hosting_nodes: int, learners: tuple[int, ...] = ()
+    ) -> object:
+        shard_record = cluster_pb2.Shard(id=shard, configuration_version=version)
+        for each in (*list_hosting_nodes, *learners):
             role = LEARNER if each in learners else VOTER
-            told.replicas.add(replica_id=replica_id(each, 1), node_id=each, role=role)
-        return self.run(record_shard=meta_pb2.RecordShard(shard=told))
+            shard_record.replicas.add(replica_id=replica_id(each, 1), node_id=each, role=role)
+        return self.run(record_shard=meta_pb2.RecordShard(shard=shard_record))
 
     def begin(self, parent: str = "", **spec: object) -> meta_pb2.MetaReply:
         wanted = job_pb2.JobSpec(**spec)  # type: ignore[arg-type]  # one of the oneof
@@ -107,27 +109,29 @@ class Meta:
     def advance(
         self, job: job_pb2.Job, wanted: job_pb2.JobState.ValueType, version: int = 0
     ) -> meta_pb2.MetaReply:
-        told = job_pb2.Job()
-        told.CopyFrom(job)
-        told.state = wanted
+        updated_job = job_pb2.Job()
+        updated_job.CopyFrom(job)
+        updated_job.state = wanted
         return self.run(
-            advance_job=meta_pb2.AdvanceJob(job_id=job.id, expected_version=version, job=told)
+            advance_job=meta_pb2.AdvanceJob(
+                job_id=job.id, expected_version=version, job=updated_job
+            )
         )
 
     def change(self, *fields: str, **values: object) -> meta_pb2.MetaReply:
         wanted = admin_pb2.Settings(**values)  # type: ignore[arg-type]
         return self.run(change_settings=meta_pb2.ChangeSettings(settings=wanted, fields=fields))
 
-    def on(self, shard: int) -> list[int]:
-        found = state.shard(self.views[0], shard)
+    def list_hosting_nodes(self, shard: int) -> list[int]:
+        found = state.read_shard(self.views[0], shard)
         assert found is not None
         return [each.node_id for each in found.replicas]
 
-    def off(self, shard: int) -> list[int]:
-        return [each.id for each in self.map.nodes if each.id not in self.on(shard)]
+    def list_other_nodes(self, shard: int) -> list[int]:
+        return [each.id for each in self.map.nodes if each.id not in self.list_hosting_nodes(shard)]
 
 
-def refused(reply: meta_pb2.MetaReply) -> str:
+def get_rejection_reason(reply: meta_pb2.MetaReply) -> str:
     """Return the name of the reason for a rejection, or "" if the command was accepted."""
     if not reply.HasField("refusal"):
         return ""

@@ -24,27 +24,30 @@ def mutated(module_name: str, *changes: tuple[str, str]) -> Iterator[None]:
         assert old in source, f"{module_name} no longer contains {old!r}"
         source = source.replace(old, new)
     compiled = compile(source, f"<{module_name}>", "exec")
-    codes = {code.co_qualname: code for code in _codes(compiled)}
-    before = [(function, function.__code__) for function in _functions(module, module)]
-    why_not, core.why_not = core.why_not, "disabled because it would bypass the mutant"
+    codes = {code.co_qualname: code for code in _iter_code_objects(compiled)}
+    originals = [(function, function.__code__) for function in _iter_functions(module, module)]
+    why_not, core.unavailable_reason = (
+        core.unavailable_reason,
+        "disabled because it would bypass the mutant",
+    )
     try:
-        for function, _ in before:
+        for function, _ in originals:
             function.__code__ = codes.get(function.__qualname__, function.__code__)
         yield
     finally:
-        core.why_not = why_not
-        for function, code in before:
+        core.unavailable_reason = why_not
+        for function, code in originals:
             function.__code__ = code
 
 
-def _codes(code: CodeType) -> Iterator[CodeType]:
+def _iter_code_objects(code: CodeType) -> Iterator[CodeType]:
     yield code
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
-            yield from _codes(constant)
+            yield from _iter_code_objects(constant)
 
 
-def _functions(module: ModuleType, owner: object) -> Iterator[FunctionType]:
+def _iter_functions(module: ModuleType, owner: object) -> Iterator[FunctionType]:
     """Yield the functions that a module defines, including the methods of its classes."""
     for member in list(vars(owner).values()):  # tidy: a plain dict
         value = member.fget if isinstance(member, property) else getattr(member, "__func__", member)
@@ -53,4 +56,4 @@ def _functions(module: ModuleType, owner: object) -> Iterator[FunctionType]:
         if isinstance(value, FunctionType):
             yield value
         elif isinstance(value, type):
-            yield from _functions(module, value)
+            yield from _iter_functions(module, value)

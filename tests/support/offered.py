@@ -17,7 +17,7 @@ from mailraft.cluster.cli import app
 DOCS = Path(__file__).parents[2] / "docs"
 
 
-def offered():
+def list_public_interface():
     """Map each public name to its flags, arguments, labels or members."""
     return dict([*_commands("mailraft", typer.main.get_command(app)), *_client(), *_tables()])
 
@@ -27,40 +27,40 @@ def _commands(name, command):
     yield name, [flag for flag in flags if flag.startswith("-")]
     if hasattr(command, "list_commands"):
         context = typer.Context(command)
-        for below in command.list_commands(context):
-            yield from _commands(f"{name} {below}", command.get_command(context, below))
+        for subcommand in command.list_commands(context):
+            yield from _commands(f"{name} {subcommand}", command.get_command(context, subcommand))
 
 
 def _client():
     for name in client.__all__:
-        thing = getattr(client, name)
-        if inspect.ismodule(thing):
-            yield from ((f"{name}.{each}", []) for each in dir(thing) if each.endswith("Error"))
-        elif isinstance(thing, enum.EnumType):
-            yield name, list(thing.__members__)
-        elif inspect.isclass(thing):
-            yield name, _arguments(thing.__init__)
-            for member, value in inspect.getmembers(thing):
+        item = getattr(client, name)
+        if inspect.ismodule(item):
+            yield from ((f"{name}.{each}", []) for each in dir(item) if each.endswith("Error"))
+        elif isinstance(item, enum.EnumType):
+            yield name, list(item.__members__)
+        elif inspect.isclass(item):
+            yield name, _arguments(item.__init__)
+            for member, value in inspect.getmembers(item):
                 if not member.startswith("_"):
                     yield f"{name}.{member}", _arguments(value)
         else:
-            yield name, _arguments(thing)
+            yield name, _arguments(item)
 
 
 def _arguments(function):
     """Return a function's argument names, with the position of each positional argument."""
     if not inspect.isfunction(function):
         return []
-    found = []
-    for place, each in enumerate(inspect.signature(function).parameters.values()):
+    arguments = []
+    for position, each in enumerate(inspect.signature(function).parameters.values()):
         if each.kind is each.VAR_KEYWORD:  # Unpack[a TypedDict]
             for options in typing.get_args(typing.get_type_hints(function).get(each.name)):
-                found += options.__annotations__
+                arguments += options.__annotations__
         elif each.kind is each.KEYWORD_ONLY:
-            found.append(each.name)
+            arguments.append(each.name)
         elif each.name != "self":
-            found.append(f"{place}={each.name}")
-    return found
+            arguments.append(f"{position}={each.name}")
+    return arguments
 
 
 def _tables():
@@ -74,5 +74,5 @@ def _tables():
 
 
 if __name__ == "__main__":
-    for thing, parts in sorted(offered().items()):
-        print(f"{thing}:", *parts)
+    for item, parts in sorted(list_public_interface().items()):
+        print(f"{item}:", *parts)

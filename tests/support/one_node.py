@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 from prometheus_client import CollectorRegistry
 
-from grpc_driver import GrpcDriver, Loop
+from grpc_driver import GrpcDriver, OnDemandLoop
 from mailbox_audit import audit
 from mailbox_driver import START_MS
 from mailraft.client import AsyncClient
@@ -31,12 +31,14 @@ T = TypeVar("T")
 
 SHARD = 1
 DEADLINE_S = 20.0
-TURNS_MAX = 10_000  # more maintenance passes than this at one time indicate an endless loop
+MAINTENANCE_PASSES_MAX = (
+    10_000  # more maintenance passes than this at one time indicate an endless loop
+)
 # The contract does not cover the cost of a flush, so the data is kept in memory.
 MEMORY = Path("/dev/shm")
 
 
-class _Node(NodeServer):
+class _ManualClockNode(NodeServer):
     """A node with a settable clock and without automatic maintenance."""
 
     clock_ms = START_MS
@@ -44,7 +46,7 @@ class _Node(NodeServer):
     def wall_ms(self) -> int:
         return self.clock_ms
 
-    def _to_keep(self) -> tuple[Replica, ...]:
+    def _replicas_to_maintain(self) -> tuple[Replica, ...]:
         return ()
 
 
@@ -53,9 +55,9 @@ class OneNode:
 
     def __init__(self) -> None:
         parent = MEMORY if MEMORY.is_dir() else None
-        self._folder = tempfile.TemporaryDirectory(prefix="mailraft-node-", dir=parent)
+        self._directory = tempfile.TemporaryDirectory(prefix="mailraft-node-", dir=parent)
         self._latest_ms = START_MS
-        self._loop = Loop()
+        self._loop = OnDemandLoop()
         self._client, self._node = self.wait(self._start())
 
     @property
@@ -84,55 +86,57 @@ class OneNode:
         """Audit all accounts that have ever existed on this node."""
         store = self._node._store
         view = store.view(SHARD)
-        found = set()
+        stored_bodies = set()
         for key, _ in view.scan(keys.blob(0, 0), keys.request_bucket(0)):
-            place = keys.U64.unpack(key[3:11])[0], keys.U32.unpack(key[11:])[0]
-            if store.body(SHARD, *place) is not None:
-                found.add(place)
+            position = keys.U64.unpack(key[3:11])[0], keys.U32.unpack(key[11:])[0]
+            if store.body(SHARD, *position) is not None:
+                stored_bodies.add(position)
         free = keys.free_body(0)[:3]
-        found |= {keys.free_body_of(key)[1:] for key, _ in view.scan(free, keys.after(free))}
-        audit(view, found)
+        stored_bodies |= {
+            keys.parse_free_body(key)[1:] for key, _ in view.scan(free, keys.after(free))
+        }
+        audit(view, stored_bodies)
 
     def close(self) -> None:
         """Stop the node and remove its data directory."""
         self.wait(self._stop())
         self._loop.close()
-        self._folder.cleanup()
+        self._directory.cleanup()
 
-    async def _start(self) -> tuple[AsyncClient, _Node]:
+    async def _start(self) -> tuple[AsyncClient, _ManualClockNode]:
         # The port is known only once the node listens, so the map is updated afterwards.
-        only = cluster_pb2.Node(id=1, name="n1", address="127.0.0.1:0", weight_milli=1000)
-        found = mapfile.make([only], 1)
-        node = _Node(
+        only_node = cluster_pb2.Node(id=1, name="n1", address="127.0.0.1:0", weight_milli=1000)
+        cluster_map = mapfile.make([only_node], 1)
+        node = _ManualClockNode(
             options=NodeOptions(
-                data_dir=Path(self._folder.name) / "data",
+                data_dir=Path(self._directory.name) / "data",
                 listen_address="127.0.0.1:0",
                 credentials=Insecure(),
                 registry=CollectorRegistry(),
             ),
-            maps=ClusterMaps(found, 1),
+            maps=ClusterMaps(cluster_map, 1),
         )
-        found.nodes[0].address = await node.start()
-        address = found.nodes[0].address
+        cluster_map.nodes[0].address = await node.start()
+        address = cluster_map.nodes[0].address
         return AsyncClient(address, insecure=True, deadline_s=DEADLINE_S), node
 
     async def _stop(self) -> None:
         await self._client.close()
         await self._node.stop(0.1)
 
-    async def turn(self) -> None:
+    async def run_maintenance_pass(self) -> None:
         """Run one maintenance pass over the node's replicas."""
         node = self._node
         keeper = Housekeeper(
             node.replicas, now_s=node.now_s, stamp_ms=node.wall_ms, settle=node.settle
         )
-        await keeper.turn()
+        await keeper.run_round()
 
     async def _work(self) -> int:
         node = self._node
-        for turns in range(TURNS_MAX):
-            await self.turn()
+        for passes in range(MAINTENANCE_PASSES_MAX):
+            await self.run_maintenance_pass()
             views = [replica.view for replica in node.replicas()]
-            if not any(chores.due_commands(view, node.wall_ms(), 1) for view in views):
-                return turns
+            if not any(chores.list_due_commands(view, node.wall_ms(), 1) for view in views):
+                return passes
         raise AssertionError("the scheduled maintenance tasks never finish")

@@ -31,15 +31,15 @@ Via = Literal["router", "leader"]
 CALL_DEADLINE_S = 20.0
 STATUS_KEY = "grpc-status-details-bin"
 # The number of attempts for a call that must reach the leader, and the pause between them.
-TRIES_MAX = 40
-TRY_PAUSE_S = 0.25
-_ELSEWHERE = ("NOT_LEADER", "NO_LEADER")
+ATTEMPTS_MAX = 40
+RETRY_PAUSE_S = 0.25
+_NOT_LEADER_REASONS = ("NOT_LEADER", "NO_LEADER")
 
 Reply = TypeVar("Reply")
 Detail = TypeVar("Detail", bound=Message)
 
 
-class Door:
+class ProcessStubs:
     """The gRPC service stubs for one process of the cluster."""
 
     def __init__(self, channel: grpc.aio.Channel) -> None:
@@ -52,7 +52,7 @@ class Door:
 
 
 @dataclass(frozen=True, slots=True)
-class Refusal:
+class RpcRejection:
     """The decoded error status of a rejected call."""
 
     code: str  # the gRPC status code name, such as NOT_FOUND
@@ -73,7 +73,7 @@ class Refusal:
         return [violation.field for violation in bad.field_violations]
 
 
-def refusal_of_status(status: status_pb2.Status) -> Refusal:
+def decode_status(status: status_pb2.Status) -> RpcRejection:
     """Decode a google.rpc.Status."""
     code = next(each for each in grpc.StatusCode if each.value[0] == status.code)
     infos = [
@@ -83,22 +83,22 @@ def refusal_of_status(status: status_pb2.Status) -> Refusal:
     ]
     assert len(infos) <= 1
     info = infos[0] if infos else error_details_pb2.ErrorInfo()
-    return Refusal(code.name, info.domain, info.reason, status.message, status.details)
+    return RpcRejection(code.name, info.domain, info.reason, status.message, status.details)
 
 
-def refusal_of(error: grpc.aio.AioRpcError) -> Refusal:
+def decode_rpc_error(error: grpc.aio.AioRpcError) -> RpcRejection:
     """Decode a failed call, checking that its code matches the attached google.rpc.Status."""
     untyped: Any = error  # the type stubs do not declare metadata as iterable
-    told = [value for key, value in untyped.trailing_metadata() or () if key == STATUS_KEY]
-    if not told:
-        return Refusal(error.code().name, "", "", error.details() or "", ())
-    (serialized,) = told
-    refusal = refusal_of_status(status_pb2.Status.FromString(serialized))
+    statuses = [value for key, value in untyped.trailing_metadata() or () if key == STATUS_KEY]
+    if not statuses:
+        return RpcRejection(error.code().name, "", "", error.details() or "", ())
+    (serialized,) = statuses
+    refusal = decode_status(status_pb2.Status.FromString(serialized))
     assert refusal.code == error.code().name
     return refusal
 
 
-class Doors:
+class ClusterStubs:
     """An async context manager that holds stubs for the router and every node of a cluster."""
 
     def __init__(self, cluster: LocalCluster) -> None:
@@ -106,8 +106,8 @@ class Doors:
         self.router = self._open(cluster.router_address)
         self.nodes = {node: self._open(cluster.address_of(node)) for node in cluster.nodes}
 
-    def _open(self, address: str) -> Door:
-        return Door(open_channel(address, self._cluster.credentials("client")))
+    def _open(self, address: str) -> ProcessStubs:
+        return ProcessStubs(open_channel(address, self._cluster.credentials("client")))
 
     async def __aenter__(self) -> Self:
         return self
@@ -118,33 +118,37 @@ class Doors:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        doors = (self.router, *self.nodes.values())
-        await asyncio.gather(*(door.channel.close(None) for door in doors))
+        all_stubs = (self.router, *self.nodes.values())
+        await asyncio.gather(*(stubs.channel.close(None) for stubs in all_stubs))
 
-    async def ask(self, via: Via, shard: int, call: Callable[[Door], Awaitable[Reply]]) -> Reply:
+    async def send(
+        self, via: Via, shard: int, call: Callable[[ProcessStubs], Awaitable[Reply]]
+    ) -> Reply:
         """Send a call to the router or to the shard's leader, and return the response.
 
         Raise AioRpcError if the call fails.
         """
         if via == "router":
             return await call(self.router)
-        for _ in range(TRIES_MAX):
+        for _ in range(ATTEMPTS_MAX):
             leader = await self._cluster.leader_of(shard)
             if leader is not None:
                 try:
                     return await call(self.nodes[leader])
                 except grpc.aio.AioRpcError as error:
-                    if refusal_of(error).reason not in _ELSEWHERE:
+                    if decode_rpc_error(error).reason not in _NOT_LEADER_REASONS:
                         raise
-            await asyncio.sleep(TRY_PAUSE_S)
-        raise AssertionError(f"shard {shard} had no leader for {TRIES_MAX * TRY_PAUSE_S:.0f} s")
+            await asyncio.sleep(RETRY_PAUSE_S)
+        raise AssertionError(
+            f"shard {shard} had no leader for {ATTEMPTS_MAX * RETRY_PAUSE_S:.0f} s"
+        )
 
-    async def refused(
-        self, via: Via, shard: int, call: Callable[[Door], Awaitable[object]]
-    ) -> Refusal:
+    async def expect_rejection(
+        self, via: Via, shard: int, call: Callable[[ProcessStubs], Awaitable[object]]
+    ) -> RpcRejection:
         """Send a call that must be rejected, and return its decoded error."""
         try:
-            reply = await self.ask(via, shard, call)
+            reply = await self.send(via, shard, call)
         except grpc.aio.AioRpcError as error:
-            return refusal_of(error)
+            return decode_rpc_error(error)
         raise AssertionError(f"the call succeeded but should have been rejected: {reply}")

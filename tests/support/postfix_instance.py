@@ -12,7 +12,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from doors import open_door
+from doors import run_listener
 
 SBIN = Path("/usr/sbin")
 SERVICES = """\
@@ -34,7 +34,7 @@ postlog unix-dgram n - n - 1 postlogd
 """
 
 
-def missing_requirement() -> str:
+def find_missing_requirement() -> str:
     """Return why Postfix cannot run here, or "" if it can."""
     if not (SBIN / "postfix").exists():
         return "Postfix is not installed"
@@ -50,7 +50,7 @@ class Postfix:
     submission_port: int
     relayed: list[tuple[str, bytes]] = field(default_factory=list)
 
-    def log(self) -> str:
+    def read_log(self) -> str:
         """Return the content of Postfix's mail log."""
         path = self.directory / "log" / "mail.log"
         return path.read_text(errors="replace") if path.exists() else ""
@@ -65,7 +65,7 @@ class Postfix:
             # Messages move between the queues in this order, so none is overlooked.
             while any(_has_files(queue / name) for name in ("incoming", "active")):  # noqa: ASYNC110
                 await asyncio.sleep(0.02)
-        assert not _has_files(queue / "deferred"), self.log()
+        assert not _has_files(queue / "deferred"), self.read_log()
 
     async def serve_sink(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Act as the external SMTP server on one connection, and record each message in
@@ -88,18 +88,18 @@ class Postfix:
 
 
 @asynccontextmanager
-async def running(
+async def run_postfix(
     settings: Mapping[str, str], submission_settings: Mapping[str, str]
 ) -> AsyncIterator[Postfix]:
     """Start Postfix with these main.cf settings and overrides for the submission service."""
     # The user postfix cannot enter pytest's temporary directories.
     directory = Path(tempfile.mkdtemp(prefix="mailraft-postfix-"))
     try:
-        instance = Postfix(directory, *_free_ports())
-        async with open_door(instance.serve_sink) as sink_port:
+        instance = Postfix(directory, *_find_free_ports())
+        async with run_listener(instance.serve_sink) as sink_port:
             _configure(instance, sink_port, settings, submission_settings)
             try:
-                assert await _control(instance, "start") == 0, instance.log()
+                assert await _control(instance, "start") == 0, instance.read_log()
                 yield instance
             finally:
                 await _control(instance, "abort")
@@ -154,7 +154,7 @@ async def _control(instance: Postfix, command: str) -> int:
     return await process.wait()
 
 
-def _free_ports() -> tuple[int, int]:
+def _find_free_ports() -> tuple[int, int]:
     with (
         socket.create_server(("127.0.0.1", 0)) as first,
         socket.create_server(("127.0.0.1", 0)) as second,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 
-def readable_by_others(folder: Path) -> list[str]:
+def list_accessible_to_others(directory: Path) -> list[str]:
     """List the paths, from the directory down, that have group or other permissions."""
-    found = (folder, *folder.rglob("*"))
-    return [f"{each} {each.stat().st_mode:o}" for each in found if each.stat().st_mode & 0o077]
+    paths = (directory, *directory.rglob("*"))
+    return [f"{each} {each.stat().st_mode:o}" for each in paths if each.stat().st_mode & 0o077]

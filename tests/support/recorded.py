@@ -13,90 +13,90 @@ from mailraft.client import AsyncClient
 from mailraft.client.options import Consistency
 
 INBOX = "INBOX"
-WORDS = ("$seen", "$flagged", "mine", "todo")
+KEYWORDS = ("$seen", "$flagged", "mine", "todo")
 # A multiset with (mailbox, sha256, keywords) per message and (name, "", ()) per mailbox.
-Shown = Counter[tuple[str, str, tuple[str, ...]]]
+AccountContents = Counter[tuple[str, str, tuple[str, ...]]]
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class RecordedStep:
     """One operation: when it was sent and acknowledged, and the account's contents afterwards."""
 
-    began_ms: int
+    start_ms: int
     acked_ms: int
-    shown: Shown
+    contents: AccountContents
 
 
 @dataclass(slots=True)
-class _Mail:
+class _RecordedMessage:
     sha256: str
     box: str
     keywords: tuple[str, ...] = ()
 
 
 @dataclass(slots=True)
-class Recorded:
+class RecordedAccount:
     """An account with a recorded history of operations. Nothing else may modify the account."""
 
     client: AsyncClient
     account: str
-    chance: random.Random
-    steps: list[Step] = field(default_factory=list)
-    _mails: dict[str, _Mail] = field(default_factory=dict)
+    rng: random.Random
+    steps: list[RecordedStep] = field(default_factory=list)
+    _messages: dict[str, _RecordedMessage] = field(default_factory=dict)
     _boxes: dict[str, str] = field(default_factory=dict)  # mailbox IDs by name
     _count: int = 0
 
     async def create(self) -> None:
         """Create the account and record its INBOX."""
-        began_ms = now_ms()
+        start_ms = now_ms()
         await self.client.create_account(self.account)
         self._boxes[INBOX] = (await self.client.get_mailbox(self.account, INBOX)).id
-        self._done(began_ms)
+        self._record_step(start_ms)
 
     async def run(self, pause_s: float) -> None:
         """Perform random operations one after another until cancelled."""
         while True:
-            began_ms = now_ms()
+            start_ms = now_ms()
             await self._step()
-            self._done(began_ms)
-            await asyncio.sleep(self.chance.uniform(0, 2 * pause_s))
+            self._record_step(start_ms)
+            await asyncio.sleep(self.rng.uniform(0, 2 * pause_s))
 
-    def at(self, time_ms: int) -> list[Shown]:
+    def at(self, time_ms: int) -> list[AccountContents]:
         """Return the contents that the account may have had at `time_ms`.
 
         These are the results of the last acknowledged operation and of any operation in flight.
         """
         known = [step for step in self.steps if step.acked_ms <= time_ms]
-        under_way = [step for step in self.steps if step.began_ms <= time_ms < step.acked_ms]
-        return [step.shown for step in (known[-1:] + under_way)]
+        in_flight = [step for step in self.steps if step.start_ms <= time_ms < step.acked_ms]
+        return [step.contents for step in (known[-1:] + in_flight)]
 
-    def since(self, time_ms: int) -> list[Shown]:
+    def since(self, time_ms: int) -> list[AccountContents]:
         """Return the account's contents at `time_ms` and after every later operation."""
-        later = [step.shown for step in self.steps if step.acked_ms > time_ms]
+        later = [step.contents for step in self.steps if step.acked_ms > time_ms]
         return [*self.at(time_ms)[:1], *later]
 
-    def _done(self, began_ms: int) -> None:
-        shown: Shown = Counter((name, "", ()) for name in self._boxes)
-        shown.update((mail.box, mail.sha256, mail.keywords) for mail in self._mails.values())
-        self.steps.append(Step(began_ms, now_ms(), shown))
+    def _record_step(self, start_ms: int) -> None:
+        contents: AccountContents = Counter((name, "", ()) for name in self._boxes)
+        contents.update((mail.box, mail.sha256, mail.keywords) for mail in self._messages.values())
+        self.steps.append(RecordedStep(start_ms, now_ms(), contents))
 
     async def _step(self) -> None:
-        kind = self.chance.random()
-        if kind < 0.6 or not self._mails:
+        kind = self.rng.random()
+        if kind < 0.6 or not self._messages:
             await self._deliver()
             return
-        message = self.chance.choice(list(self._mails))
-        mail = self._mails[message]
+        message = self.rng.choice(list(self._messages))
+        mail = self._messages[message]
         if kind < 0.75:
-            count = self.chance.randrange(len(WORDS))
-            words = tuple(sorted(self.chance.sample(WORDS, count)))
+            count = self.rng.randrange(len(KEYWORDS))
+            words = tuple(sorted(self.rng.sample(KEYWORDS, count)))
             await self.client.modify_keywords(self.account, [message], replace=words)
             mail.keywords = words
         elif kind < 0.9:
             await self._move(message, mail)
         elif kind < 0.97 or len(self._boxes) > 8:
             await self.client.expunge_messages(self.account, [message])
-            del self._mails[message]
+            del self._messages[message]
         else:
             name = f"box-{len(self._boxes)}"
             self._boxes[name] = (await self.client.create_mailbox(self.account, name)).id
@@ -104,28 +104,28 @@ class Recorded:
     async def _deliver(self) -> None:
         self._count += 1
         head = b"Subject: %d of %s\r\n\r\n" % (self._count, self.account.encode())
-        raw = head + self.chance.randbytes(self.chance.randrange(3_000))
+        raw = head + self.rng.randbytes(self.rng.randrange(3_000))
         receipt = await self.client.deliver(raw, to=[self.account])
         message = receipt.recipients[0].message_id
-        self._mails[message] = _Mail(hashlib.sha256(raw).hexdigest(), INBOX)
+        self._messages[message] = _RecordedMessage(hashlib.sha256(raw).hexdigest(), INBOX)
 
-    async def _move(self, message: str, mail: _Mail) -> None:
-        to = self.chance.choice(list(self._boxes))
+    async def _move(self, message: str, mail: _RecordedMessage) -> None:
+        to = self.rng.choice(list(self._boxes))
         source = self._boxes[mail.box]
         if to != mail.box:
             await self.client.move_messages(self.account, [message], self._boxes[to], source=source)
             mail.box = to
 
 
-async def shown(client: AsyncClient, account: str) -> Shown:
+async def read_contents(client: AsyncClient, account: str) -> AccountContents:
     """Read an account's current contents, fetching and hashing every message body."""
-    found: Shown = Counter()
+    contents: AccountContents = Counter()
     for box in await client.list_mailboxes(account, consistency=Consistency.LINEARIZABLE):
-        found[box.name, "", ()] += 1
+        contents[box.name, "", ()] += 1
         async for each in client.iter_messages(account, box.id, page_size=1000):
             raw = await client.fetch_body(account, each.id)
-            found[box.name, hashlib.sha256(raw).hexdigest(), tuple(each.keywords)] += 1
-    return found
+            contents[box.name, hashlib.sha256(raw).hexdigest(), tuple(each.keywords)] += 1
+    return contents
 
 
 def now_ms() -> int:

@@ -39,7 +39,7 @@ Control = Callable[[str, str], Awaitable[None]]
 
 
 @dataclass(slots=True)
-class Step:
+class RunbookStep:
     """One runbook command with its host, its typed input, its output and its exit status."""
 
     host: str
@@ -49,19 +49,19 @@ class Step:
     status: int = 0
 
 
-def steps(page: str) -> list[Step]:
+def parse_steps(page: str) -> list[RunbookStep]:
     """Return the commands of a runbook's rehearsed blocks, in order."""
-    found: list[Step] = []
+    parsed_steps: list[RunbookStep] = []
     for block in _BLOCK.findall((PAGES / f"{page}.md").read_text("utf-8")):
         for line in block.splitlines():
             if line.startswith("> "):
-                found[-1].typed.append(line.removeprefix("> "))
+                parsed_steps[-1].typed.append(line.removeprefix("> "))
                 continue
-            told = _LINE.fullmatch(line)
-            assert told, f"{page}.md: not a command: {line!r}"
-            found.append(Step(told["host"], told["command"]))
-    assert found, f"{page}.md has no rehearsed commands"
-    return found
+            parsed = _LINE.fullmatch(line)
+            assert parsed, f"{page}.md: not a command: {line!r}"
+            parsed_steps.append(RunbookStep(parsed["host"], parsed["command"]))
+    assert parsed_steps, f"{page}.md has no rehearsed commands"
+    return parsed_steps
 
 
 class Rehearsal:
@@ -83,15 +83,15 @@ class Rehearsal:
 
     async def run(
         self, page: str, *, expect: Mapping[str, int | None] | None = None
-    ) -> AsyncIterator[Step]:
+    ) -> AsyncIterator[RunbookStep]:
         """Run a runbook and yield each step after it has finished.
 
         `expect` maps commands, as written, to their expected nonzero exit status. None accepts any
         status.
         """
-        for step in steps(page):
+        for step in parse_steps(page):
             print(f"\n{step.host}$ {step.command}", flush=True)
-            await self._do(step)
+            await self._run_step(step)
             print(step.output, end="", flush=True)
             wanted = (expect or {}).get(step.command, 0)
             assert wanted in (None, step.status), (
@@ -99,14 +99,14 @@ class Rehearsal:
             )
             yield step
 
-    async def _do(self, step: Step) -> None:
+    async def _run_step(self, step: RunbookStep) -> None:
         until = _UNTIL.fullmatch(step.command)
         if until is None:
-            await self._once(step, step.command)
+            await self._run_command(step, step.command)
             return
         until_s = time.monotonic() + UNTIL_S_MAX
         while True:
-            await self._once(step, until["command"])
+            await self._run_command(step, until["command"])
             if step.status == 0:
                 return
             assert time.monotonic() < until_s, (
@@ -114,21 +114,21 @@ class Rehearsal:
             )
             await asyncio.sleep(min(float(until["pause"]), 1.0))
 
-    async def _once(self, step: Step, command: str) -> None:
+    async def _run_command(self, step: RunbookStep, command: str) -> None:
         command = _REMOTE.sub("", command)  # every host is the local machine
-        for said in sorted(self._names, key=len, reverse=True):
-            command = command.replace(said, self._names[said])
+        for name in sorted(self._names, key=len, reverse=True):
+            command = command.replace(name, self._names[name])
         program, *arguments = shlex.split(command)
         if program == "systemctl":
-            doing, unit = arguments
-            await self._control(doing, unit)
+            action, unit = arguments
+            await self._control(action, unit)
             return
         if program == "mailraft":
             program, *arguments = (*commands.COMMAND, *arguments)
         else:
             assert program in _TOOLS, f"runbooks may not use {program}"
             program = "cp" if program == "scp" else program
-        done = await asyncio.to_thread(
+        result = await asyncio.to_thread(
             subprocess.run,
             (program, *arguments),
             cwd=self._desk,
@@ -140,4 +140,4 @@ class Rehearsal:
             timeout=COMMAND_S_MAX,
             check=False,
         )
-        step.output, step.status = done.stdout, done.returncode
+        step.output, step.status = result.stdout, result.returncode

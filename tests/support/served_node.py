@@ -20,28 +20,28 @@ STOP_S = 30.0
 
 
 @contextmanager
-def served(folder: Path) -> Iterator[str]:
+def serve_node(directory: Path) -> Iterator[str]:
     """Run a node without TLS on the loopback interface, and yield its address."""
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever, name="node")
     thread.start()
-    only = cluster_pb2.Node(id=1, name="n1", address="127.0.0.1:0", weight_milli=1000)
-    found = mapfile.make([only], 1)
+    only_node = cluster_pb2.Node(id=1, name="n1", address="127.0.0.1:0", weight_milli=1000)
+    cluster_map = mapfile.make([only_node], 1)
     options = NodeOptions(
-        data_dir=folder,
+        data_dir=directory,
         listen_address="127.0.0.1:0",
         credentials=Insecure(),
         registry=CollectorRegistry(),
     )
 
     async def start() -> NodeServer:
-        node = NodeServer(options=options, maps=ClusterMaps(found, 1))
-        found.nodes[0].address = await node.start()
+        node = NodeServer(options=options, maps=ClusterMaps(cluster_map, 1))
+        cluster_map.nodes[0].address = await node.start()
         return node
 
     node = asyncio.run_coroutine_threadsafe(start(), loop).result(STOP_S)
     try:
-        yield found.nodes[0].address
+        yield cluster_map.nodes[0].address
     finally:
         asyncio.run_coroutine_threadsafe(node.stop(0.1), loop).result(STOP_S)
         loop.call_soon_threadsafe(loop.stop)

@@ -31,52 +31,54 @@ _SUCCEEDED = re.compile(r"\) += 0(?: \(DELAYED\))? <(?P<took>\d+\.\d+)>")
 
 
 @dataclass(frozen=True, slots=True)
-class Sync:
+class FileSync:
     """One successful sync of a file, with start and end times on the scale of time.time()."""
 
     path: Path
-    began_s: float
-    ended_s: float
+    start_s: float
+    end_s: float
 
 
-def parse(transcript: str) -> list[Sync]:
+def parse(transcript: str) -> list[FileSync]:
     """Return the successful syncs in order of completion, omitting partly traced calls."""
-    found: list[Sync] = []
-    begun: dict[str, tuple[Path, float]] = {}  # the unfinished call of each thread
+    syncs: list[FileSync] = []
+    unfinished: dict[str, tuple[Path, float]] = {}  # the unfinished call of each thread
     for line in transcript.splitlines():
-        seen = _LINE.fullmatch(line)
-        if seen is None:
+        parsed = _LINE.fullmatch(line)
+        if parsed is None:
             continue
-        thread, now_s = seen["thread"], float(seen["time"])
-        call, resumed = _CALL.fullmatch(seen["call"]), _RESUMED.fullmatch(seen["call"])
+        thread, now_s = parsed["thread"], float(parsed["time"])
+        call, resumed = _CALL.fullmatch(parsed["call"]), _RESUMED.fullmatch(parsed["call"])
         if call is not None:
-            begun[thread] = Path(call["path"]), now_s
+            unfinished[thread] = Path(call["path"]), now_s
         rest = call["rest"] if call is not None else resumed["rest"] if resumed is not None else ""
-        if rest.startswith(")") and thread in begun:
-            path, began_s = begun.pop(thread)
+        if rest.startswith(")") and thread in unfinished:
+            path, start_s = unfinished.pop(thread)
             succeeded = _SUCCEEDED.fullmatch(rest)
             if succeeded is not None:
                 # Use the later time, because strace may timestamp a line only when it processes it.
-                found.append(Sync(path, began_s, max(now_s, began_s + float(succeeded["took"]))))
-    return found
+                syncs.append(
+                    FileSync(path, start_s, max(now_s, start_s + float(succeeded["took"])))
+                )
+    return syncs
 
 
-def synced_logs(
-    syncs: Iterable[Sync], folders: Mapping[int, Path], sent_s: float, replied_s: float
+def find_synced_nodes(
+    syncs: Iterable[FileSync], directories: Mapping[int, Path], sent_s: float, replied_s: float
 ) -> set[int]:
     """Return the nodes that synced their write-ahead log while a request was in progress.
 
     A sync counts if it started after the request was sent and ended before the reply arrived. The
     log of each node is looked for in that node's directory.
     """
-    nodes = {folder: node for node, folder in folders.items()}
+    nodes = {directory: node for node, directory in directories.items()}
     return {
         nodes[sync.path.parent]
         for sync in syncs
         if sync.path.suffix == _LOG_SUFFIX
         and sync.path.parent in nodes
-        and sent_s <= sync.began_s
-        and sync.ended_s <= replied_s
+        and sent_s <= sync.start_s
+        and sync.end_s <= replied_s
     }
 
 
@@ -84,7 +86,7 @@ class CannotTraceError(Exception):
     """Raised when strace is unavailable or cannot attach. The message gives the reason."""
 
 
-class Trace:
+class SyncTrace:
     """A context manager that attaches strace to running processes and detaches on exit.
 
     `delay_ms` slows down every sync, which exposes code that replies without waiting for it.
@@ -128,7 +130,7 @@ class Trace:
         """The size of the strace output so far."""
         return self._transcript.stat().st_size
 
-    def syncs(self) -> list[Sync]:
+    def syncs(self) -> list[FileSync]:
         """Return the syncs traced so far. Calls that are just completing may be missing."""
         return parse(self._transcript.read_text("utf-8", "backslashreplace"))
 
@@ -136,11 +138,11 @@ class Trace:
         assert self._strace is not None
         until_s = time.monotonic() + ATTACH_DEADLINE_S
         while True:
-            told = self._messages.read_text("utf-8", "replace")
-            if all(f"Process {pid} attached" in told for pid in self._pids):
+            stderr = self._messages.read_text("utf-8", "replace")
+            if all(f"Process {pid} attached" in stderr for pid in self._pids):
                 return
             if self._strace.poll() is not None or time.monotonic() > until_s:
-                raise CannotTraceError(f"strace cannot attach: {told.strip()}")
+                raise CannotTraceError(f"strace cannot attach: {stderr.strip()}")
             time.sleep(POLL_S)
 
     def _stop(self) -> None:

@@ -13,8 +13,8 @@ from mailraft.client import AsyncClient
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.control.topology.maps import ClusterMaps
 from mailraft.cluster.ops.local import ports
-from mailraft.node.common.interfaces import Applied, Effect, Entry, Put
-from mailraft.node.consensus.settings import Settings
+from mailraft.node.common.interfaces import ApplyResult, Effect, Entry, Put
+from mailraft.node.consensus.settings import RaftSettings
 from mailraft.node.engine.store import Store
 from mailraft.node.peers.snapshot_sender import SnapshotMetrics
 from mailraft.node.server import NodeOptions, NodeServer
@@ -25,13 +25,13 @@ SHARD = 1
 CAUGHT_UP_S = 20.0
 
 
-class Nodes:
+class ThreeNodes:
     """A cluster of three in-process nodes with one shard."""
 
     def __init__(
-        self, folder: Path, settings: Settings | None = None, *, slow_call_ms: int = 0
+        self, folder: Path, settings: RaftSettings | None = None, *, slow_call_ms: int = 0
     ) -> None:
-        self._folder, self._settings = folder, settings or Settings()
+        self._directory, self._settings = folder, settings or RaftSettings()
         self._slow_call_ms = slow_call_ms
         nodes = [
             cluster_pb2.Node(
@@ -46,7 +46,7 @@ class Nodes:
 
     def folder(self, number: int) -> Path:
         """Return a node's data directory."""
-        return self._folder / f"n{number}"
+        return self._directory / f"n{number}"
 
     async def start(self, number: int) -> None:
         """Start or restart a node."""
@@ -93,7 +93,7 @@ class Nodes:
         """Return the snapshot sender metrics of all running nodes."""
         return [node._snapshots.metrics for node in self.running.values()]
 
-    def alike(self) -> bool:
+    def is_converged(self) -> bool:
         """Return whether all running nodes have the same applied index, term and digest."""
         return len({self.applied(number) for number in self.running}) == 1
 
@@ -102,7 +102,7 @@ class Nodes:
         return AsyncClient(self.map.nodes[next(iter(self.running)) - 1].address, insecure=True)
 
 
-async def until(condition: Callable[[], bool], within_s: float = CAUGHT_UP_S) -> None:
+async def wait_until(condition: Callable[[], bool], within_s: float = CAUGHT_UP_S) -> None:
     """Poll until `condition` is true, for at most `within_s` seconds."""
     async with asyncio.timeout(within_s):
         while not condition():  # noqa: ASYNC110  # nothing tells a test of it
@@ -116,25 +116,25 @@ async def deliver(mail: AsyncClient, count: int) -> None:
 
 
 @asynccontextmanager
-async def all_up(folder: Path, messages: int = 0) -> AsyncIterator[Nodes]:
+async def run_three_nodes(folder: Path, messages: int = 0) -> AsyncIterator[ThreeNodes]:
     """Run three nodes with a leader, optionally with `messages` replicated messages for alice."""
-    found = Nodes(folder)
+    nodes = ThreeNodes(folder)
     try:
         for number in (1, 2, 3):
-            await found.start(number)
-        await until(lambda: found.leader != 0)
+            await nodes.start(number)
+        await wait_until(lambda: nodes.leader != 0)
         if messages:
-            async with found.client() as mail:
+            async with nodes.client() as mail:
                 await mail.create_account("alice")
                 await deliver(mail, messages)
-            await until(found.alike)
-        yield found
+            await wait_until(nodes.is_converged)
+        yield nodes
     finally:
-        for number in list(found.running):
-            await found.stop(number)
+        for number in list(nodes.running):
+            await nodes.stop(number)
 
 
-def break_apply(nodes: Nodes, number: int) -> None:
+def break_apply(nodes: ThreeNodes, number: int) -> None:
     """Make a node's state machine corrupt one byte in every later entry that writes a value."""
     replica = next(iter(nodes.running[number].replicas()))
     machine = replica.machine
@@ -143,14 +143,14 @@ def break_apply(nodes: Nodes, number: int) -> None:
         encode = staticmethod(machine.encode)
 
         @staticmethod
-        def apply(view: object, entry: Entry) -> Applied:
-            done = machine.apply(view, entry)  # type: ignore[arg-type]
-            effects: list[Effect] = list(done.effects)
+        def apply(view: object, entry: Entry) -> ApplyResult:
+            applied = machine.apply(view, entry)  # type: ignore[arg-type]
+            effects: list[Effect] = list(applied.effects)
             for at, effect in enumerate(effects):
                 if isinstance(effect, Put) and effect.value:
                     flipped = bytes((effect.value[-1] ^ 1,))
                     effects[at] = Put(effect.key, effect.value[:-1] + flipped)
                     break
-            return Applied(tuple(effects), done.replies)
+            return ApplyResult(tuple(effects), applied.replies)
 
     replica.machine = Broken()

@@ -14,7 +14,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 
 # The directory of each top-level package. tests, bench and tools are not part of the distribution.
-ROOMS = {
+PACKAGES = {
     "mailraft.v1": "proto/mailraft/v1",
     "mailraft.internal": "proto/mailraft/internal",
     "mailraft.wire": "wire",
@@ -36,7 +36,7 @@ ENTRY_POINTS = {
     "mailraft.client.metrics": "optional client metrics for applications",
 }
 
-_CHANCE = "take IDs and randomness from the command, or inject a seeded Random"
+_RANDOMNESS_ADVICE = "take IDs and randomness from the command, or inject a seeded Random"
 
 # In rocksdict, these iterators end silently on corruption. Mark the line if the object is a dict.
 BANNED_METHODS = ("items", "keys", "values")
@@ -98,11 +98,11 @@ class Module:
 def modules() -> list[Module]:
     """Return every handwritten Python module in the repository."""
     found = []
-    places = [*ROOMS.items(), *((folder, folder) for folder in OUTSIDE)]
-    for name, folder in places:
-        for path in sorted((ROOT / folder).rglob("*.py")):
+    locations = [*PACKAGES.items(), *((directory, directory) for directory in OUTSIDE)]
+    for name, directory in locations:
+        for path in sorted((ROOT / directory).rglob("*.py")):
             if not re.search(r"_pb2(_grpc)?\.py$", path.name):
-                parts = path.relative_to(ROOT / folder).with_suffix("").parts
+                parts = path.relative_to(ROOT / directory).with_suffix("").parts
                 if parts[-1] == "__init__":
                     parts = parts[:-1]
                 text = path.read_text("utf-8")
@@ -114,36 +114,36 @@ def modules() -> list[Module]:
 
 def text_files() -> dict[str, str]:
     """Map the path of every text file to its content, except for generated files."""
-    made = {".git", ".venv", "build", "dist", ".mailraft", ".hypothesis", "__pycache__"}
+    generated = {".git", ".venv", "build", "dist", ".mailraft", ".hypothesis", "__pycache__"}
     found = {}
     for path in sorted(ROOT.rglob("*")):
         parts = path.relative_to(ROOT).parts
-        if any(part in made or part.endswith(("_cache", ".egg-info")) for part in parts):
+        if any(part in generated or part.endswith(("_cache", ".egg-info")) for part in parts):
             continue
         if path.suffix in TEXT_SUFFIXES and "_pb2" not in path.name and path.is_file():
             found["/".join(parts)] = path.read_text("utf-8", errors="replace")
     return found
 
 
-def unseeded_chance(all_modules: Iterable[Module]) -> Iterator[str]:
+def find_unseeded_randomness(all_modules: Iterable[Module]) -> Iterator[str]:
     """Report randomness in the deterministic packages that is not from a seeded random.Random."""
     for module in all_modules:
-        if not _below(module.name, PURE):
+        if not _is_within(module.name, PURE):
             continue
         for line, name in module.imports:
-            if _below(name, ("random",)) and name != "random.Random":
-                yield f"{module.path}:{line}: import of {name}: {_CHANCE}"
+            if _is_within(name, ("random",)) and name != "random.Random":
+                yield f"{module.path}:{line}: import of {name}: {_RANDOMNESS_ADVICE}"
         calls = [node for node in ast.walk(module.tree) if isinstance(node, ast.Call)]
         for call in calls:
             name = call.func.id if isinstance(call.func, ast.Name) else ""
             if name.endswith("Random") and not (call.args or call.keywords):
-                yield f"{module.path}:{call.lineno}: Random() without a seed: {_CHANCE}"
+                yield f"{module.path}:{call.lineno}: Random() without a seed: {_RANDOMNESS_ADVICE}"
 
 
-def banned_methods(all_modules: Iterable[Module]) -> Iterator[str]:
+def find_banned_methods(all_modules: Iterable[Module]) -> Iterator[str]:
     """Report calls in the engine to RocksDB's items(), keys() and values()."""
     for module in all_modules:
-        if not _below(module.name, ENGINE):
+        if not _is_within(module.name, ENGINE):
             continue
         lines = module.text.splitlines()
         for node in ast.walk(module.tree):
@@ -156,13 +156,13 @@ def banned_methods(all_modules: Iterable[Module]) -> Iterator[str]:
                     )
 
 
-def dead_modules(all_modules: Iterable[Module]) -> Iterator[str]:
+def find_unused_modules(all_modules: Iterable[Module]) -> Iterator[str]:
     """Report product modules that no other module imports. Imports from tests do not count."""
     all_modules = list(all_modules)
     imported = {
         name
         for module in all_modules
-        if not _below(module.name, ("tests",))
+        if not _is_within(module.name, ("tests",))
         for _, full in module.imports
         # `from a.b import c` may name the module a.b or the module a.b.c.
         for name in (full, full.rpartition(".")[0])
@@ -177,34 +177,34 @@ def dead_modules(all_modules: Iterable[Module]) -> Iterator[str]:
         if isinstance(node, ast.Constant) and isinstance(node.value, str)
     }
     for module in all_modules:
-        ours = _room(module.name) is not None and not module.is_package
-        if ours and module.name not in imported and module.name not in ENTRY_POINTS:
+        is_product_module = _find_package(module.name) is not None and not module.is_package
+        if is_product_module and module.name not in imported and module.name not in ENTRY_POINTS:
             yield (
                 f"{module.path}: nobody imports {module.name}: use it, remove it, or say in "
                 "tidy.ENTRY_POINTS who runs it"
             )
 
 
-def unlisted_packages(all_modules: Iterable[Module], listed: Iterable[str]) -> Iterator[str]:
+def find_unlisted_packages(all_modules: Iterable[Module], listed: Iterable[str]) -> Iterator[str]:
     """Report differences between the package list in pyproject.toml and the source tree."""
-    folders = {
+    directories = {
         module.name if module.is_package else module.name.rpartition(".")[0]
         for module in all_modules
-        if _room(module.name) is not None
+        if _find_package(module.name) is not None
     }
-    for name in sorted(folders - set(listed)):
+    for name in sorted(directories - set(listed)):
         yield f"pyproject.toml: add {name!r} to packages, else the wheel lacks it"
-    for name in sorted(set(listed) - folders):
+    for name in sorted(set(listed) - directories):
         yield f"pyproject.toml: {name!r} is listed and has no modules: remove it from packages"
 
 
-def unfinished(files: dict[str, str]) -> Iterator[str]:
+def find_unfinished_markers(files: dict[str, str]) -> Iterator[str]:
     """Report markers of unfinished work."""
     for path, line, found in _search(files, _UNFINISHED):
         yield f"{path}:{line}: {found}: do it, or write down what is missing in docs/"
 
 
-def own_machine(files: dict[str, str]) -> Iterator[str]:
+def find_local_references(files: dict[str, str]) -> Iterator[str]:
     """Report references to a developer's own machine or to a package index host."""
     for path, line, found in _search(files, _OWN_MACHINE):
         yield f"{path}:{line}: {found!r}: use a relative path, and name no package host"
@@ -216,9 +216,9 @@ def _search(files: dict[str, str], pattern: re.Pattern[str]) -> Iterator[tuple[s
             yield path, text.count("\n", 0, match.start()) + 1, match[0]
 
 
-def _below(name: str, tops: Iterable[str]) -> bool:
+def _is_within(name: str, tops: Iterable[str]) -> bool:
     return any(name == top or name.startswith(f"{top}.") for top in tops)
 
 
-def _room(name: str) -> str | None:
-    return next((room for room in ROOMS if _below(name, (room,))), None)
+def _find_package(name: str) -> str | None:
+    return next((package for package in PACKAGES if _is_within(name, (package,))), None)

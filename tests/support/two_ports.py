@@ -19,7 +19,7 @@ from prometheus_client import CollectorRegistry
 
 import mailraft.internal.v1
 import mailraft.v1
-from mailraft.cluster.control.member import Member
+from mailraft.cluster.control.member import ClusterMember
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.control.topology.maps import ClusterMaps
 from mailraft.cluster.ops.certs import authority
@@ -29,11 +29,11 @@ from mailraft.v1 import cluster_pb2
 from mailraft.wire.credentials import CONNECTIONS_MAX, Credentials
 from mailraft.wire.server.callers import CallerLimits
 
-ANSWER_S = 1.5  # a streaming call may stay open indefinitely
+RESPONSE_TIMEOUT_S = 1.5  # a streaming call may stay open indefinitely
 
 
 @dataclass(frozen=True, slots=True)
-class Ports:
+class ServingPorts:
     """The working directory and the listen addresses, keyed by `node` and `router`."""
 
     folder: Path
@@ -43,21 +43,21 @@ class Ports:
     def certs(self) -> Path:
         return self.folder / "certs"
 
-    def audited(self, port: str) -> list[dict[str, Any]]:
+    def read_audit_log(self, port: str) -> list[dict[str, Any]]:
         lines = (self.folder / f"{port}.audit.jsonl").read_text().splitlines()
         return [json.loads(line) for line in lines]
 
 
 @asynccontextmanager
-async def serving(
+async def serve_node_and_router(
     folder: Path,
     limits: CallerLimits = CallerLimits(),  # noqa: B008  # immutable
     connections_max: int = CONNECTIONS_MAX,
-) -> AsyncIterator[Ports]:
+) -> AsyncIterator[ServingPorts]:
     """Run a node and a router, each with its own audit log."""
     authority.ensure(folder / "certs", authority.names_of([1]))
-    only = cluster_pb2.Node(id=1, name="n1", address="127.0.0.1:0", weight_milli=1000)
-    found = mapfile.make([only], 1)
+    only_node = cluster_pb2.Node(id=1, name="n1", address="127.0.0.1:0", weight_milli=1000)
+    cluster_map = mapfile.make([only_node], 1)
     options = NodeOptions(
         data_dir=folder / "data",
         listen_address="127.0.0.1:0",
@@ -67,19 +67,19 @@ async def serving(
         caller_limits=limits,
         connections_max=connections_max,
     )
-    node = Member(options, ClusterMaps(found, 1))
-    found.nodes[0].address = await node.start()
+    node = ClusterMember(options, ClusterMaps(cluster_map, 1))
+    cluster_map.nodes[0].address = await node.start()
     router = await service.serve(
-        found,
+        cluster_map,
         Credentials(folder / "certs", "router"),
         "127.0.0.1:0",
         audit_file=folder / "router.audit.jsonl",
         caller_limits=limits,
         connections_max=connections_max,
     )
-    at = {"node": found.nodes[0].address, "router": f"127.0.0.1:{router.port}"}
+    addresses = {"node": cluster_map.nodes[0].address, "router": f"127.0.0.1:{router.port}"}
     try:
-        yield Ports(folder, at)
+        yield ServingPorts(folder, addresses)
     finally:
         await router.stop(drain_s=0, grace_s=0.1)
         await node.stop(0.1)
@@ -101,11 +101,11 @@ def methods() -> Iterator[tuple[str, MethodDescriptor]]:
                 yield f"/{each.full_name}/{method.name}", method
 
 
-async def answer(
+async def probe_rpc(
     channel: grpc.aio.Channel,
     path: str,
     *metadata: tuple[str, str],
-    within_s: float = ANSWER_S,
+    within_s: float = RESPONSE_TIMEOUT_S,
     request: bytes = b"",
 ) -> str:
     """Send a request; return "OK" if a response arrives, otherwise the status code and details."""

@@ -29,7 +29,7 @@ from typing import Any, NoReturn
 UNPICKLED_STATUS = 86
 ARMED, UNPICKLED = "armed-", "unpickled-"
 # Slow imports to load in advance. None of them starts threads, which would not survive a fork.
-WARM = (
+PRELOADED_MODULES = (
     "mailraft.cluster.process.compose",
     "mailraft.node.server",
     "mailraft.router.server.service",
@@ -40,8 +40,8 @@ WARM = (
 def arm(records: Path) -> None:
     """Install the guard in this process. It cannot be removed."""
     # The modules are imported by name because the repository's checks forbid importing pickle.
-    slow: Any = importlib.import_module("pickle")
-    fast: Any = importlib.import_module("_pickle")
+    python_pickle: Any = importlib.import_module("pickle")
+    c_pickle: Any = importlib.import_module("_pickle")
     events = ("pickle.find_class",)
 
     def refuse(*_: object, **__: object) -> NoReturn:
@@ -49,31 +49,31 @@ def arm(records: Path) -> None:
         (records / f"{UNPICKLED}{os.getpid()}").write_text(stack, "utf-8")
         os._exit(UNPICKLED_STATUS)
 
-    class Refusing(fast.Unpickler):  # type: ignore[misc]  # a class, for who derives from it
+    class Refusing(c_pickle.Unpickler):  # type: ignore[misc]  # a class, for who derives from it
         load = refuse
 
-    for module in (slow, fast):
+    for module in (python_pickle, c_pickle):
         module.loads = module.load = refuse
         module.Unpickler = Refusing
-    slow._loads = slow._load = slow._Unpickler.load = refuse
+    python_pickle._loads = python_pickle._load = python_pickle._Unpickler.load = refuse
     sys.addaudithook(lambda event, _: refuse() if event in events else None)
     (records / f"{ARMED}{os.getpid()}").touch()
 
 
 def serve(records: Path, module: str) -> None:
     """Run the fork server until standard input is closed."""
-    for name in WARM:
+    for name in PRELOADED_MODULES:
         importlib.import_module(name)
-    for order in iter(sys.stdin.readline, ""):
-        arguments, output = json.loads(order)
+    for request in iter(sys.stdin.readline, ""):
+        arguments, output = json.loads(request)
         pid = os.fork()
         if not pid:
-            _become(records, module, arguments, output)
+            _run_child(records, module, arguments, output)
         print(pid, flush=True)
         print(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]), flush=True)
 
 
-def _become(records: Path, module: str, arguments: list[str], output: str) -> NoReturn:
+def _run_child(records: Path, module: str, arguments: list[str], output: str) -> NoReturn:
     """Run the requested module in the forked child, and exit with its status."""
     log = os.open(output, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
     os.dup2(log, 1)
@@ -83,8 +83,8 @@ def _become(records: Path, module: str, arguments: list[str], output: str) -> No
     try:
         _run(module, arguments)
         status = 0
-    except SystemExit as told:
-        status = told.code
+    except SystemExit as exit_request:
+        status = exit_request.code
     except Exception:  # noqa: BLE001  # a traceback in the log, as Python does it
         traceback.print_exc()
     finally:

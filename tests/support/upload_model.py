@@ -9,15 +9,15 @@ import mailbox_driver as d
 WINDOW_MS = d.DAY_MS
 PART_MIN_BYTES = 64 * 1024
 
-Call = d.BeginUpload | d.UploadPart | d.DropUpload | d.Upload
+UploadCall = d.BeginUpload | d.UploadPart | d.DropUpload | d.Upload
 
 
-class RefusedError(Exception):
+class ModelRejectionError(Exception):
     """Raised when the model rejects a call. The first argument is the error reason."""
 
 
 @dataclass
-class Upload:
+class ModelUpload:
     raw: bytes
     expires_ms: int
     received: int = 0
@@ -28,17 +28,17 @@ class Upload:
     def add(self, data: bytes) -> None:
         left = len(self.raw) - self.received
         if len(data) > left or len(data) < min(left, PART_MIN_BYTES):
-            raise RefusedError("BAD_FIELD")
+            raise ModelRejectionError("BAD_FIELD")
         self.received += len(data)
 
 
 @dataclass
-class Uploads:
-    by_request: dict[bytes, Upload] = field(default_factory=dict)
+class ModelUploads:
+    by_request: dict[bytes, ModelUpload] = field(default_factory=dict)
     # The request ID of each completed upload, by blob.
     by_blob: dict[str, bytes] = field(default_factory=dict)
 
-    def run(self, call: Call, free_bytes: int, now_ms: int) -> dict[str, object]:
+    def run(self, call: UploadCall, free_bytes: int, now_ms: int) -> dict[str, object]:
         """Run an upload call and return the expected fields.
 
         `free_bytes` is the remaining quota.
@@ -51,7 +51,7 @@ class Uploads:
                 return {}
             case d.UploadPart():
                 if upload is None or call.offset != upload.received:
-                    raise RefusedError("UPLOAD_OFFSET_MISMATCH")
+                    raise ModelRejectionError("UPLOAD_OFFSET_MISMATCH")
                 upload.add(call.data)
                 upload.expires_ms = (
                     now_ms + WINDOW_MS if upload.is_complete() else upload.expires_ms
@@ -59,25 +59,27 @@ class Uploads:
             case d.BeginUpload() | d.Upload():
                 if upload is None:
                     if len(call.raw) > free_bytes:
-                        raise RefusedError("OVER_QUOTA")
-                    upload = self.by_request[call.request] = Upload(call.raw, now_ms + WINDOW_MS)
+                        raise ModelRejectionError("OVER_QUOTA")
+                    upload = self.by_request[call.request] = ModelUpload(
+                        call.raw, now_ms + WINDOW_MS
+                    )
                 if upload.raw != call.raw:
-                    raise RefusedError("REQUEST_ID_REUSED")
+                    raise ModelRejectionError("REQUEST_ID_REUSED")
                 if isinstance(call, d.Upload):
                     upload.received = len(call.raw)
         return {"offset": upload.received}
 
-    def composed(self, request: bytes, blob: str) -> None:
+    def record_blob(self, request: bytes, blob: str) -> None:
         """Record the blob that the store returned; the upload must be complete and own the blob."""
         assert self.by_request[request].is_complete()
         assert self.by_blob.setdefault(blob, request) == request
 
-    def raw_of(self, blob: str) -> bytes | None:
+    def get_content(self, blob: str) -> bytes | None:
         """Return the content of an uploaded blob that no message uses yet, otherwise None."""
         request = self.by_blob.get(blob)
         return None if request is None else self.by_request[request].raw
 
-    def taken(self, blob: str) -> None:
+    def release(self, blob: str) -> None:
         """Forget the upload of a blob, because a message now refers to it."""
         request = self.by_blob.pop(blob, None)
         if request is not None:

@@ -19,37 +19,37 @@ class _Digest(NamedTuple):
     in_level_3: bool = False
 
 
-def _hashlib_digest(name: str, size_bytes: int, *, salted: bool = False) -> _Digest:
+def _define_digest(name: str, size_bytes: int, *, salted: bool = False) -> _Digest:
     def compute(data: bytes) -> bytes:
         return hashlib.new(name, data, usedforsecurity=False).digest()
 
     return _Digest(compute, size_bytes, salted, in_level_3=name != "md5")
 
 
-_MD5: Final = _hashlib_digest("md5", 16)
+_MD5: Final = _define_digest("md5", 16)
 
 
-def _cram_md5(password: bytes) -> bytes:
+def _compute_cram_md5(password: bytes) -> bytes:
     """Return the outer and the inner state of HMAC-MD5 after the key has been processed."""
     key = (_MD5.compute(password) if len(password) > 64 else password).ljust(64, b"\0")
     return b"".join(md5_state(bytes(byte ^ pad for byte in key)) for pad in (0x5C, 0x36))
 
 
 SCHEMES: Final = {
-    "SHA": _hashlib_digest("sha1", 20),
-    "SHA1": _hashlib_digest("sha1", 20),
-    "SHA256": _hashlib_digest("sha256", 32),
-    "SHA512": _hashlib_digest("sha512", 64),
-    "SSHA": _hashlib_digest("sha1", 20, salted=True),
-    "SSHA256": _hashlib_digest("sha256", 32, salted=True),
-    "SSHA512": _hashlib_digest("sha512", 64, salted=True),
-    "SMD5": _hashlib_digest("md5", 16, salted=True),
+    "SHA": _define_digest("sha1", 20),
+    "SHA1": _define_digest("sha1", 20),
+    "SHA256": _define_digest("sha256", 32),
+    "SHA512": _define_digest("sha512", 64),
+    "SSHA": _define_digest("sha1", 20, salted=True),
+    "SSHA256": _define_digest("sha256", 32, salted=True),
+    "SSHA512": _define_digest("sha512", 64, salted=True),
+    "SMD5": _define_digest("md5", 16, salted=True),
     "MD5": _MD5,
     "PLAIN-MD5": _MD5,
     "LDAP-MD5": _MD5,
     "PLAIN-MD4": _Digest(md4, 16),
-    "CRAM-MD5": _Digest(_cram_md5, 32),
-    "HMAC-MD5": _Digest(_cram_md5, 32),
+    "CRAM-MD5": _Digest(_compute_cram_md5, 32),
+    "HMAC-MD5": _Digest(_compute_cram_md5, 32),
 }
 
 

@@ -25,7 +25,7 @@ def _match(scheme: str, pattern: str, data: str) -> re.Match[str]:
     return match
 
 
-def _pbkdf2(data: str) -> Verifier:
+def _parse_pbkdf2(data: str) -> Verifier:
     match = _match("PBKDF2", r"\$1\$([^$]*)\$(\d{1,9})\$([0-9a-fA-F]{40})", data)
     salt, rounds, expected = match[1].encode(), int(match[2]), bytes.fromhex(match[3])
     check_cost("rounds", rounds, 1, ROUNDS_MAX)
@@ -36,7 +36,7 @@ def _pbkdf2(data: str) -> Verifier:
     )
 
 
-def _scram(algorithm: str, data: str) -> Verifier:
+def _parse_scram(algorithm: str, data: str) -> Verifier:
     """Parse a SCRAM hash of the form `rounds,salt,StoredKey,ServerKey` (RFC 5802 section 3)."""
     match = _match("SCRAM", r"(\d{1,9}),([^,]+),([^,]+),([^,]+)", data)
     rounds, salt, stored_key = int(match[1]), decode("B64", match[2]), decode("B64", match[3])
@@ -52,7 +52,7 @@ def _scram(algorithm: str, data: str) -> Verifier:
     return Verifier(verify)
 
 
-def _otp(data: str) -> Verifier:
+def _parse_otp(data: str) -> Verifier:
     """Parse an OTP hash, `algorithm sequence seed hash` (RFC 2289), to verify its pass phrase."""
     match = _match("OTP", r"(md4|md5|sha1) (\d{1,9}) (\w{1,16}) ([0-9a-fA-F]{16})", data)
     sequence = int(match[2])
@@ -76,8 +76,8 @@ def _otp_step(algorithm: str, value: bytes) -> bytes:
 
 
 SCHEMES: Final[Mapping[str, Callable[[str], Verifier]]] = {
-    "PBKDF2": _pbkdf2,
-    "SCRAM-SHA-1": functools.partial(_scram, "sha1"),
-    "SCRAM-SHA-256": functools.partial(_scram, "sha256"),
-    "OTP": _otp,
+    "PBKDF2": _parse_pbkdf2,
+    "SCRAM-SHA-1": functools.partial(_parse_scram, "sha1"),
+    "SCRAM-SHA-256": functools.partial(_parse_scram, "sha256"),
+    "OTP": _parse_otp,
 }

@@ -14,9 +14,9 @@ from cryptography.hazmat.primitives.kdf import argon2
 
 from mailraft.wire.password_schemes import libcrypt
 from mailraft.wire.password_schemes.sha_crypt import sha_crypt
-from mailraft.wire.password_schemes.verifier import Verifier, check_cost, defective
+from mailraft.wire.password_schemes.verifier import Verifier, check_cost, create_defective_verifier
 
-MEMORY_KIB_MAX, PASSES_MAX, LANES_MAX = 256 * 1024, 16, 16
+MEMORY_KIB_MAX, PASSES_MAX, PARALLELISM_MAX = 256 * 1024, 16, 16
 BCRYPT_COST_MAX = 14
 ROUNDS_MAX = 1_000_000
 _ROUNDS_MAX_IN_LEVEL_3 = 100_000
@@ -35,14 +35,14 @@ def parse(data: str) -> Verifier:
     raise ValueError("the password hash is not in a supported format")
 
 
-def _argon2(match: re.Match[str]) -> Verifier:
-    memory_kib, passes, lanes = map(int, match.group(2, 3, 4))
-    check_cost("parallelism", lanes, 0, LANES_MAX)
+def _parse_argon2(match: re.Match[str]) -> Verifier:
+    memory_kib, passes, parallelism = map(int, match.group(2, 3, 4))
+    check_cost("parallelism", parallelism, 0, PARALLELISM_MAX)
     check_cost("memory", memory_kib, 0, MEMORY_KIB_MAX)
     check_cost("passes", passes, 0, PASSES_MAX)
     salt, tag = match.group(5, 6)
-    if not 0 < 8 * lanes <= memory_kib or not passes or len(salt) < 11 or len(tag) < 6:
-        return defective("the Argon2 hash is truncated or has invalid parameters")
+    if not 0 < 8 * parallelism <= memory_kib or not passes or len(salt) < 11 or len(tag) < 6:
+        return create_defective_verifier("the Argon2 hash is truncated or has invalid parameters")
 
     def verify(password: bytes) -> bool:
         kind = argon2.Argon2id if match[1] == "id" else argon2.Argon2i
@@ -55,11 +55,11 @@ def _argon2(match: re.Match[str]) -> Verifier:
     return Verifier(verify, weak=memory_kib < _ARGON2_STRONG_KIB, in_level_3=True)
 
 
-def _bcrypt(match: re.Match[str]) -> Verifier:
+def _parse_bcrypt(match: re.Match[str]) -> Verifier:
     cost = int(match[1])
     check_cost("cost", cost, 0, BCRYPT_COST_MAX)
     if cost < 4:
-        return defective("the bcrypt hash has a cost below 4")
+        return create_defective_verifier("the bcrypt hash has a cost below 4")
 
     def verify(password: bytes) -> bool:
         try:
@@ -75,12 +75,12 @@ def _bcrypt(match: re.Match[str]) -> Verifier:
     )
 
 
-def _sha_crypt(match: re.Match[str]) -> Verifier:
+def _parse_sha_crypt(match: re.Match[str]) -> Verifier:
     rounds = max(_ROUNDS_MIN, int(match[2] or _ROUNDS_DEFAULT))
     check_cost("rounds", rounds, _ROUNDS_MIN, ROUNDS_MAX)
     kind, length = (hashlib.sha512, 86) if match[1] == "6" else (hashlib.sha256, 43)
     if len(match[4]) != length:
-        return defective("the SHA-crypt hash has the wrong length")
+        return create_defective_verifier("the SHA-crypt hash has the wrong length")
 
     def verify(password: bytes) -> bool:
         computed = libcrypt.crypt(password, match[0])
@@ -91,39 +91,39 @@ def _sha_crypt(match: re.Match[str]) -> Verifier:
     return Verifier(verify, in_level_3=rounds <= _ROUNDS_MAX_IN_LEVEL_3)
 
 
-def _yescrypt(match: re.Match[str]) -> Verifier:
+def _parse_yescrypt(match: re.Match[str]) -> Verifier:
     """Parse a yescrypt hash, and check its memory use, which is 128 * N * r bytes.
 
     The pattern admits only the three one-character parameters that crypt_gensalt(3) writes.
     """
     log_blocks, block_size = (_ALPHABET.index(each) + 1 for each in match.group(1, 2))
     check_cost("memory", 2**log_blocks * block_size // 8, 1, MEMORY_KIB_MAX)
-    return _system_crypt(match)._replace(weak=False)
+    return _parse_system_crypt(match)._replace(weak=False)
 
 
-def _scrypt(match: re.Match[str]) -> Verifier:
-    log_blocks, block_size, lanes = (
-        sum(_ALPHABET.index(char) << 6 * place for place, char in enumerate(field))
+def _parse_scrypt(match: re.Match[str]) -> Verifier:
+    log_blocks, block_size, parallelism = (
+        sum(_ALPHABET.index(char) << 6 * position for position, char in enumerate(field))
         for field in match.group(1, 2, 3)
     )
     check_cost("memory", 2**log_blocks * block_size // 8, 1, MEMORY_KIB_MAX)
-    check_cost("parallelism", lanes, 1, 4)
-    return _system_crypt(match)._replace(weak=False)
+    check_cost("parallelism", parallelism, 1, 4)
+    return _parse_system_crypt(match)._replace(weak=False)
 
 
-def _sha1_crypt(match: re.Match[str]) -> Verifier:
+def _parse_sha1_crypt(match: re.Match[str]) -> Verifier:
     check_cost("rounds", int(match[1]), 1, ROUNDS_MAX)
-    return _system_crypt(match)
+    return _parse_system_crypt(match)
 
 
-def _des(match: re.Match[str]) -> Verifier:
+def _parse_des(match: re.Match[str]) -> Verifier:
     """Parse a DES crypt hash, which covers only seven bits of each of the first eight bytes."""
-    return _system_crypt(match)._replace(
+    return _parse_system_crypt(match)._replace(
         covers=lambda password: len(password) < _DES_PASSWORD_BYTES and password.isascii()
     )
 
 
-def _system_crypt(match: re.Match[str]) -> Verifier:
+def _parse_system_crypt(match: re.Match[str]) -> Verifier:
     stored = match[0]
     if not libcrypt.supports(stored):
         raise ValueError("this hash needs libxcrypt, which is not installed or does not support it")
@@ -138,13 +138,13 @@ _C = "[./0-9A-Za-z]"
 _N = r"(\d{1,9})"
 _B64 = "[0-9A-Za-z+/]"
 _FORMATS: Final[tuple[tuple[str, Callable[[re.Match[str]], Verifier]], ...]] = (
-    (rf"\$argon2(id|i)\$v=19\$m={_N},t={_N},p={_N}\$({_B64}+)\$({_B64}+)", _argon2),
-    (rf"\$2[abxy]?\$(\d\d)\${_C}{{53}}", _bcrypt),
-    (rf"\$([56])\$(?:rounds={_N}\$)?([^$]{{0,16}})\$({_C}+)", _sha_crypt),
-    (rf"\$g?y\$[./j]({_C})([./0-9A-Za-j])\${_C}{{0,86}}\${_C}{{43}}", _yescrypt),
-    (rf"\$7\$({_C})({_C}{{5}})({_C}{{5}}){_C}{{0,86}}\${_C}{{43}}", _scrypt),
-    (rf"\$sha1\${_N}\${_C}{{1,64}}\${_C}{{28}}", _sha1_crypt),
-    (rf"\$1\$[^$]{{0,8}}\${_C}{{22}}", _system_crypt),  # MD5-crypt
-    (r"\$3\$\$[0-9a-f]{32}", _system_crypt),  # NT
-    (rf"{_C}{{12}}[.26AEIMQUYcgkosw]", _des),  # The last character holds only four bits.
+    (rf"\$argon2(id|i)\$v=19\$m={_N},t={_N},p={_N}\$({_B64}+)\$({_B64}+)", _parse_argon2),
+    (rf"\$2[abxy]?\$(\d\d)\${_C}{{53}}", _parse_bcrypt),
+    (rf"\$([56])\$(?:rounds={_N}\$)?([^$]{{0,16}})\$({_C}+)", _parse_sha_crypt),
+    (rf"\$g?y\$[./j]({_C})([./0-9A-Za-j])\${_C}{{0,86}}\${_C}{{43}}", _parse_yescrypt),
+    (rf"\$7\$({_C})({_C}{{5}})({_C}{{5}}){_C}{{0,86}}\${_C}{{43}}", _parse_scrypt),
+    (rf"\$sha1\${_N}\${_C}{{1,64}}\${_C}{{28}}", _parse_sha1_crypt),
+    (rf"\$1\$[^$]{{0,8}}\${_C}{{22}}", _parse_system_crypt),  # MD5-crypt
+    (r"\$3\$\$[0-9a-f]{32}", _parse_system_crypt),  # NT
+    (rf"{_C}{{12}}[.26AEIMQUYcgkosw]", _parse_des),  # The last character holds only four bits.
 )

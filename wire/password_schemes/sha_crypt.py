@@ -13,7 +13,7 @@ _ALPHABET: Final = b"./0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstu
 
 
 def sha_crypt(
-    kind: Callable[[bytes], hashlib._Hash], key: bytes, salt: bytes, rounds: int
+    algorithm: Callable[[bytes], hashlib._Hash], key: bytes, salt: bytes, rounds: int
 ) -> bytes:
     """Compute the SHA-crypt digest of a password, which is the last field of a `$5$` or `$6$`
     hash.
@@ -22,34 +22,34 @@ def sha_crypt(
     def repeat(piece: bytes, length: int) -> bytes:
         return (piece * (length // len(piece) + 1))[:length]
 
-    second = kind(key + salt + key).digest()
+    second = algorithm(key + salt + key).digest()
     first = key + salt + repeat(second, len(key))
     bits = len(key)
     while bits:
         first += second if bits & 1 else key
         bits >>= 1
-    found = kind(first).digest()
-    keys = repeat(kind(key * len(key)).digest(), len(key))
-    salts = repeat(kind(salt * (16 + found[0])).digest(), len(salt))
+    digest = algorithm(first).digest()
+    keys = repeat(algorithm(key * len(key)).digest(), len(key))
+    salts = repeat(algorithm(salt * (16 + digest[0])).digest(), len(salt))
     for number in range(rounds):
         odd = number & 1
-        found = kind(
-            (keys if odd else found)
+        digest = algorithm(
+            (keys if odd else digest)
             + (salts if number % 3 else b"")
             + (keys if number % 7 else b"")
-            + (found if odd else keys)
+            + (digest if odd else keys)
         ).digest()
-    return bytes(_encode(found))
+    return bytes(_encode(digest))
 
 
 def _encode(digest: bytes) -> Iterator[int]:
     """Encode a digest in the base64 of crypt(3), whose byte order depends on the length."""
     third = len(digest) // 3
-    places = (0, third, 2 * third)
+    offsets = (0, third, 2 * third)
     for _ in range(third):
-        yield from _encode_group(bytes(digest[place] for place in places), 4)
-        one, two, three = ((place + 1) for place in places)
-        places = (two, three, one) if len(digest) == 64 else (three, one, two)
+        yield from _encode_group(bytes(digest[offset] for offset in offsets), 4)
+        one, two, three = ((offset + 1) for offset in offsets)
+        offsets = (two, three, one) if len(digest) == 64 else (three, one, two)
     if len(digest) == 64:
         yield from _encode_group(bytes((0, 0, digest[63])), 2)
     else:

@@ -22,7 +22,7 @@ class Verifier(NamedTuple):
     defect: str = ""
 
 
-def defective(reason: str) -> Verifier:
+def create_defective_verifier(reason: str) -> Verifier:
     """Return the verifier of a damaged hash, which matches no password."""
     return Verifier(lambda _: False, in_level_3=True, defect=reason)
 

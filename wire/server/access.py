@@ -20,7 +20,7 @@ from mailraft.v1 import batch_pb2
 from mailraft.v1.options_pb2 import MethodPolicy
 from mailraft.wire import errors, method_policies
 from mailraft.wire.server import accounts
-from mailraft.wire.server.accounts import Accounts
+from mailraft.wire.server.accounts import AccountScope
 
 PRINCIPAL_KEY = "x-mailraft-principal"  # The value has the form role/name.
 
@@ -36,15 +36,15 @@ class Role(enum.StrEnum):
     AUDITOR = "auditor"
 
     @property
-    def serves(self) -> bool:
+    def is_server(self) -> bool:
         """Whether a process with this role accepts gRPC connections, as nodes and routers do."""
         return self in (Role.NODE, Role.ROUTER)
 
 
 # Release 0.1.0 used these role names, and its certificates stay valid until they expire.
 _OLD_NAMES = {"client": Role.SERVICE, "admin": Role.OPERATOR}
-EVERYBODY = frozenset(Role)
-OPERATE = frozenset({Role.OPERATOR})
+ALL_ROLES = frozenset(Role)
+OPERATOR_ONLY = frozenset({Role.OPERATOR})
 
 _METHODS = {
     **method_policies.load_methods(method_policies.PUBLIC_PACKAGE),
@@ -71,9 +71,9 @@ def _select_audited(audit: MethodPolicy.Audit.ValueType) -> frozenset[str]:
 # This table maps the gRPC path of each RPC to the roles that may call it.
 TABLE: Mapping[str, frozenset[Role]] = {
     **{path: _convert_roles(method.policy) for path, method in _METHODS.items()},
-    **dict.fromkeys(_STANDARD_PATHS, EVERYBODY),
+    **dict.fromkeys(_STANDARD_PATHS, ALL_ROLES),
 }
-_READING = _select_audited(MethodPolicy.AUDIT_OPERATOR)
+_AUDITED_FOR_OPERATORS = _select_audited(MethodPolicy.AUDIT_OPERATOR)
 _ALWAYS_AUDITED = _select_audited(MethodPolicy.AUDIT_ALWAYS)
 # This table maps each request field of a batch item to the path of the corresponding RPC.
 _BATCH_ITEM_PATHS = {
@@ -90,13 +90,13 @@ class Principal:
 
     role: Role
     name: str
-    accounts: Accounts = accounts.ALL
+    accounts: AccountScope = accounts.ALL
 
     def __str__(self) -> str:
         return f"{self.role}/{self.name}"
 
 
-def role_of(unit: str) -> Role | None:
+def parse_role(unit: str) -> Role | None:
     """Return the role for a certificate's organizational unit, or None if the unit is not a
     role.
     """
@@ -109,7 +109,7 @@ def role_of(unit: str) -> Role | None:
 _caller: ContextVar[Principal | None] = ContextVar("mailraft_principal", default=None)
 
 
-def call_for(caller: Principal | None) -> None:
+def set_caller(caller: Principal | None) -> None:
     """Set the principal on whose behalf the current task runs."""
     _caller.set(caller)  # gRPC runs each call in its own task, so no reset is needed.
 
@@ -124,7 +124,7 @@ def check_account(account_id: str) -> None:
         caller.accounts.check(account_id)
 
 
-def metadata() -> tuple[tuple[str, str], ...]:
+def build_forwarding_metadata() -> tuple[tuple[str, str], ...]:
     """Return the metadata that names the current caller in a call that a router forwards.
 
     It is empty if there is no single caller, as in a batch that combines the calls of several.
@@ -137,48 +137,48 @@ def metadata() -> tuple[tuple[str, str], ...]:
 _UNIT = re.compile(r"(?:^|(?<!\\),)OU=([a-z]+)(?=,|$)")
 
 
-def authenticated(context: Any) -> Principal | None:
+def authenticate(context: Any) -> Principal | None:
     """Return the principal of a call's client certificate, or None for a plaintext connection.
 
     Raises CredentialsMissingError for a TLS call without a certificate, and CredentialsInvalidError
     unless the certificate has exactly one role.
     """
-    shown: Mapping[str, Iterable[bytes]] = context.auth_context()
-    names = tuple(shown.get("x509_common_name", ()))
-    subjects = tuple(shown.get("x509_subject", ()))
+    auth_properties: Mapping[str, Iterable[bytes]] = context.auth_context()
+    names = tuple(auth_properties.get("x509_common_name", ()))
+    subjects = tuple(auth_properties.get("x509_subject", ()))
     if not names and not subjects:
-        if shown.get("transport_security_type", [b""]) == [b"ssl"]:
+        if auth_properties.get("transport_security_type", [b""]) == [b"ssl"]:
             raise errors.CredentialsMissingError("no client certificate was presented")
         return None
-    return _principal(names, subjects, tuple(shown.get("peer_uri", ())))
+    return _parse_principal(names, subjects, tuple(auth_properties.get("peer_uri", ())))
 
 
 @functools.lru_cache(maxsize=1024)  # Every call parses its certificate, so the result is cached.
-def _principal(
-    shown_names: tuple[bytes, ...], shown_subjects: tuple[bytes, ...], shown_uris: tuple[bytes, ...]
+def _parse_principal(
+    raw_names: tuple[bytes, ...], raw_subjects: tuple[bytes, ...], raw_uris: tuple[bytes, ...]
 ) -> Principal:
-    names = [each.decode("utf-8", "replace") for each in shown_names]
-    subjects = [each.decode("utf-8", "replace") for each in shown_subjects]
+    names = [each.decode("utf-8", "replace") for each in raw_names]
+    subjects = [each.decode("utf-8", "replace") for each in raw_subjects]
     units = _UNIT.findall(subjects[0]) if len(subjects) == 1 else []
-    role = role_of(units[0]) if len(units) == 1 else None
+    role = parse_role(units[0]) if len(units) == 1 else None
     if role is None or len(names) != 1 or not names[0]:
         raise errors.CredentialsInvalidError(
             "the certificate needs one mailraft role (OU) and one name (CN)"
         )
     try:
-        limited_to = accounts.of_uris([each.decode() for each in shown_uris])
+        limited_to = accounts.from_uris([each.decode() for each in raw_uris])
     except ValueError:
         raise errors.CredentialsInvalidError(
             "the certificate has invalid account patterns"
         ) from None
-    if limited_to.limited and role is not Role.SERVICE:
+    if limited_to.is_limited and role is not Role.SERVICE:
         raise errors.CredentialsInvalidError(
             "only a service certificate can be limited to accounts"
         )
     return Principal(role, names[0], limited_to)
 
 
-def admitted(
+def authorize_method(
     method: str, caller: Principal | None, metadata: Iterable[tuple[str, str | bytes]]
 ) -> Principal | None:
     """Check that a caller may call a method, and return the principal that the call acts for.
@@ -188,14 +188,14 @@ def admitted(
     """
     if caller is None:
         return None
-    named = [value for key, value in metadata if key == PRINCIPAL_KEY]
-    if named:
-        if caller.role is not Role.ROUTER or len(named) != 1:
+    forwarded = [value for key, value in metadata if key == PRINCIPAL_KEY]
+    if forwarded:
+        if caller.role is not Role.ROUTER or len(forwarded) != 1:
             raise errors.MethodNotAllowedError(
                 f"{PRINCIPAL_KEY} may be set only by a router, and only once"
             )
-        unit, _, name = str(named[0]).partition("/")
-        role = role_of(unit)
+        unit, _, name = str(forwarded[0]).partition("/")
+        role = parse_role(unit)
         if role is None:
             raise errors.MethodNotAllowedError(f"{PRINCIPAL_KEY} has an unknown role")
         caller = Principal(role, name)
@@ -221,12 +221,12 @@ def authorize_request(method: str, caller: Principal | None, request: Any) -> li
                 raise errors.MethodNotAllowedError(f"the role {caller.role} may not call {path}")
     audited = [path for path in paths if path in _ALWAYS_AUDITED]
     if caller.role is Role.OPERATOR:
-        audited += sorted(_READING.intersection(paths))
+        audited += sorted(_AUDITED_FOR_OPERATORS.intersection(paths))
     return audited
 
 
 @dataclass(frozen=True, slots=True)
-class Decision:
+class AuditEntry:
     """An entry for the audit log: a call, its caller, and whether the call was allowed.
 
     The audit log records every denied call, every administrative action or message read by an
@@ -237,4 +237,4 @@ class Decision:
     # A gateway records an account ID. None means that the caller is unknown.
     caller: Principal | str | None
     peer: str  # This is the caller's network address in gRPC's notation.
-    refused: str = ""  # This is the reason for a denial, or empty if the call was allowed.
+    denial_reason: str = ""  # This is the reason for a denial, or empty if the call was allowed.

@@ -29,13 +29,13 @@ Item = TypeVar("Item")
 
 
 @dataclass(frozen=True, slots=True)
-class Accounts:
+class AccountScope:
     """The set of accounts that match one of the patterns, or all accounts if there are none."""
 
     patterns: tuple[str, ...] = ()
 
     @property
-    def limited(self) -> bool:
+    def is_limited(self) -> bool:
         return bool(self.patterns)
 
     def __contains__(self, account_id: str) -> bool:
@@ -52,7 +52,7 @@ class Accounts:
             )
 
 
-ALL = Accounts()
+ALL = AccountScope()
 
 
 def _matches(pattern: str, account_id: str) -> bool:
@@ -63,7 +63,7 @@ def _matches(pattern: str, account_id: str) -> bool:
     return long_enough and account_id.startswith(head) and account_id.endswith(tail)
 
 
-def checked(pattern: str) -> str:
+def validate_pattern(pattern: str) -> str:
     """Return an account pattern unchanged, or raise ValueError if it is invalid."""
     if not 1 <= len(pattern.encode()) <= limits.ACCOUNT_ID_MAX_BYTES:
         raise ValueError(f"an account pattern must have 1 to {limits.ACCOUNT_ID_MAX_BYTES} bytes")
@@ -72,29 +72,31 @@ def checked(pattern: str) -> str:
     return pattern
 
 
-def uri_of(pattern: str) -> str:
+def to_uri(pattern: str) -> str:
     """Encode an account pattern as a URI for a certificate. Raise ValueError if it is invalid."""
-    return URI_PREFIX + quote(checked(pattern), safe="*@")
+    return URI_PREFIX + quote(validate_pattern(pattern), safe="*@")
 
 
-def of_uris(uris: Iterable[str]) -> Accounts:
+def from_uris(uris: Iterable[str]) -> AccountScope:
     """Return the account scope that a certificate's URIs define.
 
     Other URIs are ignored.
 
     Raises ValueError for an invalid mailraft URI, because ignoring it could allow all accounts.
     """
-    found = [uri.removeprefix(URI_PREFIX) for uri in uris if uri.startswith(URI_PREFIX)]
-    if len(found) > PATTERNS_MAX:
+    patterns = [uri.removeprefix(URI_PREFIX) for uri in uris if uri.startswith(URI_PREFIX)]
+    if len(patterns) > PATTERNS_MAX:
         raise ValueError(f"the certificate has more than {PATTERNS_MAX} account patterns")
-    return Accounts(tuple(checked(unquote_to_bytes(each).decode()) for each in found))
+    return AccountScope(
+        tuple(validate_pattern(unquote_to_bytes(each).decode()) for each in patterns)
+    )
 
 
 # ---- Filtering of requests -----------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
-class Narrowed:
+class FilteredRequest:
     """A request from which the items for forbidden accounts have been removed.
 
     `merge_denials` takes the handler's response and inserts an error for each removed item. If no
@@ -102,29 +104,29 @@ class Narrowed:
     """
 
     request: Any
-    refused: int  # This is the number of removed items.
-    restored: Callable[[Any], Any]
+    denied_count: int  # This is the number of removed items.
+    merge_denials: Callable[[Any], Any]
 
 
-def narrowed(method: str, request: Any, accounts: Accounts) -> Narrowed:
+def filter_request(method: str, request: Any, accounts: AccountScope) -> FilteredRequest:
     """Remove the parts of a request that concern accounts outside the caller's scope.
 
     In deliveries and batches, which may combine unrelated calls, only the forbidden items are
     denied. Any other request for a forbidden account raises AccountNotAllowedError.
     """
     if isinstance(request, delivery_pb2.DeliverMessagesRequest):
-        return _narrowed_deliveries(request, accounts)
+        return _filter_deliveries(request, accounts)
     if isinstance(request, batch_pb2.ExecuteRequest):
-        return _narrowed_items(request, accounts)
+        return _filter_batch_items(request, accounts)
     _check(method, request, accounts)
-    return Narrowed(request, 0, _same)
+    return FilteredRequest(request, 0, _identity)
 
 
-def _same(response: Any) -> Any:
+def _identity(response: Any) -> Any:
     return response
 
 
-def _check(method: str, request: Any, accounts: Accounts) -> None:
+def _check(method: str, request: Any, accounts: AccountScope) -> None:
     account_id = getattr(request, "account_id", None)
     if account_id is not None:
         accounts.check(account_id)
@@ -134,89 +136,91 @@ def _check(method: str, request: Any, accounts: Accounts) -> None:
         )
 
 
-def _narrowed_deliveries(
-    request: delivery_pb2.DeliverMessagesRequest, accounts: Accounts
-) -> Narrowed:
+def _filter_deliveries(
+    request: delivery_pb2.DeliverMessagesRequest, accounts: AccountScope
+) -> FilteredRequest:
     allowed = [
         [each.account_id in accounts for each in delivery.recipients]
         for delivery in request.deliveries
     ]
-    refused = sum(not one for each in allowed for one in each)
-    if not refused:
-        return Narrowed(request, 0, _same)
-    left = delivery_pb2.DeliverMessagesRequest()
-    left.CopyFrom(request)
+    denied_count = sum(not is_allowed for each in allowed for is_allowed in each)
+    if not denied_count:
+        return FilteredRequest(request, 0, _identity)
+    filtered = delivery_pb2.DeliverMessagesRequest()
+    filtered.CopyFrom(request)
     for number in reversed(range(len(allowed))):
         if not any(allowed[number]) and allowed[number]:
-            del left.deliveries[number]
+            del filtered.deliveries[number]
         elif not all(allowed[number]):
-            del left.deliveries[number].recipients[:]
-            left.deliveries[number].recipients.extend(
-                _only(request.deliveries[number].recipients, allowed[number])
+            del filtered.deliveries[number].recipients[:]
+            filtered.deliveries[number].recipients.extend(
+                _select_allowed(request.deliveries[number].recipients, allowed[number])
             )
 
-    def restored(response: Any) -> delivery_pb2.DeliverMessagesResponse:
-        answers = iter(response.results if response is not None else ())
-        whole = delivery_pb2.DeliverMessagesResponse()
+    def merge_denials(response: Any) -> delivery_pb2.DeliverMessagesResponse:
+        results = iter(response.results if response is not None else ())
+        merged = delivery_pb2.DeliverMessagesResponse()
         if response is not None:
-            whole.CopyFrom(response)
-            del whole.results[:]
+            merged.CopyFrom(response)
+            del merged.results[:]
         for each in allowed:
-            result = whole.results.add()
+            result = merged.results.add()
             if any(each) or not each:
-                result.CopyFrom(next(answers))
-            answered = list(result.recipients)
+                result.CopyFrom(next(results))
+            recipient_results = list(result.recipients)
             del result.recipients[:]
-            _fill(result, each, iter(answered))
-        return whole
+            _merge_recipient_results(result, each, iter(recipient_results))
+        return merged
 
-    return Narrowed(left if left.deliveries else None, refused, restored)
+    return FilteredRequest(filtered if filtered.deliveries else None, denied_count, merge_denials)
 
 
-def _fill(
+def _merge_recipient_results(
     result: delivery_pb2.DeliveryResult,
     allowed: Sequence[bool],
-    answers: Iterator[delivery_pb2.RecipientResult],
+    results: Iterator[delivery_pb2.RecipientResult],
 ) -> None:
     error = errors.AccountNotAllowedError("the certificate does not allow access to this account")
-    for one in allowed:
-        if one:
-            result.recipients.append(next(answers))
+    for is_allowed in allowed:
+        if is_allowed:
+            result.recipients.append(next(results))
         else:
             result.recipients.add(
                 code=error.code.value[0], reason=error.reason, message=error.message
             )
 
 
-def _narrowed_items(request: batch_pb2.ExecuteRequest, accounts: Accounts) -> Narrowed:
-    allowed = [_allowed(item, accounts) for item in request.items]
-    refused = allowed.count(False)
-    if not refused:
-        return Narrowed(request, 0, _same)
-    left = batch_pb2.ExecuteRequest()
-    left.CopyFrom(request)
-    del left.items[:]
-    left.items.extend(_only(request.items, allowed))
+def _filter_batch_items(
+    request: batch_pb2.ExecuteRequest, accounts: AccountScope
+) -> FilteredRequest:
+    allowed = [_is_item_allowed(item, accounts) for item in request.items]
+    denied_count = allowed.count(False)
+    if not denied_count:
+        return FilteredRequest(request, 0, _identity)
+    filtered = batch_pb2.ExecuteRequest()
+    filtered.CopyFrom(request)
+    del filtered.items[:]
+    filtered.items.extend(_select_allowed(request.items, allowed))
     error = errors.AccountNotAllowedError("the certificate does not allow access to this account")
 
-    def restored(response: Any) -> batch_pb2.ExecuteResponse:
-        answered = batch_pb2.ExecuteResponse()
+    def merge_denials(response: Any) -> batch_pb2.ExecuteResponse:
+        parsed = batch_pb2.ExecuteResponse()
         if response is not None:
             # The response may be pre-serialized.
-            answered.MergeFromString(response.SerializeToString())
-        answers = iter(answered.results)
-        whole = batch_pb2.ExecuteResponse()
-        for one in allowed:
-            if one:
-                whole.results.append(next(answers))
+            parsed.MergeFromString(response.SerializeToString())
+        results = iter(parsed.results)
+        merged = batch_pb2.ExecuteResponse()
+        for is_allowed in allowed:
+            if is_allowed:
+                merged.results.append(next(results))
             else:
-                whole.results.add(error=error.to_status())
-        return whole
+                merged.results.add(error=error.to_status())
+        return merged
 
-    return Narrowed(left if left.items else None, refused, restored)
+    return FilteredRequest(filtered if filtered.items else None, denied_count, merge_denials)
 
 
-def _allowed(item: batch_pb2.BatchItem, accounts: Accounts) -> bool:
+def _is_item_allowed(item: batch_pb2.BatchItem, accounts: AccountScope) -> bool:
     field = item.WhichOneof("request")
     if field is None:
         return True  # The handler reports the empty item as an error.
@@ -234,5 +238,5 @@ def _allowed(item: batch_pb2.BatchItem, accounts: Accounts) -> bool:
     return True
 
 
-def _only(items: Iterable[Item], allowed: Sequence[bool]) -> list[Item]:
-    return [item for item, one in zip(items, allowed, strict=True) if one]
+def _select_allowed(items: Iterable[Item], allowed: Sequence[bool]) -> list[Item]:
+    return [item for item, is_allowed in zip(items, allowed, strict=True) if is_allowed]

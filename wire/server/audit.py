@@ -15,9 +15,9 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from mailraft.wire.server.access import Decision
+from mailraft.wire.server.access import AuditEntry
 
-REFUSALS_PER_S = 100
+DENIALS_PER_S = 100
 
 log = logging.getLogger(__name__)
 
@@ -30,25 +30,25 @@ class AuditLog:
 
     def __init__(self, path: Path | None, *, now_s: Callable[[], float] = time.monotonic) -> None:
         self._path, self._now_s = path, now_s
-        self._left = float(REFUSALS_PER_S)
-        self._filled_s = now_s()
-        self.left_out = 0  # This counts the denials that were omitted since the last line.
+        self._tokens = float(DENIALS_PER_S)
+        self._refilled_s = now_s()
+        self.omitted = 0  # This counts the denials that were omitted since the last line.
 
-    def record(self, decision: Decision) -> None:
+    def record(self, entry: AuditEntry) -> None:
         """Append an entry to the audit log. A write error is logged and does not fail the call."""
-        if decision.refused and not self._room():
-            self.left_out += 1
+        if entry.denial_reason and not self._take_token():
+            self.omitted += 1
             return
         line = {
             "time": dt.datetime.now(dt.UTC).isoformat(timespec="milliseconds"),
-            "outcome": "refused" if decision.refused else "allowed",
-            "method": decision.method.lstrip("/"),
-            "caller": str(decision.caller or ""),
-            "peer": decision.peer,
-            **({"reason": decision.refused} if decision.refused else {}),
-            **({"left_out": self.left_out} if self.left_out else {}),
+            "outcome": "refused" if entry.denial_reason else "allowed",
+            "method": entry.method.lstrip("/"),
+            "caller": str(entry.caller or ""),
+            "peer": entry.peer,
+            **({"reason": entry.denial_reason} if entry.denial_reason else {}),
+            **({"left_out": self.omitted} if self.omitted else {}),
         }
-        self.left_out = 0
+        self.omitted = 0
         if self._path is None:
             log.warning("audit", extra=line)
             return
@@ -66,13 +66,13 @@ class AuditLog:
         finally:
             os.close(file)
 
-    def _room(self) -> bool:
+    def _take_token(self) -> bool:
         now_s = self._now_s()
-        self._left = min(
-            float(REFUSALS_PER_S), self._left + (now_s - self._filled_s) * REFUSALS_PER_S
+        self._tokens = min(
+            float(DENIALS_PER_S), self._tokens + (now_s - self._refilled_s) * DENIALS_PER_S
         )
-        self._filled_s = now_s
-        if self._left < 1.0:
+        self._refilled_s = now_s
+        if self._tokens < 1.0:
             return False
-        self._left -= 1.0
+        self._tokens -= 1.0
         return True

@@ -9,36 +9,36 @@ from contextlib import suppress
 from typing import Any
 
 from mailraft.wire import errors
-from mailraft.wire.server.callers import Callers, Share
+from mailraft.wire.server.callers import CallerLimiter, CallerUsage
 
 # A unary request must arrive completely within this time.
-RECEIVE_S = 30.0
+RECEIVE_TIMEOUT_S = 30.0
 # After the server has waited this long in total for an upload, the minimum rate applies.
-UPLOAD_SLOW_S = 30.0
+UPLOAD_GRACE_S = 30.0
 UPLOAD_BYTES_PER_S_MIN = 32 * 1024
 # This is the longest pause between two reads from a stream that exceeds its byte rate.
 PAUSE_MAX_S = 5.0
-QUIET_S = 0.1  # After this long without data, the caller is not in the middle of a write.
+DRAIN_IDLE_S = 0.1  # After this long without data, the caller is not in the middle of a write.
 # A caller that keeps sending for longer sees a failed write instead of the error.
 DRAIN_MAX_S = 2.0
 
 
-async def received(context: Any, share: Share | None, bytes_max: int | None) -> bytes:
+async def receive_request(context: Any, usage: CallerUsage | None, bytes_max: int | None) -> bytes:
     """Read the single serialized request of a call.
 
     Raises DeadlineExceededError if it arrives too slowly, BadFieldError if there is none, and
     LimitReachedError if it is too large.
     """
     try:
-        async with asyncio.timeout(RECEIVE_S):
-            if share is None:
+        async with asyncio.timeout(RECEIVE_TIMEOUT_S):
+            if usage is None:
                 raw = await context.read()
             else:
-                async with share.receiving:
+                async with usage.receiving:
                     raw = await context.read()
     except TimeoutError:
         raise errors.DeadlineExceededError(
-            f"the request was not received within {RECEIVE_S:.0f} s"
+            f"the request was not received within {RECEIVE_TIMEOUT_S:.0f} s"
         ) from None
     if not isinstance(raw, bytes):
         raise errors.BadFieldError("the call ended without a request")
@@ -54,7 +54,7 @@ def _check_size(raw: bytes, bytes_max: int | None) -> None:
         )
 
 
-class Incoming:
+class RequestStream:
     """An async iterator over the parsed requests of a client stream, with size and rate limits.
 
     In addition to gRPC's errors, iteration can raise BadFieldError, LimitReachedError and
@@ -65,26 +65,26 @@ class Incoming:
 
     def __init__(
         self,
-        parsed: Callable[[bytes], Any],
+        parse: Callable[[bytes], Any],
         context: Any,
-        callers: Callers,
-        share: Share | None,
+        callers: CallerLimiter,
+        usage: CallerUsage | None,
         bytes_max: int | None,
     ) -> None:
-        self._parsed, self._context = parsed, context
-        self._callers, self._share = callers, share
+        self._parse, self._context = parse, context
+        self._callers, self._usage = callers, usage
         self._bytes_max = bytes_max
         self._ended = False
         self._bytes, self._waited_s = 0, 0.0
 
-    def __aiter__(self) -> Incoming:
+    def __aiter__(self) -> RequestStream:
         return self
 
     async def __anext__(self) -> Any:
         if self._ended:
             raise StopAsyncIteration
         try:
-            raw = await self._next()
+            raw = await self._read_next()
         except asyncio.CancelledError:
             # The cancelled read is still pending in gRPC, so no other may start.
             self._ended = True
@@ -93,28 +93,28 @@ class Incoming:
             self._ended = True
             raise StopAsyncIteration
         _check_size(raw, self._bytes_max)
-        return self._parsed(raw)
+        return self._parse(raw)
 
-    async def _next(self) -> Any:
-        if self._share is None:
+    async def _read_next(self) -> Any:
+        if self._usage is None:
             return await self._context.read()
-        began_s = time.monotonic()
+        started_s = time.monotonic()
         raw = await self._context.read()
-        self._waited_s += time.monotonic() - began_s
+        self._waited_s += time.monotonic() - started_s
         if isinstance(raw, bytes):
             self._bytes += len(raw)
-            due_bytes = UPLOAD_BYTES_PER_S_MIN * (self._waited_s - UPLOAD_SLOW_S)
-            if self.is_upload and self._bytes < due_bytes:
+            required_bytes = UPLOAD_BYTES_PER_S_MIN * (self._waited_s - UPLOAD_GRACE_S)
+            if self.is_upload and self._bytes < required_bytes:
                 raise errors.DeadlineExceededError(
                     f"the upload is too slow: less than {UPLOAD_BYTES_PER_S_MIN} bytes per second"
                 )
-            pause_s = self._callers.pause_s(self._share, len(raw))
+            pause_s = self._callers.throttle_stream(self._usage, len(raw))
             if pause_s:
                 await asyncio.sleep(min(pause_s, PAUSE_MAX_S))
         return raw
 
 
-async def unparsed(context: Any) -> AsyncIterator[bytes]:
+async def read_raw_requests(context: Any) -> AsyncIterator[bytes]:
     """Yield the serialized requests of a call without parsing them, so that they can be
     discarded.
     """
@@ -131,5 +131,5 @@ async def drain(requests: AsyncIterator[Any]) -> None:
     with suppress(Exception):  # The stream ended, timed out or failed, so nothing is left to read.
         async with asyncio.timeout(DRAIN_MAX_S):
             while True:
-                async with asyncio.timeout(QUIET_S):
+                async with asyncio.timeout(DRAIN_IDLE_S):
                     await anext(requests)

@@ -22,13 +22,19 @@ from google.protobuf.message import DecodeError
 
 from mailraft.v1 import batch_pb2, delivery_pb2
 from mailraft.wire import errors, limits, tracing
-from mailraft.wire.credentials import MESSAGE_ROOM_BYTES
+from mailraft.wire.credentials import MESSAGE_OVERHEAD_BYTES
 from mailraft.wire.server import access, tunnel
-from mailraft.wire.server.access import Decision, Principal, Role
-from mailraft.wire.server.accounts import narrowed
-from mailraft.wire.server.callers import Admission, Callers, Open, Share
-from mailraft.wire.server.incoming import Incoming, drain, received, unparsed
-from mailraft.wire.server.observed import ServedCall, begin, code_of, level_of, to_error
+from mailraft.wire.server.access import AuditEntry, Principal, Role
+from mailraft.wire.server.accounts import filter_request
+from mailraft.wire.server.callers import AdmissionControl, CallerLimiter, CallerUsage, OpenCall
+from mailraft.wire.server.incoming import RequestStream, drain, read_raw_requests, receive_request
+from mailraft.wire.server.observed import (
+    ServedCall,
+    get_level_label,
+    get_status_name,
+    set_current_call,
+    to_error,
+)
 
 if TYPE_CHECKING:
     _Interceptor = grpc.aio.ServerInterceptor[Any, Any]
@@ -36,13 +42,13 @@ else:
     _Interceptor = grpc.aio.ServerInterceptor
 
 _API = "/mailraft.v1."
-_REQUEST_MAX_BYTES = limits.RPC_MAX_BYTES + MESSAGE_ROOM_BYTES
+_REQUEST_MAX_BYTES = limits.RPC_MAX_BYTES + MESSAGE_OVERHEAD_BYTES
 # These exceptions end a call that was aborted or that the caller cancelled.
-_EXPECTED = (grpc.aio.BaseError, asyncio.CancelledError, GeneratorExit)
+_CALL_ENDED = (grpc.aio.BaseError, asyncio.CancelledError, GeneratorExit)
 
 Handler = Any  # This is grpc.RpcMethodHandler, which is generic only in its type stubs.
-Watcher = Callable[[ServedCall], None]
-Restored = Callable[[Any], Any]
+CallObserver = Callable[[ServedCall], None]
+MergeDenials = Callable[[Any], Any]
 
 
 class Interceptor(_Interceptor):
@@ -56,17 +62,17 @@ class Interceptor(_Interceptor):
 
     def __init__(
         self,
-        record: Callable[[Decision], None],
-        callers: Callers,
-        ended: Sequence[Watcher] = (),
-        stream_began: Sequence[Watcher] = (),
+        record: Callable[[AuditEntry], None],
+        callers: CallerLimiter,
+        on_call_end: Sequence[CallObserver] = (),
+        on_stream_start: Sequence[CallObserver] = (),
         *,
-        admission: Admission | None = None,
+        admission: AdmissionControl | None = None,
     ) -> None:
         super().__init__()
         self.record, self.callers, self.admission = record, callers, admission
-        self._ended, self._stream_began = tuple(ended), tuple(stream_began)
-        self._made: dict[str, _Method] = {}  # The key is the gRPC path.
+        self._on_call_end, self._on_stream_start = tuple(on_call_end), tuple(on_stream_start)
+        self._methods: dict[str, _InterceptedMethod] = {}  # The key is the gRPC path.
 
     async def intercept_service(
         self,
@@ -74,36 +80,36 @@ class Interceptor(_Interceptor):
         handler_call_details: grpc.HandlerCallDetails,
     ) -> Any:
         path = handler_call_details.method
-        made = self._made.get(path)
-        if made is None:
+        method = self._methods.get(path)
+        if method is None:
             handler = await continuation(handler_call_details)
             if handler is None:
                 return None  # The server has no such method.
-            made = self._made[path] = _Method(self, path, handler)
-        return made.handler
+            method = self._methods[path] = _InterceptedMethod(self, path, handler)
+        return method.handler
 
-    async def carry(self, call: tunnel.Carried, handler: Handler) -> bytes:
+    async def serve_tunneled(self, call: tunnel.TunneledCall, handler: Handler) -> bytes:
         """Serve one call from a tunnel like any other call, and return its serialized response."""
-        made = self._made.get(call.method)
-        if made is None:
-            made = self._made[call.method] = _Method(self, call.method, handler)
-        response: bytes = handler.response_serializer(await made.handler.stream_unary(None, call))
+        method = self._methods.get(call.method)
+        if method is None:
+            method = self._methods[call.method] = _InterceptedMethod(self, call.method, handler)
+        response: bytes = handler.response_serializer(await method.handler.stream_unary(None, call))
         return response
 
     def begin(self, call: ServedCall) -> None:
         """Make an admitted call the current call, and notify the observers if it is a stream."""
-        begin(call)
+        set_current_call(call)
         if call.streaming:
-            for watcher in self._stream_began:
-                watcher(call)
+            for observer in self._on_stream_start:
+                observer(call)
 
     def end(self, call: ServedCall) -> None:
         """Notify the observers that a call has ended or was rejected."""
-        for watcher in self._ended:
-            watcher(call)
+        for observer in self._on_call_end:
+            observer(call)
 
 
-class _Method:
+class _InterceptedMethod:
     """Wraps the handler of one gRPC method, with the per-method decisions computed once."""
 
     def __init__(self, server: Interceptor, path: str, handler: Handler) -> None:
@@ -116,10 +122,10 @@ class _Method:
             or handler.stream_stream
         )
         self._deserialize = handler.request_deserializer
-        self._many_requests = handler.request_streaming
+        self._client_streaming = handler.request_streaming
         self._streaming = handler.request_streaming or handler.response_streaming
-        self._uploads = handler.request_streaming and not handler.response_streaming
-        self._operates = access.TABLE.get(path) == access.OPERATE
+        self._is_upload = handler.request_streaming and not handler.response_streaming
+        self._operator_only = access.TABLE.get(path) == access.OPERATOR_ONLY
         # Admission control does not apply to calls between nodes, health checks and reflection.
         self._admission = server.admission if path.startswith(_API) else None
         make = (
@@ -127,129 +133,137 @@ class _Method:
             if handler.response_streaming
             else grpc.stream_unary_rpc_method_handler
         )
-        generates = inspect.isasyncgenfunction(self._serve)
+        is_generator = inspect.isasyncgenfunction(self._serve)
         self.handler: Handler = make(
-            self._responses if generates else self._response, None, handler.response_serializer
+            self._serve_response_stream if is_generator else self._serve_single_response,
+            None,
+            handler.response_serializer,
         )
 
-    async def _response(self, _: object, context: Any) -> Any:
-        opened, request, restored = await self._admitted(context)
+    async def _serve_single_response(self, _: object, context: Any) -> Any:
+        open_call, request, merge_denials = await self._admit(context)
         try:
-            if request is None and restored is not None:
-                return restored(None)
-            call, began_s = self._begun(request), time.monotonic()
+            if request is None and merge_denials is not None:
+                return merge_denials(None)
+            call, started_s = self._start_call(request), time.monotonic()
             try:
-                with tracing.served(self._name, context):
+                with tracing.server_span(self._name, context):
                     call.trace_id = tracing.trace_id()
                     response = await self._serve(request, context)
-            except _EXPECTED as error:
-                call.code = code_of(error, context)
+            except _CALL_ENDED as error:
+                call.code = get_status_name(error, context)
                 raise
             except Exception as error:  # noqa: BLE001 - gRPC would log the exception's text
-                await self._failed(call, error, context)
+                await self._fail_call(call, error, context)
             finally:
-                call.took_s = time.monotonic() - began_s
+                call.duration_s = time.monotonic() - started_s
                 self._server.end(call)
-            return response if restored is None else restored(response)
+            return response if merge_denials is None else merge_denials(response)
         finally:
-            opened.close()
+            open_call.close()
 
-    async def _responses(self, _: object, context: Any) -> AsyncIterator[Any]:
-        opened, request, _restored = await self._admitted(context)
+    async def _serve_response_stream(self, _: object, context: Any) -> AsyncIterator[Any]:
+        open_call, request, _merge_denials = await self._admit(context)
         try:
-            call, began_s = self._begun(request), time.monotonic()
+            call, started_s = self._start_call(request), time.monotonic()
             try:
                 async for response in self._serve(request, context):
                     yield response
-            except _EXPECTED as error:
-                call.code = code_of(error, context)
+            except _CALL_ENDED as error:
+                call.code = get_status_name(error, context)
                 raise
             except Exception as error:  # noqa: BLE001 - gRPC would log the exception's text
-                await self._failed(call, error, context)
+                await self._fail_call(call, error, context)
             finally:
-                call.took_s = time.monotonic() - began_s
+                call.duration_s = time.monotonic() - started_s
                 self._server.end(call)
         finally:
-            opened.close()
+            open_call.close()
 
-    def _begun(self, request: Any) -> ServedCall:
+    def _start_call(self, request: Any) -> ServedCall:
         if self._streaming:
             call = ServedCall(self._name, streaming=True)
         else:
-            call = ServedCall(self._name, request, level_of(request))
+            call = ServedCall(self._name, request, get_level_label(request))
         self._server.begin(call)
         return call
 
-    async def _failed(self, call: ServedCall, error: Exception, context: Any) -> NoReturn:
-        failed = to_error(error, self._name)
-        call.code = failed.code.name
-        await errors.abort(context, failed)
+    async def _fail_call(self, call: ServedCall, error: Exception, context: Any) -> NoReturn:
+        api_error = to_error(error, self._name)
+        call.code = api_error.code.name
+        await errors.abort(context, api_error)
 
-    async def _admitted(self, context: Any) -> tuple[Open, Any, Restored | None]:
+    async def _admit(self, context: Any) -> tuple[OpenCall, Any, MergeDenials | None]:
         """Authorize and admit a call and read its request, or abort the call if it is rejected.
 
         Returns the accounting object to close when the call ends, the request, and an optional
         function that adds the errors for denied items to the response.
         """
-        caller, opened, raw, request = None, None, b"", None
+        caller, open_call, raw, request = None, None, b"", None
         callers = self._server.callers
         try:
-            caller = shown = access.authenticated(context)
-            if shown is not None:
-                caller = access.admitted(self._path, shown, context.invocation_metadata() or ())
-            access.call_for(caller)
-            if self._operates:
-                self._server.record(Decision(self._path, caller, context.peer()))
-            share = callers.share(shown)
+            caller = presented = access.authenticate(context)
+            if presented is not None:
+                caller = access.authorize_method(
+                    self._path, presented, context.invocation_metadata() or ()
+                )
+            access.set_caller(caller)
+            if self._operator_only:
+                self._server.record(AuditEntry(self._path, caller, context.peer()))
+            usage = callers.get_usage(presented)
             # gRPC's own size limit is set for nodes, which send each other larger messages.
-            of_node = shown is not None and shown.role is Role.NODE
-            bytes_max = None if of_node else _REQUEST_MAX_BYTES
-            opened = callers.open(share, self._admission, streaming=self._streaming)
-            if self._many_requests:
-                return opened, self._requests(context, share, bytes_max), None
-            carried = isinstance(context, tunnel.Carried)
-            raw = context.request if carried else await received(context, share, bytes_max)
-            callers.take(share, "bytes", len(raw))
-            opened.hold(len(raw))
-            request = self._parsed(raw)
+            from_node = presented is not None and presented.role is Role.NODE
+            bytes_max = None if from_node else _REQUEST_MAX_BYTES
+            open_call = callers.open(usage, self._admission, streaming=self._streaming)
+            if self._client_streaming:
+                return open_call, self._open_request_stream(context, usage, bytes_max), None
+            is_tunneled = isinstance(context, tunnel.TunneledCall)
+            raw = (
+                context.request if is_tunneled else await receive_request(context, usage, bytes_max)
+            )
+            callers.take(usage, "bytes", len(raw))
+            open_call.hold(len(raw))
+            request = self._parse(raw)
             audited = access.authorize_request(self._path, caller, request)
-            _take_parts(callers, share, request)
-            restored = None
-            if caller is not None and caller.accounts.limited and request is not raw:
-                request, restored = self._narrowed(request, caller, context)
+            _charge_items(callers, usage, request)
+            merge_denials = None
+            if caller is not None and caller.accounts.is_limited and request is not raw:
+                request, merge_denials = self._filter_request(request, caller, context)
                 audited = access.authorize_request(self._path, caller, request)
             for path in audited:
-                self._server.record(Decision(path, caller, context.peer()))
+                self._server.record(AuditEntry(path, caller, context.peer()))
         except errors.MailraftError as error:
             raw, request = b"", None  # The exception that abort raises keeps this frame alive.
             self._server.end(ServedCall(self._name, code=error.code.name))
             if isinstance(error, errors.PermissionDeniedError | errors.UnauthenticatedError):
-                refused = Decision(self._path, caller, context.peer(), error.message)
-                self._server.record(refused)
-            if opened is None:
-                await drain(unparsed(context))
+                entry = AuditEntry(self._path, caller, context.peer(), error.message)
+                self._server.record(entry)
+            if open_call is None:
+                await drain(read_raw_requests(context))
             else:
-                opened.close()
+                open_call.close()
             await errors.abort(context, error)
         except BaseException:
-            if opened is not None:
-                opened.close()
+            if open_call is not None:
+                open_call.close()
             raise
-        return opened, request, restored
+        return open_call, request, merge_denials
 
-    def _requests(self, context: Any, share: Share | None, bytes_max: int | None) -> Any:
+    def _open_request_stream(
+        self, context: Any, usage: CallerUsage | None, bytes_max: int | None
+    ) -> Any:
         """Create the request iterator that is passed to the handler of a client-streaming
         method.
         """
         callers = self._server.callers
         if self._path == tunnel.PATH:  # The bytes of a tunnel are charged separately for each call.
-            calls = Incoming(self._parsed, context, callers, None, bytes_max)
-            return tunnel.Admitted(calls, self._server.carry)
-        requests = Incoming(self._parsed, context, callers, share, bytes_max)
-        requests.is_upload = self._uploads
+            calls = RequestStream(self._parse, context, callers, None, bytes_max)
+            return tunnel.AdmittedTunnel(calls, self._server.serve_tunneled)
+        requests = RequestStream(self._parse, context, callers, usage, bytes_max)
+        requests.is_upload = self._is_upload
         return requests
 
-    def _parsed(self, raw: bytes) -> Any:
+    def _parse(self, raw: bytes) -> Any:
         """Parse a request, or raise BadFieldError.
 
         A handler without a parser receives the bytes.
@@ -261,20 +275,22 @@ class _Method:
         except (DecodeError, ValueError):
             raise errors.BadFieldError(f"cannot parse the request for {self._path}") from None
 
-    def _narrowed(self, request: Any, caller: Principal, context: Any) -> tuple[Any, Restored]:
-        asked = narrowed(self._path, request, caller.accounts)
-        if asked.refused:
-            why = f"denied {asked.refused} items for accounts that the certificate does not allow"
-            self._server.record(Decision(self._path, caller, context.peer(), why))
-        return asked.request, asked.restored
+    def _filter_request(
+        self, request: Any, caller: Principal, context: Any
+    ) -> tuple[Any, MergeDenials]:
+        filtered = filter_request(self._path, request, caller.accounts)
+        if filtered.denied_count:
+            reason = f"denied {filtered.denied_count} items for accounts that the certificate does not allow"
+            self._server.record(AuditEntry(self._path, caller, context.peer(), reason))
+        return filtered.request, filtered.merge_denials
 
 
-def _take_parts(callers: Callers, share: Share | None, request: Any) -> None:
+def _charge_items(callers: CallerLimiter, usage: CallerUsage | None, request: Any) -> None:
     """Charge each recipient or batch item to the caller's rate limits. Raise RateLimitedError."""
-    if share is None:
+    if usage is None:
         return
     if isinstance(request, delivery_pb2.DeliverMessagesRequest):
         recipients = sum(len(each.recipients) for each in request.deliveries)
-        callers.take(share, "recipients", recipients)
+        callers.take(usage, "recipients", recipients)
     elif isinstance(request, batch_pb2.ExecuteRequest):
-        callers.take(share, "calls", max(0, len(request.items) - 1))
+        callers.take(usage, "calls", max(0, len(request.items) - 1))

@@ -44,7 +44,7 @@ class ServedCall:
     level: str = "none"
     streaming: bool = False
     code: str = "OK"
-    took_s: float = 0.0
+    duration_s: float = 0.0
     waits: dict[str, float] = field(default_factory=dict)
     # This counts the items that have their own result, by kind, level and status code.
     items: Counter[tuple[str, str, str]] = field(default_factory=Counter)
@@ -61,8 +61,8 @@ class ServedCall:
         request = self.request
         for delivery in getattr(request, "deliveries", ())[:1]:
             request = delivery
-        found: bytes = getattr(request, "request_id", b"")
-        return found[:REQUEST_ID_BYTES].hex()
+        request_id: bytes = getattr(request, "request_id", b"")
+        return request_id[:REQUEST_ID_BYTES].hex()
 
     @property
     def account_id(self) -> str:
@@ -70,13 +70,13 @@ class ServedCall:
 
         The ID may be an email address, so it must be pseudonymized before it is logged.
         """
-        found: str = getattr(self.request, "account_id", "")
-        return found if len(found) <= limits.ACCOUNT_ID_MAX_BYTES else ""
+        account_id: str = getattr(self.request, "account_id", "")
+        return account_id if len(account_id) <= limits.ACCOUNT_ID_MAX_BYTES else ""
 
-    def waited(self, reason: str, wait_s: float) -> None:
+    def record_wait(self, reason: str, wait_s: float) -> None:
         self.waits[reason] = max(wait_s, self.waits.get(reason, 0.0))
 
-    def committed(self, shard: int, waits: dict[str, float]) -> None:
+    def record_commit(self, shard: int, waits: dict[str, float]) -> None:
         """Record the stage timings of a committed log entry, if it is the call's slowest entry so
         far.
         """
@@ -86,7 +86,7 @@ class ServedCall:
             self.waits.update(waits)
 
 
-def pseudonym(account_id: str, key: bytes) -> str:
+def pseudonymize(account_id: str, key: bytes) -> str:
     """Return a keyed hash that identifies an account in logs without revealing its ID."""
     return hmac.digest(key, account_id.encode(), "sha256").hex()[:16]
 
@@ -94,41 +94,41 @@ def pseudonym(account_id: str, key: bytes) -> str:
 _current: ContextVar[ServedCall | None] = ContextVar("mailraft_served_call", default=None)
 
 
-def begin(call: ServedCall) -> None:
+def set_current_call(call: ServedCall) -> None:
     """Make a call the current call of the running task."""
     _current.set(call)  # gRPC runs each call in its own task, so no reset is needed.
 
 
-def current() -> ServedCall | None:
+def get_current_call() -> ServedCall | None:
     """Return the call that the running task is serving, or None."""
     return _current.get()
 
 
-def waited(reason: str, wait_s: float) -> None:
+def record_wait(reason: str, wait_s: float) -> None:
     """Record that the current call, if there is one, waited `wait_s` seconds for `reason`."""
     call = _current.get()
     if call is not None:
-        call.waited(reason, wait_s)
+        call.record_wait(reason, wait_s)
 
 
 @contextmanager
-def waiting(reason: str, now: Callable[[], float]) -> Iterator[None]:
+def measure_wait(reason: str, now: Callable[[], float]) -> Iterator[None]:
     """Measure a block with the given clock, and record it as a wait of the current call."""
-    began_s = now()
+    started_s = now()
     try:
         yield
     finally:
-        waited(reason, now() - began_s)
+        record_wait(reason, now() - started_s)
 
 
-def answered(kind: str, level: str, code: int, count: int = 1) -> None:
+def record_item_result(kind: str, level: str, code: int, count: int = 1) -> None:
     """Count the results of items within the current call. `code` is a numeric gRPC status code."""
     call = _current.get()
     if call is not None:
         call.items[kind, level, _CODES.get(code, "UNKNOWN")] += count
 
 
-def to_error(error: BaseException, what: str) -> errors.MailraftError:
+def to_error(error: BaseException, method: str) -> errors.MailraftError:
     """Return an API error unchanged, and convert any other exception to an InternalError.
 
     An unexpected exception is logged with an incident ID, which the caller also receives. The log
@@ -138,17 +138,17 @@ def to_error(error: BaseException, what: str) -> errors.MailraftError:
         return error
     # Generated servicers raise this for a missing handler.
     if isinstance(error, NotImplementedError):
-        return errors.UnimplementedError(f"this server does not implement {what}")
+        return errors.UnimplementedError(f"this server does not implement {method}")
     incident = secrets.token_hex(8)
-    where = "".join(traceback.format_tb(error.__traceback__))
-    log.error("incident %s: %s failed with %s\n%s", incident, what, type(error).__name__, where)
+    stack = "".join(traceback.format_tb(error.__traceback__))
+    log.error("incident %s: %s failed with %s\n%s", incident, method, type(error).__name__, stack)
     return errors.InternalError(
         f"internal server error; see incident {incident} in the server's log",
         metadata={"incident": incident},
     )
 
 
-def level_of(request: Any) -> str:
+def get_level_label(request: Any) -> str:
     """Return the consistency or acknowledgement level of a request as a lower-case metric label.
 
     The label is "default" if the request leaves the level to the cluster, and "none" if the request
@@ -156,15 +156,15 @@ def level_of(request: Any) -> str:
     """
     options = getattr(request, "read_options", None)
     if options is not None:
-        return _level(common_pb2.Consistency, "CONSISTENCY_", options.consistency)
+        return _format_level(common_pb2.Consistency, "CONSISTENCY_", options.consistency)
     options = getattr(request, "write_options", None)
     if options is not None:
-        return _level(common_pb2.AckLevel, "ACK_LEVEL_", options.ack)
+        return _format_level(common_pb2.AckLevel, "ACK_LEVEL_", options.ack)
     return "none"
 
 
 @functools.lru_cache(maxsize=64)  # This function runs for every item of every batch.
-def _level(kind: Any, prefix: str, number: int) -> str:
+def _format_level(kind: Any, prefix: str, number: int) -> str:
     if not number:
         return "default"
     try:
@@ -174,7 +174,7 @@ def _level(kind: Any, prefix: str, number: int) -> str:
     return name.removeprefix(prefix).lower()
 
 
-def code_of(error: BaseException, context: Any) -> str:
+def get_status_name(error: BaseException, context: Any) -> str:
     """Return the name of the status code of a call that was aborted or cancelled."""
     if isinstance(error, asyncio.CancelledError | GeneratorExit):
         return "CANCELLED"

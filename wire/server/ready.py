@@ -10,12 +10,12 @@ from collections.abc import Iterable
 
 from google.protobuf.descriptor import FieldDescriptor
 
-from mailraft.wire.varints import varint
+from mailraft.wire.varints import encode_varint
 
-_WITH_LENGTH = 2  # This is the wire type of length-delimited fields.
+_LENGTH_DELIMITED = 2  # This is the wire type of length-delimited fields.
 
 
-class Ready:
+class SerializedResponse:
     """A serialized response that a handler can return in place of a protobuf message."""
 
     __slots__ = ("_data",)
@@ -27,7 +27,7 @@ class Ready:
         return self._data
 
 
-def tag(field: FieldDescriptor) -> bytes:
+def encode_tag(field: FieldDescriptor) -> bytes:
     """Return the encoded protobuf tag that starts a field of message type."""
     assert field.message_type is not None, f"{field.full_name} is not a message field"
-    return varint(field.number << 3 | _WITH_LENGTH)
+    return encode_varint(field.number << 3 | _LENGTH_DELIMITED)

@@ -67,11 +67,11 @@ class RpcMetrics:
         self._waits, self._items = cache(waits.labels), cache(items.labels)
         self._streams = cache(streams.labels)
 
-    def ended(self, call: ServedCall) -> None:
+    def on_call_end(self, call: ServedCall) -> None:
         if call.streaming:
             self._streams(call.method).dec()
         else:
-            self._seconds(call.method, call.level).observe(call.took_s)
+            self._seconds(call.method, call.level).observe(call.duration_s)
         if call.code != "OK":
             self._errors(call.method, call.level, call.code).inc()
         for item, count in call.items.items():
@@ -79,5 +79,5 @@ class RpcMetrics:
         for reason, wait_s in call.waits.items():
             self._waits(reason).inc(wait_s)
 
-    def stream_began(self, call: ServedCall) -> None:
+    def on_stream_start(self, call: ServedCall) -> None:
         self._streams(call.method).inc()

@@ -33,49 +33,49 @@ class SlowLog:
     def __init__(
         self,
         threshold_ms: int,
-        rest: str,
+        default_reason: str,
         stalled_ms: Callable[[float], float] = lambda _: 0.0,
     ) -> None:
         self._threshold_s = threshold_ms / 1000 if threshold_ms else float("inf")
-        self._rest, self._stalled_ms = rest, stalled_ms
-        self._second, self._lines, self._untold = 0, 0, 0
+        self._default_reason, self._stalled_ms = default_reason, stalled_ms
+        self._second, self._lines, self._omitted = 0, 0, 0
 
-    def ended(self, call: ServedCall) -> None:
-        if call.took_s < self._threshold_s or call.streaming:
+    def on_call_end(self, call: ServedCall) -> None:
+        if call.duration_s < self._threshold_s or call.streaming:
             return
-        if not self._has_room():
-            self._untold += 1
+        if not self._take_line():
+            self._omitted += 1
             return
-        untold, self._untold = self._untold, 0
+        omitted, self._omitted = self._omitted, 0
         waits_ms = {name: round(wait_s * 1000, 1) for name, wait_s in call.waits.items()}
         fields = {
             "method": call.method,
             "asked": call.level,  # The key `level` is already used for the log level.
             "code": call.code,
-            "took_ms": round(call.took_s * 1000, 1),
-            "reason": self.reason(call),
+            "took_ms": round(call.duration_s * 1000, 1),
+            "reason": self.find_reason(call),
             "waits_ms": waits_ms,
             "shard": call.shard,
             "request_id": call.request_id,
             "trace_id": call.trace_id,
-            "untold": untold,
+            "untold": omitted,
         }
         _log.warning(
             EVENT, extra={name: value for name, value in fields.items() if value or value == 0}
         )
 
-    def reason(self, call: ServedCall) -> str:
+    def find_reason(self, call: ServedCall) -> str:
         """Return the main reason why a call was slow: its longest wait, or an event loop stall."""
-        rest_s = call.took_s - sum(call.waits.values())
-        waits = {self._rest: rest_s, **call.waits}
+        unmeasured_s = call.duration_s - sum(call.waits.values())
+        waits = {self._default_reason: unmeasured_s, **call.waits}
         longest = max(waits, key=waits.__getitem__)
         # Applying entries runs on the event loop, so a stall during apply is caused by the call
         # itself.
-        if longest != APPLY and self._stalled_ms(call.took_s) >= call.took_s * 1000 / 2:
+        if longest != APPLY and self._stalled_ms(call.duration_s) >= call.duration_s * 1000 / 2:
             return STALL
         return longest
 
-    def _has_room(self) -> bool:
+    def _take_line(self) -> bool:
         second = int(time.monotonic())
         if second != self._second:
             self._second, self._lines = second, 0

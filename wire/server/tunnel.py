@@ -16,33 +16,35 @@ from google.rpc import status_pb2
 
 from mailraft.v1 import tunnel_pb2 as pb
 from mailraft.wire import errors, limits, tracing
-from mailraft.wire.server.incoming import Incoming
+from mailraft.wire.server.incoming import RequestStream
 
 SERVICE = pb.DESCRIPTOR.services_by_name["TunnelService"].full_name
 PATH = f"/{SERVICE}/Tunnel"
 # A tunnel is closed if its client reads no response for this long.
-SLOW_READER_S = 30.0
+SLOW_READER_TIMEOUT_S = 30.0
 
 # Like gRPC's own timeout, this status has no reason, because the API's reason DEADLINE_EXCEEDED
 # would promise that nothing was changed.
-_TOO_LATE = status_pb2.Status(
+_DEADLINE_STATUS = status_pb2.Status(
     code=grpc.StatusCode.DEADLINE_EXCEEDED.value[0], message="the deadline expired"
 )
 
 Metadata = Sequence[tuple[str, Any]]
 
 
-class Carried:
+class TunneledCall:
     """One call within a tunnel, which implements the needed parts of grpc.aio.ServicerContext."""
 
-    def __init__(self, asked: pb.TunnelRequest, tunnel: Tunnel) -> None:
-        self.method, self.request = asked.method, asked.request
+    def __init__(self, tunnel_request: pb.TunnelRequest, tunnel: TunnelSession) -> None:
+        self.method, self.request = tunnel_request.method, tunnel_request.request
         self.status: status_pb2.Status | None = None  # This is set when the call is aborted.
-        self._tunnel, self._traceparent = tunnel, asked.traceparent
-        self._end_s = time.monotonic() + (asked.timeout_ms or limits.DEADLINE_DEFAULT_MS) / 1000
+        self._tunnel, self._traceparent = tunnel, tunnel_request.traceparent
+        self._deadline_s = (
+            time.monotonic() + (tunnel_request.timeout_ms or limits.DEADLINE_DEFAULT_MS) / 1000
+        )
 
     def auth_context(self) -> Any:
-        return self._tunnel.shown
+        return self._tunnel.auth_properties
 
     def peer(self) -> str:
         return self._tunnel.peer
@@ -53,7 +55,7 @@ class Carried:
         return ((tracing.TRACEPARENT_KEY, self._traceparent), *self._tunnel.metadata)
 
     def time_remaining(self) -> float:
-        return max(0.0, self._end_s - time.monotonic())
+        return max(0.0, self._deadline_s - time.monotonic())
 
     def code(self) -> int:
         return 0 if self.status is None else int(self.status.code)
@@ -67,14 +69,14 @@ class Carried:
         raise grpc.aio.AbortError
 
 
-class Admitted(NamedTuple):
+class AdmittedTunnel(NamedTuple):
     """The request stream of an admitted tunnel, and the interceptor's function to serve a call."""
 
-    requests: Incoming
-    carry: Callable[[Carried, Any], Awaitable[bytes]]
+    requests: RequestStream
+    serve_tunneled: Callable[[TunneledCall, Any], Awaitable[bytes]]
 
 
-def handler(
+def create_handler(
     services: Sequence[grpc.GenericRpcHandler[Any, Any]], stopping: asyncio.Event
 ) -> grpc.GenericRpcHandler[Any, Any]:
     """Create the gRPC handler of TunnelService for the unary methods of the given services.
@@ -85,107 +87,112 @@ def handler(
 
     async def find(call: Any) -> Any:
         for each in services if call.method.startswith("/mailraft.v1.") else ():
-            found = each.service(call)
-            if found is not None and found.unary_unary is not None:
-                return unary.setdefault(call.method, found)
-        why = "a tunnel carries only unary methods of mailraft.v1"
-        return await errors.abort(call, errors.UnimplementedError(why))
+            method_handler = each.service(call)
+            if method_handler is not None and method_handler.unary_unary is not None:
+                return unary.setdefault(call.method, method_handler)
+        reason = "a tunnel carries only unary methods of mailraft.v1"
+        return await errors.abort(call, errors.UnimplementedError(reason))
 
     async def run(admitted: object, context: Any) -> None:
-        if not isinstance(admitted, Admitted):  # Clients then fall back to direct calls.
+        if not isinstance(admitted, AdmittedTunnel):  # Clients then fall back to direct calls.
             await errors.abort(
                 context, errors.UnimplementedError("this server does not support tunnels")
             )
 
-        async def serve(call: Carried) -> bytes:
-            return await admitted.carry(call, unary.get(call.method) or await find(call))
+        async def serve(call: TunneledCall) -> bytes:
+            return await admitted.serve_tunneled(call, unary.get(call.method) or await find(call))
 
-        await Tunnel(context, serve, stopping).run(admitted.requests)
+        await TunnelSession(context, serve, stopping).run(admitted.requests)
 
-    made = grpc.stream_stream_rpc_method_handler(
+    method_handler = grpc.stream_stream_rpc_method_handler(
         run, pb.TunnelRequest.FromString, pb.TunnelResponse.SerializeToString
     )
-    return grpc.method_handlers_generic_handler(SERVICE, {"Tunnel": made})
+    return grpc.method_handlers_generic_handler(SERVICE, {"Tunnel": method_handler})
 
 
-class Tunnel:
+class TunnelSession:
     """The server side of one tunnel stream.
 
     `serve` returns the serialized response to a call, or aborts the call.
     """
 
     def __init__(
-        self, context: Any, serve: Callable[[Carried], Awaitable[bytes]], stopping: asyncio.Event
+        self,
+        context: Any,
+        serve: Callable[[TunneledCall], Awaitable[bytes]],
+        stopping: asyncio.Event,
     ) -> None:
-        self.shown = context.auth_context()
+        self.auth_properties = context.auth_context()
         self.peer: str = context.peer()
         self.metadata: Metadata = tuple(context.invocation_metadata() or ())
         self._context, self._serve, self._stopping = context, serve, stopping
         self._calls: set[asyncio.Task[None]] = set()
-        self._room = asyncio.Semaphore(limits.TUNNEL_CALLS_MAX)
-        self._writing = asyncio.Lock()
-        self._broken: asyncio.Future[BaseException] = asyncio.Future()
+        self._call_slots = asyncio.Semaphore(limits.TUNNEL_CALLS_MAX)
+        self._write_lock = asyncio.Lock()
+        self._failure: asyncio.Future[BaseException] = asyncio.Future()
 
-    async def run(self, requests: Incoming) -> None:
+    async def run(self, requests: RequestStream) -> None:
         """Serve calls until the client half-closes or the server stops, then finish the open
         calls.
         """
-        self._begin(self._write(pb.TunnelResponse(opened=True)))
+        self._spawn(self._write(pb.TunnelResponse(opened=True)))
         reading = asyncio.create_task(self._read(requests))
         stop = asyncio.create_task(self._stopping.wait())
         try:
-            await self._first_of(reading, stop)
+            await self._wait_for_first(reading, stop)
             while self._calls:
-                await self._first_of(*self._calls)
+                await self._wait_for_first(*self._calls)
             reading.cancel()
-            await self._first_of(self._begin(self._write(pb.TunnelResponse(closed=True))))
+            await self._wait_for_first(self._spawn(self._write(pb.TunnelResponse(closed=True))))
         except grpc.aio.BaseError:
             return  # The client has disconnected.
         finally:
             for task in (reading, stop, *self._calls):
                 task.cancel()
 
-    async def _first_of(self, *tasks: asyncio.Future[Any]) -> None:
-        await asyncio.wait((*tasks, self._broken), return_when=asyncio.FIRST_COMPLETED)
-        if self._broken.done():
-            raise self._broken.result()
+    async def _wait_for_first(self, *tasks: asyncio.Future[Any]) -> None:
+        await asyncio.wait((*tasks, self._failure), return_when=asyncio.FIRST_COMPLETED)
+        if self._failure.done():
+            raise self._failure.result()
 
-    def _break(self, error: BaseException) -> None:
-        if not self._broken.done():
-            self._broken.set_result(error)
+    def _fail(self, error: BaseException) -> None:
+        if not self._failure.done():
+            self._failure.set_result(error)
 
-    def _begin(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.create_task(work)
         self._calls.add(task)
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._on_task_done)
         return task
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         """Fail the tunnel if a call's task failed, since `closed` must not follow a missing
         response.
         """
         self._calls.discard(task)
         if task.cancelled():
-            self._break(errors.UnavailableError("a call in the tunnel was cancelled"))
+            self._fail(errors.UnavailableError("a call in the tunnel was cancelled"))
         elif error := task.exception():
-            self._break(error)
+            self._fail(error)
 
-    async def _read(self, requests: Incoming) -> None:
+    async def _read(self, requests: RequestStream) -> None:
         try:
-            await self._room.acquire()
-            async for asked in requests:
-                self._begin(self._answer(asked.call_id, Carried(asked, self)))
-                await self._room.acquire()
+            await self._call_slots.acquire()
+            async for tunnel_request in requests:
+                self._spawn(
+                    self._respond(tunnel_request.call_id, TunneledCall(tunnel_request, self))
+                )
+                await self._call_slots.acquire()
         except Exception as error:  # noqa: BLE001 - `run` raises it
-            self._break(error)
+            self._fail(error)
 
-    async def _answer(self, call_id: int, call: Carried) -> None:
-        answer = await self._outcome(call)
-        answer.call_id = call_id
-        await self._write(answer)
-        self._room.release()
+    async def _respond(self, call_id: int, call: TunneledCall) -> None:
+        response = await self._execute(call)
+        response.call_id = call_id
+        await self._write(response)
+        self._call_slots.release()
 
-    async def _outcome(self, call: Carried) -> pb.TunnelResponse:
+    async def _execute(self, call: TunneledCall) -> pb.TunnelResponse:
         if self._stopping.is_set():
             return pb.TunnelResponse(error=errors.ShuttingDownError().to_status())
         try:
@@ -194,16 +201,18 @@ class Tunnel:
         except grpc.aio.AbortError:
             return pb.TunnelResponse(error=call.status)
         except TimeoutError:
-            return pb.TunnelResponse(error=_TOO_LATE)
+            return pb.TunnelResponse(error=_DEADLINE_STATUS)
 
     async def _write(self, response: pb.TunnelResponse) -> None:
-        async with self._writing:
-            timer = asyncio.get_running_loop().call_later(SLOW_READER_S, self._unread)
+        async with self._write_lock:
+            timer = asyncio.get_running_loop().call_later(
+                SLOW_READER_TIMEOUT_S, self._on_write_timeout
+            )
             try:
                 await self._context.write(response)
             finally:
                 timer.cancel()
 
-    def _unread(self) -> None:
-        why = f"Tunnel: the client read no response for {SLOW_READER_S:.0f} s"
-        self._break(errors.OverloadedError(why))
+    def _on_write_timeout(self) -> None:
+        reason = f"Tunnel: the client read no response for {SLOW_READER_TIMEOUT_S:.0f} s"
+        self._fail(errors.OverloadedError(reason))

@@ -13,9 +13,9 @@ from dataclasses import dataclass, field, replace
 import zstandard
 from google.protobuf.message import DecodeError
 
-from mailraft.cluster.backup.format.history import history_of
-from mailraft.cluster.backup.format.manifest import head_of, log_of
-from mailraft.cluster.backup.format.sealed import DamagedBackupError, Kind, seal, unseal
+from mailraft.cluster.backup.format.history import compute_history
+from mailraft.cluster.backup.format.manifest import format_head_name, format_log_prefix
+from mailraft.cluster.backup.format.sealed import BackupFileKind, DamagedBackupError, seal, unseal
 from mailraft.cluster.backup.format.store import BackupStore
 from mailraft.internal.v1 import backup_service_pb2 as pb
 from mailraft.internal.v1 import raft_pb2
@@ -28,7 +28,7 @@ SEGMENT_BYTES_MAX = 1 << 30  # The limit for decompression; segments are written
 
 
 @dataclass(frozen=True, slots=True)
-class Reach:
+class ArchivePosition:
     """How far a shard is archived: the entries up to `index` include every write that was
     acknowledged before `time_ms`.
     """
@@ -40,16 +40,16 @@ class Reach:
     @property
     def history(self) -> int:
         """The number of the shard's history that this position belongs to (see history.py)."""
-        return history_of(self.index, self.configuration_version)
+        return compute_history(self.index, self.configuration_version)
 
 
 @dataclass(slots=True)
-class Archive:
+class LogArchive:
     """Appends to the archived log of one cluster. Only one process may do so at a time."""
 
     store: BackupStore
     cluster_id: str
-    reach: dict[int, Reach] = field(default_factory=dict)
+    positions: dict[int, ArchivePosition] = field(default_factory=dict)
     _last_name: str = ""
     # Each shard's history in the last segment.
     _histories: dict[int, int] = field(default_factory=dict)
@@ -60,104 +60,112 @@ class Archive:
         The last segment is read too, because a crash may have prevented the head file from being
         updated.
         """
-        self.reach = read_head(self.store, self.cluster_id)
-        names = segment_names(self.store, self.cluster_id)
+        self.positions = read_head(self.store, self.cluster_id)
+        names = list_segment_names(self.store, self.cluster_id)
         if names:
             self._last_name = names[-1]
             for shard in read_segment(self.store, names[-1]).shards:
-                stored = reach_of(shard)
-                known = self.reach.get(shard.group)
+                stored = get_position(shard)
+                head_position = self.positions.get(shard.group)
                 # The head file does not record the history. If the shard has several, trust the
                 # segment, because archiving entries twice is harmless.
-                later = known is not None and known.index > stored.index and not stored.history
-                if known is not None and (later or known.index == stored.index):
+                later = (
+                    head_position is not None
+                    and head_position.index > stored.index
+                    and not stored.history
+                )
+                if head_position is not None and (later or head_position.index == stored.index):
                     version = stored.configuration_version
-                    stored = replace(known, configuration_version=version)
-                self.reach[shard.group] = stored
+                    stored = replace(head_position, configuration_version=version)
+                self.positions[shard.group] = stored
                 self._histories[shard.group] = stored.history
 
     def add(
         self,
         entries: Mapping[int, list[raft_pb2.LogEntry]],
-        reach: Mapping[int, Reach],
+        positions: Mapping[int, ArchivePosition],
         *,
-        times: bool = False,
+        force_segment: bool = False,
     ) -> int:
         """Write the entries as one segment, update the head file, and return the segment's size.
 
         With `force_segment`, a segment is written even without entries, to preserve positions and
         times that the next head file may overwrite.
         """
-        self.reach |= reach
+        self.positions |= positions
         stored = 0
-        histories = {group: each.history for group, each in self.reach.items()}
-        if any(entries.values()) or times or histories != self._histories:
+        histories = {group: each.history for group, each in self.positions.items()}
+        if any(entries.values()) or force_segment or histories != self._histories:
             segment = pb.LogSegment(
                 shards=[
                     pb.ShardLog(
                         group=group,
                         entries=entries.get(group, ()),
-                        last_index=reached.index,
-                        configuration_version=reached.configuration_version,
-                        time_ms=reached.time_ms,
+                        last_index=position.index,
+                        configuration_version=position.configuration_version,
+                        time_ms=position.time_ms,
                     )
-                    for group, reached in sorted(self.reach.items())
+                    for group, position in sorted(self.positions.items())
                 ]
             )
-            small = zstandard.compress(segment.SerializeToString(), ZSTD_LEVEL)
-            sealed = seal(Kind.SEGMENT, small)
-            self._last_name = self._next_name()
+            compressed = zstandard.compress(segment.SerializeToString(), ZSTD_LEVEL)
+            sealed = seal(BackupFileKind.SEGMENT, compressed)
+            self._last_name = self._generate_segment_name()
             self.store.put(self._last_name, sealed)
             self._histories = histories
             stored = len(sealed)
-        head = {str(group): [each.index, each.time_ms] for group, each in self.reach.items()}
-        self.store.put(head_of(self.cluster_id), seal(Kind.HEAD, json.dumps(head).encode()))
+        head = {str(group): [each.index, each.time_ms] for group, each in self.positions.items()}
+        self.store.put(
+            format_head_name(self.cluster_id), seal(BackupFileKind.HEAD, json.dumps(head).encode())
+        )
         return stored
 
-    def _next_name(self) -> str:
+    def _generate_segment_name(self) -> str:
         """Return a segment name that sorts after the last one, even if the clock was set back."""
-        prefix = log_of(self.cluster_id)
-        last_ms = put_ms(self._last_name) if self._last_name else 0
+        prefix = format_log_prefix(self.cluster_id)
+        last_ms = parse_segment_time_ms(self._last_name) if self._last_name else 0
         time_ms = max(time.time_ns() // 1_000_000, last_ms + 1)
         return f"{prefix}{time_ms:015}-{secrets.token_hex(4)}"
 
 
-def read_head(store: BackupStore, cluster_id: str) -> dict[int, Reach]:
+def read_head(store: BackupStore, cluster_id: str) -> dict[int, ArchivePosition]:
     """Return how far each shard is archived, or {} if nothing is. Raises DamagedBackupError."""
-    name = head_of(cluster_id)
+    name = format_head_name(cluster_id)
     if not store.has(name):
         return {}
-    stored = json.loads(unseal(Kind.HEAD, name, store.get(name)))
-    return {int(group): Reach(index, time_ms) for group, (index, time_ms) in stored.items()}
+    stored = json.loads(unseal(BackupFileKind.HEAD, name, store.get(name)))
+    return {
+        int(group): ArchivePosition(index, time_ms) for group, (index, time_ms) in stored.items()
+    }
 
 
-def segment_names(store: BackupStore, cluster_id: str) -> list[str]:
+def list_segment_names(store: BackupStore, cluster_id: str) -> list[str]:
     """Return the names of a cluster's log segments in the order in which they were archived."""
-    return [name for name, _ in store.list(log_of(cluster_id))]
+    return [name for name, _ in store.list(format_log_prefix(cluster_id))]
 
 
 def read_segment(store: BackupStore, name: str) -> pb.LogSegment:
     """Read, verify and decode a log segment. Raises DamagedBackupError or NotStoredError."""
-    small = unseal(Kind.SEGMENT, name, store.get(name))
+    compressed = unseal(BackupFileKind.SEGMENT, name, store.get(name))
     try:
         return pb.LogSegment.FromString(
-            zstandard.decompress(small, max_output_size=SEGMENT_BYTES_MAX)
+            zstandard.decompress(compressed, max_output_size=SEGMENT_BYTES_MAX)
         )
     except (zstandard.ZstdError, DecodeError) as error:
         raise DamagedBackupError(f"{name}: {error}") from error
 
 
-def reach_of(shard: pb.ShardLog) -> Reach:
+def get_position(shard: pb.ShardLog) -> ArchivePosition:
     """Return the position up to which a segment archives one shard."""
-    return Reach(shard.last_index, shard.time_ms, shard.configuration_version)
+    return ArchivePosition(shard.last_index, shard.time_ms, shard.configuration_version)
 
 
-def put_ms(name: str) -> int:
+def parse_segment_time_ms(name: str) -> int:
     """Return the time in Unix milliseconds at which a segment was written, from its name."""
     return int(name.rpartition("/")[2].split("-")[0])
 
 
-def proven(name: str, shard: pb.ShardLog) -> list[Entry]:
+def verify_entries(name: str, shard: pb.ShardLog) -> list[Entry]:
     """Decode a shard's entries from the segment `name`, checking their checksums and that none is
     missing. Raises DamagedBackupError.
     """

@@ -14,8 +14,8 @@ from collections.abc import Callable, Iterator
 import google_crc32c
 import zstandard
 
-from mailraft.cluster.backup.format.manifest import Chunk, ShardBackup
-from mailraft.cluster.backup.format.sealed import DamagedBackupError, Kind, seal, unseal
+from mailraft.cluster.backup.format.manifest import BackupChunk, ShardBackup
+from mailraft.cluster.backup.format.sealed import BackupFileKind, DamagedBackupError, seal, unseal
 from mailraft.cluster.backup.format.store import BackupStore
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.engine import keys
@@ -23,11 +23,11 @@ from mailraft.node.engine.records import AppliedPosition
 from mailraft.node.engine.snapshot import (
     BODY_FAMILY,
     STATE_FAMILY,
-    Pack,
     SnapshotDamagedError,
-    pack_of,
-    pack_row,
-    rows_of,
+    SnapshotPack,
+    build_pack,
+    decode_pack,
+    encode_row,
 )
 from mailraft.wire.bodies import ZSTD_LEVEL
 
@@ -49,12 +49,12 @@ class ShardWriter:
     ) -> None:
         self._store, self._group, self._applied = store, group, applied
         self._parents = parent.body_chunks if parent is not None else ()
-        self._firsts = [chunk.first_index for chunk in self._parents]
+        self._parent_first_indexes = [chunk.first_index for chunk in self._parents]
         self._live = [0] * len(self._parents)
-        self._state: list[Chunk] = []
-        self._bodies: list[Chunk] = []
+        self._state: list[BackupChunk] = []
+        self._bodies: list[BackupChunk] = []
         self._clock_ms = self._accounts = self._messages = self._live_bodies = 0
-        self._kind = Kind.STATE
+        self._kind = BackupFileKind.STATE
         self._rows: list[bytes] = []
         self._size_bytes = self._first_index = self._last_index = 0
         self.new_bytes = 0
@@ -66,9 +66,9 @@ class ShardWriter:
             # All bodies of one log entry go into the same chunk, so that chunks have disjoint index
             # ranges.
             full = self._size_bytes >= CHUNK_BYTES_MAX and index != self._last_index
-            if full or self._kind is Kind.STATE:
-                self._end()
-                self._kind, self._first_index = Kind.BODIES, index
+            if full or self._kind is BackupFileKind.STATE:
+                self._flush_chunk()
+                self._kind, self._first_index = BackupFileKind.BODIES, index
             self._last_index = index
             self._append(key, value)
         else:
@@ -76,12 +76,12 @@ class ShardWriter:
             self._append(key, value)
             is_cut = google_crc32c.value(key) % CUT_ONE_IN == 0
             if self._size_bytes >= (CHUNK_BYTES_MIN if is_cut else CHUNK_BYTES_MAX):
-                self._end()
+                self._flush_chunk()
 
     def finish(self) -> ShardBackup:
         """Write the last chunk and return the shard's part of the manifest."""
-        self._end()
-        taken_over = [chunk for chunk, live in zip(self._parents, self._live, strict=True) if live]
+        self._flush_chunk()
+        reused = [chunk for chunk, live in zip(self._parents, self._live, strict=True) if live]
         return ShardBackup(
             group=self._group,
             index=self._applied.index,
@@ -92,7 +92,7 @@ class ShardWriter:
             messages=self._messages,
             bodies=self._live_bodies,
             state=tuple(self._state),
-            body_chunks=(*taken_over, *self._bodies),
+            body_chunks=(*reused, *self._bodies),
         )
 
     def _count(self, key: bytes, value: bytes) -> None:
@@ -100,36 +100,36 @@ class ShardWriter:
         self._messages += keys.is_message_record(key)
         if keys.is_blob(key):
             self._live_bodies += 1
-            index, _ = keys.blob_of(key)
-            at = bisect_right(self._firsts, index) - 1
-            if at >= 0 and index <= self._parents[at].last_index:
-                self._live[at] += 1
+            index, _ = keys.parse_blob(key)
+            position = bisect_right(self._parent_first_indexes, index) - 1
+            if position >= 0 and index <= self._parents[position].last_index:
+                self._live[position] += 1
         elif key == keys.SHARD_CLOCK:
             self._clock_ms = record_pb2.ClockRecord.FromString(value).clock_ms
 
     def _append(self, key: bytes, value: bytes) -> None:
-        row = pack_row(key, value)
+        row = encode_row(key, value)
         self._rows.append(row)
         self._size_bytes += len(row)
 
-    def _end(self) -> None:
+    def _flush_chunk(self) -> None:
         """Write the buffered rows as a chunk, if there are any."""
         if not self._rows:
             return
         rows = b"".join(self._rows)
         digest = hashlib.sha256(rows).hexdigest()
-        chunk = Chunk(digest, len(self._rows), len(rows), self._first_index, self._last_index)
+        chunk = BackupChunk(digest, len(self._rows), len(rows), self._first_index, self._last_index)
         if not self._store.has(chunk.name):
             # Bodies are compressed already.
-            is_state = self._kind is Kind.STATE
+            is_state = self._kind is BackupFileKind.STATE
             sealed = seal(self._kind, zstandard.compress(rows, ZSTD_LEVEL) if is_state else rows)
             self._store.put(chunk.name, sealed)
             self.new_bytes += len(sealed)
-        (self._state if self._kind is Kind.STATE else self._bodies).append(chunk)
+        (self._state if self._kind is BackupFileKind.STATE else self._bodies).append(chunk)
         self._rows, self._size_bytes = [], 0
 
 
-def read_chunk(store: BackupStore, kind: Kind, chunk: Chunk) -> bytes:
+def read_chunk(store: BackupStore, kind: BackupFileKind, chunk: BackupChunk) -> bytes:
     """Read a chunk and return its verified rows in snapshot encoding.
 
     Raises DamagedBackupError or NotStoredError.
@@ -138,7 +138,7 @@ def read_chunk(store: BackupStore, kind: Kind, chunk: Chunk) -> bytes:
     try:
         rows = (
             zstandard.decompress(data, max_output_size=chunk.size_bytes)
-            if kind is Kind.STATE
+            if kind is BackupFileKind.STATE
             else data
         )
     except zstandard.ZstdError:
@@ -148,28 +148,28 @@ def read_chunk(store: BackupStore, kind: Kind, chunk: Chunk) -> bytes:
     return rows
 
 
-def packs(
-    store: BackupStore, shard: ShardBackup, tell: Callable[[int], None] = lambda _: None
-) -> Iterator[Pack]:
+def iter_packs(
+    store: BackupStore, shard: ShardBackup, on_progress: Callable[[int], None] = lambda _: None
+) -> Iterator[SnapshotPack]:
     """Yield the chunks of a shard backup as snapshot packs.
 
     Raises DamagedBackupError or NotStoredError.
     """
     number = 0
-    both = (
-        (STATE_FAMILY, Kind.STATE, shard.state),
-        (BODY_FAMILY, Kind.BODIES, shard.body_chunks),
+    families = (
+        (STATE_FAMILY, BackupFileKind.STATE, shard.state),
+        (BODY_FAMILY, BackupFileKind.BODIES, shard.body_chunks),
     )
-    for family, kind, chunks in both:
+    for family, kind, chunks in families:
         for chunk in chunks:
-            yield pack_of(number, family, chunk.rows, read_chunk(store, kind, chunk))
-            tell(chunk.size_bytes)
+            yield build_pack(number, family, chunk.rows, read_chunk(store, kind, chunk))
+            on_progress(chunk.size_bytes)
             number += 1
 
 
-def rows_in(name: str, pack: Pack) -> list[Row]:
+def decode_rows(name: str, pack: SnapshotPack) -> list[Row]:
     """Decode the rows of a snapshot pack. Raises DamagedBackupError, with `name` in its message."""
     try:
-        return rows_of(pack)
+        return decode_pack(pack)
     except SnapshotDamagedError as error:
         raise DamagedBackupError(f"{name}: {error}") from error

@@ -11,6 +11,6 @@ from __future__ import annotations
 from mailraft.node.consensus import forcing
 
 
-def history_of(index: int, configuration_version: int) -> int:
+def compute_history(index: int, configuration_version: int) -> int:
     """Return the history number of a log index, given the membership version in force there."""
-    return max(forcing.history_of(index), forcing.times_forced(configuration_version))
+    return max(forcing.history_number(index), forcing.times_forced(configuration_version))

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from mailraft.cluster.backup.format.history import history_of
-from mailraft.cluster.backup.format.sealed import DamagedBackupError, Kind, seal, unseal
+from mailraft.cluster.backup.format.history import compute_history
+from mailraft.cluster.backup.format.sealed import BackupFileKind, DamagedBackupError, seal, unseal
 from mailraft.cluster.backup.format.store import BackupStore
 from mailraft.cluster.errors import ClusterError, ExitCode
 
@@ -21,7 +21,7 @@ class BackupNotFoundError(ClusterError):
 
 
 @dataclass(frozen=True, slots=True)
-class Chunk:
+class BackupChunk:
     """One file of rows from one column family.
 
     For bodies, `first_index` and `last_index` give the range of log entries that they came from.
@@ -50,12 +50,12 @@ class ShardBackup:
     accounts: int
     messages: int
     bodies: int  # The number of bodies that the state references.
-    state: tuple[Chunk, ...]
-    body_chunks: tuple[Chunk, ...]
+    state: tuple[BackupChunk, ...]
+    body_chunks: tuple[BackupChunk, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class Manifest:
+class BackupManifest:
     """The description of one backup of an entire cluster."""
 
     id: str
@@ -71,14 +71,14 @@ class Manifest:
 
     @property
     def name(self) -> str:
-        return f"{backups_of(self.cluster_id)}{self.id}"
+        return f"{format_backups_prefix(self.cluster_id)}{self.id}"
 
     @property
     def size_bytes(self) -> int:
         """The uncompressed size of all rows in the backup."""
         return sum(chunk.size_bytes for chunk in self.chunks())
 
-    def chunks(self) -> Iterator[Chunk]:
+    def chunks(self) -> Iterator[BackupChunk]:
         for shard in self.shards:
             yield from shard.state
             yield from shard.body_chunks
@@ -93,13 +93,13 @@ class Manifest:
                 return int(each.get("configurationVersion", 0))
         return 0
 
-    def order(self) -> tuple[int, list[tuple[int, int]], str]:
+    def sort_key(self) -> tuple[int, list[tuple[int, int]], str]:
         """Return the key that sorts backups from oldest to newest.
 
         If two have the same start time, the one with the later log positions is newer.
         """
-        reached = [(self.history(each.group), each.index) for each in self.shards]
-        return self.began_ms, reached, self.id
+        positions = [(self.history(each.group), each.index) for each in self.shards]
+        return self.began_ms, positions, self.id
 
     def history(self, group: int) -> int:
         """Return the number of the shard's history that this backup contains (see history.py).
@@ -108,7 +108,7 @@ class Manifest:
         history instead.
         """
         shard = self.shard(group)
-        return history_of(shard.index if shard else 0, self.configuration_version(group))
+        return compute_history(shard.index if shard else 0, self.configuration_version(group))
 
     @property
     def keeps_histories_apart(self) -> bool:
@@ -120,10 +120,12 @@ class Manifest:
         return numbers >= [0, 4]
 
     def encode(self) -> bytes:
-        return seal(Kind.MANIFEST, json.dumps(asdict(self), indent=1).encode())
+        return seal(BackupFileKind.MANIFEST, json.dumps(asdict(self), indent=1).encode())
 
 
-def taken_over(parent: Manifest | None, group: int, history: int) -> ShardBackup | None:
+def find_reusable_shard(
+    parent: BackupManifest | None, group: int, history: int
+) -> ShardBackup | None:
     """Return the parent's shard backup if a new backup of this history may reuse its bodies.
 
     Returns None if all bodies must be read.
@@ -133,43 +135,43 @@ def taken_over(parent: Manifest | None, group: int, history: int) -> ShardBackup
     return parent.shard(group) if parent.keeps_histories_apart or not history else None
 
 
-def decode(name: str, sealed: bytes) -> Manifest:
+def decode(name: str, sealed: bytes) -> BackupManifest:
     """Verify and parse a manifest file. Raises DamagedBackupError or NewerBackupError."""
-    fields = json.loads(unseal(Kind.MANIFEST, name, sealed))
-    fields["shards"] = tuple(_shard(each) for each in fields["shards"])
-    found = Manifest(**fields)
-    if found.name != name:
-        raise DamagedBackupError(f"{name} holds the manifest {found.name}")
-    return found
+    fields = json.loads(unseal(BackupFileKind.MANIFEST, name, sealed))
+    fields["shards"] = tuple(_decode_shard(each) for each in fields["shards"])
+    manifest = BackupManifest(**fields)
+    if manifest.name != name:
+        raise DamagedBackupError(f"{name} holds the manifest {manifest.name}")
+    return manifest
 
 
-def backups_of(cluster_id: str) -> str:
+def format_backups_prefix(cluster_id: str) -> str:
     return f"clusters/{cluster_id}/backups/"
 
 
-def log_of(cluster_id: str) -> str:
+def format_log_prefix(cluster_id: str) -> str:
     return f"clusters/{cluster_id}/log/"
 
 
-def head_of(cluster_id: str) -> str:
+def format_head_name(cluster_id: str) -> str:
     return f"clusters/{cluster_id}/head"
 
 
-def backups(store: BackupStore, cluster_id: str = "") -> list[Manifest]:
+def list_backups(store: BackupStore, cluster_id: str = "") -> list[BackupManifest]:
     """Read the manifests of one cluster, or of all clusters in the store, oldest first.
 
     Raises DamagedBackupError.
     """
-    found = [decode(name, store.get(name)) for name in manifest_names(store, cluster_id)]
-    return sorted(found, key=Manifest.order)
+    manifests = [decode(name, store.get(name)) for name in list_manifest_names(store, cluster_id)]
+    return sorted(manifests, key=BackupManifest.sort_key)
 
 
-def manifest_names(store: BackupStore, cluster_id: str = "") -> list[str]:
-    names = store.list(backups_of(cluster_id) if cluster_id else "clusters/")
+def list_manifest_names(store: BackupStore, cluster_id: str = "") -> list[str]:
+    names = store.list(format_backups_prefix(cluster_id) if cluster_id else "clusters/")
     return [name for name, _ in names if name.split("/")[2:3] == ["backups"]]
 
 
-def only_cluster(store: BackupStore) -> str:
+def find_only_cluster(store: BackupStore) -> str:
     """Return the ID of the only cluster in the store.
 
     Raises BackupNotFoundError if there are none or several.
@@ -184,7 +186,7 @@ def only_cluster(store: BackupStore) -> str:
     )
 
 
-def _shard(fields: dict[str, Any]) -> ShardBackup:
+def _decode_shard(fields: dict[str, Any]) -> ShardBackup:
     for name in ("state", "body_chunks"):
-        fields[name] = tuple(Chunk(**each) for each in fields[name])
+        fields[name] = tuple(BackupChunk(**each) for each in fields[name])
     return ShardBackup(**fields)

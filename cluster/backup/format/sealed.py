@@ -9,10 +9,10 @@ from mailraft.cluster.errors import ClusterError
 
 FORMAT = 1
 _MAGIC = b"mailraft-backup"
-_HEAD_MAX = 256
+_HEADER_MAX_BYTES = 256
 
 
-class Kind(enum.StrEnum):
+class BackupFileKind(enum.StrEnum):
     """The kind of content in a backup file."""
 
     MANIFEST = "manifest"
@@ -34,30 +34,30 @@ class NewerBackupError(ClusterError):
     reason = "BACKUP_TOO_NEW"
 
 
-def seal(kind: Kind, data: bytes) -> bytes:
+def seal(kind: BackupFileKind, data: bytes) -> bytes:
     """Return `data` with the header line that identifies and checksums it."""
-    return _line(kind, data) + data
+    return _build_header(kind, data) + data
 
 
-def unseal(kind: Kind, name: str, sealed: bytes) -> bytes:
+def unseal(kind: BackupFileKind, name: str, sealed: bytes) -> bytes:
     """Verify a backup file's header and return its contents.
 
     Raises DamagedBackupError or NewerBackupError.
     """
-    end = sealed.find(b"\n", 0, _HEAD_MAX) + 1
+    end = sealed.find(b"\n", 0, _HEADER_MAX_BYTES) + 1
     data = sealed[end:]
-    if end and sealed[:end] == _line(kind, data):
+    if end and sealed[:end] == _build_header(kind, data):
         return data
     words = sealed[:end].split()
-    form = words[1].decode("ascii", "replace") if len(words) == 4 else ""
-    if words[:1] == [_MAGIC] and form.isdecimal() and FORMAT < int(form) < 100:
+    format_version = words[1].decode("ascii", "replace") if len(words) == 4 else ""
+    if words[:1] == [_MAGIC] and format_version.isdecimal() and FORMAT < int(format_version) < 100:
         raise NewerBackupError(
-            f"{name} has format {form}, but this release supports only format {FORMAT}",
+            f"{name} has format {format_version}, but this release supports only format {FORMAT}",
             "use the release that created it",
         )
     raise DamagedBackupError(f"{name} is damaged", "restore it from a copy of the store")
 
 
-def _line(kind: Kind, data: bytes) -> bytes:
+def _build_header(kind: BackupFileKind, data: bytes) -> bytes:
     digest = hashlib.sha256(data).hexdigest()
     return b"%s %d %s %s\n" % (_MAGIC, FORMAT, kind.value.encode(), digest.encode())

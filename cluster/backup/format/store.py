@@ -65,7 +65,7 @@ class BackupStore(Protocol):
         """
 
 
-class Folder:
+class DirectoryStore:
     """A BackupStore in a directory of the file system."""
 
     def __init__(self, path: Path, *, create: bool = False) -> None:
@@ -75,7 +75,7 @@ class Folder:
         """
         self._root = path
         if create:
-            _make(path)
+            _make_directory(path)
         elif not path.is_dir():
             raise NoStoreError(
                 f"{path} is not a directory", "specify the backup directory with --store"
@@ -83,7 +83,7 @@ class Folder:
 
     def put(self, name: str, data: bytes) -> None:
         path = self._root / name
-        _make(path.parent)
+        _make_directory(path.parent)
         partial = path.parent / f"{_HIDDEN}{secrets.token_hex(8)}"
         try:
             with open(partial, "wb", opener=private.opener) as file:
@@ -94,7 +94,7 @@ class Folder:
         except BaseException:
             partial.unlink(missing_ok=True)
             raise
-        _sync(path.parent)
+        _sync_directory(path.parent)
 
     def get(self, name: str) -> bytes:
         try:
@@ -132,16 +132,16 @@ class Folder:
             os.close(descriptor)
 
 
-def _make(path: Path) -> None:
+def _make_directory(path: Path) -> None:
     """Create a directory and its parents, and sync them so that they survive a power failure."""
     if not path.is_dir():
-        _make(path.parent)
+        _make_directory(path.parent)
         path.mkdir(mode=0o700, exist_ok=True)
-        _sync(path.parent)
+        _sync_directory(path.parent)
 
 
-def _sync(folder: Path) -> None:
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+def _sync_directory(directory: Path) -> None:
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)
     finally:

@@ -7,17 +7,17 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 from mailraft.cluster.backup.format.sealed import DamagedBackupError
-from mailraft.cluster.backup.restoring.replay import ShardAt
+from mailraft.cluster.backup.restoring.replay import RestoredShard
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.engine import keys
 from mailraft.wire import bodies
-from mailraft.wire.slots import slot_of
+from mailraft.wire.slots import compute_slot
 
 _END = 2**32 - 1  # Greater than every mailbox number.
 
 
 @dataclass(frozen=True, slots=True)
-class AccountAt:
+class AccountSnapshot:
     """The records of one account at a point in time."""
 
     account_id: str
@@ -25,44 +25,46 @@ class AccountAt:
     mailboxes: tuple[record_pb2.MailboxRecord, ...]  # Sorted by mailbox number.
     # Sorted by number, which is the order of arrival.
     messages: tuple[record_pb2.MessageRecord, ...]
-    shard: ShardAt
+    shard: RestoredShard
 
-    def raw(self, message: record_pb2.MessageRecord) -> bytes:
+    def read_raw(self, message: record_pb2.MessageRecord) -> bytes:
         """Return the raw bytes of a message after verifying their hash.
 
         Raises DamagedBackupError.
         """
-        at = message.body
-        row = self.shard.view.get(keys.blob(at.index, at.ordinal))
+        position = message.body
+        row = self.shard.view.get(keys.blob(position.index, position.ordinal))
         blob = record_pb2.BlobRecord.FromString(row or b"")
         blob.size_bytes, blob.sha256 = message.size_bytes, message.sha256
-        return raw_of(self.shard, (at.index, at.ordinal), blob)
+        return read_body(self.shard, (position.index, position.ordinal), blob)
 
 
-def raw_of(shard: ShardAt, at: tuple[int, int], blob: record_pb2.BlobRecord) -> bytes:
+def read_body(
+    shard: RestoredShard, position: tuple[int, int], blob: record_pb2.BlobRecord
+) -> bytes:
     """Return the body at (index, ordinal) after verifying its hash. Raises DamagedBackupError."""
-    index, ordinal = at
-    alone = record_pb2.BlobPart(index=index, ordinal=ordinal, size_bytes=blob.size_bytes)
-    raw = b"".join(_part(shard, part) for part in blob.parts or [alone])
+    index, ordinal = position
+    single_part = record_pb2.BlobPart(index=index, ordinal=ordinal, size_bytes=blob.size_bytes)
+    raw = b"".join(_read_part(shard, part) for part in blob.parts or [single_part])
     if hashlib.sha256(raw).digest() != blob.sha256:
         raise DamagedBackupError(f"body {index}-{ordinal} has the wrong sha256")
     return raw
 
 
-def _part(shard: ShardAt, part: record_pb2.BlobPart) -> bytes:
-    packed = shard.body(part.index, part.ordinal)
-    if packed is None:
+def _read_part(shard: RestoredShard, part: record_pb2.BlobPart) -> bytes:
+    compressed = shard.body(part.index, part.ordinal)
+    if compressed is None:
         raise DamagedBackupError(f"body {part.index}-{part.ordinal} is missing")
     try:
-        return bodies.unpack(packed, part.size_bytes)
+        return bodies.decode(compressed, part.size_bytes)
     except bodies.BodyCorruptError as error:
         raise DamagedBackupError(f"body {part.index}-{part.ordinal}: {error}") from error
 
 
-def account_at(shard: ShardAt, account_id: str) -> AccountAt | None:
+def read_account(shard: RestoredShard, account_id: str) -> AccountSnapshot | None:
     """Read an account from a restored shard, or return None if it did not exist at that time."""
     view = shard.view
-    prefix = keys.account_prefix(slot_of(account_id), account_id.encode())
+    prefix = keys.account_prefix(compute_slot(account_id), account_id.encode())
     row = view.get(keys.account_record(prefix))
     if row is None:
         return None
@@ -76,16 +78,16 @@ def account_at(shard: ShardAt, account_id: str) -> AccountAt | None:
             keys.message_record(prefix), keys.message_record(prefix, keys.INDEX_END)
         )
     )
-    return AccountAt(
+    return AccountSnapshot(
         account_id,
         record_pb2.AccountRecord.FromString(row),
         mailboxes,
-        tuple(_visible(messages, {each.mailbox for each in mailboxes})),
+        tuple(_filter_visible(messages, {each.mailbox for each in mailboxes})),
         shard,
     )
 
 
-def _visible(
+def _filter_visible(
     messages: Iterable[record_pb2.MessageRecord], mailboxes: set[int]
 ) -> Iterator[record_pb2.MessageRecord]:
     """Yield the messages without their memberships in deleted mailboxes, and skip those with none
@@ -101,12 +103,12 @@ def _visible(
             yield message
 
 
-def account_ids(shard: ShardAt) -> Iterator[str]:
+def iter_account_ids(shard: RestoredShard) -> Iterator[str]:
     """Yield the IDs of all accounts in a restored shard."""
-    at = b""
-    while (row := next(shard.view.scan(at, keys.SHARD_ROWS), None)) is not None:
+    position = b""
+    while (row := next(shard.view.scan(position, keys.SHARD_ROWS), None)) is not None:
         key, _ = row
         header = key[: keys.ACCOUNT_HEADER_BYTES + key[2]]
         if shard.view.get(keys.account_record(header)) is not None:
-            yield keys.account_of(key).decode()
-        at = keys.after(header)
+            yield keys.parse_account(key).decode()
+        position = keys.after(header)

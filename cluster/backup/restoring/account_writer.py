@@ -17,8 +17,8 @@ from mailraft.client.options import Consistency
 from mailraft.client.results import NewMessage
 from mailraft.cluster.backup.format.sealed import DamagedBackupError
 from mailraft.cluster.backup.restoring import mailboxes
-from mailraft.cluster.backup.restoring.account import AccountAt
-from mailraft.cluster.backup.restoring.contents import Contents
+from mailraft.cluster.backup.restoring.account import AccountSnapshot
+from mailraft.cluster.backup.restoring.contents import AccountContents
 from mailraft.cluster.backup.restoring.mailboxes import MailboxPlan
 from mailraft.internal.v1 import record_pb2
 from mailraft.v1 import message_pb2
@@ -27,15 +27,15 @@ from mailraft.wire import errors, limits, tokens
 APPEND_MESSAGES_MAX, APPEND_BYTES_MAX = 100, 1024 * 1024
 COMMAND_MESSAGES_MAX = 500
 # How often to plan again if clients create or delete the same mailboxes concurrently.
-TRIES = 5
+ATTEMPTS = 5
 _EPOCH = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
 # Maps the ID of each mailbox that holds a message to the message's Deleted flag there.
-Places = Mapping[str, bool]
-Pair = tuple[record_pb2.MessageRecord, message_pb2.Message]
+Memberships = Mapping[str, bool]
+MessagePair = tuple[record_pb2.MessageRecord, message_pb2.Message]
 
 
 @dataclass(slots=True)
-class Written:
+class AccountRestoreResult:
     """What a restore changed in one account, or would change in a dry run."""
 
     account_id: str
@@ -55,18 +55,18 @@ class Written:
 
 
 @dataclass(frozen=True, slots=True)
-class Manner:
+class RestorePolicy:
     """How a restore treats the existing contents of the target account."""
 
     same_account: bool  # The snapshot is from the same incarnation of the target account.
     keep: bool  # Keep messages and mailboxes that are not in the snapshot.
     stay_deleted: bool = False  # Do not restore messages that users have expunged since.
-    later_counts: bool = False  # Keep later changes to a message's keywords and mailboxes.
+    keep_later_changes: bool = False  # Keep later changes to a message's keywords and mailboxes.
 
 
 @dataclass(slots=True)
-class _Plan:
-    same: list[Pair] = field(default_factory=list)
+class _MessagePlan:
+    matched: list[MessagePair] = field(default_factory=list)
     missing: list[record_pb2.MessageRecord] = field(default_factory=list)
     surplus: list[str] = field(default_factory=list)
     deleted: int = 0
@@ -78,20 +78,20 @@ class AccountWriter:
     def __init__(
         self,
         client: AsyncClient,
-        was: AccountAt,
+        snapshot: AccountSnapshot,
         target: str,
-        manner: Manner,
-        contents: Contents,
+        policy: RestorePolicy,
+        contents: AccountContents,
         *,
-        tell: Callable[[int], None] = lambda _: None,
+        on_progress: Callable[[int], None] = lambda _: None,
     ) -> None:
         """Create the writer. `contents` provides the message hashes of the target account."""
-        self._client, self._was, self._target = client, was, target
-        self._manner, self._contents, self._tell = manner, contents, tell
+        self._client, self._snapshot, self._target = client, snapshot, target
+        self._policy, self._contents, self._on_progress = policy, contents, on_progress
 
-    async def write(self, *, dry_run: bool = False) -> Written:
+    async def write(self, *, dry_run: bool = False) -> AccountRestoreResult:
         """Restore the account and return what changed. Raises MailraftError."""
-        for left in reversed(range(TRIES)):
+        for attempts_left in reversed(range(ATTEMPTS)):
             try:
                 return await self._write(dry_run=dry_run)
             except (
@@ -99,53 +99,55 @@ class AccountWriter:
                 errors.MailboxRoleExistsError,
                 errors.MailboxNotFoundError,
             ):
-                if not left:
+                if not attempts_left:
                     raise
         raise AssertionError("unreachable: the last attempt raises")
 
-    async def _write(self, *, dry_run: bool) -> Written:
-        was, keep = self._was, self._manner.keep
+    async def _write(self, *, dry_run: bool) -> AccountRestoreResult:
+        snapshot, keep = self._snapshot, self._policy.keep
         await self._contents.read()
         current = await self._client.list_mailboxes(
             self._target, consistency=Consistency.LINEARIZABLE
         )
-        boxes = mailboxes.plan(
-            was.mailboxes, current, same_account=self._manner.same_account, keep=keep
+        mailbox_plan = mailboxes.plan(
+            snapshot.mailboxes, current, same_account=self._policy.same_account, keep=keep
         )
-        there = await self._messages([each.id for each in current])
-        plan = await self._plan(there)
-        written = Written(
+        existing = await self._list_messages([each.id for each in current])
+        plan = await self._plan_messages(existing)
+        result = AccountRestoreResult(
             self._target,
-            mailboxes=boxes.changes,
-            messages=len(was.messages),
+            mailboxes=mailbox_plan.changes,
+            messages=len(snapshot.messages),
             appended=len(plan.missing),
             expunged=0 if keep else len(plan.surplus),
             kept=len(plan.surplus) if keep else 0,
             deleted=plan.deleted,
             new_bytes=sum(each.size_bytes for each in plan.missing),
-            notes=boxes.notes,
+            notes=mailbox_plan.notes,
         )
         if dry_run:
-            written.changed = sum(
-                self._places(record, message, boxes) != _places(message)
-                or self._keywords(record, message) != list(message.keywords)
-                for record, message in plan.same
+            result.changed = sum(
+                self._choose_memberships(record, message, mailbox_plan) != _get_memberships(message)
+                or self._choose_keywords(record, message) != list(message.keywords)
+                for record, message in plan.matched
             )
-            return written
-        suffix = f"{was.shard.clock_ms:x}"
-        await mailboxes.carry_out(self._client, self._target, boxes, was.mailboxes, suffix)
-        appended = await self._append(plan.missing, boxes.ids, written)
-        written.changed = await self._change(plan.same, boxes)
-        await self._change(appended, boxes)
+            return result
+        suffix = f"{snapshot.shard.clock_ms:x}"
+        await mailboxes.apply_plan(
+            self._client, self._target, mailbox_plan, snapshot.mailboxes, suffix
+        )
+        appended = await self._append(plan.missing, mailbox_plan.ids, result)
+        result.changed = await self._update_messages(plan.matched, mailbox_plan)
+        await self._update_messages(appended, mailbox_plan)
         if not keep:
             await self._expunge(plan.surplus)
-            written.left = await mailboxes.remove_surplus(self._client, self._target, boxes)
-        return written
+            result.left = await mailboxes.remove_surplus(self._client, self._target, mailbox_plan)
+        return result
 
     # ---- planning --------------------------------------------------------------------------------
 
-    async def _messages(self, mailbox_ids: Sequence[str]) -> dict[str, message_pb2.Message]:
-        found: dict[str, message_pb2.Message] = {}
+    async def _list_messages(self, mailbox_ids: Sequence[str]) -> dict[str, message_pb2.Message]:
+        messages: dict[str, message_pb2.Message] = {}
         for mailbox_id in mailbox_ids:
             async for each in self._client.iter_messages(
                 self._target,
@@ -153,32 +155,38 @@ class AccountWriter:
                 consistency=Consistency.LINEARIZABLE,
                 page_size=limits.PAGE_SIZE_MAX,
             ):
-                found[each.id] = each
-        return found
+                messages[each.id] = each
+        return messages
 
-    async def _plan(self, there: dict[str, message_pb2.Message]) -> _Plan:
+    async def _plan_messages(self, existing: dict[str, message_pb2.Message]) -> _MessagePlan:
         """Match each message of the snapshot with an existing one: by number if possible, otherwise
         by content.
         """
-        plan, rest = _Plan(), dict(there)
+        plan, rest = _MessagePlan(), dict(existing)
         unknown: list[record_pb2.MessageRecord] = []
-        for record in self._was.messages:
-            known = there.get(tokens.message_id(record.message))
-            if self._manner.same_account and known and await self._contents.are(known, record):
-                plan.same.append((record, rest.pop(known.id)))
+        for record in self._snapshot.messages:
+            same_number = existing.get(tokens.format_message_id(record.message))
+            if (
+                self._policy.same_account
+                and same_number
+                and await self._contents.is_same_message(same_number, record)
+            ):
+                plan.matched.append((record, rest.pop(same_number.id)))
             else:
                 unknown.append(record)
-        alike: dict[tuple[int, int], list[message_pb2.Message]] = defaultdict(list)
+        candidates_by_key: dict[tuple[int, int], list[message_pb2.Message]] = defaultdict(list)
         for message in rest.values():
-            alike[message.size_bytes, message.internal_time_ms].append(message)
-        deleted = Counter(self._contents.expunged if self._manner.stay_deleted else ())
+            candidates_by_key[message.size_bytes, message.internal_time_ms].append(message)
+        deleted = Counter(self._contents.expunged if self._policy.stay_deleted else ())
         for record in unknown:
-            match = await self._find(record, alike[record.size_bytes, record.internal_time_ms])
-            what = record.sha256, record.internal_time_ms
+            match = await self._find(
+                record, candidates_by_key[record.size_bytes, record.internal_time_ms]
+            )
+            key = record.sha256, record.internal_time_ms
             if match is not None:
-                plan.same.append((record, rest.pop(match.id)))
-            elif deleted[what]:
-                deleted[what] -= 1
+                plan.matched.append((record, rest.pop(match.id)))
+            elif deleted[key]:
+                deleted[key] -= 1
                 plan.deleted += 1
             else:
                 plan.missing.append(record)
@@ -189,7 +197,7 @@ class AccountWriter:
         self, record: record_pb2.MessageRecord, candidates: list[message_pb2.Message]
     ) -> message_pb2.Message | None:
         for number, each in enumerate(candidates):
-            if await self._contents.are(each, record):
+            if await self._contents.is_same_message(each, record):
                 return candidates.pop(number)
         return None
 
@@ -199,40 +207,55 @@ class AccountWriter:
         self,
         missing: Sequence[record_pb2.MessageRecord],
         ids: Mapping[int, str],
-        written: Written,
-    ) -> Sequence[Pair]:
+        result: AccountRestoreResult,
+    ) -> Sequence[MessagePair]:
         """Append the missing messages in UID order, each to the first of its mailboxes.
 
         Messages that are damaged in the backup are skipped and reported.
         """
-        done: list[Pair] = []
-        order = sorted(missing, key=lambda each: (_first(each).mailbox, _first(each).uid))
-        for batch in _batches(order):
-            new = [(record, made) for record in batch if (made := self._new(record, written))]
+        appended: list[MessagePair] = []
+        order = sorted(
+            missing,
+            key=lambda each: (_get_first_membership(each).mailbox, _get_first_membership(each).uid),
+        )
+        for batch in _split_for_append(order):
+            new = [
+                (record, new_message)
+                for record in batch
+                if (new_message := self._build_new_message(record, result))
+            ]
             if not new:
                 continue
-            mailbox_id = ids[_first(batch[0]).mailbox]
-            answers = await self._client.append(self._target, [made for _, made in new], mailbox_id)
-            for (record, made), answer in zip(new, answers, strict=True):
-                place = message_pb2.Membership(mailbox_id=mailbox_id, deleted=made.deleted)
-                message = message_pb2.Message(
-                    id=answer.message_id, keywords=record.keywords, memberships=[place]
+            mailbox_id = ids[_get_first_membership(batch[0]).mailbox]
+            responses = await self._client.append(
+                self._target, [new_message for _, new_message in new], mailbox_id
+            )
+            for (record, new_message), response in zip(new, responses, strict=True):
+                membership = message_pb2.Membership(
+                    mailbox_id=mailbox_id, deleted=new_message.deleted
                 )
-                done.append((record, message))
-                self._tell(record.size_bytes)
-        return done
+                message = message_pb2.Message(
+                    id=response.message_id, keywords=record.keywords, memberships=[membership]
+                )
+                appended.append((record, message))
+                self._on_progress(record.size_bytes)
+        return appended
 
-    def _new(self, record: record_pb2.MessageRecord, written: Written) -> NewMessage | None:
+    def _build_new_message(
+        self, record: record_pb2.MessageRecord, result: AccountRestoreResult
+    ) -> NewMessage | None:
         try:
-            raw = self._was.raw(record)
+            raw = self._snapshot.read_raw(record)
         except DamagedBackupError as error:
-            written.damaged.append(f"{self._target}, message {record.message}: {error}")
-            written.appended -= 1
+            result.damaged.append(f"{self._target}, message {record.message}: {error}")
+            result.appended -= 1
             return None
         time = _EPOCH + dt.timedelta(milliseconds=record.internal_time_ms)
-        return NewMessage(raw, tuple(record.keywords), time, deleted=_first(record).deleted)
+        return NewMessage(
+            raw, tuple(record.keywords), time, deleted=_get_first_membership(record).deleted
+        )
 
-    def _is_whole(self, record: record_pb2.MessageRecord, message: message_pb2.Message) -> bool:
+    def _is_complete(self, record: record_pb2.MessageRecord, message: message_pb2.Message) -> bool:
         """Return whether the memberships of a message from an earlier attempt should be left alone.
 
         Such a message was appended to one mailbox, and a single update adds all the others. If it
@@ -241,34 +264,43 @@ class AccountWriter:
         untouched = message.modseq == message.created_modseq
         return not untouched or len(message.memberships) >= len(record.memberships)
 
-    def _keywords(
+    def _choose_keywords(
         self, record: record_pb2.MessageRecord, message: message_pb2.Message
     ) -> list[str]:
         """Return the keywords that an existing message should have after the restore."""
-        as_then = self._manner.same_account and not self._is_later(record, message)
-        return list(record.keywords if as_then else message.keywords)
+        use_snapshot = self._policy.same_account and not self._is_later(record, message)
+        return list(record.keywords if use_snapshot else message.keywords)
 
     def _is_later(self, record: record_pb2.MessageRecord, message: message_pb2.Message) -> bool:
         """Return whether the existing message has changes that take precedence over the
         snapshot.
         """
-        return self._manner.later_counts and message.modseq >= record.modseq
+        return self._policy.keep_later_changes and message.modseq >= record.modseq
 
-    def _places(
-        self, record: record_pb2.MessageRecord, message: message_pb2.Message, boxes: MailboxPlan
+    def _choose_memberships(
+        self,
+        record: record_pb2.MessageRecord,
+        message: message_pb2.Message,
+        mailbox_plan: MailboxPlan,
     ) -> dict[str, bool]:
         """Return the mailbox memberships that an existing message should have after the restore."""
-        now = _places(message)
-        wanted = {boxes.ids.get(each.mailbox, ""): each.deleted for each in record.memberships}
-        if not self._manner.keep:
+        current = _get_memberships(message)
+        wanted = {
+            mailbox_plan.ids.get(each.mailbox, ""): each.deleted for each in record.memberships
+        }
+        if not self._policy.keep:
             return wanted
         if self._is_later(record, message):
-            return now
-        if self._manner.same_account:
-            return {each: flag for each, flag in now.items() if each in boxes.newer} | wanted
-        return now if self._is_whole(record, message) else now | wanted
+            return current
+        if self._policy.same_account:
+            return {
+                each: flag for each, flag in current.items() if each in mailbox_plan.newer
+            } | wanted
+        return current if self._is_complete(record, message) else current | wanted
 
-    async def _change(self, pairs: Sequence[Pair], boxes: MailboxPlan) -> int:
+    async def _update_messages(
+        self, pairs: Sequence[MessagePair], mailbox_plan: MailboxPlan
+    ) -> int:
         """Update keywords and memberships, batching identical changes, and return the number of
         messages that changed.
         """
@@ -276,44 +308,51 @@ class AccountWriter:
         moves: dict[tuple[tuple[tuple[str, bool], ...], ...], list[str]] = defaultdict(list)
         changed = set()
         for record, message in pairs:
-            words = self._keywords(record, message)
-            if list(message.keywords) != words:
-                keywords[tuple(words)].append(message.id)
+            wanted_keywords = self._choose_keywords(record, message)
+            if list(message.keywords) != wanted_keywords:
+                keywords[tuple(wanted_keywords)].append(message.id)
                 changed.add(message.id)
-            now, wanted = _places(message), self._places(record, message, boxes)
-            if now != wanted:
-                moves[tuple(sorted(now.items())), tuple(sorted(wanted.items()))].append(message.id)
+            current, wanted = (
+                _get_memberships(message),
+                self._choose_memberships(record, message, mailbox_plan),
+            )
+            if current != wanted:
+                moves[tuple(sorted(current.items())), tuple(sorted(wanted.items()))].append(
+                    message.id
+                )
                 changed.add(message.id)
-        for exactly, message_ids in keywords.items():
-            for some in _cut(message_ids):
-                await self._client.modify_keywords(self._target, some, replace=exactly)
+        for replacement, message_ids in keywords.items():
+            for batch in _split_ids(message_ids):
+                await self._client.modify_keywords(self._target, batch, replace=replacement)
         for (before, after), message_ids in moves.items():
-            for some in _cut(message_ids):
-                await self._move(some, dict(before), dict(after))
+            for batch in _split_ids(message_ids):
+                await self._move(batch, dict(before), dict(after))
         return len(changed)
 
-    async def _move(self, message_ids: Sequence[str], now: Places, wanted: Places) -> None:
-        added = [each for each in wanted if each not in now]
-        marks = {each: flag for each, flag in wanted.items() if now.get(each, False) != flag}
-        removed = [each for each in now if each not in wanted]
+    async def _move(
+        self, message_ids: Sequence[str], current: Memberships, wanted: Memberships
+    ) -> None:
+        added = [each for each in wanted if each not in current]
+        marks = {each: flag for each, flag in wanted.items() if current.get(each, False) != flag}
+        removed = [each for each in current if each not in wanted]
         await self._client.update_memberships(
             self._target, message_ids, add=added, remove=removed, deleted=marks
         )
 
     async def _expunge(self, message_ids: Sequence[str]) -> None:
-        for some in _cut(message_ids):
-            await self._client.expunge_messages(self._target, some)
+        for batch in _split_ids(message_ids):
+            await self._client.expunge_messages(self._target, batch)
 
 
-def _places(message: message_pb2.Message) -> dict[str, bool]:
+def _get_memberships(message: message_pb2.Message) -> dict[str, bool]:
     return {each.mailbox_id: each.deleted for each in message.memberships}
 
 
-def _first(record: record_pb2.MessageRecord) -> record_pb2.MembershipRecord:
+def _get_first_membership(record: record_pb2.MessageRecord) -> record_pb2.MembershipRecord:
     return min(record.memberships, key=lambda each: each.mailbox)
 
 
-def _batches(
+def _split_for_append(
     records: Sequence[record_pb2.MessageRecord],
 ) -> Iterator[list[record_pb2.MessageRecord]]:
     """Split messages into batches that each go to one mailbox and fit into one append call."""
@@ -322,7 +361,9 @@ def _batches(
     for record in records:
         counted = record.size_bytes if record.size_bytes <= limits.UPLOAD_ABOVE_BYTES else 0
         full = len(batch) == APPEND_MESSAGES_MAX or size_bytes + counted > APPEND_BYTES_MAX
-        if batch and (full or _first(batch[0]).mailbox != _first(record).mailbox):
+        if batch and (
+            full or _get_first_membership(batch[0]).mailbox != _get_first_membership(record).mailbox
+        ):
             yield batch
             batch, size_bytes = [], 0
         batch.append(record)
@@ -331,6 +372,6 @@ def _batches(
         yield batch
 
 
-def _cut(ids: Sequence[str]) -> Iterator[Sequence[str]]:
-    for at in range(0, len(ids), COMMAND_MESSAGES_MAX):
-        yield ids[at : at + COMMAND_MESSAGES_MAX]
+def _split_ids(ids: Sequence[str]) -> Iterator[Sequence[str]]:
+    for start in range(0, len(ids), COMMAND_MESSAGES_MAX):
+        yield ids[start : start + COMMAND_MESSAGES_MAX]

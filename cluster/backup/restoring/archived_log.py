@@ -11,23 +11,23 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from mailraft.cluster.backup.format.archive import (
-    proven,
-    put_ms,
-    reach_of,
+    get_position,
+    list_segment_names,
+    parse_segment_time_ms,
     read_head,
     read_segment,
-    segment_names,
+    verify_entries,
 )
-from mailraft.cluster.backup.format.history import history_of
-from mailraft.cluster.backup.format.manifest import Manifest
+from mailraft.cluster.backup.format.history import compute_history
+from mailraft.cluster.backup.format.manifest import BackupManifest
 from mailraft.cluster.backup.format.store import BackupStore
 from mailraft.internal.v1 import backup_service_pb2 as pb
 from mailraft.node.common.interfaces import Entry, EntryKind
 from mailraft.node.consensus.forcing import times_forced
-from mailraft.node.engine.records import configuration_of
+from mailraft.node.engine.records import decode_configuration_entry
 
 
-class LogBehind:
+class LogAfterBackup:
     """An iterable of the archived entries that follow a backup of one shard.
 
     Iterate it once and to the end; its attributes then describe where and why the log ended.
@@ -36,7 +36,7 @@ class LogBehind:
     def __init__(
         self,
         store: BackupStore,
-        base: Manifest,
+        base: BackupManifest,
         group: int,
         *,
         trust: bool = True,
@@ -53,10 +53,12 @@ class LogBehind:
         self._trust, self._names = trust, names
         self._term = shard.term
         self._version = base.configuration_version(group)
-        self._is_seen = False  # Whether a forced configuration entry has been read.
+        self._saw_forced_configuration = (
+            False  # Whether a forced configuration entry has been read.
+        )
         self.index = shard.index  # The index of the last entry read.
         self.until_ms = base.began_ms  # Every write acknowledged before this time has been read.
-        self.why = ""  # Why the log ended before the end of the archive, if it did.
+        self.stop_reason = ""  # Why the log ended before the end of the archive, if it did.
         self.is_mixed = False  # It ended because the archive silently continued in another history.
         # The archive may have continued in another history. Comparing the result with the next
         # backup decides this.
@@ -69,30 +71,34 @@ class LogBehind:
 
     @property
     def history(self) -> int:
-        return history_of(self.index, self._version)
+        return compute_history(self.index, self._version)
 
     def __iter__(self) -> Iterator[Entry]:
         """Yield the entries in order. Raises DamagedBackupError or NotStoredError."""
         archived = self.history
-        every = segment_names(self._store, self._base.cluster_id)
-        for name in every if self._names is None else self._names:
+        all_names = list_segment_names(self._store, self._base.cluster_id)
+        for name in all_names if self._names is None else self._names:
             for shard in read_segment(self._store, name).shards:
                 if shard.group != self._group:
                     continue
                 if shard.configuration_version:
-                    archived = reach_of(shard).history
+                    archived = get_position(shard).history
                 if self._is_earlier(name, shard):
                     continue
                 if shard.configuration_version and archived > self.history:
-                    self.why = "the shard had a forced recovery and continued in a new history"
+                    self.stop_reason = (
+                        "the shard had a forced recovery and continued in a new history"
+                    )
                     return
-                for entry in proven(name, shard):
+                for entry in verify_entries(name, shard):
                     if entry.index <= self.index:
                         continue
-                    self.why = self._broken(entry, has_version=shard.configuration_version != 0)
-                    if self.why:
+                    self.stop_reason = self._explain_discontinuity(
+                        entry, has_version=shard.configuration_version != 0
+                    )
+                    if self.stop_reason:
                         return
-                    self._take(entry)
+                    self._advance(entry)
                     yield entry
                 if shard.last_index <= self.index:
                     self.until_ms = max(self.until_ms, shard.time_ms)
@@ -103,10 +109,10 @@ class LogBehind:
     def _is_earlier(self, name: str, shard: pb.ShardLog) -> bool:
         """Return whether the segment is from an earlier history, whose later entries were lost."""
         if shard.configuration_version:
-            return reach_of(shard).history < self.history
-        return self.history > 0 and put_ms(name) < self._base.began_ms
+            return get_position(shard).history < self.history
+        return self.history > 0 and parse_segment_time_ms(name) < self._base.began_ms
 
-    def _broken(self, entry: Entry, *, has_version: bool) -> str:
+    def _explain_discontinuity(self, entry: Entry, *, has_version: bool) -> str:
         """Return why an entry does not continue the log, or "" if it does."""
         if entry.index != self.index + 1:
             return f"entries {self.index + 1} to {entry.index - 1} were not archived"
@@ -116,7 +122,11 @@ class LogBehind:
             # If exactly one entry was lost, the first archived entry after it is a no-op too, and
             # the missing forced configuration has a term in between. But a skipped term may also
             # just mean that an election had no winner.
-            is_doubtful = not has_version and entry.term > self._term + 1 and not self._is_seen
+            is_doubtful = (
+                not has_version
+                and entry.term > self._term + 1
+                and not self._saw_forced_configuration
+            )
             self.is_doubtful |= is_doubtful
             if self._trust or not is_doubtful:
                 return ""
@@ -126,10 +136,10 @@ class LogBehind:
     def _is_forced(self, entry: Entry) -> bool:
         if entry.kind is not EntryKind.CONFIGURATION or entry.term <= self._term:
             return False
-        return times_forced(configuration_of(entry).version) > times_forced(self._version)
+        return times_forced(decode_configuration_entry(entry).version) > times_forced(self._version)
 
-    def _take(self, entry: Entry) -> None:
-        self._is_seen |= self._is_forced(entry)
+    def _advance(self, entry: Entry) -> None:
+        self._saw_forced_configuration |= self._is_forced(entry)
         self.index, self._term = entry.index, entry.term
         if entry.kind is EntryKind.CONFIGURATION:
-            self._version = max(self._version, configuration_of(entry).version)
+            self._version = max(self._version, decode_configuration_entry(entry).version)

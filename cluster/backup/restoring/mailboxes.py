@@ -37,7 +37,7 @@ class MailboxPlan:
     complete: list[record_pb2.MailboxRecord] = field(default_factory=list)
     # Mailboxes whose name, parent or role will change or may be needed by another mailbox. They are
     # first moved to the top level under a unique name and without a role.
-    aside: list[mailbox_pb2.Mailbox] = field(default_factory=list)
+    displaced: list[mailbox_pb2.Mailbox] = field(default_factory=list)
     surplus: list[str] = field(default_factory=list)  # Children come first.
     # How the result differs from the snapshot, in words.
     notes: list[str] = field(default_factory=list)
@@ -61,146 +61,152 @@ def plan(
     number of a lost mailbox may have been reused. Other mailboxes are matched by path, and the
     INBOX by role. With `keep`, existing mailboxes are left unchanged.
     """
-    there = {each.id: each for each in current}
-    found = MailboxPlan()
-    numbered = {each.mailbox: _beside_inbox(found, each, there) for each in wanted}
+    existing = {each.id: each for each in current}
+    result = MailboxPlan()
+    numbered = {each.mailbox: _avoid_inbox_name(result, each, existing) for each in wanted}
     for number, record in numbered.items():
-        now = there.get(tokens.mailbox_id(number))
+        live = existing.get(tokens.format_mailbox_id(number))
         if record.role == _INBOX:  # Every account has an INBOX, and none can be created.
-            found.ids[number] = next(each.id for each in there.values() if each.role == _INBOX)
-        elif same_account and now is not None and now.uid_validity == record.uid_validity:
-            found.ids[number] = now.id
-    found.newer = there.keys() - found.ids.values()
-    places = {(each.parent_id, each.name): each.id for each in there.values()}
-    for number in _parents_first(numbered):
+            result.ids[number] = next(each.id for each in existing.values() if each.role == _INBOX)
+        elif same_account and live is not None and live.uid_validity == record.uid_validity:
+            result.ids[number] = live.id
+    result.newer = existing.keys() - result.ids.values()
+    ids_by_path = {(each.parent_id, each.name): each.id for each in existing.values()}
+    for number in _sort_parents_first(numbered):
         record = numbered[number]
-        parent = found.ids.get(record.parent) if record.parent else ""
-        if number not in found.ids and parent is not None:
-            _find(found, record, parent, places, keep=keep)
-        if number not in found.ids:
-            found.create.append(_free(found, record, there, parent, places) if keep else record)
+        parent = result.ids.get(record.parent) if record.parent else ""
+        if number not in result.ids and parent is not None:
+            _match_by_path(result, record, parent, ids_by_path, keep=keep)
+        if number not in result.ids:
+            result.create.append(
+                _resolve_conflicts(result, record, existing, parent, ids_by_path)
+                if keep
+                else record
+            )
         elif keep:
-            _keep(found, record, there[found.ids[number]], same_account=same_account)
+            _plan_keep(result, record, existing[result.ids[number]], same_account=same_account)
         else:
-            _bring_back(found, record, there[found.ids[number]], parent)
+            _plan_update(result, record, existing[result.ids[number]], parent)
     if not keep:
-        surplus = sorted(there.values(), key=lambda each: -_depth(there, each.id))
-        found.surplus = [each.id for each in surplus if each.id not in found.ids.values()]
-        found.aside += [there[each] for each in found.surplus]
-    return found
+        surplus = sorted(existing.values(), key=lambda each: -_compute_depth(existing, each.id))
+        result.surplus = [each.id for each in surplus if each.id not in result.ids.values()]
+        result.displaced += [existing[each] for each in result.surplus]
+    return result
 
 
-def _beside_inbox(
-    found: MailboxPlan,
+def _avoid_inbox_name(
+    result: MailboxPlan,
     wanted: record_pb2.MailboxRecord,
-    there: Mapping[str, mailbox_pb2.Mailbox],
+    existing: Mapping[str, mailbox_pb2.Mailbox],
 ) -> record_pb2.MailboxRecord:
     """Rename a second top-level mailbox called Inbox, which an old backup may contain but which can
     no longer be created.
     """
-    now = there.get(tokens.mailbox_id(wanted.mailbox))
+    live = existing.get(tokens.format_mailbox_id(wanted.mailbox))
     if (
         wanted.parent
         or wanted.role == _INBOX
         or wanted.name.upper() != "INBOX"
-        or (now is not None and (now.parent_id, now.name) == ("", wanted.name))
+        or (live is not None and (live.parent_id, live.name) == ("", wanted.name))
     ):
         return wanted
     record = record_pb2.MailboxRecord()
     record.CopyFrom(wanted)
     record.name = f"{wanted.name} (restored)"
-    found.notes.append(f"{wanted.name!r} was restored as {record.name!r}: the INBOX has that name")
+    result.notes.append(f"{wanted.name!r} was restored as {record.name!r}: the INBOX has that name")
     return record
 
 
-def _find(
-    found: MailboxPlan,
+def _match_by_path(
+    result: MailboxPlan,
     record: record_pb2.MailboxRecord,
     parent: str,
-    places: Mapping[tuple[str, str], str],
+    ids_by_path: Mapping[tuple[str, str], str],
     *,
     keep: bool,
 ) -> None:
     """Match the record with an unmatched live mailbox at its path, which an earlier attempt may
     have created.
     """
-    for name in _names(record.name) if keep else (record.name,):
-        known = places.get((parent, name))
-        if known is None:
+    for name in _generate_names(record.name) if keep else (record.name,):
+        mailbox_id = ids_by_path.get((parent, name))
+        if mailbox_id is None:
             return
-        if known not in found.ids.values():
-            found.ids[record.mailbox] = known
+        if mailbox_id not in result.ids.values():
+            result.ids[record.mailbox] = mailbox_id
             return
 
 
-def _names(name: str) -> Iterator[str]:
+def _generate_names(name: str) -> Iterator[str]:
     """Yield the name, followed by an endless series of alternatives for when it is in use."""
     yield name
     number = 1
     while True:
-        end = " (restored)" if number == 1 else f" (restored {number})"
-        room = limits.MAILBOX_NAME_MAX_BYTES - len(end)
-        yield name.encode()[:room].decode(errors="ignore") + end
+        suffix = " (restored)" if number == 1 else f" (restored {number})"
+        max_bytes = limits.MAILBOX_NAME_MAX_BYTES - len(suffix)
+        yield name.encode()[:max_bytes].decode(errors="ignore") + suffix
         number += 1
 
 
-def _free(
-    found: MailboxPlan,
+def _resolve_conflicts(
+    result: MailboxPlan,
     wanted: record_pb2.MailboxRecord,
-    there: Mapping[str, mailbox_pb2.Mailbox],
+    existing: Mapping[str, mailbox_pb2.Mailbox],
     parent: str | None,
-    places: Mapping[tuple[str, str], str],
+    ids_by_path: Mapping[tuple[str, str], str],
 ) -> record_pb2.MailboxRecord:
     """Return a copy of the record with a name and role that do not conflict with any kept
     mailbox.
     """
     record = record_pb2.MailboxRecord()
     record.CopyFrom(wanted)
-    made = {each.name for each in found.create if each.parent == wanted.parent}
-    free = (each for each in _names(wanted.name) if (parent, each) not in places)
-    record.name = next(each for each in free if each not in made)
+    planned_names = {each.name for each in result.create if each.parent == wanted.parent}
+    free = (each for each in _generate_names(wanted.name) if (parent, each) not in ids_by_path)
+    record.name = next(each for each in free if each not in planned_names)
     if record.name != wanted.name:
-        found.notes.append(f"{wanted.name!r} was restored as {record.name!r}: the name is in use")
-    holder = next((each for each in there.values() if each.role == wanted.role), None)
+        result.notes.append(f"{wanted.name!r} was restored as {record.name!r}: the name is in use")
+    holder = next((each for each in existing.values() if each.role == wanted.role), None)
     if wanted.role and holder is not None:
         record.role = _NO_ROLE
         role = MailboxRole(wanted.role).name.lower()
-        found.notes.append(
+        result.notes.append(
             f"{record.name!r} was restored without its role {role}: {holder.name!r} has it"
         )
     return record
 
 
-def _keep(
-    found: MailboxPlan,
+def _plan_keep(
+    result: MailboxPlan,
     record: record_pb2.MailboxRecord,
-    now: mailbox_pb2.Mailbox,
+    live: mailbox_pb2.Mailbox,
     *,
     same_account: bool,
 ) -> None:
     if same_account:
-        if now.id in found.newer:
-            found.notes.append(
+        if live.id in result.newer:
+            result.notes.append(
                 f"the messages of {record.name!r} were restored into the newer mailbox of that name"
             )
-    elif parse_etag(now.etag).modseq == now.created_modseq and not _has_all(record, now):
-        found.complete.append(record)
+    elif parse_etag(live.etag).modseq == live.created_modseq and not _has_same_properties(
+        record, live
+    ):
+        result.complete.append(record)
 
 
-def _bring_back(
-    found: MailboxPlan,
+def _plan_update(
+    result: MailboxPlan,
     record: record_pb2.MailboxRecord,
-    now: mailbox_pb2.Mailbox,
+    live: mailbox_pb2.Mailbox,
     parent: str | None,
 ) -> None:
-    is_placed = (parent, record.name, record.role) == (now.parent_id, now.name, now.role)
-    if not is_placed or not _has_all(record, now):
-        found.update.append(record)
+    is_placed = (parent, record.name, record.role) == (live.parent_id, live.name, live.role)
+    if not is_placed or not _has_same_properties(record, live):
+        result.update.append(record)
     if not is_placed:
-        found.aside.append(now)
+        result.displaced.append(live)
 
 
-async def carry_out(
+async def apply_plan(
     client: AsyncClient,
     account_id: str,
     planned: MailboxPlan,
@@ -211,7 +217,7 @@ async def carry_out(
 
     Afterwards `planned.ids` has an ID for every wanted mailbox.
     """
-    for number, mailbox in enumerate(planned.aside):
+    for number, mailbox in enumerate(planned.displaced):
         await client.update_mailbox(
             account_id,
             mailbox.id,
@@ -220,28 +226,28 @@ async def carry_out(
             role=None if mailbox.role == _INBOX else MailboxRole.NONE,
         )
     for record in planned.create:
-        made = await client.create_mailbox(
+        created = await client.create_mailbox(
             account_id,
             record.name,
             parent_id=planned.ids.get(record.parent, ""),
             role=MailboxRole(record.role),
             subscribed=record.subscribed,
             sort_order=record.sort_order,
-            attributes=_attributes(record),
+            attributes=_get_attributes(record),
         )
-        planned.ids[record.mailbox] = made.id
+        planned.ids[record.mailbox] = created.id
         if record.HasField("retention"):
-            await client.update_mailbox(account_id, made.id, retention=_retention(record))
+            await client.update_mailbox(account_id, created.id, retention=_get_retention(record))
     for record in planned.complete:
         await client.update_mailbox(
             account_id,
             planned.ids[record.mailbox],
             subscribed=record.subscribed,
             sort_order=record.sort_order,
-            attributes=_attributes(record),
-            retention=_retention(record),
+            attributes=_get_attributes(record),
+            retention=_get_retention(record),
         )
-    order = _parents_first({each.mailbox: each for each in wanted})
+    order = _sort_parents_first({each.mailbox: each for each in wanted})
     for record in sorted(planned.update, key=lambda each: order.index(each.mailbox)):
         await client.update_mailbox(
             account_id,
@@ -251,8 +257,8 @@ async def carry_out(
             role=None if record.role == _INBOX else MailboxRole(record.role),
             subscribed=record.subscribed,
             sort_order=record.sort_order,
-            attributes=_attributes(record),
-            retention=_retention(record),
+            attributes=_get_attributes(record),
+            retention=_get_retention(record),
         )
 
 
@@ -260,30 +266,30 @@ async def remove_surplus(client: AsyncClient, account_id: str, planned: MailboxP
     """Delete the mailboxes that are not in the snapshot, and return the IDs of those that had to be
     kept because they received mail in the meantime.
     """
-    left = []
+    kept = []
     for mailbox_id in planned.surplus:
         with contextlib.suppress(errors.MailboxNotFoundError):
             try:
                 await client.delete_mailbox(account_id, mailbox_id)
             except (errors.MailboxNotEmptyError, errors.MailboxHasChildrenError):
-                left.append(mailbox_id)
-    return left
+                kept.append(mailbox_id)
+    return kept
 
 
-def _has_all(record: record_pb2.MailboxRecord, now: mailbox_pb2.Mailbox) -> bool:
+def _has_same_properties(record: record_pb2.MailboxRecord, live: mailbox_pb2.Mailbox) -> bool:
     """Return whether a live mailbox has the record's properties, ignoring name, parent and role."""
     return (
-        (record.subscribed, record.sort_order) == (now.subscribed, now.sort_order)
-        and _attributes(record) == dict(now.attributes)
-        and _retention(record) == now.retention
+        (record.subscribed, record.sort_order) == (live.subscribed, live.sort_order)
+        and _get_attributes(record) == dict(live.attributes)
+        and _get_retention(record) == live.retention
     )
 
 
-def _attributes(record: record_pb2.MailboxRecord) -> dict[str, str]:
+def _get_attributes(record: record_pb2.MailboxRecord) -> dict[str, str]:
     return {each.key: each.value for each in record.attributes}
 
 
-def _retention(record: record_pb2.MailboxRecord) -> mailbox_pb2.Retention:
+def _get_retention(record: record_pb2.MailboxRecord) -> mailbox_pb2.Retention:
     rule = record.retention
     retention = mailbox_pb2.Retention(
         expunge_after_ms=rule.expunge_after_ms, max_messages=rule.messages_max
@@ -293,7 +299,7 @@ def _retention(record: record_pb2.MailboxRecord) -> mailbox_pb2.Retention:
     return retention
 
 
-def _parents_first(numbered: Mapping[int, record_pb2.MailboxRecord]) -> list[int]:
+def _sort_parents_first(numbered: Mapping[int, record_pb2.MailboxRecord]) -> list[int]:
     def depth(number: int) -> int:
         record = numbered.get(number)
         return 0 if record is None or not record.parent else 1 + depth(record.parent)
@@ -301,8 +307,8 @@ def _parents_first(numbered: Mapping[int, record_pb2.MailboxRecord]) -> list[int
     return sorted(numbered, key=lambda number: (depth(number), number))
 
 
-def _depth(there: Mapping[str, mailbox_pb2.Mailbox], mailbox_id: str) -> int:
+def _compute_depth(existing: Mapping[str, mailbox_pb2.Mailbox], mailbox_id: str) -> int:
     depth = 0
-    while mailbox_id in there and there[mailbox_id].parent_id:
-        mailbox_id, depth = there[mailbox_id].parent_id, depth + 1
+    while mailbox_id in existing and existing[mailbox_id].parent_id:
+        mailbox_id, depth = existing[mailbox_id].parent_id, depth + 1
     return depth

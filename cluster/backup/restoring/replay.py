@@ -14,12 +14,12 @@ from pathlib import Path
 
 import google_crc32c
 
-from mailraft.cluster.backup.format.chunks import packs
-from mailraft.cluster.backup.format.manifest import Manifest, ShardBackup, backups
+from mailraft.cluster.backup.format.chunks import iter_packs
+from mailraft.cluster.backup.format.manifest import BackupManifest, ShardBackup, list_backups
 from mailraft.cluster.backup.format.sealed import DamagedBackupError
 from mailraft.cluster.backup.format.store import BackupStore
-from mailraft.cluster.backup.restoring.archived_log import LogBehind
-from mailraft.cluster.backup.restoring.bases import Bases
+from mailraft.cluster.backup.restoring.archived_log import LogAfterBackup
+from mailraft.cluster.backup.restoring.bases import BaseBackups
 from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.common.interfaces import (
     AppendEntries,
@@ -34,17 +34,17 @@ from mailraft.node.common.interfaces import (
 )
 from mailraft.node.engine import keys
 from mailraft.node.engine.records import AppliedPosition
-from mailraft.node.engine.snapshot import Pack, SnapshotDamagedError, Totals
+from mailraft.node.engine.snapshot import SnapshotDamagedError, SnapshotPack, SnapshotTotals
 from mailraft.node.engine.store import Store
 from mailraft.node.mailstore.machine import MailStateMachine
 
 # The temporary engine acts as a single node with the only replica.
 _NODE = 1
 _REPLICA = replica_id(_NODE, 1)
-_ALONE = Configuration(1, (_REPLICA,))
+_SINGLE_VOTER = Configuration(1, (_REPLICA,))
 
 
-class ShardAt:
+class RestoredShard:
     """A shard in a temporary engine, which can be read and advanced by applying log entries."""
 
     def __init__(self, store: Store, group: int) -> None:
@@ -77,8 +77,8 @@ class ShardAt:
         Raises DamagedBackupError if an entry cannot be applied.
         """
         view, clock_ms = self.view, self.clock_ms
-        for whole in entries:
-            entry, clock_ms = cut(whole, clock_ms, until_ms)
+        for original in entries:
+            entry, clock_ms = truncate_entry(original, clock_ms, until_ms)
             if entry is None:
                 return True
             try:
@@ -91,13 +91,13 @@ class ShardAt:
             # Write every kind of entry as a replica would, so that the digests match.
             applied = ApplyWrite(self.group, entry.index, entry.term, effects)
             self._store.write([AppendEntries(self.group, (entry,)), applied])
-            if entry is not whole:
+            if entry is not original:
                 return True
         return False
 
 
 @contextmanager
-def shard_at(
+def reconstruct_shard(
     store: BackupStore,
     cluster_id: str,
     group: int,
@@ -106,8 +106,8 @@ def shard_at(
     backup: str = "",
     before_history: int = 0,
     folder: Path | None = None,
-    tell: Callable[[int], None] = lambda _: None,
-) -> Iterator[ShardAt]:
+    on_progress: Callable[[int], None] = lambda _: None,
+) -> Iterator[RestoredShard]:
     """Reconstruct a shard at `at_ms`, or at the end of the archive if it is None, for the block.
 
     `backup` selects the base backup. A nonzero `before_history` instead reconstructs everything
@@ -115,56 +115,58 @@ def shard_at(
 
     Raises NotArchivedError, DamagedBackupError or NotStoredError.
     """
-    bases = Bases(backups(store, cluster_id), store, group)
-    base = bases.before(before_history) if before_history else bases.at(at_ms, backup)
+    bases = BaseBackups(list_backups(store, cluster_id), store, group)
+    base = bases.find_before(before_history) if before_history else bases.find_at(at_ms, backup)
     trust, settled = True, False
     while True:
-        behind = LogBehind(store, base, group, trust=trust)
-        with loaded(store, base, group, folder=folder, tell=tell) as found:
-            passed = found.apply(behind, at_ms)
-            if settled or not behind.is_doubtful:
-                if at_ms is not None and not passed and behind.until_ms < at_ms:
-                    raise bases.not_archived(at_ms, behind, found.clock_ms)
-                yield found
+        log = LogAfterBackup(store, base, group, trust=trust)
+        with load_shard(store, base, group, folder=folder, on_progress=on_progress) as restored:
+            reached = restored.apply(log, at_ms)
+            if settled or not log.is_doubtful:
+                if at_ms is not None and not reached and log.until_ms < at_ms:
+                    raise bases.build_not_archived_error(at_ms, log, restored.clock_ms)
+                yield restored
                 return
-        trust, settled = _leads_on(store, bases, base, group, folder), True
+        trust, settled = _reaches_next_backup(store, bases, base, group, folder), True
 
 
-def _leads_on(
-    store: BackupStore, bases: Bases, base: Manifest, group: int, folder: Path | None
+def _reaches_next_backup(
+    store: BackupStore, bases: BaseBackups, base: BackupManifest, group: int, folder: Path | None
 ) -> bool:
     """Return whether replaying the log after `base` leads to the next backup, or True if
     unknown.
     """
-    following = bases.after(base)
-    if following is None:
+    next_backup = bases.find_next(base)
+    if next_backup is None:
         return True
-    with loaded(store, base, group, folder=folder) as state:
-        return leads_to(state, LogBehind(store, base, group), following)
+    with load_shard(store, base, group, folder=folder) as state:
+        return replay_and_compare(state, LogAfterBackup(store, base, group), next_backup)
 
 
-def leads_to(state: ShardAt, behind: Iterable[Entry], following: Manifest) -> bool:
+def replay_and_compare(
+    state: RestoredShard, log: Iterable[Entry], next_backup: BackupManifest
+) -> bool:
     """Apply the log up to the index of the next backup, and return whether the digests match.
 
     Returns True if that index and term are not reached, because nothing can then be compared.
     """
-    then = following.shard(state.group)
-    assert then is not None, "the caller checked that the backup has this shard"
-    state.apply(islice(behind, max(0, then.index - state.position[0])), None)
+    expected = next_backup.shard(state.group)
+    assert expected is not None, "the caller checked that the backup has this shard"
+    state.apply(islice(log, max(0, expected.index - state.position[0])), None)
     index, term, digest = state.position
-    return (index, term) != (then.index, then.term) or digest.hex() == then.digest
+    return (index, term) != (expected.index, expected.term) or digest.hex() == expected.digest
 
 
 @contextmanager
-def loaded(
+def load_shard(
     store: BackupStore,
-    base: Manifest,
+    base: BackupManifest,
     group: int,
     *,
     folder: Path | None = None,
-    tell: Callable[[int], None] = lambda _: None,
-    look: Callable[[Pack], None] = lambda _: None,
-) -> Iterator[ShardAt]:
+    on_progress: Callable[[int], None] = lambda _: None,
+    on_pack: Callable[[SnapshotPack], None] = lambda _: None,
+) -> Iterator[RestoredShard]:
     """Load a shard from a backup into a temporary engine for the duration of the block.
 
     `on_pack` is called with each pack of rows before it is loaded. Raises DamagedBackupError or
@@ -175,7 +177,7 @@ def loaded(
     with tempfile.TemporaryDirectory(prefix="mailraft-restore-", dir=folder) as name:
         engine = Store.open(Path(name), cluster_id=base.cluster_id, node=_NODE)
         try:
-            yield _load(engine, store, shard, tell, look)
+            yield _load(engine, store, shard, on_progress, on_pack)
         finally:
             engine.close()
 
@@ -184,31 +186,31 @@ def _load(
     engine: Store,
     store: BackupStore,
     base: ShardBackup,
-    tell: Callable[[int], None],
-    look: Callable[[Pack], None],
-) -> ShardAt:
+    on_progress: Callable[[int], None],
+    on_pack: Callable[[SnapshotPack], None],
+) -> RestoredShard:
     group = base.group
-    engine.create_group(group, _REPLICA, _ALONE)
-    generation = engine.burn_generation(group)
+    engine.create_group(group, _REPLICA, _SINGLE_VOTER)
+    generation = engine.reserve_generation(group)
     engine.flush()
     sink = engine.receive(group, generation)
     applied = AppliedPosition(base.index, base.term, bytes.fromhex(base.digest))
     rows = checksum = 0
     try:
-        for pack in packs(store, base, tell):
-            look(pack)
+        for pack in iter_packs(store, base, on_progress):
+            on_pack(pack)
             sink.add(pack)
             rows += pack.row_count
             checksum = google_crc32c.extend(checksum, pack.crc32c.to_bytes(4, "little"))
-        sink.finish(Totals(sink.packs_held, rows, checksum), applied)
+        sink.finish(SnapshotTotals(sink.packs_received, rows, checksum), applied)
     except SnapshotDamagedError as error:
         raise DamagedBackupError(f"the backup of shard {group}: {error}") from error
-    log_base = LogBase(base.index, base.term, _ALONE)
+    log_base = LogBase(base.index, base.term, _SINGLE_VOTER)
     engine.write([InstallSnapshot(group, generation, log_base, applied.digest)])
-    return ShardAt(engine, group)
+    return RestoredShard(engine, group)
 
 
-def cut(entry: Entry, clock_ms: int, until_ms: int | None) -> tuple[Entry | None, int]:
+def truncate_entry(entry: Entry, clock_ms: int, until_ms: int | None) -> tuple[Entry | None, int]:
     """Truncate an entry to the commands up to `until_ms`, and return it with the resulting clock.
 
     The result is None if no command remains, and the same object if all do. Bodies keep their

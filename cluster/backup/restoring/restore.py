@@ -13,27 +13,35 @@ from google.protobuf.json_format import ParseDict
 
 from mailraft.client import AsyncClient
 from mailraft.client.ids import request_ids
-from mailraft.cluster.backup.format.manifest import Manifest, backups
+from mailraft.cluster.backup.format.manifest import BackupManifest, list_backups
 from mailraft.cluster.backup.format.store import BackupStore
-from mailraft.cluster.backup.nodes import Nodes
-from mailraft.cluster.backup.restoring.account import AccountAt, account_at, account_ids
-from mailraft.cluster.backup.restoring.account_writer import AccountWriter, Manner, Written
+from mailraft.cluster.backup.nodes import BackupNodeClient
+from mailraft.cluster.backup.restoring.account import (
+    AccountSnapshot,
+    iter_account_ids,
+    read_account,
+)
+from mailraft.cluster.backup.restoring.account_writer import (
+    AccountRestoreResult,
+    AccountWriter,
+    RestorePolicy,
+)
 from mailraft.cluster.backup.restoring.bases import NotArchivedError
-from mailraft.cluster.backup.restoring.contents import Contents
+from mailraft.cluster.backup.restoring.contents import AccountContents
 from mailraft.cluster.backup.restoring.logins import restore_aliases, restore_passwords
-from mailraft.cluster.backup.restoring.replay import ShardAt, shard_at
-from mailraft.cluster.backup.together import together
+from mailraft.cluster.backup.restoring.replay import RestoredShard, reconstruct_shard
+from mailraft.cluster.backup.together import run_concurrently
 from mailraft.cluster.errors import ClusterError, ExitCode
 from mailraft.internal.v1 import backup_service_pb2 as pb
 from mailraft.node.consensus.forcing import times_forced
 from mailraft.v1 import account_pb2, admin_pb2, cluster_pb2
 from mailraft.wire import errors
-from mailraft.wire.slots import slot_of
+from mailraft.wire.slots import compute_slot
 
 # The number of accounts that are restored concurrently.
 CONCURRENT = 8
 
-Tell = Callable[[int], None]
+ProgressCallback = Callable[[int], None]
 
 
 class NoAccountThenError(ClusterError):
@@ -44,7 +52,7 @@ class NoAccountThenError(ClusterError):
 
 
 @dataclass(slots=True)
-class ClusterRestored:
+class ClusterRestoreResult:
     """The totals of a cluster restore."""
 
     shards: int = 0
@@ -62,11 +70,11 @@ class ClusterRestored:
 
 
 @dataclass(frozen=True, slots=True)
-class Target:
+class RestoreTarget:
     """The cluster that a restore writes to. `nodes` provides the internal RPCs for restoring."""
 
     client: AsyncClient
-    nodes: Nodes
+    nodes: BackupNodeClient
 
     @property
     def map(self) -> cluster_pb2.ClusterMap:
@@ -76,7 +84,7 @@ class Target:
 async def restore_account(
     store: BackupStore,
     cluster_id: str,
-    target: Target,
+    target: RestoreTarget,
     account_id: str,
     *,
     at_ms: int | None = None,
@@ -85,8 +93,8 @@ async def restore_account(
     before_recovery: bool = False,
     dry_run: bool = False,
     folder: Path | None = None,
-    tell: Tell = lambda _: None,
-) -> Written:
+    on_progress: ProgressCallback = lambda _: None,
+) -> AccountRestoreResult:
     """Restore an account to a point in time, in place or into another account.
 
     An in-place restore expunges later messages unless `keep_new` is set. The contents of a
@@ -98,72 +106,78 @@ async def restore_account(
     """
     name = into or account_id
     # Slots never move between shards, so any map of that cluster identifies the shard.
-    was_map = ParseDict(_newest(store, cluster_id).cluster_map, cluster_pb2.ClusterMap())
-    group = _shard_of(was_map, account_id)
-    with shard_at(
+    saved_map = ParseDict(
+        _find_newest_backup(store, cluster_id).cluster_map, cluster_pb2.ClusterMap()
+    )
+    group = _find_shard(saved_map, account_id)
+    with reconstruct_shard(
         store,
         cluster_id,
         group,
         at_ms,
-        before_history=_history_now(target, cluster_id, group) if before_recovery else 0,
+        before_history=_get_current_history(target, cluster_id, group) if before_recovery else 0,
         folder=folder,
-        tell=tell,
+        on_progress=on_progress,
     ) as shard:
-        was = account_at(shard, account_id)
-        if was is None:
+        snapshot = read_account(shard, account_id)
+        if snapshot is None:
             raise NoAccountThenError(f"account {account_id!r} did not exist at that time")
         same_cluster = target.map.cluster_id == cluster_id
-        now = await _account(target.client, name)
-        if now is None and dry_run:
-            return Written(name, len(was.mailboxes), len(was.messages), len(was.messages))
-        if now is None:
-            await _create(target, was, name, above_earlier=not same_cluster)
+        live = await _find_account(target.client, name)
+        if live is None and dry_run:
+            return AccountRestoreResult(
+                name, len(snapshot.mailboxes), len(snapshot.messages), len(snapshot.messages)
+            )
+        if live is None:
+            await _create(target, snapshot, name, above_earlier=not same_cluster)
             if name == account_id:
                 await restore_passwords(target.client, shard, name)
         # IDs are comparable only within the same incarnation of the account.
-        same = now is not None and name == account_id and same_cluster
-        same = same and now is not None and now.created_time_ms == was.record.created_ms
-        manner = Manner(
+        same = live is not None and name == account_id and same_cluster
+        same = same and live is not None and live.created_time_ms == snapshot.record.created_ms
+        policy = RestorePolicy(
             same_account=same,
             keep=keep_new or before_recovery or not same,
             stay_deleted=before_recovery,
-            later_counts=before_recovery,
+            keep_later_changes=before_recovery,
         )
-        return await _write(target, was, name, manner, dry_run=dry_run, tell=tell)
+        return await _write(
+            target, snapshot, name, policy, dry_run=dry_run, on_progress=on_progress
+        )
 
 
 async def restore_cluster(
     store: BackupStore,
     cluster_id: str,
-    target: Target,
+    target: RestoreTarget,
     *,
     at_ms: int | None = None,
     backup: str = "",
     dry_run: bool = False,
     folder: Path | None = None,
-    tell: Tell = lambda _: None,
-) -> ClusterRestored:
+    on_progress: ProgressCallback = lambda _: None,
+) -> ClusterRestoreResult:
     """Restore every account into another cluster, which may have a different size.
 
     Running it again resumes the restore. Mail that arrived in the meantime is kept, as are users'
     changes to restored mail. `backup` selects the base backup; the default is the newest suitable
     one. Raises the same errors as `restore_account`.
     """
-    check_other(target, cluster_id)
+    check_different_cluster(target, cluster_id)
     if not dry_run:
-        await target.nodes.know_restoring()
-    done = ClusterRestored()
-    for group in [shard.group for shard in _newest(store, cluster_id).shards]:
-        with shard_at(
-            store, cluster_id, group, at_ms, backup=backup, folder=folder, tell=tell
+        await target.nodes.check_restore_support()
+    totals = ClusterRestoreResult()
+    for group in [shard.group for shard in _find_newest_backup(store, cluster_id).shards]:
+        with reconstruct_shard(
+            store, cluster_id, group, at_ms, backup=backup, folder=folder, on_progress=on_progress
         ) as shard:
-            await _restore_shard(target, shard, done, dry_run=dry_run, tell=tell)
-            done.shards += 1
-            done.clock_ms = max(done.clock_ms, shard.clock_ms)
-    return done
+            await _restore_shard(target, shard, totals, dry_run=dry_run, on_progress=on_progress)
+            totals.shards += 1
+            totals.clock_ms = max(totals.clock_ms, shard.clock_ms)
+    return totals
 
 
-def check_other(target: Target, cluster_id: str) -> None:
+def check_different_cluster(target: RestoreTarget, cluster_id: str) -> None:
     """Raise ClusterError if the target is the cluster that was backed up."""
     if target.map.cluster_id == cluster_id:
         raise ClusterError(
@@ -172,87 +186,115 @@ def check_other(target: Target, cluster_id: str) -> None:
         )
 
 
-def settings_at(
+def read_settings(
     store: BackupStore, cluster_id: str, *, at_ms: int | None = None, backup: str = ""
 ) -> admin_pb2.Settings | None:
     """Return the cluster-wide settings of the newest suitable backup, or None if it has none.
 
     Raises DamagedBackupError.
     """
-    found = [
+    manifests = [
         each
-        for each in backups(store, cluster_id)
+        for each in list_backups(store, cluster_id)
         if each.id == backup or (not backup and (at_ms is None or each.began_ms <= at_ms))
     ]
-    if not found or not found[-1].settings:
+    if not manifests or not manifests[-1].settings:
         return None
-    settings = ParseDict(found[-1].settings, admin_pb2.Settings(), ignore_unknown_fields=True)
+    settings = ParseDict(manifests[-1].settings, admin_pb2.Settings(), ignore_unknown_fields=True)
     settings.ClearField("etag")
     return settings
 
 
 async def _restore_shard(
-    target: Target, shard: ShardAt, done: ClusterRestored, *, dry_run: bool, tell: Tell
+    target: RestoreTarget,
+    shard: RestoredShard,
+    totals: ClusterRestoreResult,
+    *,
+    dry_run: bool,
+    on_progress: ProgressCallback,
 ) -> None:
-    async def one(account_id: str) -> None:
-        was = account_at(shard, account_id)
-        assert was is not None, "the account was just listed"
+    async def restore_one(account_id: str) -> None:
+        snapshot = read_account(shard, account_id)
+        assert snapshot is not None, "the account was just listed"
         try:
-            _count(done, await _restore_one(target, was, dry_run=dry_run, tell=tell))
+            _add_to_totals(
+                totals,
+                await _restore_one(target, snapshot, dry_run=dry_run, on_progress=on_progress),
+            )
         # New mail used up the quota; continue with the other accounts.
         except errors.OverQuotaError as error:
-            done.failed.append(f"{account_id}: {error}")
+            totals.failed.append(f"{account_id}: {error}")
 
-    await together((partial(one, each) for each in account_ids(shard)), CONCURRENT)
+    await run_concurrently(
+        (partial(restore_one, each) for each in iter_account_ids(shard)), CONCURRENT
+    )
     if not dry_run:
         await restore_aliases(target.client, shard)
 
 
-async def _restore_one(target: Target, was: AccountAt, *, dry_run: bool, tell: Tell) -> Written:
+async def _restore_one(
+    target: RestoreTarget,
+    snapshot: AccountSnapshot,
+    *,
+    dry_run: bool,
+    on_progress: ProgressCallback,
+) -> AccountRestoreResult:
     if dry_run:
-        size_bytes = sum(each.size_bytes for each in was.messages)
-        count = len(was.messages)
-        return Written(was.account_id, len(was.mailboxes), count, count, new_bytes=size_bytes)
-    if await _account(target.client, was.account_id) is None:
-        await _create(target, was, was.account_id, above_earlier=True)
-    await restore_passwords(target.client, was.shard, was.account_id)
-    manner = Manner(same_account=False, keep=True, stay_deleted=True)
-    return await _write(target, was, was.account_id, manner, dry_run=False, tell=tell)
+        size_bytes = sum(each.size_bytes for each in snapshot.messages)
+        count = len(snapshot.messages)
+        return AccountRestoreResult(
+            snapshot.account_id, len(snapshot.mailboxes), count, count, new_bytes=size_bytes
+        )
+    if await _find_account(target.client, snapshot.account_id) is None:
+        await _create(target, snapshot, snapshot.account_id, above_earlier=True)
+    await restore_passwords(target.client, snapshot.shard, snapshot.account_id)
+    policy = RestorePolicy(same_account=False, keep=True, stay_deleted=True)
+    return await _write(
+        target, snapshot, snapshot.account_id, policy, dry_run=False, on_progress=on_progress
+    )
 
 
 async def _write(
-    target: Target, was: AccountAt, name: str, manner: Manner, *, dry_run: bool, tell: Tell
-) -> Written:
-    ask = partial(target.nodes.contents, _shard_of(target.map, name), name)
-    contents = Contents(target.client, name, ask)
-    writer = AccountWriter(target.client, was, name, manner, contents, tell=tell)
+    target: RestoreTarget,
+    snapshot: AccountSnapshot,
+    name: str,
+    policy: RestorePolicy,
+    *,
+    dry_run: bool,
+    on_progress: ProgressCallback,
+) -> AccountRestoreResult:
+    fetch_hashes = partial(target.nodes.fetch_contents, _find_shard(target.map, name), name)
+    contents = AccountContents(target.client, name, fetch_hashes)
+    writer = AccountWriter(target.client, snapshot, name, policy, contents, on_progress=on_progress)
     return await writer.write(dry_run=dry_run)
 
 
-def _count(done: ClusterRestored, written: Written) -> None:
-    done.accounts += 1
-    done.messages += written.messages
-    done.appended += written.appended
-    done.new_bytes += written.new_bytes
-    done.kept += written.kept
-    done.deleted += written.deleted
-    done.notes += [f"{written.account_id}: {each}" for each in written.notes]
-    done.damaged += written.damaged
+def _add_to_totals(totals: ClusterRestoreResult, result: AccountRestoreResult) -> None:
+    totals.accounts += 1
+    totals.messages += result.messages
+    totals.appended += result.appended
+    totals.new_bytes += result.new_bytes
+    totals.kept += result.kept
+    totals.deleted += result.deleted
+    totals.notes += [f"{result.account_id}: {each}" for each in result.notes]
+    totals.damaged += result.damaged
 
 
-async def _account(client: AsyncClient, account_id: str) -> account_pb2.Account | None:
+async def _find_account(client: AsyncClient, account_id: str) -> account_pb2.Account | None:
     with suppress(errors.AccountNotFoundError):
         return await client.get_account(account_id)
     return None
 
 
-async def _create(target: Target, was: AccountAt, name: str, *, above_earlier: bool) -> None:
+async def _create(
+    target: RestoreTarget, snapshot: AccountSnapshot, name: str, *, above_earlier: bool
+) -> None:
     """Create the account `name` with the quota and attributes of the snapshot.
 
     `above_earlier` means that the snapshot is from another cluster, so the new account must not
     reuse that account's states or UIDVALIDITY values.
     """
-    record = was.record
+    record = snapshot.record
     if not above_earlier:
         await target.client.create_account(
             name,
@@ -273,10 +315,10 @@ async def _create(target: Target, was: AccountAt, name: str, *, above_earlier: b
         last_uid_validity=record.last_uid_validity,
         request_id=request_ids.next(),
     )
-    await target.nodes.create_restored(_shard_of(target.map, name), request)
+    await target.nodes.create_restored(_find_shard(target.map, name), request)
 
 
-def _history_now(target: Target, cluster_id: str, group: int) -> int:
+def _get_current_history(target: RestoreTarget, cluster_id: str, group: int) -> int:
     """Return the shard's current history number.
 
     Raises ClusterError if the target is another cluster or the shard never had a forced recovery.
@@ -292,14 +334,14 @@ def _history_now(target: Target, cluster_id: str, group: int) -> int:
     return history
 
 
-def _shard_of(cluster_map: cluster_pb2.ClusterMap, account_id: str) -> int:
-    slot = slot_of(account_id)
+def _find_shard(cluster_map: cluster_pb2.ClusterMap, account_id: str) -> int:
+    slot = compute_slot(account_id)
     parts = cluster_map.slots
     return next(each.shard for each in parts if each.first_slot <= slot <= each.last_slot)
 
 
-def _newest(store: BackupStore, cluster_id: str) -> Manifest:
-    found = backups(store, cluster_id)
-    if not found:
+def _find_newest_backup(store: BackupStore, cluster_id: str) -> BackupManifest:
+    manifests = list_backups(store, cluster_id)
+    if not manifests:
         raise NotArchivedError(f"no backup of cluster {cluster_id}", "see: mailraft backup list")
-    return found[-1]
+    return manifests[-1]

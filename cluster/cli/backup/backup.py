@@ -12,17 +12,25 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from mailraft.cluster.backup.when import when
-from mailraft.cluster.cli.output import Output, OutputOption, emit, fail, guarded, say, tell
-from mailraft.cluster.cli.session import DryRunOption, Session, admin_command
+from mailraft.cluster.backup.when import format_time
+from mailraft.cluster.cli.output import (
+    Output,
+    OutputOption,
+    emit,
+    fail,
+    print_result,
+    print_text,
+    report_errors,
+)
+from mailraft.cluster.cli.session import CommandSession, DryRunOption, admin_command
 from mailraft.cluster.errors import ExitCode
-from mailraft.cluster.progress import progress
+from mailraft.cluster.progress import show_progress
 
 if TYPE_CHECKING:
-    from mailraft.cluster.backup.format.manifest import Manifest
-    from mailraft.cluster.backup.format.store import BackupStore, Folder
-    from mailraft.cluster.backup.nodes import Nodes
-    from mailraft.cluster.backup.stream import Put
+    from mailraft.cluster.backup.format.manifest import BackupManifest
+    from mailraft.cluster.backup.format.store import BackupStore, DirectoryStore
+    from mailraft.cluster.backup.nodes import BackupNodeClient
+    from mailraft.cluster.backup.stream import ArchiveProgress
 
 app = typer.Typer(
     help="Back up a cluster: create, stream, list, verify, prune.",
@@ -39,7 +47,7 @@ StoreOption = Annotated[
         help="Directory that holds the backups.",
     ),
 ]
-OfOption = Annotated[
+ClusterIdOption = Annotated[
     str,
     typer.Option(
         "--of",
@@ -70,7 +78,7 @@ RateOption = Annotated[
 @app.command()
 @admin_command
 async def create(
-    it: Session,
+    session: CommandSession,
     store: StoreOption,
     full: Annotated[
         bool, typer.Option("--full", help="Read all message bodies, not only new ones.")
@@ -85,27 +93,33 @@ async def create(
 
     Example: mailraft backup create --store /srv/backup
     """
-    from mailraft.cluster.backup.format.manifest import backups
-    from mailraft.cluster.backup.format.store import Folder
-    from mailraft.cluster.backup.nodes import Nodes
+    from mailraft.cluster.backup.format.manifest import list_backups
+    from mailraft.cluster.backup.format.store import DirectoryStore
+    from mailraft.cluster.backup.nodes import BackupNodeClient
 
-    async with Nodes(await it.operator.map(), it.connection.credentials) as nodes:
+    async with BackupNodeClient(
+        await session.operator.map(), session.connection.credentials
+    ) as nodes:
         if dry_run:
-            known = backups(Folder(store), nodes.map.cluster_id) if store.is_dir() else []
-            parent = known[-1].id if known and not full else ""
+            existing = (
+                list_backups(DirectoryStore(store), nodes.map.cluster_id) if store.is_dir() else []
+            )
+            parent = existing[-1].id if existing and not full else ""
             line = f"a backup of {len(nodes.groups)} shards, " + (
                 f"bodies that are not in {parent}" if parent else "all bodies"
             )
-            it.tell(line, {"shards": len(nodes.groups), "parent": parent}, dry=True)
+            session.print_result(line, {"shards": len(nodes.groups), "parent": parent}, dry=True)
             return
-        manifest = await _take(it, nodes, Folder(store, create=True), full, rate)
-    it.tell(_line(manifest, len(nodes.groups)), _described(manifest))
+        manifest = await _take_backup(
+            session, nodes, DirectoryStore(store, create=True), full, rate
+        )
+    session.print_result(_format_summary(manifest, len(nodes.groups)), _to_json(manifest))
 
 
 @app.command()
 @admin_command
 async def stream(
-    it: Session,
+    session: CommandSession,
     store: StoreOption,
     base_every: Annotated[
         float,
@@ -137,36 +151,38 @@ async def stream(
 
     Example: mailraft backup stream --store /srv/backup --keep 14
     """
-    from mailraft.cluster.backup.format.store import Folder
-    from mailraft.cluster.backup.nodes import Nodes
-    from mailraft.cluster.backup.stream import Schedule, Stream
+    from mailraft.cluster.backup.format.store import DirectoryStore
+    from mailraft.cluster.backup.nodes import BackupNodeClient
+    from mailraft.cluster.backup.stream import BackupSchedule, LogArchiver
 
-    folder = Folder(store, create=True)
-    look = it.operator.map
-    async with Nodes(await look(), it.connection.credentials, look) as nodes:
+    folder = DirectoryStore(store, create=True)
+    fetch_map = session.operator.map
+    async with BackupNodeClient(
+        await fetch_map(), session.connection.credentials, fetch_map
+    ) as nodes:
 
-        def took(manifest: Manifest, why: str) -> None:
-            line = f"{_line(manifest, len(nodes.groups))}: {why}"
-            it.tell(line, {**_described(manifest), "why": why})
+        def print_backup(manifest: BackupManifest, reason: str) -> None:
+            line = f"{_format_summary(manifest, len(nodes.groups))}: {reason}"
+            session.print_result(line, {**_to_json(manifest), "why": reason})
 
-        streaming = Stream(
+        archiver = LogArchiver(
             nodes,
             folder,
-            lambda: _take(it, nodes, folder, False, rate),
-            told=lambda put: _tell_put(it, put),
-            took=took,
-            schedule=Schedule(base_every * 3600, keep),
+            lambda: _take_backup(session, nodes, folder, False, rate),
+            on_progress=lambda report: _print_archive_progress(session, report),
+            on_backup=print_backup,
+            schedule=BackupSchedule(base_every * 3600, keep),
             bytes_per_s=rate << 20,
         )
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(for_ or None):
-                await streaming.run()
+                await archiver.run()
 
 
 @app.command("list")
 def list_(
     store: StoreOption,
-    of: OfOption = "",
+    of: ClusterIdOption = "",
     output: OutputOption = Output.TABLE,
 ) -> None:
     """List backups and show how far the log is archived.
@@ -174,36 +190,36 @@ def list_(
     Example: mailraft backup list --store /srv/backup
     """
     from mailraft.cluster.backup.format.archive import read_head
-    from mailraft.cluster.backup.format.manifest import backups
-    from mailraft.cluster.cli.describe import size
+    from mailraft.cluster.backup.format.manifest import list_backups
+    from mailraft.cluster.cli.describe import format_size
 
-    with guarded(output):
-        folder, cluster_id = opened(store, of)
-        found = backups(folder, cluster_id)
-        reach = read_head(folder, cluster_id)
-    until_ms = min((each.time_ms for each in reach.values()), default=0)
-    described = {
+    with report_errors(output):
+        folder, cluster_id = open_store(store, of)
+        manifests = list_backups(folder, cluster_id)
+        heads = read_head(folder, cluster_id)
+    until_ms = min((each.time_ms for each in heads.values()), default=0)
+    document = {
         "cluster": cluster_id,
         "archived_until_ms": until_ms,
-        "backups": [_described(each) for each in found],
+        "backups": [_to_json(each) for each in manifests],
     }
     rows = [
         (
             each.id,
-            when(each.began_ms),
+            format_time(each.began_ms),
             len(each.shards),
             sum(shard.accounts for shard in each.shards),
             sum(shard.messages for shard in each.shards),
-            size(each.size_bytes),
-            size(each.new_bytes),
+            format_size(each.size_bytes),
+            format_size(each.new_bytes),
             each.parent or "-",
         )
-        for each in found
+        for each in manifests
     ]
     headers = ("BACKUP", "STARTED", "SHARDS", "ACCOUNTS", "MESSAGES", "BYTES", "NEW", "PARENT")
-    emit(output, described, headers, rows)
+    emit(output, document, headers, rows)
     if output is Output.TABLE:
-        typer.echo(f"archived until {when(until_ms) if until_ms else '-'}")
+        typer.echo(f"archived until {format_time(until_ms) if until_ms else '-'}")
 
 
 @app.command()
@@ -213,7 +229,7 @@ def verify(
         list[str] | None,
         typer.Argument(metavar="[BACKUP]...", help="IDs of the backups to verify. Default: all."),
     ] = None,
-    of: OfOption = "",
+    of: ClusterIdOption = "",
     scratch: ScratchOption = None,
     output: OutputOption = Output.TABLE,
 ) -> None:
@@ -226,27 +242,27 @@ def verify(
     """
     from mailraft.cluster.backup.format.manifest import BackupNotFoundError
     from mailraft.cluster.backup.verify import verify as verified
-    from mailraft.cluster.cli.describe import size
+    from mailraft.cluster.cli.describe import format_size
 
-    began_s = time.monotonic()
-    with guarded(output):
-        folder, cluster_id = opened(store, of)
+    start_s = time.monotonic()
+    with report_errors(output):
+        folder, cluster_id = open_store(store, of)
         total = sum(size_bytes for _, size_bytes in folder.list(""))
-        with progress("verifying", total) as bar:
-            found = verified(folder, cluster_id, tuple(ids or ()), bar.advance, folder=scratch)
-        if ids and found.backups < len(set(ids)) and not found.problems:
+        with show_progress("verifying", total) as bar:
+            result = verified(folder, cluster_id, tuple(ids or ()), bar.advance, folder=scratch)
+        if ids and result.backups < len(set(ids)) and not result.problems:
             raise BackupNotFoundError("no such backup", "see: mailraft backup list")
-    for problem in found.problems if output is Output.TABLE else ():
-        say(problem, err=True)
+    for problem in result.problems if output is Output.TABLE else ():
+        print_text(problem, err=True)
     line = (
-        f"{'DAMAGED' if found.problems else 'OK'} backups={found.backups} shards={found.shards} "
-        f"rows={found.rows} bodies={found.bodies} segments={found.segments} "
-        f"entries={found.entries} bytes={size(found.size_bytes)} "
-        f"in {time.monotonic() - began_s:.1f} s"
+        f"{'DAMAGED' if result.problems else 'OK'} backups={result.backups} shards={result.shards} "
+        f"rows={result.rows} bodies={result.bodies} segments={result.segments} "
+        f"entries={result.entries} bytes={format_size(result.size_bytes)} "
+        f"in {time.monotonic() - start_s:.1f} s"
     )
-    tell(output, line, asdict(found))
-    if found.problems:
-        message = f"{len(found.problems)} problems were found"
+    print_result(output, line, asdict(result))
+    if result.problems:
+        message = f"{len(result.problems)} problems were found"
         fail(output, "BACKUP_DAMAGED", message, "they are listed above", ExitCode.FAILED)
 
 
@@ -254,7 +270,7 @@ def verify(
 def prune(
     store: StoreOption,
     keep: Annotated[int, typer.Option(min=1, help="Number of most recent backups to keep.")],
-    of: OfOption = "",
+    of: ClusterIdOption = "",
     dry_run: DryRunOption = False,
     output: OutputOption = Output.TABLE,
 ) -> None:
@@ -263,74 +279,78 @@ def prune(
     Example: mailraft backup prune --store /srv/backup --keep 14
     """
     from mailraft.cluster.backup.prune import prune as pruned
-    from mailraft.cluster.cli.describe import size
+    from mailraft.cluster.cli.describe import format_size
 
-    with guarded(output):
-        folder, cluster_id = opened(store, of)
-        done = pruned(folder, cluster_id, keep, dry_run=dry_run)
-    line = f"removed backups={len(done.backups)} chunks={done.chunks} segments={done.segments}"
-    line += f" freed={size(done.freed_bytes)} kept={done.kept}"
-    tell(output, line, {**asdict(done), "dry_run": dry_run}, dry=dry_run)
+    with report_errors(output):
+        folder, cluster_id = open_store(store, of)
+        result = pruned(folder, cluster_id, keep, dry_run=dry_run)
+    line = (
+        f"removed backups={len(result.backups)} chunks={result.chunks} segments={result.segments}"
+    )
+    line += f" freed={format_size(result.freed_bytes)} kept={result.kept}"
+    print_result(output, line, {**asdict(result), "dry_run": dry_run}, dry=dry_run)
 
 
 # ---- shared with `mailraft restore` --------------------------------------------------------------
 
 
-def opened(store: Path, of: str) -> tuple[Folder, str]:
+def open_store(store: Path, of: str) -> tuple[DirectoryStore, str]:
     """Open the backup store and return it with the ID of the cluster whose backups are used.
 
     Raises NoStoreError or BackupNotFoundError.
     """
-    from mailraft.cluster.backup.format.manifest import only_cluster
-    from mailraft.cluster.backup.format.store import Folder
+    from mailraft.cluster.backup.format.manifest import find_only_cluster
+    from mailraft.cluster.backup.format.store import DirectoryStore
 
-    folder = Folder(store)
-    return folder, of or only_cluster(folder)
+    folder = DirectoryStore(store)
+    return folder, of or find_only_cluster(folder)
 
 
 # ---- helpers -------------------------------------------------------------------------------------
 
 
-async def _take(it: Session, nodes: Nodes, store: BackupStore, full: bool, rate: int) -> Manifest:
+async def _take_backup(
+    session: CommandSession, nodes: BackupNodeClient, store: BackupStore, full: bool, rate: int
+) -> BackupManifest:
     from mailraft.cluster.backup.create import create as take
-    from mailraft.cluster.backup.format.manifest import backups
+    from mailraft.cluster.backup.format.manifest import list_backups
 
-    known = backups(store, nodes.map.cluster_id)
-    settings = await it.operator.settings()
-    with progress("backing up", known[-1].size_bytes if known else 0) as bar:
+    existing = list_backups(store, nodes.map.cluster_id)
+    settings = await session.operator.settings()
+    with show_progress("backing up", existing[-1].size_bytes if existing else 0) as bar:
         return await take(
             nodes,
             store,
             settings=settings,
             full=full,
             bytes_per_s=rate << 20,
-            tell=bar.advance,
+            on_progress=bar.advance,
         )
 
 
-def _tell_put(it: Session, put: Put) -> None:
-    from mailraft.cluster.cli.describe import size
+def _print_archive_progress(session: CommandSession, report: ArchiveProgress) -> None:
+    from mailraft.cluster.cli.describe import format_size
 
-    line = f"archived entries={put.entries} bytes={size(put.stored_bytes)}"
-    line += f" behind={put.behind_s:.1f} s"
-    if put.failed:
-        line += f" failed={len(put.failed)}: {next(iter(put.failed.values()))}"
-    behind_s = None if math.isinf(put.behind_s) else round(put.behind_s, 3)
-    failed = {str(group): why for group, why in put.failed.items()}
-    it.tell(line, {**asdict(put), "behind_s": behind_s, "failed": failed})
+    line = f"archived entries={report.entries} bytes={format_size(report.stored_bytes)}"
+    line += f" behind={report.behind_s:.1f} s"
+    if report.failed:
+        line += f" failed={len(report.failed)}: {next(iter(report.failed.values()))}"
+    behind_s = None if math.isinf(report.behind_s) else round(report.behind_s, 3)
+    failed = {str(group): reason for group, reason in report.failed.items()}
+    session.print_result(line, {**asdict(report), "behind_s": behind_s, "failed": failed})
 
 
-def _line(manifest: Manifest, shards: int) -> str:
-    from mailraft.cluster.cli.describe import size
+def _format_summary(manifest: BackupManifest, shards: int) -> str:
+    from mailraft.cluster.cli.describe import format_size
 
-    took_s = (manifest.ended_ms - manifest.began_ms) / 1000
+    elapsed_s = (manifest.ended_ms - manifest.began_ms) / 1000
     return (
         f"backup {manifest.id} shards={len(manifest.shards)}/{shards}"
-        f" bytes={size(manifest.size_bytes)} new={size(manifest.new_bytes)} in {took_s:.1f} s"
+        f" bytes={format_size(manifest.size_bytes)} new={format_size(manifest.new_bytes)} in {elapsed_s:.1f} s"
     )
 
 
-def _described(manifest: Manifest) -> dict[str, object]:
+def _to_json(manifest: BackupManifest) -> dict[str, object]:
     return {
         "id": manifest.id,
         "began_ms": manifest.began_ms,

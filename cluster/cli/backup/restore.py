@@ -10,17 +10,22 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from mailraft.cluster.backup.when import when
-from mailraft.cluster.cli.backup.backup import OfOption, ScratchOption, StoreOption, opened
+from mailraft.cluster.backup.when import format_time
+from mailraft.cluster.cli.backup.backup import (
+    ClusterIdOption,
+    ScratchOption,
+    StoreOption,
+    open_store,
+)
 from mailraft.cluster.cli.mail.account import AccountArgument
-from mailraft.cluster.cli.output import Output, fail, say
-from mailraft.cluster.cli.quantities import time_ms
-from mailraft.cluster.cli.session import DryRunOption, Session, admin_command
+from mailraft.cluster.cli.output import Output, fail, print_text
+from mailraft.cluster.cli.quantities import parse_time_ms
+from mailraft.cluster.cli.session import CommandSession, DryRunOption, admin_command
 from mailraft.cluster.errors import ExitCode
-from mailraft.cluster.progress import progress
+from mailraft.cluster.progress import show_progress
 
 if TYPE_CHECKING:
-    from mailraft.cluster.backup.restoring.restore import Target
+    from mailraft.cluster.backup.restoring.restore import RestoreTarget
     from mailraft.v1 import admin_pb2
 
 app = typer.Typer(
@@ -32,7 +37,7 @@ AtOption = Annotated[
     int | None,
     typer.Option(
         "--at",
-        parser=time_ms,
+        parser=parse_time_ms,
         metavar="TIME",
         help="Point in time to restore, for example 2026-11-24T12:00:00Z. Default: the latest "
         "archived state.",
@@ -44,7 +49,7 @@ AtOption = Annotated[
 @app.command("account")
 @admin_command
 async def restore_account(
-    it: Session,
+    session: CommandSession,
     account: AccountArgument,
     store: StoreOption,
     at: AtOption = None,
@@ -64,7 +69,7 @@ async def restore_account(
             help="Restore only the data that `mailraft unsafe recover` lost.",
         ),
     ] = False,
-    of: OfOption = "",
+    of: ClusterIdOption = "",
     scratch: ScratchOption = None,
     dry_run: DryRunOption = False,
 ) -> None:
@@ -81,11 +86,11 @@ async def restore_account(
 
     if before_recovery and at is not None:
         raise typer.BadParameter("--before-recovery and --at cannot be combined")
-    began_s = time.monotonic()
-    folder, cluster_id = opened(store, of)
-    async with _target(it) as target:
-        with progress("restoring", 0) as bar:
-            written = await restore.restore_account(
+    start_s = time.monotonic()
+    folder, cluster_id = open_store(store, of)
+    async with _open_target(session) as target:
+        with show_progress("restoring", 0) as bar:
+            result = await restore.restore_account(
                 folder,
                 cluster_id,
                 target,
@@ -96,32 +101,32 @@ async def restore_account(
                 before_recovery=before_recovery,
                 dry_run=dry_run,
                 folder=scratch,
-                tell=bar.advance,
+                on_progress=bar.advance,
             )
     line = (
-        f"restored {written.account_id} messages={written.messages} appended={written.appended}"
-        f" changed={written.changed} expunged={written.expunged} kept={written.kept}"
-        f" mailboxes={written.mailboxes}"
+        f"restored {result.account_id} messages={result.messages} appended={result.appended}"
+        f" changed={result.changed} expunged={result.expunged} kept={result.kept}"
+        f" mailboxes={result.mailboxes}"
     )
-    if written.left:
+    if result.left:
         line += (
-            f" left={len(written.left)} (newer mailboxes that were kept because they received mail)"
+            f" left={len(result.left)} (newer mailboxes that were kept because they received mail)"
         )
-    line += f" in {time.monotonic() - began_s:.1f} s"
-    it.tell(line, asdict(written), dry=dry_run)
-    _tell_rest(it, written.notes, written.damaged)
+    line += f" in {time.monotonic() - start_s:.1f} s"
+    session.print_result(line, asdict(result), dry=dry_run)
+    _report_problems(session, result.notes, result.damaged)
 
 
 @app.command("cluster")
 @admin_command
 async def restore_cluster(
-    it: Session,
+    session: CommandSession,
     store: StoreOption,
     at: AtOption = None,
     backup: Annotated[
         str, typer.Option("--backup", metavar="ID", help="Start from this backup.")
     ] = "",
-    of: OfOption = "",
+    of: ClusterIdOption = "",
     scratch: ScratchOption = None,
     dry_run: DryRunOption = False,
 ) -> None:
@@ -133,19 +138,19 @@ async def restore_cluster(
 
     Example: mailraft restore cluster --store /srv/backup
     """
-    from mailraft.cluster.backup.format.manifest import backups
+    from mailraft.cluster.backup.format.manifest import list_backups
     from mailraft.cluster.backup.restoring import restore
-    from mailraft.cluster.cli.describe import size
+    from mailraft.cluster.cli.describe import format_size
 
-    began_s = time.monotonic()
-    folder, cluster_id = opened(store, of)
-    known = backups(folder, cluster_id)
-    async with _target(it) as target:
-        restore.check_other(target, cluster_id)
-        settings = restore.settings_at(folder, cluster_id, at_ms=at, backup=backup)
-        changed = await _bring(it, settings, dry_run=dry_run)
-        with progress("restoring", 2 * known[-1].size_bytes if known else 0) as bar:
-            done = await restore.restore_cluster(
+    start_s = time.monotonic()
+    folder, cluster_id = open_store(store, of)
+    manifests = list_backups(folder, cluster_id)
+    async with _open_target(session) as target:
+        restore.check_different_cluster(target, cluster_id)
+        settings = restore.read_settings(folder, cluster_id, at_ms=at, backup=backup)
+        changed = await _restore_settings(session, settings, dry_run=dry_run)
+        with show_progress("restoring", 2 * manifests[-1].size_bytes if manifests else 0) as bar:
+            result = await restore.restore_cluster(
                 folder,
                 cluster_id,
                 target,
@@ -153,50 +158,54 @@ async def restore_cluster(
                 backup=backup,
                 dry_run=dry_run,
                 folder=scratch,
-                tell=bar.advance,
+                on_progress=bar.advance,
             )
     line = (
-        f"restored shards={done.shards} accounts={done.accounts} messages={done.messages} "
-        f"appended={done.appended} kept={done.kept} deleted={done.deleted} "
-        f"bytes={size(done.new_bytes)} newest={when(done.clock_ms)} "
-        f"settings={','.join(changed) or 'unchanged'} in {time.monotonic() - began_s:.1f} s"
+        f"restored shards={result.shards} accounts={result.accounts} messages={result.messages} "
+        f"appended={result.appended} kept={result.kept} deleted={result.deleted} "
+        f"bytes={format_size(result.new_bytes)} newest={format_time(result.clock_ms)} "
+        f"settings={','.join(changed) or 'unchanged'} in {time.monotonic() - start_s:.1f} s"
     )
-    it.tell(line, {**asdict(done), "settings": changed}, dry=dry_run)
-    _tell_rest(it, done.notes, [*done.failed, *done.damaged])
+    session.print_result(line, {**asdict(result), "settings": changed}, dry=dry_run)
+    _report_problems(session, result.notes, [*result.failed, *result.damaged])
 
 
-def _tell_rest(it: Session, notes: list[str], problems: list[str]) -> None:
+def _report_problems(session: CommandSession, notes: list[str], problems: list[str]) -> None:
     """Print the notes and problems of a restore, and exit with an error if there are problems."""
-    if it.output is Output.TABLE:
+    if session.output is Output.TABLE:
         for note in notes:
-            say(note)
+            print_text(note)
         for problem in problems:
-            say(problem, err=True)
+            print_text(problem, err=True)
     if problems:
         message = f"{len(problems)} messages or accounts could not be restored intact"
         hint = "everything else was restored; to find an intact backup, run: mailraft backup verify"
-        fail(it.output, "BACKUP_DAMAGED", message, hint, ExitCode.FAILED)
+        fail(session.output, "BACKUP_DAMAGED", message, hint, ExitCode.FAILED)
 
 
-async def _bring(it: Session, wanted: admin_pb2.Settings | None, *, dry_run: bool) -> list[str]:
+async def _restore_settings(
+    session: CommandSession, saved: admin_pb2.Settings | None, *, dry_run: bool
+) -> list[str]:
     """Restore the cluster settings from the backup and return the names of those that differed."""
-    if wanted is None:
+    if saved is None:
         return []
-    now = await it.operator.settings()
-    names = [each.name for each in wanted.DESCRIPTOR.fields if each.name != "etag"]
-    changed = [name for name in names if getattr(now, name) != getattr(wanted, name)]
+    current = await session.operator.settings()
+    names = [each.name for each in saved.DESCRIPTOR.fields if each.name != "etag"]
+    changed = [name for name in names if getattr(current, name) != getattr(saved, name)]
     if changed:
-        await it.operator.change_settings(wanted, changed, validate=dry_run)
+        await session.operator.change_settings(saved, changed, validate=dry_run)
     return [name.removesuffix("_ms") for name in changed]
 
 
 @asynccontextmanager
-async def _target(it: Session) -> AsyncIterator[Target]:
-    from mailraft.cluster.backup.nodes import Nodes
-    from mailraft.cluster.backup.restoring.restore import Target
+async def _open_target(session: CommandSession) -> AsyncIterator[RestoreTarget]:
+    from mailraft.cluster.backup.nodes import BackupNodeClient
+    from mailraft.cluster.backup.restoring.restore import RestoreTarget
 
     async with (
-        Nodes(await it.operator.map(), it.connection.credentials, it.operator.map) as nodes,
-        it.connection.client() as client,
+        BackupNodeClient(
+            await session.operator.map(), session.connection.credentials, session.operator.map
+        ) as nodes,
+        session.connection.client() as client,
     ):
-        yield Target(client, nodes)
+        yield RestoreTarget(client, nodes)

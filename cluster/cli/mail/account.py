@@ -10,11 +10,18 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from mailraft.cluster.cli.mail import login, references
-from mailraft.cluster.cli.output import Output, OutputOption, emit, guarded, say, tell
-from mailraft.cluster.cli.quantities import duration, size_bytes
-from mailraft.cluster.cli.session import DryRunOption, Session, YesOption, client_command
+from mailraft.cluster.cli.output import (
+    Output,
+    OutputOption,
+    emit,
+    print_result,
+    print_text,
+    report_errors,
+)
+from mailraft.cluster.cli.quantities import parse_duration_argument, parse_size_bytes
+from mailraft.cluster.cli.session import CommandSession, DryRunOption, YesOption, client_command
 from mailraft.cluster.errors import ClusterError, SettingsError
-from mailraft.cluster.progress import progress
+from mailraft.cluster.progress import show_progress
 from mailraft.wire import errors
 from mailraft.wire.limits import PAGE_SIZE_MAX
 
@@ -33,7 +40,9 @@ AccountArgument = Annotated[str, typer.Argument(metavar="ACCOUNT", help="Account
 MaxBytesOption = Annotated[
     int | None,
     typer.Option(
-        parser=size_bytes, metavar="SIZE", help="Storage quota, for example 5G; 0 means unlimited."
+        parser=parse_size_bytes,
+        metavar="SIZE",
+        help="Storage quota, for example 5G; 0 means unlimited.",
     ),
 ]
 HEADERS = ("ACCOUNT", "MESSAGES", "QUOTA", "BYTES", "QUOTA", "MAILBOXES")
@@ -42,7 +51,7 @@ HEADERS = ("ACCOUNT", "MESSAGES", "QUOTA", "BYTES", "QUOTA", "MAILBOXES")
 @app.command()
 @client_command
 async def create(
-    it: Session,
+    session: CommandSession,
     account: AccountArgument,
     max_bytes: MaxBytesOption = None,
     max_messages: Annotated[
@@ -58,20 +67,20 @@ async def create(
     Example: mailraft account create alice --max-bytes 5G
     """
     hashed = login.read_hash(account, stdin=True) if password_stdin else ""
-    aliases = await references.load_for_warnings(it)
-    made = await it.client.create_account(
+    aliases = await references.load_for_warnings(session)
+    created = await session.client.create_account(
         account, max_bytes=max_bytes or 0, max_messages=max_messages
     )
     if hashed:
-        await it.client.set_password(account, hashed)
-    _show(it, made)
+        await session.client.set_password(account, hashed)
+    _print_account(session, created)
     await references.warn_of_inherited(aliases, [account])
 
 
 @app.command("list")
 @client_command
 async def list_(
-    it: Session,
+    session: CommandSession,
     pattern: Annotated[
         str,
         typer.Argument(
@@ -83,29 +92,29 @@ async def list_(
 
     Example: mailraft account list 'team-*'
     """
-    found = [
-        _described(each)
-        async for each in it.client.list_accounts(page_size=PAGE_SIZE_MAX)
+    accounts = [
+        _to_json(each)
+        async for each in session.client.list_accounts(page_size=PAGE_SIZE_MAX)
         if fnmatchcase(each.account_id, pattern)
     ]
-    found.sort(key=lambda each: str(each["account"]))
-    emit(it.output, found, HEADERS, [_row(each) for each in found])
+    accounts.sort(key=lambda each: str(each["account"]))
+    emit(session.output, accounts, HEADERS, [_format_row(each) for each in accounts])
 
 
 @app.command()
 @client_command
-async def show(it: Session, account: AccountArgument) -> None:
+async def show(session: CommandSession, account: AccountArgument) -> None:
     """Show an account's quota and usage.
 
     Example: mailraft account show alice -o json
     """
-    _show(it, await it.client.get_account(account))
+    _print_account(session, await session.client.get_account(account))
 
 
 @app.command()
 @client_command
 async def update(
-    it: Session,
+    session: CommandSession,
     account: AccountArgument,
     max_bytes: MaxBytesOption = None,
     max_messages: Annotated[
@@ -114,7 +123,7 @@ async def update(
     undelete_window: Annotated[
         int | None,
         typer.Option(
-            parser=duration,
+            parser=parse_duration_argument,
             metavar="TIME",
             help="How long expunged messages can be undeleted, for example 14d; 0 uses the "
             "cluster setting.",
@@ -132,25 +141,25 @@ async def update(
     if (max_bytes, max_messages, undelete_window) == (None, None, None):
         raise SettingsError("nothing to change", "see: mailraft account update --help")
     if dry_run:
-        before = _described(await it.client.get_account(account))
-        given = {"max_bytes": max_bytes, "max_messages": max_messages}
-        after = before | {name: value for name, value in given.items() if value is not None}
-        quota = " ".join(f"{name}={after[name]}" for name in given)
-        it.tell(f"{account} {quota}", after, dry=True)
+        before = _to_json(await session.client.get_account(account))
+        options = {"max_bytes": max_bytes, "max_messages": max_messages}
+        after = before | {name: value for name, value in options.items() if value is not None}
+        quota = " ".join(f"{name}={after[name]}" for name in options)
+        session.print_result(f"{account} {quota}", after, dry=True)
         return
-    changed = await it.client.update_account(
+    changed = await session.client.update_account(
         account,
         max_bytes=max_bytes,
         max_messages=max_messages,
         undelete_window_ms=undelete_window,
     )
-    _show(it, changed)
+    _print_account(session, changed)
 
 
 @app.command()
 @client_command
 async def rename(
-    it: Session,
+    session: CommandSession,
     account: AccountArgument,
     new: Annotated[str, typer.Argument(metavar="NEW", help="The new account ID.")],
     domains: references.DomainsOption = None,
@@ -166,57 +175,57 @@ async def rename(
 
     Example: mailraft account rename alice alice.miller
     """
-    from mailraft.cluster.ops.rename import Renaming
+    from mailraft.cluster.ops.rename import AccountRename
 
-    count = (await it.client.get_account(account)).usage.messages
-    operator = await _client_for_passwords(it, account)
-    aliases = await references.load(it, domains or ())
+    count = (await session.client.get_account(account)).usage.messages
+    operator = await _choose_password_client(session, account)
+    aliases = await references.load(session, domains or ())
     changes = await aliases.plan_rename(account, new)
     await references.warn_of_ambiguous(aliases, account)
     await references.warn_of_inherited(aliases, [new])
-    it.confirm(f"Rename {account} with {count} messages to {new}?", yes=yes or dry_run)
+    session.confirm(f"Rename {account} with {count} messages to {new}?", yes=yes or dry_run)
 
     async def plan_aliases() -> Sequence[AliasChange]:
         # Aliases may have changed during a long copy.
-        return await (await references.load(it, domains or ())).plan_rename(account, new)
+        return await (await references.load(session, domains or ())).plan_rename(account, new)
 
     if not dry_run:
-        with progress("copied", count, in_bytes=False) as bar:
-            renaming = Renaming(it.client, account, new, bar, operator, plan_aliases)
+        with show_progress("copied", count, in_bytes=False) as bar:
+            renaming = AccountRename(session.client, account, new, bar, operator, plan_aliases)
             try:
                 count = await renaming.run()
             except BaseException:
                 if status := renaming.describe_interruption():
-                    say(status, err=True)
+                    print_text(status, err=True)
                 raise
         changes = renaming.alias_changes
-    described = {"account": new, "before": account, "messages": count}
-    it.tell(
+    document = {"account": new, "before": account, "messages": count}
+    session.print_result(
         f"renamed {account}→{new} messages={count}",
-        described | {"aliases": references.describe(changes)},
+        document | {"aliases": references.describe(changes)},
         dry=dry_run,
     )
-    references.show(it, changes)
+    references.show(session, changes)
 
 
-async def _client_for_passwords(it: Session, account: str) -> AsyncClient:
+async def _choose_password_client(session: CommandSession, account: str) -> AsyncClient:
     """Return a client that may export the account's passwords, if it has any."""
-    if not await it.client.list_passwords(account):
-        return it.client
+    if not await session.client.list_passwords(account):
+        return session.client
     try:
-        await it.admin_client.export_passwords(account)
+        await session.admin_client.export_passwords(account)
     except (ClusterError, errors.PermissionDeniedError, errors.UnimplementedError) as error:
         raise ClusterError(
             f"the passwords of {account} cannot be copied: {error.message}",
             "this requires the admin certificate, and routers and nodes of 0.5.0 or later",
         ) from None
-    return it.admin_client
+    return session.admin_client
 
 
 @app.command()
 @client_command
 async def delete(
-    it: Session,
+    session: CommandSession,
     account: AccountArgument,
     domains: references.DomainsOption = None,
     yes: YesOption = False,
@@ -230,32 +239,32 @@ async def delete(
 
     Example: mailraft account delete alice
     """
-    found = await it.client.get_account(account)
-    count = found.usage.messages
-    aliases = await references.load(it, domains or ())
+    existing = await session.client.get_account(account)
+    count = existing.usage.messages
+    aliases = await references.load(session, domains or ())
     changes = await aliases.plan_deletion(account)
     await references.warn_of_ambiguous(aliases, account)
-    it.confirm(f"Permanently delete {account} with {count} messages?", yes=yes or dry_run)
+    session.confirm(f"Permanently delete {account} with {count} messages?", yes=yes or dry_run)
     if not dry_run:
         # The aliases come first, so that the command can be repeated if it is interrupted.
         try:
             for change in changes:
-                await change.apply(it.client)
-            await it.client.for_incarnation(account, found.incarnation).delete_account(
+                await change.apply(session.client)
+            await session.client.for_incarnation(account, existing.incarnation).delete_account(
                 account, force=bool(count)
             )
         except BaseException:
             for change in changes:
                 before = " ".join(change.holder.targets)
-                say(
+                print_text(
                     f"the alias {change.holder.name} may have been changed; its targets were: "
                     f"{before}",
                     err=True,
                 )
             raise
-    described = _described(found) | {"aliases": references.describe(changes)}
-    it.tell(f"deleted {account} messages={count}", described, dry=dry_run)
-    references.show(it, changes)
+    document = _to_json(existing) | {"aliases": references.describe(changes)}
+    session.print_result(f"deleted {account} messages={count}", document, dry=dry_run)
+    references.show(session, changes)
 
 
 app.command("password")(login.password)
@@ -276,24 +285,24 @@ def log_name(
     Example: mailraft account log-name alice --key /etc/mailraft/log.key
     """
     from mailraft.cluster.process import compose
-    from mailraft.wire.server.observed import pseudonym
+    from mailraft.wire.server.observed import pseudonymize
 
-    with guarded(output):
-        name = pseudonym(account, compose.log_key(key))
-    tell(output, name, {"account": account, "log_name": name})
+    with report_errors(output):
+        name = pseudonymize(account, compose.read_log_key(key))
+    print_result(output, name, {"account": account, "log_name": name})
 
 
 @client_command
-async def locate(it: Session, account: AccountArgument) -> None:
+async def locate(session: CommandSession, account: AccountArgument) -> None:
     """Show the slot, shard and nodes of an account.
 
     The account need not exist.
 
     Example: mailraft locate alice
     """
-    found = await it.client.locate(account)
-    leader = found.shard.leader.node_id
-    replicas = {replica.node_id: replica.replica_id for replica in found.shard.replicas}
+    location = await session.client.locate(account)
+    leader = location.shard.leader.node_id
+    replicas = {replica.node_id: replica.replica_id for replica in location.shard.replicas}
     nodes = [
         {
             "node": node.id,
@@ -302,15 +311,15 @@ async def locate(it: Session, account: AccountArgument) -> None:
             "replica_id": replicas.get(node.id, 0),
             "leader": node.id == leader,
         }
-        for node in found.nodes
+        for node in location.nodes
     ]
-    if it.output is Output.TABLE:
+    if session.output is Output.TABLE:
         typer.echo(
-            f"account={account} slot={found.slot} shard={found.shard.id} epoch={found.epoch}"
+            f"account={account} slot={location.slot} shard={location.shard.id} epoch={location.epoch}"
         )
     emit(
-        it.output,
-        {"account": account, "slot": found.slot, "shard": found.shard.id, "nodes": nodes},
+        session.output,
+        {"account": account, "slot": location.slot, "shard": location.shard.id, "nodes": nodes},
         ("NODE", "ADDRESS", "REPLICA", ""),
         [
             (each["name"], each["address"], each["replica_id"], "leader" if each["leader"] else "")
@@ -319,12 +328,12 @@ async def locate(it: Session, account: AccountArgument) -> None:
     )
 
 
-def _show(it: Session, account: account_pb2.Account) -> None:
-    described = _described(account)
-    emit(it.output, described, HEADERS, [_row(described)])
+def _print_account(session: CommandSession, account: account_pb2.Account) -> None:
+    document = _to_json(account)
+    emit(session.output, document, HEADERS, [_format_row(document)])
 
 
-def _described(account: account_pb2.Account) -> dict[str, object]:
+def _to_json(account: account_pb2.Account) -> dict[str, object]:
     quota, usage = account.quota, account.usage
     return {
         "account": account.account_id,
@@ -336,5 +345,5 @@ def _described(account: account_pb2.Account) -> dict[str, object]:
     }
 
 
-def _row(described: dict[str, object]) -> list[object]:
-    return [value or "-" if key.startswith("max_") else value for key, value in described.items()]
+def _format_row(document: dict[str, object]) -> list[object]:
+    return [value or "-" if key.startswith("max_") else value for key, value in document.items()]

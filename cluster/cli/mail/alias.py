@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 
 from mailraft.cluster.cli.output import emit
-from mailraft.cluster.cli.session import DryRunOption, Session, client_command
+from mailraft.cluster.cli.session import CommandSession, DryRunOption, client_command
 
 aliases = typer.Typer(
     help="Set, list and delete aliases.", no_args_is_help=True, rich_markup_mode=None
@@ -24,7 +24,7 @@ AliasArgument = Annotated[
 @aliases.command("set")
 @client_command
 async def set_(
-    it: Session,
+    session: CommandSession,
     alias: AliasArgument,
     targets: Annotated[
         list[str],
@@ -43,14 +43,14 @@ async def set_(
     """
     from mailraft.cluster.ops import alias_table
 
-    name = await alias_table.set_alias(it.client, alias, targets, force=force)
-    it.tell(f"{name} → {' '.join(targets)}", {"alias": name, "targets": targets})
+    name = await alias_table.set_alias(session.client, alias, targets, force=force)
+    session.print_result(f"{name} → {' '.join(targets)}", {"alias": name, "targets": targets})
 
 
 @aliases.command("list")
 @client_command
 async def list_aliases(
-    it: Session,
+    session: CommandSession,
     account: Annotated[
         str, typer.Argument(metavar="ACCOUNT", help="Only aliases that have this target.")
     ] = "",
@@ -61,19 +61,26 @@ async def list_aliases(
     """
     from mailraft.cluster.ops import alias_table
 
-    found = await alias_table.list_aliases(it.client, account)
-    described = [{"alias": name, "targets": targets} for name, targets in found]
-    emit(it.output, described, ("ALIAS", "TARGETS"), [(name, " ".join(to)) for name, to in found])
+    entries = await alias_table.list_aliases(session.client, account)
+    documents = [{"alias": name, "targets": targets} for name, targets in entries]
+    emit(
+        session.output,
+        documents,
+        ("ALIAS", "TARGETS"),
+        [(name, " ".join(to)) for name, to in entries],
+    )
 
 
 @aliases.command("delete")
 @client_command
-async def delete_alias(it: Session, alias: AliasArgument, dry_run: DryRunOption = False) -> None:
+async def delete_alias(
+    session: CommandSession, alias: AliasArgument, dry_run: DryRunOption = False
+) -> None:
     """Delete an alias. Accounts and their mail are not affected.
 
     Example: mailraft alias delete info@example.org
     """
     from mailraft.cluster.ops import alias_table
 
-    name, targets = await alias_table.delete_alias(it.client, alias, dry_run=dry_run)
-    it.tell(f"deleted {name}", {"alias": name, "targets": targets}, dry=dry_run)
+    name, targets = await alias_table.delete_alias(session.client, alias, dry_run=dry_run)
+    session.print_result(f"deleted {name}", {"alias": name, "targets": targets}, dry=dry_run)

@@ -11,17 +11,17 @@ import typer
 
 from mailraft.client.calls import Messages
 from mailraft.cluster.cli.mail.account import AccountArgument
-from mailraft.cluster.cli.mail.choose import Choice, choose, uid_set
+from mailraft.cluster.cli.mail.choose import MessageSelection, build_uid_set, select_messages
 from mailraft.cluster.cli.mail.mailbox import MailboxArgument
-from mailraft.cluster.cli.mail.query import DELETED, Query, keyword, parse
-from mailraft.cluster.cli.output import Output, say
-from mailraft.cluster.cli.session import DryRunOption, Session, YesOption, client_command
+from mailraft.cluster.cli.mail.query import DELETED, MessageQuery, normalize_keyword, parse
+from mailraft.cluster.cli.output import Output, print_text
+from mailraft.cluster.cli.session import CommandSession, DryRunOption, YesOption, client_command
 from mailraft.cluster.errors import SettingsError
-from mailraft.cluster.progress import progress
+from mailraft.cluster.progress import show_progress
 from mailraft.v1 import mailbox_pb2
 
 # The batch size of one write. It is limited so that other clients' writes can run between batches.
-MESSAGES_AT_ONCE = 500
+BATCH_SIZE = 500
 
 QueryArgument = Annotated[
     list[str],
@@ -32,35 +32,38 @@ QueryArgument = Annotated[
 FLAGS_HELP = "seen, flagged, answered, draft, deleted, or any keyword; may be repeated."
 
 # Modifies one batch of messages and returns a unique key (ID or UID) for each message that changed.
-Step = Callable[[Messages], Awaitable[Collection[object]]]
+BatchOperation = Callable[[Messages], Awaitable[Collection[object]]]
 
 
 @dataclass(slots=True)
-class _Chosen:
+class _MessageBatches:
     """The messages to modify, identified either by ID or by mailbox, UIDVALIDITY and UID."""
 
-    choice: Choice
+    selection: MessageSelection
     target: mailbox_pb2.Mailbox
     count: int = 0
     ids: dict[str, None] = field(default_factory=dict)  # A search may return duplicates.
     uids: dict[tuple[str, int], list[int]] = field(default_factory=lambda: defaultdict(list))
 
-    def batches(self) -> Iterator[tuple[int, Messages]]:
+    def iter_batches(self) -> Iterator[tuple[int, Messages]]:
         """Yield the size and the messages of each batch. UIDs are yielded in ascending order."""
         ids = list(self.ids)
-        for start in range(0, len(ids), MESSAGES_AT_ONCE):
-            some = ids[start : start + MESSAGES_AT_ONCE]
-            yield len(some), some
+        for start in range(0, len(ids), BATCH_SIZE):
+            id_batch = ids[start : start + BATCH_SIZE]
+            yield len(id_batch), id_batch
         for (mailbox_id, uid_validity), uids in self.uids.items():
             uids.sort()
-            for start in range(0, len(uids), MESSAGES_AT_ONCE):
-                few = uids[start : start + MESSAGES_AT_ONCE]
-                yield len(few), uid_set(mailbox_id, uid_validity, ((uid, uid) for uid in few))
+            for start in range(0, len(uids), BATCH_SIZE):
+                uid_batch = uids[start : start + BATCH_SIZE]
+                yield (
+                    len(uid_batch),
+                    build_uid_set(mailbox_id, uid_validity, ((uid, uid) for uid in uid_batch)),
+                )
 
 
 @client_command
 async def move(
-    it: Session,
+    session: CommandSession,
     account: AccountArgument,
     to: MailboxArgument,
     query: QueryArgument,
@@ -72,18 +75,18 @@ async def move(
 
     Example: mailraft mail move alice INBOX M1v M20
     """
-    chosen = await _choose(it, account, parse(query), to=to)
+    selected = await _collect_messages(session, account, parse(query), to=to)
 
     async def step(messages: Messages) -> Collection[object]:
-        moved = (await it.client.move_messages(account, messages, chosen.target.id)).moved
+        moved = (await session.client.move_messages(account, messages, selected.target.id)).moved
         return [each.message_id for each in moved]
 
-    await _carry_out(it, account, "moved", chosen, step, dry_run=dry_run)
+    await _apply_in_batches(session, account, "moved", selected, step, dry_run=dry_run)
 
 
 @client_command
 async def copy(
-    it: Session,
+    session: CommandSession,
     account: AccountArgument,
     to: MailboxArgument,
     query: QueryArgument,
@@ -95,18 +98,18 @@ async def copy(
 
     Example: mailraft mail copy alice Project subject budget
     """
-    chosen = await _choose(it, account, parse(query), to=to, by_id=True)
+    selected = await _collect_messages(session, account, parse(query), to=to, by_id=True)
 
     async def step(messages: Messages) -> Collection[object]:
-        copied = (await it.client.copy_messages(account, messages, chosen.target.id)).copied
+        copied = (await session.client.copy_messages(account, messages, selected.target.id)).copied
         return [each.message_id for each in copied]
 
-    await _carry_out(it, account, "copied", chosen, step, dry_run=dry_run)
+    await _apply_in_batches(session, account, "copied", selected, step, dry_run=dry_run)
 
 
 @client_command
 async def flag(
-    it: Session,
+    session: CommandSession,
     account: AccountArgument,
     query: QueryArgument,
     add: Annotated[list[str], typer.Option("--add", metavar="FLAG", help=FLAGS_HELP)] = [],  # noqa: B006  # typer copies it
@@ -119,7 +122,7 @@ async def flag(
 
     Example: mailraft mail flag alice from bob --add seen --remove flagged
     """
-    added, removed = set(map(keyword, add)), set(map(keyword, remove))
+    added, removed = set(map(normalize_keyword, add)), set(map(normalize_keyword, remove))
     if not added | removed:
         raise SettingsError("no flag was specified", "use --add FLAG or --remove FLAG")
     if added & removed:
@@ -128,10 +131,10 @@ async def flag(
     mark = None
     if DELETED in added | removed:
         mark = DELETED in added
-    chosen = await _choose(it, account, parse(query), by_id=mark is None)
+    selected = await _collect_messages(session, account, parse(query), by_id=mark is None)
 
     async def step(messages: Messages) -> Collection[object]:
-        reply = await it.client.modify_keywords(
+        reply = await session.client.modify_keywords(
             account,
             messages,
             add=sorted(added - {DELETED}),
@@ -140,12 +143,12 @@ async def flag(
         )
         return [each.message_id for each in reply.changed]
 
-    await _carry_out(it, account, "flagged", chosen, step, dry_run=dry_run)
+    await _apply_in_batches(session, account, "flagged", selected, step, dry_run=dry_run)
 
 
 @client_command
 async def expunge(
-    it: Session,
+    session: CommandSession,
     account: AccountArgument,
     query: QueryArgument,
     yes: YesOption = False,
@@ -161,66 +164,74 @@ async def expunge(
     Example: mailraft mail expunge alice mailbox INBOX deleted
     """
     # Messages that are expunged by ID can be undeleted into all of their mailboxes.
-    asked = parse(query)
-    chosen = await _choose(it, account, asked, by_id=not (asked.mailbox or asked.uids))
+    parsed = parse(query)
+    selected = await _collect_messages(
+        session, account, parsed, by_id=not (parsed.mailbox or parsed.uids)
+    )
 
     async def step(messages: Messages) -> Collection[object]:
-        reply = await it.client.expunge_messages(account, messages)
-        if chosen.ids:
+        reply = await session.client.expunge_messages(account, messages)
+        if selected.ids:
             return reply.destroyed_ids
         pairs = zip(reply.vanished_ranges[::2], reply.vanished_ranges[1::2], strict=True)
         return [uid for first, last in pairs for uid in range(first, last + 1)]
 
-    if chosen.count:
-        which = "this message" if chosen.count == 1 else f"these {chosen.count} messages"
-        it.confirm(f"Expunge {which} of {account}?", yes=yes or dry_run)
-    await _carry_out(it, account, "expunged", chosen, step, dry_run=dry_run)
+    if selected.count:
+        subject = "this message" if selected.count == 1 else f"these {selected.count} messages"
+        session.confirm(f"Expunge {subject} of {account}?", yes=yes or dry_run)
+    await _apply_in_batches(session, account, "expunged", selected, step, dry_run=dry_run)
 
 
-async def _choose(
-    it: Session, account: str, query: Query, *, to: str = "", by_id: bool = False
-) -> _Chosen:
+async def _collect_messages(
+    session: CommandSession, account: str, query: MessageQuery, *, to: str = "", by_id: bool = False
+) -> _MessageBatches:
     """Collect the messages that match the query.
 
     Messages that are only in the mailbox `to` are skipped. With `by_id`, messages are identified by
     ID, so that the change applies in all of their mailboxes.
     """
-    choice = await choose(it.client, account, query)
-    chosen = _Chosen(choice, choice.find(to) if to else mailbox_pb2.Mailbox())
-    async for message in choice.messages():
-        places = [each for each in choice.places(message) if each.mailbox_id != chosen.target.id]
-        chosen.count += bool(places)
-        if by_id and places:
-            chosen.ids[message.id] = None
+    selection = await select_messages(session.client, account, query)
+    selected = _MessageBatches(selection, selection.find(to) if to else mailbox_pb2.Mailbox())
+    async for message in selection.iter_messages():
+        memberships = [
+            each
+            for each in selection.filter_memberships(message)
+            if each.mailbox_id != selected.target.id
+        ]
+        selected.count += bool(memberships)
+        if by_id and memberships:
+            selected.ids[message.id] = None
             continue
-        for place in places:
-            chosen.uids[place.mailbox_id, place.uid_validity].append(place.uid)
-    return chosen
+        for membership in memberships:
+            selected.uids[membership.mailbox_id, membership.uid_validity].append(membership.uid)
+    return selected
 
 
-async def _carry_out(
-    it: Session,
+async def _apply_in_batches(
+    session: CommandSession,
     account: str,
-    done: str,
-    chosen: _Chosen,
-    step: Step,
+    verb: str,
+    selected: _MessageBatches,
+    step: BatchOperation,
     *,
     dry_run: bool,
 ) -> None:
     """Apply `step` to each batch of messages and print the number of messages that changed."""
     changed: set[object] = set()
     try:
-        with progress(done, chosen.count, in_bytes=False) as bar:
-            for count, messages in () if dry_run else chosen.batches():
+        with show_progress(verb, selected.count, in_bytes=False) as bar:
+            for count, messages in () if dry_run else selected.iter_batches():
                 changed.update(await step(messages))
                 bar.advance(count)
     except BaseException:
-        if it.output is Output.TABLE and changed:
-            say(f"{done} {len(changed)} of {chosen.count} messages before this error:", err=True)
+        if session.output is Output.TABLE and changed:
+            print_text(
+                f"{verb} {len(changed)} of {selected.count} messages before this error:", err=True
+            )
         raise
-    count = chosen.count if dry_run else len(changed)
-    line, described = f"{done} {account} messages={count}", {"account": account, done: count}
-    if chosen.target.id:
-        described["mailbox"] = chosen.choice.paths[chosen.target.id]
-        line += f" mailbox={described['mailbox']}"
-    it.tell(line, described | {"dry_run": dry_run}, dry=dry_run)
+    count = selected.count if dry_run else len(changed)
+    line, document = f"{verb} {account} messages={count}", {"account": account, verb: count}
+    if selected.target.id:
+        document["mailbox"] = selected.selection.paths[selected.target.id]
+        line += f" mailbox={document['mailbox']}"
+    session.print_result(line, document | {"dry_run": dry_run}, dry=dry_run)

@@ -7,44 +7,44 @@ from functools import cached_property
 
 from mailraft.client import AsyncClient, MessageView, paths
 from mailraft.client.calls import Messages
-from mailraft.cluster.cli.mail.query import Query
+from mailraft.cluster.cli.mail.query import MessageQuery
 from mailraft.v1 import common_pb2, mailbox_pb2, message_pb2
 from mailraft.wire import errors
 from mailraft.wire.limits import PAGE_SIZE_MAX
 
 
-class Choice:
+class MessageSelection:
     """The messages that match a query, resolved against a snapshot of the account's mailboxes."""
 
     def __init__(
         self,
         client: AsyncClient,
         account: str,
-        query: Query,
+        query: MessageQuery,
         mailboxes: Sequence[mailbox_pb2.Mailbox],
     ) -> None:
         self._client, self._account, self._query = client, account, query
         self._mailboxes = mailboxes
-        named = query.mailbox or ("INBOX" if query.uids else "")
-        self._mailbox = self.find(named) if named else None
+        name = query.mailbox or ("INBOX" if query.uids else "")
+        self._mailbox = self.find(name) if name else None
         self.mailbox_id = self._mailbox.id if self._mailbox else ""  # Empty means all mailboxes.
-        self._only = query.filter(lambda each: self.find(each).id)
+        self._filter = query.build_filter(lambda each: self.find(each).id)
 
     @cached_property
     def paths(self) -> dict[str, str]:
         """The paths of all mailboxes of the account, by mailbox ID."""
-        return paths.paths(self._mailboxes)
+        return paths.build_paths(self._mailboxes)
 
-    def find(self, named: str) -> mailbox_pb2.Mailbox:
-        return paths.find(self._mailboxes, named)
+    def find(self, name: str) -> mailbox_pb2.Mailbox:
+        return paths.find(self._mailboxes, name)
 
-    def places(self, message: message_pb2.Message) -> list[message_pb2.Membership]:
+    def filter_memberships(self, message: message_pb2.Message) -> list[message_pb2.Membership]:
         """Return the message's memberships in the queried mailbox, or all if the query names
         none.
         """
         return [each for each in message.memberships if self.mailbox_id in ("", each.mailbox_id)]
 
-    async def messages(
+    async def iter_messages(
         self, view: MessageView = MessageView.BASIC
     ) -> AsyncGenerator[message_pb2.Message, None]:
         """Yield the matching messages: newest first for a search, otherwise in the order requested.
@@ -53,34 +53,41 @@ class Choice:
         UIDs exists.
         """
         if self._query.ids or self._query.uids:
-            found = self._named(view)
+            matches = self._fetch_by_id_or_uid(view)
         else:
-            found = self._client.iter_search(
+            matches = self._client.iter_search(
                 self._account,
-                self._only,
+                self._filter,
                 mailbox_id=self.mailbox_id,
                 page_size=PAGE_SIZE_MAX,
                 view=view,
             )
-        async for each in found:
+        async for each in matches:
             yield each
 
-    async def _named(self, view: MessageView) -> AsyncGenerator[message_pb2.Message, None]:
+    async def _fetch_by_id_or_uid(
+        self, view: MessageView
+    ) -> AsyncGenerator[message_pb2.Message, None]:
         ids = list(dict.fromkeys(self._query.ids))
         batches: list[Messages] = [
             ids[start : start + PAGE_SIZE_MAX] for start in range(0, len(ids), PAGE_SIZE_MAX)
         ]
         if self._query.uids and self._mailbox is not None:
-            batches.append(uid_set(self._mailbox.id, self._mailbox.uid_validity, self._query.uids))
+            batches.append(
+                build_uid_set(self._mailbox.id, self._mailbox.uid_validity, self._query.uids)
+            )
         for batch in batches:
             page_token, count = "", 0
             while True:
                 page = await self._client.get_messages(
                     self._account, batch, page_token=page_token, view=view
                 )
-                lost = [*page.not_found_ids, *(m.id for m in page.messages if not self.places(m))]
-                if lost:
-                    raise errors.MessageNotFoundError(f"no such message: {', '.join(lost)}")
+                missing = [
+                    *page.not_found_ids,
+                    *(m.id for m in page.messages if not self.filter_memberships(m)),
+                ]
+                if missing:
+                    raise errors.MessageNotFoundError(f"no such message: {', '.join(missing)}")
                 for each in page.messages:
                     yield each
                 count += len(page.messages)
@@ -88,19 +95,21 @@ class Choice:
                 if not page_token:
                     break
             if not count:
-                where = self.paths[self.mailbox_id]
-                raise errors.MessageNotFoundError(f"no message with that UID in {where}")
+                path = self.paths[self.mailbox_id]
+                raise errors.MessageNotFoundError(f"no message with that UID in {path}")
 
 
-async def choose(client: AsyncClient, account: str, query: Query) -> Choice:
+async def select_messages(
+    client: AsyncClient, account: str, query: MessageQuery
+) -> MessageSelection:
     """Resolve a query against the account's mailboxes.
 
     Raises MailboxNotFoundError if the query names a mailbox that does not exist.
     """
-    return Choice(client, account, query, await client.list_mailboxes(account))
+    return MessageSelection(client, account, query, await client.list_mailboxes(account))
 
 
-def uid_set(
+def build_uid_set(
     mailbox_id: str, uid_validity: int, pairs: Iterable[tuple[int, int]]
 ) -> common_pb2.UidSet:
     """Build a sorted UidSet from inclusive UID ranges, merging those that overlap or touch."""

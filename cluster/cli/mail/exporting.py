@@ -8,19 +8,24 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from mailraft.cluster.cli.output import Output, emit, fail, say
-from mailraft.cluster.cli.session import Session, client_command
+from mailraft.cluster.cli.output import Output, emit, fail, print_text
+from mailraft.cluster.cli.session import CommandSession, client_command
 from mailraft.cluster.errors import ExitCode, SettingsError
-from mailraft.cluster.migrate.files import HIDDEN_INDEX_NAME, INDEX_NAME, Format, account_folder
+from mailraft.cluster.migrate.files import (
+    HIDDEN_INDEX_NAME,
+    INDEX_NAME,
+    ExportFormat,
+    format_account_directory,
+)
 from mailraft.wire import errors
 
 if TYPE_CHECKING:
-    from mailraft.cluster.migrate.exports.exporter import Report
+    from mailraft.cluster.migrate.exports.exporter import ExportReport
 
 
 @client_command
 async def export(
-    it: Session,
+    session: CommandSession,
     *,
     accounts: Annotated[
         list[str] | None,
@@ -37,14 +42,14 @@ async def export(
         bool, typer.Option("--all", help="Export all accounts, each to a subdirectory of FOLDER.")
     ] = False,
     format_: Annotated[
-        Format,
+        ExportFormat,
         typer.Option(
             "--format",
             help="mbox: one file per mailbox, for mutt and others. thunderbird: mbox files in "
             "the layout of Thunderbird's Local Folders. maildir: Maildir++, for Dovecot and "
             "mutt. eml: one file per message.",
         ),
-    ] = Format.MBOX,
+    ] = ExportFormat.MBOX,
     mailbox: Annotated[
         str, typer.Option("--mailbox", help="Export only this mailbox (path, ID or INBOX).")
     ] = "",
@@ -61,56 +66,60 @@ async def export(
 
     Example: mailraft mail export alice backup --format mbox
     """
-    from mailraft.cluster.migrate.exports.exporter import Exporter, Report, open_target
+    from mailraft.cluster.migrate.exports.exporter import Exporter, ExportReport, open_target
 
     if every == bool(accounts):
         raise SettingsError(
             "specify either an account or --all", "mailraft mail export ACCOUNT FOLDER"
         )
     if every:
-        accounts = sorted([each.account_id async for each in it.client.list_accounts()])
-    apart = every or len(accounts or []) > 1
-    if apart and any((folder / name).exists() for name in (INDEX_NAME, HIDDEN_INDEX_NAME)):
+        accounts = sorted([each.account_id async for each in session.client.list_accounts()])
+    per_account = every or len(accounts or []) > 1
+    if per_account and any((folder / name).exists() for name in (INDEX_NAME, HIDDEN_INDEX_NAME)):
         raise SettingsError(
             f"{folder} already holds the export of a single account", "choose another directory"
         )
-    reports: dict[str, Report] = {}
-    without = 0  # The number of accounts that lack the mailbox.
+    reports: dict[str, ExportReport] = {}
+    lacking = 0  # The number of accounts that lack the mailbox.
     for account in accounts or []:
-        place = folder / account_folder(account) if apart else folder
+        directory = folder / format_account_directory(account) if per_account else folder
         try:
-            await it.client.get_account(account)  # Fail before creating a directory.
-            target = open_target(place, format_)
-            reports[account] = await Exporter(it.client, account, target, mailbox).run()
+            await session.client.get_account(account)  # Fail before creating a directory.
+            target = open_target(directory, format_)
+            reports[account] = await Exporter(session.client, account, target, mailbox).run()
         except (SettingsError, errors.AccountNotFoundError) as error:
-            if not apart:
+            if not per_account:
                 raise
-            reports[account] = Report(skipped=[error.message])
+            reports[account] = ExportReport(skipped=[error.message])
         except errors.MailboxNotFoundError:
-            if not apart:
+            if not per_account:
                 raise
-            without += 1
-            reports[account] = Report(notes=[f"the account has no mailbox {mailbox}"])
-            if without == len(accounts or []):
+            lacking += 1
+            reports[account] = ExportReport(notes=[f"the account has no mailbox {mailbox}"])
+            if lacking == len(accounts or []):
                 raise
-    _tell(it, reports, apart=apart)
+    _print_reports(session, reports, per_account=per_account)
 
 
-def _tell(it: Session, reports: dict[str, Report], *, apart: bool) -> None:
-    described = [{"account": name, **dataclasses.asdict(each)} for name, each in reports.items()]
-    if it.output is Output.TABLE:
+def _print_reports(
+    session: CommandSession, reports: dict[str, ExportReport], *, per_account: bool
+) -> None:
+    documents = [{"account": name, **dataclasses.asdict(each)} for name, each in reports.items()]
+    if session.output is Output.TABLE:
         for name, report in reports.items():
             for each in report.skipped:
-                say(f"skipped {name}: {each}" if apart else f"skipped {each}", err=True)
+                print_text(
+                    f"skipped {name}: {each}" if per_account else f"skipped {each}", err=True
+                )
             for each in report.notes:
-                say(f"{name}: {each}", err=True)
+                print_text(f"{name}: {each}", err=True)
     headers = ("ACCOUNT", "FOUND", "EXPORTED", "BEFORE", "CHANGED", "REMOVED", "SKIPPED")
-    rows = [(*list(each.values())[: len(headers) - 1], len(each["skipped"])) for each in described]
-    emit(it.output, {"accounts": described} if apart else described[0], headers, rows)
+    rows = [(*list(each.values())[: len(headers) - 1], len(each["skipped"])) for each in documents]
+    emit(session.output, {"accounts": documents} if per_account else documents[0], headers, rows)
     if skipped := sum(len(each.skipped) for each in reports.values()):
         hint = "they are listed above"
         fail(
-            it.output,
+            session.output,
             "SKIPPED",
             f"{skipped} messages or accounts were skipped",
             hint,

@@ -11,22 +11,22 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from mailraft.cluster.cli.mail.account import AccountArgument
-from mailraft.cluster.cli.output import Output, emit, fail, say
-from mailraft.cluster.cli.session import Session, client_command
+from mailraft.cluster.cli.output import Output, emit, fail, print_text
+from mailraft.cluster.cli.session import CommandSession, client_command
 from mailraft.cluster.errors import ClusterError, ExitCode, SettingsError
-from mailraft.cluster.migrate.files import Dialect
-from mailraft.cluster.progress import progress
+from mailraft.cluster.migrate.files import MboxDialect
+from mailraft.cluster.progress import show_progress
 from mailraft.wire import errors
 
 if TYPE_CHECKING:
-    from mailraft.cluster.migrate.imports.report import Report
+    from mailraft.cluster.migrate.imports.report import ImportReport
 
-NAMED_MAX = 3  # The most file names to print for each reason for ignoring files.
+LISTED_FILES_MAX = 3  # The most file names to print for each reason for ignoring files.
 
 
 @client_command
 async def import_(
-    it: Session,
+    session: CommandSession,
     account: AccountArgument,
     source: Annotated[
         str,
@@ -62,7 +62,7 @@ async def import_(
         ),
     ] = False,
     dialect: Annotated[
-        Dialect | None,
+        MboxDialect | None,
         typer.Option(
             "--dialect",
             help="The mbox dialect. Default: mboxcl2 if detected in a file, otherwise mboxrd.",
@@ -96,9 +96,9 @@ async def import_(
     Example: mailraft mail import alice Maildir --create
     """
     from mailraft.cluster.migrate.imports.importer import Importer
-    from mailraft.cluster.migrate.imports.state import State, state_path
+    from mailraft.cluster.migrate.imports.state import ImportState, choose_state_path
     from mailraft.cluster.migrate.sources.imap import open_server
-    from mailraft.cluster.migrate.sources.reading import Files, check_there
+    from mailraft.cluster.migrate.sources.reading import FileSource, check_source_exists
 
     if keep_uids and mailbox:
         raise SettingsError(
@@ -107,39 +107,41 @@ async def import_(
     server = open_server(source, password_file) if "://" in source else None
     path = Path(server.name if server else source)
     if not server:
-        check_there(path)  # Fail before creating a state file next to the source.
+        check_source_exists(path)  # Fail before creating a state file next to the source.
     with (
         contextlib.closing(server) if server else contextlib.nullcontext(),
-        State.open(state or state_path(path, account), account) as done,
+        ImportState.open(state or choose_state_path(path, account), account) as import_state,
     ):
-        mail = server or Files(path, done.max_bytes, dialect)
+        mail = server or FileSource(path, import_state.max_bytes, dialect)
         if create:
             with contextlib.suppress(errors.AccountExistsError):
-                await it.client.create_account(account)
-        with progress("importing", mail.size_bytes()) as bar:
-            importer = Importer(it.client, account, mail, done, mailbox, bar)
+                await session.client.create_account(account)
+        with show_progress("importing", mail.size_bytes()) as bar:
+            importer = Importer(session.client, account, mail, import_state, mailbox, bar)
             try:
                 await importer.run(expunge=expunge, keep_uids=keep_uids, again=again)
             except (errors.MailraftError, ClusterError, asyncio.CancelledError):
                 if importer.report.found:
-                    _tell(it, importer.report)
+                    _print_report(session, importer.report)
                 raise
-    _tell(it, importer.report)
+    _print_report(session, importer.report)
     if skipped := len(importer.report.skipped):
         message, hint = f"{skipped} messages or files were skipped", "they are listed above"
-        fail(it.output, "SKIPPED", message, hint, ExitCode.FAILED)
+        fail(session.output, "SKIPPED", message, hint, ExitCode.FAILED)
 
 
-def _tell(it: Session, report: Report) -> None:
-    if it.output is Output.TABLE:
+def _print_report(session: CommandSession, report: ImportReport) -> None:
+    if session.output is Output.TABLE:
         for each in report.skipped:
-            say(f"skipped {each}", err=True)
-        for why, names in report.passed_over.items():
-            named = ", ".join(names[:NAMED_MAX]) + (", ..." if len(names) > NAMED_MAX else "")
-            say(f"ignored {len(names)}, {why}: {named}", err=True)
+            print_text(f"skipped {each}", err=True)
+        for reason, names in report.passed_over.items():
+            listed = ", ".join(names[:LISTED_FILES_MAX]) + (
+                ", ..." if len(names) > LISTED_FILES_MAX else ""
+            )
+            print_text(f"ignored {len(names)}, {reason}: {listed}", err=True)
         for each in report.notes:
-            say(each, err=True)
-    found = dataclasses.asdict(report)
-    counts = {name: value for name, value in found.items() if isinstance(value, int)}
+            print_text(each, err=True)
+    document = dataclasses.asdict(report)
+    counts = {name: value for name, value in document.items() if isinstance(value, int)}
     headers = (*(name.upper() for name in counts), "SKIPPED")
-    emit(it.output, found, headers, [(*counts.values(), len(report.skipped))])
+    emit(session.output, document, headers, [(*counts.values(), len(report.skipped))])

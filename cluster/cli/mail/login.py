@@ -9,14 +9,14 @@ from typing import Annotated
 import typer
 
 from mailraft.cluster.cli.mail import references
-from mailraft.cluster.cli.output import Output, emit, say
-from mailraft.cluster.cli.session import DryRunOption, Session, client_command
+from mailraft.cluster.cli.output import Output, emit, print_text
+from mailraft.cluster.cli.session import CommandSession, DryRunOption, client_command
 from mailraft.cluster.errors import ExitCode, SettingsError
 
 
 @client_command
 async def password(
-    it: Session,
+    session: CommandSession,
     account: Annotated[str, typer.Argument(metavar="ACCOUNT", help="The account id.")],
     name: Annotated[
         str,
@@ -37,43 +37,45 @@ async def password(
 
     Example: mailraft account password alice --name phone
     """
-    which = f"password {name!r} of {account}" if name else f"password of {account}"
+    label = f"password {name!r} of {account}" if name else f"password of {account}"
     if list_:
-        found = await it.client.list_passwords(account)
-        rows = [(each.name or "-", _day(each.created_time_ms)) for each in found]
-        described = [{"name": each.name, "created_time_ms": each.created_time_ms} for each in found]
-        emit(it.output, described, ("NAME", "SET"), rows)
+        passwords = await session.client.list_passwords(account)
+        rows = [(each.name or "-", _format_date(each.created_time_ms)) for each in passwords]
+        document = [
+            {"name": each.name, "created_time_ms": each.created_time_ms} for each in passwords
+        ]
+        emit(session.output, document, ("NAME", "SET"), rows)
     elif delete:
-        await it.client.delete_password(account, name)
-        it.tell(f"deleted the {which}", {"account": account, "name": name})
+        await session.client.delete_password(account, name)
+        session.print_result(f"deleted the {label}", {"account": account, "name": name})
     else:
-        await it.client.get_account(account)  # Fail before the prompt.
-        stored = read_hash(which, stdin=stdin, hash_of_user=account if hashed else "")
-        await it.client.set_password(account, stored, name=name)
-        it.tell(f"set the {which}", {"account": account, "name": name})
+        await session.client.get_account(account)  # Fail before the prompt.
+        stored = read_hash(label, stdin=stdin, hash_of_user=account if hashed else "")
+        await session.client.set_password(account, stored, name=name)
+        session.print_result(f"set the {label}", {"account": account, "name": name})
 
 
-def read_hash(which: str, *, stdin: bool, hash_of_user: str = "") -> str:
+def read_hash(label: str, *, stdin: bool, hash_of_user: str = "") -> str:
     """Read a password and hash it. If hash_of_user names a user, the input is that user's hash."""
     from mailraft.wire import passwords
 
     if stdin:
         text = sys.stdin.readline().rstrip("\r\n")
     else:
-        text = typer.prompt(f"New {which}", hide_input=True, confirmation_prompt=True, err=True)
+        text = typer.prompt(f"New {label}", hide_input=True, confirmation_prompt=True, err=True)
     try:
         if hash_of_user:
             if not text.startswith(("{", "$")):  # It may be a password that resembles a DES hash.
                 raise ValueError("not a password hash: it must begin with {SCHEME} or $")
             return passwords.from_dovecot(text, hash_of_user)
-        return passwords.hashed(text)
+        return passwords.hash_password(text)
     except ValueError as error:
         raise SettingsError(str(error), "see: mailraft account password --help") from None
 
 
 @client_command
 async def import_(
-    it: Session,
+    session: CommandSession,
     file: Annotated[
         Path,
         typer.Argument(
@@ -96,24 +98,26 @@ async def import_(
     from mailraft.cluster.ops.account_import import AccountImport
 
     entries = passwd_file.parse(file.read_bytes())
-    report = await AccountImport(it.client, create=create, dry_run=dry_run).run(entries)
-    described = {
+    report = await AccountImport(session.client, create=create, dry_run=dry_run).run(entries)
+    document = {
         "passwords": report.passwords,
         "left": [each._asdict() for each in report.refused],
         "notices": [each._asdict() for each in report.notices],
     }
-    it.tell(f"passwords={report.passwords} left={len(report.refused)}", described, dry=dry_run)
-    if it.output is Output.TABLE:
-        for line, account, why in sorted([*report.refused, *report.notices]):
-            say(": ".join(filter(None, (f"line {line}", account, why))), err=True)
+    session.print_result(
+        f"passwords={report.passwords} left={len(report.refused)}", document, dry=dry_run
+    )
+    if session.output is Output.TABLE:
+        for line, account, reason in sorted([*report.refused, *report.notices]):
+            print_text(": ".join(filter(None, (f"line {line}", account, reason))), err=True)
     if report.created:
-        aliases = await references.load_for_warnings(it)
+        aliases = await references.load_for_warnings(session)
         await references.warn_of_inherited(aliases, report.created)
     if report.refused:
         raise typer.Exit(ExitCode.FAILED)
 
 
-def _day(time_ms: int) -> str:
+def _format_date(time_ms: int) -> str:
     import datetime as dt
 
     return dt.datetime.fromtimestamp(time_ms / 1000, dt.UTC).strftime("%Y-%m-%d")

@@ -13,12 +13,12 @@ import typer
 from mailraft.client import MessageOrder, MessageView, Recipient, RecipientReceipt
 from mailraft.cluster.cli.mail import change, exporting, importing, shown, watch
 from mailraft.cluster.cli.mail.account import AccountArgument
-from mailraft.cluster.cli.mail.choose import choose
+from mailraft.cluster.cli.mail.choose import select_messages
 from mailraft.cluster.cli.mail.mailbox import MailboxArgument
-from mailraft.cluster.cli.mail.query import Query, parse
+from mailraft.cluster.cli.mail.query import MessageQuery, parse
 from mailraft.cluster.cli.output import Output, emit, fail
-from mailraft.cluster.cli.quantities import time_ms
-from mailraft.cluster.cli.session import DryRunOption, Session, client_command
+from mailraft.cluster.cli.quantities import parse_time_ms
+from mailraft.cluster.cli.session import CommandSession, DryRunOption, client_command
 from mailraft.cluster.errors import ExitCode, SettingsError
 from mailraft.v1 import message_pb2, message_service_pb2
 from mailraft.wire import errors, tokens
@@ -41,7 +41,7 @@ LimitOption = Annotated[
 @app.command()
 @client_command
 async def deliver(
-    it: Session,
+    session: CommandSession,
     file: Annotated[
         Path,
         typer.Argument(metavar="FILE", help="File with one raw message, or - for standard input."),
@@ -62,23 +62,25 @@ async def deliver(
     """
     if not to:
         raise SettingsError("no recipient was specified", "specify a recipient with --to ACCOUNT")
-    raw = _read(file)
+    raw = _read_message(file)
     for account in to if create else ():
         with contextlib.suppress(errors.AccountExistsError):
-            await it.client.create_account(account)
-    receipt = await it.client.deliver(raw, to=[await _recipient(it, each, mailbox) for each in to])
-    outcomes = [_outcome(each) for each in receipt.recipients]
+            await session.client.create_account(account)
+    receipt = await session.client.deliver(
+        raw, to=[await _build_recipient(session, each, mailbox) for each in to]
+    )
+    outcomes = [_receipt_to_json(each) for each in receipt.recipients]
     headers = ("ACCOUNT", "MESSAGE", "UID", "ERROR")
-    emit(it.output, outcomes, headers, [tuple(each.values()) for each in outcomes])
+    emit(session.output, outcomes, headers, [tuple(each.values()) for each in outcomes])
     if receipt.failed:
         message = f"not delivered to {', '.join(receipt.failed)}"
-        fail(it.output, "NOT_DELIVERED", message, "see the errors above", ExitCode.FAILED)
+        fail(session.output, "NOT_DELIVERED", message, "see the errors above", ExitCode.FAILED)
 
 
 @app.command("list")
 @client_command
 async def list_(
-    it: Session,
+    session: CommandSession,
     account: AccountArgument,
     mailbox: MailboxArgument = INBOX,
     limit: LimitOption = 50,
@@ -89,35 +91,40 @@ async def list_(
 
     Example: mailraft mail list alice Archive/2026
     """
-    found: list[message_pb2.Message] = []
-    mailbox_id = (await it.client.find_mailbox(account, mailbox)).id
+    results: list[message_pb2.Message] = []
+    mailbox_id = (await session.client.find_mailbox(account, mailbox)).id
     token = ""
     while True:
-        page = await it.client.list_messages(
+        page = await session.client.list_messages(
             account,
             mailbox_id,
             order=MessageOrder.UID_DESC,
-            page_size=min(PAGE_SIZE, limit - len(found)),
+            page_size=min(PAGE_SIZE, limit - len(results)),
             page_token=token,
             view=MessageView.ENVELOPE,
         )
-        found += page.messages
+        results += page.messages
         token, total = page.next_page_token, page.total_messages
-        if not token or len(found) >= limit:
+        if not token or len(results) >= limit:
             break
-    described = {
+    document = {
         "total": total,
-        "messages": [shown.described(message, mailbox_id) for message in found],
+        "messages": [shown.to_json(message, mailbox_id) for message in results],
     }
-    emit(it.output, described, shown.HEADERS, [shown.row(each, mailbox_id) for each in found])
-    if it.output is Output.TABLE and total > len(found):
-        typer.echo(f"{len(found)} of {total} messages (more: --limit {total})", err=True)
+    emit(
+        session.output,
+        document,
+        shown.HEADERS,
+        [shown.format_row(each, mailbox_id) for each in results],
+    )
+    if session.output is Output.TABLE and total > len(results):
+        typer.echo(f"{len(results)} of {total} messages (more: --limit {total})", err=True)
 
 
 @app.command()
 @client_command
 async def search(
-    it: Session,
+    session: CommandSession,
     account: AccountArgument,
     query: change.QueryArgument = [],  # noqa: B006  # typer copies it
     limit: LimitOption = 50,
@@ -145,29 +152,29 @@ async def search(
 
     Example: mailraft mail search alice mailbox Archive larger 5M
     """  # noqa: D301  # \b stops click from rewrapping the paragraph
-    choice = await choose(it.client, account, parse(query))
-    found: list[message_pb2.Message] = []
-    async with aclosing(choice.messages(MessageView.ENVELOPE)) as messages:
+    selection = await select_messages(session.client, account, parse(query))
+    results: list[message_pb2.Message] = []
+    async with aclosing(selection.iter_messages(MessageView.ENVELOPE)) as messages:
         async for each in messages:
-            found.append(each)
-            if len(found) > limit:
+            results.append(each)
+            if len(results) > limit:
                 break
-    more = len(found) > limit
-    described, rows = [], []
-    for each in found[:limit]:
-        where = shown.mailboxes(each, choice.paths)
-        described.append({**shown.described(each, choice.mailbox_id), "mailboxes": where})
-        rows.append((",".join(where), *shown.row(each, choice.mailbox_id)))
+    more = len(results) > limit
+    document, rows = [], []
+    for each in results[:limit]:
+        mailbox_paths = shown.list_mailbox_paths(each, selection.paths)
+        document.append({**shown.to_json(each, selection.mailbox_id), "mailboxes": mailbox_paths})
+        rows.append((",".join(mailbox_paths), *shown.format_row(each, selection.mailbox_id)))
     headers = ("MAILBOX", *shown.HEADERS)
-    emit(it.output, {"more": more, "messages": described}, headers, rows)
-    if it.output is Output.TABLE and more:
+    emit(session.output, {"more": more, "messages": document}, headers, rows)
+    if session.output is Output.TABLE and more:
         typer.echo(f"there are more than {limit} messages (more: --limit N)", err=True)
 
 
 @app.command()
 @client_command
 async def fetch(
-    it: Session,
+    session: CommandSession,
     account: AccountArgument,
     message: Annotated[
         str, typer.Argument(metavar="MESSAGE", help="Message ID or UID, as shown by `mail list`.")
@@ -183,10 +190,10 @@ async def fetch(
     Example: mailraft mail fetch alice 17 --mailbox Archive
     """
     if message.isdecimal():
-        asked = Query(mailbox=mailbox, uids=[(int(message), int(message))])
-        choice = await choose(it.client, account, asked)
-        [message] = [each.id async for each in choice.messages()]
-    raw = await it.client.fetch_body(account, message)
+        query = MessageQuery(mailbox=mailbox, uids=[(int(message), int(message))])
+        selection = await select_messages(session.client, account, query)
+        [message] = [each.id async for each in selection.iter_messages()]
+    raw = await session.client.fetch_body(account, message)
     sys.stdout.flush()
     typer.get_binary_stream("stdout").write(raw)
     typer.get_binary_stream("stdout").flush()
@@ -195,13 +202,13 @@ async def fetch(
 @app.command()
 @client_command
 async def undelete(
-    it: Session,
+    session: CommandSession,
     account: AccountArgument,
     since: Annotated[
         int,
         typer.Option(
             "--since",
-            parser=time_ms,
+            parser=parse_time_ms,
             metavar="TIME",
             help="Restore messages expunged at or after this time, for example "
             "2026-11-24T12:00:00Z, or 2h for 2 hours ago.",
@@ -225,20 +232,20 @@ async def undelete(
     Example: mailraft mail undelete alice --since 2026-11-24T12:00:00Z
     """
     ids: list[str] = []
-    mailbox_id = await _mailbox_id(it, account, mailbox) if mailbox else ""
+    mailbox_id = await _resolve_mailbox_id(session, account, mailbox) if mailbox else ""
     selector = message_service_pb2.ExpungedSince(mailbox_id=mailbox_id, from_ms=since)
     while True:
-        reply = await it.client.undelete_messages(account, selector, validate_only=dry_run)
+        reply = await session.client.undelete_messages(account, selector, validate_only=dry_run)
         ids += [each.id for each in reply.messages]
         if dry_run or not reply.more or not reply.messages:
             break
-    described = {"account": account, "messages": ids, "more": reply.more, "dry_run": dry_run}
+    document = {"account": account, "messages": ids, "more": reply.more, "dry_run": dry_run}
     count = f"{len(ids)} or more" if reply.more else str(len(ids))
-    it.tell(f"undeleted {account} messages={count}", described, dry=dry_run)
+    session.print_result(f"undeleted {account} messages={count}", document, dry=dry_run)
     raise typer.Exit(ExitCode.OK if ids else ExitCode.NOT_FOUND)
 
 
-async def _recipient(it: Session, account: str, mailbox: str) -> Recipient:
+async def _build_recipient(session: CommandSession, account: str, mailbox: str) -> Recipient:
     """Build the Recipient for a mailbox path.
 
     An unknown account is left for the delivery receipt to report.
@@ -246,21 +253,21 @@ async def _recipient(it: Session, account: str, mailbox: str) -> Recipient:
     if mailbox.upper() == INBOX:
         return Recipient(account)
     with contextlib.suppress(errors.AccountNotFoundError):
-        return Recipient(account, [(await it.client.find_mailbox(account, mailbox)).id])
+        return Recipient(account, [(await session.client.find_mailbox(account, mailbox)).id])
     return Recipient(account)
 
 
-async def _mailbox_id(it: Session, account: str, mailbox: str) -> str:
+async def _resolve_mailbox_id(session: CommandSession, account: str, mailbox: str) -> str:
     """Resolve a mailbox path or ID to an ID. The ID of a deleted mailbox is accepted too."""
     try:
-        return (await it.client.find_mailbox(account, mailbox)).id
+        return (await session.client.find_mailbox(account, mailbox)).id
     except errors.MailboxNotFoundError:
         with contextlib.suppress(ValueError):
-            return tokens.mailbox_id(tokens.parse_mailbox_id(mailbox))
+            return tokens.format_mailbox_id(tokens.parse_mailbox_id(mailbox))
         raise
 
 
-def _read(file: Path) -> bytes:
+def _read_message(file: Path) -> bytes:
     try:
         if str(file) == "-":
             raw = typer.get_binary_stream("stdin").read(UPLOAD_MAX_BYTES + 1)
@@ -280,7 +287,7 @@ def _read(file: Path) -> bytes:
     return raw
 
 
-def _outcome(recipient: RecipientReceipt) -> dict[str, str | int]:
+def _receipt_to_json(recipient: RecipientReceipt) -> dict[str, str | int]:
     return {
         "account": recipient.account_id,
         "message_id": recipient.message_id,

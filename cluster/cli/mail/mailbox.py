@@ -9,10 +9,10 @@ from typing import Annotated
 import typer
 
 from mailraft.client import MailboxRole, paths
-from mailraft.cluster.cli.connect import find
+from mailraft.cluster.cli.connect import resolve_connection
 from mailraft.cluster.cli.mail.account import AccountArgument
 from mailraft.cluster.cli.output import emit
-from mailraft.cluster.cli.session import DryRunOption, Session, YesOption, client_command
+from mailraft.cluster.cli.session import CommandSession, DryRunOption, YesOption, client_command
 from mailraft.cluster.errors import ClusterError, SettingsError
 from mailraft.v1 import common_pb2, mailbox_pb2
 from mailraft.wire import errors
@@ -27,15 +27,17 @@ def complete(ctx: typer.Context) -> list[str]:
     """Return the account's mailbox paths for shell completion, or [] if the cluster is
     unreachable.
     """
-    given = ctx.params
+    params = ctx.params
 
-    async def ask() -> list[mailbox_pb2.Mailbox]:
-        where = find(given["server"], given["certs"], given["insecure"], "client")
-        async with where.client() as client:
-            return await client.list_mailboxes(given["account"], deadline_s=COMPLETE_S)
+    async def fetch_mailboxes() -> list[mailbox_pb2.Mailbox]:
+        connection = resolve_connection(
+            params["server"], params["certs"], params["insecure"], "client"
+        )
+        async with connection.client() as client:
+            return await client.list_mailboxes(params["account"], deadline_s=COMPLETE_S)
 
     with contextlib.suppress(ClusterError, errors.MailraftError, OSError):
-        return list(paths.paths(asyncio.run(ask())).values())
+        return list(paths.build_paths(asyncio.run(fetch_mailboxes())).values())
     return []
 
 
@@ -52,32 +54,35 @@ NewPathArgument = Annotated[
 ]
 
 
-def role_of(text: str) -> MailboxRole:
+def parse_role(text: str) -> MailboxRole:
     """Parse a JMAP mailbox role name, such as "sent" or "trash"."""
     role = MailboxRole.__members__.get(text.upper())
     if not role:
-        known = ", ".join(each.name.lower() for each in MailboxRole if each)
-        raise typer.BadParameter(f"{text!r} is not one of {known}")
+        role_names = ", ".join(each.name.lower() for each in MailboxRole if each)
+        raise typer.BadParameter(f"{text!r} is not one of {role_names}")
     return role
 
 
 @app.command("list")
 @client_command
-async def list_(it: Session, account: AccountArgument) -> None:
+async def list_(session: CommandSession, account: AccountArgument) -> None:
     """List the mailboxes of an account with their message counts.
 
     Example: mailraft mailbox list alice
     """
-    mailboxes = await it.client.list_mailboxes(account)
-    known = paths.paths(mailboxes)
+    mailboxes = await session.client.list_mailboxes(account)
+    paths_by_id = paths.build_paths(mailboxes)
     mailboxes.sort(
-        key=lambda each: (each.role != common_pb2.MAILBOX_ROLE_INBOX, known[each.id].casefold())
+        key=lambda each: (
+            each.role != common_pb2.MAILBOX_ROLE_INBOX,
+            paths_by_id[each.id].casefold(),
+        )
     )
     rows = [
         (
-            known[each.id],
+            paths_by_id[each.id],
             each.id,
-            _role_name(each) or "-",
+            _get_role_name(each) or "-",
             each.total_messages,
             each.unseen_messages,
             each.size_bytes,
@@ -85,20 +90,22 @@ async def list_(it: Session, account: AccountArgument) -> None:
         for each in mailboxes
     ]
     headers = ("MAILBOX", "ID", "ROLE", "MESSAGES", "UNSEEN", "BYTES")
-    emit(it.output, [_described(each, known[each.id]) for each in mailboxes], headers, rows)
+    emit(
+        session.output, [_to_json(each, paths_by_id[each.id]) for each in mailboxes], headers, rows
+    )
 
 
 @app.command()
 @client_command
 async def create(
-    it: Session,
+    session: CommandSession,
     account: AccountArgument,
     path: NewPathArgument,
     role: Annotated[
         MailboxRole | None,
         typer.Option(
             "--role",
-            parser=role_of,
+            parser=parse_role,
             metavar="ROLE",
             help="Mailbox role, for example sent or trash.",
         ),
@@ -109,22 +116,22 @@ async def create(
 
     Example: mailraft mailbox create alice Archive/2026
     """
-    mailboxes = await it.client.list_mailboxes(account)
-    parent_id, name = await _place(it, account, path, mailboxes, dry_run=dry_run)
+    mailboxes = await session.client.list_mailboxes(account)
+    parent_id, name = await _ensure_parent(session, account, path, mailboxes, dry_run=dry_run)
     if dry_run:
-        it.tell(f"created {account} {path}", {"mailbox": path}, dry=True)
+        session.print_result(f"created {account} {path}", {"mailbox": path}, dry=True)
         return
-    made = await it.client.create_mailbox(
+    created = await session.client.create_mailbox(
         account, name, parent_id=parent_id, role=role or MailboxRole.NONE, subscribed=True
     )
-    path = paths.paths([*mailboxes, made])[made.id]
-    it.tell(f"created {account} {path}", _described(made, path))
+    path = paths.build_paths([*mailboxes, created])[created.id]
+    session.print_result(f"created {account} {path}", _to_json(created, path))
 
 
 @app.command()
 @client_command
 async def rename(
-    it: Session,
+    session: CommandSession,
     account: AccountArgument,
     mailbox: MailboxArgument,
     path: NewPathArgument,
@@ -134,23 +141,25 @@ async def rename(
 
     Example: mailraft mailbox rename alice Work Archive/Work
     """
-    mailboxes = await it.client.list_mailboxes(account)
-    found = paths.find(mailboxes, mailbox)
-    before = paths.paths(mailboxes)[found.id]
+    mailboxes = await session.client.list_mailboxes(account)
+    source = paths.find(mailboxes, mailbox)
+    before = paths.build_paths(mailboxes)[source.id]
     if path.startswith(before + paths.SEPARATOR):
         raise SettingsError(f"{before} cannot be moved below itself")
-    parent_id, name = await _place(it, account, path, mailboxes, dry_run=dry_run)
+    parent_id, name = await _ensure_parent(session, account, path, mailboxes, dry_run=dry_run)
     if not dry_run:
-        after = await it.client.update_mailbox(account, found.id, name=name, parent_id=parent_id)
+        after = await session.client.update_mailbox(
+            account, source.id, name=name, parent_id=parent_id
+        )
         mailboxes = [after if each.id == after.id else each for each in mailboxes]
-        path = paths.paths(mailboxes)[after.id]
-    it.tell(f"renamed {account} {before}→{path}", _described(found, path), dry=dry_run)
+        path = paths.build_paths(mailboxes)[after.id]
+    session.print_result(f"renamed {account} {before}→{path}", _to_json(source, path), dry=dry_run)
 
 
 @app.command()
 @client_command
 async def delete(
-    it: Session,
+    session: CommandSession,
     account: AccountArgument,
     mailbox: MailboxArgument,
     recursive: Annotated[
@@ -166,27 +175,27 @@ async def delete(
 
     Example: mailraft mailbox delete alice Archive/2019
     """
-    mailboxes = await it.client.list_mailboxes(account)
-    known, doomed = paths.paths(mailboxes), [paths.find(mailboxes, mailbox)]
-    for above in doomed:  # The list grows during the iteration, which collects all descendants.
-        doomed += [each for each in mailboxes if each.parent_id == above.id]
-    path = known[doomed[0].id]
-    if len(doomed) > 1 and not recursive:
+    mailboxes = await session.client.list_mailboxes(account)
+    paths_by_id, subtree = paths.build_paths(mailboxes), [paths.find(mailboxes, mailbox)]
+    for parent in subtree:  # The list grows during the iteration, which collects all descendants.
+        subtree += [each for each in mailboxes if each.parent_id == parent.id]
+    path = paths_by_id[subtree[0].id]
+    if len(subtree) > 1 and not recursive:
         raise errors.MailboxHasChildrenError(f"{path} has child mailboxes: add --recursive")
-    count = sum(each.total_messages for each in doomed)
+    count = sum(each.total_messages for each in subtree)
     if count:
-        it.confirm(f"Delete {path} of {account} with {count} messages?", yes=yes or dry_run)
-    for each in reversed(doomed) if not dry_run else ():
-        await it.client.delete_mailbox(account, each.id, force=bool(each.total_messages))
-    it.tell(
+        session.confirm(f"Delete {path} of {account} with {count} messages?", yes=yes or dry_run)
+    for each in reversed(subtree) if not dry_run else ():
+        await session.client.delete_mailbox(account, each.id, force=bool(each.total_messages))
+    session.print_result(
         f"deleted {account} {path} messages={count}",
-        [_described(each, known[each.id]) for each in doomed],
+        [_to_json(each, paths_by_id[each.id]) for each in subtree],
         dry=dry_run,
     )
 
 
-async def _place(
-    it: Session,
+async def _ensure_parent(
+    session: CommandSession,
     account: str,
     path: str,
     mailboxes: list[mailbox_pb2.Mailbox],
@@ -196,29 +205,31 @@ async def _place(
     """Create any missing parents of `path`, and return the parent's ID and the last path
     component.
     """
-    above, _, name = path.strip(paths.SEPARATOR).rpartition(paths.SEPARATOR)
+    parent, _, name = path.strip(paths.SEPARATOR).rpartition(paths.SEPARATOR)
     if not name:
         raise SettingsError(
             f"{path!r} is not a mailbox path", "specify a path such as Archive/2026"
         )
-    if not above:
+    if not parent:
         return "", name
     try:
-        return paths.find(mailboxes, above).id, name
+        return paths.find(mailboxes, parent).id, name
     except errors.MailboxNotFoundError:
-        parent_id, last = await _place(it, account, above, mailboxes, dry_run=dry_run)
+        parent_id, last = await _ensure_parent(session, account, parent, mailboxes, dry_run=dry_run)
     if dry_run:
         return "", name
-    made = await it.client.create_mailbox(account, last, parent_id=parent_id, subscribed=True)
-    mailboxes.append(made)
-    return made.id, name
+    created = await session.client.create_mailbox(
+        account, last, parent_id=parent_id, subscribed=True
+    )
+    mailboxes.append(created)
+    return created.id, name
 
 
-def _described(mailbox: mailbox_pb2.Mailbox, path: str) -> dict[str, object]:
+def _to_json(mailbox: mailbox_pb2.Mailbox, path: str) -> dict[str, object]:
     return {
         "mailbox": path,
         "id": mailbox.id,
-        "role": _role_name(mailbox),
+        "role": _get_role_name(mailbox),
         "messages": mailbox.total_messages,
         "unseen": mailbox.unseen_messages,
         "size_bytes": mailbox.size_bytes,
@@ -226,7 +237,7 @@ def _described(mailbox: mailbox_pb2.Mailbox, path: str) -> dict[str, object]:
     }
 
 
-def _role_name(mailbox: mailbox_pb2.Mailbox) -> str:
+def _get_role_name(mailbox: mailbox_pb2.Mailbox) -> str:
     """Return the name of the mailbox's role, or "" if it has none or the role is unknown."""
-    known = {int(each): each.name.lower() for each in MailboxRole if each}
-    return known.get(mailbox.role, "")
+    role_names = {int(each): each.name.lower() for each in MailboxRole if each}
+    return role_names.get(mailbox.role, "")

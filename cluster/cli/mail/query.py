@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 
 import typer
 
-from mailraft.cluster.cli.quantities import size_bytes, time_ms
+from mailraft.cluster.cli.quantities import parse_size_bytes, parse_time_ms
 from mailraft.cluster.errors import SettingsError
 from mailraft.v1 import search_pb2
 from mailraft.v1.search_pb2 import FilterList, HeaderMatch, MessageFilter, TextMatch, TimeRange
@@ -48,23 +48,30 @@ _TEXTS = {
 }
 # For each date condition: the timestamp that it tests, and the comparison.
 _TIMES = {
-    f"{prefix}{when}": (kind, when)
+    f"{prefix}{comparison}": (kind, comparison)
     for prefix, kind in (("", "received"), ("sent", "sent"), ("saved", "saved"))
-    for when in ("since", "before", "on")
+    for comparison in ("since", "before", "on")
 }
 _SIZES = ("larger", "smaller")
 _MAILBOX = ("mailbox", "in")
 _KEYWORDS = ("keyword", "unkeyword")
-_ALONE = ("all", "attachment", DELETED, f"un{DELETED}", *FLAGS, *(f"un{each}" for each in FLAGS))
+_WITHOUT_ARGUMENT = (
+    "all",
+    "attachment",
+    DELETED,
+    f"un{DELETED}",
+    *FLAGS,
+    *(f"un{each}" for each in FLAGS),
+)
 _OTHERS = ("not", "or", "uid", "header")
-_WORDS = (*_OTHERS, *_MAILBOX, *_TEXTS, *_TIMES, *_SIZES, *_KEYWORDS, *_ALONE)
+_WORDS = (*_OTHERS, *_MAILBOX, *_TEXTS, *_TIMES, *_SIZES, *_KEYWORDS, *_WITHOUT_ARGUMENT)
 _ID = re.compile(r"M[0-9a-v]+")
 _UIDS = re.compile(r"\d{1,10}(:(\d{1,10}|\*))?(,\d{1,10}(:(\d{1,10}|\*))?)*")
 _UID_MAX = 2**32 - 1
 
 
 @dataclass(slots=True)
-class Query:
+class MessageQuery:
     """A parsed message query.
 
     `mailbox` is the path or ID as the user typed it. If it is empty, a search covers all mailboxes
@@ -77,16 +84,16 @@ class Query:
     conditions: list[MessageFilter] = field(default_factory=list)
     everything: bool = False  # The query contains the word `all`.
 
-    def filter(self, mailbox_id: Callable[[str], str]) -> MessageFilter | None:
+    def build_filter(self, mailbox_id: Callable[[str], str]) -> MessageFilter | None:
         """Combine all conditions into one filter, replacing mailbox names with their IDs."""
         if not self.conditions:
             return None
-        whole = MessageFilter(all_of=FilterList(filters=self.conditions))
-        _resolve(whole, mailbox_id)
-        return whole
+        combined = MessageFilter(all_of=FilterList(filters=self.conditions))
+        _resolve(combined, mailbox_id)
+        return combined
 
 
-def keyword(text: str) -> str:
+def normalize_keyword(text: str) -> str:
     r"""Return the stored form of a flag or keyword: \Seen, seen and $seen all become $seen.
 
     The Deleted flag is not a keyword, because it is stored per mailbox; it is returned as DELETED.
@@ -96,95 +103,101 @@ def keyword(text: str) -> str:
     return flag if flag == DELETED else FLAGS.get(flag, word)
 
 
-def parse(words: Sequence[str]) -> Query:
+def parse(words: Sequence[str]) -> MessageQuery:
     """Parse the words of a message query. Raises SettingsError if the query is invalid."""
-    reader = _Reader(list(reversed(words)))
-    query = Query()
-    while reader.left:
+    reader = _QueryParser(list(reversed(words)))
+    query = MessageQuery()
+    while reader.remaining:
         reader.add_to(query)
     if (query.ids or query.uids) and (query.conditions or query.everything):
         raise SettingsError("message IDs or UIDs cannot be combined with search conditions")
     return query
 
 
-class _Reader:
+class _QueryParser:
     """A recursive descent parser for queries.
 
     `remaining` holds the unread words in reverse order.
     """
 
-    def __init__(self, left: list[str]) -> None:
-        self.left = left
+    def __init__(self, remaining: list[str]) -> None:
+        self.remaining = remaining
 
-    def add_to(self, query: Query) -> None:
+    def add_to(self, query: MessageQuery) -> None:
         """Parse one top-level term into `query`.
 
         IDs and UIDs are valid only at this level, not inside `not` or `or`.
         """
-        word = self._word()
+        word = self._read_word()
         if word == "all":
             query.everything = True
         elif word in _MAILBOX and not query.mailbox:
-            query.mailbox = self._value(word)
+            query.mailbox = self._read_value(word)
         elif word == "uid":
-            query.uids += _uids(self._value(word))
+            query.uids += _parse_uids(self._read_value(word))
         elif _UIDS.fullmatch(word):
-            query.uids += _uids(word)
+            query.uids += _parse_uids(word)
         elif _ID.fullmatch(word):
             query.ids.append(word)
         else:
-            query.conditions.append(self._condition(word))
+            query.conditions.append(self._parse_condition(word))
 
-    def _word(self) -> str:
+    def _read_word(self) -> str:
         """Consume and return the next word in operator position, as opposed to an operand."""
-        word = self.left.pop()
+        word = self.remaining.pop()
         if word.lower() in _WORDS:
             return word.lower()
         if (word[:1] == "(" and word != "(") or " " in word:  # The user quoted several words.
-            self.left += reversed(_split(word))
-            return self._word() if self.left else word
+            self.remaining += reversed(_split(word))
+            return self._read_word() if self.remaining else word
         name, colon, value = word.partition(":")
         if colon and name.lower() in _WORDS:  # from:bob
-            self.left.append(value)
+            self.remaining.append(value)
             return name.lower()
         return word
 
-    def _value(self, of: str) -> str:
-        if not self.left:
-            raise SettingsError(f"`{of}` needs an argument")
-        return self.left.pop()
+    def _read_value(self, operator: str) -> str:
+        if not self.remaining:
+            raise SettingsError(f"`{operator}` needs an argument")
+        return self.remaining.pop()
 
-    def _next(self, of: str) -> MessageFilter:
-        if not self.left:
-            raise SettingsError(f"`{of}` must be followed by its conditions, but one is missing")
-        return self._condition(self._word())
+    def _read_operand(self, operator: str) -> MessageFilter:
+        if not self.remaining:
+            raise SettingsError(
+                f"`{operator}` must be followed by its conditions, but one is missing"
+            )
+        return self._parse_condition(self._read_word())
 
-    def _condition(self, word: str) -> MessageFilter:
+    def _parse_condition(self, word: str) -> MessageFilter:
         if word == "(":
             inner = []
-            while self.left and self.left[-1] != ")":
-                inner.append(self._next(word))
-            if not self.left:
+            while self.remaining and self.remaining[-1] != ")":
+                inner.append(self._read_operand(word))
+            if not self.remaining:
                 raise SettingsError("a `)` is missing")
-            self.left.pop()
+            self.remaining.pop()
             return MessageFilter(all_of=FilterList(filters=inner))
         if word == "not":
-            return MessageFilter(none_of=FilterList(filters=[self._next(word)]))
+            return MessageFilter(none_of=FilterList(filters=[self._read_operand(word)]))
         if word == "or":
-            either = [self._next(word), self._next(word)]
+            either = [self._read_operand(word), self._read_operand(word)]
             return MessageFilter(any_of=FilterList(filters=either))
-        if word in _ALONE:
-            return _alone(word)
+        if word in _WITHOUT_ARGUMENT:
+            return _build_flag_filter(word)
         if word == "uid" or _UIDS.fullmatch(word) or _ID.fullmatch(word):
             raise SettingsError("IDs and UIDs cannot be used after `not` or `or`, or inside ( )")
         if word not in _WORDS:
-            near = difflib.get_close_matches(word, _WORDS, 1)
-            hint = f"did you mean `{near[0]}`?" if near else "see: mailraft mail search --help"
+            suggestions = difflib.get_close_matches(word, _WORDS, 1)
+            hint = (
+                f"did you mean `{suggestions[0]}`?"
+                if suggestions
+                else "see: mailraft mail search --help"
+            )
             raise SettingsError(f"{word!r} is not a search condition", hint)
         if word == "header":
-            name = self._value(word)
-            return MessageFilter(header=HeaderMatch(name=name, value=self._value(word)))
-        return _with_value(word, self._value(word))
+            name = self._read_value(word)
+            return MessageFilter(header=HeaderMatch(name=name, value=self._read_value(word)))
+        return _build_value_filter(word, self._read_value(word))
 
 
 def _split(text: str) -> list[str]:
@@ -199,7 +212,7 @@ def _split(text: str) -> list[str]:
     return [part for word in words for part in (word if word.strip("()") == "" else [word])]
 
 
-def _alone(word: str) -> MessageFilter:
+def _build_flag_filter(word: str) -> MessageFilter:
     if word == "all":
         return MessageFilter(size_min_bytes=0)
     if word == "attachment":
@@ -211,45 +224,45 @@ def _alone(word: str) -> MessageFilter:
     return MessageFilter(not_keyword=FLAGS[word.removeprefix("un")])
 
 
-def _with_value(word: str, value: str) -> MessageFilter:
+def _build_value_filter(word: str, value: str) -> MessageFilter:
     if word in _MAILBOX:
         return MessageFilter(in_mailbox_id=value)
-    if word in _KEYWORDS and keyword(value) == DELETED:
+    if word in _KEYWORDS and normalize_keyword(value) == DELETED:
         return MessageFilter(deleted=word == "keyword")
     if word == "keyword":
-        return MessageFilter(has_keyword=keyword(value))
+        return MessageFilter(has_keyword=normalize_keyword(value))
     if word == "unkeyword":
-        return MessageFilter(not_keyword=keyword(value))
+        return MessageFilter(not_keyword=normalize_keyword(value))
     if word in _TEXTS:
         return MessageFilter(text=TextMatch(field=_TEXTS[word], value=value))
     try:
         if word == "larger":
-            return MessageFilter(size_min_bytes=size_bytes(value) + 1)
+            return MessageFilter(size_min_bytes=parse_size_bytes(value) + 1)
         if word == "smaller":
-            return MessageFilter(size_below_bytes=size_bytes(value))
-        kind, when = _TIMES[word]
-        at_ms = time_ms(value)
+            return MessageFilter(size_below_bytes=parse_size_bytes(value))
+        kind, comparison = _TIMES[word]
+        at_ms = parse_time_ms(value)
     except typer.BadParameter as error:
         raise SettingsError(f"{word}: {error.message}") from None
-    if when == "on":
+    if comparison == "on":
         at_ms -= at_ms % DAY_MS
         span = TimeRange(from_ms=at_ms, below_ms=at_ms + DAY_MS)
     else:
-        span = TimeRange(from_ms=at_ms) if when == "since" else TimeRange(below_ms=at_ms)
-    found = MessageFilter()
-    getattr(found, kind).CopyFrom(span)
-    return found
+        span = TimeRange(from_ms=at_ms) if comparison == "since" else TimeRange(below_ms=at_ms)
+    condition = MessageFilter()
+    getattr(condition, kind).CopyFrom(span)
+    return condition
 
 
-def _uids(text: str) -> list[tuple[int, int]]:
+def _parse_uids(text: str) -> list[tuple[int, int]]:
     """Parse a comma-separated UID set, such as 17,20:25,30:*, into inclusive ranges."""
     if not _UIDS.fullmatch(text):
         raise SettingsError(f"{text!r} is not a UID or UID range", "examples: 17, 20:25, 30:*")
     pairs = []
     for part in text.split(","):
         first, colon, last = part.partition(":")
-        ends = [int(first), _UID_MAX if last == "*" else int(last) if colon else int(first)]
-        pairs.append((min(ends), max(ends)))
+        bounds = [int(first), _UID_MAX if last == "*" else int(last) if colon else int(first)]
+        pairs.append((min(bounds), max(bounds)))
     return pairs
 
 

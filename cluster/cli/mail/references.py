@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from mailraft.cluster.cli.output import Output, say
-from mailraft.cluster.cli.session import Session
+from mailraft.cluster.cli.output import Output, print_text
+from mailraft.cluster.cli.session import CommandSession
 from mailraft.wire import errors
 
 if TYPE_CHECKING:
@@ -25,21 +25,21 @@ DomainsOption = Annotated[
 ]
 
 
-async def load(it: Session, domains: Iterable[str] = ()) -> AliasReferences:
+async def load(session: CommandSession, domains: Iterable[str] = ()) -> AliasReferences:
     """Read all alias targets, or warn if the certificate is not permitted to list aliases."""
     from mailraft.cluster.ops.alias_references import AliasReferences
 
     try:
-        return await AliasReferences.load(it.client, domains)
+        return await AliasReferences.load(session.client, domains)
     except errors.PermissionDeniedError:
-        say(
+        print_text(
             "warning: aliases were not checked, because this certificate may not list them",
             err=True,
         )
-        return AliasReferences(it.client, (), ())
+        return AliasReferences(session.client, (), ())
 
 
-async def load_for_warnings(it: Session) -> AliasReferences:
+async def load_for_warnings(session: CommandSession) -> AliasReferences:
     """Read all alias targets if possible.
 
     Errors are only printed, because a warning must not make a command depend on every shard.
@@ -47,17 +47,17 @@ async def load_for_warnings(it: Session) -> AliasReferences:
     from mailraft.cluster.ops.alias_references import AliasReferences
 
     try:
-        return await load(it)
+        return await load(session)
     except errors.MailraftError as error:
-        say(f"warning: aliases were not checked: {error}", err=True)
-        return AliasReferences(it.client, (), ())
+        print_text(f"warning: aliases were not checked: {error}", err=True)
+        return AliasReferences(session.client, (), ())
 
 
 async def warn_of_inherited(references: AliasReferences, accounts: Iterable[str]) -> None:
     """Warn of aliases that are older than the accounts, and may be meant for a former owner."""
     for account in accounts:
         for holder, target, _ in await references.find_for_new_account(account):
-            say(
+            print_text(
                 f"warning: the existing alias {holder.name} has the target {target}, "
                 f"so it delivers to the new account {account}",
                 err=True,
@@ -67,7 +67,7 @@ async def warn_of_inherited(references: AliasReferences, accounts: Iterable[str]
 async def warn_of_ambiguous(references: AliasReferences, account: str) -> None:
     """Warn of targets that are left unchanged because their domain may be external."""
     for holder, target, _ in await references.find_ambiguous(account):
-        say(
+        print_text(
             f"warning: the alias {holder.name} keeps the target {target}, which is taken to be "
             "external; if its domain is local, name it with --domain or change the alias",
             err=True,
@@ -82,15 +82,15 @@ def describe(changes: Sequence[AliasChange]) -> list[dict[str, object]]:
     ]
 
 
-def show(it: Session, changes: Sequence[AliasChange]) -> None:
+def show(session: CommandSession, changes: Sequence[AliasChange]) -> None:
     """Print one line for each changed alias."""
-    if it.output is not Output.TABLE:
+    if session.output is not Output.TABLE:
         return
     for each in changes:
         name, before = each.holder.name, " ".join(each.holder.targets)
         if each.targets:
-            say(f"alias {name} → {' '.join(each.targets)} (before: {before})")
+            print_text(f"alias {name} → {' '.join(each.targets)} (before: {before})")
         elif each.holder.is_account:
-            say(f"account {name} no longer forwards its mail (before: {before})")
+            print_text(f"account {name} no longer forwards its mail (before: {before})")
         else:
-            say(f"alias {name} has no target left and is deleted (before: {before})")
+            print_text(f"alias {name} has no target left and is deleted (before: {before})")

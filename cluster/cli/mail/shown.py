@@ -14,38 +14,38 @@ FROM_CHARS = 32
 HEADERS = ("UID", "MESSAGE", "BYTES", "RECEIVED", "FLAGS", "FROM", "SUBJECT")
 
 
-def described(message: message_pb2.Message, mailbox_id: str = "") -> dict[str, object]:
+def to_json(message: message_pb2.Message, mailbox_id: str = "") -> dict[str, object]:
     """Return a message as JSON. The UID is that in `mailbox_id`, or else in its first mailbox."""
     envelope = message.derived.envelope
     return {
         "id": message.id,
-        "uid": _uid(message, mailbox_id),
+        "uid": _find_uid(message, mailbox_id),
         "size_bytes": message.size_bytes,
         "internal_time_ms": message.internal_time_ms,
         "keywords": list(message.keywords),
-        "from": [address(each) for each in envelope.from_addrs],
+        "from": [format_address(each) for each in envelope.from_addrs],
         "subject": envelope.subject,
         "header_message_id": envelope.message_id,
     }
 
 
-def row(message: message_pb2.Message, mailbox_id: str = "") -> Sequence[object]:
+def format_row(message: message_pb2.Message, mailbox_id: str = "") -> Sequence[object]:
     """Return a message as a table row with the columns of HEADERS."""
     envelope = message.derived.envelope
     received = dt.datetime.fromtimestamp(message.internal_time_ms / 1000, dt.UTC)
-    sender = address(envelope.from_addrs[0]) if envelope.from_addrs else ""
+    sender = format_address(envelope.from_addrs[0]) if envelope.from_addrs else ""
     return (
-        _uid(message, mailbox_id),
+        _find_uid(message, mailbox_id),
         message.id,
         message.size_bytes,
         f"{received:%Y-%m-%d %H:%M:%S}",
-        flags(message, mailbox_id),
-        _short(sender, FROM_CHARS),
-        _short(envelope.subject, SUBJECT_CHARS),
+        format_flags(message, mailbox_id),
+        _truncate(sender, FROM_CHARS),
+        _truncate(envelope.subject, SUBJECT_CHARS),
     )
 
 
-def flags(message: message_pb2.Message, mailbox_id: str = "") -> str:
+def format_flags(message: message_pb2.Message, mailbox_id: str = "") -> str:
     """Format a message's flags as `mail flag` accepts them, for example "seen,flagged"."""
     words = [each[1:] if each in FLAGS.values() else each for each in message.keywords]
     if any(each.deleted for each in message.memberships if mailbox_id in ("", each.mailbox_id)):
@@ -53,7 +53,7 @@ def flags(message: message_pb2.Message, mailbox_id: str = "") -> str:
     return ",".join(words) or "-"
 
 
-def mailboxes(message: message_pb2.Message, paths: Mapping[str, str]) -> list[str]:
+def list_mailbox_paths(message: message_pb2.Message, paths: Mapping[str, str]) -> list[str]:
     """Return the paths of the mailboxes that contain the message.
 
     A mailbox that is too new to be in `paths` is represented by its ID.
@@ -61,14 +61,14 @@ def mailboxes(message: message_pb2.Message, paths: Mapping[str, str]) -> list[st
     return [paths.get(each.mailbox_id, each.mailbox_id) for each in message.memberships]
 
 
-def address(it: message_pb2.Address) -> str:
-    return f"{it.mailbox}@{it.host}" if it.host else it.mailbox or it.name
+def format_address(address: message_pb2.Address) -> str:
+    return f"{address.mailbox}@{address.host}" if address.host else address.mailbox or address.name
 
 
-def _uid(message: message_pb2.Message, mailbox_id: str) -> int:
-    places = [each for each in message.memberships if mailbox_id in ("", each.mailbox_id)]
-    return places[0].uid if places else 0
+def _find_uid(message: message_pb2.Message, mailbox_id: str) -> int:
+    memberships = [each for each in message.memberships if mailbox_id in ("", each.mailbox_id)]
+    return memberships[0].uid if memberships else 0
 
 
-def _short(text: str, chars: int) -> str:
+def _truncate(text: str, chars: int) -> str:
     return text if len(text) <= chars else text[: chars - 1] + "…"

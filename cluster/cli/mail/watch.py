@@ -12,8 +12,8 @@ import typer
 
 from mailraft.client import AsyncClient, MessageView, ObjectType, paths
 from mailraft.cluster.cli.mail import shown
-from mailraft.cluster.cli.output import Output, say
-from mailraft.cluster.cli.session import Session, client_command
+from mailraft.cluster.cli.output import Output, print_text
+from mailraft.cluster.cli.session import CommandSession, client_command
 from mailraft.v1 import message_pb2
 from mailraft.wire import errors
 from mailraft.wire.limits import PAGE_SIZE_MAX
@@ -21,7 +21,7 @@ from mailraft.wire.limits import PAGE_SIZE_MAX
 
 @client_command
 async def watch(
-    it: Session,
+    session: CommandSession,
     accounts: Annotated[
         list[str], typer.Argument(metavar="ACCOUNT", help="IDs of the accounts to watch.")
     ],
@@ -41,27 +41,29 @@ async def watch(
 
     Example: mailraft mail watch alice --count 1 -o json
     """
-    told = 0
-    async with aclosing(_changes(it.client, accounts)) as changes:
+    printed = 0
+    async with aclosing(_watch_changes(session.client, accounts)) as changes:
         async for account, kind, message, mailboxes in changes:
-            described = {
+            document = {
                 "account": account,
                 "change": kind,
-                **shown.described(message),
+                **shown.to_json(message),
                 "mailboxes": mailboxes,
             }
-            if it.output is Output.JSON:
-                typer.echo(json.dumps(described))
+            if session.output is Output.JSON:
+                typer.echo(json.dumps(document))
             else:
-                row = [*map(str, shown.row(message)[3:])] if kind != "destroyed" else []
-                say("  ".join((account, kind, message.id, ",".join(mailboxes), *row)).rstrip())
+                row = [*map(str, shown.format_row(message)[3:])] if kind != "destroyed" else []
+                print_text(
+                    "  ".join((account, kind, message.id, ",".join(mailboxes), *row)).rstrip()
+                )
             sys.stdout.flush()
-            told += 1
-            if told == count:
+            printed += 1
+            if printed == count:
                 return
 
 
-async def _changes(
+async def _watch_changes(
     client: AsyncClient, accounts: list[str]
 ) -> AsyncGenerator[tuple[str, str, message_pb2.Message, list[str]], None]:
     """Yield the account, kind of change, message and mailbox paths for each message change.
@@ -77,7 +79,7 @@ async def _changes(
             if account not in states:  # The first event carries the initial state.
                 states[account] = event.change.state
                 continue
-            known = paths.paths(await client.list_mailboxes(account))
+            paths_by_id = paths.build_paths(await client.list_mailboxes(account))
             more = True
             while more:
                 reply = await client.list_changes(
@@ -86,13 +88,18 @@ async def _changes(
                 states[account], more = reply.new_state, reply.more
                 for each in reply.changes:
                     for kind, ids in (("created", each.created), ("updated", each.updated)):
-                        async for message in _messages(client, account, ids):
-                            yield account, kind, message, shown.mailboxes(message, known)
-                    for gone in each.destroyed:
-                        yield account, "destroyed", message_pb2.Message(id=gone), []
+                        async for message in _fetch_messages(client, account, ids):
+                            yield (
+                                account,
+                                kind,
+                                message,
+                                shown.list_mailbox_paths(message, paths_by_id),
+                            )
+                    for destroyed_id in each.destroyed:
+                        yield account, "destroyed", message_pb2.Message(id=destroyed_id), []
 
 
-async def _messages(
+async def _fetch_messages(
     client: AsyncClient, account: str, ids: Sequence[str]
 ) -> AsyncGenerator[message_pb2.Message, None]:
     """Yield those of the messages that still exist. A later change reports the destroyed ones."""

@@ -8,25 +8,25 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from mailraft.cluster.cli.connect import LOCAL_FOLDER, Connection
+from mailraft.cluster.cli.connect import LOCAL_DIRECTORY, ClusterConnection
 from mailraft.cluster.cli.output import Output
-from mailraft.cluster.cli.session import DryRunOption, Session, admin_command
+from mailraft.cluster.cli.session import CommandSession, DryRunOption, admin_command
 from mailraft.cluster.errors import ClusterError, SettingsError
 
 if TYPE_CHECKING:
-    from mailraft.cluster.ops.bundle import Bundle
+    from mailraft.cluster.ops.bundle import DebugBundle
 
 app = typer.Typer(
     help="Collect diagnostic data for support: bundle.", no_args_is_help=True, rich_markup_mode=None
 )
-ASK_S_MAX = 10.0
+QUERY_TIMEOUT_S = 10.0
 JOBS_MAX = 200
 
 
 @app.command()
 @admin_command
 async def bundle(
-    it: Session,
+    session: CommandSession,
     file: Annotated[
         Path | None,
         typer.Argument(
@@ -79,46 +79,50 @@ async def bundle(
     path = file or Path(f"mailraft-debug-{now:%Y%m%dT%H%M%SZ}.tar.gz")
     if not path.name.endswith(".tar.gz"):
         raise SettingsError(f"{path} does not end in .tar.gz")
-    made = await _collected(it, redact, config, log)
+    archive = await _collect_bundle(session, redact, config, log)
     size_bytes = 0
     if not dry_run:
         try:
-            size_bytes = made.write(path)
+            size_bytes = archive.write(path)
         except OSError as error:
             raise SettingsError(f"cannot write {path}: {error.strerror}") from error
-    _tell(it, path, size_bytes, made, dry_run=dry_run)
+    _print_summary(session, path, size_bytes, archive, dry_run=dry_run)
 
 
-async def _collected(
-    it: Session, redact: bool, configs: list[Path] | None, logs: list[Path] | None
-) -> Bundle:
+async def _collect_bundle(
+    session: CommandSession, redact: bool, configs: list[Path] | None, logs: list[Path] | None
+) -> DebugBundle:
     from mailraft.cluster.ops import bundle as making
-    from mailraft.cluster.ops.bundle import Bundle
+    from mailraft.cluster.ops.bundle import DebugBundle
     from mailraft.cluster.ops.redaction import Redactor
 
     local = configs is None and logs is None
     if configs is None:
-        configs = sorted(LOCAL_FOLDER.glob("*/*.toml")) if local else []
+        configs = sorted(LOCAL_DIRECTORY.glob("*/*.toml")) if local else []
     if logs is None:
-        logs = sorted((LOCAL_FOLDER / "logs").glob("*.log")) if local else []
-    answers: dict[str, Any] = {}
+        logs = sorted((LOCAL_DIRECTORY / "logs").glob("*.log")) if local else []
+    documents: dict[str, Any] = {}
     try:
-        answers = await _asked(it.connection)
+        documents = await _query_cluster(session.connection)
     except ClusterError as error:
-        answers["missing"] = {"cluster": error.message}
-    made = Bundle(Redactor(_hosts(answers.get("map.json"))) if redact else None)
-    made.missing |= answers.pop("missing", {})
-    made.document("versions.json", making.versions())
-    for name, value in answers.items():
-        made.document(name, value)
-    making.add_configurations(made, configs)
-    making.add_logs(made, logs)
-    making.add_audits(made, [each for each in map(_audit_of, configs) if each is not None])
-    making.add_metrics(made, await _metrics(configs))
-    return made
+        documents["missing"] = {"cluster": error.message}
+    archive = DebugBundle(
+        Redactor(_build_host_placeholders(documents.get("map.json"))) if redact else None
+    )
+    archive.missing |= documents.pop("missing", {})
+    archive.add_json("versions.json", making.collect_versions())
+    for name, value in documents.items():
+        archive.add_json(name, value)
+    making.add_configurations(archive, configs)
+    making.add_logs(archive, logs)
+    making.add_audits(
+        archive, [each for each in map(_find_audit_file, configs) if each is not None]
+    )
+    making.add_metrics(archive, await _fetch_metrics(configs))
+    return archive
 
 
-async def _asked(connection: Connection) -> dict[str, Any]:
+async def _query_cluster(connection: ClusterConnection) -> dict[str, Any]:
     """Query the cluster's map, status and settings, and return them by file name in the bundle.
 
     The key "missing" holds the error of each query that failed.
@@ -126,103 +130,109 @@ async def _asked(connection: Connection) -> dict[str, Any]:
     from google.protobuf.json_format import MessageToDict
 
     from mailraft.cluster.cli import describe
-    from mailraft.cluster.ops.operator import Operator
+    from mailraft.cluster.ops.operator import AdminClient
     from mailraft.cluster.ops.status import ClusterStatus
     from mailraft.wire import errors
 
-    answers: dict[str, Any] = {}
+    documents: dict[str, Any] = {}
     missing: dict[str, str] = {}
 
-    async def take(name: str, asking: Any) -> None:
+    async def collect(name: str, query: Any) -> None:
         try:
-            answers[name] = await asking
+            documents[name] = await query
         except errors.MailraftError as error:
             missing[name] = f"{error.name}: {error.message}"
 
-    def plain(message: Any) -> Any:
+    def to_dict(message: Any) -> Any:
         return MessageToDict(message, preserving_proto_field_name=True)
 
-    async with Operator(
-        connection.target, connection.credentials, deadline_s=ASK_S_MAX
+    async with AdminClient(
+        connection.target, connection.credentials, deadline_s=QUERY_TIMEOUT_S
     ) as operator:
 
         async def status() -> dict[str, Any]:
             cluster = ClusterStatus(await operator.status())
-            jobs = [describe.job(cluster, each) for each in (await operator.jobs())[:JOBS_MAX]]
+            jobs = [
+                describe.job_to_json(cluster, each) for each in (await operator.jobs())[:JOBS_MAX]
+            ]
             return {
-                "status": cluster.word,
+                "status": cluster.health,
                 "epoch": cluster.reply.epoch,
-                "nodes": [describe.node(each) for each in cluster.nodes],
-                "shards": [describe.shard(cluster, each) for each in cluster.shards],
-                "alarms": [describe.alarm(each) for each in cluster.reply.alarms],
+                "nodes": [describe.node_to_json(each) for each in cluster.nodes],
+                "shards": [describe.shard_to_json(cluster, each) for each in cluster.shards],
+                "alarms": [describe.alarm_to_json(each) for each in cluster.reply.alarms],
                 "jobs": jobs,
             }
 
-        async def the_map() -> Any:
-            return plain(await operator.map())
+        async def fetch_map() -> Any:
+            return to_dict(await operator.map())
 
-        async def the_settings() -> Any:
-            return plain(await operator.settings())
+        async def fetch_settings() -> Any:
+            return to_dict(await operator.settings())
 
-        await take("map.json", the_map())
-        await take("status.json", status())
-        await take("settings.json", the_settings())
-    answers["missing"] = missing
-    return answers
+        await collect("map.json", fetch_map())
+        await collect("status.json", status())
+        await collect("settings.json", fetch_settings())
+    documents["missing"] = missing
+    return documents
 
 
-def _hosts(cluster_map: Any) -> dict[str, str]:
+def _build_host_placeholders(cluster_map: Any) -> dict[str, str]:
     """Map each host in the cluster map to a placeholder that is derived from its node's name."""
     from mailraft.cluster.control.topology.addresses import split_address
 
-    found = {}
+    placeholders = {}
     for node in (cluster_map or {}).get("nodes", ()):
         host, _ = split_address(node["address"])
-        found[host] = f"host-of-{node['name']}"
-    return found
+        placeholders[host] = f"host-of-{node['name']}"
+    return placeholders
 
 
-def _audit_of(config: Path) -> Path | None:
-    from mailraft.cluster.ops.bundle import audit_file_of
+def _find_audit_file(config: Path) -> Path | None:
+    from mailraft.cluster.ops.bundle import find_audit_file
 
     try:
-        return audit_file_of(config)
+        return find_audit_file(config)
     except SettingsError:
         return None  # The bundle already lists this configuration file as missing.
 
 
-async def _metrics(configs: list[Path]) -> dict[str, str | None]:
+async def _fetch_metrics(configs: list[Path]) -> dict[str, str | None]:
     """Fetch the /metrics page of each process that these configuration files describe."""
-    from mailraft.cluster.ops.bundle import name_of
-    from mailraft.cluster.ops.metrics import page_of
+    from mailraft.cluster.ops.bundle import get_process_name
+    from mailraft.cluster.ops.metrics import fetch_page
     from mailraft.cluster.process import settings
 
-    found: dict[str, str | None] = {}
+    pages: dict[str, str | None] = {}
     for config in configs:
         try:
-            loaded = settings.load(settings.kind_of(config), config)
+            loaded = settings.load(settings.infer_settings_class(config), config)
         except SettingsError:
             continue
         if loaded.metrics_address is not None:
-            found[name_of(config)] = await page_of(loaded.metrics_address)
-    return found
+            pages[get_process_name(config)] = await fetch_page(loaded.metrics_address)
+    return pages
 
 
-def _tell(it: Session, path: Path, size_bytes: int, made: Bundle, *, dry_run: bool) -> None:
+def _print_summary(
+    session: CommandSession, path: Path, size_bytes: int, archive: DebugBundle, *, dry_run: bool
+) -> None:
     from mailraft.cluster.cli import describe
 
-    kind = "redacted" if made.redactor is not None else "NOT redacted"
-    line = f"{path}: {len(made.files)} files, {kind}"
-    described = {
+    kind = "redacted" if archive.redactor is not None else "NOT redacted"
+    line = f"{path}: {len(archive.files)} files, {kind}"
+    document = {
         "file": str(path),
         "bytes": size_bytes,
-        "redacted": made.redactor is not None,
-        "files": sorted(made.files),
-        "missing": made.missing,
+        "redacted": archive.redactor is not None,
+        "files": sorted(archive.files),
+        "missing": archive.missing,
     }
-    it.tell(line if dry_run else f"{line}, {describe.size(size_bytes)}", described, dry=dry_run)
-    if it.output is Output.TABLE:
-        for name, why in made.missing.items():
-            typer.echo(f"  missing {name}: {why}")
-        for name in sorted(made.files) if dry_run else ():
+    session.print_result(
+        line if dry_run else f"{line}, {describe.format_size(size_bytes)}", document, dry=dry_run
+    )
+    if session.output is Output.TABLE:
+        for name, reason in archive.missing.items():
+            typer.echo(f"  missing {name}: {reason}")
+        for name in sorted(archive.files) if dry_run else ():
             typer.echo(f"  {name}")

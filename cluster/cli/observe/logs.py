@@ -10,8 +10,15 @@ from typing import Annotated, Any
 
 import typer
 
-from mailraft.cluster.cli.connect import LOCAL_FOLDER
-from mailraft.cluster.cli.output import Output, OutputOption, emit, emit_json, emit_table, guarded
+from mailraft.cluster.cli.connect import LOCAL_DIRECTORY
+from mailraft.cluster.cli.output import (
+    Output,
+    OutputOption,
+    emit,
+    emit_json,
+    emit_table,
+    report_errors,
+)
 from mailraft.cluster.errors import SettingsError
 from mailraft.wire.server.slow_log import EVENT
 
@@ -58,12 +65,12 @@ def slow_log(
 
     Example: mailraft slow-log n1.log -o json
     """
-    with guarded(output):
-        given = files or sorted((LOCAL_FOLDER / "logs").glob("*.log"))
+    with report_errors(output):
+        paths = files or sorted((LOCAL_DIRECTORY / "logs").glob("*.log"))
         calls = [
             call
-            for path in given
-            for call in _lines(path, EVENT)
+            for path in paths
+            for call in _read_json_lines(path, EVENT)
             if {"method", "took_ms", "reason", "waits_ms"} <= call.keys()
             and call.get("event") == EVENT
             and call["took_ms"] >= at_least_ms
@@ -74,12 +81,12 @@ def slow_log(
         emit_json(calls[-count:])
         return
     reasons = Counter(call["reason"] for call in calls)
-    counted = " ".join(f"{name.replace(' ', '_')}={number}" for name, number in reasons.items())
-    typer.echo(f"slow_calls={len(calls)} {counted}".rstrip())
+    counts = " ".join(f"{name.replace(' ', '_')}={number}" for name, number in reasons.items())
+    typer.echo(f"slow_calls={len(calls)} {counts}".rstrip())
     if calls:
         emit_table(
             ("TIME", "PROCESS", "CALL", "LEVEL", "MS", "REASON", "WAITS", "SHARD", "REQUEST"),
-            [_slow_call(call) for call in calls[-count:]],
+            [_format_slow_call(call) for call in calls[-count:]],
         )
 
 
@@ -108,13 +115,18 @@ def tail(
 
     Example: mailraft audit tail node-1.audit.jsonl -o json
     """
-    with guarded(output):
-        given = files or sorted(LOCAL_FOLDER.glob("*/audit.jsonl"))
-        if not given:
+    with report_errors(output):
+        paths = files or sorted(LOCAL_DIRECTORY.glob("*/audit.jsonl"))
+        if not paths:
             raise SettingsError(
-                f"no audit logs in {LOCAL_FOLDER}", "specify the files: mailraft audit tail FILE..."
+                f"no audit logs in {LOCAL_DIRECTORY}",
+                "specify the files: mailraft audit tail FILE...",
             )
-        lines = [{"server": _server(path), **line} for path in given for line in _lines(path)]
+        lines = [
+            {"server": _get_process_name(path), **line}
+            for path in paths
+            for line in _read_json_lines(path)
+        ]
     lines = [each for each in lines if each["outcome"] == "refused" or not refused]
     lines.sort(key=lambda each: str(each["time"]))
     columns = ("time", "server", "outcome", "caller", "method", "reason", "peer")
@@ -122,7 +134,7 @@ def tail(
     emit(output, lines[-count:], tuple(name.upper() for name in columns), rows)
 
 
-def _lines(path: Path, text: str = "") -> Iterator[dict[str, Any]]:
+def _read_json_lines(path: Path, text: str = "") -> Iterator[dict[str, Any]]:
     """Yield the JSON objects on those lines of a log file that contain `text`.
 
     Lines that are not JSON objects, such as a truncated last line, are skipped.
@@ -131,23 +143,23 @@ def _lines(path: Path, text: str = "") -> Iterator[dict[str, Any]]:
         with path.open(encoding="utf-8", errors="replace") as lines:
             for line in lines:
                 try:
-                    found = json.loads(line) if text in line else None
+                    entry = json.loads(line) if text in line else None
                 except ValueError:
                     continue
-                if isinstance(found, dict):
-                    yield found
+                if isinstance(entry, dict):
+                    yield entry
     except OSError as error:
         raise SettingsError(f"cannot read {path}: {error.strerror}") from error
 
 
-def _server(path: Path) -> str:
+def _get_process_name(path: Path) -> str:
     """Return the name of the process that wrote an audit log, from the file or directory name."""
     if path.name == "audit.jsonl":
         return path.absolute().parent.name
     return path.name.removesuffix(".audit.jsonl")
 
 
-def _slow_call(call: dict[str, Any]) -> tuple[object, ...]:
+def _format_slow_call(call: dict[str, Any]) -> tuple[object, ...]:
     waits = " ".join(f"{name}={wait_ms:g}" for name, wait_ms in call["waits_ms"].items())
     process = f"n{call['node']}" if "node" in call else call.get("process", "")
     shard = call.get("shard")

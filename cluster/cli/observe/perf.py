@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from mailraft.cluster.cli.session import Session, admin_command
+from mailraft.cluster.cli.session import CommandSession, admin_command
 from mailraft.cluster.errors import ExitCode
 
 SECONDS_MAX = 60.0
@@ -16,7 +16,7 @@ SECONDS_MAX = 60.0
 
 @admin_command
 async def check_perf(
-    it: Session,
+    session: CommandSession,
     folder: Annotated[
         Path | None,
         typer.Option(
@@ -42,13 +42,18 @@ async def check_perf(
     from mailraft.cluster.ops import perf
 
     if folder is not None:
-        found = perf.check_folder(folder)
+        findings = perf.check_directory(folder)
     else:
-        cluster_map = await it.client.cluster_map()
-        found = await perf.check_nodes(cluster_map, it.connection.credentials)
-        found += await perf.check_deliveries(it.client, seconds)
-    slow = [each for each in found if not each.good]
-    word = "SLOW" if slow else "OK"
-    lines = [*map(str, found), f"{word}: {len(found) - len(slow)} of {len(found)} as expected"]
-    it.tell("\n".join(lines), {"status": word, "findings": [asdict(each) for each in found]})
+        cluster_map = await session.client.cluster_map()
+        findings = await perf.check_nodes(cluster_map, session.connection.credentials)
+        findings += await perf.check_deliveries(session.client, seconds)
+    slow = [each for each in findings if not each.good]
+    verdict = "SLOW" if slow else "OK"
+    lines = [
+        *map(str, findings),
+        f"{verdict}: {len(findings) - len(slow)} of {len(findings)} as expected",
+    ]
+    session.print_result(
+        "\n".join(lines), {"status": verdict, "findings": [asdict(each) for each in findings]}
+    )
     raise typer.Exit(ExitCode.FAILED if slow else ExitCode.OK)

@@ -7,11 +7,11 @@ from importlib import metadata
 import typer
 
 from mailraft.cluster.cli import describe
-from mailraft.cluster.cli.output import Output, OutputOption, tell
-from mailraft.cluster.cli.session import Session, admin_command
+from mailraft.cluster.cli.output import Output, OutputOption, print_result
+from mailraft.cluster.cli.session import CommandSession, admin_command
 from mailraft.cluster.errors import ExitCode
 from mailraft.cluster.ops.status import ClusterStatus
-from mailraft.cluster.ops.status import cluster_status as status_of
+from mailraft.cluster.ops.status import fetch_cluster_status as status_of
 
 cluster = typer.Typer(
     help="Inspect the cluster: status.", no_args_is_help=True, rich_markup_mode=None
@@ -21,7 +21,7 @@ alarm = typer.Typer(help="Alarms: list.", no_args_is_help=True, rich_markup_mode
 
 @cluster.command("status")
 @admin_command
-async def cluster_status(it: Session) -> None:
+async def cluster_status(session: CommandSession) -> None:
     """Show the status of the cluster and its nodes.
 
     The exit status is 0 for OK, 1 for DEGRADED and 3 for UNAVAILABLE. DEGRADED means that all
@@ -30,13 +30,13 @@ async def cluster_status(it: Session) -> None:
 
     Example: mailraft cluster status --server 10.0.0.5:7400 --certs certs
     """
-    found = await _status(it)
-    described = {
-        "status": found.word,
-        "cluster_id": found.reply.cluster_id,
-        "epoch": found.reply.epoch,
-        "alarms": [describe.alarm(each) for each in found.reply.alarms],
-        "nodes": [describe.node(each) for each in found.nodes],
+    status = await _fetch_status(session)
+    document = {
+        "status": status.health,
+        "cluster_id": status.reply.cluster_id,
+        "epoch": status.reply.epoch,
+        "alarms": [describe.alarm_to_json(each) for each in status.reply.alarms],
+        "nodes": [describe.node_to_json(each) for each in status.nodes],
         "shards": [
             {
                 "shard": each.shard.id,
@@ -45,17 +45,19 @@ async def cluster_status(it: Session) -> None:
                 "under_replicated": each.under_replicated,
                 "replicas": [replica.node_id for replica in each.shard.replicas],
             }
-            for each in found.shards
+            for each in status.shards
         ],
     }
-    _tell(it, found.summary, described, found)
-    it.table(describe.NODE_HEADERS, [describe.node_row(each) for each in found.nodes])
-    raise typer.Exit(found.exit_code)
+    _print_with_alarms(session, status.summary, document, status)
+    session.print_table(
+        describe.NODE_HEADERS, [describe.format_node_row(each) for each in status.nodes]
+    )
+    raise typer.Exit(status.exit_code)
 
 
 @alarm.command("list")
 @admin_command
-async def list_(it: Session) -> None:
+async def list_(session: CommandSession) -> None:
     """List the active alarms.
 
     An alarm keeps its ID while its cause persists, and is cleared automatically afterwards. Exits
@@ -63,25 +65,27 @@ async def list_(it: Session) -> None:
 
     Example: mailraft alarm list
     """
-    found = await _status(it)
-    alarms = found.reply.alarms
-    _tell(it, f"alarms={len(alarms)}", [describe.alarm(each) for each in alarms], found)
+    status = await _fetch_status(session)
+    alarms = status.reply.alarms
+    _print_with_alarms(
+        session, f"alarms={len(alarms)}", [describe.alarm_to_json(each) for each in alarms], status
+    )
     raise typer.Exit(ExitCode.FAILED if alarms else ExitCode.OK)
 
 
 @admin_command
-async def check_health(it: Session) -> None:
+async def check_health(session: CommandSession) -> None:
     """Check the health of the cluster.
 
     Exits with status 1 if the cluster is degraded, or 3 if some accounts are unavailable.
 
     Example: mailraft check health
     """
-    found = await _status(it)
-    alarms = [describe.alarm(each) for each in found.reply.alarms]
-    described = {"status": found.word, "epoch": found.reply.epoch, "alarms": alarms}
-    _tell(it, found.summary, described, found)
-    raise typer.Exit(found.exit_code)
+    status = await _fetch_status(session)
+    alarms = [describe.alarm_to_json(each) for each in status.reply.alarms]
+    document = {"status": status.health, "epoch": status.reply.epoch, "alarms": alarms}
+    _print_with_alarms(session, status.summary, document, status)
+    raise typer.Exit(status.exit_code)
 
 
 def version(output: OutputOption = Output.TABLE) -> None:
@@ -91,19 +95,29 @@ def version(output: OutputOption = Output.TABLE) -> None:
     """
     from mailraft.node.native.library import core
 
-    number = metadata.version("mailraft")
-    line = f"core: python (no native core: {core.why_not})" if core.why_not else "core: native"
-    tell(output, f"mailraft {number}\n{line}", {"version": number, "core": core.name})
+    installed = metadata.version("mailraft")
+    line = (
+        f"core: python (no native core: {core.unavailable_reason})"
+        if core.unavailable_reason
+        else "core: native"
+    )
+    print_result(output, f"mailraft {installed}\n{line}", {"version": installed, "core": core.name})
 
 
-async def _status(it: Session) -> ClusterStatus:
+async def _fetch_status(session: CommandSession) -> ClusterStatus:
     """Fetch the cluster status. This works even while the meta group has no leader."""
-    return await status_of(it.reached.target, it.reached.credentials)
+    return await status_of(
+        session.checked_connection.target, session.checked_connection.credentials
+    )
 
 
-def _tell(it: Session, line: str, described: object, found: ClusterStatus) -> None:
+def _print_with_alarms(
+    session: CommandSession, line: str, document: object, status: ClusterStatus
+) -> None:
     """Print a command's result, followed by a table of the active alarms."""
-    it.tell(line, described)
-    alarms = found.reply.alarms
-    rows: list[tuple[object, ...]] = [(e.id, describe.severity(e), e.message) for e in alarms]
-    it.table(("ALARM", "SEVERITY", "MESSAGE"), rows)
+    session.print_result(line, document)
+    alarms = status.reply.alarms
+    rows: list[tuple[object, ...]] = [
+        (e.id, describe.format_severity(e), e.message) for e in alarms
+    ]
+    session.print_table(("ALARM", "SEVERITY", "MESSAGE"), rows)

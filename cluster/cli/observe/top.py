@@ -9,25 +9,25 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from mailraft.cluster.cli.connect import LOCAL_FOLDER, Connection
+from mailraft.cluster.cli.connect import LOCAL_DIRECTORY, ClusterConnection
 from mailraft.cluster.cli.output import Output, emit_json
-from mailraft.cluster.cli.session import Session, admin_command
+from mailraft.cluster.cli.session import CommandSession, admin_command
 from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.ops.local import runfile
 
 if TYPE_CHECKING:
     from rich.console import Console
 
-    from mailraft.cluster.cli.observe.top_view import Moment
+    from mailraft.cluster.cli.observe.top_view import TopSnapshot
     from mailraft.cluster.ops.metrics import Scrape
 
 INTERVAL_MIN_S = 0.5
-PICTURE_COLUMNS = 96
+SVG_COLUMNS = 96
 
 
 @admin_command
 async def top(
-    it: Session,
+    session: CommandSession,
     metrics: Annotated[
         list[str] | None,
         typer.Option(
@@ -59,82 +59,90 @@ async def top(
     """
     from rich.console import Console
 
-    console = Console(record=bool(picture), width=PICTURE_COLUMNS if picture else None)
-    once = once or bool(picture) or it.output is Output.JSON or not console.is_terminal
-    addresses = _metrics_addresses(metrics or (), local=it.server is None)
-    await _watch(it, addresses, console, interval_s, once=once)
+    console = Console(record=bool(picture), width=SVG_COLUMNS if picture else None)
+    once = once or bool(picture) or session.output is Output.JSON or not console.is_terminal
+    addresses = _resolve_metrics_addresses(metrics or (), local=session.server is None)
+    await _watch(session, addresses, console, interval_s, once=once)
     if picture:
-        _draw(console, Path(picture))
+        _write_svg(console, Path(picture))
 
 
-def _draw(console: Console, file: Path) -> None:
+def _write_svg(console: Console, file: Path) -> None:
     svg = console.export_svg(title="mailraft top")
     # Remove the web fonts so that the image loads nothing remote; any monospaced font will do.
     file.write_text(re.sub(r"@font-face \{.*?\}\s*", "", svg, flags=re.DOTALL), "utf-8")
 
 
 async def _watch(
-    it: Session, metrics: dict[str, str], console: Console, interval_s: float, *, once: bool
+    session: CommandSession,
+    metrics: dict[str, str],
+    console: Console,
+    interval_s: float,
+    *,
+    once: bool,
 ) -> None:
     from rich.live import Live
 
     from mailraft.cluster.cli.observe import top_view
     from mailraft.cluster.ops.metrics import scrape_all
 
-    connection = it.connection  # Raises an error here if there is no cluster.
+    connection = session.connection  # Raises an error here if there is no cluster.
     before = await scrape_all(metrics.values())
     if once:
         await asyncio.sleep(min(interval_s, 1.0))
-        moment, _ = await _look(connection, metrics, before)
-        if it.output is Output.JSON:
-            emit_json(top_view.described(moment))
+        snapshot, _ = await _take_snapshot(connection, metrics, before)
+        if session.output is Output.JSON:
+            emit_json(top_view.to_json(snapshot))
         else:
-            console.print(top_view.drawn(moment))
+            console.print(top_view.render(snapshot))
         return
     with Live(console=console, screen=True, auto_refresh=False) as live:
         while True:
-            moment, before = await _look(connection, metrics, before)
-            live.update(top_view.drawn(moment), refresh=True)
+            snapshot, before = await _take_snapshot(connection, metrics, before)
+            live.update(top_view.render(snapshot), refresh=True)
             await asyncio.sleep(interval_s)
 
 
-async def _look(
-    connection: Connection, metrics: dict[str, str], before: dict[str, Scrape]
-) -> tuple[Moment, dict[str, Scrape]]:
-    from mailraft.cluster.cli.observe.top_view import Moment
-    from mailraft.cluster.ops.metrics import Between, Scrape, scrape_all
-    from mailraft.cluster.ops.operator import Operator
-    from mailraft.cluster.ops.status import cluster_status
+async def _take_snapshot(
+    connection: ClusterConnection, metrics: dict[str, str], before: dict[str, Scrape]
+) -> tuple[TopSnapshot, dict[str, Scrape]]:
+    from mailraft.cluster.cli.observe.top_view import TopSnapshot
+    from mailraft.cluster.ops.metrics import Scrape, ScrapeInterval, scrape_all
+    from mailraft.cluster.ops.operator import AdminClient
+    from mailraft.cluster.ops.status import fetch_cluster_status
     from mailraft.wire import errors
 
     cluster, after = await asyncio.gather(
-        cluster_status(connection.target, connection.credentials), scrape_all(metrics.values())
+        fetch_cluster_status(connection.target, connection.credentials),
+        scrape_all(metrics.values()),
     )
-    async with Operator(connection.target, connection.credentials, deadline_s=2.0) as operator:
+    async with AdminClient(connection.target, connection.credentials, deadline_s=2.0) as operator:
         try:
             jobs = await operator.jobs(open_only=True)
         except errors.MailraftError:
             jobs = []  # The meta group has no leader, which the alarms already report.
     load = {
-        name: Between(before.get(address, Scrape()), after[address])
+        name: ScrapeInterval(before.get(address, Scrape()), after[address])
         for name, address in metrics.items()
     }
-    return Moment(cluster, tuple(jobs), load), after
+    return TopSnapshot(cluster, tuple(jobs), load), after
 
 
-def _metrics_addresses(given: list[str] | tuple[str, ...], *, local: bool) -> dict[str, str]:
-    running = runfile.read(LOCAL_FOLDER) if local and not given else None
+def _resolve_metrics_addresses(
+    options: list[str] | tuple[str, ...], *, local: bool
+) -> dict[str, str]:
+    running = runfile.read(LOCAL_DIRECTORY) if local and not options else None
     if running is not None:
         processes = (running.router, *running.nodes)
         return {each.name: each.metrics for each in processes if each.metrics}
     from mailraft.cluster.control.topology.addresses import split_address
 
-    found = {}
-    for each in given:
+    addresses = {}
+    for each in options:
         name, _, address = each.partition("=")
         try:
             split_address(address)
         except ValueError as error:
             raise SettingsError(f"invalid --metrics {each!r}: {error}") from None
-        found[name] = address
-    return found
+        addresses[name] = address
+    return addresses

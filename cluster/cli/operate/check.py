@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from mailraft.cluster.cli.observe import perf, status
-from mailraft.cluster.cli.session import Session, admin_command
+from mailraft.cluster.cli.session import CommandSession, admin_command
 from mailraft.cluster.errors import ExitCode
 
 if TYPE_CHECKING:
-    from mailraft.cluster.ops.checks import Checks, NodeScrubbed
+    from mailraft.cluster.ops.checks import IntegrityChecker, NodeScrubResult
 
 app = typer.Typer(
     help="Check the cluster: health, perf, hash, blobs, repair.",
@@ -25,26 +25,26 @@ app.command("perf")(perf.check_perf)
 
 @app.command("hash")
 @admin_command
-async def check_hash(it: Session) -> None:
+async def check_hash(session: CommandSession) -> None:
     """Compare the state hashes of each shard's replicas.
 
     Exits with status 1 if a replica differs, or 3 if a replica could not be checked.
 
     Example: mailraft check hash --server 10.0.0.5:7400 --certs certs
     """
-    async with await _checks(it) as checks:
-        found = await checks.compare()
-    differ = any(each.differing for each in found)
-    missing = any(each.missing for each in found)
-    word = "DIFFERENT" if differ else "INCOMPLETE" if missing else "OK"
-    described = {"status": word, "shards": [asdict(each) for each in found]}
-    it.tell("\n".join(map(str, found)), described)
-    raise typer.Exit(_exit_code(wrong=differ, missing=missing))
+    async with await _create_checks(session) as checks:
+        results = await checks.compare()
+    differ = any(each.differing for each in results)
+    missing = any(each.missing for each in results)
+    verdict = "DIFFERENT" if differ else "INCOMPLETE" if missing else "OK"
+    document = {"status": verdict, "shards": [asdict(each) for each in results]}
+    session.print_result("\n".join(map(str, results)), document)
+    raise typer.Exit(_choose_exit_code(wrong=differ, missing=missing))
 
 
 @app.command("blobs")
 @admin_command
-async def check_blobs(it: Session) -> None:
+async def check_blobs(session: CommandSession) -> None:
     """Check stored message bodies against their references.
 
     Scans every replica completely, at a limited rate. Exits with status 1 if a body is missing or
@@ -52,25 +52,25 @@ async def check_blobs(it: Session) -> None:
 
     Example: mailraft check blobs --server 10.0.0.5:7400 --certs certs
     """
-    async with await _checks(it) as checks:
-        found = await checks.audit()
-    wrong = any(each.wrong for each in found)
-    missing = any(each.error for each in found)
+    async with await _create_checks(session) as checks:
+        results = await checks.audit()
+    wrong = any(each.has_errors for each in results)
+    missing = any(each.error for each in results)
     totals = {
-        name: sum(getattr(each, name) for each in found)
+        name: sum(getattr(each, name) for each in results)
         for name in ("stored", "referenced", "waiting", "missing", "orphans")
     }
-    word = "DAMAGED" if wrong else "INCOMPLETE" if missing else "OK"
+    verdict = "DAMAGED" if wrong else "INCOMPLETE" if missing else "OK"
     total = "total: " + " ".join(f"{name}={count}" for name, count in totals.items())
-    described = {"status": word, "totals": totals, "replicas": [asdict(each) for each in found]}
-    it.tell("\n".join([*map(str, found), total]), described)
-    raise typer.Exit(_exit_code(wrong=wrong, missing=missing))
+    document = {"status": verdict, "totals": totals, "replicas": [asdict(each) for each in results]}
+    session.print_result("\n".join([*map(str, results), total]), document)
+    raise typer.Exit(_choose_exit_code(wrong=wrong, missing=missing))
 
 
 @app.command("repair")
 @admin_command
 async def check_repair(
-    it: Session,
+    session: CommandSession,
     timeout: Annotated[
         float, typer.Option(metavar="SECONDS", help="Maximum time to wait for all nodes to finish.")
     ] = 3600.0,
@@ -85,35 +85,37 @@ async def check_repair(
 
     Example: mailraft check repair --server 10.0.0.5:7400 --certs certs
     """
-    only_look = dry_run or not timeout
-    async with await _checks(it) as checks:
-        found = await (checks.scrub_states() if only_look else checks.scrub(timeout_s=timeout))
-    damaged = any(each.damaged for each in found)
-    missing = any(each.scrub is None or not (each.done or dry_run) for each in found)
-    word = "DAMAGED" if damaged else "INCOMPLETE" if missing else "OK"
-    described = {"status": word, "nodes": [_scrubbed(each) for each in found]}
-    it.tell("\n".join(map(_scrub_line, found)), described)
-    raise typer.Exit(_exit_code(wrong=damaged, missing=missing))
+    status_only = dry_run or not timeout
+    async with await _create_checks(session) as checks:
+        results = await (
+            checks.fetch_scrub_states() if status_only else checks.scrub(timeout_s=timeout)
+        )
+    damaged = any(each.damaged for each in results)
+    missing = any(each.scrub is None or not (each.done or dry_run) for each in results)
+    verdict = "DAMAGED" if damaged else "INCOMPLETE" if missing else "OK"
+    document = {"status": verdict, "nodes": [_scrub_to_json(each) for each in results]}
+    session.print_result("\n".join(map(_format_scrub_result, results)), document)
+    raise typer.Exit(_choose_exit_code(wrong=damaged, missing=missing))
 
 
-async def _checks(it: Session) -> Checks:
-    from mailraft.cluster.ops.checks import Checks
+async def _create_checks(session: CommandSession) -> IntegrityChecker:
+    from mailraft.cluster.ops.checks import IntegrityChecker
 
-    return Checks(await it.client.cluster_map(), it.connection.credentials)
+    return IntegrityChecker(await session.client.cluster_map(), session.connection.credentials)
 
 
-def _scrub_line(node: NodeScrubbed) -> str:
+def _format_scrub_result(node: NodeScrubResult) -> str:
     scrub = node.scrub
     # JSON output keeps the released state words, because scripts compare them.
-    word, comma, rest = node.state.partition(",")
-    state = {"whole": "intact", "reads": "scrubbing"}.get(word, word) + comma + rest
+    verdict, comma, rest = node.state.partition(",")
+    state = {"whole": "intact", "reads": "scrubbing"}.get(verdict, verdict) + comma + rest
     if scrub is None:
         return f"{node.node}: {state}, {node.found} found in this run"
     read = f"last pass read {scrub.completed_bytes >> 20} MiB, {scrub.errors} errors so far"
     return f"{node.node}: {state}, {read}, {node.found} found in this run"
 
 
-def _scrubbed(node: NodeScrubbed) -> dict[str, object]:
+def _scrub_to_json(node: NodeScrubResult) -> dict[str, object]:
     scrub = node.scrub
     if scrub is None:
         return {"node": node.node, "state": node.state, "found": node.found}
@@ -132,7 +134,7 @@ def _scrubbed(node: NodeScrubbed) -> dict[str, object]:
     }
 
 
-def _exit_code(*, wrong: bool, missing: bool) -> ExitCode:
+def _choose_exit_code(*, wrong: bool, missing: bool) -> ExitCode:
     if wrong:
         return ExitCode.FAILED
     return ExitCode.UNAVAILABLE if missing else ExitCode.OK

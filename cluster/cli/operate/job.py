@@ -13,8 +13,8 @@ import typer
 from mailraft.cluster.cli import describe
 from mailraft.cluster.cli.session import (
     JOB_DEADLINE_S,
+    CommandSession,
     DryRunOption,
-    Session,
     TimeoutOption,
     admin_command,
 )
@@ -31,7 +31,7 @@ _HEADERS = ("JOB", "STATE", "STEPS", "TOOK", "WHAT")
 @app.command("list")
 @admin_command
 async def list_(
-    it: Session,
+    session: CommandSession,
     open_only: Annotated[bool, typer.Option("--open", help="Only unfinished jobs.")] = False,
     limit: Annotated[int, typer.Option(min=1, help="Maximum number of jobs, newest first.")] = 20,
 ) -> None:
@@ -39,19 +39,19 @@ async def list_(
 
     Example: mailraft job list --open
     """
-    cluster = await it.status()
-    found = await it.operator.jobs(open_only=open_only)
-    going_on = sum(describe.job_is_open(each) for each in found)
-    line = f"jobs={len(found)} open={going_on}"
-    line += f" shown={limit}" if len(found) > limit else ""
-    it.tell(line, [describe.job(cluster, each) for each in found[:limit]])
-    it.table(_HEADERS, [_row(cluster, each) for each in found[:limit]])
+    cluster = await session.fetch_status()
+    jobs = await session.operator.jobs(open_only=open_only)
+    unfinished = sum(describe.is_job_unfinished(each) for each in jobs)
+    line = f"jobs={len(jobs)} open={unfinished}"
+    line += f" shown={limit}" if len(jobs) > limit else ""
+    session.print_result(line, [describe.job_to_json(cluster, each) for each in jobs[:limit]])
+    session.print_table(_HEADERS, [_format_row(cluster, each) for each in jobs[:limit]])
 
 
 @app.command()
 @admin_command
 async def show(
-    it: Session,
+    session: CommandSession,
     job: JobArgument,
     wait: Annotated[
         bool, typer.Option("--wait", help="Wait for the job to finish, showing its progress.")
@@ -62,55 +62,61 @@ async def show(
 
     Example: mailraft job show j42 --wait
     """
-    cluster = await it.status()
-    found = await it.operator.job(job)
-    if wait and describe.job_is_open(found):
-        found = await it.ended(found, describe.job_what(cluster, found.spec), timeout)
-    children = await it.operator.jobs(parent=job)
-    described = describe.job(cluster, found)
-    started = [describe.job(cluster, each) for each in children]
-    it.tell(_line(cluster, found), {**described, "jobs": started})
-    it.table(("FINDING",), [(each.message,) for each in found.findings])
-    it.table(_HEADERS, [_row(cluster, each) for each in children])
+    cluster = await session.fetch_status()
+    record = await session.operator.job(job)
+    if wait and describe.is_job_unfinished(record):
+        record = await session.wait_for_job(
+            record, describe.describe_job(cluster, record.spec), timeout
+        )
+    children = await session.operator.jobs(parent=job)
+    document = describe.job_to_json(cluster, record)
+    child_documents = [describe.job_to_json(cluster, each) for each in children]
+    session.print_result(_format_summary(cluster, record), {**document, "jobs": child_documents})
+    session.print_table(("FINDING",), [(each.message,) for each in record.findings])
+    session.print_table(_HEADERS, [_format_row(cluster, each) for each in children])
 
 
 @app.command()
 @admin_command
-async def cancel(it: Session, job: JobArgument, dry_run: DryRunOption = False) -> None:
+async def cancel(session: CommandSession, job: JobArgument, dry_run: DryRunOption = False) -> None:
     """Cancel a job at its next safe point.
 
     Example: mailraft job cancel j42
     """
-    cluster = await it.status()
-    found = await it.operator.job(job)
-    if not describe.job_is_open(found):
+    cluster = await session.fetch_status()
+    record = await session.operator.job(job)
+    if not describe.is_job_unfinished(record):
         raise errors.JobFinishedError(
-            f"job {job} has already finished: {describe.job_state(found)}"
+            f"job {job} has already finished: {describe.format_job_state(record)}"
         )
     if not dry_run:
-        found = await it.operator.cancel(job)
-    what = describe.job_what(cluster, found.spec)
-    it.tell(f"{job} ({what}) is being cancelled", describe.job(cluster, found), dry=dry_run)
+        record = await session.operator.cancel(job)
+    description = describe.describe_job(cluster, record.spec)
+    session.print_result(
+        f"{job} ({description}) is being cancelled",
+        describe.job_to_json(cluster, record),
+        dry=dry_run,
+    )
 
 
-def _line(cluster: ClusterStatus, job: job_pb2.Job) -> str:
-    at = job.progress
-    parts = [job.id, describe.job_state(job)]
-    if at.steps_total:
-        parts.append(f"steps={at.steps_done}/{at.steps_total}")
+def _format_summary(cluster: ClusterStatus, job: job_pb2.Job) -> str:
+    progress = job.progress
+    parts = [job.id, describe.format_job_state(job)]
+    if progress.steps_total:
+        parts.append(f"steps={progress.steps_done}/{progress.steps_total}")
     if job.finished_time_ms:
-        parts.append(f"took={describe.took_s(job):.1f}s")
-    line = f"{' '.join(parts)}: {describe.job_what(cluster, job.spec)}"
-    doing = job.error.message or job.activity
-    return f"{line}: {doing}" if doing else line
+        parts.append(f"took={describe.compute_elapsed_s(job):.1f}s")
+    line = f"{' '.join(parts)}: {describe.describe_job(cluster, job.spec)}"
+    detail = job.error.message or job.activity
+    return f"{line}: {detail}" if detail else line
 
 
-def _row(cluster: ClusterStatus, job: job_pb2.Job) -> tuple[object, ...]:
-    at = job.progress
-    steps = f"{at.steps_done}/{at.steps_total}" if at.steps_total else "-"
-    took_s = describe.took_s(job)
+def _format_row(cluster: ClusterStatus, job: job_pb2.Job) -> tuple[object, ...]:
+    progress = job.progress
+    steps = f"{progress.steps_done}/{progress.steps_total}" if progress.steps_total else "-"
+    elapsed_s = describe.compute_elapsed_s(job)
     if not job.finished_time_ms:
-        took_s = max(0.0, time.time() - job.created_time_ms / 1000)
-    what = describe.job_what(cluster, job.spec)
+        elapsed_s = max(0.0, time.time() - job.created_time_ms / 1000)
+    description = describe.describe_job(cluster, job.spec)
     parent = f" (child of {job.parent_job_id})" if job.parent_job_id else ""
-    return job.id, describe.job_state(job), steps, f"{took_s:.1f} s", what + parent
+    return job.id, describe.format_job_state(job), steps, f"{elapsed_s:.1f} s", description + parent

@@ -10,10 +10,10 @@ import typer
 from mailraft.cluster.cli.output import Output
 from mailraft.cluster.cli.session import (
     JOB_DEADLINE_S,
+    CommandSession,
     DryRunOption,
     NodeArgument,
     NoWaitOption,
-    Session,
     TimeoutOption,
     YesOption,
     admin_command,
@@ -25,7 +25,7 @@ from mailraft.cluster.errors import ExitCode, NotConfirmedError, SettingsError
 if TYPE_CHECKING:
     from mailraft.v1 import cluster_pb2, job_pb2
 
-Values = dict[str, str | int | float | bool | Path]
+SettingValues = dict[str, str | int | float | bool | Path]
 app = typer.Typer(invoke_without_command=True, rich_markup_mode=None)
 
 
@@ -47,27 +47,27 @@ def node(
 
 @app.command("list")
 @admin_command
-async def list_(it: Session) -> None:
+async def list_(session: CommandSession) -> None:
     """List the nodes with their state, replicas and disk usage.
 
     Example: mailraft node list
     """
     from mailraft.cluster.cli import describe
 
-    cluster = await it.status()
+    cluster = await session.fetch_status()
     nodes = cluster.nodes
     reachable = sum(each.reachable for each in nodes)
     line = (
         f"nodes={reachable}/{len(nodes)} replicas={sum(each.replicas for each in nodes)} "
         f"leads={sum(each.leaders for each in nodes)}"
     )
-    it.tell(line, [describe.node(each) for each in nodes])
-    it.table(describe.NODE_HEADERS, [describe.node_row(each) for each in nodes])
+    session.print_result(line, [describe.node_to_json(each) for each in nodes])
+    session.print_table(describe.NODE_HEADERS, [describe.format_node_row(each) for each in nodes])
 
 
 @app.command()
 @admin_command
-async def status(it: Session, node: NodeArgument) -> None:
+async def status(session: CommandSession, node: NodeArgument) -> None:
     """Show a node and its replicas.
 
     Exits with status 3 if the node is unreachable.
@@ -76,40 +76,43 @@ async def status(it: Session, node: NodeArgument) -> None:
     """
     from mailraft.cluster.cli import describe
 
-    cluster = await it.status()
-    found = cluster.node(node)
-    number = found.node.id
+    cluster = await session.fetch_status()
+    target = cluster.node(node)
+    node_id = target.node.id
     rows: list[tuple[object, ...]] = []
-    described = []
+    document = []
     for shard in cluster.reply.shards:
         for replica, state in zip(shard.shard.replicas, shard.replicas, strict=True):
-            if replica.node_id == number:
-                behind = describe.behind(shard)[replica.replica_id]
-                replica_state = describe.replica_state(state)
-                shown = "-" if behind is None else behind
+            if replica.node_id == node_id:
+                behind = describe.compute_replica_lag(shard)[replica.replica_id]
+                replica_state = describe.format_replica_state(state)
+                lag = "-" if behind is None else behind
                 rows.append(
-                    (describe.shard_name(shard.shard.id), replica_state, state.applied_index, shown)
+                    (
+                        describe.format_shard_name(shard.shard.id),
+                        replica_state,
+                        state.applied_index,
+                        lag,
+                    )
                 )
-                described.append(
-                    {"shard": shard.shard.id, "state": replica_state, "behind": behind}
-                )
-    line = f"{found.node.name} {describe.node_state(found)}"
-    line += f" replicas={found.replicas} leads={found.leaders}"
-    if found.reachable:
-        used, free = map(describe.size, (found.disk_used_bytes, found.disk_free_bytes))
-        line += f" stores={used} free={free} lag={found.loop_lag_ms} ms"
-        line += f" flush={found.flush_ms} ms"
+                document.append({"shard": shard.shard.id, "state": replica_state, "behind": behind})
+    line = f"{target.node.name} {describe.format_node_state(target)}"
+    line += f" replicas={target.replicas} leads={target.leaders}"
+    if target.reachable:
+        used, free = map(describe.format_size, (target.disk_used_bytes, target.disk_free_bytes))
+        line += f" stores={used} free={free} lag={target.loop_lag_ms} ms"
+        line += f" flush={target.flush_ms} ms"
     else:
-        line += f" UNREACHABLE for {found.heard_age_ms / 1000:.0f} s"
-    it.tell(line, {**describe.node(found), "shards": described})
-    it.table(("SHARD", "REPLICA", "APPLIED", "BEHIND"), rows)
-    raise typer.Exit(ExitCode.OK if found.reachable else ExitCode.UNAVAILABLE)
+        line += f" UNREACHABLE for {target.heard_age_ms / 1000:.0f} s"
+    session.print_result(line, {**describe.node_to_json(target), "shards": document})
+    session.print_table(("SHARD", "REPLICA", "APPLIED", "BEHIND"), rows)
+    raise typer.Exit(ExitCode.OK if target.reachable else ExitCode.UNAVAILABLE)
 
 
 @app.command()
 @admin_command
 async def add(
-    it: Session,
+    session: CommandSession,
     name: Annotated[
         str, typer.Argument(metavar="NAME", help="Node name: 1 to 63 characters of a-z, 0-9 and -.")
     ],
@@ -146,24 +149,28 @@ async def add(
     """
     from mailraft.v1 import cluster_pb2
 
-    wanted = cluster_pb2.Node(
+    requested = cluster_pb2.Node(
         name=name, address=address, zone=zone, host=host, weight_milli=round(weight * 1000)
     )
     if write_config is not None and (write_config / "node.toml").exists():
         hint = "choose another directory, or omit --write-config"
         raise SettingsError(f"{write_config / 'node.toml'} already exists", hint)
-    admitted = await it.operator.add_node(wanted, validate=dry_run)
-    described = {"node": admitted.id, "name": admitted.name, "address": admitted.address}
+    admitted = await session.operator.add_node(requested, validate=dry_run)
+    document = {"node": admitted.id, "name": admitted.name, "address": admitted.address}
     line = f"{admitted.name} is node {admitted.id} at {admitted.address}"
     if write_config is not None and not dry_run:
-        _write_config(write_config, await it.operator.newest_map(), _settings(it, admitted))
-        described["folder"] = str(write_config)
-    it.tell(line, described, dry=dry_run)
-    if it.output is Output.TABLE and not dry_run:
-        _tell_how_to_start(it, admitted, write_config)
+        _write_config(
+            write_config,
+            await session.operator.newest_map(),
+            _build_node_settings(session, admitted),
+        )
+        document["folder"] = str(write_config)
+    session.print_result(line, document, dry=dry_run)
+    if session.output is Output.TABLE and not dry_run:
+        _print_start_instructions(session, admitted, write_config)
 
 
-def _write_config(folder: Path, cluster_map: cluster_pb2.ClusterMap, values: Values) -> None:
+def _write_config(folder: Path, cluster_map: cluster_pb2.ClusterMap, values: SettingValues) -> None:
     """Write the map and settings files that `mailraft node --config` needs, but no certificate."""
     from mailraft.cluster.control.topology import mapfile
     from mailraft.cluster.process import settings
@@ -176,42 +183,46 @@ def _write_config(folder: Path, cluster_map: cluster_pb2.ClusterMap, values: Val
         raise SettingsError(f"cannot write into {folder}: {error.strerror}") from error
 
 
-def _settings(it: Session, admitted: cluster_pb2.Node) -> Values:
-    values: Values = {
+def _build_node_settings(session: CommandSession, admitted: cluster_pb2.Node) -> SettingValues:
+    values: SettingValues = {
         "node": admitted.id,
         "data_dir": Path("data"),
         "listen_address": admitted.address,
         "map_file": Path("map.json"),
     }
-    if it.connection.certs is None:
+    if session.connection.certs is None:
         return {**values, "insecure": True}
     return {**values, "certs_folder": Path("certs")}
 
 
-def _tell_how_to_start(it: Session, admitted: cluster_pb2.Node, folder: Path | None) -> None:
-    where = folder or Path(admitted.name)
+def _print_start_instructions(
+    session: CommandSession, admitted: cluster_pb2.Node, folder: Path | None
+) -> None:
+    directory = folder or Path(admitted.name)
     steps = []
     if folder is None:
-        steps.append(f"write its configuration: run this command again with --write-config {where}")
-    if it.connection.certs is not None:
+        steps.append(
+            f"write its configuration: run this command again with --write-config {directory}"
+        )
+    if session.connection.certs is not None:
         name = f"node-{admitted.id}"
         steps.append(
-            f"issue its certificate on the host that has ca.key: {CERTIFICATE.format(admitted.id)}"
+            f"issue its certificate on the host that has ca.key: {CERTIFICATE_COMMAND.format(admitted.id)}"
         )
-        steps.append(f"copy ca.pem, {name}.pem and {name}.key to {where / 'certs'}")
-    steps.append(f"start the node on its host: mailraft node --config {where / 'node.toml'}")
+        steps.append(f"copy ca.pem, {name}.pem and {name}.key to {directory / 'certs'}")
+    steps.append(f"start the node on its host: mailraft node --config {directory / 'node.toml'}")
     steps.append("move replicas to it: mailraft rebalance start")
-    for at, step in enumerate(steps, 1):
-        typer.echo(f"  {at}. {step}")
+    for position, step in enumerate(steps, 1):
+        typer.echo(f"  {position}. {step}")
 
 
-CERTIFICATE = "mailraft certs issue node-{} --role node --dir certs"
+CERTIFICATE_COMMAND = "mailraft certs issue node-{} --role node --dir certs"
 
 
 @app.command()
 @admin_command
 async def drain(
-    it: Session,
+    session: CommandSession,
     node: NodeArgument,
     no_wait: NoWaitOption = False,
     timeout: TimeoutOption = JOB_DEADLINE_S,
@@ -227,37 +238,39 @@ async def drain(
     from mailraft.cluster.cli import describe
     from mailraft.v1 import job_pb2
 
-    cluster = await it.status()
+    cluster = await session.fetch_status()
     before = cluster.node(node)
-    name, number = before.node.name, before.node.id
-    spec = job_pb2.JobSpec(drain=job_pb2.DrainSpec(node_id=number))
-    job = await it.begun(it.operator.drain(number, validate=dry_run), spec)
-    described = {"node": number, "name": name, "leads_before": before.leaders}
+    name, node_id = before.node.name, before.node.id
+    spec = job_pb2.JobSpec(drain=job_pb2.DrainSpec(node_id=node_id))
+    job = await session.start_or_join_job(session.operator.drain(node_id, validate=dry_run), spec)
+    document = {"node": node_id, "name": name, "leads_before": before.leaders}
     if dry_run:
-        it.tell(f"{name} leaders {before.leaders}→0", described, dry=True)
+        session.print_result(f"{name} leaders {before.leaders}→0", document, dry=True)
         return
     if no_wait:
-        it.tell(f"{name} is draining: job {job.id}", {**described, "job": job.id})
+        session.print_result(f"{name} is draining: job {job.id}", {**document, "job": job.id})
         return
-    job = await it.ended(job, f"drain {name}", timeout)
-    after = (await it.status()).node(node).leaders
-    it.tell(
-        f"{name} leaders {before.leaders}→{after} in {describe.took_s(job):.1f} s",
-        {**described, "leads": after, "job": job.id, "took_s": describe.took_s(job)},
+    job = await session.wait_for_job(job, f"drain {name}", timeout)
+    after = (await session.fetch_status()).node(node).leaders
+    session.print_result(
+        f"{name} leaders {before.leaders}→{after} in {describe.compute_elapsed_s(job):.1f} s",
+        {**document, "leads": after, "job": job.id, "took_s": describe.compute_elapsed_s(job)},
     )
 
 
 @app.command()
 @admin_command
-async def undrain(it: Session, node: NodeArgument, dry_run: DryRunOption = False) -> None:
+async def undrain(
+    session: CommandSession, node: NodeArgument, dry_run: DryRunOption = False
+) -> None:
     """Let a drained node lead shards again.
 
     Example: mailraft node undrain n3
     """
-    cluster = await it.status()
-    found = cluster.node(node).node
-    undrained = await it.operator.undrain(found.id, validate=dry_run)
-    it.tell(
+    cluster = await session.fetch_status()
+    target = cluster.node(node).node
+    undrained = await session.operator.undrain(target.id, validate=dry_run)
+    session.print_result(
         f"{undrained.name} active",
         {"node": undrained.id, "name": undrained.name, "state": "active"},
         dry=dry_run,
@@ -267,7 +280,7 @@ async def undrain(it: Session, node: NodeArgument, dry_run: DryRunOption = False
 @app.command()
 @admin_command
 async def decommission(
-    it: Session,
+    session: CommandSession,
     node: NodeArgument,
     no_wait: NoWaitOption = False,
     timeout: TimeoutOption = JOB_DEADLINE_S,
@@ -282,17 +295,19 @@ async def decommission(
     """
     from mailraft.v1 import job_pb2
 
-    cluster = await it.status()
+    cluster = await session.fetch_status()
     before = cluster.node(node)
     spec = job_pb2.JobSpec(decommission=job_pb2.DecommissionSpec(node_id=before.node.id))
-    job = await it.begun(it.operator.decommission(before.node.id, validate=dry_run), spec)
-    await _left(it, before, job, no_wait=no_wait, timeout=timeout, dry_run=dry_run)
+    job = await session.start_or_join_job(
+        session.operator.decommission(before.node.id, validate=dry_run), spec
+    )
+    await _report_removal(session, before, job, no_wait=no_wait, timeout=timeout, dry_run=dry_run)
 
 
 @app.command()
 @admin_command
 async def remove(
-    it: Session,
+    session: CommandSession,
     node: NodeArgument,
     force: Annotated[
         bool,
@@ -310,7 +325,7 @@ async def remove(
 
     Example: mailraft node remove n3 --force
     """
-    cluster = await it.status()
+    cluster = await session.fetch_status()
     before = cluster.node(node)
     name = before.node.name
     if not force and not dry_run:
@@ -318,22 +333,24 @@ async def remove(
             f"{name} would be removed permanently, with any data that only it stores",
             f"if it is running: mailraft node decommission {name}; if it is lost: add --force",
         )
-    it.confirm(f"Permanently remove {name} and any data that only it stores?", yes=yes or dry_run)
-    await it.operator.remove(before.node.id, validate=dry_run)
-    job = None if dry_run else await _decommission_of(it, before.node.id)
-    await _left(it, before, job, no_wait=no_wait, timeout=timeout, dry_run=dry_run)
+    session.confirm(
+        f"Permanently remove {name} and any data that only it stores?", yes=yes or dry_run
+    )
+    await session.operator.remove(before.node.id, validate=dry_run)
+    job = None if dry_run else await _find_decommission_job(session, before.node.id)
+    await _report_removal(session, before, job, no_wait=no_wait, timeout=timeout, dry_run=dry_run)
 
 
-async def _decommission_of(it: Session, number: int) -> job_pb2.Job | None:
+async def _find_decommission_job(session: CommandSession, node_id: int) -> job_pb2.Job | None:
     """Return the node's most recent decommission job, which may already have finished."""
-    for job in await it.operator.jobs():
-        if job.spec.decommission.node_id == number:
+    for job in await session.operator.jobs():
+        if job.spec.decommission.node_id == node_id:
             return job
     return None
 
 
-async def _left(
-    it: Session,
+async def _report_removal(
+    session: CommandSession,
     before: cluster_pb2.NodeStatus,
     job: job_pb2.Job | None,
     *,
@@ -345,18 +362,18 @@ async def _left(
     from mailraft.cluster.cli import describe
 
     name = before.node.name
-    described = {"node": before.node.id, "name": name, "replicas": before.replicas}
+    document = {"node": before.node.id, "name": name, "replicas": before.replicas}
     if dry_run or job is None:
-        it.tell(
-            f"{name} replicas {before.replicas}→0, and the node is removed", described, dry=dry_run
+        session.print_result(
+            f"{name} replicas {before.replicas}→0, and the node is removed", document, dry=dry_run
         )
         return
     if no_wait:
-        it.tell(f"{name} is being removed: job {job.id}", {**described, "job": job.id})
+        session.print_result(f"{name} is being removed: job {job.id}", {**document, "job": job.id})
         return
-    job = await it.ended(job, f"remove {name}", timeout)
-    it.tell(
-        f"{name} replicas {before.replicas}→0 in {describe.took_s(job):.1f} s; the node was "
+    job = await session.wait_for_job(job, f"remove {name}", timeout)
+    session.print_result(
+        f"{name} replicas {before.replicas}→0 in {describe.compute_elapsed_s(job):.1f} s; the node was "
         "removed",
-        {**described, "job": job.id, "took_s": describe.took_s(job)},
+        {**document, "job": job.id, "took_s": describe.compute_elapsed_s(job)},
     )

@@ -10,14 +10,14 @@ import typer
 from mailraft.cluster.cli import describe
 from mailraft.cluster.cli.session import (
     JOB_DEADLINE_S,
+    CommandSession,
     DryRunOption,
     NoWaitOption,
-    Session,
     TimeoutOption,
     admin_command,
 )
 from mailraft.cluster.control.topology import placement
-from mailraft.cluster.control.topology.zones import Node, PlacementError
+from mailraft.cluster.control.topology.zones import PlacementError, PlacementNode
 from mailraft.cluster.ops.status import ClusterStatus
 from mailraft.v1 import admin_pb2, job_pb2
 
@@ -30,7 +30,7 @@ app = typer.Typer(
 
 @app.command()
 @admin_command
-async def plan(it: Session) -> None:
+async def plan(session: CommandSession) -> None:
     """Show the moves that a rebalance would make, and their size.
 
     Nothing is changed. Skew is the load of the fullest node divided by its fair share; 1.00 is
@@ -38,13 +38,13 @@ async def plan(it: Session) -> None:
 
     Example: mailraft rebalance plan
     """
-    await _tell_plan(it, await it.operator.rebalance(validate=True))
+    await _print_plan(session, await session.operator.rebalance(validate=True))
 
 
 @app.command()
 @admin_command
 async def start(
-    it: Session,
+    session: CommandSession,
     limit: Annotated[
         int,
         typer.Option(
@@ -62,32 +62,34 @@ async def start(
     Example: mailraft rebalance start --limit 1
     """
     if dry_run:
-        await _tell_plan(it, await it.operator.rebalance(concurrent=limit, validate=True))
+        await _print_plan(
+            session, await session.operator.rebalance(concurrent=limit, validate=True)
+        )
         return
-    settings = await it.operator.settings()
-    skew_before = _skew(await it.status(), settings, ())
+    settings = await session.operator.settings()
+    skew_before = _compute_skew(await session.fetch_status(), settings, ())
 
-    async def begin() -> job_pb2.Job:
-        return (await it.operator.rebalance(concurrent=limit)).job
+    async def start_job() -> job_pb2.Job:
+        return (await session.operator.rebalance(concurrent=limit)).job
 
     spec = job_pb2.JobSpec(rebalance=job_pb2.RebalanceSpec(concurrent_moves=limit))
-    job = await it.begun(begin(), spec)
-    described = {"job": job.id, "skew_before": skew_before}
+    job = await session.start_or_join_job(start_job(), spec)
+    document = {"job": job.id, "skew_before": skew_before}
     if no_wait:
-        it.tell(f"rebalance started: job {job.id}", described)
+        session.print_result(f"rebalance started: job {job.id}", document)
         return
-    job = await it.ended(job, "rebalance", timeout)
-    skew = _skew(await it.status(), settings, ())
-    moved, took_s = job.progress.steps_total, describe.took_s(job)
-    it.tell(
-        f"{moved} shards moved in {took_s:.1f} s, skew {skew_before:.2f}→{skew:.2f}",
-        {**described, "moved": moved, "skew": skew, "took_s": took_s},
+    job = await session.wait_for_job(job, "rebalance", timeout)
+    skew = _compute_skew(await session.fetch_status(), settings, ())
+    moved, elapsed_s = job.progress.steps_total, describe.compute_elapsed_s(job)
+    session.print_result(
+        f"{moved} shards moved in {elapsed_s:.1f} s, skew {skew_before:.2f}→{skew:.2f}",
+        {**document, "moved": moved, "skew": skew, "took_s": elapsed_s},
     )
 
 
 @app.command()
 @admin_command
-async def pause(it: Session, dry_run: DryRunOption = False) -> None:
+async def pause(session: CommandSession, dry_run: DryRunOption = False) -> None:
     """Pause the rebalance after the moves in progress.
 
     Resume it with `mailraft rebalance start`.
@@ -95,18 +97,20 @@ async def pause(it: Session, dry_run: DryRunOption = False) -> None:
     Example: mailraft rebalance pause
     """
     running = [
-        each for each in await it.operator.jobs(open_only=True) if each.spec.HasField("rebalance")
+        each
+        for each in await session.operator.jobs(open_only=True)
+        if each.spec.HasField("rebalance")
     ]
     if not running:
-        it.tell("no rebalance is running", {"jobs": []})
+        session.print_result("no rebalance is running", {"jobs": []})
         return
     children = 0
     for job in running:
-        children += len(await it.operator.jobs(open_only=True, parent=job.id))
+        children += len(await session.operator.jobs(open_only=True, parent=job.id))
         if not dry_run:
-            await it.operator.cancel(job.id)
+            await session.operator.cancel(job.id)
     ids = [each.id for each in running]
-    it.tell(
+    session.print_result(
         f"{' '.join(ids)} will stop after the {children} moves in progress; to resume: "
         "mailraft rebalance start",
         {"jobs": ids, "moves_under_way": children},
@@ -117,7 +121,7 @@ async def pause(it: Session, dry_run: DryRunOption = False) -> None:
 @app.command()
 @admin_command
 async def limit(
-    it: Session,
+    session: CommandSession,
     moves: Annotated[
         int,
         typer.Argument(min=1, max=64, metavar="MOVES", help="Maximum number of concurrent moves."),
@@ -130,59 +134,62 @@ async def limit(
 
     Example: mailraft rebalance limit 4
     """
-    before = (await it.operator.settings()).concurrent_moves
-    wanted = admin_pb2.Settings(concurrent_moves=moves)
-    await it.operator.change_settings(wanted, ["concurrent_moves"], validate=dry_run)
-    described = {"concurrent_moves_before": before, "concurrent_moves": moves}
-    it.tell(f"concurrent moves {before}→{moves}", described, dry=dry_run)
+    before = (await session.operator.settings()).concurrent_moves
+    requested = admin_pb2.Settings(concurrent_moves=moves)
+    await session.operator.change_settings(requested, ["concurrent_moves"], validate=dry_run)
+    document = {"concurrent_moves_before": before, "concurrent_moves": moves}
+    session.print_result(f"concurrent moves {before}→{moves}", document, dry=dry_run)
 
 
-async def _tell_plan(it: Session, planned: admin_pb2.RebalanceResponse) -> None:
-    cluster, settings = await it.status(), await it.operator.settings()
-    before, after = _skew(cluster, settings, ()), _skew(cluster, settings, planned.moves)
-    size_bytes = _bytes(cluster, planned.moves)
+async def _print_plan(session: CommandSession, planned: admin_pb2.RebalanceResponse) -> None:
+    cluster, settings = await session.fetch_status(), await session.operator.settings()
+    before, after = (
+        _compute_skew(cluster, settings, ()),
+        _compute_skew(cluster, settings, planned.moves),
+    )
+    size_bytes = _estimate_bytes(cluster, planned.moves)
     line = f"plan: {len(planned.moves)} moves"
-    line += f", about {describe.size(size_bytes)}" if planned.moves else ""
+    line += f", about {describe.format_size(size_bytes)}" if planned.moves else ""
     moves: list[dict[str, object]] = [
         {"shard": each.shard, "from": each.from_node_id, "to": each.to_node_id}
         for each in planned.moves
     ]
-    described = {"moves": moves, "bytes": size_bytes, "skew_before": before, "skew": after}
-    it.tell(f"{line}, skew {before:.2f}→{after:.2f}", described)
+    document = {"moves": moves, "bytes": size_bytes, "skew_before": before, "skew": after}
+    session.print_result(f"{line}, skew {before:.2f}→{after:.2f}", document)
     rows: list[tuple[object, ...]] = [
         (
-            describe.shard_name(each.shard),
+            describe.format_shard_name(each.shard),
             cluster.name(each.from_node_id) if each.from_node_id else "-",
             cluster.name(each.to_node_id) if each.to_node_id else "-",
         )
         for each in planned.moves
     ]
-    it.table(("SHARD", "FROM", "TO"), rows)
+    session.print_table(("SHARD", "FROM", "TO"), rows)
 
 
-def _skew(
+def _compute_skew(
     cluster: ClusterStatus, settings: admin_pb2.Settings, moves: Sequence[job_pb2.MoveSpec]
 ) -> float:
     """Return the skew after the given moves, or 0 if the nodes allow no valid placement."""
-    held = {
+    nodes_by_shard = {
         each.shard.id: {replica.node_id for replica in each.shard.replicas}
         for each in cluster.shards
     }
     for move in moves:
-        if move.shard in held:
-            held[move.shard] -= {move.from_node_id}
-            held[move.shard] |= {move.to_node_id} - {0}
-    nodes = [Node.of(each.node) for each in cluster.nodes]
-    hosts = len({node.host_key for node in nodes if node.takes})
+        if move.shard in nodes_by_shard:
+            nodes_by_shard[move.shard] -= {move.from_node_id}
+            nodes_by_shard[move.shard] |= {move.to_node_id} - {0}
+    nodes = [PlacementNode.from_proto(each.node) for each in cluster.nodes]
+    hosts = len({node.host_key for node in nodes if node.can_accept})
     replication = max(1, min(settings.replicas_per_shard, hosts))
     try:
-        made = {shard: tuple(sorted(each)) for shard, each in held.items()}
-        return round(placement.skew(made, nodes, replication), 3)
+        assignment = {shard: tuple(sorted(each)) for shard, each in nodes_by_shard.items()}
+        return round(placement.compute_skew(assignment, nodes, replication), 3)
     except PlacementError:
         return 0.0
 
 
-def _bytes(cluster: ClusterStatus, moves: Sequence[job_pb2.MoveSpec]) -> int:
+def _estimate_bytes(cluster: ClusterStatus, moves: Sequence[job_pb2.MoveSpec]) -> int:
     """Return the total size of the shards that the moves copy to new replicas."""
     sizes = {each.shard.id: each.size_bytes for each in cluster.shards}
     return sum(sizes.get(each.shard, 0) for each in moves if each.to_node_id)

@@ -9,8 +9,8 @@ from typing import Annotated
 import typer
 
 from mailraft.cluster.cli import describe
-from mailraft.cluster.cli.quantities import duration_ms
-from mailraft.cluster.cli.session import DryRunOption, Session, admin_command
+from mailraft.cluster.cli.quantities import parse_duration_ms
+from mailraft.cluster.cli.session import CommandSession, DryRunOption, admin_command
 from mailraft.cluster.errors import SettingsError
 from mailraft.v1 import admin_pb2
 
@@ -20,56 +20,58 @@ app = typer.Typer(
 
 
 @dataclass(frozen=True, slots=True)
-class Setting:
+class ClusterSetting:
     """A field of mailraft.v1.Settings, with the functions that format and parse its value."""
 
     field: str
-    meaning: str
-    show: Callable[[int], str]
-    read: Callable[[str], int]
+    description: str
+    format: Callable[[int], str]
+    parse: Callable[[str], int]
 
     @property
     def name(self) -> str:
         return self.field.removesuffix("_ms")
 
 
-def _number(text: str) -> int:
+def _parse_number(text: str) -> int:
     if not text.isdecimal():
         raise ValueError("expected a number")
     return int(text)
 
 
-def _shown_duration(value: int) -> str:
-    return describe.duration(value)
+def _format_duration(value: int) -> str:
+    return describe.format_duration(value)
 
 
-def _level(enum: str, prefix: str) -> tuple[Callable[[int], str], Callable[[str], int]]:
+def _build_enum_converters(
+    enum: str, prefix: str
+) -> tuple[Callable[[int], str], Callable[[str], int]]:
     """Return the formatter and parser for an API enum, which use its value names in lower case."""
 
-    def shown(value: int) -> str:
+    def format_value(value: int) -> str:
         from mailraft.v1 import common_pb2
 
         name: str = getattr(common_pb2, enum).Name(value)
         return name.removeprefix(prefix).lower()
 
-    def read(text: str) -> int:
+    def parse_value(text: str) -> int:
         from mailraft.v1 import common_pb2
 
         levels = getattr(common_pb2, enum)
-        known = [shown(each) for each in levels.values() if each]
+        known = [format_value(each) for each in levels.values() if each]
         if text not in known:
             raise ValueError(f"expected one of {', '.join(known)}")
         value: int = levels.Value(prefix + text.upper())
         return value
 
-    return shown, read
+    return format_value, parse_value
 
 
-def _shown_flag(value: int) -> str:
+def _format_flag(value: int) -> str:
     return "yes" if value else "no"
 
 
-def _flag(text: str) -> int:
+def _parse_flag(text: str) -> int:
     if text not in {"yes", "no"}:
         raise ValueError("expected yes or no")
     return text == "yes"
@@ -77,35 +79,37 @@ def _flag(text: str) -> int:
 
 # The settings that this version implements. mailraft.v1.Settings declares more.
 SETTINGS = (
-    Setting("replicas_per_shard", "voters per shard: 1, 3, 5 or 7", str, _number),
-    Setting("concurrent_moves", "maximum concurrent replica moves, 1 to 64", str, _number),
-    Setting(
+    ClusterSetting("replicas_per_shard", "voters per shard: 1, 3, 5 or 7", str, _parse_number),
+    ClusterSetting(
+        "concurrent_moves", "maximum concurrent replica moves, 1 to 64", str, _parse_number
+    ),
+    ClusterSetting(
         "replace_after_ms",
         "downtime before a node is replaced; 0: never",
-        _shown_duration,
-        duration_ms,
+        _format_duration,
+        parse_duration_ms,
     ),
-    Setting(
+    ClusterSetting(
         "undelete_window_ms",
         "how long expunged mail can be undeleted; 0: 7d",
-        _shown_duration,
-        duration_ms,
+        _format_duration,
+        parse_duration_ms,
     ),
-    Setting(
+    ClusterSetting(
         "default_consistency",
         "default consistency level of reads",
-        *_level("Consistency", "CONSISTENCY_"),
+        *_build_enum_converters("Consistency", "CONSISTENCY_"),
     ),
-    Setting(
+    ClusterSetting(
         "default_ack",
         "default acknowledgement level of writes",
-        *_level("AckLevel", "ACK_LEVEL_"),
+        *_build_enum_converters("AckLevel", "ACK_LEVEL_"),
     ),
-    Setting(
+    ClusterSetting(
         "allow_accepted",
         "whether writes may use the ack level accepted",
-        _shown_flag,
-        _flag,
+        _format_flag,
+        _parse_flag,
     ),
 )
 
@@ -113,7 +117,7 @@ SETTINGS = (
 @app.command("get")
 @admin_command
 async def get(
-    it: Session,
+    session: CommandSession,
     name: Annotated[str, typer.Argument(help="Show only the value of this setting.")] = "",
 ) -> None:
     """Show the cluster-wide settings.
@@ -122,23 +126,24 @@ async def get(
 
     Example: mailraft settings get
     """
-    wanted = _setting(name) if name else None
-    current = await it.operator.settings()
-    if wanted is not None:
-        value = getattr(current, wanted.field)
-        it.tell(wanted.show(value), {wanted.field: value})
+    requested = _find_setting(name) if name else None
+    current = await session.operator.settings()
+    if requested is not None:
+        value = getattr(current, requested.field)
+        session.print_result(requested.format(value), {requested.field: value})
         return
-    it.tell(f"settings etag={current.etag}", _described(current))
+    session.print_result(f"settings etag={current.etag}", _to_json(current))
     rows: list[tuple[object, ...]] = [
-        (each.name, each.show(getattr(current, each.field)), each.meaning) for each in SETTINGS
+        (each.name, each.format(getattr(current, each.field)), each.description)
+        for each in SETTINGS
     ]
-    it.table(("SETTING", "VALUE", "MEANING"), rows)
+    session.print_table(("SETTING", "VALUE", "MEANING"), rows)
 
 
 @app.command("set")
 @admin_command
 async def set_(
-    it: Session,
+    session: CommandSession,
     changes: Annotated[
         list[str],
         typer.Argument(
@@ -151,36 +156,36 @@ async def set_(
 
     Example: mailraft settings set replace_after=30m concurrent_moves=4
     """
-    wanted = admin_pb2.Settings()
+    requested = admin_pb2.Settings()
     fields = []
     for change in changes:
         name, _, text = change.partition("=")
-        setting = _setting(name)
+        setting = _find_setting(name)
         try:
-            setattr(wanted, setting.field, setting.read(text))
+            setattr(requested, setting.field, setting.parse(text))
         except ValueError as error:
             raise SettingsError(f"invalid value for {name}: {error}, not {text!r}") from None
         fields.append(setting.field)
-    before = await it.operator.settings()
-    wanted.etag = before.etag  # Fail if someone else changes the settings concurrently.
-    after = await it.operator.change_settings(wanted, fields, validate=dry_run)
+    before = await session.operator.settings()
+    requested.etag = before.etag  # Fail if someone else changes the settings concurrently.
+    after = await session.operator.change_settings(requested, fields, validate=dry_run)
     changed = []
     for each in SETTINGS:
         if each.field in fields:
-            was, now = (each.show(getattr(of, each.field)) for of in (before, after))
-            changed.append(f"{each.name} {was}→{now}")
-    it.tell(", ".join(changed), _described(after), dry=dry_run)
+            old, new = (each.format(getattr(version, each.field)) for version in (before, after))
+            changed.append(f"{each.name} {old}→{new}")
+    session.print_result(", ".join(changed), _to_json(after), dry=dry_run)
 
 
-def _setting(name: str) -> Setting:
+def _find_setting(name: str) -> ClusterSetting:
     for each in SETTINGS:
         if name == each.name:
             return each
-    there = ", ".join(each.name for each in SETTINGS)
-    raise SettingsError(f"unknown setting {name!r}", f"the settings are {there}")
+    names = ", ".join(each.name for each in SETTINGS)
+    raise SettingsError(f"unknown setting {name!r}", f"the settings are {names}")
 
 
-def _described(settings: admin_pb2.Settings) -> dict[str, object]:
+def _to_json(settings: admin_pb2.Settings) -> dict[str, object]:
     """Return the settings as JSON, with the API's field names and durations in milliseconds."""
     return {each.field: getattr(settings, each.field) for each in SETTINGS} | {
         "etag": settings.etag

@@ -11,9 +11,9 @@ import typer
 from mailraft.cluster.cli import describe
 from mailraft.cluster.cli.session import (
     JOB_DEADLINE_S,
+    CommandSession,
     DryRunOption,
     NoWaitOption,
-    Session,
     ShardArgument,
     TimeoutOption,
     admin_command,
@@ -33,7 +33,7 @@ LEADER_POLL_S = 0.1
 @app.command("list")
 @admin_command
 async def list_(
-    it: Session,
+    session: CommandSession,
     node: Annotated[
         str, typer.Option(metavar="NODE", help="Only shards with a replica on this node.")
     ] = "",
@@ -45,56 +45,58 @@ async def list_(
 
     Example: mailraft shard list --node n3
     """
-    cluster = await it.status()
-    number = cluster.node(node).node.id if node else 0
-    shown = [
+    cluster = await session.fetch_status()
+    node_id = cluster.node(node).node.id if node else 0
+    shards = [
         each
         for each in cluster.reply.shards
-        if (not number or any(at.node_id == number for at in each.shard.replicas))
-        and (not wrong or describe.shard_state(each) != "ok")
+        if (not node_id or any(replica.node_id == node_id for replica in each.shard.replicas))
+        and (not wrong or describe.format_shard_state(each) != "ok")
     ]
-    it.tell(cluster.shard_counts, [describe.shard(cluster, each) for each in shown])
+    session.print_result(
+        cluster.shard_counts, [describe.shard_to_json(cluster, each) for each in shards]
+    )
     rows: list[tuple[object, ...]] = [
         (
-            describe.shard_name(each.shard.id),
-            describe.shard_state(each),
-            _leader(cluster, each),
-            describe.live(each),
-            ",".join(cluster.name(at.node_id) for at in each.shard.replicas),
+            describe.format_shard_name(each.shard.id),
+            describe.format_shard_state(each),
+            _format_leader(cluster, each),
+            describe.format_live_replicas(each),
+            ",".join(cluster.name(replica.node_id) for replica in each.shard.replicas),
         )
-        for each in shown
+        for each in shards
     ]
-    it.table(("SHARD", "STATE", "LEADER", "LIVE", "REPLICAS"), rows)
+    session.print_table(("SHARD", "STATE", "LEADER", "LIVE", "REPLICAS"), rows)
 
 
 @app.command()
 @admin_command
-async def show(it: Session, shard: ShardArgument) -> None:
+async def show(session: CommandSession, shard: ShardArgument) -> None:
     """Show a shard and its replicas.
 
     Exits with status 1 if the shard is under-replicated, or 3 if it has no leader.
 
     Example: mailraft shard show s17
     """
-    cluster = await it.status()
-    found = cluster.shard(shard)
-    state = describe.shard_state(found)
+    cluster = await session.fetch_status()
+    shard_status = cluster.shard(shard)
+    state = describe.format_shard_state(shard_status)
     line = (
-        f"{describe.shard_name(shard)} {state} leader={_leader(cluster, found)} "
-        f"term={found.shard.leader.term} applied={found.commit_index} live={describe.live(found)}"
+        f"{describe.format_shard_name(shard)} {state} leader={_format_leader(cluster, shard_status)} "
+        f"term={shard_status.shard.leader.term} applied={shard_status.commit_index} live={describe.format_live_replicas(shard_status)}"
     )
-    it.tell(line, describe.shard(cluster, found))
+    session.print_result(line, describe.shard_to_json(cluster, shard_status))
     rows: list[tuple[object, ...]] = []
-    for replica, status in zip(found.shard.replicas, found.replicas, strict=True):
-        role = describe.role(replica)
-        known = describe.behind(found)[replica.replica_id]
-        behind = "-" if known is None else known
-        replica_state = describe.replica_state(status)
+    for replica, status in zip(shard_status.shard.replicas, shard_status.replicas, strict=True):
+        role = describe.format_role(replica)
+        lag = describe.compute_replica_lag(shard_status)[replica.replica_id]
+        behind = "-" if lag is None else lag
+        replica_state = describe.format_replica_state(status)
         name = cluster.name(replica.node_id)
         rows.append(
             (name, role, replica_state, status.applied_index, behind, hex(replica.replica_id))
         )
-    it.table(("NODE", "ROLE", "STATE", "APPLIED", "BEHIND", "REPLICA"), rows)
+    session.print_table(("NODE", "ROLE", "STATE", "APPLIED", "BEHIND", "REPLICA"), rows)
     codes = {"ok": ExitCode.OK, "under-replicated": ExitCode.FAILED}
     raise typer.Exit(codes.get(state, ExitCode.UNAVAILABLE))
 
@@ -102,7 +104,7 @@ async def show(it: Session, shard: ShardArgument) -> None:
 @app.command()
 @admin_command
 async def move(
-    it: Session,
+    session: CommandSession,
     shard: ShardArgument,
     source: Annotated[
         str, typer.Option("--from", metavar="NODE", help="The node that holds the replica.")
@@ -123,33 +125,39 @@ async def move(
 
     Example: mailraft shard move s17 --from n1 --to n4
     """
-    cluster = await it.status()
-    _replica_on(cluster, cluster.shard(shard), source)
-    begin = cluster.node(source).node.id
-    end = cluster.node(to).node.id if to else 0
-    spec = job_pb2.JobSpec(move=job_pb2.MoveSpec(shard=shard, from_node_id=begin, to_node_id=end))
-    job = await it.begun(it.operator.move(shard, begin, end, validate=dry_run), spec)
-    what = describe.move(cluster, job.spec.move)
-    described = {
+    cluster = await session.fetch_status()
+    _find_replica_id(cluster, cluster.shard(shard), source)
+    source_id = cluster.node(source).node.id
+    target_id = cluster.node(to).node.id if to else 0
+    spec = job_pb2.JobSpec(
+        move=job_pb2.MoveSpec(shard=shard, from_node_id=source_id, to_node_id=target_id)
+    )
+    job = await session.start_or_join_job(
+        session.operator.move(shard, source_id, target_id, validate=dry_run), spec
+    )
+    description = describe.describe_move(cluster, job.spec.move)
+    document = {
         "shard": shard,
-        "from": begin,
+        "from": source_id,
         "to": job.spec.move.to_node_id,
         "job": "" if dry_run else job.id,
     }
     if dry_run:
-        it.tell(what, described, dry=True)
+        session.print_result(description, document, dry=True)
     elif no_wait:
-        it.tell(f"{what} started: job {job.id}", described)
+        session.print_result(f"{description} started: job {job.id}", document)
     else:
-        job = await it.ended(job, f"move {what}", timeout)
-        took_s = describe.took_s(job)
-        it.tell(f"{what} in {took_s:.1f} s", {**described, "took_s": took_s})
+        job = await session.wait_for_job(job, f"move {description}", timeout)
+        elapsed_s = describe.compute_elapsed_s(job)
+        session.print_result(
+            f"{description} in {elapsed_s:.1f} s", {**document, "took_s": elapsed_s}
+        )
 
 
 @app.command("transfer-leader")
 @admin_command
 async def transfer_leader(
-    it: Session,
+    session: CommandSession,
     shard: ShardArgument,
     to: Annotated[
         str,
@@ -163,36 +171,38 @@ async def transfer_leader(
 
     Example: mailraft shard transfer-leader s17 --to n2
     """
-    cluster = await it.status()
-    found = cluster.shard(shard)
-    before = found.shard.leader.node_id
-    replica = _replica_on(cluster, found, to) if to else 0
-    began_s = time.monotonic()
-    await it.operator.transfer(shard, replica, validate=dry_run)
-    name = describe.shard_name(shard)
-    described = {"shard": shard, "leader_before": before}
+    cluster = await session.fetch_status()
+    shard_status = cluster.shard(shard)
+    before = shard_status.shard.leader.node_id
+    replica = _find_replica_id(cluster, shard_status, to) if to else 0
+    start_s = time.monotonic()
+    await session.operator.transfer(shard, replica, validate=dry_run)
+    name = describe.format_shard_name(shard)
+    document = {"shard": shard, "leader_before": before}
     if dry_run:
         target = cluster.name(cluster.node(to).node.id) if to else "another"
-        it.tell(f"{name} leader {_leader(cluster, found)}→{target}", described, dry=True)
+        session.print_result(
+            f"{name} leader {_format_leader(cluster, shard_status)}→{target}", document, dry=True
+        )
         return
-    after = await _leader_after(it, shard, found.shard.leader, replica)
-    took_s = time.monotonic() - began_s
-    it.tell(
-        f"{name} leader {_leader(cluster, found)}→{cluster.name(after)} in {took_s:.1f} s",
-        {**described, "leader": after, "took_s": round(took_s, 3)},
+    after = await _wait_for_new_leader(session, shard, shard_status.shard.leader, replica)
+    elapsed_s = time.monotonic() - start_s
+    session.print_result(
+        f"{name} leader {_format_leader(cluster, shard_status)}→{cluster.name(after)} in {elapsed_s:.1f} s",
+        {**document, "leader": after, "took_s": round(elapsed_s, 3)},
     )
 
 
-async def _leader_after(
-    it: Session, shard: int, before: cluster_pb2.LeaderHint, replica: int
+async def _wait_for_new_leader(
+    session: CommandSession, shard: int, before: cluster_pb2.LeaderHint, replica: int
 ) -> int:
     """Wait for the leadership transfer to take effect and return the new leader's node ID.
 
     Raises NotReadyError on timeout.
     """
-    until_s = time.monotonic() + LEADER_DEADLINE_S
-    while time.monotonic() < until_s:
-        leader = (await it.status()).shard(shard).shard.leader
+    deadline_s = time.monotonic() + LEADER_DEADLINE_S
+    while time.monotonic() < deadline_s:
+        leader = (await session.fetch_status()).shard(shard).shard.leader
         if leader.replica_id == replica or (leader.node_id and leader.term > before.term):
             return leader.node_id
         await asyncio.sleep(LEADER_POLL_S)
@@ -202,16 +212,16 @@ async def _leader_after(
     )
 
 
-def _replica_on(cluster: ClusterStatus, status: cluster_pb2.ShardStatus, node: str) -> int:
+def _find_replica_id(cluster: ClusterStatus, status: cluster_pb2.ShardStatus, node: str) -> int:
     """Return the ID of the shard's replica on a node. Raises NoSuchThingError if there is none."""
-    number = cluster.node(node).node.id
+    node_id = cluster.node(node).node.id
     for replica in status.shard.replicas:
-        if replica.node_id == number:
+        if replica.node_id == node_id:
             return replica.replica_id
-    there = " ".join(cluster.name(each.node_id) for each in status.shard.replicas)
-    what = f"{node} has no replica of {describe.shard_name(status.shard.id)}"
-    raise NoSuchThingError(what, f"its replicas are on {there}")
+    names = " ".join(cluster.name(each.node_id) for each in status.shard.replicas)
+    message = f"{node} has no replica of {describe.format_shard_name(status.shard.id)}"
+    raise NoSuchThingError(message, f"its replicas are on {names}")
 
 
-def _leader(cluster: ClusterStatus, status: cluster_pb2.ShardStatus) -> str:
+def _format_leader(cluster: ClusterStatus, status: cluster_pb2.ShardStatus) -> str:
     return cluster.name(status.shard.leader.node_id) if status.shard.leader.node_id else "NONE"

@@ -9,15 +9,20 @@ from typing import Annotated
 
 import typer
 
-from mailraft.cluster.backup.when import when
+from mailraft.cluster.backup.when import format_time
 from mailraft.cluster.cli import describe
-from mailraft.cluster.cli.output import Output, say
-from mailraft.cluster.cli.session import DryRunOption, Session, admin_command, shard_number
+from mailraft.cluster.cli.output import Output, print_text
+from mailraft.cluster.cli.session import (
+    CommandSession,
+    DryRunOption,
+    admin_command,
+    parse_shard_number,
+)
 from mailraft.cluster.errors import NotConfirmedError
 from mailraft.cluster.ops import recovery
-from mailraft.cluster.ops.recovery import Lost, Plan, condition
+from mailraft.cluster.ops.recovery import LostGroup, RecoveryPlan, describe_condition
 from mailraft.internal.v1 import recovery_service_pb2 as pb
-from mailraft.node.common.interfaces import node_of
+from mailraft.node.common.interfaces import get_node_number
 from mailraft.v1 import job_pb2
 from mailraft.wire import errors
 
@@ -28,11 +33,11 @@ app = typer.Typer(
 )
 
 
-_MEANING = """
+_LOSS_EXPLANATION = """
 All entries up to COMMITTED are kept, as are later entries in the surviving log. Writes acknowledged
 after NEWEST CHANGE that only the lost replicas stored are lost; the surviving replicas cannot
 determine how many there were."""
-_MAKE_SURE = """Make sure that
+_STOP_NODES_WARNING = """Make sure that
 these nodes are stopped, or cannot restart with their current data directories."""
 
 
@@ -48,7 +53,9 @@ CopyOption = Annotated[
 
 @app.command()
 @admin_command
-async def recover(it: Session, copy: CopyOption = None, dry_run: DryRunOption = False) -> None:
+async def recover(
+    session: CommandSession, copy: CopyOption = None, dry_run: DryRunOption = False
+) -> None:
     """Recover shards that have permanently lost their quorum.
 
     This can lose mail. The command asks every node which copies it still has. For each shard
@@ -59,42 +66,46 @@ async def recover(it: Session, copy: CopyOption = None, dry_run: DryRunOption = 
 
     Example: mailraft unsafe recover --dry-run
     """
-    async with recovery.opened(it.operator, it.connection.credentials) as asked:
-        planned = _chosen(await asked.look(), copy or [])
-        described = _described(planned)
-        if not planned.lost:
-            silent = ", ".join(map(planned.name, planned.silent))
+    async with recovery.open_recovery(
+        session.operator, session.connection.credentials
+    ) as recoverer:
+        plan = _apply_copy_options(await recoverer.make_plan(), copy or [])
+        document = _plan_to_json(plan)
+        if not plan.lost:
+            unreachable = ", ".join(map(plan.name, plan.unreachable))
             line = "nothing to recover: every shard has a leader or can elect one"
-            it.tell(line + (f"; unreachable: {silent}" if silent else ""), described)
+            session.print_result(
+                line + (f"; unreachable: {unreachable}" if unreachable else ""), document
+            )
             return
-        _tell_plan(it, planned)
-        if dry_run or not planned.recoverable:
-            names = _names(planned.recoverable)
+        _print_plan(session, plan)
+        if dry_run or not plan.recoverable:
+            names = _format_shard_names(plan.recoverable)
             line = f"recovered {names}" if names else "nothing can be recovered"
-            it.tell(line, described, dry=bool(names))
+            session.print_result(line, document, dry=bool(names))
             return
-        _confirm(planned)
-        began_s = time.monotonic()
-        recovered, lost_bodies = planned.recoverable, 0
+        _confirm(plan)
+        start_s = time.monotonic()
+        recovered, lost_bodies = plan.recoverable, 0
         for lost in recovered:
             if lost.group:
-                await _end_moves(it, lost.group)
-            missing = await asked.force(lost)
+                await _cancel_moves(session, lost.group)
+            missing = await recoverer.force(lost)
             lost_bodies += missing
-            if it.output is Output.TABLE:
+            if session.output is Output.TABLE:
                 without = f", without {missing} bodies that could not be read" if missing else ""
-                typer.echo(f"{describe.shard_name(lost.group)} is available again{without}")
-    job = await _healing(it)
-    line = f"recovered {_names(recovered)} in {time.monotonic() - began_s:.1f} s"
-    described |= {"job": job, "lost_bodies": lost_bodies}
-    it.tell(f"{line}; job {job} places new replicas where it can", described)
-    if it.output is Output.TABLE:
-        _tell_what_next(planned, lost_bodies)
+                typer.echo(f"{describe.format_shard_name(lost.group)} is available again{without}")
+    job = await _start_rebalance(session)
+    line = f"recovered {_format_shard_names(recovered)} in {time.monotonic() - start_s:.1f} s"
+    document |= {"job": job, "lost_bodies": lost_bodies}
+    session.print_result(f"{line}; job {job} places new replicas where it can", document)
+    if session.output is Output.TABLE:
+        _print_next_steps(plan, lost_bodies)
 
 
 @app.command("drop-copies")
 @admin_command
-async def drop_copies(it: Session, dry_run: DryRunOption = False) -> None:
+async def drop_copies(session: CommandSession, dry_run: DryRunOption = False) -> None:
     """Delete the replica copies that a recovery left behind.
 
     `recover` deletes nothing: the copies that it did not use stay in the nodes' data directories.
@@ -103,61 +114,66 @@ async def drop_copies(it: Session, dry_run: DryRunOption = False) -> None:
 
     Example: mailraft unsafe drop-copies --dry-run
     """
-    async with recovery.opened(it.operator, it.connection.credentials) as asked:
-        planned = await asked.look()
-        kept = [planned.place(node, name) for node, name in planned.kept]
-        described: dict[str, object] = {"kept": kept}
+    async with recovery.open_recovery(
+        session.operator, session.connection.credentials
+    ) as recoverer:
+        plan = await recoverer.make_plan()
+        kept = [plan.format_location(node, name) for node, name in plan.kept]
+        document: dict[str, object] = {"kept": kept}
         if not kept:
-            it.tell("there are no copies to drop", described)
+            session.print_result("there are no copies to drop", document)
             return
-        if planned.lost:
-            names = _names(planned.lost)
+        if plan.lost:
+            names = _format_shard_names(plan.lost)
             raise recovery.StillLostError(
                 f"{names} cannot elect a leader: a copy may be needed", "mailraft unsafe recover"
             )
-        if it.output is Output.TABLE:
+        if session.output is Output.TABLE:
             typer.echo("\n".join(kept))
         if not dry_run:
-            nodes = " ".join(planned.name(each) for each in sorted({n for n, _ in planned.kept}))
+            nodes = " ".join(plan.name(each) for each in sorted({n for n, _ in plan.kept}))
             _confirm_typed(f"drop copies of {nodes}")
-            await asked.drop(planned.kept)
-    it.tell(f"dropped {len(kept)} copies", described, dry=dry_run)
+            await recoverer.drop(plan.kept)
+    session.print_result(f"dropped {len(kept)} copies", document, dry=dry_run)
 
 
-def _chosen(planned: Plan, choices: list[str]) -> Plan:
+def _apply_copy_options(plan: RecoveryPlan, choices: list[str]) -> RecoveryPlan:
     """Apply the --copy options (SHARD=NODE[:COPY]) to the recovery plan."""
     for each in choices:
-        shard, _, place = each.partition("=")
-        name, _, copy = place.partition(":")
-        node = next((member.id for member in planned.map.nodes if member.name == name), None)
+        shard, _, location = each.partition("=")
+        name, _, copy = location.partition(":")
+        node = next((member.id for member in plan.map.nodes if member.name == name), None)
         if node is None:
             raise typer.BadParameter(
                 f"{each!r} does not identify a copy: use s3=n1 or s3=n1:quarantine"
             )
-        planned = planned.choose(shard_number(shard), node, copy)
-    return planned
+        plan = plan.choose(parse_shard_number(shard), node, copy)
+    return plan
 
 
-def _tell_plan(it: Session, planned: Plan) -> None:
-    if it.output is not Output.TABLE:
+def _print_plan(session: CommandSession, plan: RecoveryPlan) -> None:
+    if session.output is not Output.TABLE:
         return
-    silent = ", ".join(map(planned.name, planned.silent)) or "none"
-    typer.echo(f"unreachable nodes: {silent}")
+    unreachable = ", ".join(map(plan.name, plan.unreachable)) or "none"
+    typer.echo(f"unreachable nodes: {unreachable}")
     rows: list[tuple[object, ...]] = []
-    for lost in planned.lost:
-        best = lost.survivor
-        head = (describe.shard_name(lost.group), f"{lost.able}/{len(lost.voters)}")
-        if best is None:
+    for lost in plan.lost:
+        survivor = lost.survivor
+        head = (
+            describe.format_shard_name(lost.group),
+            f"{lost.available_voters}/{len(lost.voters)}",
+        )
+        if survivor is None:
             rows.append((*head, "none", "-", "-", "-", "everything"))
             continue
         rows.append(
             (
                 *head,
-                planned.place(node_of(best.replica_id), best.copy),
-                _end(best),
+                plan.format_location(get_node_number(survivor.replica_id), survivor.copy),
+                _format_log_end(survivor),
                 lost.committed,
-                when(best.clock_ms) if best.clock_ms else "-",
-                f"entries above {best.last_index}",
+                format_time(survivor.clock_ms) if survivor.clock_ms else "-",
+                f"entries above {survivor.last_index}",
             )
         )
     headers = (
@@ -169,135 +185,135 @@ def _tell_plan(it: Session, planned: Plan) -> None:
         "NEWEST CHANGE",
         "MAY LOSE",
     )
-    it.table(headers, rows)
-    _tell_copies(it, planned)
-    typer.echo(_MEANING)
-    for lost in planned.lost:
+    session.print_table(headers, rows)
+    _print_copies(session, plan)
+    typer.echo(_LOSS_EXPLANATION)
+    for lost in plan.lost:
         if lost.survivor is None:
-            name = describe.shard_name(lost.group)
+            name = describe.format_shard_name(lost.group)
             typer.echo(f"{name} is lost: no replica is left. Restore its accounts from a backup.")
 
 
-def _tell_copies(it: Session, planned: Plan) -> None:
+def _print_copies(session: CommandSession, plan: RecoveryPlan) -> None:
     """Print every surviving copy of the lost shards with its location and condition."""
     headers = ("SHARD", "COPY", "LAST INDEX", "APPLIED", "NEWEST CHANGE", "CONDITION")
     rows: list[tuple[object, ...]] = [
         (
-            describe.shard_name(lost.group),
-            planned.place(node_of(each.replica_id), each.copy),
-            _end(each),
+            describe.format_shard_name(lost.group),
+            plan.format_location(get_node_number(each.replica_id), each.copy),
+            _format_log_end(each),
             each.applied_index or "-",
-            when(each.clock_ms) if each.clock_ms else "-",
-            condition(each, lost.line),
+            format_time(each.clock_ms) if each.clock_ms else "-",
+            describe_condition(each, lost.generation),
         )
-        for lost in planned.lost
+        for lost in plan.lost
         for each in lost.copies
     ]
-    it.table(headers, rows)
-    for node, unread in planned.unread:
-        say(f"{planned.place(node, unread.copy)} cannot be read: {unread.reason}")
+    session.print_table(headers, rows)
+    for node, unread in plan.unread:
+        print_text(f"{plan.format_location(node, unread.copy)} cannot be read: {unread.reason}")
 
 
-def _end(copy: pb.SurveyedReplica) -> str:
+def _format_log_end(copy: pb.SurveyedReplica) -> str:
     return f"{copy.last_index} (term {copy.last_term})" if copy.last_term else "-"
 
 
-def _confirm(planned: Plan) -> None:
-    wanted = f"give up {' '.join(map(planned.name, planned.given_up))}"
-    warning = (
-        f"\nTheir replicas of {_names(planned.recoverable)} are excluded permanently. {_MAKE_SURE}"
-    )
+def _confirm(plan: RecoveryPlan) -> None:
+    phrase = f"give up {' '.join(map(plan.name, plan.abandoned_nodes))}"
+    warning = f"\nTheir replicas of {_format_shard_names(plan.recoverable)} are excluded permanently. {_STOP_NODES_WARNING}"
     typer.echo(warning, err=True)
-    _confirm_typed(wanted)
+    _confirm_typed(phrase)
 
 
-def _confirm_typed(wanted: str) -> None:
-    typed = typer.prompt(f"Type `{wanted}` to continue", default="", show_default=False, err=True)
-    if " ".join(str(typed).split()) != wanted:
-        raise NotConfirmedError("nothing was done", f"type exactly: {wanted}")
+def _confirm_typed(phrase: str) -> None:
+    typed = typer.prompt(f"Type `{phrase}` to continue", default="", show_default=False, err=True)
+    if " ".join(str(typed).split()) != phrase:
+        raise NotConfirmedError("nothing was done", f"type exactly: {phrase}")
 
 
-async def _end_moves(it: Session, group: int) -> None:
+async def _cancel_moves(session: CommandSession, group: int) -> None:
     """Cancel the shard's unfinished moves, because they refer to replicas of the old Raft group."""
-    for job in await it.operator.jobs(open_only=True):
+    for job in await session.operator.jobs(open_only=True):
         if job.spec.HasField("move") and job.spec.move.shard == group:
             with suppress(errors.JobFinishedError):
-                await it.operator.cancel(job.id)
+                await session.operator.cancel(job.id)
 
 
-async def _healing(it: Session) -> str:
+async def _start_rebalance(session: CommandSession) -> str:
     """Start a rebalance that restores the replica count where possible, and return its job ID."""
 
-    async def begin() -> job_pb2.Job:
-        return (await it.operator.rebalance()).job
+    async def start_job() -> job_pb2.Job:
+        return (await session.operator.rebalance()).job
 
     spec = job_pb2.JobSpec(rebalance=job_pb2.RebalanceSpec())
-    return (await it.begun(begin(), spec)).id
+    return (await session.start_or_join_job(start_job(), spec)).id
 
 
-def _tell_what_next(planned: Plan, lost_bodies: int) -> None:
+def _print_next_steps(plan: RecoveryPlan, lost_bodies: int) -> None:
     steps = []
     if lost_bodies:
         steps.append(
             "list the lost bodies with mailraft check blobs, and recover them with mailraft restore"
         )
-    if planned.silent:
+    if plan.unreachable:
         steps.append("if fewer than three nodes are left, add some: mailraft node add ...")
-        steps += [f"mailraft node remove {planned.name(n)} --force" for n in planned.silent]
+        steps += [f"mailraft node remove {plan.name(n)} --force" for n in plan.unreachable]
     steps.append("mailraft rebalance start, once there are enough nodes")
     steps.append("run mailraft cluster status until no shard is under-replicated")
     steps.append("mailraft unsafe drop-copies, once you are sure that no mail is missing")
-    for at, step in enumerate(steps, 1):
-        typer.echo(f"  {at}. {step}")
+    for position, step in enumerate(steps, 1):
+        typer.echo(f"  {position}. {step}")
 
 
-def _names(found: Sequence[Lost]) -> str:
-    return " ".join(describe.shard_name(each.group) for each in found)
+def _format_shard_names(shards: Sequence[LostGroup]) -> str:
+    return " ".join(describe.format_shard_name(each.group) for each in shards)
 
 
-def _described(planned: Plan) -> dict[str, object]:
+def _plan_to_json(plan: RecoveryPlan) -> dict[str, object]:
     shards: list[dict[str, object]] = []
-    for lost in planned.lost:
-        best = lost.survivor
-        described: dict[str, object] = {
-            "copies": [_copy(planned, lost, each) for each in lost.copies],
+    for lost in plan.lost:
+        survivor = lost.survivor
+        document: dict[str, object] = {
+            "copies": [_copy_to_json(plan, lost, each) for each in lost.copies],
             "shard": lost.group,
             "voters": len(lost.voters),
-            "able": lost.able,
+            "able": lost.available_voters,
             "committed": lost.committed,
             "survivor": None,
         }
-        if best is not None:
-            described["survivor"] = {
-                "node": planned.name(node_of(best.replica_id)),
-                "copy": best.copy,
-                "last_index": best.last_index,
-                "last_term": best.last_term,
-                "newest_change_ms": best.clock_ms,
-                "leader_heard_ms": best.leader_heard_ms,
+        if survivor is not None:
+            document["survivor"] = {
+                "node": plan.name(get_node_number(survivor.replica_id)),
+                "copy": survivor.copy,
+                "last_index": survivor.last_index,
+                "last_term": survivor.last_term,
+                "newest_change_ms": survivor.clock_ms,
+                "leader_heard_ms": survivor.leader_heard_ms,
             }
-            described["others_behind"] = {
-                planned.name(node_of(replica)): count for replica, count in lost.others.items()
+            document["others_behind"] = {
+                plan.name(get_node_number(replica)): count for replica, count in lost.others.items()
             }
-        shards.append(described)
+        shards.append(document)
     return {
-        "silent": [planned.name(each) for each in planned.silent],
-        "given_up": [planned.name(each) for each in planned.given_up],
+        "silent": [plan.name(each) for each in plan.unreachable],
+        "given_up": [plan.name(each) for each in plan.abandoned_nodes],
         "shards": shards,
         "unread": [
-            {"node": planned.name(node), "copy": each.copy, "reason": each.reason}
-            for node, each in planned.unread
+            {"node": plan.name(node), "copy": each.copy, "reason": each.reason}
+            for node, each in plan.unread
         ],
     }
 
 
-def _copy(planned: Plan, lost: Lost, copy: pb.SurveyedReplica) -> dict[str, object]:
+def _copy_to_json(
+    plan: RecoveryPlan, lost: LostGroup, copy: pb.SurveyedReplica
+) -> dict[str, object]:
     return {
-        "node": planned.name(node_of(copy.replica_id)),
+        "node": plan.name(get_node_number(copy.replica_id)),
         "copy": copy.copy,
         "last_index": copy.last_index,
         "last_term": copy.last_term,
         "applied_index": copy.applied_index,
         "newest_change_ms": copy.clock_ms,
-        "condition": condition(copy, lost.line),
+        "condition": describe_condition(copy, lost.generation),
     }

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import typer
 
-from mailraft.cluster.cli.session import DryRunOption, Session, YesOption, admin_command
+from mailraft.cluster.cli.session import CommandSession, DryRunOption, YesOption, admin_command
 from mailraft.cluster.errors import ClusterError, ExitCode
 from mailraft.cluster.ops import versions
 from mailraft.wire import errors, feature_levels
@@ -23,45 +23,47 @@ downgrade = typer.Typer(
 
 @app.command()
 @admin_command
-async def status(it: Session) -> None:
+async def status(session: CommandSession) -> None:
     """Show node versions, the feature level and the next step.
 
     Example: mailraft upgrade status
     """
-    cluster = await it.status()
-    enabled, coming = versions.enabled(cluster), versions.next_step(cluster)
-    line = f"feature_level={enabled} versions: {versions.versions(cluster)}"
-    described = {
+    cluster = await session.fetch_status()
+    enabled, next_step = versions.get_enabled_level(cluster), versions.describe_next_step(cluster)
+    line = f"feature_level={enabled} versions: {versions.summarize_versions(cluster)}"
+    document = {
         "feature_level": enabled,
-        "next": coming,
+        "next": next_step,
         "nodes": [
             {
                 "node": each.node.id,
                 "name": each.node.name,
                 "version": each.node.version,
-                "feature_level": versions.understood(each) or 0,
+                "feature_level": versions.get_supported_level(each) or 0,
                 "reachable": each.reachable,
             }
             for each in cluster.nodes
         ],
     }
-    it.tell(f"{line}; next: {coming}" if coming else f"{line}; nothing to do", described)
+    session.print_result(
+        f"{line}; next: {next_step}" if next_step else f"{line}; nothing to do", document
+    )
     rows: list[tuple[object, ...]] = [
         (
             each.node.name,
             each.node.version or "-",
-            versions.understood(each) or "-",
+            versions.get_supported_level(each) or "-",
             "yes" if each.reachable else "UNREACHABLE",
         )
         for each in cluster.nodes
     ]
-    it.table(("NODE", "VERSION", "MAX LEVEL", "REACHABLE"), rows)
+    session.print_table(("NODE", "VERSION", "MAX LEVEL", "REACHABLE"), rows)
 
 
 @app.command()
 @admin_command
 async def finalize(
-    it: Session,
+    session: CommandSession,
     yes: YesOption = False,
     dry_run: DryRunOption = False,
 ) -> None:
@@ -72,39 +74,41 @@ async def finalize(
 
     Example: mailraft upgrade finalize --yes
     """
-    before = versions.enabled(await it.status())
+    before = versions.get_enabled_level(await session.fetch_status())
     try:
-        after = await it.operator.finalize(validate=True)
+        after = await session.operator.finalize(validate=True)
         if not dry_run and after > before:
             question = (
                 f"Enable feature level {after}? Nodes can then not be downgraded to a version "
                 "that lacks it."
             )
-            it.confirm(question, yes=yes)
-            after = await it.operator.finalize(after)
+            session.confirm(question, yes=yes)
+            after = await session.operator.finalize(after)
     except errors.UnimplementedError:
         raise ClusterError(
             "the leader of the meta group runs a version without feature levels",
             "upgrade the other nodes first: mailraft upgrade status",
         ) from None
-    it.tell(f"feature level {before}→{after}", {"feature_level": after}, dry=dry_run)
+    session.print_result(f"feature level {before}→{after}", {"feature_level": after}, dry=dry_run)
 
 
 @downgrade.command()
 @admin_command
-async def validate(it: Session) -> None:
+async def validate(session: CommandSession) -> None:
     """Check whether nodes can be downgraded to the previous version.
 
     Exits with status 1 if they cannot.
 
     Example: mailraft downgrade validate
     """
-    cluster = await it.status()
-    reasons = versions.obstacles(cluster)
-    level = versions.enabled(cluster)
+    cluster = await session.fetch_status()
+    reasons = versions.list_downgrade_obstacles(cluster)
+    level = versions.get_enabled_level(cluster)
     oldest = feature_levels.version_of(level)
-    described = {"possible": not reasons, "to": "" if reasons else oldest, "reasons": list(reasons)}
+    document = {"possible": not reasons, "to": "" if reasons else oldest, "reasons": list(reasons)}
     if reasons:
-        it.tell(f"not possible: {'; '.join(reasons)}", described)
+        session.print_result(f"not possible: {'; '.join(reasons)}", document)
         raise typer.Exit(ExitCode.FAILED)
-    it.tell(f"possible, one node at a time, to {oldest} or newer: feature level {level}", described)
+    session.print_result(
+        f"possible, one node at a time, to {oldest} or newer: feature level {level}", document
+    )

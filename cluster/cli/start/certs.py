@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from mailraft.cluster.cli.output import Output, OutputOption, emit, guarded, tell
+from mailraft.cluster.cli.output import Output, OutputOption, emit, print_result, report_errors
 from mailraft.cluster.ops.certs import authority
 from mailraft.cluster.ops.certs.authority import Step
 from mailraft.wire.server.access import Role
@@ -17,14 +17,14 @@ app = typer.Typer(
     help="Certificates: init, issue, list, rotate.", no_args_is_help=True, rich_markup_mode=None
 )
 
-FolderOption = Annotated[
+DirectoryOption = Annotated[
     Path, typer.Option("--dir", metavar="FOLDER", help="Certificate directory.")
 ]
 DryRunOption = Annotated[
     bool, typer.Option("--dry-run", help="Show which certificates would be issued.")
 ]
-DEFAULT_FOLDER = Path(".mailraft/certs")
-_NEXT = {
+DEFAULT_DIRECTORY = Path(".mailraft/certs")
+_NEXT_STEP_HINTS = {
     Step.TRUST: "next: copy ca.pem to every host, then: mailraft certs rotate --authority sign",
     Step.SIGN: "next: copy ca.pem and each host's certificates to every host, then: mailraft certs "
     "rotate --authority forget",
@@ -34,7 +34,7 @@ _NEXT = {
 
 @app.command()
 def init(
-    folder: FolderOption = DEFAULT_FOLDER,
+    folder: DirectoryOption = DEFAULT_DIRECTORY,
     nodes: Annotated[int, typer.Option(min=0, help="Issue certificates for node-1 to node-N.")] = 3,
     host: Annotated[
         list[str],
@@ -48,14 +48,14 @@ def init(
 
     Example: mailraft certs init --dir certs --nodes 3 --host mail.example.org
     """
-    with guarded(output):
-        made = authority.ensure(folder, authority.names_of(range(1, nodes + 1)), hosts=host)
+    with report_errors(output):
+        created = authority.ensure(folder, authority.names_of(range(1, nodes + 1)), hosts=host)
     line = (
-        f"created in {folder}: {', '.join(made)}"
-        if made
+        f"created in {folder}: {', '.join(created)}"
+        if created
         else f"all certificates already exist in {folder}"
     )
-    tell(output, line, {"folder": str(folder), "made": made})
+    print_result(output, line, {"folder": str(folder), "made": created})
 
 
 @app.command()
@@ -67,7 +67,7 @@ def issue(
         Role,
         typer.Option("--role", help="Role that determines which methods the certificate may call."),
     ] = Role.SERVICE,
-    folder: FolderOption = DEFAULT_FOLDER,
+    folder: DirectoryOption = DEFAULT_DIRECTORY,
     host: Annotated[
         list[str],
         typer.Option("--host", help="Additional host name or IP address; may be repeated."),
@@ -91,15 +91,15 @@ def issue(
 
     Example: mailraft certs issue team --accounts 'team-*' --dir certs
     """
-    with guarded(output):
+    with report_errors(output):
         if not dry_run:
             authority.issue(folder, name, role, hosts=host, accounts=accounts)
-    _tell_made(folder, [name], output, dry_run=dry_run)
+    _print_created(folder, [name], output, dry_run=dry_run)
 
 
 @app.command()
 def rotate(
-    folder: FolderOption = DEFAULT_FOLDER,
+    folder: DirectoryOption = DEFAULT_DIRECTORY,
     step: Annotated[
         Step | None,
         typer.Option(
@@ -121,31 +121,31 @@ def rotate(
 
     Example: mailraft certs rotate --authority trust --dir certs
     """
-    with guarded(output):
+    with report_errors(output):
         if step is None:
-            made = authority.rotate(folder, dry_run=dry_run)
+            created = authority.rotate(folder, dry_run=dry_run)
         else:
-            made = authority.roll(folder, step, dry_run=dry_run)
-    _tell_made(folder, made, output, dry_run=dry_run)
+            created = authority.roll(folder, step, dry_run=dry_run)
+    _print_created(folder, created, output, dry_run=dry_run)
     if output is Output.TABLE and step is not None and not dry_run:
-        typer.echo(_NEXT[step])
+        typer.echo(_NEXT_STEP_HINTS[step])
 
 
-def _tell_made(folder: Path, made: list[str], output: Output, *, dry_run: bool) -> None:
-    line = f"{'would be ' * dry_run}created in {folder}: {', '.join(made)}"
-    tell(output, line, {"folder": str(folder), "made": made, "dry_run": dry_run})
+def _print_created(folder: Path, created: list[str], output: Output, *, dry_run: bool) -> None:
+    line = f"{'would be ' * dry_run}created in {folder}: {', '.join(created)}"
+    print_result(output, line, {"folder": str(folder), "made": created, "dry_run": dry_run})
 
 
 @app.command("list")
-def list_(folder: FolderOption = DEFAULT_FOLDER, output: OutputOption = Output.TABLE) -> None:
+def list_(folder: DirectoryOption = DEFAULT_DIRECTORY, output: OutputOption = Output.TABLE) -> None:
     """List the certificates and the days until they expire.
 
     Example: mailraft certs list --dir certs
     """
-    with guarded(output):
-        found = authority.inspect(folder)
+    with report_errors(output):
+        certificates = authority.inspect(folder)
     now = dt.datetime.now(dt.UTC)
-    described = [
+    documents = [
         {
             "name": each.name,
             "role": each.role,
@@ -155,7 +155,7 @@ def list_(folder: FolderOption = DEFAULT_FOLDER, output: OutputOption = Output.T
             "days_left": each.days_left(now),
             "sha256": each.sha256,
         }
-        for each in found
+        for each in certificates
     ]
     rows = [
         (
@@ -166,6 +166,6 @@ def list_(folder: FolderOption = DEFAULT_FOLDER, output: OutputOption = Output.T
             ",".join(each.accounts) or "all" * (each.role in (Role.SERVICE, Role.GATEWAY)),
             ",".join(each.hosts),
         )
-        for each in found
+        for each in certificates
     ]
-    emit(output, described, ("NAME", "ROLE", "DAYS", "SHA256", "ACCOUNTS", "HOSTS"), rows)
+    emit(output, documents, ("NAME", "ROLE", "DAYS", "SHA256", "ACCOUNTS", "HOSTS"), rows)

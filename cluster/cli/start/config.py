@@ -8,7 +8,13 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from mailraft.cluster.cli.output import Output, OutputOption, emit_table, guarded, tell
+from mailraft.cluster.cli.output import (
+    Output,
+    OutputOption,
+    emit_table,
+    print_result,
+    report_errors,
+)
 
 if TYPE_CHECKING:
     from mailraft.cluster.process.settings import (
@@ -24,7 +30,7 @@ app = typer.Typer(
 )
 
 
-class Kind(enum.StrEnum):
+class ProcessKind(enum.StrEnum):
     """The type of process that a configuration file is for."""
 
     NODE = "node"
@@ -41,7 +47,8 @@ def check(
         ),
     ] = None,
     kind: Annotated[
-        Kind | None, typer.Option(help="Process type.  [default: inferred from the settings]")
+        ProcessKind | None,
+        typer.Option(help="Process type.  [default: inferred from the settings]"),
     ] = None,
     show: Annotated[bool, typer.Option("--show", help="Print each value and its source.")] = False,
     output: OutputOption = Output.TABLE,
@@ -57,23 +64,25 @@ def check(
     """
     from mailraft.cluster.process import preflight, settings
 
-    with guarded(output):
-        loaded = settings.load(_class(kind) if kind else settings.kind_of(file), file)
-        values = settings.effective(loaded, file) if show else []
+    with report_errors(output):
+        loaded = settings.load(
+            _get_settings_class(kind) if kind else settings.infer_settings_class(file), file
+        )
+        values = settings.list_effective(loaded, file) if show else []
         if values and output is Output.TABLE:
             emit_table(
                 ("SETTING", "FROM", "VALUE"),
-                [(each.name, each.origin, _shown(each.value)) for each in values],
+                [(each.name, each.origin, _format_value(each.value)) for each in values],
             )
             typer.echo()
         preflight.check(loaded)
-        doubts = preflight.doubts(loaded)
+        warnings = preflight.collect_warnings(loaded)
     if output is Output.TABLE:
-        for doubt in doubts:
-            typer.echo(f"note: {doubt}", err=True)
-    shown = {each.name: {"value": each.value, "from": each.origin} for each in values}
-    described = {"status": "OK", "notes": doubts, "settings": shown}
-    tell(output, f"OK {_summary(loaded)}", described)
+        for warning in warnings:
+            typer.echo(f"note: {warning}", err=True)
+    values_by_name = {each.name: {"value": each.value, "from": each.origin} for each in values}
+    document = {"status": "OK", "notes": warnings, "settings": values_by_name}
+    print_result(output, f"OK {_format_summary(loaded)}", document)
 
 
 @app.command("map")
@@ -102,8 +111,8 @@ def make_map(
     from mailraft.cluster.control.topology import mapfile
     from mailraft.cluster.errors import SettingsError
 
-    with guarded(output):
-        cluster_map = mapfile.make([_node(each) for each in node], shards)
+    with report_errors(output):
+        cluster_map = mapfile.make([_parse_node(each) for each in node], shards)
         if file.exists():
             hint = (
                 "the map of a running cluster must not change; choose another file for a new "
@@ -114,12 +123,12 @@ def make_map(
             mapfile.save(file, cluster_map)
         except OSError as error:
             raise SettingsError(f"cannot write {file}: {error.strerror}") from error
-    made = {"cluster_id": cluster_map.cluster_id, "nodes": len(node), "shards": shards}
-    line = " ".join(f"{name}={value}" for name, value in made.items())
-    tell(output, f"{file}: {line}", made)
+    document = {"cluster_id": cluster_map.cluster_id, "nodes": len(node), "shards": shards}
+    line = " ".join(f"{name}={value}" for name, value in document.items())
+    print_result(output, f"{file}: {line}", document)
 
 
-def _node(text: str) -> cluster_pb2.Node:
+def _parse_node(text: str) -> cluster_pb2.Node:
     """Parse NUMBER=HOST:PORT[@ZONE] into a node. Each loopback node counts as a separate host."""
     from mailraft.cluster.control.topology.addresses import is_loopback, split_address
     from mailraft.cluster.errors import SettingsError
@@ -144,18 +153,18 @@ def _node(text: str) -> cluster_pb2.Node:
     )
 
 
-def _class(kind: Kind) -> type[NodeSettings | RouterSettings | GatewaySettings]:
+def _get_settings_class(kind: ProcessKind) -> type[NodeSettings | RouterSettings | GatewaySettings]:
     from mailraft.cluster.process.settings import GatewaySettings, NodeSettings, RouterSettings
 
-    kinds: dict[Kind, type[NodeSettings | RouterSettings | GatewaySettings]] = {
-        Kind.NODE: NodeSettings,
-        Kind.ROUTER: RouterSettings,
-        Kind.GATEWAY: GatewaySettings,
+    kinds: dict[ProcessKind, type[NodeSettings | RouterSettings | GatewaySettings]] = {
+        ProcessKind.NODE: NodeSettings,
+        ProcessKind.ROUTER: RouterSettings,
+        ProcessKind.GATEWAY: GatewaySettings,
     }
     return kinds[kind]
 
 
-def _summary(loaded: ProcessSettings) -> str:
+def _format_summary(loaded: ProcessSettings) -> str:
     from mailraft.cluster.process.settings import NodeSettings, ServerSettings
 
     if isinstance(loaded, NodeSettings):
@@ -165,7 +174,7 @@ def _summary(loaded: ProcessSettings) -> str:
     return "gateway"
 
 
-def _shown(value: str | int | float | bool | None) -> str:
+def _format_value(value: str | int | float | bool | None) -> str:
     if value is None or value == "":
         return "-"
     return str(value).lower() if isinstance(value, bool) else str(value)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import typer
 
-from mailraft.cluster.cli.output import Output, guarded
+from mailraft.cluster.cli.output import Output, report_errors
 
 if TYPE_CHECKING:
     from mailraft.cluster.process.settings import (
@@ -83,6 +83,6 @@ def _run(kind: type[S], config: Path | None, with_parent: bool, run: Callable[[S
 
     if with_parent:
         child.stop_with_parent()
-    with guarded(Output.TABLE):
+    with report_errors(Output.TABLE):
         status = run(settings.load(kind, config))
     raise typer.Exit(status)

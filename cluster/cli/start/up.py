@@ -12,18 +12,18 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from mailraft.cluster.cli.connect import LOCAL_FOLDER
-from mailraft.cluster.cli.output import Output, OutputOption, emit_json, guarded
+from mailraft.cluster.cli.connect import LOCAL_DIRECTORY
+from mailraft.cluster.cli.output import Output, OutputOption, emit_json, report_errors
 from mailraft.cluster.errors import NotReadyError
 from mailraft.cluster.process.log_level import LogLevel
 
 if TYPE_CHECKING:
-    from mailraft.cluster.ops.local.child import Child
+    from mailraft.cluster.ops.local.child import ChildProcess
     from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 
 DEFAULT_PORT = 7400
 IMAP_PORT, LMTP_PORT = 1143, 2424
-WATCH_S = 0.5
+POLL_INTERVAL_S = 0.5
 # A process that exits is restarted, unless the restarts become too frequent.
 RESTART_DELAY_S = 2.0
 RESTARTS_MAX = 5
@@ -39,7 +39,7 @@ def up(
     ] = None,
     folder: Annotated[
         Path, typer.Option("--dir", help="Directory for data, certificates and logs.")
-    ] = LOCAL_FOLDER,
+    ] = LOCAL_DIRECTORY,
     port: Annotated[
         int | None,
         typer.Option(
@@ -72,7 +72,7 @@ def up(
 
     if find_spec("rocksdict") is None:  # Report this here rather than in a node's log.
         raise ModuleNotFoundError(name="rocksdict")
-    with guarded(output):
+    with report_errors(output):
         options = LocalOptions(
             nodes=nodes,
             shards=shards,
@@ -93,7 +93,7 @@ async def _run(folder: Path, options: LocalOptions, output: Output) -> None:
     loop = asyncio.get_running_loop()
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         loop.add_signal_handler(number, stop.set)
-    began = time.monotonic()
+    start_s = time.monotonic()
     async with LocalCluster(folder, options) as cluster:
         for node in cluster.left_out:
             data = cluster.data_folder(node)
@@ -115,12 +115,12 @@ async def _run(folder: Path, options: LocalOptions, output: Output) -> None:
                 # Keep the remaining nodes running, because a recovery needs them.
                 typer.echo(
                     f"{error}. If the nodes that were not started are permanently lost: "
-                    f"mailraft unsafe recover{_connection_options(cluster)}",
+                    f"mailraft unsafe recover{_format_connection_options(cluster)}",
                     err=True,
                 )
             else:
-                _tell(cluster, folder, time.monotonic() - began, output)
-            await _watch(cluster, stop)
+                _print_banner(cluster, folder, time.monotonic() - start_s, output)
+            await _supervise(cluster, stop)
         for task in (waiting, ready):
             task.cancel()
         await asyncio.gather(waiting, ready, return_exceptions=True)
@@ -130,7 +130,7 @@ async def _run(folder: Path, options: LocalOptions, output: Output) -> None:
         typer.echo("stopped; the data is kept in " + str(folder), err=True)
 
 
-def _tell(cluster: LocalCluster, folder: Path, took_s: float, output: Output) -> None:
+def _print_banner(cluster: LocalCluster, folder: Path, elapsed_s: float, output: Output) -> None:
     address = cluster.router_address
     started = [node for node in cluster.nodes if node not in cluster.left_out]
     if output is Output.JSON:
@@ -148,49 +148,49 @@ def _tell(cluster: LocalCluster, folder: Path, took_s: float, output: Output) ->
             }
         )
         return
-    here = "" if folder == LOCAL_FOLDER else _connection_options(cluster)
+    connection_options = "" if folder == LOCAL_DIRECTORY else _format_connection_options(cluster)
     counts = f"{len(started)} nodes, {len(cluster.map.shards)} shards"
     certs = f'certs="{cluster.certs_folder}"' if cluster.certs_folder else "insecure=True"
     security = "none"
     if cluster.certs_folder:
         security += f", or STARTTLS (trust {folder}/certs/ca.pem)"
     typer.echo(
-        f"ready after {took_s:.1f} s: {counts}, router at {address}\n"
+        f"ready after {elapsed_s:.1f} s: {counts}, router at {address}\n"
         f"  data and logs   {folder}\n"
         f'  Python          AsyncClient("{address}", {certs})\n'
         f"  mail clients    IMAP at {cluster.imap_address}, security: {security}\n"
         "                  log in as alice, with the password that you set with:\n"
-        f"                  mailraft account password alice{here}\n"
+        f"                  mailraft account password alice{connection_options}\n"
         f"  mail servers    LMTP at {cluster.lmtp_address}\n"
-        f"  try             mailraft cluster status{here}\n"
-        f"                  mailraft account create alice{here}\n"
-        f"                  mailraft mail deliver message.eml --to alice{here}\n"
-        f"                  mailraft mail list alice{here}\n"
+        f"  try             mailraft cluster status{connection_options}\n"
+        f"                  mailraft account create alice{connection_options}\n"
+        f"                  mailraft mail deliver message.eml --to alice{connection_options}\n"
+        f"                  mailraft mail list alice{connection_options}\n"
         "Press Ctrl-C to stop."
     )
 
 
-def _connection_options(cluster: LocalCluster) -> str:
-    how = f"--certs {cluster.certs_folder}" if cluster.certs_folder else "--insecure"
-    return f" --server {cluster.router_address} {how}"
+def _format_connection_options(cluster: LocalCluster) -> str:
+    tls_option = f"--certs {cluster.certs_folder}" if cluster.certs_folder else "--insecure"
+    return f" --server {cluster.router_address} {tls_option}"
 
 
-async def _watch(cluster: LocalCluster, stop: asyncio.Event) -> None:
+async def _supervise(cluster: LocalCluster, stop: asyncio.Event) -> None:
     """Restart child processes that exit, until `stop` is set."""
     from mailraft.cluster.ops.local.child import describe_exit
 
     restarts: deque[float] = deque(maxlen=RESTARTS_MAX)
-    while not await _stops_within(stop, WATCH_S):
+    while not await _wait_for_stop(stop, POLL_INTERVAL_S):
         for child in cluster.ended():
-            how = f"{child.name} {describe_exit(child.exit_status)}"
-            typer.echo(f"{how} (log: {child.log_path}); restarting it", err=True)
-            _count(restarts, child)
-            if await _stops_within(stop, RESTART_DELAY_S):
+            exit_message = f"{child.name} {describe_exit(child.exit_status)}"
+            typer.echo(f"{exit_message} (log: {child.log_path}); restarting it", err=True)
+            _record_restart(restarts, child)
+            if await _wait_for_stop(stop, RESTART_DELAY_S):
                 return
             cluster.start_again(child)
 
 
-async def _stops_within(stop: asyncio.Event, seconds: float) -> bool:
+async def _wait_for_stop(stop: asyncio.Event, seconds: float) -> bool:
     try:
         async with asyncio.timeout(seconds):
             await stop.wait()
@@ -199,12 +199,12 @@ async def _stops_within(stop: asyncio.Event, seconds: float) -> bool:
     return True
 
 
-def _count(restarts: deque[float], child: Child) -> None:
+def _record_restart(restarts: deque[float], child: ChildProcess) -> None:
     now = time.monotonic()
     if len(restarts) == RESTARTS_MAX and now - restarts[0] < RESTARTS_WINDOW_S:
         raise NotReadyError(
             f"processes exited {RESTARTS_MAX} times within a minute, most recently "
-            f"{child.name}: {child.log_tail()}",
+            f"{child.name}: {child.read_log_tail()}",
             f"the full log is {child.log_path}",
         )
     restarts.append(now)

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from mailraft.cluster.control.meta import nodes
-from mailraft.cluster.control.meta.state import FINISHED, job_id, job_number
+from mailraft.cluster.control.meta.state import FINISHED, format_job_id, parse_job_id
 from mailraft.internal.v1 import meta_pb2
 from mailraft.node.common.interfaces import replica_id
 from mailraft.node.engine import keys
-from mailraft.node.mailstore.errors import Refused, bad_field, limit_reached
+from mailraft.node.mailstore.errors import MailstoreError, bad_field_error, limit_reached_error
 from mailraft.node.mailstore.transaction import Transaction
 from mailraft.v1 import cluster_pb2, error_pb2, job_pb2
 
@@ -17,77 +17,83 @@ FORMAT = 1
 OPEN_JOBS_MAX = 20_000
 FINDINGS_MAX = 100
 JOBS_KEPT_MS = 30 * 24 * 3600 * 1000
-_FORGOTTEN_PER_COMMAND = 10
+_PURGED_PER_COMMAND = 10
 _SUPPORTED = ("move", "drain", "decommission", "rebalance")
 
 
 def begin(
     transaction: Transaction, command: meta_pb2.MetaCommand, now_ms: int
 ) -> meta_pb2.MetaReply:
-    asked = command.begin_job
-    kind = asked.spec.WhichOneof("spec")
+    request = command.begin_job
+    kind = request.spec.WhichOneof("spec")
     if kind not in _SUPPORTED:
-        raise Refused(
+        raise MailstoreError(
             error_pb2.ERROR_REASON_FEATURE_NOT_ENABLED,
             f"this version does not support jobs of type {kind!r}",
         )
-    head = nodes.head_of(transaction)
-    _forget_old(transaction, now_ms)
+    head = nodes.edit_head(transaction)
+    _purge_old_jobs(transaction, now_ms)
     record = meta_pb2.MetaJobRecord(format=FORMAT)
-    record.job.id = job_id(head.next_job)
-    record.job.spec.CopyFrom(asked.spec)
-    record.job.parent_job_id = asked.parent_job_id
+    record.job.id = format_job_id(head.next_job)
+    record.job.spec.CopyFrom(request.spec)
+    record.job.parent_job_id = request.parent_job_id
     record.job.state = job_pb2.JOB_STATE_PENDING
     record.job.created_time_ms = now_ms
     record.job.version = 1
-    running = list(_open(transaction))
+    running = list(_iter_unfinished(transaction))
     if len(running) >= OPEN_JOBS_MAX:
-        raise limit_reached("open jobs", OPEN_JOBS_MAX)
+        raise limit_reached_error("open jobs", OPEN_JOBS_MAX)
     match kind:
         case "move":
             _begin_move(transaction, head, record, running)
         case "drain":
-            _refuse_twin(asked.spec, running)
-            nodes.move_to(transaction, asked.spec.drain.node_id, cluster_pb2.NODE_STATE_DRAINING)
+            _reject_duplicate(request.spec, running)
+            nodes.change_state(
+                transaction, request.spec.drain.node_id, cluster_pb2.NODE_STATE_DRAINING
+            )
         case "decommission":
-            _refuse_twin(asked.spec, running)
-            leaving = asked.spec.decommission.node_id
-            nodes.move_to(transaction, leaving, cluster_pb2.NODE_STATE_DECOMMISSIONING)
+            _reject_duplicate(request.spec, running)
+            leaving = request.spec.decommission.node_id
+            nodes.change_state(transaction, leaving, cluster_pb2.NODE_STATE_DECOMMISSIONING)
         case "rebalance":
             if any(each.job.spec.HasField("rebalance") for each in running):
-                raise _conflict("a rebalance is already running")
+                raise _build_conflict("a rebalance is already running")
         case _:
             raise AssertionError(kind)
     head.next_job += 1
-    transaction.put(keys.cluster_job(job_number(record.job.id)), record)
+    transaction.put(keys.cluster_job(parse_job_id(record.job.id)), record)
     return meta_pb2.MetaReply(job=record)
 
 
 def advance(
     transaction: Transaction, command: meta_pb2.MetaCommand, now_ms: int
 ) -> meta_pb2.MetaReply:
-    asked = command.advance_job
-    key = keys.cluster_job(job_number(asked.job_id))
+    request = command.advance_job
+    key = keys.cluster_job(parse_job_id(request.job_id))
     record = transaction.edit(key, meta_pb2.MetaJobRecord)
     if record is None:
-        raise Refused(error_pb2.ERROR_REASON_JOB_NOT_FOUND, f"there is no job {asked.job_id}")
-    known, asked_job = record.job, asked.job
-    if known.state in FINISHED:
-        raise Refused(error_pb2.ERROR_REASON_JOB_FINISHED, f"job {known.id} is finished")
-    if asked.expected_version and asked.expected_version != known.version:
-        raise _conflict(f"job {known.id} is at version {known.version}")
-    known.version += 1
-    known.state = asked_job.state
-    known.progress.CopyFrom(asked_job.progress)
-    known.activity = asked_job.activity
-    if not known.started_time_ms:
-        known.started_time_ms = now_ms
-    if asked_job.state in FINISHED:
-        known.finished_time_ms = now_ms
-    if asked_job.HasField("error"):
-        known.error.CopyFrom(asked_job.error)
-    del known.findings[:]
-    known.findings.extend(asked_job.findings[-FINDINGS_MAX:])
+        raise MailstoreError(
+            error_pb2.ERROR_REASON_JOB_NOT_FOUND, f"there is no job {request.job_id}"
+        )
+    stored_job, update = record.job, request.job
+    if stored_job.state in FINISHED:
+        raise MailstoreError(
+            error_pb2.ERROR_REASON_JOB_FINISHED, f"job {stored_job.id} is finished"
+        )
+    if request.expected_version and request.expected_version != stored_job.version:
+        raise _build_conflict(f"job {stored_job.id} is at version {stored_job.version}")
+    stored_job.version += 1
+    stored_job.state = update.state
+    stored_job.progress.CopyFrom(update.progress)
+    stored_job.activity = update.activity
+    if not stored_job.started_time_ms:
+        stored_job.started_time_ms = now_ms
+    if update.state in FINISHED:
+        stored_job.finished_time_ms = now_ms
+    if update.HasField("error"):
+        stored_job.error.CopyFrom(update.error)
+    del stored_job.findings[:]
+    stored_job.findings.extend(update.findings[-FINDINGS_MAX:])
     return meta_pb2.MetaReply(job=record)
 
 
@@ -100,63 +106,65 @@ def _begin_move(
     move = record.job.spec.move
     stored = transaction.read(keys.cluster_shard(move.shard), meta_pb2.MetaShardRecord)
     if stored is None:
-        raise Refused(error_pb2.ERROR_REASON_SHARD_NOT_FOUND, f"there is no shard {move.shard}")
+        raise MailstoreError(
+            error_pb2.ERROR_REASON_SHARD_NOT_FOUND, f"there is no shard {move.shard}"
+        )
     if any(
         each.job.spec.HasField("move") and each.job.spec.move.shard == move.shard
         for each in running
     ):
-        raise _conflict(f"a replica of shard {move.shard} is already being moved")
+        raise _build_conflict(f"a replica of shard {move.shard} is already being moved")
     holders = {each.node_id: each.replica_id for each in stored.shard.replicas}
     if move.from_node_id and move.from_node_id not in holders:
-        raise Refused(
+        raise MailstoreError(
             error_pb2.ERROR_REASON_REPLICA_NOT_FOUND,
             f"node {move.from_node_id} has no replica of shard {move.shard}",
         )
     if move.to_node_id:
         target = nodes.read(transaction, move.to_node_id)
         if move.to_node_id in holders:
-            raise _conflict(f"node {target.id} already has a replica of shard {move.shard}")
+            raise _build_conflict(f"node {target.id} already has a replica of shard {move.shard}")
         if target.state != cluster_pb2.NODE_STATE_ACTIVE:
-            raise bad_field(
+            raise bad_field_error(
                 f"move.to_node_id: node {target.id} is not active and accepts no replicas"
             )
         for other in holders.keys() - {move.from_node_id} if target.host else ():
             if nodes.read(transaction, other).host == target.host:
-                raise bad_field(
+                raise bad_field_error(
                     f"move.to_node_id: node {other} on the same host {target.host} already has a "
                     "replica"
                 )
         record.new_replica_id = replica_id(target.id, head.next_incarnation)
         head.next_incarnation += 1
     elif not move.from_node_id:
-        raise bad_field("move: a source node or a destination node is required")
+        raise bad_field_error("move: a source node or a destination node is required")
     record.old_replica_id = holders.get(move.from_node_id, 0)
 
 
-def _refuse_twin(spec: job_pb2.JobSpec, running: list[meta_pb2.MetaJobRecord]) -> None:
+def _reject_duplicate(spec: job_pb2.JobSpec, running: list[meta_pb2.MetaJobRecord]) -> None:
     for each in running:
         if each.job.spec == spec:
-            raise _conflict(f"the identical job {each.job.id} is already running")
+            raise _build_conflict(f"the identical job {each.job.id} is already running")
 
 
-def _open(transaction: Transaction) -> Iterator[meta_pb2.MetaJobRecord]:
+def _iter_unfinished(transaction: Transaction) -> Iterator[meta_pb2.MetaJobRecord]:
     for _, value in transaction.scan(*keys.CLUSTER_JOBS):
         record = meta_pb2.MetaJobRecord.FromString(value)
         if record.job.state not in FINISHED:
             yield record
 
 
-def _forget_old(transaction: Transaction, now_ms: int) -> None:
-    forgotten = 0
+def _purge_old_jobs(transaction: Transaction, now_ms: int) -> None:
+    purged = 0
     for key, value in transaction.scan(*keys.CLUSTER_JOBS):
         job = meta_pb2.MetaJobRecord.FromString(value).job
         if job.state not in FINISHED or job.finished_time_ms > now_ms - JOBS_KEPT_MS:
             continue
         transaction.delete(key)
-        forgotten += 1
-        if forgotten == _FORGOTTEN_PER_COMMAND:
+        purged += 1
+        if purged == _PURGED_PER_COMMAND:
             return
 
 
-def _conflict(message: str) -> Refused:
-    return Refused(error_pb2.ERROR_REASON_JOB_CONFLICT, message)
+def _build_conflict(message: str) -> MailstoreError:
+    return MailstoreError(error_pb2.ERROR_REASON_JOB_CONFLICT, message)

@@ -8,16 +8,16 @@ from mailraft.cluster.control.meta import jobs, levels, nodes, settings
 from mailraft.internal.v1 import meta_pb2, record_pb2
 from mailraft.node.common.interfaces import (
     META_GROUP,
-    Applied,
+    ApplyResult,
     Entry,
     EntryKind,
     Proposal,
     View,
-    node_of,
+    get_node_number,
 )
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import shard_clock
-from mailraft.node.mailstore.errors import Refused, UnknownFormatError, bad_field
+from mailraft.node.mailstore.errors import MailstoreError, UnknownFormatError, bad_field_error
 from mailraft.node.mailstore.transaction import Transaction
 from mailraft.v1 import cluster_pb2, error_pb2
 
@@ -29,7 +29,7 @@ NODES_LOST_MAX = 16
 INCARNATIONS_LOST_MAX = 65_536
 _CALLER = b""  # Request IDs in the meta group are not scoped to a caller.
 
-Run = Callable[[Transaction, meta_pb2.MetaCommand, int], meta_pb2.MetaReply]
+CommandHandler = Callable[[Transaction, meta_pb2.MetaCommand, int], meta_pb2.MetaReply]
 
 
 class MetaStateMachine:
@@ -41,15 +41,15 @@ class MetaStateMachine:
     damaged bytes, stops the replica.
     """
 
-    def apply(self, view: View, entry: Entry) -> Applied:
+    def apply(self, view: View, entry: Entry) -> ApplyResult:
         if entry.kind is not EntryKind.COMMAND:
-            return Applied(())
+            return ApplyResult(())
         batch = meta_pb2.MetaBatch.FromString(entry.payload)
         if batch.format != FORMAT:
             raise UnknownFormatError(f"entry {entry.index}: meta command format {batch.format}")
         transaction = Transaction(view)
         replies = [run(transaction, command) for command in batch.commands]
-        return Applied(transaction.effects(), tuple(replies))
+        return ApplyResult(transaction.effects(), tuple(replies))
 
     def encode(self, commands: Sequence[Proposal]) -> tuple[bytes, tuple[bytes, ...]]:
         batch = meta_pb2.MetaBatch(format=FORMAT)
@@ -71,36 +71,40 @@ def run(transaction: Transaction, command: meta_pb2.MetaCommand) -> meta_pb2.Met
     now_ms = shard_clock.advance(transaction, command.time_ms)
     try:
         shard_clock.check_request_id(command.request_id, now_ms)
-        known = shard_clock.recall(transaction, command.request_id, _CALLER, command.fingerprint)
-        if known is not None:
-            return meta_pb2.MetaReply.FromString(known.reply)
+        stored = shard_clock.find_duplicate_request(
+            transaction, command.request_id, _CALLER, command.fingerprint
+        )
+        if stored is not None:
+            return meta_pb2.MetaReply.FromString(stored.reply)
         _check_epoch(transaction, command.if_epoch)
         transaction.begin()
         reply = _ACTIONS[action](transaction, command, now_ms)
-    except Refused as refused:
+    except MailstoreError as refused:
         transaction.rollback()
         return meta_pb2.MetaReply(
-            format=FORMAT, epoch=_epoch(transaction), refusal=refused.to_refusal()
+            format=FORMAT, epoch=_read_epoch(transaction), refusal=refused.to_refusal()
         )
-    reply.format, reply.epoch = FORMAT, _epoch(transaction)
+    reply.format, reply.epoch = FORMAT, _read_epoch(transaction)
     if command.request_id:
         record = record_pb2.RequestRecord(
             format=FORMAT, fingerprint=command.fingerprint, reply=reply.SerializeToString()
         )
-        shard_clock.remember(transaction, command.request_id, _CALLER, record.SerializeToString())
+        shard_clock.store_request_result(
+            transaction, command.request_id, _CALLER, record.SerializeToString()
+        )
     transaction.commit()
     return reply
 
 
-def _epoch(transaction: Transaction) -> int:
-    found = transaction.read(keys.CLUSTER_HEAD, meta_pb2.MetaHeadRecord)
-    return 0 if found is None else found.epoch
+def _read_epoch(transaction: Transaction) -> int:
+    head = transaction.read(keys.CLUSTER_HEAD, meta_pb2.MetaHeadRecord)
+    return 0 if head is None else head.epoch
 
 
-def _check_epoch(transaction: Transaction, wanted: int) -> None:
-    epoch = _epoch(transaction)
-    if wanted and wanted != epoch:
-        raise Refused(
+def _check_epoch(transaction: Transaction, expected: int) -> None:
+    epoch = _read_epoch(transaction)
+    if expected and expected != epoch:
+        raise MailstoreError(
             error_pb2.ERROR_REASON_EPOCH_MISMATCH, f"the current epoch is {epoch}", {"epoch": epoch}
         )
 
@@ -109,14 +113,14 @@ def _bootstrap(
     transaction: Transaction, command: meta_pb2.MetaCommand, _: int
 ) -> meta_pb2.MetaReply:
     """Initialize the meta state from the initial cluster map. Later calls have no effect."""
-    done = meta_pb2.MetaReply(done=meta_pb2.MetaDone())
+    reply = meta_pb2.MetaReply(done=meta_pb2.MetaDone())
     if transaction.get(keys.CLUSTER_HEAD) is not None:
-        return done
+        return reply
     first = command.bootstrap.map
     incarnations = [each.replica_id & 0xFFFFFFFF for each in first.meta.replicas]
     for shard in first.shards:
         incarnations.extend(each.replica_id & 0xFFFFFFFF for each in shard.replicas)
-    head = transaction.edit_or_new(keys.CLUSTER_HEAD, meta_pb2.MetaHeadRecord)
+    head = transaction.edit_or_create(keys.CLUSTER_HEAD, meta_pb2.MetaHeadRecord)
     head.cluster_id, head.epoch = first.cluster_id, first.epoch
     head.next_node_id = max(node.id for node in first.nodes) + 1
     head.next_incarnation = max(incarnations) + 1
@@ -128,10 +132,10 @@ def _bootstrap(
     for node in first.nodes:
         nodes.put(transaction, node)
         if not node.state:  # Maps from 0.1.0 have no node states.
-            nodes.move_to(transaction, node.id, cluster_pb2.NODE_STATE_ACTIVE)
+            nodes.change_state(transaction, node.id, cluster_pb2.NODE_STATE_ACTIVE)
     for shard in (first.meta, *first.shards):
         _put_shard(transaction, shard)
-    return done
+    return reply
 
 
 def _record_shard(
@@ -139,12 +143,14 @@ def _record_shard(
 ) -> meta_pb2.MetaReply:
     newer = command.record_shard.shard
     _check_replicas(transaction, newer)
-    known = transaction.read(keys.cluster_shard(newer.id), meta_pb2.MetaShardRecord)
-    if known is None:
-        raise Refused(error_pb2.ERROR_REASON_SHARD_NOT_FOUND, f"there is no shard {newer.id}")
-    if newer.configuration_version > known.shard.configuration_version:
+    stored = transaction.read(keys.cluster_shard(newer.id), meta_pb2.MetaShardRecord)
+    if stored is None:
+        raise MailstoreError(
+            error_pb2.ERROR_REASON_SHARD_NOT_FOUND, f"there is no shard {newer.id}"
+        )
+    if newer.configuration_version > stored.shard.configuration_version:
         _put_shard(transaction, newer)
-        nodes.head_of(transaction).epoch += 1
+        nodes.edit_head(transaction).epoch += 1
     return meta_pb2.MetaReply(done=meta_pb2.MetaDone())
 
 
@@ -157,13 +163,13 @@ def _record_forced(
     counters skip ahead.
     """
     newer = command.record_forced.shard
-    known = transaction.read(keys.cluster_shard(newer.id), meta_pb2.MetaShardRecord)
-    if newer.id != META_GROUP or known is None:
-        raise bad_field("shard.id: must be the meta group")
-    if newer.configuration_version > known.shard.configuration_version:
+    stored = transaction.read(keys.cluster_shard(newer.id), meta_pb2.MetaShardRecord)
+    if newer.id != META_GROUP or stored is None:
+        raise bad_field_error("shard.id: must be the meta group")
+    if newer.configuration_version > stored.shard.configuration_version:
         _check_replicas(transaction, newer)
         _put_shard(transaction, newer)
-        head = nodes.head_of(transaction)
+        head = nodes.edit_head(transaction)
         head.epoch += EPOCHS_LOST_MAX
         head.next_node_id += NODES_LOST_MAX
         head.next_incarnation += INCARNATIONS_LOST_MAX
@@ -178,22 +184,24 @@ def _check_replicas(transaction: Transaction, shard: cluster_pb2.Shard) -> None:
     """
     holders = [each.node_id for each in shard.replicas]
     if not holders or len(set(holders)) != len(holders):
-        raise bad_field(f"shard.replicas: each replica must be on a different node, not {holders}")
+        raise bad_field_error(
+            f"shard.replicas: each replica must be on a different node, not {holders}"
+        )
     for each in shard.replicas:
-        if nodes.read(transaction, each.node_id).id != node_of(each.replica_id):
-            raise bad_field(
+        if nodes.read(transaction, each.node_id).id != get_node_number(each.replica_id):
+            raise bad_field_error(
                 f"shard.replicas: {each.replica_id:#x} does not belong to node {each.node_id}"
             )
 
 
 def _put_shard(transaction: Transaction, shard: cluster_pb2.Shard) -> None:
     assert shard.id != META_GROUP or shard.replicas, "the meta group must have replicas"
-    record = transaction.edit_or_new(keys.cluster_shard(shard.id), meta_pb2.MetaShardRecord)
+    record = transaction.edit_or_create(keys.cluster_shard(shard.id), meta_pb2.MetaShardRecord)
     record.shard.CopyFrom(shard)
     record.shard.ClearField("leader")
 
 
-_ACTIONS: dict[str, Run] = {
+_ACTIONS: dict[str, CommandHandler] = {
     "bootstrap": _bootstrap,
     "admit_node": nodes.admit,
     "set_node_state": nodes.set_state,

@@ -16,55 +16,55 @@ FINISHED = frozenset(
 )
 
 
-def head(view: View) -> meta_pb2.MetaHeadRecord | None:
+def read_head(view: View) -> meta_pb2.MetaHeadRecord | None:
     """Return the head record, or None until the cluster is bootstrapped."""
     stored = view.get(keys.CLUSTER_HEAD)
     return None if stored is None else meta_pb2.MetaHeadRecord.FromString(stored)
 
 
-def node(view: View, number: int) -> cluster_pb2.Node | None:
+def read_node(view: View, number: int) -> cluster_pb2.Node | None:
     stored = view.get(keys.cluster_node(number))
     return None if stored is None else meta_pb2.MetaNodeRecord.FromString(stored).node
 
 
-def nodes(view: View) -> Iterator[cluster_pb2.Node]:
+def iter_nodes(view: View) -> Iterator[cluster_pb2.Node]:
     """Yield all nodes in order of number, including removed ones."""
     for _, value in view.scan(*keys.CLUSTER_NODES):
         yield meta_pb2.MetaNodeRecord.FromString(value).node
 
 
-def shard(view: View, number: int) -> cluster_pb2.Shard | None:
+def read_shard(view: View, number: int) -> cluster_pb2.Shard | None:
     stored = view.get(keys.cluster_shard(number))
     return None if stored is None else meta_pb2.MetaShardRecord.FromString(stored).shard
 
 
-def shards(view: View) -> Iterator[cluster_pb2.Shard]:
+def iter_shards(view: View) -> Iterator[cluster_pb2.Shard]:
     """Yield all shards in order of number, starting with the meta group itself."""
     for _, value in view.scan(*keys.CLUSTER_SHARDS):
         yield meta_pb2.MetaShardRecord.FromString(value).shard
 
 
-def job(view: View, job_id: str) -> meta_pb2.MetaJobRecord | None:
-    number = job_number(job_id)
+def read_job(view: View, job_id: str) -> meta_pb2.MetaJobRecord | None:
+    number = parse_job_id(job_id)
     stored = view.get(keys.cluster_job(number)) if number else None
     return None if stored is None else meta_pb2.MetaJobRecord.FromString(stored)
 
 
-def jobs(view: View, *, newest_first: bool = False) -> Iterator[meta_pb2.MetaJobRecord]:
+def iter_jobs(view: View, *, newest_first: bool = False) -> Iterator[meta_pb2.MetaJobRecord]:
     for _, value in view.scan(*keys.CLUSTER_JOBS, reverse=newest_first):
         yield meta_pb2.MetaJobRecord.FromString(value)
 
 
-def open_jobs(view: View) -> list[meta_pb2.MetaJobRecord]:
+def list_open_jobs(view: View) -> list[meta_pb2.MetaJobRecord]:
     """Return the unfinished jobs, oldest first."""
-    return [each for each in jobs(view) if each.job.state not in FINISHED]
+    return [each for each in iter_jobs(view) if each.job.state not in FINISHED]
 
 
-def job_id(number: int) -> str:
+def format_job_id(number: int) -> str:
     return f"j{number}"
 
 
-def job_number(text: str) -> int:
+def parse_job_id(text: str) -> int:
     """Parse a job ID such as "j42" into its number, or return 0 if it is invalid."""
     digits = text.removeprefix("j")
     if not text.startswith("j") or not digits.isascii() or not digits.isdigit():
@@ -72,34 +72,34 @@ def job_number(text: str) -> int:
     return min(int(digits), (1 << 64) - 1)
 
 
-def cluster_map(view: View) -> cluster_pb2.ClusterMap | None:
+def build_cluster_map(view: View) -> cluster_pb2.ClusterMap | None:
     """Assemble the cluster map without leader hints, or return None before the bootstrap."""
-    found = head(view)
-    if found is None:
+    head = read_head(view)
+    if head is None:
         return None
-    meta, *mail = shards(view)
+    meta, *mail = iter_shards(view)
     return cluster_pb2.ClusterMap(
-        cluster_id=found.cluster_id,
-        epoch=found.epoch,
+        cluster_id=head.cluster_id,
+        epoch=head.epoch,
         slot_count=SLOTS,
-        slots=found.slots,
+        slots=head.slots,
         shards=mail,
-        nodes=nodes(view),
+        nodes=iter_nodes(view),
         meta=meta,
-        policy=level_policy(found),
-        feature_level=found.feature_level,
+        policy=build_level_policy(head),
+        feature_level=head.feature_level,
     )
 
 
-def level_policy(found: meta_pb2.MetaHeadRecord) -> cluster_pb2.LevelPolicy:
+def build_level_policy(head: meta_pb2.MetaHeadRecord) -> cluster_pb2.LevelPolicy:
     """Return the part of the cluster settings that is distributed to all nodes in the map."""
     policy = cluster_pb2.LevelPolicy(
-        default_consistency=found.settings.default_consistency,
-        default_ack=found.settings.default_ack,
-        allow_accepted=found.settings.allow_accepted,
+        default_consistency=head.settings.default_consistency,
+        default_ack=head.settings.default_ack,
+        allow_accepted=head.settings.allow_accepted,
     )
     # Below this level a node may run 0.2.0, which changes the setting without a new epoch and
     # cannot read a saved map that contains it.
-    if found.feature_level >= feature_levels.UNDELETE_WINDOW:
-        policy.undelete_window_ms = found.settings.undelete_window_ms
+    if head.feature_level >= feature_levels.UNDELETE_WINDOW:
+        policy.undelete_window_ms = head.settings.undelete_window_ms
     return policy

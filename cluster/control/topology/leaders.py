@@ -6,14 +6,14 @@ import math
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
-from mailraft.cluster.control.topology.zones import Node
+from mailraft.cluster.control.topology.zones import PlacementNode
 
-Step = tuple[int, int]  # An edge of the search: a shard, and the node that it leads to.
+Edge = tuple[int, int]  # An edge of the search: a shard, and the node that it leads to.
 
 
 def spread_leaders(
     placement: Mapping[int, Sequence[int]],
-    nodes: Iterable[Node],
+    nodes: Iterable[PlacementNode],
     shares: Mapping[int, float],
     current: Mapping[int, Sequence[int]],
 ) -> dict[int, tuple[int, ...]]:
@@ -23,18 +23,18 @@ def spread_leaders(
     kept, unless their node may not lead or a change is needed to bring each node to its share of
     leaders, rounded up or down.
     """
-    leading = {node.id for node in nodes if node.takes}
-    spreading = _Spreading(placement, {node: shares[node] for node in sorted(leading)})
+    leading = {node.id for node in nodes if node.can_accept}
+    balancer = _LeaderBalancer(placement, {node: shares[node] for node in sorted(leading)})
     for shard in placement:
-        spreading.choose(shard, current.get(shard, ()))
-    spreading.even()
+        balancer.choose(shard, current.get(shard, ()))
+    balancer.balance()
     return {
         shard: (leader, *(node for node in placement[shard] if node != leader))
-        for shard, leader in spreading.leader.items()
+        for shard, leader in balancer.leader.items()
     }
 
 
-class _Spreading:
+class _LeaderBalancer:
     """The working state of one run of `spread_leaders`."""
 
     def __init__(self, placement: Mapping[int, Sequence[int]], shares: Mapping[int, float]) -> None:
@@ -46,61 +46,65 @@ class _Spreading:
         self._least = {node: math.floor(fair) for node, fair in self._fair.items()}
         # Dicts serve as ordered sets, which keeps the result deterministic.
         self._led: dict[int, dict[int, None]] = {node: {} for node in shares}
-        self._held: dict[int, list[int]] = {node: [] for node in shares}
+        self._shards_by_node: dict[int, list[int]] = {node: [] for node in shares}
         for shard, chosen in placement.items():
             for node in chosen:
-                if node in self._held:
-                    self._held[node].append(shard)
+                if node in self._shards_by_node:
+                    self._shards_by_node[node].append(shard)
 
     def choose(self, shard: int, current: Sequence[int]) -> None:
         """Keep the shard's current leader if eligible, or else choose the least loaded eligible
         node.
         """
         chosen = self._placement[shard]
-        able = [node for node in chosen if node in self._led]
-        if not able:
+        eligible = [node for node in chosen if node in self._led]
+        if not eligible:
             self.leader[shard] = chosen[0]  # All its nodes are draining, but it needs a leader.
             return
-        stays = current[:1] and current[0] in able
+        stays = current[:1] and current[0] in eligible
         leader = (
             current[0]
             if stays
-            else min(able, key=lambda node: self._count(node) / self._fair[node])
+            else min(eligible, key=lambda node: self._count(node) / self._fair[node])
         )
         self.leader[shard] = leader
         self._led[leader][shard] = None
 
-    def even(self) -> None:
+    def balance(self) -> None:
         """Shift leaderships along augmenting paths, from nodes with too many to nodes with too
         few.
         """
         for node in self._led:
             while self._count(node) > self._most[node]:
-                path = _path(node, self._onward, lambda end: self._count(end) < self._most[end])
+                path = _find_path(
+                    node, self._iter_outgoing, lambda end: self._count(end) < self._most[end]
+                )
                 if not path:
                     break
                 for shard, giver, taker in path:
-                    self._hand_on(shard, giver, taker)
+                    self._transfer(shard, giver, taker)
         for node in self._led:
             while self._count(node) < self._least[node]:
-                path = _path(node, self._inward, lambda end: self._count(end) > self._least[end])
+                path = _find_path(
+                    node, self._iter_incoming, lambda end: self._count(end) > self._least[end]
+                )
                 if not path:
                     break
                 for shard, taker, giver in path:
-                    self._hand_on(shard, giver, taker)
+                    self._transfer(shard, giver, taker)
 
-    def _onward(self, giver: int) -> Iterator[Step]:
+    def _iter_outgoing(self, giver: int) -> Iterator[Edge]:
         for shard in self._led[giver]:
             for node in self._placement[shard]:
                 if node in self._led:
                     yield shard, node
 
-    def _inward(self, taker: int) -> Iterator[Step]:
-        for shard in self._held[taker]:
+    def _iter_incoming(self, taker: int) -> Iterator[Edge]:
+        for shard in self._shards_by_node[taker]:
             if self.leader[shard] in self._led:
                 yield shard, self.leader[shard]
 
-    def _hand_on(self, shard: int, giver: int, taker: int) -> None:
+    def _transfer(self, shard: int, giver: int, taker: int) -> None:
         self.leader[shard] = taker
         del self._led[giver][shard]
         self._led[taker][shard] = None
@@ -109,24 +113,24 @@ class _Spreading:
         return len(self._led[node])
 
 
-def _path(
-    start: int, steps: Callable[[int], Iterator[Step]], is_end: Callable[[int], bool]
+def _find_path(
+    start: int, steps: Callable[[int], Iterator[Edge]], is_end: Callable[[int], bool]
 ) -> list[tuple[int, int, int]]:
     """Find the shortest path to a node that satisfies `is_end`, by breadth-first search.
 
     Returns its (shard, from, to) edges in reverse order, or [] if there is none.
     """
-    came: dict[int, tuple[int, int, int]] = {}
+    predecessors: dict[int, tuple[int, int, int]] = {}
     queue = deque([start])
     while queue:
         node = queue.popleft()
         for shard, other in steps(node):
-            if other != start and other not in came:
-                came[other] = (shard, node, other)
+            if other != start and other not in predecessors:
+                predecessors[other] = (shard, node, other)
                 if is_end(other):
-                    path = [came[other]]
+                    path = [predecessors[other]]
                     while path[-1][1] != start:
-                        path.append(came[path[-1][1]])
+                        path.append(predecessors[path[-1][1]])
                     return path
                 queue.append(other)
     return []

@@ -18,11 +18,11 @@ from google.protobuf import json_format
 from mailraft.cluster import textfile
 from mailraft.cluster.control.topology.addresses import split_address
 from mailraft.cluster.control.topology.placement import place
-from mailraft.cluster.control.topology.zones import Node, PlacementError
+from mailraft.cluster.control.topology.zones import PlacementError, PlacementNode
 from mailraft.cluster.errors import MapFileError, TooOldError
-from mailraft.node.common.interfaces import META_GROUP, node_of, replica_id
+from mailraft.node.common.interfaces import META_GROUP, get_node_number, replica_id
 from mailraft.node.engine.files.watermark import sync_path
-from mailraft.router.core.ring import slot_ranges
+from mailraft.router.core.ring import divide_slots
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import feature_levels
 from mailraft.wire.slots import SLOTS
@@ -49,14 +49,14 @@ def make(
     if not 1 <= shards <= SHARDS_MAX:
         raise MapFileError(f"the number of shards must be from 1 to {SHARDS_MAX}, not {shards}")
     numbers = range(1, shards + 1)
-    placement = _placed(nodes, numbers, REPLICATION)
+    placement = _place_replicas(nodes, numbers, REPLICATION)
     cluster_map = cluster_pb2.ClusterMap(
         cluster_id=cluster_id or str(uuid.uuid4()),
         epoch=FIRST_EPOCH,
         slot_count=SLOTS,
         nodes=sorted(nodes, key=lambda node: node.id),
     )
-    for shard, (first, last) in zip(numbers, slot_ranges(shards), strict=True):
+    for shard, (first, last) in zip(numbers, divide_slots(shards), strict=True):
         cluster_map.slots.add(first_slot=first, last_slot=last, shard=shard)
         cluster_map.shards.add(id=shard, replicas=placement[shard], configuration_version=1)
     add_meta(cluster_map)
@@ -72,22 +72,22 @@ def add_meta(cluster_map: cluster_pb2.ClusterMap) -> None:
     """
     if cluster_map.HasField("meta"):
         return
-    [replicas] = _placed(cluster_map.nodes, [META_GROUP], META_REPLICATION).values()
+    [replicas] = _place_replicas(cluster_map.nodes, [META_GROUP], META_REPLICATION).values()
     cluster_map.meta.configuration_version = 1
     cluster_map.meta.replicas.extend(replicas)
 
 
-def _placed(
+def _place_replicas(
     nodes: Iterable[cluster_pb2.Node], groups: Iterable[int], replication: int
 ) -> dict[int, list[cluster_pb2.Replica]]:
     """Place the initial replicas of each group, preferred leader first.
 
     With fewer hosts than `replication`, each group gets one replica per host.
     """
-    able = [Node.of(node) for node in nodes]
-    hosts = {node.host_key for node in able if node.holds}
+    candidates = [PlacementNode.from_proto(node) for node in nodes]
+    hosts = {node.host_key for node in candidates if node.can_hold}
     try:
-        placement = place(able, groups, max(1, min(replication, len(hosts))))
+        placement = place(candidates, groups, max(1, min(replication, len(hosts))))
     except PlacementError as error:
         raise MapFileError(str(error)) from error
     return {
@@ -110,19 +110,21 @@ def save(path: Path, cluster_map: cluster_pb2.ClusterMap, *, sealed: bool = Fals
     text = json_format.MessageToJson(cluster_map, preserving_proto_field_name=True, indent=1) + "\n"
     if sealed:
         # The old checksum stays valid too, in case of a crash before the map is replaced.
-        now = _checksum(path.read_text("utf-8", "replace")) if path.exists() else ""
-        before = [each for each in _checksums(path) if each == now]
-        _replace(_beside(path), "\n".join([_checksum(text), *before, ""]))
+        current_checksum = (
+            _compute_checksum(path.read_text("utf-8", "replace")) if path.exists() else ""
+        )
+        before = [each for each in _read_checksums(path) if each == current_checksum]
+        _replace(_get_checksum_path(path), "\n".join([_compute_checksum(text), *before, ""]))
     _replace(path, text)
 
 
 def _replace(path: Path, text: str) -> None:
-    fresh = path.with_name(f".{path.name}.{os.getpid()}")
-    with fresh.open("w", encoding="utf-8") as file:
+    temporary = path.with_name(f".{path.name}.{os.getpid()}")
+    with temporary.open("w", encoding="utf-8") as file:
         file.write(text)
         file.flush()
         os.fsync(file.fileno())
-    fresh.replace(path)
+    temporary.replace(path)
     sync_path(path.parent)
 
 
@@ -156,23 +158,25 @@ def _check_sealed(path: Path, text: str) -> None:
     body, bracket, end = text.rpartition("}")
     if end.strip("\n"):
         bits = f"{google_crc32c.value((body + bracket).encode()):032b}"
-        good = end == f"\n{bits}\n".translate({ord("0"): " ", ord("1"): "\t"})
+        is_valid = end == f"\n{bits}\n".translate({ord("0"): " ", ord("1"): "\t"})
     else:
-        good = not _beside(path).exists() or _checksum(text) in _checksums(path)
-    if not good:
+        is_valid = not _get_checksum_path(path).exists() or _compute_checksum(
+            text
+        ) in _read_checksums(path)
+    if not is_valid:
         raise MapFileError("its checksum does not match")
 
 
-def _checksum(text: str) -> str:
+def _compute_checksum(text: str) -> str:
     return f"{google_crc32c.value(text.encode()):08x}"
 
 
-def _checksums(path: Path) -> list[str]:
-    beside = _beside(path)
-    return beside.read_text("utf-8", "replace").split() if beside.exists() else []
+def _read_checksums(path: Path) -> list[str]:
+    checksum_path = _get_checksum_path(path)
+    return checksum_path.read_text("utf-8", "replace").split() if checksum_path.exists() else []
 
 
-def _beside(path: Path) -> Path:
+def _get_checksum_path(path: Path) -> Path:
     return path.with_name(f"{path.name}.crc32c")
 
 
@@ -206,12 +210,12 @@ def _check_nodes(cluster_map: cluster_pb2.ClusterMap) -> None:
         raise MapFileError(f"it must have from 1 to {NODES_MAX} nodes, not {len(numbers)}")
     if numbers != sorted(set(numbers)) or 0 in numbers:
         raise MapFileError("its node numbers must be positive, unique and ascending")
-    there = [node for node in cluster_map.nodes if node.state != cluster_pb2.NODE_STATE_REMOVED]
+    members = [node for node in cluster_map.nodes if node.state != cluster_pb2.NODE_STATE_REMOVED]
     for name in ("name", "address"):
-        values = [getattr(node, name) for node in there]
+        values = [getattr(node, name) for node in members]
         if len(set(values)) != len(values):
             raise MapFileError(f"two of its nodes have the same {name}")
-    for node in there:
+    for node in members:
         try:
             split_address(node.address)
         except ValueError as error:
@@ -243,7 +247,7 @@ def _check_replicas(shard: cluster_pb2.Shard, nodes: set[int]) -> None:
             raise MapFileError(
                 f"shard {shard.id} has a replica on the unknown node {replica.node_id}"
             )
-        if node_of(replica.replica_id) != replica.node_id:
+        if get_node_number(replica.replica_id) != replica.node_id:
             raise MapFileError(
                 f"replica {replica.replica_id} of shard {shard.id} does not belong to node "
                 f"{replica.node_id}"

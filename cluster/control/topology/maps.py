@@ -52,9 +52,9 @@ class ClusterMaps:
         """
         self._node, self._file = node, file
         self._moved, self._reach = dict(moved or {}), dict(reach or {})
-        self._known = frozenset(_replicas(known)) if known is not None else None
+        self._known = frozenset(_list_replica_ids(known)) if known is not None else None
         self._changed = asyncio.Event()
-        self._take(cluster_map)
+        self._set_map(cluster_map)
 
     @classmethod
     def open(
@@ -66,29 +66,29 @@ class ClusterMaps:
         copy was saved, its addresses take precedence. Raises MapFileError if the initial file is
         damaged, the files belong to different clusters, or the map lacks the node.
         """
-        begun, file = mapfile.load(first), folder / FILE_NAME
+        initial, file = mapfile.load(first), folder / FILE_NAME
         if not file.exists():
-            return cls(begun, node, file=file, reach=reach)
+            return cls(initial, node, file=file, reach=reach)
         try:
             known = mapfile.load(file, sealed=True)
         except MapFileError as error:
             # The newest map will come from the peers. Without the copy, every replica that is
             # created here is treated as one that may have existed before.
             log.error("%s is damaged and is ignored (%s)", file, error)  # noqa: TRY400  # not a bug
-            return cls(begun, node, file=file, reach=reach)
-        if known.cluster_id != begun.cluster_id:
+            return cls(initial, node, file=file, reach=reach)
+        if known.cluster_id != initial.cluster_id:
             raise MapFileError(
-                f"{file} belongs to cluster {known.cluster_id}, not {begun.cluster_id}"
+                f"{file} belongs to cluster {known.cluster_id}, not {initial.cluster_id}"
             )
         moved = {}
         if first.stat().st_mtime_ns > file.stat().st_mtime_ns:
-            first_address = {each.id: each.address for each in begun.nodes}
+            first_address = {each.id: each.address for each in initial.nodes}
             moved = {
                 each.id: (each.address, first_address[each.id])
                 for each in known.nodes
                 if first_address.get(each.id, each.address) != each.address
             }
-        newest = max(known, begun, key=lambda each: each.epoch)
+        newest = max(known, initial, key=lambda each: each.epoch)
         return cls(newest, node, file=file, known=known, moved=moved, reach=reach)
 
     def install(self, cluster_map: cluster_pb2.ClusterMap) -> bool:
@@ -101,7 +101,7 @@ class ClusterMaps:
         if cluster_map.epoch <= self._map.epoch:
             return False
         mapfile.check(cluster_map)
-        self._take(cluster_map)
+        self._set_map(cluster_map)
         self._changed.set()
         self._changed = asyncio.Event()
         return True
@@ -139,11 +139,11 @@ class ClusterMaps:
     def feature_level(self) -> int:
         return self._map.feature_level or feature_levels.FIRST
 
-    def remember_level(self, level: int) -> None:
+    def restore_feature_level(self, level: int) -> None:
         if level > self.feature_level:
             raised = _copy(self._map)
             raised.feature_level = level
-            self._take(raised)
+            self._set_map(raised)
 
     def peers(self) -> Sequence[Peer]:
         return self._peers
@@ -163,20 +163,22 @@ class ClusterMaps:
     def is_new(self, replica: ReplicaId) -> bool:
         return self._known is not None and replica not in self._known
 
-    def adopted(self) -> None:
+    def mark_adopted(self) -> None:
         if self._file is not None:
             saved = _copy(self._map)
             saved.ClearField("feature_level")
             mapfile.save(self._file, saved, sealed=True)
-        self._known = frozenset(_replicas(self._map))
+        self._known = frozenset(_list_replica_ids(self._map))
 
     # ---- helpers ---------------------------------------------------------------------------------
 
-    def _take(self, cluster_map: cluster_pb2.ClusterMap) -> None:
-        there = [each for each in cluster_map.nodes if each.state != cluster_pb2.NODE_STATE_REMOVED]
-        if self._node not in {each.id for each in there}:
+    def _set_map(self, cluster_map: cluster_pb2.ClusterMap) -> None:
+        members = [
+            each for each in cluster_map.nodes if each.state != cluster_pb2.NODE_STATE_REMOVED
+        ]
+        if self._node not in {each.id for each in members}:
             raise MapFileError(f"the cluster map has no node {self._node}")
-        self._map = cluster_map = self._readdressed(cluster_map)
+        self._map = cluster_map = self._apply_moved_addresses(cluster_map)
         self._shard_of_slot = [0] * SLOTS
         for part in cluster_map.slots:
             size = part.last_slot - part.first_slot + 1
@@ -189,18 +191,18 @@ class ClusterMaps:
                 each.zone,
                 each.host,
             )
-            for each in there
+            for each in members
         )
-        everything = [cluster_map.meta, *cluster_map.shards]
-        self._versions = {each.id: each.configuration_version for each in everything}
-        self._members = {each.id: _configuration(each) for each in everything}
+        all_groups = [cluster_map.meta, *cluster_map.shards]
+        self._versions = {each.id: each.configuration_version for each in all_groups}
+        self._members = {each.id: _build_configuration(each) for each in all_groups}
         self._groups = tuple(
             (shard.id, self._members[shard.id])
-            for shard in everything
+            for shard in all_groups
             if any(replica.node_id == self._node for replica in shard.replicas)
         )
 
-    def _readdressed(self, cluster_map: cluster_pb2.ClusterMap) -> cluster_pb2.ClusterMap:
+    def _apply_moved_addresses(self, cluster_map: cluster_pb2.ClusterMap) -> cluster_pb2.ClusterMap:
         if not self._moved:
             return cluster_map
         changed = _copy(cluster_map)
@@ -219,7 +221,7 @@ def _copy(cluster_map: cluster_pb2.ClusterMap) -> cluster_pb2.ClusterMap:
     return copy
 
 
-def _replicas(cluster_map: cluster_pb2.ClusterMap) -> list[ReplicaId]:
+def _list_replica_ids(cluster_map: cluster_pb2.ClusterMap) -> list[ReplicaId]:
     return [
         replica.replica_id
         for shard in (cluster_map.meta, *cluster_map.shards)
@@ -227,7 +229,7 @@ def _replicas(cluster_map: cluster_pb2.ClusterMap) -> list[ReplicaId]:
     ]
 
 
-def _configuration(shard: cluster_pb2.Shard) -> Configuration:
+def _build_configuration(shard: cluster_pb2.Shard) -> Configuration:
     voters = sorted(each.replica_id for each in shard.replicas if each.role == _VOTER)
     learners = sorted(each.replica_id for each in shard.replicas if each.role != _VOTER)
     return Configuration(shard.configuration_version, tuple(voters), tuple(learners))

@@ -16,7 +16,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from mailraft.cluster.control.topology.leaders import spread_leaders
-from mailraft.cluster.control.topology.zones import Node, Topology
+from mailraft.cluster.control.topology.zones import PlacementNode, Topology
 from mailraft.router.core.ring import Ring
 
 # The nodes of each shard's replicas. The first is the preferred leader.
@@ -27,7 +27,7 @@ TOLERANCE = 0.1
 
 
 @dataclass(frozen=True, slots=True)
-class Move:
+class ReplicaMove:
     """One change of a shard's replicas.
 
     The replica on `add` becomes a voter before the one on `remove` is removed.
@@ -40,77 +40,85 @@ class Move:
     remove: int | None
 
 
-def place(nodes: Iterable[Node], shards: Iterable[int], replication: int) -> Placement:
+def place(nodes: Iterable[PlacementNode], shards: Iterable[int], replication: int) -> Placement:
     """Compute the initial placement, as balanced as possible.
 
     Raises PlacementError if the nodes cannot satisfy the separation rules.
     """
-    return _arranged(dict.fromkeys(shards, ()), nodes, replication, tolerance=0.0)
+    return _arrange(dict.fromkeys(shards, ()), nodes, replication, tolerance=0.0)
 
 
-def target(current: Placement, nodes: Iterable[Node], replication: int) -> Placement:
+def compute_target(
+    current: Placement, nodes: Iterable[PlacementNode], replication: int
+) -> Placement:
     """Compute the desired placement that needs the fewest moves from the current one.
 
     A replica moves only if its node is gone or leaving, if it violates the separation rules, or to
     bring a node that is outside the tolerance to its fair share. Raises PlacementError if the nodes
     cannot satisfy the separation rules.
     """
-    return _arranged(current, nodes, replication, TOLERANCE)
+    return _arrange(current, nodes, replication, TOLERANCE)
 
 
-def _arranged(
-    current: Placement, nodes: Iterable[Node], replication: int, tolerance: float
+def _arrange(
+    current: Placement, nodes: Iterable[PlacementNode], replication: int, tolerance: float
 ) -> Placement:
     topology = Topology(nodes, replication)
     if not current:
         return {}
-    placing = _Placing(topology, len(current), tolerance)
+    builder = _PlacementBuilder(topology, len(current), tolerance)
     for shard, chosen in sorted(current.items()):
-        placing.keep(shard, chosen)
-    for shard in placing.chosen:
-        placing.fill(shard)
-    placing.balance()
-    return spread_leaders(placing.chosen, placing.nodes.values(), placing.shares, current)
+        builder.keep(shard, chosen)
+    for shard in builder.chosen:
+        builder.fill(shard)
+    builder.balance()
+    return spread_leaders(builder.chosen, builder.nodes.values(), builder.shares, current)
 
 
-def moves(current: Placement, wanted: Placement, nodes: Iterable[Node]) -> tuple[Move, ...]:
+def compute_moves(
+    current: Placement, wanted: Placement, nodes: Iterable[PlacementNode]
+) -> tuple[ReplicaMove, ...]:
     """Return the sequence of single-replica moves that turns one placement into another.
 
     Each move adds before it removes, so no shard temporarily loses redundancy, and no move makes a
     shard's replicas less separated. Shards with the most replicas on missing nodes come first.
     """
     by_id = {node.id: node for node in nodes}
-    urgent = sorted(wanted, key=lambda shard: (-_missing(current.get(shard, ()), by_id), shard))
+    urgent = sorted(
+        wanted, key=lambda shard: (-_count_missing(current.get(shard, ()), by_id), shard)
+    )
     return tuple(
         move
         for shard in urgent
-        for move in _steps(shard, current.get(shard, ()), wanted[shard], by_id)
+        for move in _iter_moves(shard, current.get(shard, ()), wanted[shard], by_id)
     )
 
 
-def load(placement: Placement) -> Counter[int]:
+def count_replicas(placement: Placement) -> Counter[int]:
     """Count the replicas that each node holds."""
     return Counter(node for chosen in placement.values() for node in chosen)
 
 
-def skew(placement: Placement, nodes: Iterable[Node], replication: int) -> float:
+def compute_skew(placement: Placement, nodes: Iterable[PlacementNode], replication: int) -> float:
     """Return the highest ratio of a node's load to its fair share; 1.0 is perfectly balanced.
 
     Nodes that are leaving are ignored. Shares follow the weights as far as hosts and zones allow
     (Topology.shares).
     """
     shares = Topology(nodes, replication).shares(len(placement))
-    loads = load(placement)
+    loads = count_replicas(placement)
     return max((loads[node] / share for node, share in shares.items() if share), default=1.0)
 
 
-def leader_skew(placement: Placement, nodes: Iterable[Node], replication: int) -> float:
+def compute_leader_skew(
+    placement: Placement, nodes: Iterable[PlacementNode], replication: int
+) -> float:
     """Return the highest ratio of a node's preferred leaderships to its fair share of them."""
     leaders = {shard: chosen[:1] for shard, chosen in placement.items()}
-    return skew(leaders, nodes, replication) * replication
+    return compute_skew(leaders, nodes, replication) * replication
 
 
-class _Placing:
+class _PlacementBuilder:
     """The working state of one placement computation."""
 
     def __init__(self, topology: Topology, shards: int, tolerance: float) -> None:
@@ -119,8 +127,8 @@ class _Placing:
         self.shares = topology.shares(shards)
         self._topology = topology
         # Dicts serve as ordered sets, which keeps the result deterministic.
-        self._held: dict[int, dict[int, None]] = {node: {} for node in self.nodes}
-        self._takers = [node.id for node in self.nodes.values() if node.takes]
+        self._shards_by_node: dict[int, dict[int, None]] = {node: {} for node in self.nodes}
+        self._takers = [node.id for node in self.nodes.values() if node.can_accept]
         # In whole replicas, a balanced load is from `_floor` to `_ceiling`, and a tolerable one
         # from `_least` to `_most`.
         self._floor = {node: math.floor(share) for node, share in self.shares.items()}
@@ -130,14 +138,16 @@ class _Placing:
         self._most = {node: load + slack[node] for node, load in self._ceiling.items()}
         # For each limit, the nodes that are below it. Placement tries the limits in this order.
         limits = (self._floor, self._ceiling, self._most)
-        self._room = [(limit, {node for node in self._takers if limit[node]}) for limit in limits]
+        self._below_limit = [
+            (limit, {node for node in self._takers if limit[node]}) for limit in limits
+        ]
         self._ring = Ring({node.id: node.weight_milli for node in self.nodes.values()})
 
     def keep(self, shard: int, current: Sequence[int]) -> None:
         """Keep a shard's existing replicas, except those that the rules no longer allow."""
         self.chosen[shard] = []
         for node in current:
-            allowed = node in self.nodes and self._topology.apart(node, self.chosen[shard])
+            allowed = node in self.nodes and self._topology.is_separated(node, self.chosen[shard])
             if allowed and self._lacks(shard):
                 self._put(shard, node)
 
@@ -145,7 +155,7 @@ class _Placing:
         """Choose nodes for the replicas that a shard lacks."""
         while self._lacks(shard):
             node = self._next_on_ring(shard)
-            self._put(shard, self._make_room(shard) if node is None else node)
+            self._put(shard, self._free_capacity(shard) if node is None else node)
 
     def balance(self) -> None:
         """Bring each node whose load is outside the tolerance to its fair share."""
@@ -158,19 +168,21 @@ class _Placing:
                     pass
 
     def _next_on_ring(self, shard: int) -> int | None:
-        for _, room in self._room:
-            if room:
+        for _, available in self._below_limit:
+            if available:
                 for node in self._ring.walk(f"shard/{shard}"):
-                    if node in room and self._topology.apart(node, self.chosen[shard]):
+                    if node in available and self._topology.is_separated(node, self.chosen[shard]):
                         return node
         return None
 
-    def _make_room(self, shard: int) -> int:
+    def _free_capacity(self, shard: int) -> int:
         """Choose a node for a replica when all eligible nodes are full, by shifting another replica
         if possible.
         """
-        allowed = [node for node in self.nodes if self._topology.apart(node, self.chosen[shard])]
-        takers = [node for node in allowed if self.nodes[node].takes]
+        allowed = [
+            node for node in self.nodes if self._topology.is_separated(node, self.chosen[shard])
+        ]
+        takers = [node for node in allowed if self.nodes[node].can_accept]
         emptied = self._shift(takers, self._most)
         if emptied is not None:
             return emptied
@@ -184,7 +196,7 @@ class _Placing:
         while fullest and self._load(taker) < self._floor[taker]:
             giver = heapq.heappop(fullest)[1]
             if self._load(giver) > self._floor[giver]:
-                for shard in self._held[giver]:
+                for shard in self._shards_by_node[giver]:
                     if self._may_replace(shard, giver, taker):
                         self._replace(shard, giver, taker)
                         heapq.heappush(fullest, (-self._fullness(giver), giver))
@@ -196,84 +208,88 @@ class _Placing:
         The search finds an augmenting path: a full node may accept the replica and pass another on,
         until a node below the limit is reached.
         """
-        came: dict[int, tuple[int, int] | None] = dict.fromkeys(starts)
-        unseen = sorted((node for node in self._takers if node not in came), key=self._fullness)
+        predecessors: dict[int, tuple[int, int] | None] = dict.fromkeys(starts)
+        unseen = sorted(
+            (node for node in self._takers if node not in predecessors), key=self._fullness
+        )
         queue = deque(starts)
         while queue and unseen:
             giver = queue.popleft()
-            for shard in list(self._held[giver]):
+            for shard in list(self._shards_by_node[giver]):
                 for node in [each for each in unseen if self._may_replace(shard, giver, each)]:
-                    came[node] = (shard, giver)
+                    predecessors[node] = (shard, giver)
                     if self._load(node) < limit[node]:
-                        start = self._walk_back(node, came)
+                        start = self._walk_back(node, predecessors)
                         if start is not None:
                             return start
                     unseen.remove(node)
                     queue.append(node)
         return None
 
-    def _walk_back(self, node: int, came: Mapping[int, tuple[int, int] | None]) -> int | None:
+    def _walk_back(
+        self, node: int, predecessors: Mapping[int, tuple[int, int] | None]
+    ) -> int | None:
         """Apply the moves of the path that ends at `node`, last first, and return the path's start.
 
         If a move violates a rule, which happens only if the path moves one shard twice, all moves
         are undone and None is returned.
         """
-        done: list[tuple[int, int, int]] = []
-        while step := came[node]:
+        applied: list[tuple[int, int, int]] = []
+        while step := predecessors[node]:
             shard, giver = step
             if not self._may_replace(shard, giver, node):
-                for moved, before, after in reversed(done):
+                for moved, before, after in reversed(applied):
                     self._replace(moved, after, before)
                 return None
             self._replace(shard, giver, node)
-            done.append((shard, giver, node))
+            applied.append((shard, giver, node))
             node = giver
         return node
 
     def _may_replace(self, shard: int, giver: int, taker: int) -> bool:
         chosen = self.chosen[shard]
-        return taker not in chosen and self._topology.apart(
+        return taker not in chosen and self._topology.is_separated(
             taker, [node for node in chosen if node != giver]
         )
 
     def _replace(self, shard: int, giver: int, taker: int) -> None:
         chosen = self.chosen[shard]
         chosen[chosen.index(giver)] = taker
-        del self._held[giver][shard]
-        self._held[taker][shard] = None
+        del self._shards_by_node[giver][shard]
+        self._shards_by_node[taker][shard] = None
         self._recount(giver)
         self._recount(taker)
 
     def _put(self, shard: int, node: int) -> None:
         self.chosen[shard].append(node)
-        self._held[node][shard] = None
+        self._shards_by_node[node][shard] = None
         self._recount(node)
 
     def _recount(self, node: int) -> None:
-        for limit, room in self._room:
-            if self._load(node) < limit[node] and self.nodes[node].takes:
-                room.add(node)
+        for limit, available in self._below_limit:
+            if self._load(node) < limit[node] and self.nodes[node].can_accept:
+                available.add(node)
             else:
-                room.discard(node)
+                available.discard(node)
 
     def _lacks(self, shard: int) -> bool:
         return len(self.chosen[shard]) < self._topology.replication
 
     def _load(self, node: int) -> int:
-        return len(self._held[node])
+        return len(self._shards_by_node[node])
 
     def _fullness(self, node: int) -> float:
         return self._load(node) / self.shares[node]
 
 
-def _missing(chosen: Sequence[int], nodes: Mapping[int, Node]) -> int:
+def _count_missing(chosen: Sequence[int], nodes: Mapping[int, PlacementNode]) -> int:
     return sum(node not in nodes for node in chosen)
 
 
-def _steps(
-    shard: int, before: Sequence[int], after: Sequence[int], nodes: Mapping[int, Node]
-) -> Iterator[Move]:
-    held = list(before)
+def _iter_moves(
+    shard: int, before: Sequence[int], after: Sequence[int], nodes: Mapping[int, PlacementNode]
+) -> Iterator[ReplicaMove]:
+    holders = list(before)
     adds = [node for node in after if node not in before]
     removes = [node for node in before if node not in after]
     while adds and removes:
@@ -282,21 +298,23 @@ def _steps(
         add, remove = min(
             itertools.product(adds, removes),
             key=lambda pair: (
-                _closeness([pair[0], *(node for node in held if node != pair[1])], nodes),
+                _count_collisions([pair[0], *(node for node in holders if node != pair[1])], nodes),
                 pair[1] in nodes,
             ),
         )
-        held[held.index(remove)] = add
+        holders[holders.index(remove)] = add
         adds.remove(add)
         removes.remove(remove)
-        yield Move(shard, add, remove)
+        yield ReplicaMove(shard, add, remove)
     for add in adds:
-        yield Move(shard, add, None)
+        yield ReplicaMove(shard, add, None)
     for remove in removes:
-        yield Move(shard, None, remove)
+        yield ReplicaMove(shard, None, remove)
 
 
-def _closeness(chosen: Collection[int], nodes: Mapping[int, Node]) -> tuple[int, int]:
+def _count_collisions(
+    chosen: Collection[int], nodes: Mapping[int, PlacementNode]
+) -> tuple[int, int]:
     """Count the pairs of these nodes that share a host, and the pairs that share a zone."""
     pairs = itertools.combinations([nodes[node] for node in chosen if node in nodes], 2)
     near = [(a.host_key == b.host_key, a.zone_key == b.zone_key) for a, b in pairs]

@@ -24,7 +24,7 @@ class PlacementError(ValueError):
 
 
 @dataclass(frozen=True, slots=True)
-class Node:
+class PlacementNode:
     """The properties of a node that matter for placement.
 
     A node without a host counts as a separate host, and a host without a zone as a separate zone.
@@ -37,7 +37,7 @@ class Node:
     state: cluster_pb2.NodeState.ValueType = cluster_pb2.NODE_STATE_ACTIVE
 
     @classmethod
-    def of(cls, node: cluster_pb2.Node) -> Node:
+    def from_proto(cls, node: cluster_pb2.Node) -> PlacementNode:
         """Convert a node of the cluster map. A node without a state, as in 0.1.0, is active."""
         state = node.state or cluster_pb2.NODE_STATE_ACTIVE
         return cls(node.id, node.zone, node.host, node.weight_milli, state)
@@ -51,7 +51,7 @@ class Node:
         return self.zone or f"\0{self.host_key}"
 
     @property
-    def holds(self) -> bool:
+    def can_hold(self) -> bool:
         """Whether the node may keep its replicas.
 
         A draining node may, because it is only being restarted.
@@ -59,7 +59,7 @@ class Node:
         return self.weight_milli > 0 and self.state in _HOLDING
 
     @property
-    def takes(self) -> bool:
+    def can_accept(self) -> bool:
         """Whether the node may receive new replicas and leaderships."""
         return self.weight_milli > 0 and self.state == cluster_pb2.NODE_STATE_ACTIVE
 
@@ -77,14 +77,14 @@ class Topology:
     The constructor raises PlacementError if the nodes cannot satisfy the rules.
     """
 
-    def __init__(self, nodes: Iterable[Node], replication: int) -> None:
+    def __init__(self, nodes: Iterable[PlacementNode], replication: int) -> None:
         self.nodes = {
-            node.id: node for node in sorted(nodes, key=lambda node: node.id) if node.holds
+            node.id: node for node in sorted(nodes, key=lambda node: node.id) if node.can_hold
         }
         self.replication = replication
         self._zone_of = {node.id: node.zone_key for node in self.nodes.values()}
         self._host_of = {node.id: node.host_key for node in self.nodes.values()}
-        self._hosts = _hosts_by_zone(self.nodes.values())
+        self._hosts = _group_hosts_by_zone(self.nodes.values())
         hosts = sum(map(len, self._hosts.values()))
         if replication < 1:
             raise PlacementError(f"at least 1 replica is required, not {replication}")
@@ -94,15 +94,15 @@ class Topology:
             )
         # Every zone gets this many replicas of each shard, if it has enough hosts.
         self._level = max(
-            level for level in range(replication + 1) if self._placed_at(level) <= replication
+            level for level in range(replication + 1) if self._count_placed(level) <= replication
         )
         # This many zones get one additional replica.
-        self._extra = replication - self._placed_at(self._level)
+        self._extra = replication - self._count_placed(self._level)
 
-    def _placed_at(self, level: int) -> int:
+    def _count_placed(self, level: int) -> int:
         return sum(min(len(hosts), level) for hosts in self._hosts.values())
 
-    def apart(self, node: int, others: Sequence[int]) -> bool:
+    def is_separated(self, node: int, others: Sequence[int]) -> bool:
         """Return whether `node` may hold a replica of a shard whose valid replicas are on `others`.
 
         Any valid partial set can be completed to `replication` replicas, because the valid sets
@@ -132,23 +132,25 @@ class Topology:
         most = self._level + (1 if self._extra else 0)
         in_zones = _split(
             shards * self.replication,
-            [_weight(itertools.chain(*hosts.values())) for hosts in zones],
+            [_sum_weights(itertools.chain(*hosts.values())) for hosts in zones],
             [shards * min(len(hosts), self._level) for hosts in zones],
             [shards * min(len(hosts), most) for hosts in zones],
         )
-        found = {}
+        node_shares = {}
         for in_zone, hosts in zip(in_zones, zones, strict=True):
-            weights = [_weight(nodes) for nodes in hosts.values()]
+            weights = [_sum_weights(nodes) for nodes in hosts.values()]
             on_hosts = _split(in_zone, weights, [0] * len(hosts), [shards] * len(hosts))
             for on_host, weight, nodes in zip(on_hosts, weights, hosts.values(), strict=True):
                 for node in nodes:
                     # Rounded, so that 49 is never 49.000000001, whose ceiling is 50.
-                    found[node.id] = round(on_host * node.weight_milli / weight, 9)
-        return found
+                    node_shares[node.id] = round(on_host * node.weight_milli / weight, 9)
+        return node_shares
 
 
-def _hosts_by_zone(nodes: Iterable[Node]) -> dict[str, dict[str, list[Node]]]:
-    zones: dict[str, dict[str, list[Node]]] = {}
+def _group_hosts_by_zone(
+    nodes: Iterable[PlacementNode],
+) -> dict[str, dict[str, list[PlacementNode]]]:
+    zones: dict[str, dict[str, list[PlacementNode]]] = {}
     zone_of: dict[str, str] = {}
     for node in nodes:
         if zone_of.setdefault(node.host_key, node.zone_key) != node.zone_key:
@@ -157,7 +159,7 @@ def _hosts_by_zone(nodes: Iterable[Node]) -> dict[str, dict[str, list[Node]]]:
     return zones
 
 
-def _weight(nodes: Iterable[Node]) -> int:
+def _sum_weights(nodes: Iterable[PlacementNode]) -> int:
     return sum(node.weight_milli for node in nodes)
 
 
@@ -174,11 +176,11 @@ def _split(
         rate = (total - sum(parts.values())) / sum(weights[part] for part in free)
         wanted = {part: rate * weights[part] for part in free}
         limited = {part: min(max(wanted[part], floors[part]), ceilings[part]) for part in free}
-        off = sum(limited.values()) - sum(wanted.values())
+        violation = sum(limited.values()) - sum(wanted.values())
         parts |= {
             part: size
             for part, size in limited.items()
-            if abs(off) < _EXACT or (size - wanted[part]) * off > 0
+            if abs(violation) < _EXACT or (size - wanted[part]) * violation > 0
         }
     return [parts[part] for part in range(len(weights))]
 

@@ -13,9 +13,9 @@ from mailraft.client.paths import split_paths
 from mailraft.cluster.errors import FileError, SettingsError
 from mailraft.cluster.migrate.exports.files_target import EmlTarget, MaildirTarget
 from mailraft.cluster.migrate.exports.mbox_target import MboxTarget, ThunderbirdTarget
-from mailraft.cluster.migrate.exports.target import Target
-from mailraft.cluster.migrate.files import INBOX, Entry, Format
-from mailraft.cluster.progress import progress
+from mailraft.cluster.migrate.exports.target import ExportTarget
+from mailraft.cluster.migrate.files import INBOX, ExportFormat, IndexEntry
+from mailraft.cluster.progress import show_progress
 from mailraft.wire import errors
 
 if TYPE_CHECKING:
@@ -24,28 +24,28 @@ if TYPE_CHECKING:
 
 PAGE_SIZE = 1000
 # These limit the message bodies that are fetched concurrently.
-AT_ONCE_MAX = 16
-AT_ONCE_MAX_BYTES = 32 * 1024 * 1024
+CONCURRENT_FETCHES_MAX = 16
+CONCURRENT_FETCHES_MAX_BYTES = 32 * 1024 * 1024
 INBOX_ROLE = 1
 
-_TARGETS: dict[Format, type[Target]] = {
-    Format.MBOX: MboxTarget,
-    Format.MAILDIR: MaildirTarget,
-    Format.EML: EmlTarget,
-    Format.THUNDERBIRD: ThunderbirdTarget,
+_TARGETS: dict[ExportFormat, type[ExportTarget]] = {
+    ExportFormat.MBOX: MboxTarget,
+    ExportFormat.MAILDIR: MaildirTarget,
+    ExportFormat.EML: EmlTarget,
+    ExportFormat.THUNDERBIRD: ThunderbirdTarget,
 }
 
 
-def open_target(folder: Path, format_: Format) -> Target:
+def open_target(directory: Path, format_: ExportFormat) -> ExportTarget:
     """Open a directory as the target of an export in the given format.
 
     Raises SettingsError if the directory contains other files or an export in another format.
     """
-    return _TARGETS[format_](folder)
+    return _TARGETS[format_](directory)
 
 
 @dataclass(slots=True)
-class Report:
+class ExportReport:
     """The counts and notes that an export reports.
 
     Every message that was found is either exported by this run, was exported by an earlier run, or
@@ -69,13 +69,13 @@ class Exporter:
     """
 
     def __init__(
-        self, client: AsyncClient, account: str, target: Target, mailbox: str = ""
+        self, client: AsyncClient, account: str, target: ExportTarget, mailbox: str = ""
     ) -> None:
         self._client, self._account = client, account
         self._target, self._mailbox = target, mailbox
-        self._report = Report()
+        self._report = ExportReport()
 
-    async def run(self) -> Report:
+    async def run(self) -> ExportReport:
         """Run the export and return its report.
 
         Raises SettingsError if the target contains the mail of another account.
@@ -85,7 +85,7 @@ class Exporter:
         except OSError as error:
             if error.filename is not None:
                 raise
-            raise FileError(f"cannot write to {self._target.folder}: {error.strerror}") from None
+            raise FileError(f"cannot write to {self._target.directory}: {error.strerror}") from None
         finally:
             self._target.close()
         self._report.changed, self._report.removed = self._target.changed, self._target.removed
@@ -96,32 +96,36 @@ class Exporter:
         from mailraft.gateway.common.keywords import KeywordSpellings
 
         account = await self._client.get_account(self._account)
-        only = ""
+        only_mailbox_id = ""
         if self._mailbox:
-            only = (await self._client.find_mailbox(self._account, self._mailbox)).id
+            only_mailbox_id = (await self._client.find_mailbox(self._account, self._mailbox)).id
         await self._check_owner(account)
-        messages = await self._messages()
+        messages = await self._list_messages()
         mailboxes = await self._client.list_mailboxes(self._account)
         spellings = KeywordSpellings(self._client, self._account)
         await spellings.load(word for each in messages.values() for word in each.keywords)
-        self._target.spell = spellings.spell
+        self._target.spell = spellings.restore_case
         paths = split_paths(mailboxes)
-        chosen = [each for each in mailboxes if only in ("", each.id)]
-        wanted: dict[str, list[Entry]] = {each.id: [] for each in chosen}
-        places = {each.id: _mailbox_entry(account, each, paths[each.id]) for each in chosen}
+        chosen = [each for each in mailboxes if only_mailbox_id in ("", each.id)]
+        entries_by_mailbox: dict[str, list[IndexEntry]] = {each.id: [] for each in chosen}
+        mailbox_entries = {
+            each.id: _build_mailbox_entry(account, each, paths[each.id]) for each in chosen
+        }
         for message in messages.values():
             for membership in message.memberships:
-                if place := places.get(membership.mailbox_id):
-                    wanted[place.mailbox_id].append(_entry(place, message, membership))
+                if mailbox_entry := mailbox_entries.get(membership.mailbox_id):
+                    entries_by_mailbox[mailbox_entry.mailbox_id].append(
+                        _build_message_entry(mailbox_entry, message, membership)
+                    )
         messages.clear()
-        self._report.found = sum(map(len, wanted.values()))
-        with progress("exporting", self._report.found, in_bytes=False) as bar:
-            for mailbox_id, place in places.items():
-                entries = sorted(wanted.pop(mailbox_id), key=lambda each: each.uid)
-                missing = self._target.follow(place, entries)
+        self._report.found = sum(map(len, entries_by_mailbox.values()))
+        with show_progress("exporting", self._report.found, in_bytes=False) as bar:
+            for mailbox_id, mailbox_entry in mailbox_entries.items():
+                entries = sorted(entries_by_mailbox.pop(mailbox_id), key=lambda each: each.uid)
+                missing = self._target.sync_mailbox(mailbox_entry, entries)
                 self._report.before += len(entries) - len(missing)
                 bar.advance(len(entries) - len(missing))
-                for group in _groups(missing):
+                for group in _split_into_batches(missing):
                     await self._export(group)
                     bar.advance(len(group))
         subscribed = {paths[each.id] for each in mailboxes if each.subscribed}
@@ -132,32 +136,34 @@ class Exporter:
 
     async def _check_owner(self, account: account_pb2.Account) -> None:
         """Raise SettingsError if the export target contains mail of a different account."""
-        folder = self._target.folder
-        this = (account.account_id, account.created_time_ms)
-        for each in self._target.before:
-            if each.account and (each.account, each.account_created_ms) != this:
-                whose = f"account {each.account!r}"
+        directory = self._target.directory
+        identity = (account.account_id, account.created_time_ms)
+        for each in self._target.previous_entries:
+            if each.account and (each.account, each.account_created_ms) != identity:
+                owner = f"account {each.account!r}"
                 if each.account == account.account_id:
-                    whose = f"an earlier {whose}, which was deleted or belongs to another cluster"
+                    owner = f"an earlier {owner}, which was deleted or belongs to another cluster"
                 raise SettingsError(
-                    f"{folder} contains the mail of {whose}", "export to a different directory"
+                    f"{directory} contains the mail of {owner}", "export to a different directory"
                 )
         # Exports by version 0.3.0 and earlier did not record the account.
-        unnamed = [each for each in self._target.before if not each.account][:PAGE_SIZE]
-        if unnamed:
-            ids = list({each.message_id for each in unnamed})
-            known = {each.id: each for each in await self._get(ids)}
+        without_account = [each for each in self._target.previous_entries if not each.account][
+            :PAGE_SIZE
+        ]
+        if without_account:
+            ids = list({each.message_id for each in without_account})
+            known = {each.id: each for each in await self._get_messages(ids)}
             same = [
                 (each.size_bytes, each.internal_time_ms)
                 == (known[each.message_id].size_bytes, known[each.message_id].internal_time_ms)
-                for each in unnamed
+                for each in without_account
                 if each.message_id in known
             ]
             if not same or not all(same):
-                what = f"{folder} contains mail that is not in account {account.account_id!r}"
-                raise SettingsError(what, "export to a different directory")
+                problem = f"{directory} contains mail that is not in account {account.account_id!r}"
+                raise SettingsError(problem, "export to a different directory")
 
-    async def _messages(self) -> dict[str, message_pb2.Message]:
+    async def _list_messages(self) -> dict[str, message_pb2.Message]:
         """Return all messages of the account by ID.
 
         Messages that changed during the listing are read again, so that a message that was moved
@@ -166,12 +172,12 @@ class Exporter:
         from mailraft.client import ObjectType
 
         since = self._client.session.state_of(self._account)
-        found: dict[str, message_pb2.Message] = {}
+        messages: dict[str, message_pb2.Message] = {}
         for mailbox in await self._client.list_mailboxes(self._account):
             with contextlib.suppress(errors.MailboxNotFoundError):
                 listed = self._client.iter_messages(self._account, mailbox.id, page_size=PAGE_SIZE)
                 async for message in listed:
-                    found[message.id] = message
+                    messages[message.id] = message
         more = True
         while more:
             page = await self._client.list_changes(
@@ -180,30 +186,30 @@ class Exporter:
             for changes in page.changes:
                 changed = [*changes.created, *changes.updated]
                 for message_id in (*changed, *changes.destroyed):
-                    found.pop(message_id, None)
-                found |= {each.id: each for each in await self._get(changed)}
+                    messages.pop(message_id, None)
+                messages |= {each.id: each for each in await self._get_messages(changed)}
             since, more = page.new_state, page.more
-        return found
+        return messages
 
-    async def _get(self, ids: list[str]) -> list[message_pb2.Message]:
+    async def _get_messages(self, ids: list[str]) -> list[message_pb2.Message]:
         """Return the messages with the given IDs, omitting those that no longer exist."""
-        found: list[message_pb2.Message] = []
+        messages: list[message_pb2.Message] = []
         token = ""
         while ids:
             page = await self._client.get_messages(self._account, ids, page_token=token)
-            found += page.messages
+            messages += page.messages
             token = page.next_page_token
             if not token:
                 break
-        return found
+        return messages
 
-    async def _export(self, group: list[Entry]) -> None:
+    async def _export(self, group: list[IndexEntry]) -> None:
         bodies = await asyncio.gather(*(self._fetch(each) for each in group))
-        found = [(each, raw) for each, raw in zip(group, bodies, strict=True) if raw is not None]
-        self._target.add(found)
-        self._report.exported += len(found)
+        fetched = [(each, raw) for each, raw in zip(group, bodies, strict=True) if raw is not None]
+        self._target.add(fetched)
+        self._report.exported += len(fetched)
 
-    async def _fetch(self, entry: Entry) -> bytes | None:
+    async def _fetch(self, entry: IndexEntry) -> bytes | None:
         """Return the bytes of a message, or None if it has been deleted or is corrupt."""
         from mailraft.client import IntegrityError
 
@@ -213,15 +219,15 @@ class Exporter:
             self._report.found -= 1
             return None
         except (errors.DataLossError, IntegrityError) as error:
-            where = f"in {'/'.join(entry.mailbox)}, UID {entry.uid}"
-            self._report.skipped.append(f"{entry.message_id}: {error} ({where})")
+            location = f"in {'/'.join(entry.mailbox)}, UID {entry.uid}"
+            self._report.skipped.append(f"{entry.message_id}: {error} ({location})")
             return None
 
 
-def _mailbox_entry(
+def _build_mailbox_entry(
     account: account_pb2.Account, mailbox: mailbox_pb2.Mailbox, path: tuple[str, ...]
-) -> Entry:
-    return Entry(
+) -> IndexEntry:
+    return IndexEntry(
         file="",
         size_bytes=0,
         sha256="",
@@ -235,9 +241,9 @@ def _mailbox_entry(
     )
 
 
-def _entry(
-    mailbox: Entry, message: message_pb2.Message, membership: message_pb2.Membership
-) -> Entry:
+def _build_message_entry(
+    mailbox: IndexEntry, message: message_pb2.Message, membership: message_pb2.Membership
+) -> IndexEntry:
     return replace(
         mailbox,
         size_bytes=message.size_bytes,
@@ -251,13 +257,13 @@ def _entry(
     )
 
 
-def _groups(entries: list[Entry]) -> Iterator[list[Entry]]:
+def _split_into_batches(entries: list[IndexEntry]) -> Iterator[list[IndexEntry]]:
     """Split index entries into batches whose message bodies are fetched concurrently."""
-    group: list[Entry] = []
+    group: list[IndexEntry] = []
     size_bytes = 0
     for entry in entries:
-        too_much = size_bytes + entry.size_bytes > AT_ONCE_MAX_BYTES
-        if group and (len(group) >= AT_ONCE_MAX or too_much):
+        exceeds_limit = size_bytes + entry.size_bytes > CONCURRENT_FETCHES_MAX_BYTES
+        if group and (len(group) >= CONCURRENT_FETCHES_MAX or exceeds_limit):
             yield group
             group, size_bytes = [], 0
         group.append(entry)

@@ -6,34 +6,34 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from mailraft.client import AsyncClient
-from mailraft.cluster.migrate.imports.report import Report
-from mailraft.cluster.migrate.imports.state import State
+from mailraft.cluster.migrate.imports.report import ImportReport
+from mailraft.cluster.migrate.imports.state import ImportState
 from mailraft.v1 import message_pb2
 
 IDS_MAX = 200  # IDs per request. A node serves no other client while it reads them.
 
 
 @dataclass(frozen=True, slots=True)
-class Account:
+class ImportAccount:
     client: AsyncClient
     name: str
-    state: State
-    report: Report
+    state: ImportState
+    report: ImportReport
 
-    async def messages(self, ids: Iterable[str]) -> dict[str, message_pb2.Message]:
+    async def get_messages(self, ids: Iterable[str]) -> dict[str, message_pb2.Message]:
         """Return the messages with the given IDs, by ID, omitting those that no longer exist."""
-        asked = list(dict.fromkeys(ids))
-        found: dict[str, message_pb2.Message] = {}
-        for start in range(0, len(asked), IDS_MAX):
-            some, token = asked[start : start + IDS_MAX], ""
+        unique_ids = list(dict.fromkeys(ids))
+        messages: dict[str, message_pb2.Message] = {}
+        for start in range(0, len(unique_ids), IDS_MAX):
+            batch, token = unique_ids[start : start + IDS_MAX], ""
             while True:
-                page = await self.client.get_messages(self.name, some, page_token=token)
-                found |= {each.id: each for each in page.messages}
+                page = await self.client.get_messages(self.name, batch, page_token=token)
+                messages |= {each.id: each for each in page.messages}
                 if not (token := page.next_page_token):
                     break
-        return found
+        return messages
 
 
-def uid_in(memberships: Iterable[message_pb2.Membership], mailbox_id: str) -> int:
+def find_uid(memberships: Iterable[message_pb2.Membership], mailbox_id: str) -> int:
     """Return the UID that a message has in a mailbox, or 0 if it is not in that mailbox."""
     return next((each.uid for each in memberships if each.mailbox_id == mailbox_id), 0)

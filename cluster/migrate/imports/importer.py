@@ -16,19 +16,26 @@ from mailraft.client import AsyncClient
 from mailraft.cluster.errors import CorpusError
 from mailraft.cluster.migrate import header, marks
 from mailraft.cluster.migrate.imports import leftovers, resuming
-from mailraft.cluster.migrate.imports.account import Account
-from mailraft.cluster.migrate.imports.mailboxes import Mailboxes, Place
-from mailraft.cluster.migrate.imports.report import Report
-from mailraft.cluster.migrate.imports.state import Done, State, earlier_key
-from mailraft.cluster.migrate.imports.writer import Arrival, Change, Writer
-from mailraft.cluster.migrate.sources.source import Folder, Found, LeftOut, Message, Note, Source
-from mailraft.cluster.progress import Progress
+from mailraft.cluster.migrate.imports.account import ImportAccount
+from mailraft.cluster.migrate.imports.mailboxes import MailboxMapper, TargetMailbox
+from mailraft.cluster.migrate.imports.report import ImportReport
+from mailraft.cluster.migrate.imports.state import ImportRecord, ImportState, make_legacy_key
+from mailraft.cluster.migrate.imports.writer import Arrival, ImportWriter, RecordChange
+from mailraft.cluster.migrate.sources.source import (
+    ImportSource,
+    SkippedItem,
+    SourceFolder,
+    SourceItem,
+    SourceMessage,
+    SourceNote,
+)
+from mailraft.cluster.progress import ProgressBar
 
 # This much is buffered before it is written to the account.
-WAITING_MAX, WAITING_MAX_BYTES = 500, 8 * 1024 * 1024
-LATE_MAX = 10_000  # Messages that are deferred to the end because their UIDs are already taken.
+PENDING_MAX, PENDING_MAX_BYTES = 500, 8 * 1024 * 1024
+DEFERRED_MAX = 10_000  # Messages that are deferred to the end because their UIDs are already taken.
 
-Step = Callable[[], Awaitable[object]]
+ImportStep = Callable[[], Awaitable[object]]
 
 
 class Importer:
@@ -36,46 +43,48 @@ class Importer:
         self,
         client: AsyncClient,
         account: str,
-        source: Source,
-        state: State,
+        source: ImportSource,
+        state: ImportState,
         mailbox: str,
-        bar: Progress,
+        bar: ProgressBar,
     ) -> None:
         """Prepare an import from a source into an account.
 
         `mailbox` is the ID, the path or "INBOX" of a single mailbox that receives all mail. If it
         is empty, the folder structure of the source is kept.
         """
-        self.report = Report()
-        self._account = Account(client, account, state, self.report)
+        self.report = ImportReport()
+        self._account = ImportAccount(client, account, state, self.report)
         self._source, self._mailbox, self._bar = source, mailbox, bar
 
     async def run(
         self, *, expunge: bool = False, keep_uids: bool = False, again: bool = False
-    ) -> Report:
+    ) -> ImportReport:
         """Run the import and return its report.
 
         `expunge` removes the messages that are no longer in the source. `keep_uids` preserves the
         UIDs of the source. `again` reimports the messages that were expunged from the account.
         """
-        account, only = self._account, None
+        account, only_mailbox = self._account, None
         if self._mailbox:
-            only = await account.client.find_mailbox(account.name, self._mailbox)
-        await resuming.resume(account, only.id if only else "", again=again)
+            only_mailbox = await account.client.find_mailbox(account.name, self._mailbox)
+        await resuming.resume(account, only_mailbox.id if only_mailbox else "", again=again)
         keep_uids = keep_uids or account.state.keeps_uids()
-        mailboxes = Mailboxes(account, only, keep_uids)
-        await mailboxes.look()
-        reader = _Reader(account, self._source, mailboxes, self._bar)
+        mailboxes = MailboxMapper(account, only_mailbox, keep_uids)
+        await mailboxes.refresh()
+        reader = _SourceReader(account, self._source, mailboxes, self._bar)
         await reader.run()
         await mailboxes.finish_uids()
-        await leftovers.clear(account, whole=reader.whole, expunge=expunge, keep_uids=keep_uids)
-        if reader.whole:
-            await mailboxes.remove_left()
+        await leftovers.remove_missing(
+            account, is_complete=reader.is_complete, expunge=expunge, keep_uids=keep_uids
+        )
+        if reader.is_complete:
+            await mailboxes.remove_obsolete()
         return self.report
 
 
 @dataclass(slots=True)
-class _Waiting:
+class _PendingWrites:
     """The messages and changes that have been read but not yet written to the account.
 
     `keys` holds the source keys of all of them. `moved` holds the previous keys of those that were
@@ -85,33 +94,37 @@ class _Waiting:
     keys: set[str] = field(default_factory=set)
     moved: set[str] = field(default_factory=set)
     size_bytes: int = 0
-    arrivals: dict[Place, list[Arrival]] = field(default_factory=dict)
-    changes: list[Change] = field(default_factory=list)
+    arrivals: dict[TargetMailbox, list[Arrival]] = field(default_factory=dict)
+    changes: list[RecordChange] = field(default_factory=list)
 
 
-class _Reader:
+class _SourceReader:
     """Reads the source of an import and decides what to do with each message.
 
     `is_complete` stays true as long as everything in the source could be read.
     """
 
     def __init__(
-        self, account: Account, source: Source, mailboxes: Mailboxes, bar: Progress
+        self,
+        account: ImportAccount,
+        source: ImportSource,
+        mailboxes: MailboxMapper,
+        bar: ProgressBar,
     ) -> None:
         self._state, self._report = account.state, account.report
         self._source, self._mailboxes, self._bar = source, mailboxes, bar
-        self._writer = Writer(account, mailboxes)
-        self._waiting = _Waiting()
+        self._writer = ImportWriter(account, mailboxes)
+        self._pending = _PendingWrites()
         self._interrupted = threading.Event()
-        self._is_first = self._state.is_new()
-        self.whole = True
+        self._is_first_run = self._state.is_new()
+        self.is_complete = True
 
     async def run(self) -> None:
         """Read the source in a thread, and perform the resulting writes on the event loop.
 
         Reading may block, and the client needs the event loop for its calls.
         """
-        steps = self._steps()
+        steps = self._plan_steps()
         while True:
             reading = asyncio.ensure_future(asyncio.to_thread(next, steps, None))
             try:
@@ -125,146 +138,158 @@ class _Reader:
             await step()
 
     async def _send(self) -> None:
-        waiting, self._waiting = self._waiting, _Waiting()
-        await self._writer.follow(waiting.changes)
-        for place, arrivals in waiting.arrivals.items():
-            await self._writer.add(place, arrivals)
+        pending, self._pending = self._pending, _PendingWrites()
+        await self._writer.apply_changes(pending.changes)
+        for target, arrivals in pending.arrivals.items():
+            await self._writer.add(target, arrivals)
 
     # ---- The following methods run in the reader thread. -----------------------------------------
 
-    def _found(self) -> Iterator[Found]:
-        for found in self._source:
+    def _iter_source(self) -> Iterator[SourceItem]:
+        for item in self._source:
             if self._interrupted.is_set():
                 return
-            yield found
+            yield item
 
-    def _look_again(self) -> None:
+    def _mark_seen(self) -> None:
         """Mark every message that is still in the source as seen, so that moves can be detected."""
-        with self._state.step():
-            for found in self._found():
-                if isinstance(found, Message | LeftOut):
-                    self._state.see(found.key)
+        with self._state.transaction():
+            for item in self._iter_source():
+                if isinstance(item, SourceMessage | SkippedItem):
+                    self._state.mark_seen(item.key)
 
-    def _steps(self) -> Iterator[Step]:
+    def _plan_steps(self) -> Iterator[ImportStep]:
         """Read the source and yield async actions.
 
         Each must finish before the next is requested.
         """
-        if not self._is_first:
-            self._look_again()
-        late: list[tuple[Message, Place]] = []
-        for found in self._found():
-            if isinstance(found, LeftOut | Note):
-                self._tell(found)
+        if not self._is_first_run:
+            self._mark_seen()
+        deferred: list[tuple[SourceMessage, TargetMailbox]] = []
+        for item in self._iter_source():
+            if isinstance(item, SkippedItem | SourceNote):
+                self._record_in_report(item)
                 continue
-            folder = found if isinstance(found, Folder) else found.folder
-            while (place := self._mailboxes.place_of(folder)) is None:
+            folder = item if isinstance(item, SourceFolder) else item.folder
+            while (target := self._mailboxes.find_target(folder)) is None:
                 yield partial(self._mailboxes.open, folder)
-            if isinstance(found, Folder):
+            if isinstance(item, SourceFolder):
                 continue
-            if self._is_full() or found.key in self._waiting.keys:
+            if self._is_full() or item.key in self._pending.keys:
                 yield self._send
-            if known := self._state.get(found.key):
-                self._known(found, place, known)
-            elif place.keeps_uids and 0 < found.uid < place.uid_next and len(late) < LATE_MAX:
-                late.append((found, place))  # Stored now, it would take the next message's UID.
+            if known := self._state.get(item.key):
+                self._update_known(item, target, known)
+            elif (
+                target.keeps_uids
+                and 0 < item.uid < target.uid_next
+                and len(deferred) < DEFERRED_MAX
+            ):
+                deferred.append((item, target))  # Stored now, it would take the next message's UID.
             else:
-                self._new(found, place)
-        for message, place in late:
+                self._queue_new(item, target)
+        for message, target in deferred:
             if self._is_full():
                 yield self._send
-            self._new(message, place)
+            self._queue_new(message, target)
         yield self._send
 
     def _is_full(self) -> bool:
-        waiting = self._waiting
-        return len(waiting.keys) >= WAITING_MAX or waiting.size_bytes >= WAITING_MAX_BYTES
+        pending = self._pending
+        return len(pending.keys) >= PENDING_MAX or pending.size_bytes >= PENDING_MAX_BYTES
 
-    def _tell(self, found: LeftOut | Note) -> None:
-        if isinstance(found, Note):
-            self._report.notes.append(found.text)
-        elif found.lost:
-            self.whole = False
-            self._report.skipped.append(f"{found.name}: {found.why}")
+    def _record_in_report(self, item: SkippedItem | SourceNote) -> None:
+        if isinstance(item, SourceNote):
+            self._report.notes.append(item.text)
+        elif item.lost:
+            self.is_complete = False
+            self._report.skipped.append(f"{item.name}: {item.reason}")
         else:
-            self._report.pass_over(found.name, found.why)
+            self._report.record_ignored(item.name, item.reason)
 
-    def _count(self, done: Done) -> None:
+    def _count(self, record: ImportRecord) -> None:
         self._report.found += 1
-        self._waiting.keys.add(done.key)
-        self._bar.advance(done.size_bytes)
+        self._pending.keys.add(record.key)
+        self._bar.advance(record.size_bytes)
 
-    def _known(self, message: Message, place: Place, known: Done) -> None:
+    def _update_known(
+        self, message: SourceMessage, target: TargetMailbox, known: ImportRecord
+    ) -> None:
         self._count(known)
         self._report.before += 1
-        self._state.see(known.key)  # The first pass may have missed it.
-        place.check(message.uid, known.uid)
-        now = replace(known, keywords=message.keywords, deleted=message.deleted)
-        if now != known:
+        self._state.mark_seen(known.key)  # The first pass may have missed it.
+        target.check_uid(message.uid, known.uid)
+        current = replace(known, keywords=message.keywords, deleted=message.deleted)
+        if current != known:
             self._report.changed += 1
-            self._waiting.changes.append((known, now))
+            self._pending.changes.append((known, current))
 
-    def _new(self, message: Message, place: Place) -> None:
-        new = self._read(message, place)
-        if new is None:
+    def _queue_new(self, message: SourceMessage, target: TargetMailbox) -> None:
+        arrival = self._read(message, target)
+        if arrival is None:
             return
-        self._count(new.done)
-        waiting = self._waiting
-        before = None if self._is_first else self._before(message, new.done, place)
-        if before:
-            waiting.moved.add(before.key)  # An old record can match only one message.
+        self._count(arrival.record)
+        pending = self._pending
+        previous = (
+            None if self._is_first_run else self._find_previous(message, arrival.record, target)
+        )
+        if previous:
+            pending.moved.add(previous.key)  # An old record can match only one message.
             self._report.before += 1
-            self._report.changed += _shown(before) != _shown(new.done)
-        if before and before.mailbox_id == place.id:
-            now = replace(new.done, message_id=before.message_id, uid=before.uid)
-            place.check(message.uid, now.uid)
-            waiting.changes.append((before, now))
+            self._report.changed += _get_visible_state(previous) != _get_visible_state(
+                arrival.record
+            )
+        if previous and previous.mailbox_id == target.id:
+            current = replace(arrival.record, message_id=previous.message_id, uid=previous.uid)
+            target.check_uid(message.uid, current.uid)
+            pending.changes.append((previous, current))
         else:
-            waiting.size_bytes += len(new.raw)
-            waiting.arrivals.setdefault(place, []).append(replace(new, before=before))
+            pending.size_bytes += len(arrival.raw)
+            pending.arrivals.setdefault(target, []).append(replace(arrival, previous=previous))
 
-    def _before(self, message: Message, done: Done, place: Place) -> Done | None:
+    def _find_previous(
+        self, message: SourceMessage, record: ImportRecord, target: TargetMailbox
+    ) -> ImportRecord | None:
         """Return the earlier record of a message whose key changed by a rename or move, or None."""
-        earlier = self._state.get(earlier_key(message.name))
-        if earlier and earlier.size_bytes == done.size_bytes:
-            return replace(done, key=earlier.key, message_id=earlier.message_id)
-        left = [
+        earlier = self._state.get(make_legacy_key(message.name))
+        if earlier and earlier.size_bytes == record.size_bytes:
+            return replace(record, key=earlier.key, message_id=earlier.message_id)
+        candidates = [
             each
-            for each in self._state.left(done.digest)
-            if each.key not in self._waiting.moved
+            for each in self._state.find_unseen_copies(record.digest)
+            if each.key not in self._pending.moved
             # A UID cannot change within a mailbox.
             and not (
-                place.keeps_uids and each.mailbox_id == place.id and done.uid >= place.uid_next
+                target.keeps_uids and each.mailbox_id == target.id and record.uid >= target.uid_next
             )
         ]
         return min(
-            left,
-            key=lambda each: (each.received_ms != done.received_ms, each.mailbox_id != place.id),
+            candidates,
+            key=lambda each: (each.received_ms != record.received_ms, each.mailbox_id != target.id),
             default=None,
         )
 
-    def _read(self, message: Message, place: Place) -> Arrival | None:
+    def _read(self, message: SourceMessage, target: TargetMailbox) -> Arrival | None:
         """Read the bytes of a source message. Return None if it has disappeared or is skipped."""
         raw = None
         try:
             raw = message.read()
             if raw is None:
-                self._report.pass_over(message.name, "moved or deleted during the import")
+                self._report.record_ignored(message.name, "moved or deleted during the import")
                 return None
-            checked(raw, self._state.max_bytes)
+            check_size(raw, self._state.max_bytes)
         except CorpusError as error:
             self._report.found += 1
             self._report.skipped.append(f"{message.name}: {error.message}")
-            self.whole &= raw is not None  # An unreadable message may be one that was moved.
+            self.is_complete &= raw is not None  # An unreadable message may be one that was moved.
             return None
         received_ms = message.received_ms
         if received_ms is None:
-            received_ms = header.received_ms(header.fields(raw))
-        done = Done(
+            received_ms = header.find_received_ms(header.read_fields(raw))
+        record = ImportRecord(
             message.key,
             message_id="",
-            mailbox_id=place.id,
-            digest=marks.digest(raw),
+            mailbox_id=target.id,
+            digest=marks.compute_digest(raw),
             size_bytes=len(raw),
             keywords=message.keywords,
             deleted=message.deleted,
@@ -272,14 +297,14 @@ class _Reader:
             received_ms=received_ms,
             uid=message.uid,
         )
-        return Arrival(message.name, raw, done)
+        return Arrival(message.name, raw, record)
 
 
-def _shown(done: Done) -> tuple[object, ...]:
-    return done.mailbox_id, done.keywords, done.deleted
+def _get_visible_state(record: ImportRecord) -> tuple[object, ...]:
+    return record.mailbox_id, record.keywords, record.deleted
 
 
-def checked(raw: bytes, max_bytes: int) -> bytes:
+def check_size(raw: bytes, max_bytes: int) -> bytes:
     """Return a message unchanged, or raise CorpusError if it is empty or too large to store."""
     if not raw:
         raise CorpusError("empty")

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 
 @dataclass(slots=True)
-class Report:
+class ImportReport:
     """The counts and notes that an import reports.
 
     Every message that was found is either imported by this run, was imported by an earlier run
@@ -24,5 +24,5 @@ class Report:
     passed_over: dict[str, list[str]] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
 
-    def pass_over(self, name: str, why: str) -> None:
-        self.passed_over.setdefault(why, []).append(name)
+    def record_ignored(self, name: str, reason: str) -> None:
+        self.passed_over.setdefault(reason, []).append(name)

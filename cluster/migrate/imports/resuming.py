@@ -5,51 +5,61 @@ from __future__ import annotations
 import contextlib
 
 from mailraft.client import MessageOrder
-from mailraft.cluster.migrate.imports.account import Account, uid_in
-from mailraft.cluster.migrate.imports.state import PAGE_SIZE, Done
+from mailraft.cluster.migrate.imports.account import ImportAccount, find_uid
+from mailraft.cluster.migrate.imports.state import PAGE_SIZE, ImportRecord
 from mailraft.wire import errors, tokens
 
 
-async def resume(account: Account, mailbox_id: str, *, again: bool) -> None:
+async def resume(account: ImportAccount, mailbox_id: str, *, again: bool) -> None:
     """Select the import state for this account, and reconcile it with the account's content.
 
     `mailbox_id` is the single mailbox that receives all mail, or empty. With `again`, messages that
     were expunged from the account will be imported again.
     """
     cluster = await account.client.cluster_map()
-    found = await account.client.get_account(account.name)
-    made = f"{found.created_time_ms}-{tokens.decode_etag(found.etag).creation_index}"
-    target = (cluster.cluster_id, made, mailbox_id)
-    if not account.state.choose(target):
-        account.state.begin(target, await _of_earlier_release(account))
+    account_record = await account.client.get_account(account.name)
+    incarnation = (
+        f"{account_record.created_time_ms}-{tokens.decode_etag(account_record.etag).creation_index}"
+    )
+    target = (cluster.cluster_id, incarnation, mailbox_id)
+    if not account.state.select_destination(target):
+        account.state.add_destination(target, await _load_legacy_records(account))
     await _finish_last_run(account)
-    await _look_for_missing(account, again)
+    await _check_for_missing(account, again)
 
 
-async def _of_earlier_release(account: Account) -> list[Done]:
+async def _load_legacy_records(account: ImportAccount) -> list[ImportRecord]:
     """Return the messages that version 0.3.0 or earlier imported and that are still in the
     account.
     """
-    keys = account.state.earlier_keys()
+    keys = account.state.get_legacy_keys()
     return [
-        Done(keys[it.id], it.id, it.memberships[0].mailbox_id, b"", it.size_bytes, (), False)
-        for it in (await account.messages(keys)).values()
+        ImportRecord(
+            keys[message.id],
+            message.id,
+            message.memberships[0].mailbox_id,
+            b"",
+            message.size_bytes,
+            (),
+            False,
+        )
+        for message in (await account.get_messages(keys)).values()
     ]
 
 
-async def _finish_last_run(account: Account) -> None:
+async def _finish_last_run(account: ImportAccount) -> None:
     """Determine whether the last request of an interrupted run was committed, and record that."""
-    request_id, sent = account.state.unanswered()
+    request_id, sent = account.state.get_pending_request()
     if not sent:
         return
     try:
-        done = await account.client.wait_committed(account.name, request_id)
+        is_committed = await account.client.wait_committed(account.name, request_id)
     except errors.RequestIdTooOldError:
-        done = True  # The outcome is unknown, so search the mailbox.
-    account.state.answered(sent, await _find(account, sent) if done else [])
+        is_committed = True  # The outcome is unknown, so search the mailbox.
+    account.state.record_response(sent, await _find_batch(account, sent) if is_committed else [])
 
 
-async def _find(account: Account, sent: list[Done]) -> list[tuple[str, int]]:
+async def _find_batch(account: ImportAccount, sent: list[ImportRecord]) -> list[tuple[str, int]]:
     """Return the IDs and UIDs of a batch of appended messages, or [] if it was not stored.
 
     The batch is recognized as consecutive messages with the expected sizes, at or above the
@@ -63,7 +73,7 @@ async def _find(account: Account, sent: list[Done]) -> list[tuple[str, int]]:
     )
     with contextlib.suppress(errors.MailboxNotFoundError):
         async for message in newest_first:
-            uid = uid_in(message.memberships, mailbox_id)
+            uid = find_uid(message.memberships, mailbox_id)
             if uid < sent[0].uid:
                 break
             last = [(message.size_bytes, message.id, uid), *last][: len(sizes)]
@@ -72,7 +82,7 @@ async def _find(account: Account, sent: list[Done]) -> list[tuple[str, int]]:
     return []
 
 
-async def _look_for_missing(account: Account, again: bool) -> None:
+async def _check_for_missing(account: ImportAccount, again: bool) -> None:
     """Handle previously imported messages that are no longer in the account.
 
     They are imported again if their mailbox was deleted or `again` is set. Otherwise they are only
@@ -80,11 +90,11 @@ async def _look_for_missing(account: Account, again: bool) -> None:
     """
     mailboxes = {each.id for each in await account.client.list_mailboxes(account.name)}
     expunged = 0
-    for page in account.state.unseen():
-        there = await account.messages(each.message_id for each in page)
-        with account.state.step():
+    for page in account.state.iter_unseen():
+        existing = await account.get_messages(each.message_id for each in page)
+        with account.state.transaction():
             for each in page:
-                if each.message_id in there:
+                if each.message_id in existing:
                     continue
                 if again or each.mailbox_id not in mailboxes:
                     account.state.forget(each.key)

@@ -41,11 +41,13 @@ PAGE_SIZE = 500
 COPIES_MAX = 64  # The most copies of one message that are examined.
 
 
-Target = tuple[str, str, str]  # The cluster ID, account incarnation and optional mailbox ID.
+ImportDestination = tuple[
+    str, str, str
+]  # The cluster ID, account incarnation and optional mailbox ID.
 
 
 @dataclass(frozen=True, slots=True)
-class Done:
+class ImportRecord:
     """The record that links a message in the source to its copy in the account.
 
     `message_id` is empty until the store has acknowledged the message. `digest` covers its bytes
@@ -65,7 +67,7 @@ class Done:
     uid: int = 0
 
 
-class State:
+class ImportState:
     """An SQLite file that records which messages have been imported.
 
     Each request is recorded before it is sent, and again when its response arrives. Messages larger
@@ -73,31 +75,36 @@ class State:
     """
 
     def __init__(self, path: Path) -> None:
-        self._rows = sqlite3.connect(path, isolation_level=None, check_same_thread=False, timeout=1)
+        self._db = sqlite3.connect(path, isolation_level=None, check_same_thread=False, timeout=1)
         self._path, self._target = path, 0
         self._run, self.max_bytes, self.account = 0, 0, ""
 
     @classmethod
-    def open(cls, path: Path, account: str) -> State:
+    def open(cls, path: Path, account: str) -> ImportState:
         """Open or create a state file, lock it, and start a new run.
 
         Raises SettingsError if the file belongs to another import, is invalid or is in use.
         """
         try:
             if not path.exists():
-                _make(path, account, UPLOAD_MAX_BYTES, [])
-            elif steps := _earlier(path):
-                _make(path, str(steps[0]["account"]), _max_bytes(steps[0]), steps[1:])
+                _create_state_file(path, account, UPLOAD_MAX_BYTES, [])
+            elif legacy_entries := _read_legacy_state(path):
+                _create_state_file(
+                    path,
+                    str(legacy_entries[0]["account"]),
+                    _get_legacy_limit(legacy_entries[0]),
+                    legacy_entries[1:],
+                )
         except OSError as error:
-            what = f"cannot write the import state to {path}: {error.strerror}"
-            raise FileError(what, "choose a different file with --state") from None
+            problem = f"cannot write the import state to {path}: {error.strerror}"
+            raise FileError(problem, "choose a different file with --state") from None
         state = cls(path)
         try:
             # The exclusive lock keeps other imports out. It also makes the WAL a single file that
             # is removed on close.
-            state._rows.execute("PRAGMA locking_mode = EXCLUSIVE")
-            state._rows.execute("PRAGMA journal_mode = WAL")
-            [head] = state._rows.execute("UPDATE head SET run = run + 1 RETURNING *").fetchall()
+            state._db.execute("PRAGMA locking_mode = EXCLUSIVE")
+            state._db.execute("PRAGMA journal_mode = WAL")
+            [head] = state._db.execute("UPDATE head SET run = run + 1 RETURNING *").fetchall()
         except sqlite3.OperationalError as error:
             state.close()
             raise SettingsError(
@@ -118,7 +125,7 @@ class State:
         return state
 
     def close(self) -> None:
-        self._rows.close()
+        self._db.close()
 
     def __enter__(self) -> Self:
         return self
@@ -126,65 +133,67 @@ class State:
     def __exit__(self, _kind: object, error: object, _trace: object) -> None:
         self.close()
         if isinstance(error, sqlite3.DatabaseError):  # Typically the disk is full.
-            what = f"cannot write the import state to {self._path} or to a temporary file: {error}"
-            raise FileError(what) from error
+            problem = (
+                f"cannot write the import state to {self._path} or to a temporary file: {error}"
+            )
+            raise FileError(problem) from error
 
-    def choose(self, target: Target) -> bool:
+    def select_destination(self, target: ImportDestination) -> bool:
         """Select the destination to which later calls refer, and return whether it is known.
 
         An unknown destination must be registered with `add_destination`.
         """
         query = "SELECT id FROM target WHERE cluster = ? AND account = ? AND mailbox = ?"
-        found = self._rows.execute(query, target).fetchone()
-        self._target = found[0] if found else 0
-        return found is not None
+        row = self._db.execute(query, target).fetchone()
+        self._target = row[0] if row else 0
+        return row is not None
 
-    def begin(self, target: Target, messages: Sequence[Done]) -> None:
+    def add_destination(self, target: ImportDestination, messages: Sequence[ImportRecord]) -> None:
         """Register and select a new destination.
 
         `messages` are those that version 0.3.0 or earlier has already imported into it.
         """
         insert = "INSERT INTO target (cluster, account, mailbox) VALUES (?, ?, ?)"
-        with self.step():
-            self._target = self._rows.execute(insert, target).lastrowid or 0
-            self.keep(messages)
+        with self.transaction():
+            self._target = self._db.execute(insert, target).lastrowid or 0
+            self.save(messages)
 
     def keep_uids(self) -> None:
         """Record that all later runs for this destination must preserve UIDs.
 
         A run that did not would assign UIDs that denote other messages in the source.
         """
-        self._rows.execute("UPDATE target SET keep_uids = 1 WHERE id = ?", (self._target,))
+        self._db.execute("UPDATE target SET keep_uids = 1 WHERE id = ?", (self._target,))
 
     def keeps_uids(self) -> bool:
         query = "SELECT keep_uids FROM target WHERE id = ?"
-        return bool(self._rows.execute(query, (self._target,)).fetchone()[0])
+        return bool(self._db.execute(query, (self._target,)).fetchone()[0])
 
-    def note_mailbox(self, mailbox_id: str) -> None:
-        self._rows.execute("INSERT INTO made VALUES (?, ?)", (self._target, mailbox_id))
+    def record_mailbox(self, mailbox_id: str) -> None:
+        self._db.execute("INSERT INTO made VALUES (?, ?)", (self._target, mailbox_id))
 
-    def made_mailboxes(self) -> list[str]:
+    def list_created_mailboxes(self) -> list[str]:
         """Return the IDs of the mailboxes that imports have created, children before parents."""
         query = "SELECT mailbox_id FROM made WHERE target = ? ORDER BY rowid DESC"
-        return [each for (each,) in self._rows.execute(query, (self._target,))]
+        return [each for (each,) in self._db.execute(query, (self._target,))]
 
     # ---- Imported messages -----------------------------------------------------------------------
 
-    def get(self, key: str) -> Done | None:
+    def get(self, key: str) -> ImportRecord | None:
         return next(self._select("SELECT * FROM done WHERE target = ? AND key = ?", key), None)
 
-    def originals(self, original_id: str) -> list[Done]:
+    def find_by_original_id(self, original_id: str) -> list[ImportRecord]:
         """Return the records of a message that the source has in more than one folder."""
         # Without the last condition SQLite does not use the index.
         query = "SELECT * FROM done WHERE target = ? AND original_id = ? AND original_id != ''"
         return list(self._select(query, original_id)) if original_id else []
 
-    def left(self, digest: bytes) -> list[Done]:
+    def find_unseen_copies(self, digest: bytes) -> list[ImportRecord]:
         """Return the records with this digest that the current run has not seen in the source."""
         query = "SELECT * FROM done WHERE target = ? AND digest = ? AND run < ? LIMIT ?"
         return list(self._select(query, digest, self._run, COPIES_MAX))
 
-    def copies(self, digest: bytes) -> list[Done]:
+    def find_seen_copies(self, digest: bytes) -> list[ImportRecord]:
         """Return the records with this digest that the current run has seen in the source."""
         query = "SELECT * FROM done WHERE target = ? AND digest = ? AND run = ? LIMIT ?"
         return list(self._select(query, digest, self._run, COPIES_MAX)) if digest else []
@@ -192,9 +201,9 @@ class State:
     def is_new(self) -> bool:
         """Return whether nothing has been imported into the selected destination yet."""
         query = "SELECT EXISTS (SELECT 1 FROM done WHERE target = ?)"
-        return not self._rows.execute(query, (self._target,)).fetchone()[0]
+        return not self._db.execute(query, (self._target,)).fetchone()[0]
 
-    def unseen(self) -> Iterator[list[Done]]:
+    def iter_unseen(self) -> Iterator[list[ImportRecord]]:
         """Yield pages of the records that the current run has not seen in the source.
 
         At the start of a run these are all records. At its end they are the messages that have
@@ -206,74 +215,76 @@ class State:
             yield page
             after = page[-1].key
 
-    def _select(self, query: str, *values: object) -> Iterator[Done]:
-        for _, _, *row in self._rows.execute(query, (self._target, *values)):
-            yield _done(row)
+    def _select(self, query: str, *values: object) -> Iterator[ImportRecord]:
+        for _, _, *row in self._db.execute(query, (self._target, *values)):
+            yield _from_row(row)
 
-    def see(self, key: str) -> None:
+    def mark_seen(self, key: str) -> None:
         """Record that the current run has seen the message with this key in the source."""
         update = "UPDATE done SET run = ? WHERE target = ? AND key = ? AND run < ?"
-        self._rows.execute(update, (self._run, self._target, key, self._run))
+        self._db.execute(update, (self._run, self._target, key, self._run))
 
-    def keep(self, messages: Sequence[Done]) -> None:
+    def save(self, messages: Sequence[ImportRecord]) -> None:
         """Save records of messages that are in the source and the account.
 
         Call it in a transaction.
         """
         insert = "INSERT OR REPLACE INTO done VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
-        self._rows.executemany(insert, [(self._target, self._run, *_row(m)) for m in messages])
+        self._db.executemany(insert, [(self._target, self._run, *_to_row(m)) for m in messages])
 
     def forget(self, key: str) -> None:
-        self._rows.execute("DELETE FROM done WHERE target = ? AND key = ?", (self._target, key))
+        self._db.execute("DELETE FROM done WHERE target = ? AND key = ?", (self._target, key))
 
     @contextmanager
-    def step(self) -> Iterator[None]:
+    def transaction(self) -> Iterator[None]:
         """Run the enclosed writes in one SQLite transaction."""
-        self._rows.execute("BEGIN")
+        self._db.execute("BEGIN")
         try:
             yield
         except BaseException:
-            self._rows.rollback()
+            self._db.rollback()
             raise
-        self._rows.execute("COMMIT")
+        self._db.execute("COMMIT")
 
     # ---- Requests in flight ----------------------------------------------------------------------
 
-    def sending(self, request_id: bytes, messages: Sequence[Done]) -> None:
+    def record_request(self, request_id: bytes, messages: Sequence[ImportRecord]) -> None:
         """Record a request before it is sent. Its messages do not have a `message_id` yet."""
-        with self.step():
-            self.keep(messages)
+        with self.transaction():
+            self.save(messages)
             update = "UPDATE target SET request_id = ? WHERE id = ?"
-            self._rows.execute(update, (request_id, self._target))
+            self._db.execute(update, (request_id, self._target))
 
-    def answered(self, messages: Sequence[Done], ids: Sequence[tuple[str, int]]) -> None:
+    def record_response(
+        self, messages: Sequence[ImportRecord], ids: Sequence[tuple[str, int]]
+    ) -> None:
         """Record the ID and UID that each message of a request received, in order.
 
         If `ids` is empty, the messages were not stored and their records are removed.
         """
         update = "UPDATE done SET message_id = ?, uid = ? WHERE target = ? AND key = ?"
-        with self.step():
+        with self.transaction():
             for number, message in enumerate(messages):
                 if ids:
-                    self._rows.execute(update, (*ids[number], self._target, message.key))
+                    self._db.execute(update, (*ids[number], self._target, message.key))
                 else:
                     self.forget(message.key)
 
-    def unanswered(self) -> tuple[bytes, list[Done]]:
+    def get_pending_request(self) -> tuple[bytes, list[ImportRecord]]:
         """Return the request ID and the records of the request that was in flight when a run
         ended.
         """
         query = "SELECT request_id FROM target WHERE id = ?"
-        [(request_id,)] = self._rows.execute(query, (self._target,))
+        [(request_id,)] = self._db.execute(query, (self._target,))
         query = "SELECT * FROM done WHERE target = ? AND message_id = '' ORDER BY rowid"
         return request_id or b"", list(self._select(query))
 
-    def earlier_keys(self) -> dict[str, str]:
+    def get_legacy_keys(self) -> dict[str, str]:
         """Return the keys of the messages that version 0.3.0 or earlier imported, by message ID."""
-        return dict(self._rows.execute("SELECT message_id, key FROM done WHERE target = 0"))
+        return dict(self._db.execute("SELECT message_id, key FROM done WHERE target = 0"))
 
 
-def state_path(source: Path, account: str) -> Path:
+def choose_state_path(source: Path, account: str) -> Path:
     """Return the default path of the state file, which is next to the source.
 
     If a state file with the name used by version 0.3.0 or earlier exists, that path is returned.
@@ -283,67 +294,69 @@ def state_path(source: Path, account: str) -> Path:
     if len(name) > NAME_MAX_CHARS:
         digest = hashlib.sha256(repr((account,)).encode()).hexdigest()[:16]
         name = f"{name[: NAME_MAX_CHARS - 20].rpartition('%')[0]}~{digest}"
-    earlier = resolved.parent / f"{resolved.name}.{name}.import.jsonl"
-    return earlier if earlier.exists() else earlier.with_suffix(".db")
+    legacy_path = resolved.parent / f"{resolved.name}.{name}.import.jsonl"
+    return legacy_path if legacy_path.exists() else legacy_path.with_suffix(".db")
 
 
-def earlier_key(name: str) -> str:
+def make_legacy_key(name: str) -> str:
     """Return the key of a message that version 0.3.0 or earlier recorded by its file name."""
-    return f"earlier {maildir.lasting_path(name)}"
+    return f"earlier {maildir.strip_volatile_path(name)}"
 
 
-def _make(path: Path, account: str, max_bytes: int, steps: list[dict[str, Any]]) -> None:
+def _create_state_file(
+    path: Path, account: str, max_bytes: int, legacy_entries: list[dict[str, Any]]
+) -> None:
     """Create a state file atomically, converting the records of a legacy state file if given."""
     new = path.with_name(f"{path.name}.new")
     new.unlink(missing_ok=True)
     with open(new, "wb", opener=private.opener):
         pass
-    with closing(sqlite3.connect(new)) as rows, rows:
-        rows.executescript(_TABLES)
-        rows.execute("INSERT INTO head VALUES (?, ?, 0)", (account, max_bytes))
-        for step in steps:
-            names = map(earlier_key, step["names"])
-            noted = ((name, each) for name, each in zip(names, step["ids"], strict=True) if each)
-            rows.executemany(
-                "INSERT OR REPLACE INTO done (target, key, message_id) VALUES (0, ?, ?)", noted
+    with closing(sqlite3.connect(new)) as db, db:
+        db.executescript(_TABLES)
+        db.execute("INSERT INTO head VALUES (?, ?, 0)", (account, max_bytes))
+        for entry in legacy_entries:
+            names = map(make_legacy_key, entry["names"])
+            pairs = ((name, each) for name, each in zip(names, entry["ids"], strict=True) if each)
+            db.executemany(
+                "INSERT OR REPLACE INTO done (target, key, message_id) VALUES (0, ?, ?)", pairs
             )
     new.replace(path)
 
 
-def _earlier(path: Path) -> list[dict[str, Any]]:
+def _read_legacy_state(path: Path) -> list[dict[str, Any]]:
     """Parse a JSON Lines state file of version 0.3.0 or earlier. Return [] for any other file."""
     with path.open("rb") as file:
         if file.read(1) != b"{":
             return []
-    whole, _, _ = path.read_text("utf-8", errors="replace").rpartition("\n")
+    complete_lines, _, _ = path.read_text("utf-8", errors="replace").rpartition("\n")
     try:
-        lines = [json.loads(line) for line in whole.splitlines()]
+        lines = [json.loads(line) for line in complete_lines.splitlines()]
     except ValueError:
         return []
     return lines if lines and {"run", "account"} <= lines[0].keys() else []
 
 
-def _max_bytes(head: dict[str, Any]) -> int:
+def _get_legacy_limit(head: dict[str, Any]) -> int:
     """Return the message size limit of a legacy state file. Version 0.1.0 did not record it."""
     return int(head.get("max_bytes", MESSAGE_MAX_BYTES))
 
 
-def _row(done: Done) -> tuple[object, ...]:
+def _to_row(record: ImportRecord) -> tuple[object, ...]:
     return (
-        done.key,
-        done.message_id,
-        done.mailbox_id,
-        done.digest,
-        done.size_bytes,
-        " ".join(done.keywords),
-        done.deleted,
-        done.original_id,
-        done.received_ms,
-        done.uid,
+        record.key,
+        record.message_id,
+        record.mailbox_id,
+        record.digest,
+        record.size_bytes,
+        " ".join(record.keywords),
+        record.deleted,
+        record.original_id,
+        record.received_ms,
+        record.uid,
     )
 
 
-def _done(row: list[Any]) -> Done:
+def _from_row(row: list[Any]) -> ImportRecord:
     key, message_id, mailbox_id, digest, size_bytes, keywords, deleted, *rest = row
     kept = tuple(keywords.split())
-    return Done(key, message_id, mailbox_id, digest, size_bytes, kept, bool(deleted), *rest)
+    return ImportRecord(key, message_id, mailbox_id, digest, size_bytes, kept, bool(deleted), *rest)

@@ -11,9 +11,9 @@ from itertools import groupby
 
 from mailraft.client import NewMessage
 from mailraft.client.ids import request_ids
-from mailraft.cluster.migrate.imports.account import Account, uid_in
-from mailraft.cluster.migrate.imports.mailboxes import Mailboxes, Place
-from mailraft.cluster.migrate.imports.state import Done
+from mailraft.cluster.migrate.imports.account import ImportAccount, find_uid
+from mailraft.cluster.migrate.imports.mailboxes import MailboxMapper, TargetMailbox
+from mailraft.cluster.migrate.imports.state import ImportRecord
 from mailraft.gateway.common.keywords import KeywordSpellings
 from mailraft.wire import errors
 from mailraft.wire.limits import TARGETS_PER_MESSAGE_MAX
@@ -32,151 +32,178 @@ class Arrival:
 
     name: str
     raw: bytes
-    done: Done
-    before: Done | None = None
+    record: ImportRecord
+    previous: ImportRecord | None = None
 
 
-Change = tuple[Done, Done]  # The saved record of a message, and its current record.
+RecordChange = tuple[
+    ImportRecord, ImportRecord
+]  # The saved record of a message, and its current record.
 
 
-class Writer:
-    def __init__(self, account: Account, mailboxes: Mailboxes) -> None:
+class ImportWriter:
+    def __init__(self, account: ImportAccount, mailboxes: MailboxMapper) -> None:
         self._account, self._mailboxes = account, mailboxes
         self._client, self._state, self._report = account.client, account.state, account.report
         self._spellings = KeywordSpellings(account.client, account.name)
 
-    async def add(self, place: Place, arrivals: list[Arrival]) -> None:
+    async def add(self, target: TargetMailbox, arrivals: list[Arrival]) -> None:
         """Add messages to a mailbox in the given order, which is the order of their source UIDs.
 
         A message that is already in the account is moved or linked instead of being uploaded again.
         """
-        await self._spellings.register(word for each in arrivals for word in each.done.keywords)
-        for batch in _batches(arrivals):
-            known = [each.before or self._original(place, each.done) for each in batch]
-            there = await self._account.messages(each.message_id for each in known if each)
+        await self._spellings.register(word for each in arrivals for word in each.record.keywords)
+        for batch in _split_into_batches(arrivals):
+            known = [each.previous or self._find_original(target, each.record) for each in batch]
+            existing = await self._account.get_messages(each.message_id for each in known if each)
             # Each message is paired with the ID of the mailbox that it leaves. An empty ID means
             # that it is only linked, and None that it is uploaded.
-            ways: list[tuple[str | None, Arrival]] = []
-            settled: list[Change] = []
+            actions: list[tuple[str | None, Arrival]] = []
+            settled: list[RecordChange] = []
             for each, old in zip(batch, known, strict=True):
-                now = there[old.message_id].memberships if old and old.message_id in there else ()
-                if not old or not (each.before or 0 < len(now) < TARGETS_PER_MESSAGE_MAX):
-                    ways.append((None, each))
+                memberships = (
+                    existing[old.message_id].memberships
+                    if old and old.message_id in existing
+                    else ()
+                )
+                if not old or not (each.previous or 0 < len(memberships) < TARGETS_PER_MESSAGE_MAX):
+                    actions.append((None, each))
                     continue
-                done = replace(each.done, message_id=old.message_id)
-                if each.before and not (uid_in(now, old.mailbox_id) or uid_in(now, place.id)):
+                done = replace(each.record, message_id=old.message_id)
+                if each.previous and not (
+                    find_uid(memberships, old.mailbox_id) or find_uid(memberships, target.id)
+                ):
                     settled.append((old, done))  # Keep the user's move or expunge in the account.
                 else:
-                    leaves = each.before and uid_in(now, old.mailbox_id)
-                    ways.append((old.mailbox_id if leaves else "", replace(each, done=done)))
-            for left, group in groupby(ways, key=lambda way: way[0]):
-                some = [each for _, each in group]
-                await (self._append(place, some) if left is None else self._join(place, some, left))
-            await self.follow(settled)
+                    leaves = each.previous and find_uid(memberships, old.mailbox_id)
+                    actions.append((old.mailbox_id if leaves else "", replace(each, record=done)))
+            for source_mailbox_id, group in groupby(actions, key=lambda action: action[0]):
+                group_items = [each for _, each in group]
+                await (
+                    self._append(target, group_items)
+                    if source_mailbox_id is None
+                    else self._link_or_move(target, group_items, source_mailbox_id)
+                )
+            await self.apply_changes(settled)
 
-    def _original(self, place: Place, done: Done) -> Done | None:
+    def _find_original(self, target: TargetMailbox, done: ImportRecord) -> ImportRecord | None:
         """Return the record of the same message if it was imported from another folder, or None.
 
         A second copy within one folder is a separate message.
         """
-        found = self._state.originals(done.original_id)
-        if place.folder.path and any(each.mailbox_id == place.id for each in found):
+        records = self._state.find_by_original_id(done.original_id)
+        if target.folder.path and any(each.mailbox_id == target.id for each in records):
             return None
         same = (done.digest, done.keywords)
-        return next((each for each in found if (each.digest, each.keywords) == same), None)
+        return next((each for each in records if (each.digest, each.keywords) == same), None)
 
-    async def _append(self, place: Place, new: list[Arrival], *, any_uid: bool = False) -> None:
-        with_uids = place.keeps_uids and not any_uid
-        done = [replace(it.done, uid=uid) for it, uid in zip(new, _uids(place, new), strict=True)]
+    async def _append(
+        self, target: TargetMailbox, new: list[Arrival], *, any_uid: bool = False
+    ) -> None:
+        with_uids = target.keeps_uids and not any_uid
+        done = [
+            replace(it.record, uid=uid)
+            for it, uid in zip(new, _assign_uids(target, new), strict=True)
+        ]
         messages = [
             NewMessage(
                 each.raw,
                 it.keywords,
-                _time(it.received_ms),
+                _to_datetime(it.received_ms),
                 it.deleted,
                 uid=it.uid if with_uids else 0,
             )
             for each, it in zip(new, done, strict=True)
         ]
         request_id = request_ids.next()
-        self._state.sending(request_id, done)
+        self._state.record_request(request_id, done)
         try:
             stored = await self._client.append(
-                self._account.name, messages, place.id, request_id=request_id
+                self._account.name, messages, target.id, request_id=request_id
             )
         except (errors.InvalidArgumentError, errors.LimitReachedError) as error:
-            self._state.answered(done, [])
+            self._state.record_response(done, [])
             if len(new) > 1:
                 for each in new:  # Retry one by one to find the rejected message.
-                    await self._append(place, [each])
+                    await self._append(target, [each])
             elif with_uids:  # A delivery may have taken its UID.
-                await self._append(place, new, any_uid=True)
+                await self._append(target, new, any_uid=True)
             else:
                 self._report.skipped.append(f"{new[0].name}: {error.message}")
             return
         ids = [(each.message_id, each.memberships[0].uid) for each in stored]
-        self._state.answered(done, ids)
+        self._state.record_response(done, ids)
         self._report.imported += len(stored)
         for each, (_, uid) in zip(new, ids, strict=True):
-            place.check(each.done.uid, uid)
-            place.uid_next = uid + 1
+            target.check_uid(each.record.uid, uid)
+            target.uid_next = uid + 1
 
-    async def _join(self, place: Place, arrivals: list[Arrival], left: str) -> None:
+    async def _link_or_move(
+        self, target: TargetMailbox, arrivals: list[Arrival], source_mailbox_id: str
+    ) -> None:
         """Add messages that are already in the account to a mailbox.
 
         If `source_mailbox_id` is not empty, they are removed from that mailbox.
         """
-        uids = list(_uids(place, arrivals))
+        uids = list(_assign_uids(target, arrivals))
         # Consecutive UIDs.
-        for _, group in groupby(range(len(uids)), key=lambda at: uids[at] - at):
+        for _, group in groupby(range(len(uids)), key=lambda index: uids[index] - index):
             first, *rest = group
-            some = arrivals[first : first + len(rest) + 1]
-            await self._mailboxes.skip_to(place, uids[first])
+            group_items = arrivals[first : first + len(rest) + 1]
+            await self._mailboxes.skip_to(target, uids[first])
             reply = await self._client.update_memberships(
                 self._account.name,
-                _ids([each.done for each in some]),
-                add=[place.id],
-                remove=[left] if left else [],
+                _collect_ids([each.record for each in group_items]),
+                add=[target.id],
+                remove=[source_mailbox_id] if source_mailbox_id else [],
             )
-            got = {each.message_id: uid_in(each.memberships, place.id) for each in reply.changed}
+            assigned_uids = {
+                each.message_id: find_uid(each.memberships, target.id) for each in reply.changed
+            }
             changes = []
-            for each in some:
-                now = replace(each.done, uid=got.get(each.done.message_id, 0))
-                place.check(each.done.uid, now.uid)
-                place.uid_next = max(place.uid_next, now.uid + 1)
-                self._report.imported += each.before is None
+            for each in group_items:
+                current = replace(each.record, uid=assigned_uids.get(each.record.message_id, 0))
+                target.check_uid(each.record.uid, current.uid)
+                target.uid_next = max(target.uid_next, current.uid + 1)
+                self._report.imported += each.previous is None
                 # The Deleted flag belongs to one mailbox and does not move with the message.
-                changes.append((replace(each.before or now, deleted=False), now))
-            await self.follow(changes)
+                changes.append((replace(each.previous or current, deleted=False), current))
+            await self.apply_changes(changes)
 
-    async def follow(self, changes: list[Change]) -> None:
+    async def apply_changes(self, changes: list[RecordChange]) -> None:
         """Apply the flag changes found in the source, leave other flags alone, and save the
         records.
         """
-        keywords: defaultdict[tuple[frozenset[str], frozenset[str]], list[Done]] = defaultdict(list)
-        marks: defaultdict[tuple[str, bool], list[Done]] = defaultdict(list)
-        for before, now in changes:
-            had, has = (frozenset(map(str.lower, each.keywords)) for each in (before, now))
-            if had != has:
-                keywords[has - had, had - has].append(now)
-            if before.deleted != now.deleted:
-                marks[now.mailbox_id, now.deleted].append(now)
-        await self._spellings.register(word for _, now in changes for word in now.keywords)
-        name = self._account.name
-        for (add, remove), some in keywords.items():
-            await self._client.modify_keywords(
-                name, _ids(some), add=sorted(add), remove=sorted(remove)
+        keywords: defaultdict[tuple[frozenset[str], frozenset[str]], list[ImportRecord]] = (
+            defaultdict(list)
+        )
+        marks: defaultdict[tuple[str, bool], list[ImportRecord]] = defaultdict(list)
+        for before, current in changes:
+            old_keywords, new_keywords = (
+                frozenset(map(str.lower, each.keywords)) for each in (before, current)
             )
-        for (mailbox, deleted), some in marks.items():
+            if old_keywords != new_keywords:
+                keywords[new_keywords - old_keywords, old_keywords - new_keywords].append(current)
+            if before.deleted != current.deleted:
+                marks[current.mailbox_id, current.deleted].append(current)
+        await self._spellings.register(word for _, current in changes for word in current.keywords)
+        name = self._account.name
+        for (add, remove), group_items in keywords.items():
+            await self._client.modify_keywords(
+                name, _collect_ids(group_items), add=sorted(add), remove=sorted(remove)
+            )
+        for (mailbox, deleted), group_items in marks.items():
             with contextlib.suppress(errors.MailboxNotFoundError):
-                await self._client.update_memberships(name, _ids(some), deleted={mailbox: deleted})
-        with self._state.step():
-            for before, now in changes:
+                await self._client.update_memberships(
+                    name, _collect_ids(group_items), deleted={mailbox: deleted}
+                )
+        with self._state.transaction():
+            for before, current in changes:
                 self._state.forget(before.key)
-                self._state.keep([now])
+                self._state.save([current])
 
 
-def _batches(arrivals: list[Arrival]) -> Iterator[list[Arrival]]:
+def _split_into_batches(arrivals: list[Arrival]) -> Iterator[list[Arrival]]:
     """Split new messages into batches that each fit into one request.
 
     Two copies of one message go into different batches, so that the second can be linked to the
@@ -185,11 +212,11 @@ def _batches(arrivals: list[Arrival]) -> Iterator[list[Arrival]]:
     batch: list[Arrival] = []
     size_bytes = 0
     for each in arrivals:
-        original = each.done.original_id
+        original = each.record.original_id
         if batch and (
             len(batch) == BATCH_MESSAGES_MAX
             or size_bytes + len(each.raw) > BATCH_MAX_BYTES
-            or (original and any(it.done.original_id == original for it in batch))
+            or (original and any(it.record.original_id == original for it in batch))
         ):
             yield batch
             batch, size_bytes = [], 0
@@ -198,25 +225,25 @@ def _batches(arrivals: list[Arrival]) -> Iterator[list[Arrival]]:
     yield batch
 
 
-def _uids(place: Place, arrivals: list[Arrival]) -> Iterator[int]:
+def _assign_uids(target: TargetMailbox, arrivals: list[Arrival]) -> Iterator[int]:
     """Yield the UID that each new message will get in the target mailbox.
 
     A message that cannot keep its UID gets one that the source has never assigned.
     """
-    uid = place.uid_next
+    uid = target.uid_next
     for each in arrivals:
-        if place.keeps_uids:
-            uid = each.done.uid if each.done.uid >= uid else max(uid, place.folder.uid_next)
+        if target.keeps_uids:
+            uid = each.record.uid if each.record.uid >= uid else max(uid, target.folder.uid_next)
         yield uid
         uid += 1
 
 
-def _ids(messages: list[Done]) -> list[str]:
+def _collect_ids(messages: list[ImportRecord]) -> list[str]:
     """Return the distinct message IDs of records. A message can be in several source folders."""
     return list(dict.fromkeys(each.message_id for each in messages))
 
 
-def _time(received_ms: int | None) -> dt.datetime | None:
+def _to_datetime(received_ms: int | None) -> dt.datetime | None:
     if received_ms is None:
         return None
     try:

@@ -16,7 +16,7 @@ from email.policy import compat32
 from pathlib import Path, PurePath
 from xml.parsers.expat import ExpatError
 
-from mailraft.cluster.migrate.corpus import leads_out
+from mailraft.cluster.migrate.corpus import escapes_directory
 from mailraft.cluster.migrate.folders import decoded
 from mailraft.cluster.migrate.sources import saved
 
@@ -25,9 +25,9 @@ PARTIAL = ".partial"
 MESSAGES, ATTACHMENTS = "Messages", "Attachments"
 
 _FLAGS = {0: "$seen", 2: "$answered", 4: "$flagged", 6: "$draft", 8: "$forwarded", 24: "$junk"}
-_AS_IT_IS = compat32.clone(max_line_length=0)  # Do not refold header fields.
+_NO_REFOLDING = compat32.clone(max_line_length=0)  # Do not refold header fields.
 _DELETED = 1
-_TAKEN_OUT = "X-Apple-Content-Length"
+_DETACHED_FIELD = "X-Apple-Content-Length"
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,9 +41,9 @@ class Emlx:
     missing: tuple[str, ...] = ()
 
 
-def read(path: Path) -> Emlx:
+def read_emlx(path: Path) -> Emlx:
     """Read an .emlx file. Raises ValueError if it is malformed or truncated."""
-    first, _, rest = saved.plain(path.read_bytes()).lstrip().partition(b"\n")
+    first, _, rest = saved.normalize_encoding(path.read_bytes()).lstrip().partition(b"\n")
     if not first.strip().isdigit():
         raise ValueError(f"an .emlx file must start with its length, not with {first[:40]!r}")
     size_bytes = int(first)
@@ -51,12 +51,12 @@ def read(path: Path) -> Emlx:
         raise ValueError(f"the file is truncated after {len(rest)} of {size_bytes} bytes")
     if not rest[size_bytes:].lstrip().startswith((b"<?xml", b"<!DOCTYPE", b"<plist")):
         size_bytes = rest.rfind(b"<?xml") if b"<?xml" in rest else len(rest)
-    raw, known = rest[:size_bytes], _properties(rest[size_bytes:])
+    raw, properties = rest[:size_bytes], _parse_properties(rest[size_bytes:])
     missing: tuple[str, ...] = ()
-    if path.stem.lower().endswith(PARTIAL) and _TAKEN_OUT.encode() in raw:
-        raw, missing = _whole(raw, path)
-    flags = _number(known.get("flags"))
-    received_s = known.get("date-received")
+    if path.stem.lower().endswith(PARTIAL) and _DETACHED_FIELD.encode() in raw:
+        raw, missing = _restore_attachments(raw, path)
+    flags = _to_flag_bits(properties.get("flags"))
+    received_s = properties.get("date-received")
     return Emlx(
         raw,
         tuple(sorted(keyword for bit, keyword in _FLAGS.items() if flags >> bit & 1)),
@@ -66,46 +66,48 @@ def read(path: Path) -> Emlx:
     )
 
 
-def folder(path: PurePath) -> tuple[str, ...]:
+def get_mailbox_path(path: PurePath) -> tuple[str, ...]:
     """Return the mailbox path of an .emlx file, taken from the NAME.mbox directories above it."""
     names = [part for part in path.parts if part.lower().endswith((".mbox", ".imapmbox"))]
     return tuple(decoded(name.rpartition(".")[0]) for name in names)
 
 
-def _properties(text: bytes) -> dict[str, object]:
+def _parse_properties(text: bytes) -> dict[str, object]:
     try:
-        read = plistlib.loads(text.strip())
+        parsed = plistlib.loads(text.strip())
     except (ValueError, ExpatError, plistlib.InvalidFileException):
         return {}
-    return read if isinstance(read, dict) else {}
+    return parsed if isinstance(parsed, dict) else {}
 
 
-def _number(value: object) -> int:
+def _to_flag_bits(value: object) -> int:
     return int(value) if isinstance(value, int | float) and value > 0 else 0
 
 
-def _whole(raw: bytes, path: Path) -> tuple[bytes, tuple[str, ...]]:
+def _restore_attachments(raw: bytes, path: Path) -> tuple[bytes, tuple[str, ...]]:
     message = message_from_bytes(raw)
-    apart = path.parent.parent / ATTACHMENTS / path.name.partition(".")[0]
+    attachments_directory = path.parent.parent / ATTACHMENTS / path.name.partition(".")[0]
     missing = []
-    for number, part in _parts(message, ""):
-        if _TAKEN_OUT not in part:
+    for number, part in _iter_leaves(message, ""):
+        if _DETACHED_FIELD not in part:
             continue
-        file = next((each for each in (apart / number).glob("*") if each.is_file()), None)
-        if file is None or leads_out(path.parent.parent, file):
+        file = next(
+            (each for each in (attachments_directory / number).glob("*") if each.is_file()), None
+        )
+        if file is None or escapes_directory(path.parent.parent, file):
             missing.append(number)
             continue
-        del part[_TAKEN_OUT], part["Content-Transfer-Encoding"]
+        del part[_DETACHED_FIELD], part["Content-Transfer-Encoding"]
         part["Content-Transfer-Encoding"] = "base64"
         part.set_payload(base64.encodebytes(file.read_bytes()).decode())
-    return message.as_bytes(policy=_AS_IT_IS), tuple(missing)
+    return message.as_bytes(policy=_NO_REFOLDING), tuple(missing)
 
 
-def _parts(part: Message, number: str) -> Iterator[tuple[str, Message]]:
+def _iter_leaves(part: Message, number: str) -> Iterator[tuple[str, Message]]:
     """Yield each leaf part of a message with its IMAP part number."""
     if not part.is_multipart():
         yield number or "1", part
         return
-    for place, each in enumerate(part.get_payload(), 1):
+    for index, each in enumerate(part.get_payload(), 1):
         if isinstance(each, Message):
-            yield from _parts(each, f"{number}.{place}" if number else f"{place}")
+            yield from _iter_leaves(each, f"{number}.{index}" if number else f"{index}")

@@ -15,22 +15,22 @@ class DiskMap:
     """
 
     def __init__(self, pairs: Iterable[tuple[str, str]] = ()) -> None:
-        self._rows = sqlite3.connect("", check_same_thread=False)
-        weakref.finalize(self, self._rows.close)
-        self._rows.execute("CREATE TABLE map (key BLOB PRIMARY KEY, value BLOB) WITHOUT ROWID")
+        self._db = sqlite3.connect("", check_same_thread=False)
+        weakref.finalize(self, self._db.close)
+        self._db.execute("CREATE TABLE map (key BLOB PRIMARY KEY, value BLOB) WITHOUT ROWID")
         for key, value in pairs:
             self.put(key, value)
 
     def put(self, key: str, value: str) -> None:
-        self._rows.execute("REPLACE INTO map VALUES (?, ?)", (os.fsencode(key), os.fsencode(value)))
+        self._db.execute("REPLACE INTO map VALUES (?, ?)", (os.fsencode(key), os.fsencode(value)))
 
     def get(self, key: str) -> str:
         """Return the value of a key, or an empty string if the key is absent."""
         query = "SELECT value FROM map WHERE key = ?"
-        found = self._rows.execute(query, (os.fsencode(key),)).fetchone()
-        return os.fsdecode(found[0]) if found else ""
+        row = self._db.execute(query, (os.fsencode(key),)).fetchone()
+        return os.fsdecode(row[0]) if row else ""
 
     def __iter__(self) -> Iterator[tuple[str, str]]:
         """Yield the keys and values, sorted by key."""
-        for key, value in self._rows.execute("SELECT * FROM map ORDER BY key"):
+        for key, value in self._db.execute("SELECT * FROM map ORDER BY key"):
             yield os.fsdecode(key), os.fsdecode(value)

@@ -26,11 +26,11 @@ from mailraft.cluster.errors import (
     SettingsError,
     UnreachableError,
 )
-from mailraft.cluster.migrate.folders import INBOX, decoded, role_of
-from mailraft.cluster.migrate.marks import keyword_of
+from mailraft.cluster.migrate.folders import INBOX, decoded, infer_role
+from mailraft.cluster.migrate.marks import to_keyword
 from mailraft.cluster.migrate.sources import imap_responses
-from mailraft.cluster.migrate.sources.imap_throttling import Backoff, is_temporary
-from mailraft.cluster.migrate.sources.source import Folder, LeftOut, Message
+from mailraft.cluster.migrate.sources.imap_throttling import ThrottleBackoff, is_temporary
+from mailraft.cluster.migrate.sources.source import SkippedItem, SourceFolder, SourceMessage
 from mailraft.wire.limits import UPLOAD_MAX_BYTES
 
 T = TypeVar("T")
@@ -39,10 +39,10 @@ Fetched = dict[bytes, Any] | str  # The FETCH data items of a message, or an err
 PASSWORD_VARIABLE = "MAILRAFT_IMAP_PASSWORD"  # noqa: S105  # where it is, not what it is
 PORTS = {"imap": 143, "imaps": 993}
 LOOPBACK = {"localhost", "127.0.0.1", "::1"}
-CONNECT_DEADLINE_S, ANSWER_DEADLINE_S = 20.0, 120.0
-LISTED_AT_ONCE = 500
+CONNECT_DEADLINE_S, RESPONSE_DEADLINE_S = 20.0, 120.0
+LIST_BATCH_SIZE = 500
 # imaplib rejects lines above one million bytes, which limits the UIDs in a SEARCH response.
-SEARCHED_AT_ONCE = 90_000
+SEARCH_BATCH_SIZE = 90_000
 UIDS_END = 2**32
 # A distant server completes only a few commands per second, so each FETCH requests several
 # messages.
@@ -60,7 +60,7 @@ _ROLES = {
     b"\\sent": MailboxRole.SENT,
     b"\\trash": MailboxRole.TRASH,
 }
-_NO_MAIL = {b"\\noselect", b"\\nonexistent"}
+_NOT_SELECTABLE = {b"\\noselect", b"\\nonexistent"}
 _KEYWORDS = {
     "\\answered": "$answered",
     "\\draft": "$draft",
@@ -70,7 +70,7 @@ _KEYWORDS = {
 }
 
 
-def open_server(url: str, password_file: Path | None = None) -> ImapServer:
+def open_server(url: str, password_file: Path | None = None) -> ImapSource:
     """Return the import source for an IMAP URL, and obtain its password.
 
     Raises SettingsError if the URL lacks a user or host, or contains a password.
@@ -86,27 +86,27 @@ def open_server(url: str, password_file: Path | None = None) -> ImapServer:
     if not parts.username or not parts.hostname or parts.path.strip("/"):
         raise SettingsError(f"{url} is not a valid IMAP URL", "imaps://user@host")
     user = unquote(parts.username)
-    return ImapServer(
+    return ImapSource(
         parts.hostname,
         port,
         user,
-        _password(f"{user} at {parts.hostname}", password_file),
+        _get_password(f"{user} at {parts.hostname}", password_file),
         tls=parts.scheme == "imaps",
     )
 
 
-def _password(whose: str, file: Path | None) -> str:
+def _get_password(account_name: str, file: Path | None) -> str:
     if file:
         return file.read_text("utf-8-sig").rstrip("\r\n")
     if password := os.environ.get(PASSWORD_VARIABLE):
         return password
     if not sys.stdin.isatty():
         hint = f"set {PASSWORD_VARIABLE} or use --password-file"
-        raise SettingsError(f"no password was given for {whose}", hint)
-    return getpass.getpass(f"Password for {whose}: ")
+        raise SettingsError(f"no password was given for {account_name}", hint)
+    return getpass.getpass(f"Password for {account_name}: ")
 
 
-class ImapServer:
+class ImapSource:
     """An import source that reads an IMAP account without changing it, not even Seen flags.
 
     Each command is retried once after a lost connection, and repeatedly while it is throttled.
@@ -115,7 +115,7 @@ class ImapServer:
     def __init__(self, host: str, port: int, user: str, password: str, *, tls: bool) -> None:
         self.name = f"{user}@{host}" + ("" if port in PORTS.values() else f"-{port}")
         self._host, self._port, self._tls = host, port, tls
-        self._user, self._password = user, password
+        self._user, self._get_password = user, password
         self._client: IMAPClient | None = None
         self._selected, self._status = b"", dict[bytes, Any]()
         self._uid_validities: dict[bytes, int] = {}
@@ -133,36 +133,42 @@ class ImapServer:
 
     # ---- Folders and messages --------------------------------------------------------------------
 
-    def __iter__(self) -> Iterator[Folder | Message | LeftOut]:
-        own, others = self._ask(b"", _namespaces)
-        listed, malformed = self._ask(b"", imap_responses.list_mailboxes)
+    def __iter__(self) -> Iterator[SourceFolder | SourceMessage | SkippedItem]:
+        own, others = self._run_command(b"", _read_namespaces)
+        listed, malformed = self._run_command(b"", imap_responses.list_mailboxes)
         for line in malformed:
-            yield LeftOut(repr(line)[1:], "the server's LIST response cannot be parsed")
-        subscribed = self._ask(b"", _subscribed)
-        told = {_ROLES.get(mark) for marks, _ in listed.values() for mark in marks}
+            yield SkippedItem(repr(line)[1:], "the server's LIST response cannot be parsed")
+        subscribed = self._run_command(b"", _list_subscribed)
+        declared_roles = {
+            _ROLES.get(attribute) for attributes, _ in listed.values() for attribute in attributes
+        }
         paths: set[tuple[str, ...]] = set()
-        for name, (marks, separator) in sorted(listed.items()):
-            path = _path(name, separator, own)
-            if marks & _NO_MAIL or not path:
+        for name, (attributes, separator) in sorted(listed.items()):
+            path = _to_path(name, separator, own)
+            if attributes & _NOT_SELECTABLE or not path:
                 continue
             if name.startswith(others):
-                yield LeftOut("/".join(path), "shared folder or folder of another user", lost=False)
+                yield SkippedItem(
+                    "/".join(path), "shared folder or folder of another user", lost=False
+                )
                 continue
-            path = _unique(path, paths)
+            path = _make_unique(path, paths)
             paths.add(path)
-            role = next((_ROLES[each] for each in sorted(marks) if each in _ROLES), None)
+            role = next((_ROLES[each] for each in sorted(attributes) if each in _ROLES), None)
             # The server gave this role to another folder.
-            if role is None and role_of(path) in told:
+            if role is None and infer_role(path) in declared_roles:
                 role = MailboxRole.NONE
-            folder = Folder(path, role, subscribed=name in subscribed or not subscribed)
+            folder = SourceFolder(path, role, subscribed=name in subscribed or not subscribed)
             try:
-                yield from self._messages(name, folder)
+                yield from self._iter_folder(name, folder)
             except IMAPClientError as error:
-                yield LeftOut("/".join(path), f"the server returned an error: {error}")
+                yield SkippedItem("/".join(path), f"the server returned an error: {error}")
 
-    def _messages(self, name: bytes, folder: Folder) -> Iterator[Folder | Message | LeftOut]:
+    def _iter_folder(
+        self, name: bytes, folder: SourceFolder
+    ) -> Iterator[SourceFolder | SourceMessage | SkippedItem]:
         self._selected = b""  # Select it again, because the cached status may be stale.
-        status = self._ask(name, lambda _: self._status)
+        status = self._run_command(name, lambda _: self._status)
         folder = replace(
             folder,
             uid_validity=int(status.get(b"UIDVALIDITY", 0)),
@@ -171,57 +177,59 @@ class ImapServer:
         )
         yield folder
         uid_next = folder.uid_next or UIDS_END
-        step = SEARCHED_AT_ONCE if status.get(b"EXISTS", 0) > SEARCHED_AT_ONCE else uid_next
+        step = SEARCH_BATCH_SIZE if status.get(b"EXISTS", 0) > SEARCH_BATCH_SIZE else uid_next
         for first in range(1, uid_next, step):
-            uids = self._ask(
+            uids = self._run_command(
                 name, partial(_search, first=first, last=min(first + step, uid_next) - 1)
             )
-            for start in range(0, len(uids), LISTED_AT_ONCE):
-                yield from self._list(name, folder, uids[start : start + LISTED_AT_ONCE])
+            for start in range(0, len(uids), LIST_BATCH_SIZE):
+                yield from self._iter_batch(name, folder, uids[start : start + LIST_BATCH_SIZE])
 
-    def _list(
-        self, name: bytes, folder: Folder, uids: Sequence[int]
-    ) -> Iterator[Message | LeftOut]:
-        known = self._fetch(name, uids, ["FLAGS", "INTERNALDATE", "RFC822.SIZE", *self._id_items()])
+    def _iter_batch(
+        self, name: bytes, folder: SourceFolder, uids: Sequence[int]
+    ) -> Iterator[SourceMessage | SkippedItem]:
+        known = self._fetch(
+            name, uids, ["FLAGS", "INTERNALDATE", "RFC822.SIZE", *self._choose_id_items()]
+        )
         sizes = {
             uid: each.get(b"RFC822.SIZE", 0)
             for uid, each in sorted(known.items())
             if not isinstance(each, str)
         }
         for uid in uids:
-            found = known.get(uid, {})
-            where = f"{'/'.join(folder.path)}, UID {uid}"
-            if isinstance(found, str) or b"INTERNALDATE" not in found:
+            fetched = known.get(uid, {})
+            location = f"{'/'.join(folder.path)}, UID {uid}"
+            if isinstance(fetched, str) or b"INTERNALDATE" not in fetched:
                 if not self._is_gone(name, uid):
-                    why = (
-                        found
-                        if isinstance(found, str)
+                    reason = (
+                        fetched
+                        if isinstance(fetched, str)
                         else "the server sent no data for this message"
                     )
-                    yield LeftOut(where, why)
+                    yield SkippedItem(location, reason)
             elif sizes[uid] > UPLOAD_MAX_BYTES:
-                yield LeftOut(where, f"larger than {UPLOAD_MAX_BYTES} bytes")
+                yield SkippedItem(location, f"larger than {UPLOAD_MAX_BYTES} bytes")
             else:
-                flags = {each.decode("latin-1").lower() for each in found.get(b"FLAGS", ())}
-                received = found.get(b"INTERNALDATE")
-                yield Message(
+                flags = {each.decode("latin-1").lower() for each in fetched.get(b"FLAGS", ())}
+                received = fetched.get(b"INTERNALDATE")
+                yield SourceMessage(
                     folder,
                     key=f"{'/'.join(folder.path)}/{folder.uid_validity}/{uid}",
-                    name=where,
+                    name=location,
                     read=partial(self._read, name, uid, sizes),
                     size_bytes=sizes[uid],
-                    keywords=tuple(sorted(_keywords(flags))),
+                    keywords=tuple(sorted(_to_keywords(flags))),
                     deleted="\\deleted" in flags,
                     received_ms=int(received.timestamp() * 1000) if received else None,
                     uid=uid,
-                    original_id=_original_id(found),
+                    original_id=_get_original_id(fetched),
                 )
 
-    def _id_items(self) -> list[str]:
+    def _choose_id_items(self) -> list[str]:
         """Return the FETCH item, if the server has one, that identifies a message across
         folders.
         """
-        capabilities = self._ask(b"", lambda client: client.capabilities())
+        capabilities = self._run_command(b"", lambda client: client.capabilities())
         if b"OBJECTID" in capabilities:
             return ["EMAILID"]
         return ["X-GM-MSGID"] if b"X-GM-EXT-1" in capabilities else []
@@ -237,12 +245,14 @@ class ImapServer:
         if (name, uid) not in self._bodies:
             self._fetch_next = 1 if self._bodies else min(2 * self._fetch_next, FETCHED_MAX)
             following = [each for each in sizes if each >= uid][: self._fetch_next]
-            ends = accumulate(sizes[each] for each in following)
+            cumulative_sizes = accumulate(sizes[each] for each in following)
             uids = [
-                each for each, end in zip(following, ends, strict=True) if end <= FETCHED_MAX_BYTES
+                each
+                for each, end in zip(following, cumulative_sizes, strict=True)
+                if end <= FETCHED_MAX_BYTES
             ]
-            found = self._fetch(name, uids or [uid], ["BODY.PEEK[]"])
-            self._bodies = {(name, each): found.get(each) for each in uids or [uid]}
+            fetched = self._fetch(name, uids or [uid], ["BODY.PEEK[]"])
+            self._bodies = {(name, each): fetched.get(each) for each in uids or [uid]}
         body = self._bodies.pop((name, uid))
         raw = body.get(b"BODY[]") if isinstance(body, dict) else None
         if isinstance(raw, bytes) and raw:
@@ -259,7 +269,7 @@ class ImapServer:
         """
         self._selected = b""
         try:
-            return uid not in self._ask(name, partial(_search, first=uid, last=uid))
+            return uid not in self._run_command(name, partial(_search, first=uid, last=uid))
         except IMAPClientError:
             return False
 
@@ -270,25 +280,25 @@ class ImapServer:
         That message gets an error text in place of its items.
         """
         try:
-            found = self._ask(name, partial(imap_responses.fetch, uids=uids, items=items))
+            fetched = self._run_command(name, partial(imap_responses.fetch, uids=uids, items=items))
         except (IMAPClientError, ValueError) as error:
             if len(uids) == 1:
                 return {uids[0]: f"the server returned an error: {error}"}
             middle = len(uids) // 2
             first = self._fetch(name, uids[:middle], items)
             return first | self._fetch(name, uids[middle:], items)
-        return dict(found)
+        return dict(fetched)
 
     # ---- The connection --------------------------------------------------------------------------
 
-    def _ask(self, name: bytes, question: Callable[[IMAPClient], T]) -> T:
+    def _run_command(self, name: bytes, command: Callable[[IMAPClient], T]) -> T:
         """Run a command in the named folder. Raises IMAPClientError for a NO or BAD response."""
-        backoff, reconnected = Backoff(self._host), False
+        backoff, reconnected = ThrottleBackoff(self._host), False
         while True:
             try:
-                return self._ask_once(name, question)
+                return self._run_command_once(name, command)
             except (IMAPClientAbortError, OSError) as error:
-                self._drop()
+                self._disconnect()
                 if backoff.wait(error):
                     continue
                 if reconnected:
@@ -299,19 +309,19 @@ class ImapServer:
                 if not backoff.wait(error):
                     raise
 
-    def _drop(self) -> None:
+    def _disconnect(self) -> None:
         if self._client:
             with contextlib.suppress(OSError):
                 self._client.shutdown()
             self._client = None
 
-    def _ask_once(self, name: bytes, question: Callable[[IMAPClient], T]) -> T:
+    def _run_command_once(self, name: bytes, command: Callable[[IMAPClient], T]) -> T:
         if self._client is None:
             self._selected = b""
             try:
                 self._connect()
             except ClusterError:
-                self._drop()
+                self._disconnect()
                 raise
             assert self._client  # _connect has set it.
             _enable_condstore(self._client)
@@ -322,12 +332,12 @@ class ImapServer:
             if self._uid_validities.setdefault(name, uid_validity) != uid_validity:
                 raise IMAPClientError("the folder was recreated during the import")
             self._selected = name
-        return question(self._client)
+        return command(self._client)
 
     def _connect(self) -> None:
-        where = f"{self._host}:{self._port}"
+        address = f"{self._host}:{self._port}"
         context = ssl.create_default_context()
-        timeout = SocketTimeout(CONNECT_DEADLINE_S, ANSWER_DEADLINE_S)
+        timeout = SocketTimeout(CONNECT_DEADLINE_S, RESPONSE_DEADLINE_S)
         try:
             self._client = client = IMAPClient(
                 self._host, self._port, ssl=self._tls, ssl_context=context, timeout=timeout
@@ -335,19 +345,19 @@ class ImapServer:
             if not self._tls and client.has_capability("STARTTLS"):
                 client.starttls(context)
             elif not self._tls and self._host not in LOOPBACK:
-                raise SettingsError(f"{where} does not offer STARTTLS", "try imaps://")
+                raise SettingsError(f"{address} does not offer STARTTLS", "try imaps://")
             client.folder_encode = client.normalise_times = False
             # AUTH=PLAIN supports non-ASCII credentials.
             login = client.plain_login if client.has_capability("AUTH=PLAIN") else client.login
-            login(self._user, self._password)
+            login(self._user, self._get_password)
         except ssl.SSLCertVerificationError as error:
             hint = "if you trust its CA, set SSL_CERT_FILE to the CA certificate"
-            message = f"the certificate of {where} is not valid: {error.verify_message}"
+            message = f"the certificate of {address} is not valid: {error.verify_message}"
             raise CertificateError(message, hint) from None
         except LoginError as error:
-            raise SettingsError(f"{where} rejected the login of {self._user}: {error}") from None
+            raise SettingsError(f"{address} rejected the login of {self._user}: {error}") from None
         except (OSError, IMAPClientError) as error:
-            raise UnreachableError(f"cannot connect to {where}: {error}") from None
+            raise UnreachableError(f"cannot connect to {address}: {error}") from None
 
 
 def _enable_condstore(client: IMAPClient) -> None:
@@ -361,7 +371,7 @@ def _enable_condstore(client: IMAPClient) -> None:
         return  # The importer then derives the MODSEQ from the time, as it does for files.
 
 
-def _namespaces(client: IMAPClient) -> tuple[tuple[bytes, ...], tuple[bytes, ...]]:
+def _read_namespaces(client: IMAPClient) -> tuple[tuple[bytes, ...], tuple[bytes, ...]]:
     """Return the namespace prefixes of the user's own folders and of all others (RFC 2342)."""
     if not client.has_capability("NAMESPACE"):
         return (), ()
@@ -372,7 +382,7 @@ def _namespaces(client: IMAPClient) -> tuple[tuple[bytes, ...], tuple[bytes, ...
     )
 
 
-def _subscribed(client: IMAPClient) -> set[bytes]:
+def _list_subscribed(client: IMAPClient) -> set[bytes]:
     try:
         return set(imap_responses.list_mailboxes(client, "LSUB")[0])
     except IMAPClientError as error:
@@ -381,7 +391,7 @@ def _subscribed(client: IMAPClient) -> set[bytes]:
         return set()  # IMAP4rev2 has no LSUB.
 
 
-def _path(name: bytes, separator: bytes | None, own: tuple[bytes, ...]) -> tuple[str, ...]:
+def _to_path(name: bytes, separator: bytes | None, own: tuple[bytes, ...]) -> tuple[str, ...]:
     """Convert an IMAP mailbox name into a decoded path without the personal namespace prefix.
 
     Courier, Cyrus and other servers put all folders below INBOX, which is not part of their real
@@ -392,17 +402,17 @@ def _path(name: bytes, separator: bytes | None, own: tuple[bytes, ...]) -> tuple
     prefix = max((each for each in own if name.startswith(each)), key=len, default=b"")
     rest = name.removeprefix(prefix)
     parts = rest.split(separator) if separator else [rest]
-    return tuple(decoded(_text(part)) for part in parts if part)
+    return tuple(decoded(_decode_name(part)) for part in parts if part)
 
 
-def _text(name: bytes) -> str:
+def _decode_name(name: bytes) -> str:
     try:
         return name.decode()
     except UnicodeDecodeError:
         return name.decode("latin-1")
 
 
-def _unique(path: tuple[str, ...], taken: set[tuple[str, ...]]) -> tuple[str, ...]:
+def _make_unique(path: tuple[str, ...], taken: set[tuple[str, ...]]) -> tuple[str, ...]:
     """Return the path, with a number appended if another folder has already taken it.
 
     Folders whose names decode to the same text must stay apart, because their UIDs may collide.
@@ -415,14 +425,14 @@ def _search(client: IMAPClient, first: int, last: int) -> list[int]:
     return sorted(client.search(["UID", f"{first}:{last}"]))
 
 
-def _keywords(flags: set[str]) -> set[str]:
+def _to_keywords(flags: set[str]) -> set[str]:
     """Convert IMAP flags to keywords, dropping Recent and other server-specific system flags."""
     own = {each for each in flags if each.startswith("\\") and each not in _KEYWORDS}
-    return {_KEYWORDS.get(each) or keyword_of(each) for each in flags - own}
+    return {_KEYWORDS.get(each) or to_keyword(each) for each in flags - own}
 
 
-def _original_id(found: dict[bytes, Any]) -> str:
-    found_id = found.get(b"EMAILID") or found.get(b"X-GM-MSGID") or ""
+def _get_original_id(fetched: dict[bytes, Any]) -> str:
+    found_id = fetched.get(b"EMAILID") or fetched.get(b"X-GM-MSGID") or ""
     if isinstance(found_id, tuple):  # EMAILID is in parentheses (RFC 8474).
         found_id = found_id[0]
     return found_id.decode("latin-1") if isinstance(found_id, bytes) else str(found_id)

@@ -45,7 +45,7 @@ def list_mailboxes(
 
 def examine(client: IMAPClient, name: bytes) -> dict[bytes, int]:
     """Open a mailbox read-only and return its numeric status items."""
-    connection = _connection(client)
+    connection = _get_connection(client)
     if b"\r" in name or b"\n" in name:
         _examine_as_literal(connection, name)
     else:
@@ -65,7 +65,7 @@ def fetch(
     client: IMAPClient, uids: Sequence[int], items: Sequence[str]
 ) -> dict[int, dict[bytes, Any]]:
     """Run UID FETCH and return the data items by UID. Messages without a response are omitted."""
-    requested, found = set(uids), dict[int, dict[bytes, Any]]()
+    requested, fetched = set(uids), dict[int, dict[bytes, Any]]()
     arguments = "FETCH", ",".join(map(str, uids)), f"({' '.join(items)})"
     for response in _run(client, "FETCH", "UID", *arguments):
         # A malformed response must not affect the other messages.
@@ -74,11 +74,11 @@ def fetch(
             for data in parsed.values():
                 # A response to UID FETCH always has the UID (RFC 9051 section 6.4.9).
                 if (uid := data.get(b"UID")) in requested:
-                    found.setdefault(uid, {}).update(data)
-    return found
+                    fetched.setdefault(uid, {}).update(data)
+    return fetched
 
 
-def _connection(client: IMAPClient) -> Any:
+def _get_connection(client: IMAPClient) -> Any:
     """Return the imaplib connection, for which imapclient has no public accessor."""
     return client._imap
 
@@ -89,7 +89,7 @@ def _run(client: IMAPClient, response_name: str, *command: str) -> Iterator[list
     A response is a list in imaplib's format: one tuple per literal, followed by the rest of the
     line.
     """
-    connection = _connection(client)
+    connection = _get_connection(client)
     connection.untagged_responses.pop(response_name, None)
     _check(response_name, *connection._simple_command(*command))
     pieces = []

@@ -32,7 +32,7 @@ def is_temporary(error: Exception) -> bool:
     return any(each.search(str(error)) for each in (_SUGGESTED_DELAY, _THROTTLED, _UNAVAILABLE))
 
 
-class Backoff:
+class ThrottleBackoff:
     """Computes and waits for the delays between the retries of one IMAP command."""
 
     def __init__(self, host: str) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 # Mail software, including mailraft, keeps these metadata files next to the messages.
-OF_PROGRAMS = re.compile(
+METADATA_FILE = re.compile(
     r"\..*|.*\.(?:msf|plist|import\.(?:db(?:-wal)?|jsonl))|table_of_contents|maildir(?:folder|size)"
     r"|(?:dovecot|courier).*|subscriptions|index\.jsonl|:list",
     re.IGNORECASE,
@@ -13,7 +13,7 @@ OF_PROGRAMS = re.compile(
 
 _OVER_IMAP = "import it from the server, with imaps://user@host"
 # These signatures identify files that contain mail but must first be converted by another program.
-_MAIL = {
+_MAIL_SIGNATURES = {
     b"!BDN": "an Outlook data file: export its folders as .eml, or to an IMAP server",
     b"\xcf\xad\x12\xfe": "an Outlook Express folder: save its messages as .eml",
     b"2 M1e C": f"a Dovecot dbox file: {_OVER_IMAP}",
@@ -28,27 +28,29 @@ _MAIL = {
     b"\x28\xb5\x2f\xfd": "compressed with zstd: decompress it first",
 }
 # Office documents have the same signatures, so the file name decides whether these may be mail.
-_PERHAPS = {
+_AMBIGUOUS_SIGNATURES = {
     b"PK\x03\x04": "a zip archive: extract it first",
     b"\xd0\xcf\x11\xe0": "an Outlook file: save it as .eml",
 }
 _SUFFIXES = (".pst", ".ost", ".msg", ".dbx", ".olm", ".nsf", ".zip", ".tar", ".7z", ".rar")
 # This matches an mbox that has other text before its first message.
-_MBOX_WITHIN = re.compile(rb"^From \S+ .*\d:\d\d.*\n[!-9;-~]+:", re.MULTILINE)
+_EMBEDDED_MBOX = re.compile(rb"^From \S+ .*\d:\d\d.*\n[!-9;-~]+:", re.MULTILINE)
 
 
-def known(start: bytes) -> str:
+def identify_format(start: bytes) -> str:
     """Describe an unsupported file format by its first bytes, or return "" if none matches."""
-    kinds = (*_MAIL.items(), *_PERHAPS.items())
-    return next((what for begin, what in kinds if start.startswith(begin)), "")
+    kinds = (*_MAIL_SIGNATURES.items(), *_AMBIGUOUS_SIGNATURES.items())
+    return next(
+        (description for signature, description in kinds if start.startswith(signature)), ""
+    )
 
 
-def described(start: bytes) -> str:
+def describe_file(start: bytes) -> str:
     text = start[:40].split(b"\n")[0].decode("utf-8", "replace")
-    if found := known(start):
-        return found
-    if within := _MBOX_WITHIN.search(start):
-        line = start.count(b"\n", 0, within.start()) + 1
+    if description := identify_format(start):
+        return description
+    if embedded := _EMBEDDED_MBOX.search(start):
+        line = start.count(b"\n", 0, embedded.start()) + 1
         return f"an mbox starts at line {line}, but the file starts with {text!r}"
     return f"not mail: the file starts with {text!r}" if start else "empty"
 
@@ -56,6 +58,6 @@ def described(start: bytes) -> str:
 def may_hold_mail(name: str, start: bytes) -> bool:
     return (
         name.lower().endswith(_SUFFIXES)
-        or start.startswith(tuple(_MAIL))
-        or _MBOX_WITHIN.search(start) is not None
+        or start.startswith(tuple(_MAIL_SIGNATURES))
+        or _EMBEDDED_MBOX.search(start) is not None
     )

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from mailraft.cluster.migrate import marks
-from mailraft.cluster.migrate.corpus import leads_out
+from mailraft.cluster.migrate.corpus import escapes_directory
 from mailraft.cluster.migrate.folders import INBOX, decoded
 from mailraft.cluster.migrate.sources import saved
 from mailraft.cluster.migrate.sources.disk_map import DiskMap
@@ -43,7 +43,7 @@ _NO_UID = 2**32  # This sorts after every UID.
 
 
 @dataclass(frozen=True, slots=True)
-class File:
+class MaildirFile:
     """A message file in a Maildir, with the flags and the UID that belong to it.
 
     `unique` is the part of its name that never changes. `letters` holds the keyword letters for
@@ -67,41 +67,46 @@ class Maildir:
     found inside cur and new, where none should be.
     """
 
-    def __init__(self, path: Path, states: dict[str, Path]) -> None:
+    def __init__(self, get_path: Path, states: dict[str, Path]) -> None:
         """List a Maildir. `states` maps "new" and "cur" to their directories, if they exist."""
-        self._path = path
-        self._states = {state: states.get(state, path / state) for state in STATES}
-        self.folders: set[Path] = set()
+        self._path = get_path
+        self._states = {state: states.get(state, get_path / state) for state in STATES}
+        self.stray_directories: set[Path] = set()
         for _ in range(_LISTINGS_MAX):
-            self.uid_validity, self.uid_next, self._uids = _uids(path)
-            self._files = self._listing()
+            self.uid_validity, self.uid_next, self._uids = _read_uids(get_path)
+            self._files = self._list_files()
             self._changed = self._has_new_uids()
             if not self._changed:
                 break
-        self.later: list[File] = []
-        self._named, self._listed = keyword_letters(path), _courier_keywords(path)
+        self.deferred: list[MaildirFile] = []
+        self._keywords_by_letter, self._courier_keywords_by_name = (
+            read_keyword_letters(get_path),
+            _read_courier_keywords(get_path),
+        )
 
-    def __iter__(self) -> Iterator[File]:
+    def __iter__(self) -> Iterator[MaildirFile]:
         """Yield the files in UID order.
 
         Files without a UID follow in the order of the times in their names, as Dovecot would number
         them.
         """
-        for order, found in DiskMap(self._ordered(*each) for each in self._files):
-            uid, _, lasting = order.split(" ", 2)
-            file = self._file(*found.partition("/")[::2], lasting, int(uid) % _NO_UID)
+        for order, relative_path in DiskMap(self._make_sort_entry(*each) for each in self._files):
+            uid, _, unique_name = order.split(" ", 2)
+            file = self._build_file(
+                *relative_path.partition("/")[::2], unique_name, int(uid) % _NO_UID
+            )
             if self._changed and not file.uid:
-                self.later.append(file)
+                self.deferred.append(file)
             else:
                 yield file
 
-    def _ordered(self, lasting: str, found: str) -> tuple[str, str]:
-        field, named = _UID_FIELD.search(found), _NAME.match(lasting)
-        uid = marks.uid_of(self._uids.get(lasting) or (field[1] if field else "")) or _NO_UID
-        when = f"{named[1]:0>20}{named[2] or '':0>6}" if named else ""
-        return f"{uid:010d} {when} {lasting}", found
+    def _make_sort_entry(self, unique_name: str, relative_path: str) -> tuple[str, str]:
+        field, named = _UID_FIELD.search(relative_path), _NAME.match(unique_name)
+        uid = marks.parse_uid(self._uids.get(unique_name) or (field[1] if field else "")) or _NO_UID
+        timestamp = f"{named[1]:0>20}{named[2] or '':0>6}" if named else ""
+        return f"{uid:010d} {timestamp} {unique_name}", relative_path
 
-    def _listing(self) -> DiskMap:
+    def _list_files(self) -> DiskMap:
         """List the files as a map from the unique part of each name to "new/NAME" or "cur/NAME".
 
         The listing is repeated if a directory changed, because a scan can miss a file that is being
@@ -109,35 +114,39 @@ class Maildir:
         """
         files = DiskMap()
         for _ in range(2):
-            times = self._times()
-            for state, name in self._names():
-                self._note(files, f"{state}/{name}", unique(name))
-            if times == self._times():
+            times = self._read_mtimes()
+            for state, name in self._iter_names():
+                self._add_file(files, f"{state}/{name}", strip_volatile_name(name))
+            if times == self._read_mtimes():
                 break
         return files
 
-    def _note(self, files: DiskMap, found: str, lasting: str) -> None:
-        other = files.get(lasting)
-        if other not in ("", found) and _differ(self._at(other), self._at(found)):
-            found, second = sorted((found, other))  # Two different messages have the same name.
+    def _add_file(self, files: DiskMap, relative_path: str, unique_name: str) -> None:
+        other = files.get(unique_name)
+        if other not in ("", relative_path) and _files_differ(
+            self._resolve(other), self._resolve(relative_path)
+        ):
+            relative_path, second = sorted(
+                (relative_path, other)
+            )  # Two different messages have the same name.
             files.put(second, second)
-        files.put(lasting, found)
+        files.put(unique_name, relative_path)
 
-    def _at(self, found: str) -> Path:
-        state, _, name = found.partition("/")
+    def _resolve(self, relative_path: str) -> Path:
+        state, _, name = relative_path.partition("/")
         return self._states[state] / name
 
-    def _times(self) -> list[int]:
+    def _read_mtimes(self) -> list[int]:
         return [each.stat().st_mtime_ns for each in self._states.values() if each.is_dir()]
 
-    def _names(self) -> Iterator[tuple[str, str]]:
+    def _iter_names(self) -> Iterator[tuple[str, str]]:
         """Yield the subdirectory ("new" or "cur") and the name of each message file."""
-        for state, folder in self._states.items():
-            if folder.is_dir() and not folder.is_symlink():
-                with os.scandir(folder) as inside:
-                    for each in inside:
+        for state, directory in self._states.items():
+            if directory.is_dir() and not directory.is_symlink():
+                with os.scandir(directory) as entries:
+                    for each in entries:
                         if each.is_dir(follow_symlinks=False):
-                            self.folders.add(Path(each))
+                            self.stray_directories.add(Path(each))
                         elif not each.name.startswith("."):
                             yield state, each.name
 
@@ -151,46 +160,54 @@ class Maildir:
             if not (self._path / "dovecot-uidlist.lock").exists():
                 break
             time.sleep(_LOCK_POLL_S)
-        return _uids(self._path)[1] != self.uid_next
+        return _read_uids(self._path)[1] != self.uid_next
 
-    def path(self, file: File) -> Path:
+    def get_path(self, file: MaildirFile) -> Path:
         return self._states[file.state] / file.name
 
     def has_letter(self, keyword: str) -> bool:
         """Return whether file names in this Maildir can represent the keyword with a letter."""
-        return keyword in _FLAGS.values() or keyword in self._named.values()
+        return keyword in _FLAGS.values() or keyword in self._keywords_by_letter.values()
 
-    def find(self, file: File) -> Path | None:
+    def find(self, file: MaildirFile) -> Path | None:
         """Return the current path of a listed file, which may have been renamed, or None if
         deleted.
         """
-        path = self.path(file)
-        if path.exists():
-            return path
-        if (found := self._files.get(file.unique)) and not self._at(found).exists():
-            self._files = self._listing()  # One new listing covers all renames so far.
-            found = self._files.get(file.unique)
-        return self._at(found) if found else None
+        get_path = self.get_path(file)
+        if get_path.exists():
+            return get_path
+        if (relative_path := self._files.get(file.unique)) and not self._resolve(
+            relative_path
+        ).exists():
+            self._files = self._list_files()  # One new listing covers all renames so far.
+            relative_path = self._files.get(file.unique)
+        return self._resolve(relative_path) if relative_path else None
 
-    def received_ms(self, file: File) -> int | None:
+    def read_received_ms(self, file: MaildirFile) -> int | None:
         """Return the received date of a message, or None if its file is missing or unreadable."""
         for _ in range(_LISTINGS_MAX):
             with suppress(OSError):
-                path = self.find(file)
-                return _received_ms(path) if path else None
+                get_path = self.find(file)
+                return _read_received_ms(get_path) if get_path else None
         return None
 
-    def _file(self, state: str, name: str, lasting: str, uid: int) -> File:
+    def _build_file(self, state: str, name: str, unique_name: str, uid: int) -> MaildirFile:
         info = _INFO.search(name)
         letters = info[1] if info else ""
         keywords = {_FLAGS[letter] for letter in letters if letter in _FLAGS}
-        keywords |= {self._named[letter] for letter in letters if letter in self._named}
-        keywords |= set(self._listed.get(lasting).split())
-        unnamed = {each for each in letters if each.islower() and each not in self._named}
-        return File(
+        keywords |= {
+            self._keywords_by_letter[letter]
+            for letter in letters
+            if letter in self._keywords_by_letter
+        }
+        keywords |= set(self._courier_keywords_by_name.get(unique_name).split())
+        unnamed = {
+            each for each in letters if each.islower() and each not in self._keywords_by_letter
+        }
+        return MaildirFile(
             state,
             name,
-            lasting,
+            unique_name,
             tuple(sorted(keywords)),
             "T" in letters,
             uid,
@@ -198,7 +215,7 @@ class Maildir:
         )
 
 
-def _differ(one: Path, other: Path) -> bool:
+def _files_differ(one: Path, other: Path) -> bool:
     """Return whether two files have different content, or False if one no longer exists."""
     try:
         return not filecmp.cmp(one, other, shallow=False)
@@ -206,64 +223,66 @@ def _differ(one: Path, other: Path) -> bool:
         return False
 
 
-def states_of(inside: list[Path]) -> dict[str, Path]:
+def find_states(entries: list[Path]) -> dict[str, Path]:
     """Select new, cur and tmp from a list of subdirectories. Return {} if it is not a Maildir."""
-    found: dict[str, Path] = {}
-    for each in sorted(inside):  # Lower-case "new" sorts last and overrides a mailbox "New".
+    states: dict[str, Path] = {}
+    for each in sorted(entries):  # Lower-case "new" sorts last and overrides a mailbox "New".
         if each.name.lower() in (*STATES, "tmp") and each.is_dir() and not each.is_symlink():
-            found[each.name.lower()] = each
-    if len(found) > 1 and "cur" in found:
-        return found
+            states[each.name.lower()] = each
+    if len(states) > 1 and "cur" in states:
+        return states
     # Archives omit empty directories, so a single one can be a Maildir. However, an unrelated
     # directory may also be called "new".
-    for state in found.keys() & STATES:
-        with os.scandir(found[state]) as files:
+    for state in states.keys() & STATES:
+        with os.scandir(states[state]) as files:
             first = next((each.name for each in files if not each.name.startswith(".")), "")
         if state == "cur" or (_NAME.match(first) and not first.lower().endswith((".eml", ".mbox"))):
-            return found
+            return states
     return {}
 
 
-def subscriptions(path: Path) -> set[tuple[str, ...]]:
+def read_subscriptions(path: Path) -> set[tuple[str, ...]]:
     """Return the subscribed mailbox paths that Dovecot or Courier stored at a Maildir's top level.
 
     Each name is included as both the Maildir++ layout and the file system layout would interpret
     it.
     """
-    courier = (each.removeprefix("INBOX.") for each in _lines(path, "courierimapsubscribed"))
-    found = set()
-    for line in (*_lines(path, "subscriptions"), *courier):
+    courier = (each.removeprefix("INBOX.") for each in _read_lines(path, "courierimapsubscribed"))
+    paths = set()
+    for line in (*_read_lines(path, "subscriptions"), *courier):
         if line not in ("", "V\t2"):
-            found.add(mailbox("." + line.replace("\t", ".")))
-            found.add(tuple(map(decoded, re.split(r"[\t/]", line))))
-    return found
+            paths.add(parse_directory_name("." + line.replace("\t", ".")))
+            paths.add(tuple(map(decoded, re.split(r"[\t/]", line))))
+    return paths
 
 
-def mailbox(folder: str) -> tuple[str, ...]:
+def parse_directory_name(directory: str) -> tuple[str, ...]:
     """Convert a Maildir++ directory name to a mailbox path. mbsync's "..sub" is INBOX/sub."""
-    first, *rest = (_ESCAPED.sub(_character, decoded(part)) for part in folder[1:].split("."))
+    first, *rest = (
+        _ESCAPED.sub(_unescape_character, decoded(part)) for part in directory[1:].split(".")
+    )
     return tuple(part for part in (first or INBOX, *rest) if part)
 
 
-def _character(escaped: re.Match[str]) -> str:
+def _unescape_character(escaped: re.Match[str]) -> str:
     return chr(int(escaped[1], 16))
 
 
-def lasting_path(path: str) -> str:
+def strip_volatile_path(path: str) -> str:
     """Return a Maildir file's path without new or cur and without flags, so that it stays
     stable.
     """
-    folder, _, name = path.rpartition("/")
-    above, _, state = folder.rpartition("/")
-    return f"{above if state in STATES else folder}/{unique(name)}"
+    directory, _, name = path.rpartition("/")
+    parent, _, state = directory.rpartition("/")
+    return f"{parent if state in STATES else directory}/{strip_volatile_name(name)}"
 
 
-def unique(name: str) -> str:
+def strip_volatile_name(name: str) -> str:
     """Return a Maildir file name without the flags, size and UID that may be added to it."""
     return _FIELDS.sub("", _INFO.sub("", name))
 
 
-def _received_ms(path: Path) -> int:
+def _read_received_ms(path: Path) -> int:
     """Return the modification time of a Maildir file, which Dovecot uses as the received date.
 
     If the file was copied without preserving that time, return the timestamp in its name.
@@ -275,58 +294,58 @@ def _received_ms(path: Path) -> int:
     return int(written_s * 1000)
 
 
-def _uids(path: Path) -> tuple[int, int, DiskMap]:
+def _read_uids(path: Path) -> tuple[int, int, DiskMap]:
     """Read the UIDVALIDITY, the UIDNEXT and the UIDs by unique file name of a Maildir folder."""
     uids = DiskMap()
     for name in ("dovecot-uidlist", "courierimapuiddb"):
-        lines = _lines(path, name)
+        lines = _read_lines(path, name)
         version, *fields = next(lines, "").split() or [""]
         if version not in ("1", "2", "3"):
             continue
         head = dict(zip("VN", fields, strict=False))
         if version == "3":
             head = {each[0]: each[1:] for each in fields}
-        uid_next = marks.uid_of(head.get("N", ""))  # Appending lines does not update this value.
+        uid_next = marks.parse_uid(head.get("N", ""))  # Appending lines does not update this value.
         for line in lines:
             uid, _, rest = line.partition(" ")
             file = rest.partition(":")[2] if version == "3" else rest.rpartition(" ")[2]
-            uids.put(unique(file), uid)
-            uid_next = max(uid_next, marks.uid_of(uid) + 1)
-        return marks.uid_of(head.get("V", "")), uid_next, uids
-    return marks.uid_of(next(_lines(path, ".uidvalidity"), "")), 0, uids  # mbsync's file.
+            uids.put(strip_volatile_name(file), uid)
+            uid_next = max(uid_next, marks.parse_uid(uid) + 1)
+        return marks.parse_uid(head.get("V", "")), uid_next, uids
+    return marks.parse_uid(next(_read_lines(path, ".uidvalidity"), "")), 0, uids  # mbsync's file.
 
 
-def keyword_letters(path: Path) -> dict[str, str]:
+def read_keyword_letters(path: Path) -> dict[str, str]:
     """Read the dovecot-keywords file of a Maildir folder, and return the keywords by letter."""
     named: dict[str, str] = {}
-    for line in _lines(path, "dovecot-keywords"):
+    for line in _read_lines(path, "dovecot-keywords"):
         number, _, keyword = line.partition(" ")
         if number.isdigit() and int(number) < 26 and keyword:
-            named[chr(ord("a") + int(number))] = marks.keyword_of(keyword)
+            named[chr(ord("a") + int(number))] = marks.to_keyword(keyword)
     return named
 
 
-def _courier_keywords(path: Path) -> DiskMap:
+def _read_courier_keywords(path: Path) -> DiskMap:
     """Read Courier's keywords by unique file name, from its list and its per-message updates."""
     names: list[str] = []
     listed = DiskMap()
-    lines = _lines(path, f"{COURIER_KEYWORDS}/:list")
+    lines = _read_lines(path, f"{COURIER_KEYWORDS}/:list")
     for line in lines:
         if not line:
             break
-        names.append(marks.keyword_of(line))
+        names.append(marks.to_keyword(line))
     for line in lines:
         name, _, numbers = line.rpartition(":")
         known = [int(each) for each in numbers.split() if each.isdigit() and int(each) < len(names)]
-        listed.put(unique(name), " ".join(names[each] for each in known))
+        listed.put(strip_volatile_name(name), " ".join(names[each] for each in known))
     for file in sorted((path / COURIER_KEYWORDS).glob("[!:]*")):  # .TIME.NAME is older than NAME.
-        keywords = map(marks.keyword_of, _lines(path, f"{COURIER_KEYWORDS}/{file.name}"))
-        listed.put(unique(re.sub(r"^\.\d+\.", "", file.name)), " ".join(keywords))
+        keywords = map(marks.to_keyword, _read_lines(path, f"{COURIER_KEYWORDS}/{file.name}"))
+        listed.put(strip_volatile_name(re.sub(r"^\.\d+\.", "", file.name)), " ".join(keywords))
     return listed
 
 
-def _lines(folder: Path, name: str) -> Iterator[str]:
-    path = folder / name
-    if path.is_file() and not leads_out(folder, path):
-        with saved.opened(path) as file:
+def _read_lines(directory: Path, name: str) -> Iterator[str]:
+    path = directory / name
+    if path.is_file() and not escapes_directory(directory, path):
+        with saved.open_normalized(path) as file:
             yield from (line.decode("utf-8", "replace").strip("\ufeff \r\n") for line in file)

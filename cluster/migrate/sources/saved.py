@@ -38,43 +38,45 @@ _COMPRESSED: dict[bytes, Callable[[io.BytesIO], io.BufferedIOBase | BinaryIO]] =
 _EMPTY_LINES_FIRST = re.compile(rb"\A\s*\n(?=(?:[!-9;-~]+:.*\n(?:[ \t].*\n)*){2})")
 
 
-def _wide_charset(start: bytes) -> str:
-    return next((name for name, begin in _WIDE.items() if begin.match(start)), "")
+def _detect_wide_charset(start: bytes) -> str:
+    return next((name for name, signature in _WIDE.items() if signature.match(start)), "")
 
 
-def plain(raw: bytes) -> bytes:
+def normalize_encoding(raw: bytes) -> bytes:
     """Convert a UTF-16 or UTF-32 message to UTF-8, and strip a leading BOM and blank lines."""
-    if charset := _wide_charset(raw):
+    if charset := _detect_wide_charset(raw):
         raw = raw.decode(charset, "replace").encode()
     return _EMPTY_LINES_FIRST.sub(b"", raw.removeprefix(codecs.BOM_UTF8))
 
 
-def unpacked(raw: bytes, max_bytes: int) -> bytes:
+def decompress(raw: bytes, max_bytes: int) -> bytes:
     """Decompress a file's content if it is compressed, returning at most `max_bytes + 1` bytes.
 
     Raises CorpusError if the compressed data is corrupt.
     """
-    for begin, open_ in _COMPRESSED.items():
-        if raw.startswith(begin):
+    for signature, open_ in _COMPRESSED.items():
+        if raw.startswith(signature):
             try:
                 with open_(io.BytesIO(raw)) as file:
-                    found = file.read(max_bytes + 1)
-                if open_ is zstandard.open and len(found) <= max_bytes:  # open() misses truncation.
-                    zstandard.decompress(raw, max_output_size=len(found))
-                return found
+                    content = file.read(max_bytes + 1)
+                if (
+                    open_ is zstandard.open and len(content) <= max_bytes
+                ):  # open() misses truncation.
+                    zstandard.decompress(raw, max_output_size=len(content))
+                return content
             except (OSError, EOFError, zlib.error, lzma.LZMAError, zstandard.ZstdError) as error:
                 raise CorpusError(f"the compressed file is corrupt: {error}") from None
     return raw
 
 
-def start_of(path: Path) -> bytes:
+def read_start(path: Path) -> bytes:
     """Return the first bytes of a file, with encoding and line endings normalized for detection."""
     with path.open("rb") as file:
-        start = plain(file.read(START_BYTES))
+        start = normalize_encoding(file.read(START_BYTES))
     return start if b"\n" in start else start.replace(b"\r", b"\n")
 
 
-def opened(path: Path) -> BinaryIO:
+def open_normalized(path: Path) -> BinaryIO:
     """Open a mail file for binary reading.
 
     The caller must close it.
@@ -85,7 +87,7 @@ def opened(path: Path) -> BinaryIO:
     start = file.read(START_BYTES)
     file.seek(0)
     old_mac = b"\n" not in start and b"\r" in start
-    charset = _wide_charset(start) or "latin-1"
+    charset = _detect_wide_charset(start) or "latin-1"
     if charset == "latin-1" and not old_mac:
         return file
     copy = cast(BinaryIO, tempfile.TemporaryFile())  # noqa: SIM115

@@ -10,7 +10,7 @@ from mailraft.client import MailboxRole
 
 
 @dataclass(frozen=True, slots=True)
-class Folder:
+class SourceFolder:
     """A folder of an import source.
 
     A mailbox is created for it even if it is empty.
@@ -27,7 +27,7 @@ class Folder:
 
 
 @dataclass(frozen=True, slots=True)
-class Message:
+class SourceMessage:
     """A message in one folder of an import source.
 
     `key` is unique within the source and identifies the message in later runs, even if its flags
@@ -41,7 +41,7 @@ class Message:
     only once. It is empty if the source has no such ID.
     """
 
-    folder: Folder
+    folder: SourceFolder
     key: str
     name: str
     read: Callable[[], bytes | None]
@@ -54,7 +54,7 @@ class Message:
 
 
 @dataclass(frozen=True, slots=True)
-class LeftOut:
+class SkippedItem:
     """An item that is not imported, and the reason, which the import command prints.
 
     `lost` is true for mail that should have been imported, and makes the exit status 1. It is false
@@ -63,22 +63,22 @@ class LeftOut:
     """
 
     name: str
-    why: str
+    reason: str
     lost: bool = True
     key: str = ""
 
 
 @dataclass(frozen=True, slots=True)
-class Note:
+class SourceNote:
     """A remark about an assumption that the source made, which the import command prints."""
 
     text: str
 
 
-Found = Folder | Message | LeftOut | Note
+SourceItem = SourceFolder | SourceMessage | SkippedItem | SourceNote
 
 
-class Source(Protocol):
+class ImportSource(Protocol):
     """A source of mail to import, which yields each folder's messages in UID order.
 
     It is iterated by one worker thread at a time, so it may block. When an earlier import is
@@ -86,7 +86,7 @@ class Source(Protocol):
     message bodies. An error that ends the entire import is raised as a ClusterError.
     """
 
-    def __iter__(self) -> Iterator[Found]: ...
+    def __iter__(self) -> Iterator[SourceItem]: ...
 
     def size_bytes(self) -> int:
         """Return the approximate total size for the progress bar, or 0 if it is unknown."""

@@ -27,12 +27,12 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from mailraft.cluster.errors import CertificateError
 from mailraft.cluster.ops.certs.signatures import check_chain
-from mailraft.wire.server.access import Role, role_of
-from mailraft.wire.server.accounts import PATTERNS_MAX, of_uris, uri_of
+from mailraft.wire.server.access import Role, parse_role
+from mailraft.wire.server.accounts import PATTERNS_MAX, from_uris, to_uri
 
 CA_NAME = "ca"
 _NEXT = "ca-next"  # A new CA that is already trusted but has not signed anything yet.
-_ASIDE = ".old"  # The suffix of a certificate while its replacement is being written.
+_BACKUP_SUFFIX = ".old"  # The suffix of a certificate while its replacement is being written.
 # A name must be valid both as a file name and in the call metadata that a router forwards.
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}")
 CA_DAYS = 3_650
@@ -43,7 +43,7 @@ RENEW_DAYS = 30
 BACKDATE = dt.timedelta(hours=1)
 
 # The name and role of each certificate that a cluster needs in addition to those of its nodes.
-_OTHERS = {
+_STANDARD_CERTIFICATES = {
     "router": Role.ROUTER,
     "client": Role.SERVICE,
     "admin": Role.OPERATOR,
@@ -78,7 +78,7 @@ class _Identity:
 
 def names_of(nodes: Iterable[int]) -> list[tuple[str, Role]]:
     """Return the (name, role) of every certificate that a cluster with these node numbers needs."""
-    return [*((f"node-{node}", Role.NODE) for node in nodes), *_OTHERS.items()]
+    return [*((f"node-{node}", Role.NODE) for node in nodes), *_STANDARD_CERTIFICATES.items()]
 
 
 def ensure(
@@ -99,7 +99,7 @@ def ensure(
             restricted to accounts would get a role that cannot be restricted.
     """
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    made: list[str] = []
+    created: list[str] = []
     authority = _read(folder, CA_NAME)
     if authority is None:
         if (folder / f"{CA_NAME}.pem").exists():
@@ -109,14 +109,14 @@ def ensure(
             )
         authority = _make_authority()
         _write(folder, CA_NAME, authority)
-        made.append(CA_NAME)
+        created.append(CA_NAME)
     for name, wanted_role in names:
         # Before the gateway role existed, "gateway" was a natural name for a service certificate.
-        keeps_role = wanted_role is Role.GATEWAY and role_in(folder, name) is Role.SERVICE
+        keeps_role = wanted_role is Role.GATEWAY and read_role(folder, name) is Role.SERVICE
         role = Role.SERVICE if keeps_role else wanted_role
-        if _usable(folder, name, role, hosts, authority):
+        if _is_usable(folder, name, role, hosts, authority):
             continue
-        kept_hosts, accounts = _kept(folder, name)
+        kept_hosts, accounts = _read_restrictions(folder, name)
         if accounts and role is not Role.SERVICE:
             raise CertificateError(
                 f"{folder}/{name}.pem is restricted to accounts, but {name} must have the "
@@ -124,24 +124,24 @@ def ensure(
                 "issue the restricted certificate under another name, and remove this one",
             )
         issue(folder, name, role, hosts=[*kept_hosts, *hosts], accounts=accounts)
-        made.append(name)
-    return made
+        created.append(name)
+    return created
 
 
-def role_in(folder: Path, name: str) -> Role | None:
+def read_role(folder: Path, name: str) -> Role | None:
     """Return the role of a certificate, or None if it is missing. Raises CertificateError."""
     path = folder / f"{name}.pem"
-    return role_of(_info(path).role) if path.is_file() else None
+    return parse_role(_read_info(path).role) if path.is_file() else None
 
 
-def _kept(folder: Path, name: str) -> tuple[tuple[str, ...], tuple[str, ...]]:
+def _read_restrictions(folder: Path, name: str) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return the hosts and account patterns of an existing certificate.
 
     If a replacement of the certificate was interrupted, they are read from its backup file.
     """
-    for path in (folder / f"{name}.pem", folder / f"{name}.pem{_ASIDE}"):
+    for path in (folder / f"{name}.pem", folder / f"{name}.pem{_BACKUP_SUFFIX}"):
         if path.exists():
-            info = _info(path)
+            info = _read_info(path)
             return info.hosts, info.accounts
     return (), ()
 
@@ -181,7 +181,7 @@ def issue(
             f"more than {PATTERNS_MAX} account patterns", "combine some of them with *"
         )
     try:
-        uris = [uri_of(pattern) for pattern in dict.fromkeys(accounts)]
+        uris = [to_uri(pattern) for pattern in dict.fromkeys(accounts)]
     except ValueError as error:
         raise CertificateError(str(error), "for example: --accounts 'team-*'") from None
     if not _NAME.fullmatch(name) or name in (CA_NAME, _NEXT):
@@ -189,14 +189,14 @@ def issue(
             f"{name!r} is not a valid certificate name",
             f"use letters, digits and ._@-; {CA_NAME} and {_NEXT} are reserved",
         )
-    authority = _authority(folder)
+    authority = _load_authority(folder)
     lasts = dt.timedelta(days=CERTIFICATE_DAYS) if lasts is None else lasts
     alternatives = [
-        *(_alternative(host) for host in dict.fromkeys([*DEFAULT_HOSTS, *hosts])),
+        *(_parse_alternative_name(host) for host in dict.fromkeys([*DEFAULT_HOSTS, *hosts])),
         *(x509.UniformResourceIdentifier(uri) for uri in uris),
     ]
-    made = _make(name, role, alternatives, authority, lasts)
-    _write(into or folder, name, made)
+    identity = _make_identity(name, role, alternatives, authority, lasts)
+    _write(into or folder, name, identity)
     return into or folder
 
 
@@ -206,18 +206,18 @@ def rotate(folder: Path, *, dry_run: bool = False) -> list[str]:
     Roles, hosts and account restrictions are kept. Raises CertificateError if the CA is missing or
     a file is damaged.
     """
-    _authority(folder)
+    _load_authority(folder)
     if not dry_run:
-        _put_back(folder)
-    made = []
+        _restore_backups(folder)
+    created = []
     for info in inspect(folder):
-        role = role_of(info.role)
+        role = parse_role(info.role)
         if role is None:
             continue
         if not dry_run:
             issue(folder, info.name, role, hosts=info.hosts, accounts=info.accounts)
-        made.append(info.name)
-    return made
+        created.append(info.name)
+    return created
 
 
 class Step(enum.StrEnum):
@@ -239,53 +239,66 @@ def roll(folder: Path, step: Step, *, dry_run: bool = False) -> list[str]:
         CertificateError: The steps are out of order, or a file is damaged.
     """
     path = folder / f"{CA_NAME}.pem"
-    following, trusted = _read(folder, _NEXT), _trusted(folder)
-    known = following is not None and following.certificate in trusted
+    next_authority, trusted = _read(folder, _NEXT), _load_trusted(folder)
+    is_next_trusted = next_authority is not None and next_authority.certificate in trusted
     if step is Step.SIGN:
-        if following is None or not known:
+        if next_authority is None or not is_next_trusted:
             raise CertificateError(f"no {_NEXT}.pem in {folder}", "start with --authority trust")
-        return rotate(folder, dry_run=True) if dry_run else _sign_by(following, trusted, folder)
-    old = _authority(folder)
+        return (
+            rotate(folder, dry_run=True)
+            if dry_run
+            else _switch_signing_authority(next_authority, trusted, folder)
+        )
+    old = _load_authority(folder)
     if step is Step.TRUST:
-        if known:
+        if is_next_trusted:
             raise CertificateError(
                 f"{folder} already has {_NEXT}.pem", "continue with --authority sign"
             )
         if not dry_run:
-            following = following or _make_authority()
-            _write(folder, _NEXT, following)
-            _replace(path, _pem(old.certificate) + _pem(following.certificate), 0o644)
+            next_authority = next_authority or _make_authority()
+            _write(folder, _NEXT, next_authority)
+            _replace(
+                path,
+                _encode_certificate(old.certificate)
+                + _encode_certificate(next_authority.certificate),
+                0o644,
+            )
         return [_NEXT]
-    if following is not None:
+    if next_authority is not None:
         raise CertificateError(
             "the new authority has not signed the certificates yet", "run --authority sign first"
         )
-    if path.read_bytes() == _pem(old.certificate):
+    if path.read_bytes() == _encode_certificate(old.certificate):
         raise CertificateError(f"{path} trusts only one authority", "start with --authority trust")
-    others = [each.name for each in inspect(folder)[1:] if not _signed(folder, each.name, old)]
+    others = [
+        each.name for each in inspect(folder)[1:] if not _is_signed_by(folder, each.name, old)
+    ]
     if others:
         raise CertificateError(
             f"these certificates are still signed by the old authority: {', '.join(others)}",
             "run mailraft certs rotate first",
         )
     if not dry_run:
-        _replace(path, _pem(old.certificate), 0o644)
+        _replace(path, _encode_certificate(old.certificate), 0o644)
     return [CA_NAME]
 
 
-def _sign_by(following: _Identity, trusted: Sequence[x509.Certificate], folder: Path) -> list[str]:
+def _switch_signing_authority(
+    next_authority: _Identity, trusted: Sequence[x509.Certificate], folder: Path
+) -> list[str]:
     """Make the new CA the signing CA and reissue all certificates.
 
     ca-next.pem is removed last, so its presence shows that this step is unfinished.
     """
-    others = [each for each in trusted if each != following.certificate]
-    pems = b"".join(map(_pem, [following.certificate, *others]))
+    others = [each for each in trusted if each != next_authority.certificate]
+    pems = b"".join(map(_encode_certificate, [next_authority.certificate, *others]))
     _replace(folder / f"{CA_NAME}.pem", pems, 0o644)
-    _replace(folder / f"{CA_NAME}.key", _key_pem(following), 0o600)
-    made = rotate(folder)
+    _replace(folder / f"{CA_NAME}.key", _encode_key(next_authority), 0o600)
+    created = rotate(folder)
     (folder / f"{_NEXT}.pem").unlink()
     (folder / f"{_NEXT}.key").unlink()
-    return made
+    return created
 
 
 def check(folder: Path, name: str) -> None:
@@ -305,57 +318,57 @@ def check(folder: Path, name: str) -> None:
 
 def inspect(folder: Path) -> list[CertificateInfo]:
     """Describe every certificate in a directory, the CA first. Raises CertificateError."""
-    found = sorted(folder.glob("*.pem"), key=lambda path: (path.stem != CA_NAME, path.stem))
-    if not found:
+    paths = sorted(folder.glob("*.pem"), key=lambda path: (path.stem != CA_NAME, path.stem))
+    if not paths:
         raise CertificateError(f"no certificates in {folder}", "create them: mailraft certs init")
-    return [_info(path) for path in found]
+    return [_read_info(path) for path in paths]
 
 
-def _info(path: Path) -> CertificateInfo:
+def _read_info(path: Path) -> CertificateInfo:
     certificate = _load_certificate(path)
     units = certificate.subject.get_attributes_for_oid(NameOID.ORGANIZATIONAL_UNIT_NAME)
     return CertificateInfo(
         name=path.stem,
         role=str(units[0].value) if units else "authority",
-        hosts=_hosts(certificate),
-        accounts=of_uris(_uris(certificate)).patterns,
+        hosts=_get_hosts(certificate),
+        accounts=from_uris(_get_uris(certificate)).patterns,
         not_after=certificate.not_valid_after_utc,
         sha256=certificate.fingerprint(hashes.SHA256()).hex(),
     )
 
 
-def _alternatives(certificate: x509.Certificate) -> x509.SubjectAlternativeName:
+def _get_alternative_names(certificate: x509.Certificate) -> x509.SubjectAlternativeName:
     try:
         return certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except x509.ExtensionNotFound:
         return x509.SubjectAlternativeName([])
 
 
-def _hosts(certificate: x509.Certificate) -> tuple[str, ...]:
-    names = _alternatives(certificate)
+def _get_hosts(certificate: x509.Certificate) -> tuple[str, ...]:
+    names = _get_alternative_names(certificate)
     addresses = names.get_values_for_type(x509.IPAddress)
     return (*names.get_values_for_type(x509.DNSName), *map(str, addresses))
 
 
-def _uris(certificate: x509.Certificate) -> list[str]:
-    return _alternatives(certificate).get_values_for_type(x509.UniformResourceIdentifier)
+def _get_uris(certificate: x509.Certificate) -> list[str]:
+    return _get_alternative_names(certificate).get_values_for_type(x509.UniformResourceIdentifier)
 
 
-def _usable(
+def _is_usable(
     folder: Path, name: str, role: Role, hosts: Sequence[str], authority: _Identity
 ) -> bool:
     """Return whether an existing certificate can be kept.
 
     It must be intact, signed by this CA, not about to expire, and valid for the role and the hosts.
     """
-    if _read(folder, name) is None or not _signed(folder, name, authority):
+    if _read(folder, name) is None or not _is_signed_by(folder, name, authority):
         return False
-    info = _info(folder / f"{name}.pem")
-    lasts = info.days_left(dt.datetime.now(dt.UTC)) >= RENEW_DAYS
-    return lasts and role_of(info.role) is role and set(hosts) <= set(info.hosts)
+    info = _read_info(folder / f"{name}.pem")
+    is_fresh = info.days_left(dt.datetime.now(dt.UTC)) >= RENEW_DAYS
+    return is_fresh and parse_role(info.role) is role and set(hosts) <= set(info.hosts)
 
 
-def _signed(folder: Path, name: str, authority: _Identity) -> bool:
+def _is_signed_by(folder: Path, name: str, authority: _Identity) -> bool:
     try:
         certificate = _load_certificate(folder / f"{name}.pem")
         certificate.verify_directly_issued_by(authority.certificate)
@@ -364,7 +377,7 @@ def _signed(folder: Path, name: str, authority: _Identity) -> bool:
     return True
 
 
-def _trusted(folder: Path) -> list[x509.Certificate]:
+def _load_trusted(folder: Path) -> list[x509.Certificate]:
     path = folder / f"{CA_NAME}.pem"
     try:
         return x509.load_pem_x509_certificates(path.read_bytes())
@@ -374,11 +387,11 @@ def _trusted(folder: Path) -> list[x509.Certificate]:
         ) from error
 
 
-def _authority(folder: Path) -> _Identity:
-    following = _read(folder, _NEXT)
-    if following is not None and following.certificate == _trusted(folder)[0]:
+def _load_authority(folder: Path) -> _Identity:
+    next_authority = _read(folder, _NEXT)
+    if next_authority is not None and next_authority.certificate == _load_trusted(folder)[0]:
         key = _load_key(folder / f"{CA_NAME}.key")
-        if key.public_key() != following.key.public_key():
+        if key.public_key() != next_authority.key.public_key():
             raise CertificateError(
                 f"the replacement of the authority in {folder} was interrupted",
                 "run the step again: mailraft certs rotate --authority sign",
@@ -425,14 +438,14 @@ def _load_certificate(path: Path) -> x509.Certificate:
         raise CertificateError(f"{path} is not a certificate: {error}", "remove it") from error
 
 
-def _name(common_name: str, role: Role | None) -> x509.Name:
+def _build_name(common_name: str, role: Role | None) -> x509.Name:
     parts = [x509.NameAttribute(NameOID.ORGANIZATION_NAME, "mailraft")]
     if role is not None:
         parts.append(x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, role.value))
     return x509.Name([*parts, x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
 
 
-def _builder(
+def _start_certificate(
     subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, lasts: dt.timedelta
 ) -> x509.CertificateBuilder:
     now = dt.datetime.now(dt.UTC)
@@ -448,7 +461,7 @@ def _builder(
     )
 
 
-def _usage(*, authority: bool) -> x509.KeyUsage:
+def _build_key_usage(*, authority: bool) -> x509.KeyUsage:
     return x509.KeyUsage(
         digital_signature=not authority,
         key_cert_sign=authority,
@@ -464,17 +477,17 @@ def _usage(*, authority: bool) -> x509.KeyUsage:
 
 def _make_authority() -> _Identity:
     key = ec.generate_private_key(ec.SECP256R1())
-    name = _name("mailraft authority", None)
+    name = _build_name("mailraft authority", None)
     certificate = (
-        _builder(name, name, key, dt.timedelta(days=CA_DAYS))
+        _start_certificate(name, name, key, dt.timedelta(days=CA_DAYS))
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-        .add_extension(_usage(authority=True), critical=True)
+        .add_extension(_build_key_usage(authority=True), critical=True)
         .sign(key, hashes.SHA256())
     )
     return _Identity(certificate, key)
 
 
-def _make(
+def _make_identity(
     name: str,
     role: Role,
     alternatives: Sequence[x509.GeneralName],
@@ -484,13 +497,13 @@ def _make(
     key = ec.generate_private_key(ec.SECP256R1())
     # Nodes and routers are also clients of other nodes.
     uses = [ExtendedKeyUsageOID.CLIENT_AUTH]
-    if role.serves:
+    if role.is_server:
         uses.append(ExtendedKeyUsageOID.SERVER_AUTH)
     issuer = authority.certificate
     certificate = (
-        _builder(_name(name, role), issuer.subject, key, lasts)
+        _start_certificate(_build_name(name, role), issuer.subject, key, lasts)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-        .add_extension(_usage(authority=False), critical=True)
+        .add_extension(_build_key_usage(authority=False), critical=True)
         .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
         .add_extension(x509.SubjectAlternativeName(alternatives), critical=False)
         .add_extension(
@@ -502,7 +515,7 @@ def _make(
     return _Identity(certificate, key)
 
 
-def _alternative(host: str) -> x509.GeneralName:
+def _parse_alternative_name(host: str) -> x509.GeneralName:
     try:
         return x509.IPAddress(ipaddress.ip_address(host))
     except ValueError:
@@ -514,29 +527,29 @@ def _write(folder: Path, name: str, identity: _Identity) -> None:
 
     The key is written first, so that a certificate never exists without its key.
     """
-    path, aside = folder / f"{name}.pem", folder / f"{name}.pem{_ASIDE}"
+    path, backup = folder / f"{name}.pem", folder / f"{name}.pem{_BACKUP_SUFFIX}"
     if path.exists():
-        path.replace(aside)
-    _replace(folder / f"{name}.key", _key_pem(identity), 0o600)
-    _replace(path, _pem(identity.certificate), 0o644)
-    aside.unlink(missing_ok=True)
+        path.replace(backup)
+    _replace(folder / f"{name}.key", _encode_key(identity), 0o600)
+    _replace(path, _encode_certificate(identity.certificate), 0o644)
+    backup.unlink(missing_ok=True)
 
 
-def _put_back(folder: Path) -> None:
+def _restore_backups(folder: Path) -> None:
     """Restore the backup files of certificates whose replacement was interrupted."""
-    for aside in folder.glob(f"*.pem{_ASIDE}"):
-        path = aside.with_suffix("")
+    for backup in folder.glob(f"*.pem{_BACKUP_SUFFIX}"):
+        path = backup.with_suffix("")
         if path.exists():
-            aside.unlink()
+            backup.unlink()
         else:
-            aside.replace(path)
+            backup.replace(path)
 
 
-def _pem(certificate: x509.Certificate) -> bytes:
+def _encode_certificate(certificate: x509.Certificate) -> bytes:
     return certificate.public_bytes(serialization.Encoding.PEM)
 
 
-def _key_pem(identity: _Identity) -> bytes:
+def _encode_key(identity: _Identity) -> bytes:
     return identity.key.private_bytes(
         serialization.Encoding.PEM,
         serialization.PrivateFormat.PKCS8,
@@ -545,8 +558,8 @@ def _key_pem(identity: _Identity) -> bytes:
 
 
 def _replace(path: Path, content: bytes, mode: int) -> None:
-    fresh = path.with_name(f".{path.name}.{os.getpid()}")
-    fresh.unlink(missing_ok=True)
-    with os.fdopen(os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
+    temporary = path.with_name(f".{path.name}.{os.getpid()}")
+    temporary.unlink(missing_ok=True)
+    with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
         file.write(content)
-    fresh.replace(path)
+    temporary.replace(path)

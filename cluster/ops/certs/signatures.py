@@ -19,10 +19,10 @@ def check_chain(authority: Path, identity: Path) -> None:
     """
     authorities, chain = _load(authority), _load(identity)
     for each in authorities:
-        if _is_root(each) and not _signed(each, [each]):
+        if _is_root(each) and not _is_signed_by_any(each, [each]):
             raise CertificateError(f"{authority} is damaged: its self-signature is invalid", _HINT)
-    for at, each in enumerate(chain):
-        if not _signed(each, [*chain[at + 1 :], *authorities]):
+    for index, each in enumerate(chain):
+        if not _is_signed_by_any(each, [*chain[index + 1 :], *authorities]):
             raise CertificateError(
                 f"{identity} was not signed by {authority}: one of them is damaged or "
                 "belongs to another cluster",
@@ -47,7 +47,7 @@ def _is_root(certificate: x509.Certificate) -> bool:
         return True
 
 
-def _signed(certificate: x509.Certificate, issuers: Sequence[x509.Certificate]) -> bool:
+def _is_signed_by_any(certificate: x509.Certificate, issuers: Sequence[x509.Certificate]) -> bool:
     for issuer in issuers:
         try:
             certificate.verify_directly_issued_by(issuer)

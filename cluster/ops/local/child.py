@@ -31,7 +31,7 @@ ORPHAN_GRACE_S = 10.0
 ENV_PREFIX = "MAILRAFT_"
 
 
-class Child:
+class ChildProcess:
     """A long-running `mailraft` subprocess whose output goes to a log file."""
 
     def __init__(self, name: str, arguments: Sequence[str], log_path: Path) -> None:
@@ -92,7 +92,7 @@ class Child:
         if self._process is not None and self.running:
             self._process.terminate()
 
-    async def stopped(self, deadline_s: float) -> bool:
+    async def wait_stopped(self, deadline_s: float) -> bool:
         """Wait for the process to exit.
 
         If it has not after `deadline_s`, kill it and return False.
@@ -111,11 +111,11 @@ class Child:
         """Raise NotReadyError with the last lines of the log if the process has exited."""
         if not self.running:
             raise NotReadyError(
-                f"{self.name} {describe_exit(self.exit_status)}: {self.log_tail()}",
+                f"{self.name} {describe_exit(self.exit_status)}: {self.read_log_tail()}",
                 f"the full log is {self.log_path}",
             )
 
-    def log_tail(self) -> str:
+    def read_log_tail(self) -> str:
         """Return the last lines of the process's log."""
         try:
             with self.log_path.open("rb") as log:

@@ -37,9 +37,9 @@ from mailraft.cluster.errors import (
 )
 from mailraft.cluster.ops.certs import authority
 from mailraft.cluster.ops.local import ports, runfile
-from mailraft.cluster.ops.local.child import Child
-from mailraft.cluster.ops.nodes import ROUTER, Nodes, leaders
-from mailraft.cluster.ops.operator import Operator
+from mailraft.cluster.ops.local.child import ChildProcess
+from mailraft.cluster.ops.nodes import ROUTER, NodePool, find_leaders
+from mailraft.cluster.ops.operator import AdminClient
 from mailraft.cluster.process import settings
 from mailraft.cluster.process.log_level import LogLevel
 from mailraft.router.core.ring import WEIGHT_SHARE_MILLI
@@ -53,7 +53,7 @@ READY_DEADLINE_S = 60.0
 # The interval between readiness checks.
 READY_POLL_S = 0.05
 # Reconnect quickly to a process that has just started, instead of using a client's normal backoff.
-SOON = (
+FAST_RECONNECT = (
     ("grpc.initial_reconnect_backoff_ms", 50),
     ("grpc.min_reconnect_backoff_ms", 500),
     ("grpc.max_reconnect_backoff_ms", 200),
@@ -115,10 +115,10 @@ class LocalCluster:
         self.imap_address = self.lmtp_address = ""  # Empty if there is no gateway.
         self._lock: int | None = None
         self._metrics: dict[str, str] = {}  # The metrics address of each process, by name.
-        self._nodes: dict[int, Child] = {}
-        self._router: Child | None = None
-        self._gateway: Child | None = None
-        self._asked: Nodes | None = None  # The channels to all processes.
+        self._nodes: dict[int, ChildProcess] = {}
+        self._router: ChildProcess | None = None
+        self._gateway: ChildProcess | None = None
+        self._node_pool: NodePool | None = None  # The channels to all processes.
 
     @property
     def certs_folder(self) -> Path | None:
@@ -166,7 +166,7 @@ class LocalCluster:
         return self._nodes[node].pid
 
     def data_folder(self, node: int) -> Path:
-        return self._home(node) / "data"
+        return self._get_node_directory(node) / "data"
 
     # ---- the whole cluster --------------------------------------------------------------------
 
@@ -196,14 +196,14 @@ class LocalCluster:
         """
         self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._take_lock()
-        await self._outlive_orphans()
-        private.make_folder(self.logs_folder)
-        router_port = self._settle_map()
+        await self._wait_for_orphans()
+        private.make_directory(self.logs_folder)
+        router_port = self._prepare_map()
         self.router_address = f"{ports.LOOPBACK}:{router_port}"
         if not self.options.insecure:
             authority.ensure(self.folder / "certs", authority.names_of(self.nodes))
-        self._asked = self._channels()
-        for node in filter(self._is_here, self.nodes):
+        self._node_pool = self._create_node_pool()
+        for node in filter(self._has_data_directory, self.nodes):
             self._nodes[node] = self._make_node(node)
             self._nodes[node].start()
         self._router = self._make_router()
@@ -215,16 +215,18 @@ class LocalCluster:
 
     async def stop(self) -> None:
         """Stop the gateway, the router and then the nodes, killing any that do not exit in time."""
-        if self._asked is not None:
-            await self._asked.close()
-            self._asked = None
+        if self._node_pool is not None:
+            await self._node_pool.close()
+            self._node_pool = None
         for front in (self._gateway, self._router):
             if front is not None:
                 front.terminate()
-                await front.stopped(STOP_DEADLINE_S)
+                await front.wait_stopped(STOP_DEADLINE_S)
         for child in self._nodes.values():
             child.terminate()
-        await asyncio.gather(*(child.stopped(STOP_DEADLINE_S) for child in self._nodes.values()))
+        await asyncio.gather(
+            *(child.wait_stopped(STOP_DEADLINE_S) for child in self._nodes.values())
+        )
         if self._lock is not None:
             runfile.remove(self.folder)
             os.close(self._lock)
@@ -235,21 +237,21 @@ class LocalCluster:
 
         Raises NotReadyError if a process exits or the deadline passes.
         """
-        until = time.monotonic() + deadline_s
+        deadline = time.monotonic() + deadline_s
         while True:
             for child in self.children():
                 child.check_running()
-            missing = await self._not_ready()
+            missing = await self._explain_not_ready()
             if not missing:
                 return
-            if time.monotonic() > until:
+            if time.monotonic() > deadline:
                 raise NotReadyError(
                     f"the cluster is not ready after {deadline_s:.0f} s: {missing}",
                     f"see the logs in {self.logs_folder}",
                 )
             await asyncio.sleep(READY_POLL_S)
 
-    def ended(self) -> list[Child]:
+    def ended(self) -> list[ChildProcess]:
         """Return the processes that were started and have exited unexpectedly."""
         return [child for child in self.children() if not child.running]
 
@@ -275,7 +277,7 @@ class LocalCluster:
         self._nodes[node].start()
         self._write_run_file()
 
-    def start_again(self, child: Child) -> None:
+    def start_again(self, child: ChildProcess) -> None:
         """Restart a process that `ended` returned."""
         child.start()
         self._write_run_file()
@@ -288,10 +290,10 @@ class LocalCluster:
         number = max(node.id for node in self.map.nodes) + 1
         taken = [split_address(node.address)[1] for node in self.map.nodes]
         [port] = ports.choose(1, taken=taken)
-        wanted = _node(number, port)
+        wanted = _build_node(number, port)
         wanted.zone, wanted.host = zone, host
-        self._make_home(number)
-        async with Operator(self.router_address, self.credentials()) as operator:
+        self._create_node_directory(number)
+        async with AdminClient(self.router_address, self.credentials()) as operator:
             admitted = (await operator.add_node(wanted)).id
             async with asyncio.timeout(GROW_DEADLINE_S):
                 while admitted not in self.nodes:
@@ -300,9 +302,9 @@ class LocalCluster:
         mapfile.save(self.folder / "map.json", self.map)
         if not self.options.insecure:
             authority.ensure(self.folder / "certs", authority.names_of([admitted]))
-        assert self._asked is not None
-        await self._asked.close()
-        self._asked = self._channels()
+        assert self._node_pool is not None
+        await self._node_pool.close()
+        self._node_pool = self._create_node_pool()
         self._nodes[admitted] = self._make_node(admitted)
         self.start(admitted)
         return admitted
@@ -313,7 +315,7 @@ class LocalCluster:
 
     async def stopped(self, node: int, deadline_s: float = STOP_DEADLINE_S) -> bool:
         """Wait for a node to exit. If it has not after `deadline_s`, kill it and return False."""
-        return await self._nodes[node].stopped(deadline_s)
+        return await self._nodes[node].wait_stopped(deadline_s)
 
     def forget(self, node: int) -> None:
         """Stop tracking a node that was killed permanently, so that readiness checks ignore it."""
@@ -324,7 +326,7 @@ class LocalCluster:
         """Stop the router gracefully and start it again at the same address."""
         assert self._router is not None
         self._router.terminate()
-        await self._router.stopped(STOP_DEADLINE_S)
+        await self._router.wait_stopped(STOP_DEADLINE_S)
         self.start_again(self._router)
 
     async def leader_of(self, shard: int) -> int | None:
@@ -339,24 +341,24 @@ class LocalCluster:
 
     async def hints(self) -> dict[int, cluster_pb2.LeaderHint]:
         """Return the leader's node, replica and term for each shard that has a leader."""
-        return leaders(await self.maps(self._running_nodes()))
+        return find_leaders(await self.maps(self._running_nodes()))
 
     async def maps(self, nodes: Iterable[int]) -> Mapping[int, cluster_pb2.ClusterMap]:
         """Fetch the cluster map from each of these nodes, omitting those that do not respond."""
-        assert self._asked is not None, "the cluster is not started"
-        return await self._asked.maps(nodes)
+        assert self._node_pool is not None, "the cluster is not started"
+        return await self._node_pool.fetch_maps(nodes)
 
     # ---- helpers ---------------------------------------------------------------------------------
 
-    def children(self) -> list[Child]:
+    def children(self) -> list[ChildProcess]:
         """Return the processes that should be running, which excludes nodes that exited cleanly."""
-        there = [child for child in self._nodes.values() if child.exit_status != 0]
-        return [*there, *(each for each in (self._router, self._gateway) if each is not None)]
+        nodes = [child for child in self._nodes.values() if child.exit_status != 0]
+        return [*nodes, *(each for each in (self._router, self._gateway) if each is not None)]
 
     def _running_nodes(self) -> list[int]:
         return [node for node, child in self._nodes.items() if child.running]
 
-    async def _not_ready(self) -> str:
+    async def _explain_not_ready(self) -> str:
         """Return the reason why the cluster is not ready, or "" if it is ready."""
         nodes = self._running_nodes()
         maps = dict(await self.maps([ROUTER, *nodes]))
@@ -364,28 +366,28 @@ class LocalCluster:
             return "the router does not respond"
         if self.lmtp_address and not ports.accepts(split_address(self.lmtp_address)[1]):
             return "the gateway does not respond"  # The gateway opens its LMTP listener last.
-        silent = [str(node) for node in nodes if node not in maps]
-        if silent:
-            return f"no response from node {', '.join(silent)}"
-        led = leaders(maps)
-        headless = [str(shard.id) for shard in self.map.shards if shard.id not in led]
-        return f"no leader in shard {', '.join(headless)}" if headless else ""
+        unreachable = [str(node) for node in nodes if node not in maps]
+        if unreachable:
+            return f"no response from node {', '.join(unreachable)}"
+        led = find_leaders(maps)
+        leaderless = [str(shard.id) for shard in self.map.shards if shard.id not in led]
+        return f"no leader in shard {', '.join(leaderless)}" if leaderless else ""
 
-    def _channels(self) -> Nodes:
-        return Nodes(self.map, self.credentials(), SOON, router=self.router_address)
+    def _create_node_pool(self) -> NodePool:
+        return NodePool(self.map, self.credentials(), FAST_RECONNECT, router=self.router_address)
 
-    def _home(self, node: int) -> Path:
+    def _get_node_directory(self, node: int) -> Path:
         return self.folder / f"n{node}"
 
-    def _make_home(self, node: int) -> None:
+    def _create_node_directory(self, node: int) -> None:
         """Create a node's directory and empty data directory.
 
         This is done only once, before the node is added to the map.
         """
-        self._home(node).mkdir(mode=0o700, exist_ok=True)
+        self._get_node_directory(node).mkdir(mode=0o700, exist_ok=True)
         self.data_folder(node).mkdir(mode=0o700, exist_ok=True)
 
-    def _is_here(self, node: int) -> bool:
+    def _has_data_directory(self, node: int) -> bool:
         """Return whether the node's data directory exists.
 
         Starting a node without it would create an empty store although its data may exist
@@ -399,25 +401,25 @@ class LocalCluster:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:
             os.close(lock)
-            running = runfile.read(self.folder)
-            who = f" (process {running.pid})" if running is not None else ""
+            describe_process = runfile.read(self.folder)
+            owner = f" (process {describe_process.pid})" if describe_process is not None else ""
             raise FolderInUseError(
-                f"a cluster is already running in {self.folder}{who}",
+                f"a cluster is already running in {self.folder}{owner}",
                 "stop it with Ctrl-C in its terminal, or choose another directory with --dir",
             ) from None
         self._lock = lock
 
-    async def _outlive_orphans(self) -> None:
+    async def _wait_for_orphans(self) -> None:
         """Wait for the children of a killed parent to exit, because they hold the data and the
         ports.
         """
-        left = runfile.read(self.folder)
-        if left is None:
+        previous_run = runfile.read(self.folder)
+        if previous_run is None:
             return
-        until = time.monotonic() + ORPHANS_DEADLINE_S
-        for process in (left.router, *left.nodes):
-            while _is_ours(process.pid, self.folder):
-                if time.monotonic() > until:
+        deadline = time.monotonic() + ORPHANS_DEADLINE_S
+        for process in (previous_run.router, *previous_run.nodes):
+            while _is_cluster_process(process.pid, self.folder):
+                if time.monotonic() > deadline:
                     raise ClusterError(
                         f"process {process.pid} ({process.name}) from an earlier run is "
                         "still running",
@@ -425,7 +427,7 @@ class LocalCluster:
                     )
                 await asyncio.sleep(READY_POLL_S)
 
-    def _settle_map(self) -> int:
+    def _prepare_map(self) -> int:
         """Load or create the cluster map and return the router's port.
 
         A node whose port is in use is given a new address.
@@ -437,9 +439,9 @@ class LocalCluster:
                 "choose another port, or omit --port to use a free one",
             )
         if path.exists():
-            self.map = self._newest_map(path)
+            self.map = self._load_newest_map(path)
             self._check_shape()
-            if not any(map(self._is_here, self.nodes)):
+            if not any(map(self._has_data_directory, self.nodes)):
                 raise ClusterError(
                     f"{self.folder} has a cluster map but no node data (n1/data, ...)",
                     "restore the data, or choose another directory with --dir",
@@ -452,48 +454,48 @@ class LocalCluster:
             kept = list(range(first, first + count)) if first else []
             kept = ports.choose(count, wanted=kept, taken=[options.port])
             self.map = mapfile.make(
-                [_node(number, port) for number, port in enumerate(kept, 1)],
+                [_build_node(number, port) for number, port in enumerate(kept, 1)],
                 options.shards or DEFAULT_SHARDS,
             )
             for number in self.nodes:
-                self._make_home(number)
+                self._create_node_directory(number)
             mapfile.save(path, self.map)
-        there = [node for node in self.map.nodes if node.state != _REMOVED]
-        kept = [split_address(node.address)[1] for node in there]
+        members = [node for node in self.map.nodes if node.state != _REMOVED]
+        kept = [split_address(node.address)[1] for node in members]
         moved = [
             node
-            for node, port in zip(there, kept, strict=True)
-            if self._is_here(node.id) and not ports.is_free(port)
+            for node, port in zip(members, kept, strict=True)
+            if self._has_data_directory(node.id) and not ports.is_free(port)
         ]
         if moved:
             fresh = ports.choose(len(moved), taken=[*kept, options.port])
             for node, port in zip(moved, fresh, strict=True):
                 node.address = f"{ports.LOOPBACK}:{port}"
             mapfile.save(path, self.map)
-        taken = [split_address(node.address)[1] for node in there]
+        taken = [split_address(node.address)[1] for node in members]
         return ports.choose(1, wanted=[options.port] if options.port else [], taken=taken)[0]
 
-    def _newest_map(self, path: Path) -> cluster_pb2.ClusterMap:
+    def _load_newest_map(self, path: Path) -> cluster_pb2.ClusterMap:
         """Return the newest of the map file and the nodes' own copies, and update the file with
         it.
         """
         first = mapfile.load(path)
         copies = [self.data_folder(node.id) / FILE_NAME for node in first.nodes]
-        newest = max((first, *map(_copy, copies)), key=lambda each: each.epoch)
+        newest = max((first, *map(_load_map_copy, copies)), key=lambda each: each.epoch)
         if newest.epoch > first.epoch:
             mapfile.save(path, newest)
         return newest
 
     def _check_shape(self) -> None:
-        asked = (
+        requested = (
             ("nodes", self.options.nodes, len(self.nodes)),
             ("shards", self.options.shards, len(self.map.shards)),
         )
-        for what, number, there in asked:
-            if number is not None and number != there:
+        for option, number, actual in requested:
+            if number is not None and number != actual:
                 raise ClusterError(
-                    f"the cluster in {self.folder} has {there} {what}, not {number}",
-                    f"omit --{what} to start the existing cluster, or choose another "
+                    f"the cluster in {self.folder} has {actual} {option}, not {number}",
+                    f"omit --{option} to start the existing cluster, or choose another "
                     "directory with --dir",
                 )
 
@@ -505,7 +507,7 @@ class LocalCluster:
             self._metrics[name] = f"{ports.LOOPBACK}:{ports.choose(1, taken=taken)[0]}"
         return self._metrics[name]
 
-    def _process_settings(
+    def _build_process_settings(
         self, name: str, address: str
     ) -> dict[str, str | int | float | bool | Path]:
         values: dict[str, str | int | float | bool | Path] = {
@@ -521,25 +523,25 @@ class LocalCluster:
             return {**values, "insecure": True}
         return {**values, "certs_folder": Path("../certs")}
 
-    def _make_node(self, node: int) -> Child:
-        home = self._home(node)
-        values = self._process_settings(f"n{node}", self.address_of(node))
+    def _make_node(self, node: int) -> ChildProcess:
+        directory = self._get_node_directory(node)
+        values = self._build_process_settings(f"n{node}", self.address_of(node))
         values |= {"data_dir": Path("data"), "disk_reserve_bytes": DISK_RESERVE_BYTES}
-        settings.dump(home / "node.toml", {"node": node, **values})
-        arguments = ("node", "--config", str(home / "node.toml"))
-        return Child(f"n{node}", arguments, self.logs_folder / f"n{node}.log")
+        settings.dump(directory / "node.toml", {"node": node, **values})
+        arguments = ("node", "--config", str(directory / "node.toml"))
+        return ChildProcess(f"n{node}", arguments, self.logs_folder / f"n{node}.log")
 
-    def _make_router(self) -> Child:
-        home = self.folder / "router"
-        home.mkdir(mode=0o700, exist_ok=True)
-        values = self._process_settings("router", self.router_address)
-        settings.dump(home / "router.toml", {**values, "drain_s": 0.0})
-        arguments = ("router", "--config", str(home / "router.toml"))
-        return Child("router", arguments, self.logs_folder / "router.log")
+    def _make_router(self) -> ChildProcess:
+        directory = self.folder / "router"
+        directory.mkdir(mode=0o700, exist_ok=True)
+        values = self._build_process_settings("router", self.router_address)
+        settings.dump(directory / "router.toml", {**values, "drain_s": 0.0})
+        arguments = ("router", "--config", str(directory / "router.toml"))
+        return ChildProcess("router", arguments, self.logs_folder / "router.log")
 
-    def _make_gateway(self) -> Child:
-        home = self.folder / "gateway"
-        home.mkdir(mode=0o700, exist_ok=True)
+    def _make_gateway(self) -> ChildProcess:
+        directory = self.folder / "gateway"
+        directory.mkdir(mode=0o700, exist_ok=True)
         used = (self.router_address, *(each.address for each in self.map.nodes))
         taken = [split_address(each)[1] for each in (*used, *self._metrics.values())]
         for wanted in (self.options.imap_port, self.options.lmtp_port):
@@ -562,19 +564,24 @@ class LocalCluster:
             certs = Path("../certs")
             names = {"tls_certificate": certs / "router.pem", "tls_key": certs / "router.key"}
             values |= {"certs_folder": certs, **names}
-        settings.dump(home / "gateway.toml", values)
-        arguments = ("gateway", "--config", str(home / "gateway.toml"))
-        return Child("gateway", arguments, self.logs_folder / "gateway.log")
+        settings.dump(directory / "gateway.toml", values)
+        arguments = ("gateway", "--config", str(directory / "gateway.toml"))
+        return ChildProcess("gateway", arguments, self.logs_folder / "gateway.log")
 
     def _write_run_file(self) -> None:
         assert self._router is not None
 
-        def running(child: Child, node: int, address: str) -> runfile.RunningProcess:
+        def describe_process(
+            child: ChildProcess, node: int, address: str
+        ) -> runfile.RunningProcess:
             metrics = self.metrics_address(child.name)
             return runfile.RunningProcess(child.name, node, address, child.pid, metrics)
 
-        router = running(self._router, 0, self.router_address)
-        nodes = (running(child, node, self.address_of(node)) for node, child in self._nodes.items())
+        router = describe_process(self._router, 0, self.router_address)
+        nodes = (
+            describe_process(child, node, self.address_of(node))
+            for node, child in self._nodes.items()
+        )
         folder = "" if self.options.insecure else "certs"
         run = runfile.RunFile(self.map.cluster_id, os.getpid(), folder, router, tuple(nodes))
         runfile.write(self.folder, run)
@@ -583,7 +590,7 @@ class LocalCluster:
 _REMOVED = cluster_pb2.NODE_STATE_REMOVED
 
 
-def _node(number: int, port: int) -> cluster_pb2.Node:
+def _build_node(number: int, port: int) -> cluster_pb2.Node:
     return cluster_pb2.Node(
         id=number,
         name=f"n{number}",
@@ -593,7 +600,7 @@ def _node(number: int, port: int) -> cluster_pb2.Node:
     )
 
 
-def _copy(path: Path) -> cluster_pb2.ClusterMap:
+def _load_map_copy(path: Path) -> cluster_pb2.ClusterMap:
     """Load a node's copy of the map, or return an empty map if the copy is missing or damaged.
 
     The node reports the damage itself.
@@ -604,7 +611,7 @@ def _copy(path: Path) -> cluster_pb2.ClusterMap:
         return cluster_pb2.ClusterMap()
 
 
-def _is_ours(pid: int, folder: Path) -> bool:
+def _is_cluster_process(pid: int, folder: Path) -> bool:
     """Return whether the process is running and belongs to this directory.
 
     The command line is checked because process IDs are reused.

@@ -50,7 +50,7 @@ def choose(count: int, *, wanted: Iterable[int] = (), taken: Iterable[int] = ())
     """Return `count` free ports, preferring `wanted` and excluding `taken`. Raises ClusterError."""
     used = set(taken)
     chosen: list[int] = []
-    for port in itertools.chain(wanted, itertools.islice(_ours(), BLOCK_PORTS)):
+    for port in itertools.chain(wanted, itertools.islice(_reserve_block(), BLOCK_PORTS)):
         if len(chosen) == count:
             break
         if port not in used and is_free(port):
@@ -62,16 +62,18 @@ def choose(count: int, *, wanted: Iterable[int] = (), taken: Iterable[int] = ())
 
 
 @functools.cache
-def _ours() -> Iterator[int]:
+def _reserve_block() -> Iterator[int]:
     """Reserve a block of ports for this process and return an iterator that cycles through it."""
     blocks = range(FIRST_PORT, END_PORT, BLOCK_PORTS)
     for first in random.sample(blocks, len(blocks)):
-        held = socket.socket()
+        reservation = socket.socket()
         try:
-            held.bind((LOOPBACK, first))  # The socket does not listen, so nobody can connect.
+            reservation.bind(
+                (LOOPBACK, first)
+            )  # The socket does not listen, so nobody can connect.
         except OSError:
-            held.close()
+            reservation.close()
         else:
-            held.detach()  # Keep the socket open until this process exits.
+            reservation.detach()  # Keep the socket open until this process exits.
             return itertools.cycle(range(first + 1, first + BLOCK_PORTS))
     raise ClusterError(f"all ports between {FIRST_PORT} and {END_PORT} are in use")

@@ -38,10 +38,10 @@ class RunFile:
 
 def write(folder: Path, run: RunFile) -> None:
     """Replace run.json atomically."""
-    fresh = folder / f".{RUN_FILE}.{os.getpid()}"
-    with open(fresh, "w", encoding="utf-8", opener=private.opener) as file:
+    temporary = folder / f".{RUN_FILE}.{os.getpid()}"
+    with open(temporary, "w", encoding="utf-8", opener=private.opener) as file:
         file.write(json.dumps({"version": VERSION, **asdict(run)}, indent=1) + "\n")
-    fresh.replace(folder / RUN_FILE)
+    temporary.replace(folder / RUN_FILE)
 
 
 def read(folder: Path) -> RunFile | None:

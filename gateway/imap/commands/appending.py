@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Final, Unpack
 
 from mailraft.client import AsyncClient, Consistency, NewMessage, errors
 from mailraft.client.options import WriteArgs
-from mailraft.gateway.common.pacing import paced
-from mailraft.gateway.common.retry import once
+from mailraft.gateway.common.pacing import iterate_paced
+from mailraft.gateway.common.retry import write_once
 from mailraft.gateway.common.spool import SpooledMessage, SpoolFullError
 from mailraft.gateway.imap.commands.binary_parts import encode_binary_parts
 from mailraft.gateway.imap.commands.catenating import assemble, check_size
@@ -17,12 +17,12 @@ from mailraft.gateway.imap.commands.copying import expunge_originals
 from mailraft.gateway.imap.errors import BadError, NoError
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.mailbox import flags, folders, uids
-from mailraft.gateway.imap.settings import APPENDED_MAX, APPENDED_MAX_BYTES
+from mailraft.gateway.imap.settings import APPEND_MAX_BYTES, APPEND_MESSAGES_MAX
 from mailraft.v1 import change_pb2, common_pb2, delivery_pb2
 from mailraft.wire import limits
 
 if TYPE_CHECKING:
-    from mailraft.gateway.imap.connection import Connection, Handler
+    from mailraft.gateway.imap.connection import Handler, ImapConnection
 
 # This limits the total size of the messages in one request. Further messages are uploaded first.
 INLINE_MAX_BYTES: Final = 3 * 1024 * 1024
@@ -30,10 +30,12 @@ INLINE_MAX_BYTES: Final = 3 * 1024 * 1024
 UPLOADS_MAX: Final = 100
 
 
-async def _read_contents(connection: Connection, command: c.Append) -> list[SpooledMessage]:
-    contents, spool, left = [], connection.spool, APPENDED_MAX_BYTES
+async def _read_contents(
+    connection: ImapConnection, command: c.AppendCommand
+) -> list[SpooledMessage]:
+    contents, spool, remaining_bytes = [], connection.spool, APPEND_MAX_BYTES
     for message in command.messages:
-        max_bytes = min(left, connection.settings.message_max_bytes)
+        max_bytes = min(remaining_bytes, connection.settings.message_max_bytes)
         try:
             content = await assemble(connection, message, spool, max_bytes)
             if message.binary:
@@ -44,7 +46,7 @@ async def _read_contents(connection: Connection, command: c.Append) -> list[Spoo
         if not content:
             raise NoError("Cannot append an empty message", "CANNOT")
         contents.append(content)
-        left -= len(content)
+        remaining_bytes -= len(content)
     return contents
 
 
@@ -64,8 +66,8 @@ def _choose_uploads(sizes: Sequence[int]) -> set[int]:
     return uploads
 
 
-async def _store(
-    connection: Connection,
+async def _write_messages(
+    connection: ImapConnection,
     target: str,
     messages: Sequence[NewMessage],
     contents: Sequence[SpooledMessage],
@@ -82,16 +84,16 @@ async def _store(
         state = await mail.get_account(account, consistency=Consistency.LINEARIZABLE)
         if 0 < state.quota.max_bytes < state.usage.bytes + sum(map(len, contents)):
             raise NoError("Quota exceeded", "OVERQUOTA")
-    complete = list(messages)
+    with_contents = list(messages)
     for position in uploads:
         async with budget.uploads:
-            blob_id = await once(_upload, mail, account, contents[position])
-        complete[position] = replace(messages[position], blob_id=blob_id)
+            blob_id = await write_once(_upload, mail, account, contents[position])
+        with_contents[position] = replace(messages[position], blob_id=blob_id)
     async with budget.writes:
         for position, content in enumerate(contents):
             if position not in uploads:
-                complete[position] = replace(messages[position], raw=bytes(content))
-        return await once(mail.append, account, complete, target)
+                with_contents[position] = replace(messages[position], raw=bytes(content))
+        return await write_once(mail.append, account, with_contents, target)
 
 
 async def _upload(
@@ -101,72 +103,83 @@ async def _upload(
     return await mail.upload(account, content.open(), **args)
 
 
-async def _append(connection: Connection, command: c.Append) -> str:
+async def _handle_append(connection: ImapConnection, command: c.AppendCommand) -> str:
     return _format_append_result(await _append_messages(connection, command))
 
 
 def _format_append_result(appended: common_pb2.UidSet) -> str:
-    numbers = uids.written(uids.paired(appended.ranges))
+    numbers = uids.format_set(uids.from_flat(appended.ranges))
     return f"[APPENDUID {appended.uid_validity} {numbers}] APPEND completed"
 
 
-async def _append_messages(connection: Connection, command: c.Append) -> common_pb2.UidSet:
+async def _append_messages(
+    connection: ImapConnection, command: c.AppendCommand
+) -> common_pb2.UidSet:
     """Store the messages of an APPEND command atomically, and return their UIDs."""
     mail, account = connection.mail, connection.account
-    if len(command.messages) > APPENDED_MAX:
-        raise NoError(f"Too many messages in one command: the limit is {APPENDED_MAX}", "LIMIT")
+    if len(command.messages) > APPEND_MESSAGES_MAX:
+        raise NoError(
+            f"Too many messages in one command: the limit is {APPEND_MESSAGES_MAX}", "LIMIT"
+        )
     target = command.mailbox
     if target != folders.INBOX:  # The store finds INBOX by its role, so no lookup is needed.
         target = (await folders.find(mail, account, target, "TRYCREATE")).id
     messages = []
-    async for each in paced(command.messages):
-        keywords, deleted = flags.kept(each.flags)
+    async for each in iterate_paced(command.messages):
+        keywords, deleted = flags.to_keywords(each.flags)
         messages.append(NewMessage(keywords=keywords, internal_time=each.time, deleted=deleted))
     contents = await _read_contents(connection, command)
     await connection.spellings.register(flag for each in command.messages for flag in each.flags)
     try:
-        made = await _store(connection, target, messages, contents)
+        appended = await _write_messages(connection, target, messages, contents)
     except errors.MailboxNotFoundError:
         raise NoError("Mailbox does not exist", "TRYCREATE") from None
-    places = [each.memberships[0] for each in made]
+    memberships = [each.memberships[0] for each in appended]
     selected = connection.selected
-    if selected and selected.key == (account, places[0].mailbox_id, places[0].uid_validity):
+    if selected and selected.key == (
+        account,
+        memberships[0].mailbox_id,
+        memberships[0].uid_validity,
+    ):
         changes = [
             change_pb2.MailboxChange(
-                uid=at.uid, modseq=at.modseq, keywords=sorted(each.keywords), deleted=at.deleted
+                uid=membership.uid,
+                modseq=membership.modseq,
+                keywords=sorted(each.keywords),
+                deleted=membership.deleted,
             )
-            for at, each in zip(places, messages, strict=True)
+            for membership, each in zip(memberships, messages, strict=True)
         ]
         selected.record_own_changes(changes)
     return common_pb2.UidSet(
-        mailbox_id=places[0].mailbox_id,
-        uid_validity=places[0].uid_validity,
-        ranges=uids.flat(uids.of(each.uid for each in places)),
+        mailbox_id=memberships[0].mailbox_id,
+        uid_validity=memberships[0].uid_validity,
+        ranges=uids.to_flat(uids.from_numbers(each.uid for each in memberships)),
     )
 
 
-async def _replace(connection: Connection, command: c.Replace) -> str:
+async def _handle_replace(connection: ImapConnection, command: c.ReplaceCommand) -> str:
     """Run REPLACE: append the new message, and then expunge the old one.
 
     In this order, a failure cannot lose both messages.
     """
-    mail, account, selected = connection.mail, connection.account, connection.writable()
-    ranges = selected.find(command.numbers)
+    mail, account, selected = connection.mail, connection.account, connection.require_writable()
+    ranges = selected.resolve_uids(command.numbers)
     if uids.count(ranges) > 1:
         raise BadError("REPLACE takes a single message")
     if not ranges:
         raise NoError("The message to replace does not exist", "NONEXISTENT")
-    [uid_set] = selected.uid_sets(ranges)
+    [uid_set] = selected.to_uid_sets(ranges)
     # Another session may have replaced the same draft, which would then exist twice.
     page = await mail.get_messages(account, uid_set, consistency=Consistency.LINEARIZABLE)
     if not page.messages:
         raise NoError("The message to replace has been expunged", "EXPUNGEISSUED")
-    appended = await _append_messages(connection, command.by)
+    appended = await _append_messages(connection, command.append)
     # The expunge is a further change, so the updates must be read from the store.
     selected.sole_changes = ()
     await expunge_originals(connection, uid_set, appended)
-    connection.out.untagged("OK ", _format_append_result(appended))
+    connection.out.write_untagged("OK ", _format_append_result(appended))
     return "REPLACE completed"
 
 
-HANDLERS: dict[type, Handler] = {c.Append: _append, c.Replace: _replace}
+HANDLERS: dict[type, Handler] = {c.AppendCommand: _handle_append, c.ReplaceCommand: _handle_replace}

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from mailraft.gateway.common.pacing import Pacer
-from mailraft.gateway.common.spool import Extent, Spool, SpooledMessage
+from mailraft.gateway.common.spool import Spool, SpooledMessage, SpoolExtent
 
 # Parts beyond these limits are stored as they were sent.
 DEPTH_MAX: Final = 20
@@ -49,11 +49,11 @@ async def encode_binary_parts(message: SpooledMessage, spool: Spool) -> SpooledM
 
     The encoded data is written to the spool. Raises SpoolFullError if the spool has no capacity.
     """
-    finder, pacer = _Finder(message), Pacer()
+    finder, pacer = _BinaryPartFinder(message), Pacer()
     await finder.visit(0, len(message), 0)
-    segments: list[bytes | Extent] = []
+    segments: list[bytes | SpoolExtent] = []
     position = 0
-    for part in finder.found:
+    for part in finder.binary_parts:
         encoded_start = len(spool)
         for offset in range(part.body_start, part.body_end, _CHUNK_BYTES):
             chunk = message.read(offset, min(_CHUNK_BYTES, part.body_end - offset))
@@ -67,27 +67,29 @@ async def encode_binary_parts(message: SpooledMessage, spool: Spool) -> SpooledM
     return SpooledMessage([*segments, *message.segments(position, len(message))])
 
 
-class _Finder:
+class _BinaryPartFinder:
     """Finds the binary parts of a message, with at most one chunk of the message in memory."""
 
     def __init__(self, message: SpooledMessage) -> None:
-        self.found: list[_BinaryPart] = []
+        self.binary_parts: list[_BinaryPart] = []
         self._message, self._pacer = message, Pacer()
-        self._parts = 0
+        self._part_count = 0
 
     async def visit(self, start: int, end: int, depth: int) -> None:
-        self._parts += 1
+        self._part_count += 1
         await self._pacer.checkpoint()
         head = self._message.read(start, min(HEADER_MAX_BYTES, end - start))
         header_end = _HEADER_END.search(head)
         if header_end is None or depth > DEPTH_MAX:
             return
         header, body_start = head[: header_end.end()], start + header_end.end()
-        found_type = _CONTENT_TYPE.search(header)
-        content_type = found_type[1] if found_type else b""
+        type_match = _CONTENT_TYPE.search(header)
+        content_type = type_match[1] if type_match else b""
         if content_type.lower().startswith(b"multipart/"):
             if boundary := _BOUNDARY.search(content_type):
-                async for child in self._children(boundary[1] or boundary[2], body_start, end):
+                async for child in self._iter_child_ranges(
+                    boundary[1] or boundary[2], body_start, end
+                ):
                     await self.visit(*child, depth + 1)
         elif content_type.lower().startswith(b"message/"):
             # RFC 2046 section 5.2 does not allow base64 for these types.
@@ -110,9 +112,9 @@ class _Finder:
         else:
             label = b"Content-Transfer-Encoding: base64\r\n"
             label_start = label_end = body_start - (2 if header.endswith(b"\r\n") else 1)
-        self.found.append(_BinaryPart(label, label_start, label_end, body_start, end))
+        self.binary_parts.append(_BinaryPart(label, label_start, label_end, body_start, end))
 
-    async def _children(
+    async def _iter_child_ranges(
         self, boundary: bytes, start: int, end: int
     ) -> AsyncIterator[tuple[int, int]]:
         delimiter = re.compile(rb"\n--%b(--)?[ \t]{0,200}+\r?(?=\n|\Z)" % re.escape(boundary))
@@ -122,16 +124,16 @@ class _Finder:
             chunk = self._message.read(
                 offset, min(_CHUNK_BYTES + _DELIMITER_MAX_BYTES, end - offset)
             )
-            for found in delimiter.finditer(chunk):
-                if found.start() >= _CHUNK_BYTES:
+            for delimiter_match in delimiter.finditer(chunk):
+                if delimiter_match.start() >= _CHUNK_BYTES:
                     break
                 if child_start is not None:
-                    line_feed = offset + found.start()
+                    line_feed = offset + delimiter_match.start()
                     child_end = line_feed - (self._message.read(line_feed - 1, 1) == b"\r")
                     yield child_start, max(child_start, child_end)
-                if found[1] or self._parts >= PARTS_MAX:
+                if delimiter_match[1] or self._part_count >= PARTS_MAX:
                     return
-                child_start = offset + found.end() + 1
+                child_start = offset + delimiter_match.end() + 1
             await self._pacer.checkpoint()
         if child_start is not None and child_start < end:
             yield child_start, end

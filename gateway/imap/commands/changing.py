@@ -5,119 +5,125 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from mailraft.client import Consistency
-from mailraft.gateway.common.pacing import paced
-from mailraft.gateway.common.retry import once
+from mailraft.gateway.common.pacing import iterate_paced
+from mailraft.gateway.common.retry import write_once
 from mailraft.gateway.imap.grammar import commands as c
-from mailraft.gateway.imap.grammar.search import Key
+from mailraft.gateway.imap.grammar.search import SearchKey
 from mailraft.gateway.imap.mailbox import flags, uids
-from mailraft.gateway.imap.search.matching import matching
+from mailraft.gateway.imap.search.matching import find_matches
 from mailraft.v1 import common_pb2, message_service_pb2
 from mailraft.wire import limits
 
 if TYPE_CHECKING:
-    from mailraft.gateway.imap.connection import Connection, Handler
+    from mailraft.gateway.imap.connection import Handler, ImapConnection
 
 _FIRST_SEARCH_MESSAGES = 500
 
 
-async def _store(connection: Connection, command: c.Store) -> str:
-    selected = connection.writable()
+async def _handle_store(connection: ImapConnection, command: c.StoreCommand) -> str:
+    selected = connection.require_writable()
     condition = command.unchanged_since
     if condition is not None:
         connection.enable_condstore()
     # The client can compute the new flags itself only if it knows the old ones. Messages with
     # changes that it has not received are stored in a second step, which is never silent.
-    known = selected.flags_modseq if condition is None else min(condition, selected.flags_modseq)
+    known_modseq = (
+        selected.flags_modseq if condition is None else min(condition, selected.flags_modseq)
+    )
     modified: uids.Ranges = []
     by_uid = command.numbers.by_uid
-    ranges = selected.find(command.numbers)
+    ranges = selected.resolve_uids(command.numbers)
     if ranges and command.mode != "-":
         await connection.spellings.register(command.flags)
     single_batch = uids.count(ranges) <= limits.MESSAGES_PER_COMMAND_MAX
-    for uid_set in selected.write_batches(ranges):
-        reply = await _modify(connection, command, uid_set, known)
+    for uid_set in selected.split_for_writes(ranges):
+        reply = await _modify_flags(connection, command, uid_set, known_modseq)
         await _send_flags(connection, reply, command.silent, by_uid)
-        if reply.modified_ranges and condition != known:
+        if reply.modified_ranges and condition != known_modseq:
             uid_set.ranges[:] = reply.modified_ranges
-            reply = await _modify(connection, command, uid_set, condition)
+            reply = await _modify_flags(connection, command, uid_set, condition)
             await _send_flags(connection, reply, False, by_uid)
         elif not reply.modified_ranges and single_batch:
             # The condition held, so each newer MODSEQ is the result of this command.
             selected.record_own_changes([it for it in reply.changed if it.modseq > selected.modseq])
-        modified += uids.paired(reply.modified_ranges)
+        modified += uids.from_flat(reply.modified_ranges)
     if modified:
-        numbers = uids.joined(modified)
+        numbers = uids.merge(modified)
         if not by_uid:
-            numbers = selected.map.numbers(numbers)
-        return f"[MODIFIED {uids.written(numbers)}] Conditional STORE failed"
+            numbers = selected.uid_map.to_sequence_ranges(numbers)
+        return f"[MODIFIED {uids.format_set(numbers)}] Conditional STORE failed"
     return "STORE completed"
 
 
-async def _modify(
-    connection: Connection,
-    command: c.Store,
+async def _modify_flags(
+    connection: ImapConnection,
+    command: c.StoreCommand,
     uid_set: common_pb2.UidSet,
     unchanged_since: int | None,
 ) -> message_service_pb2.ModifyKeywordsResponse:
-    keywords, deleted = flags.kept(command.flags)
-    marked = (command.mode != "-") if deleted else (None if command.mode else False)
-    return await once(
+    keywords, deleted = flags.to_keywords(command.flags)
+    set_deleted = (command.mode != "-") if deleted else (None if command.mode else False)
+    return await write_once(
         connection.mail.modify_keywords,
         connection.account,
         uid_set,
         add=keywords if command.mode == "+" else (),
         remove=keywords if command.mode == "-" else (),
         replace=None if command.mode else keywords,
-        deleted=marked,
+        deleted=set_deleted,
         unchanged_since=unchanged_since,
     )
 
 
 async def _send_flags(
-    connection: Connection,
+    connection: ImapConnection,
     reply: message_service_pb2.ModifyKeywordsResponse,
     silent: bool,
     by_uid: bool,
 ) -> None:
-    selected = connection.mailbox()
-    async for change in paced(reply.changed):
-        selected.meet(flags.told(change.keywords))
+    selected = connection.require_selected()
+    async for change in iterate_paced(reply.changed):
+        selected.record_keywords(flags.to_flag_names(change.keywords))
     await connection.announce_keywords()
-    async for change in paced(reply.changed):
-        selected.told[change.uid] = change.modseq
+    async for change in iterate_paced(reply.changed):
+        selected.reported_modseqs[change.uid] = change.modseq
         connection.send_flags(change, by_uid=by_uid, silent=silent)
         await connection.out.drain()
 
 
-async def _expunge(connection: Connection, command: c.Expunge) -> str:
+async def _handle_expunge(connection: ImapConnection, command: c.ExpungeCommand) -> str:
     """Run EXPUNGE or UID EXPUNGE.
 
     The EXPUNGE responses are sent after this handler, with the other untagged updates.
     """
-    selected = connection.writable()
-    ranges = selected.map.ranges if command.uids is None else selected.find(command.uids)
+    selected = connection.require_writable()
+    ranges = (
+        selected.uid_map.ranges if command.uids is None else selected.resolve_uids(command.uids)
+    )
     await expunge_deleted(connection, ranges)
     return "EXPUNGE completed"
 
 
-async def expunge_deleted(connection: Connection, ranges: uids.Ranges) -> None:
+async def expunge_deleted(connection: ImapConnection, ranges: uids.Ranges) -> None:
     r"""Expunge the messages in the UID ranges that have the \Deleted flag, set by any session."""
-    selected, mail, account = connection.mailbox(), connection.mail, connection.account
+    selected, mail, account = connection.require_selected(), connection.mail, connection.account
     mailbox = await mail.get_mailbox(
         account, selected.mailbox_id, consistency=Consistency.LINEARIZABLE
     )
     # Users mostly delete recent mail, so the search starts at the end of the mailbox and stops when
     # all deleted messages are found.
-    left, end, step = mailbox.deleted_messages, uids.count(ranges), _FIRST_SEARCH_MESSAGES
-    while left > 0 and end > 0:
-        among = uids.cut(ranges, max(1, end - step + 1), end)
-        deleted, _ = await matching(mail, selected, Key("FLAG", text=flags.DELETED), among)
-        for uid_set in selected.write_batches(deleted):
-            await once(mail.expunge_messages, account, uid_set, only_deleted=True)
-        left, end, step = left - uids.count(deleted), end - step, step * 4
+    remaining, end, step = mailbox.deleted_messages, uids.count(ranges), _FIRST_SEARCH_MESSAGES
+    while remaining > 0 and end > 0:
+        candidates = uids.slice_by_position(ranges, max(1, end - step + 1), end)
+        deleted, _ = await find_matches(
+            mail, selected, SearchKey("FLAG", text=flags.DELETED), candidates
+        )
+        for uid_set in selected.split_for_writes(deleted):
+            await write_once(mail.expunge_messages, account, uid_set, only_deleted=True)
+        remaining, end, step = remaining - uids.count(deleted), end - step, step * 4
         # Some of the expunged messages may have been flagged after the count was read.
-        if left <= 0 < end:
-            left = (await mail.get_mailbox(account, selected.mailbox_id)).deleted_messages
+        if remaining <= 0 < end:
+            remaining = (await mail.get_mailbox(account, selected.mailbox_id)).deleted_messages
 
 
-HANDLERS: dict[type, Handler] = {c.Store: _store, c.Expunge: _expunge}
+HANDLERS: dict[type, Handler] = {c.StoreCommand: _handle_store, c.ExpungeCommand: _handle_expunge}

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from mailraft.client import MailboxRole, MailraftError, errors
-from mailraft.gateway.common.retry import once
+from mailraft.gateway.common.retry import write_once
 from mailraft.gateway.imap.errors import NoError
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.mailbox import folders, uids
@@ -16,36 +16,36 @@ from mailraft.v1 import common_pb2, mailbox_pb2
 from mailraft.wire import limits
 
 if TYPE_CHECKING:
-    from mailraft.gateway.imap.connection import Connection, Handler
+    from mailraft.gateway.imap.connection import Handler, ImapConnection
 
 log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
-class _Transfer:
+class _MessageTransfer:
     """The progress of one COPY or MOVE command.
 
     `new_uids` maps each source UID to its UID in the target mailbox, in source order.
     """
 
-    connection: Connection
+    connection: ImapConnection
     target: mailbox_pb2.Mailbox
     new_uids: dict[int, int] = field(default_factory=dict)
 
-    def response_code(self) -> str:
+    def format_copyuid(self) -> str:
         """Format the COPYUID response code for the messages that were transferred so far.
 
         The source and target sets correspond by position, so they must not be sorted independently.
         """
-        sources = uids.written(uids.runs(self.new_uids))
-        targets = uids.written(uids.runs(self.new_uids.values()))
+        sources = uids.format_set(uids.group_consecutive(self.new_uids))
+        targets = uids.format_set(uids.group_consecutive(self.new_uids.values()))
         return f"[COPYUID {self.target.uid_validity} {sources} {targets}]"
 
     async def copy(self, batch: common_pb2.UidSet, *, moving: bool = False) -> None:
         mail, account = self.connection.mail, self.connection.account
         # Many clients delete mail by copying it to the trash, which a full account must allow.
         exceed_quota = moving or int(self.target.role) == MailboxRole.TRASH
-        reply = await once(
+        reply = await write_once(
             mail.copy_messages,
             account,
             batch,
@@ -59,30 +59,39 @@ class _Transfer:
         mail, account = self.connection.mail, self.connection.account
         if batch.mailbox_id == self.target.id:
             # A move within one mailbox assigns new UIDs (RFC 6851 section 3.3).
-            copies = _Transfer(self.connection, self.target)
+            copies = _MessageTransfer(self.connection, self.target)
             await copies.copy(batch, moving=True)
             if copies.new_uids:
-                new_uids = self._in_target(uids.of(copies.new_uids.values()))
+                new_uids = self._to_target_uid_set(uids.from_numbers(copies.new_uids.values()))
                 await expunge_originals(self.connection, batch, new_uids)
             self.new_uids |= copies.new_uids
             return
         try:
-            reply = await once(mail.move_messages, account, batch, self.target.id, duplicate=True)
+            reply = await write_once(
+                mail.move_messages, account, batch, self.target.id, duplicate=True
+            )
         except errors.FeatureNotEnabledError:
-            reply = await once(mail.move_messages, account, batch, self.target.id)
+            reply = await write_once(mail.move_messages, account, batch, self.target.id)
         self.new_uids.update(sorted((each.source_uid, each.uid) for each in reply.moved))
         # Below feature level 4, a message that the target already held keeps its UID there. It
         # also keeps its \Deleted flag, with which the next EXPUNGE would destroy it.
-        if held := uids.of(each.uid for each in reply.moved if each.uid < self.target.uid_next):
-            await once(mail.modify_keywords, account, self._in_target(held), deleted=False)
+        if already_present := uids.from_numbers(
+            each.uid for each in reply.moved if each.uid < self.target.uid_next
+        ):
+            await write_once(
+                mail.modify_keywords,
+                account,
+                self._to_target_uid_set(already_present),
+                deleted=False,
+            )
 
     async def roll_back(self) -> None:
         """Expunge the copies made so far, because a failed COPY must leave the target unchanged."""
         mail, account = self.connection.mail, self.connection.account
-        copies = uids.of(self.new_uids.values())
+        copies = uids.from_numbers(self.new_uids.values())
         try:
-            for batch in uids.batches(copies, limits.MESSAGES_PER_COMMAND_MAX):
-                await once(mail.expunge_messages, account, self._in_target(batch))
+            for batch in uids.split_into_batches(copies, limits.MESSAGES_PER_COMMAND_MAX):
+                await write_once(mail.expunge_messages, account, self._to_target_uid_set(batch))
         except errors.NotFoundError:
             pass  # The copies were deleted with their mailbox.
         except MailraftError as error:
@@ -90,16 +99,16 @@ class _Transfer:
                 "a failed COPY in account %s left copies in the target mailbox: %s", account, error
             )
 
-    def _in_target(self, ranges: uids.Ranges) -> common_pb2.UidSet:
+    def _to_target_uid_set(self, ranges: uids.Ranges) -> common_pb2.UidSet:
         return common_pb2.UidSet(
             mailbox_id=self.target.id,
             uid_validity=self.target.uid_validity,
-            ranges=uids.flat(ranges),
+            ranges=uids.to_flat(ranges),
         )
 
 
 async def expunge_originals(
-    connection: Connection, originals: common_pb2.UidSet, successors: common_pb2.UidSet
+    connection: ImapConnection, originals: common_pb2.UidSet, successors: common_pb2.UidSet
 ) -> None:
     """Expunge messages that were replaced or moved, or remove their successors if that fails.
 
@@ -108,14 +117,14 @@ async def expunge_originals(
     """
     mail, account = connection.mail, connection.account
     try:
-        await once(mail.expunge_messages, account, originals)
+        await write_once(mail.expunge_messages, account, originals)
     except errors.MailboxNotFoundError:
         pass  # The originals were deleted with their mailbox.
     except errors.CommitUnknownError:
         raise
     except MailraftError:
         try:
-            await once(mail.expunge_messages, account, successors)
+            await write_once(mail.expunge_messages, account, successors)
         except MailraftError as error:
             log.warning(
                 "a failed REPLACE or MOVE of account %s left duplicates: %s", account, error
@@ -123,11 +132,11 @@ async def expunge_originals(
         raise
 
 
-async def _copy_or_move(connection: Connection, command: c.Copy) -> str:
-    selected = connection.writable() if command.move else connection.mailbox()
-    ranges = selected.find(command.numbers)
+async def _handle_copy_or_move(connection: ImapConnection, command: c.CopyCommand) -> str:
+    selected = connection.require_writable() if command.move else connection.require_selected()
+    ranges = selected.resolve_uids(command.numbers)
     mail, account = connection.mail, connection.account
-    transfer = _Transfer(
+    transfer = _MessageTransfer(
         connection, await folders.find(mail, account, command.mailbox, "TRYCREATE")
     )
     try:
@@ -139,9 +148,9 @@ async def _copy_or_move(connection: Connection, command: c.Copy) -> str:
         raise  # The target exists, so it is the selected mailbox that was deleted.
 
 
-async def _copy(transfer: _Transfer, ranges: uids.Ranges, by_uid: bool) -> str:
+async def _copy(transfer: _MessageTransfer, ranges: uids.Ranges, by_uid: bool) -> str:
     try:
-        for batch in transfer.connection.mailbox().write_batches(ranges):
+        for batch in transfer.connection.require_selected().split_for_writes(ranges):
             await transfer.copy(batch)
         # UID COPY ignores UIDs that do not exist; COPY is all or nothing (RFC 2180 section 4.4).
         if not by_uid and len(transfer.new_uids) < uids.count(ranges):
@@ -152,19 +161,21 @@ async def _copy(transfer: _Transfer, ranges: uids.Ranges, by_uid: bool) -> str:
             await transfer.connection.send_updates(expunges=True)
         raise
     return (
-        f"{transfer.response_code()} COPY completed" if transfer.new_uids else "No messages to copy"
+        f"{transfer.format_copyuid()} COPY completed"
+        if transfer.new_uids
+        else "No messages to copy"
     )
 
 
-async def _move(transfer: _Transfer, ranges: uids.Ranges) -> str:
+async def _move(transfer: _MessageTransfer, ranges: uids.Ranges) -> str:
     try:
-        for batch in transfer.connection.mailbox().write_batches(ranges):
+        for batch in transfer.connection.require_selected().split_for_writes(ranges):
             await transfer.move(batch)
     finally:
         # If a batch fails, the earlier ones stay moved, and the client needs their new UIDs.
         if transfer.new_uids:
-            transfer.connection.out.untagged(f"OK {transfer.response_code()} Moved")
+            transfer.connection.out.write_untagged(f"OK {transfer.format_copyuid()} Moved")
     return "MOVE completed" if transfer.new_uids else "No messages to move"
 
 
-HANDLERS: dict[type, Handler] = {c.Copy: _copy_or_move}
+HANDLERS: dict[type, Handler] = {c.CopyCommand: _handle_copy_or_move}

@@ -9,19 +9,19 @@ from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
 from mailraft.client import AsyncClient, errors
-from mailraft.gateway.common.retry import once
+from mailraft.gateway.common.retry import write_once
 from mailraft.gateway.imap.errors import BadError
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar.fetch import FetchItem
 from mailraft.gateway.imap.mailbox import flags, tables, uids
 from mailraft.gateway.imap.message import values
-from mailraft.gateway.imap.message.content import AT_ONCE, WHOLE_BYTES, of_each
+from mailraft.gateway.imap.message.content import CONCURRENT_READS, SINGLE_READ_MAX_BYTES, read_each
 from mailraft.gateway.imap.message.decoded import CheckpointCache
-from mailraft.gateway.imap.message.sections import HELD_MAX_BYTES, ContentItems, Value
+from mailraft.gateway.imap.message.sections import HELD_MAX_BYTES, ContentItems, FetchValue
 from mailraft.v1 import change_pb2, message_pb2, message_service_pb2
 
 if TYPE_CHECKING:
-    from mailraft.gateway.imap.connection import Connection, Handler
+    from mailraft.gateway.imap.connection import Handler, ImapConnection
 
 log = logging.getLogger(__name__)
 
@@ -31,8 +31,8 @@ _ROWS_PER_WRITE = 100
 _CHECKPOINT_CACHES = WeakKeyDictionary[AsyncClient, CheckpointCache]()
 
 
-async def _fetch(connection: Connection, command: c.Fetch) -> str:
-    selected = connection.mailbox()
+async def _handle_fetch(connection: ImapConnection, command: c.FetchCommand) -> str:
+    selected = connection.require_selected()
     if command.vanished and "QRESYNC" not in connection.enabled:
         raise BadError("VANISHED requires ENABLE QRESYNC")
     await connection.send_updates(expunges=command.numbers.by_uid)
@@ -42,31 +42,31 @@ async def _fetch(connection: Connection, command: c.Fetch) -> str:
         items += [FetchItem("MODSEQ", "MODSEQ")]
     if command.numbers.by_uid:
         items = [FetchItem("UID", "UID"), *items]
-    seen = any(not each.peek for each in items) and not selected.read_only
+    set_seen = any(not each.peek for each in items) and not selected.read_only
     items = list({(each.label, each.count): each for each in items}.values())
-    ranges = selected.find(command.numbers)
+    ranges = selected.resolve_uids(command.numbers)
     if command.changed_since is not None:
-        gone, changes = await selected.changes_since(
+        expunged, changes = await selected.read_changes_since(
             connection.mail,
             command.changed_since,
             command.numbers.ranges if command.vanished else (),
         )
-        ranges = uids.common(ranges, uids.of(each.uid for each in changes))
-        if command.vanished and gone:
-            connection.out.untagged("VANISHED (EARLIER) ", uids.written(gone))
-    if await send_messages(connection, ranges, items, seen) < uids.count(ranges):
+        ranges = uids.intersect(ranges, uids.from_numbers(each.uid for each in changes))
+        if command.vanished and expunged:
+            connection.out.write_untagged("VANISHED (EARLIER) ", uids.format_set(expunged))
+    if await send_messages(connection, ranges, items, set_seen) < uids.count(ranges):
         return "[EXPUNGEISSUED] Some of the requested messages no longer exist"
     return "FETCH completed"
 
 
 async def send_messages(
-    connection: Connection, ranges: uids.Ranges, items: Sequence[FetchItem], seen: bool
+    connection: ImapConnection, ranges: uids.Ranges, items: Sequence[FetchItem], set_seen: bool
 ) -> int:
     """Send a FETCH response for each message that still exists, and return their number.
 
     If `seen` is true, each message gets the Seen flag after it has been sent.
     """
-    selected, count = connection.mailbox(), 0
+    selected, count = connection.require_selected(), 0
     if "IMAP4REV2" in connection.enabled:
         items = [replace(each, name=values.REV2_NAMES.get(each.name, each.name)) for each in items]
     names = [each.name for each in items]
@@ -77,16 +77,16 @@ async def send_messages(
             count += len(table.uids)
         return count
     header = any(not each.path and each.text.startswith("HEADER") for each in sections)
-    view = values.view_for(names, header=header)
-    sender = _Sender(connection, items, seen)
-    async for page in selected.pages(connection.mail, ranges, view):
-        for batch in sender.batches(page):
+    view = values.choose_view(names, header=header)
+    sender = _SectionSender(connection, items, set_seen)
+    async for page in selected.iter_pages(connection.mail, ranges, view):
+        for batch in sender.split_into_batches(page):
             count += await sender.send(batch)
     return count
 
 
 async def send_new_message_data(
-    connection: Connection, items: Sequence[FetchItem], arrived: uids.Ranges
+    connection: ImapConnection, items: Sequence[FetchItem], arrived: uids.Ranges
 ) -> None:
     """Send the unsolicited FETCH responses that a client has requested for new messages.
 
@@ -97,27 +97,29 @@ async def send_new_message_data(
     if "CONDSTORE" in connection.enabled:
         required.append("MODSEQ")
     items = list(dict.fromkeys([*items, *(FetchItem(name, name) for name in required)]))
-    await send_messages(connection, arrived, items, seen=False)
+    await send_messages(connection, arrived, items, set_seen=False)
 
 
 async def _send_table(
-    connection: Connection, table: tables.Table, items: Sequence[FetchItem]
+    connection: ImapConnection, table: tables.MessageTable, items: Sequence[FetchItem]
 ) -> None:
     columns: dict[str, Sequence[bytes | int]] = {"UID": table.uids, **table.columns}
     if "FLAGS" in columns:
         columns["FLAGS"] = connection.format_flag_lists(table.uids, table.columns["FLAGS"])
     formats = " ".join("UID %d" if each.name == "UID" else f"{each.label} %b" for each in items)
     line = f"* %d FETCH ({formats})\r\n".encode()
-    numbers = connection.mailbox().map.each_number(table.uids)
+    numbers = connection.require_selected().uid_map.to_sequence_numbers(table.uids)
     rows = list(zip(numbers, *(columns[each.name] for each in items), strict=True))
     # The sender of a message controls the size of its envelope and structure.
-    step = 1 if values.OF_CONTENT.keys() & columns.keys() - {values.SIZE} else _ROWS_PER_WRITE
-    for at in range(0, len(rows), step):
-        connection.out.raw(b"".join([line % row for row in rows[at : at + step]]))
+    step = (
+        1 if values.CONTENT_FORMATTERS.keys() & columns.keys() - {values.SIZE} else _ROWS_PER_WRITE
+    )
+    for offset in range(0, len(rows), step):
+        connection.out.write_raw(b"".join([line % row for row in rows[offset : offset + step]]))
         await connection.out.drain()
 
 
-class _Sender:
+class _SectionSender:
     """Sends the responses of a FETCH that includes sections of messages.
 
     The Seen flag is stored only after a message has been written to the socket. Without CONDSTORE,
@@ -125,27 +127,31 @@ class _Sender:
     the response must contain the new MODSEQ, so it ends with the result of a write of its own.
     """
 
-    def __init__(self, connection: Connection, items: Sequence[FetchItem], seen: bool) -> None:
-        self._connection, self._out, self._seen = connection, connection.out, seen
-        self._selected = connection.mailbox()
-        self._record_names = [each.name for each in items if each.name in values.OF_RECORD]
-        others = [each for each in items if each.name not in values.OF_RECORD]
+    def __init__(
+        self, connection: ImapConnection, items: Sequence[FetchItem], set_seen: bool
+    ) -> None:
+        self._connection, self._out, self._set_seen = connection, connection.out, set_seen
+        self._selected = connection.require_selected()
+        self._record_names = [each.name for each in items if each.name in values.RECORD_FORMATTERS]
+        others = [each for each in items if each.name not in values.RECORD_FORMATTERS]
         others.sort(key=lambda each: each.section is not None)  # Literals are sent last.
         cache = _CHECKPOINT_CACHES.setdefault(connection.shared.mail, CheckpointCache())
         self._content_items = ContentItems(others, cache)
         self._decodes = any(each.name.startswith("BINARY") for each in others)
 
-    def batches(self, page: Sequence[message_pb2.Message]) -> Iterator[list[message_pb2.Message]]:
+    def split_into_batches(
+        self, page: Sequence[message_pb2.Message]
+    ) -> Iterator[list[message_pb2.Message]]:
         """Divide messages into groups that are prepared concurrently in bounded memory."""
         batch: list[message_pb2.Message] = []
         total_bytes = 0
         for message in page:
             size = message.size_bytes
             # In the other cases, a large message would delay the rest of its batch.
-            if not self._seen and not self._decodes:
-                size = min(size, WHOLE_BYTES)
+            if not self._set_seen and not self._decodes:
+                size = min(size, SINGLE_READ_MAX_BYTES)
             size += min(size * len(self._content_items.items), HELD_MAX_BYTES)
-            if batch and (len(batch) == AT_ONCE or total_bytes + size > _BATCH_BYTES):
+            if batch and (len(batch) == CONCURRENT_READS or total_bytes + size > _BATCH_BYTES):
                 yield batch
                 batch, total_bytes = [], 0
             batch.append(message)
@@ -156,21 +162,23 @@ class _Sender:
     async def send(self, batch: Sequence[message_pb2.Message]) -> int:
         """Send the messages that still exist, and return their number."""
         connection = self._connection
-        prepared = await of_each(
+        prepared = await read_each(
             connection.mail, connection.account, batch, self._content_items.prepare
         )
         announced = []
         for content, content_values in prepared:
             message = content.message
-            if not self._seen or flags.SEEN in message.keywords:
-                await self._begin(message, self._record_names, content_values)
-                self._out.raw(b")\r\n")
+            if not self._set_seen or flags.SEEN in message.keywords:
+                await self._write_response_items(message, self._record_names, content_values)
+                self._out.write_raw(b")\r\n")
             elif "CONDSTORE" in connection.enabled:
                 await self._send_with_modseq(message, content_values)
             else:
                 names = list(dict.fromkeys([*self._record_names, "FLAGS"]))
-                await self._begin(_with_seen(message), names, content_values)
-                self._out.raw(b")\r\n")
+                await self._write_response_items(
+                    _copy_with_seen_flag(message), names, content_values
+                )
+                self._out.write_raw(b")\r\n")
                 announced.append(message)
             await self._out.drain()
         if announced:
@@ -178,25 +186,25 @@ class _Sender:
         return len(prepared)
 
     async def _send_with_modseq(
-        self, message: message_pb2.Message, content_values: Sequence[Value]
+        self, message: message_pb2.Message, content_values: Sequence[FetchValue]
     ) -> None:
-        uid = self._selected.membership(message).uid
+        uid = self._selected.get_membership(message).uid
         # Formatting flags may send a FLAGS response, which must precede this FETCH response.
-        old_flags = self._format(message, ["FLAGS", "MODSEQ"])
-        new_flags = self._format(_with_seen(message), ["FLAGS"])
+        old_flags = self._format_record_items(message, ["FLAGS", "MODSEQ"])
+        new_flags = self._format_record_items(_copy_with_seen_flag(message), ["FLAGS"])
         names = dict.fromkeys(["UID", *self._record_names])
         leading = [name for name in names if name not in ("FLAGS", "MODSEQ")]
-        await self._begin(message, leading, content_values)
+        await self._write_response_items(message, leading, content_values)
         try:
             change = (await self._store_seen([uid])).get(uid)
         except errors.MailraftError:
-            self._out.raw(b" %b)\r\n" % old_flags)
+            self._out.write_raw(b" %b)\r\n" % old_flags)
             raise
         if change is not None and self._is_expected(change, message):
-            self._out.raw(b" %b MODSEQ (%d))\r\n" % (new_flags, change.modseq))
-            self._selected.told[uid] = change.modseq
+            self._out.write_raw(b" %b MODSEQ (%d))\r\n" % (new_flags, change.modseq))
+            self._selected.reported_modseqs[uid] = change.modseq
         else:  # Another client changed the flags in the meantime. An untagged update reports them.
-            self._out.raw(b" %b)\r\n" % old_flags)
+            self._out.write_raw(b" %b)\r\n" % old_flags)
 
     async def _store_announced(self, messages: Sequence[message_pb2.Message]) -> None:
         """Store the Seen flag of messages whose FETCH responses have already included it.
@@ -204,12 +212,12 @@ class _Sender:
         If the write fails, send the previous flags again to correct the client, and raise the
         error.
         """
-        by_uid = {self._selected.membership(each).uid: each for each in messages}
+        by_uid = {self._selected.get_membership(each).uid: each for each in messages}
         try:
             changes = await self._store_seen(list(by_uid))
         except errors.MailraftError:
             for uid, message in by_uid.items():
-                deleted = self._selected.membership(message).deleted
+                deleted = self._selected.get_membership(message).deleted
                 unseen = change_pb2.MailboxChange(
                     uid=uid, keywords=message.keywords, deleted=deleted
                 )
@@ -217,14 +225,14 @@ class _Sender:
             raise
         for uid, change in changes.items():
             if self._is_expected(change, by_uid[uid]):
-                self._selected.told[uid] = change.modseq
+                self._selected.reported_modseqs[uid] = change.modseq
 
     async def _store_seen(self, sent: list[int]) -> dict[int, message_service_pb2.KeywordChange]:
         await self._out.flush()
         connection = self._connection
         changes: dict[int, message_service_pb2.KeywordChange] = {}
-        for uid_set in self._selected.uid_sets(uids.of(sent)):
-            reply = await once(
+        for uid_set in self._selected.to_uid_sets(uids.from_numbers(sent)):
+            reply = await write_once(
                 connection.mail.modify_keywords, connection.account, uid_set, add=[flags.SEEN]
             )
             changes |= {each.uid: each for each in reply.changed}
@@ -234,36 +242,41 @@ class _Sender:
         self, change: message_service_pb2.KeywordChange, before: message_pb2.Message
     ) -> bool:
         same_keywords = set(change.keywords) == {*before.keywords, flags.SEEN}
-        return same_keywords and change.deleted == self._selected.membership(before).deleted
+        return same_keywords and change.deleted == self._selected.get_membership(before).deleted
 
-    def _format(self, message: message_pb2.Message, names: Sequence[str]) -> bytes:
+    def _format_record_items(self, message: message_pb2.Message, names: Sequence[str]) -> bytes:
         """Format the named FETCH items, whose values come from the metadata of the message."""
-        membership = self._selected.membership(message)
-        found = {name: values.OF_RECORD[name](message, membership) for name in names}
-        if "FLAGS" in found:
-            [found["FLAGS"]] = self._connection.format_flag_lists(
-                [membership.uid], [found["FLAGS"]]
+        membership = self._selected.get_membership(message)
+        formatted = {name: values.RECORD_FORMATTERS[name](message, membership) for name in names}
+        if "FLAGS" in formatted:
+            [formatted["FLAGS"]] = self._connection.format_flag_lists(
+                [membership.uid], [formatted["FLAGS"]]
             )
-        return b" ".join([b"%b %b" % (name.encode(), value) for name, value in found.items()])
+        return b" ".join([b"%b %b" % (name.encode(), value) for name, value in formatted.items()])
 
-    async def _begin(
-        self, message: message_pb2.Message, names: Sequence[str], content_values: Sequence[Value]
+    async def _write_response_items(
+        self,
+        message: message_pb2.Message,
+        names: Sequence[str],
+        content_values: Sequence[FetchValue],
     ) -> None:
         """Write the FETCH response for a message, except for its closing parenthesis."""
-        out, record_items = self._out, self._format(message, names)
-        number = self._selected.map.number(self._selected.membership(message).uid)
-        out.raw(b"* %d FETCH (%b" % (number, record_items))
+        out, record_items = self._out, self._format_record_items(message, names)
+        number = self._selected.uid_map.to_sequence_number(
+            self._selected.get_membership(message).uid
+        )
+        out.write_raw(b"* %d FETCH (%b" % (number, record_items))
         space = b" " if record_items else b""
         for item, value in zip(self._content_items.items, content_values, strict=True):
-            out.raw(b"%b%b " % (space, item.label.encode()))
+            out.write_raw(b"%b%b " % (space, item.label.encode()))
             space = b" "
             if isinstance(value, bytes):
-                out.raw(value)
+                out.write_raw(value)
                 continue
-            out.raw(value.prefix)
+            out.write_raw(value.prefix)
             try:
                 async for chunk in value.chunks():
-                    out.raw(chunk)
+                    out.write_raw(chunk)
                     await out.drain()
             except errors.MailraftError as error:
                 # The client waits for the rest of the literal, so no response can report this.
@@ -274,11 +287,11 @@ class _Sender:
                 raise ConnectionAbortedError from error
 
 
-def _with_seen(message: message_pb2.Message) -> message_pb2.Message:
+def _copy_with_seen_flag(message: message_pb2.Message) -> message_pb2.Message:
     changed = message_pb2.Message()
     changed.CopyFrom(message)
     changed.keywords[:] = sorted([*message.keywords, flags.SEEN])
     return changed
 
 
-HANDLERS: dict[type, Handler] = {c.Fetch: _fetch}
+HANDLERS: dict[type, Handler] = {c.FetchCommand: _handle_fetch}

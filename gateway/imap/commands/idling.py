@@ -8,18 +8,20 @@ from mailraft.gateway.imap.errors import BadError
 from mailraft.gateway.imap.grammar import commands as c
 
 if TYPE_CHECKING:
-    from mailraft.gateway.imap.connection import Connection, Handler
+    from mailraft.gateway.imap.connection import Handler, ImapConnection
 
 _LINE_MAX_BYTES = 1000
 
 
-async def _idle(connection: Connection, _: c.Idle) -> str:
-    connection.out.line("+ Idling")
+async def _handle_idle(connection: ImapConnection, _: c.IdleCommand) -> str:
+    connection.out.write_line("+ Idling")
     connection.changed.set()
-    line = await connection.send_updates_until(connection.reader.line(_LINE_MAX_BYTES), idling=True)
+    line = await connection.send_updates_until(
+        connection.reader.read_line(_LINE_MAX_BYTES), idling=True
+    )
     if line.strip().upper() != b"DONE":
         raise BadError("Expected DONE to end IDLE")
     return "IDLE completed"
 
 
-HANDLERS: dict[type, Handler] = {c.Idle: _idle}
+HANDLERS: dict[type, Handler] = {c.IdleCommand: _handle_idle}

@@ -5,93 +5,105 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from mailraft.client.paths import SEPARATOR
-from mailraft.gateway.common.pacing import paced
+from mailraft.gateway.common.pacing import iterate_paced
 from mailraft.gateway.imap.commands.mailboxes import send_status
 from mailraft.gateway.imap.errors import BadError
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar import output
 from mailraft.gateway.imap.mailbox import folders, names
-from mailraft.gateway.imap.mailbox.folders import INBOX, Folders
-from mailraft.gateway.imap.mailbox.patterns import Patterns
+from mailraft.gateway.imap.mailbox.folders import INBOX, MailboxTree
+from mailraft.gateway.imap.mailbox.patterns import MailboxPatterns
 
 if TYPE_CHECKING:
-    from mailraft.gateway.imap.connection import Connection, Handler
+    from mailraft.gateway.imap.connection import Handler, ImapConnection
 
 
-def matcher(reference: str, patterns: tuple[str, ...]) -> Patterns:
+def compile_patterns(reference: str, patterns: tuple[str, ...]) -> MailboxPatterns:
     """Compile the mailbox patterns of LIST or LSUB, ignoring empty ones (RFC 5258 section 3)."""
-    return Patterns(reference, [each for each in patterns if each])
+    return MailboxPatterns(reference, [each for each in patterns if each])
 
 
-async def _list(connection: Connection, command: c.ListMailboxes) -> str:
-    verb = "LSUB" if command.old else "LIST"
+async def _handle_list(connection: ImapConnection, command: c.ListMailboxesCommand) -> str:
+    verb = "LSUB" if command.is_lsub else "LIST"
     recursive = "RECURSIVEMATCH" in command.selection
     if recursive and "SUBSCRIBED" not in command.selection:
         raise BadError("RECURSIVEMATCH requires the SUBSCRIBED selection option")
-    if command.patterns == ("",) and not (command.old or command.extended):
-        connection.out.untagged(f'LIST (\\Noselect) "{SEPARATOR}" ""')
+    if command.patterns == ("",) and not (command.is_lsub or command.extended):
+        connection.out.write_untagged(f'LIST (\\Noselect) "{SEPARATOR}" ""')
         return "LIST completed"
-    patterns = matcher(command.reference, command.patterns)
+    patterns = compile_patterns(command.reference, command.patterns)
     if "HIGHESTMODSEQ" in command.status:
         connection.enable_condstore()
-    found = await folders.read(connection.mail, connection.account)
-    selected = _select(command, found)
-    listed = {path async for path in paced(selected) if patterns.match(path)}
+    account_folders = await folders.read(connection.mail, connection.account)
+    selected = _apply_selection_options(command, account_folders)
+    listed = {path async for path in iterate_paced(selected) if patterns.match(path)}
     # A superior name is listed in place of the selected names that the patterns do not match.
-    superiors = await _superiors(selected - listed)
-    if command.old and not command.patterns[0].endswith("%"):
+    superiors = await _find_superiors(selected - listed)
+    if command.is_lsub and not command.patterns[0].endswith("%"):
         superiors = set()  # RFC 3501 section 6.3.9 makes this exception only for "%".
-    elif not recursive and not command.old:
+    elif not recursive and not command.is_lsub:
         # A stored name may contain the separator. Clients that descend level by level find such a
         # mailbox only through a placeholder.
         superiors = set() if command.selection else superiors - selected
-    listed |= {path async for path in paced(superiors) if patterns.match(path)}
-    with_child_info = await _superiors(selected) if recursive else set()
-    missing = listed - found.by_path.keys()
-    with_children = await _superiors(set(found.by_path)) if missing else set()
-    async for path in paced(sorted(listed, key=lambda each: "" if each == INBOX else each)):
-        if command.old:
+    listed |= {path async for path in iterate_paced(superiors) if patterns.match(path)}
+    with_child_info = await _find_superiors(selected) if recursive else set()
+    missing = listed - account_folders.by_path.keys()
+    with_children = await _find_superiors(set(account_folders.by_path)) if missing else set()
+    async for path in iterate_paced(sorted(listed, key=lambda each: "" if each == INBOX else each)):
+        if command.is_lsub:
             attributes = [] if path in selected else ["\\Noselect"]
         else:
-            attributes = _attributes(
-                command, found, path, with_children, "IMAP4REV2" in connection.enabled
+            attributes = _list_attributes(
+                command, account_folders, path, with_children, "IMAP4REV2" in connection.enabled
             )
-        connection.out.untagged(
+        connection.out.write_untagged(
             f'{verb} ({" ".join(attributes)}) "{SEPARATOR}" ',
-            output.mailbox(path, connection.utf8),
+            output.format_mailbox_name(path, connection.utf8),
             ' ("CHILDINFO" ("SUBSCRIBED"))' if path in with_child_info else "",
         )
-        if command.status and path in selected and path in found.by_path:
-            await send_status(connection, path, found.by_path[path], command.status)
+        if command.status and path in selected and path in account_folders.by_path:
+            await send_status(connection, path, account_folders.by_path[path], command.status)
         await connection.out.drain()
     return f"{verb} completed"
 
 
-def _select(command: c.ListMailboxes, found: Folders) -> set[str]:
+def _apply_selection_options(
+    command: c.ListMailboxesCommand, account_folders: MailboxTree
+) -> set[str]:
     """Return the mailbox names that satisfy all selection options of a LIST command."""
-    selected = found.subscribed if "SUBSCRIBED" in command.selection else set(found.by_path)
+    selected = (
+        account_folders.subscribed
+        if "SUBSCRIBED" in command.selection
+        else set(account_folders.by_path)
+    )
     if "SPECIAL-USE" in command.selection:
-        with_role = found.path_by_role.values()
-        return selected & {path for path in with_role if folders.use_of(found.by_path[path])}
+        with_role = account_folders.path_by_role.values()
+        return selected & {
+            path for path in with_role if folders.get_special_use(account_folders.by_path[path])
+        }
     return selected
 
 
-async def _superiors(paths: set[str]) -> set[str]:
+async def _find_superiors(paths: set[str]) -> set[str]:
     superiors: set[str] = set()
-    async for path in paced(paths):
-        superior = names.parent(path)
+    async for path in iterate_paced(paths):
+        superior = names.get_parent(path)
         while superior and superior not in superiors:
             superiors.add(superior)
-            superior = names.parent(superior)
+            superior = names.get_parent(superior)
     return superiors
 
 
-def _attributes(
-    command: c.ListMailboxes, found: Folders, path: str, with_children: set[str], rev2: bool
+def _list_attributes(
+    command: c.ListMailboxesCommand,
+    account_folders: MailboxTree,
+    path: str,
+    with_children: set[str],
+    rev2: bool,
 ) -> list[str]:
     requested = "SUBSCRIBED" in command.selection or "SUBSCRIBED" in command.returned
-    subscribed = ["\\Subscribed"] if requested and path in found.subscribed else []
-    mailbox = found.by_path.get(path)
+    subscribed = ["\\Subscribed"] if requested and path in account_folders.subscribed else []
+    mailbox = account_folders.by_path.get(path)
     if mailbox is None:
         if command.selection and "CHILDREN" in command.returned:
             children = "\\HasChildren" if path in with_children else "\\HasNoChildren"
@@ -100,9 +112,9 @@ def _attributes(
             return [*subscribed, "\\NonExistent"]
         missing = "\\NonExistent" if command.extended or rev2 else "\\Noselect"
         return [missing, "\\HasChildren", *subscribed]
-    children = "\\HasChildren" if mailbox.id in found.parent_ids else "\\HasNoChildren"
-    use = folders.use_of(mailbox)
+    children = "\\HasChildren" if mailbox.id in account_folders.parent_ids else "\\HasNoChildren"
+    use = folders.get_special_use(mailbox)
     return [children, *subscribed, *([use] if use else [])]
 
 
-HANDLERS: dict[type, Handler] = {c.ListMailboxes: _list}
+HANDLERS: dict[type, Handler] = {c.ListMailboxesCommand: _handle_list}

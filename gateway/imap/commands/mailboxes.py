@@ -8,33 +8,35 @@ from typing import TYPE_CHECKING
 
 from mailraft.client import MailboxRole, MailraftError, errors
 from mailraft.client.paths import SEPARATOR
-from mailraft.gateway.common.pacing import Pacer, paced
-from mailraft.gateway.common.retry import once
+from mailraft.gateway.common.pacing import Pacer, iterate_paced
+from mailraft.gateway.common.retry import write_once
 from mailraft.gateway.imap.errors import ImapError, NoError
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar import output
 from mailraft.gateway.imap.mailbox import attributes, folders, names, opening, tables
-from mailraft.gateway.imap.mailbox.selected import Selected
+from mailraft.gateway.imap.mailbox.selected import SelectedMailbox
 from mailraft.v1 import common_pb2, mailbox_pb2, search_pb2
 
 if TYPE_CHECKING:
-    from mailraft.gateway.imap.connection import Connection, Handler
+    from mailraft.gateway.imap.connection import Handler, ImapConnection
 
 
-async def _create(connection: Connection, command: c.Create) -> str:
+async def _handle_create(connection: ImapConnection, command: c.CreateCommand) -> str:
     role = MailboxRole.NONE
     if command.role:
         if command.role.lower() not in folders.ROLES:
             raise NoError(f"Unsupported special use {command.role}", "USEATTR")
         role = folders.ROLES[command.role.lower()]
     path = command.mailbox.removesuffix(SEPARATOR)
-    made = await folders.create(connection.mail, connection.account, path, role)
-    connection.recent.claim((connection.account, made.id, made.uid_validity), made.uid_next)
-    _report_normalized_name(connection, path, made.subscribed)
-    return f"[MAILBOXID ({made.id})] CREATE completed"
+    created = await folders.create(connection.mail, connection.account, path, role)
+    connection.recent.claim(
+        (connection.account, created.id, created.uid_validity), created.uid_next
+    )
+    _report_normalized_name(connection, path, created.subscribed)
+    return f"[MAILBOXID ({created.id})] CREATE completed"
 
 
-def _report_normalized_name(connection: Connection, path: str, subscribed: bool) -> None:
+def _report_normalized_name(connection: ImapConnection, path: str, subscribed: bool) -> None:
     """Send the stored name of a new mailbox if normalization has changed the requested name."""
     normalized = names.normalize(path)
     if normalized != path and "IMAP4REV2" in connection.enabled:
@@ -42,57 +44,63 @@ def _report_normalized_name(connection: Connection, path: str, subscribed: bool)
 
 
 def send_list(
-    connection: Connection, path: str, name_attributes: Sequence[str], *, old_path: str = ""
+    connection: ImapConnection, path: str, name_attributes: Sequence[str], *, old_path: str = ""
 ) -> None:
     """Send an unsolicited LIST response, with OLDNAME if given (RFC 9051 section 6.3.9.7)."""
     utf8 = connection.utf8
-    connection.out.untagged(
+    connection.out.write_untagged(
         f'LIST ({" ".join(name_attributes)}) "{SEPARATOR}" ',
-        output.mailbox(path, utf8),
-        b' ("OLDNAME" (%b))' % output.mailbox(old_path, utf8) if old_path else b"",
+        output.format_mailbox_name(path, utf8),
+        b' ("OLDNAME" (%b))' % output.format_mailbox_name(old_path, utf8) if old_path else b"",
     )
 
 
-async def _delete(connection: Connection, command: c.Delete) -> str:
+async def _handle_delete(connection: ImapConnection, command: c.DeleteCommand) -> str:
     mailbox = await folders.find(connection.mail, connection.account, command.mailbox)
     if folders.is_inbox(mailbox):
         raise NoError("INBOX cannot be deleted", "CANNOT")
-    await once(connection.mail.delete_mailbox, connection.account, mailbox.id, force=True)
+    await write_once(connection.mail.delete_mailbox, connection.account, mailbox.id, force=True)
     if mailbox.subscribed:
         await _keep_subscriptions(connection, [names.normalize(command.mailbox)])
     if connection.selected and connection.selected.mailbox_id == mailbox.id:
         connection.selected = None
-        connection.out.untagged("OK [CLOSED] The selected mailbox was deleted")
+        connection.out.write_untagged("OK [CLOSED] The selected mailbox was deleted")
     return "DELETE completed"
 
 
-async def _keep_subscriptions(connection: Connection, paths: list[str]) -> None:
+async def _keep_subscriptions(connection: ImapConnection, paths: list[str]) -> None:
     """Keep names subscribed after their mailboxes are gone (RFC 3501 section 6.3.6)."""
     try:
         await attributes.add_subscriptions(connection.mail, connection.account, paths)
     except (ImapError, MailraftError):
         # The command itself has taken effect, so it must not be reported as failed.
-        connection.out.untagged("NO The subscription to the old mailbox name could not be kept")
+        connection.out.write_untagged(
+            "NO The subscription to the old mailbox name could not be kept"
+        )
 
 
-async def _rename(connection: Connection, command: c.Rename) -> str:
+async def _handle_rename(connection: ImapConnection, command: c.RenameCommand) -> str:
     mail, account = connection.mail, connection.account
-    found = await folders.read(mail, account)
-    source = found.resolve(command.mailbox)
-    mailbox = found.find(source)
-    requested = command.to.removesuffix(SEPARATOR)
-    if found.get(requested) is not None:
+    account_folders = await folders.read(mail, account)
+    source = account_folders.resolve(command.mailbox)
+    mailbox = account_folders.find(source)
+    requested = command.new_name.removesuffix(SEPARATOR)
+    if account_folders.get(requested) is not None:
         raise NoError("Mailbox already exists", "ALREADYEXISTS")
     target = names.validate(requested)
     if folders.is_inbox(mailbox):
-        return await _empty_inbox(connection, mailbox, target)
+        return await _rename_inbox(connection, mailbox, target)
     if _is_within(target, names.normalize(source)):
         raise NoError("Cannot rename a mailbox to a name below itself", "CANNOT")
-    parent_id = await folders.ensure_exists(mail, account, found, names.parent(target))
+    parent_id = await folders.ensure_exists(
+        mail, account, account_folders, names.get_parent(target)
+    )
     name = target.rpartition(SEPARATOR)[2]
-    await once(mail.update_mailbox, account, mailbox.id, name=name, parent_id=parent_id)
-    await _update_special_use(connection, found, source, target)
-    subscribed = [path async for path in paced(found.subscribed) if _is_within(path, source)]
+    await write_once(mail.update_mailbox, account, mailbox.id, name=name, parent_id=parent_id)
+    await _update_special_use(connection, account_folders, source, target)
+    subscribed = [
+        path async for path in iterate_paced(account_folders.subscribed) if _is_within(path, source)
+    ]
     if subscribed:
         await _keep_subscriptions(connection, sorted(subscribed))
     _report_normalized_name(connection, requested, mailbox.subscribed)
@@ -104,7 +112,7 @@ def _is_within(path: str, superior: str) -> bool:
 
 
 async def _update_special_use(
-    connection: Connection, before: folders.Folders, source: str, target: str
+    connection: ImapConnection, before: folders.MailboxTree, source: str, target: str
 ) -> None:
     """Remove the special use of mailboxes moved to the trash, or assign that of the new name.
 
@@ -112,7 +120,7 @@ async def _update_special_use(
     sent mail there, and that mail would be lost when the trash is emptied.
     """
     roles: dict[str, MailboxRole] = {}
-    implied = names.implied_role(target)
+    implied = names.infer_role(target)
     if _is_in_trash(before, target):
         for path in before.path_by_role.values():
             if _is_within(path, source):
@@ -121,53 +129,55 @@ async def _update_special_use(
         roles[before.by_path[source].id] = implied
     for mailbox_id, role in roles.items():
         with suppress(errors.MailboxRoleExistsError, errors.MailboxNotFoundError):
-            await once(connection.mail.update_mailbox, connection.account, mailbox_id, role=role)
+            await write_once(
+                connection.mail.update_mailbox, connection.account, mailbox_id, role=role
+            )
 
 
-def _is_in_trash(found: folders.Folders, path: str) -> bool:
-    trash = found.path_by_role.get(MailboxRole.TRASH)
-    while path := names.parent(path):
+def _is_in_trash(account_folders: folders.MailboxTree, path: str) -> bool:
+    trash = account_folders.path_by_role.get(MailboxRole.TRASH)
+    while path := names.get_parent(path):
         # A client may use a trash of its own, such as "Deleted Items" next to "Trash".
-        if found.resolve(path) == trash or names.implied_role(path) == MailboxRole.TRASH:
+        if account_folders.resolve(path) == trash or names.infer_role(path) == MailboxRole.TRASH:
             return True
     return False
 
 
-async def _empty_inbox(connection: Connection, inbox: mailbox_pb2.Mailbox, to: str) -> str:
+async def _rename_inbox(connection: ImapConnection, inbox: mailbox_pb2.Mailbox, target: str) -> str:
     """Move all messages of INBOX to a new mailbox (RFC 9051 section 6.3.6)."""
-    made = await folders.create(connection.mail, connection.account, to)
+    created = await folders.create(connection.mail, connection.account, target)
     everything = common_pb2.UidSet(
         mailbox_id=inbox.id, uid_validity=inbox.uid_validity, ranges=[1, 2**32 - 1]
     )
-    await once(connection.mail.move_messages, connection.account, everything, made.id)
+    await write_once(connection.mail.move_messages, connection.account, everything, created.id)
     return "RENAME completed"
 
 
-async def _subscribe(connection: Connection, command: c.Subscribe) -> str:
+async def _handle_subscribe(connection: ImapConnection, command: c.SubscribeCommand) -> str:
     mail, account = connection.mail, connection.account
-    found = await folders.read(mail, account)
-    path = found.resolve(command.mailbox.removesuffix(SEPARATOR))
-    mailbox = found.by_path.get(path)
+    account_folders = await folders.read(mail, account)
+    path = account_folders.resolve(command.mailbox.removesuffix(SEPARATOR))
+    mailbox = account_folders.by_path.get(path)
     if not command.subscribed:
         await attributes.remove_subscription(mail, account, path)
     elif mailbox is None:
         await attributes.add_subscriptions(mail, account, [names.validate(path)])
     if mailbox is not None and mailbox.subscribed != command.subscribed:
-        await once(mail.update_mailbox, account, mailbox.id, subscribed=command.subscribed)
+        await write_once(mail.update_mailbox, account, mailbox.id, subscribed=command.subscribed)
     return "SUBSCRIBE completed" if command.subscribed else "UNSUBSCRIBE completed"
 
 
-async def _namespace(connection: Connection, _: c.Namespace) -> str:
-    connection.out.untagged(f'NAMESPACE (("" "{SEPARATOR}")) NIL NIL')
+async def _handle_namespace(connection: ImapConnection, _: c.NamespaceCommand) -> str:
+    connection.out.write_untagged(f'NAMESPACE (("" "{SEPARATOR}")) NIL NIL')
     return "NAMESPACE completed"
 
 
 async def send_status(
-    connection: Connection, path: str, mailbox: mailbox_pb2.Mailbox, items: tuple[str, ...]
+    connection: ImapConnection, path: str, mailbox: mailbox_pb2.Mailbox, items: tuple[str, ...]
 ) -> None:
     """Send an untagged STATUS response."""
     key = connection.account, mailbox.id, mailbox.uid_validity
-    recent = mailbox.uid_next - connection.recent.first(key, mailbox.uid_next)
+    recent = mailbox.uid_next - connection.recent.get_first_recent_uid(key, mailbox.uid_next)
     values = {
         "MESSAGES": mailbox.total_messages,
         "UIDNEXT": mailbox.uid_next,
@@ -185,36 +195,40 @@ async def send_status(
         with suppress(errors.MailboxNotFoundError):  # A concurrent DELETE must not fail a LIST.
             values["SIZE"] = await _sum_message_sizes(connection, mailbox)
     if "DELETED-STORAGE" in items and mailbox.deleted_messages:
-        values["DELETED-STORAGE"] = await _deleted_bytes(connection, mailbox)
+        values["DELETED-STORAGE"] = await _sum_deleted_bytes(connection, mailbox)
     pairs = " ".join(f"{item} {values[item]}" for item in dict.fromkeys(items))
-    connection.out.untagged("STATUS ", output.mailbox(path, connection.utf8), f" ({pairs})")
+    connection.out.write_untagged(
+        "STATUS ", output.format_mailbox_name(path, connection.utf8), f" ({pairs})"
+    )
 
 
-async def _sum_message_sizes(connection: Connection, mailbox: mailbox_pb2.Mailbox) -> int:
+async def _sum_message_sizes(connection: ImapConnection, mailbox: mailbox_pb2.Mailbox) -> int:
     """Return the sum of RFC822.SIZE over all messages of a mailbox (RFC 8438 section 3).
 
     The store's own counter is too low for messages that are stored with bare LF line endings.
     """
     mail, account = connection.mail, connection.account
-    index = connection.shared.indexes.of(account, mailbox, connection.incarnation)
-    view = Selected(account, mailbox, index, read_only=True)
-    ranges, _ = await opening.read(mail, view, mailbox)
+    index = connection.shared.indexes.get_or_create(account, mailbox, connection.incarnation)
+    view = SelectedMailbox(account, mailbox, index, read_only=True)
+    ranges, _ = await opening.read_uids(mail, view, mailbox)
     total_bytes = 0
     async for table in tables.read(mail, view, ranges, ["RFC822.SIZE"]):
         total_bytes += sum(map(int, table.columns["RFC822.SIZE"]))
     return total_bytes
 
 
-async def _deleted_bytes(connection: Connection, mailbox: mailbox_pb2.Mailbox) -> int:
-    only = search_pb2.MessageFilter(deleted=True)
+async def _sum_deleted_bytes(connection: ImapConnection, mailbox: mailbox_pb2.Mailbox) -> int:
+    deleted_only = search_pb2.MessageFilter(deleted=True)
     total_bytes, pacer = 0, Pacer()
-    async for message in connection.mail.iter_messages(connection.account, mailbox.id, only=only):
+    async for message in connection.mail.iter_messages(
+        connection.account, mailbox.id, only=deleted_only
+    ):
         total_bytes += message.size_bytes
         await pacer.checkpoint()
     return total_bytes
 
 
-async def _status(connection: Connection, command: c.Status) -> str:
+async def _handle_status(connection: ImapConnection, command: c.StatusCommand) -> str:
     if "HIGHESTMODSEQ" in command.items:
         connection.enable_condstore()
     mailbox = await folders.find(connection.mail, connection.account, command.mailbox)
@@ -223,10 +237,10 @@ async def _status(connection: Connection, command: c.Status) -> str:
 
 
 HANDLERS: dict[type, Handler] = {
-    c.Create: _create,
-    c.Delete: _delete,
-    c.Rename: _rename,
-    c.Subscribe: _subscribe,
-    c.Namespace: _namespace,
-    c.Status: _status,
+    c.CreateCommand: _handle_create,
+    c.DeleteCommand: _handle_delete,
+    c.RenameCommand: _handle_rename,
+    c.SubscribeCommand: _handle_subscribe,
+    c.NamespaceCommand: _handle_namespace,
+    c.StatusCommand: _handle_status,
 }

@@ -6,7 +6,7 @@ from itertools import accumulate
 from typing import TYPE_CHECKING
 
 from mailraft.client.paths import SEPARATOR
-from mailraft.gateway.common.pacing import paced
+from mailraft.gateway.common.pacing import iterate_paced
 from mailraft.gateway.imap.commands.fetching import send_new_message_data
 from mailraft.gateway.imap.commands.mailboxes import send_list, send_status
 from mailraft.gateway.imap.grammar import commands as c
@@ -14,15 +14,15 @@ from mailraft.gateway.imap.mailbox import folders, uids
 from mailraft.v1 import mailbox_pb2
 
 if TYPE_CHECKING:
-    from mailraft.gateway.imap.connection import Connection, Handler
+    from mailraft.gateway.imap.connection import Handler, ImapConnection
 
 
-async def _notify(connection: Connection, command: c.Notify) -> str:
+async def _handle_notify(connection: ImapConnection, command: c.NotifyCommand) -> str:
     if not command.groups:
         connection.notifier, connection.notify_used = None, True
         return "Notifications disabled"
     current = await folders.read(connection.mail, connection.account)
-    notifier = _Notifier(connection, command.groups, current)
+    notifier = _MailboxNotifier(connection, command.groups, current)
     if command.status:
         await notifier.send_initial_status()
     connection.notifier, connection.notify_used = notifier, True
@@ -32,7 +32,7 @@ async def _notify(connection: Connection, command: c.Notify) -> str:
 class _EventFilter:
     """Determines which events the client has requested for a mailbox that is not selected."""
 
-    def __init__(self, groups: tuple[c.EventGroup, ...], current: folders.Folders) -> None:
+    def __init__(self, groups: tuple[c.EventGroup, ...], current: folders.MailboxTree) -> None:
         self._groups = [(group, frozenset(map(current.resolve, group.names))) for group in groups]
 
     def events(self, path: str, subscribed: bool) -> frozenset[str]:
@@ -41,7 +41,7 @@ class _EventFilter:
         Groups after the first matching one that specifies NONE are ignored.
         """
         lineage = list(accumulate(path.split(SEPARATOR), lambda a, b: a + SEPARATOR + b))
-        events: frozenset[str] = frozenset()
+        requested: frozenset[str] = frozenset()
         for group, names in self._groups:
             if (
                 group.kind in ("PERSONAL", "INBOXES")  # Mail can be delivered to any mailbox.
@@ -51,15 +51,18 @@ class _EventFilter:
             ):
                 if not group.events:
                     break
-                events |= group.events
-        return events
+                requested |= group.events
+        return requested
 
 
-class _Notifier:
+class _MailboxNotifier:
     """Sends NOTIFY events by comparing all mailboxes of an account with their previous state."""
 
     def __init__(
-        self, connection: Connection, groups: tuple[c.EventGroup, ...], current: folders.Folders
+        self,
+        connection: ImapConnection,
+        groups: tuple[c.EventGroup, ...],
+        current: folders.MailboxTree,
     ) -> None:
         self._connection, self._filter, self._folders = (
             connection,
@@ -69,7 +72,7 @@ class _Notifier:
         self._selected_group = next((it for it in groups if it.kind.startswith("SELECTED")), None)
 
     async def send_initial_status(self) -> None:
-        async for path, mailbox in paced(self._folders.by_path.items()):
+        async for path, mailbox in iterate_paced(self._folders.by_path.items()):
             await self._send_status(path, mailbox, self._filter.events(path, mailbox.subscribed))
 
     async def send_events(self, idling: bool) -> None:
@@ -89,62 +92,70 @@ class _Notifier:
         if self._selected_group is not None and self._selected_group.items:
             await send_new_message_data(self._connection, self._selected_group.items, arrived)
 
-    async def _send_name_events(self, before: folders.Folders) -> None:
+    async def _send_name_events(self, before: folders.MailboxTree) -> None:
         """Send LIST responses for created, deleted and renamed mailboxes (RFC 5465 section 5.4)."""
-        old_paths = {it.id: path async for path, it in paced(before.by_path.items())}
-        new_paths = {it.id: path async for path, it in paced(self._folders.by_path.items())}
+        old_paths = {it.id: path async for path, it in iterate_paced(before.by_path.items())}
+        new_paths = {it.id: path async for path, it in iterate_paced(self._folders.by_path.items())}
         parents: dict[str, None] = {}
-        async for mailbox_id in paced(old_paths | new_paths):
+        async for mailbox_id in iterate_paced(old_paths | new_paths):
             old, new = old_paths.get(mailbox_id, ""), new_paths.get(mailbox_id, "")
             if old == new or not (
-                self._wants("MAILBOXNAME", old, before) or self._wants("MAILBOXNAME", new)
+                self._is_requested("MAILBOXNAME", old, before)
+                or self._is_requested("MAILBOXNAME", new)
             ):
                 continue
             if not (old and new):
                 await self._send_list(old or new)
                 parents[(old or new).rpartition(SEPARATOR)[0]] = None
                 continue
-            was, now = before.by_path[old], self._folders.by_path[new]
+            old_mailbox, new_mailbox = before.by_path[old], self._folders.by_path[new]
             parent = old.rpartition(SEPARATOR)[0]
-            follows_parent = (was.name, was.parent_id) == (now.name, now.parent_id)
-            if not (follows_parent and self._wants("MAILBOXNAME", parent, before)):
+            follows_parent = (old_mailbox.name, old_mailbox.parent_id) == (
+                new_mailbox.name,
+                new_mailbox.parent_id,
+            )
+            if not (follows_parent and self._is_requested("MAILBOXNAME", parent, before)):
                 await self._send_list(new, old_path=old)
-        async for parent in paced(parents):
+        async for parent in iterate_paced(parents):
             if parent in before.by_path and (mailbox := self._folders.by_path.get(parent)):
                 has_children = mailbox.id in self._folders.parent_ids
                 await self._send_list(
                     parent, "\\HasChildren" if has_children else "\\HasNoChildren"
                 )
 
-    async def _send_subscription_events(self, before: folders.Folders) -> None:
+    async def _send_subscription_events(self, before: folders.MailboxTree) -> None:
         """Send LIST responses for names whose subscription has changed (RFC 5465 section 5.5)."""
-        async for path in paced(sorted(before.subscribed ^ self._folders.subscribed)):
+        async for path in iterate_paced(sorted(before.subscribed ^ self._folders.subscribed)):
             if "SUBSCRIPTIONCHANGE" in self._filter.events(path, subscribed=True):
                 await self._send_list(path)
 
-    async def _send_message_events(self, before: folders.Folders) -> None:
+    async def _send_message_events(self, before: folders.MailboxTree) -> None:
         """Send STATUS for the changed mailboxes that are not selected (RFC 5465 sections
         5.1-5.3).
         """
-        previous = {it.id: it async for it in paced(before.by_path.values())}
-        async for path, now in paced(self._folders.by_path.items()):
+        previous = {it.id: it async for it in iterate_paced(before.by_path.values())}
+        async for path, new_mailbox in iterate_paced(self._folders.by_path.items()):
             empty = mailbox_pb2.Mailbox(
-                uid_next=1, uid_validity=now.uid_validity, highest_modseq=now.highest_modseq
+                uid_next=1,
+                uid_validity=new_mailbox.uid_validity,
+                highest_modseq=new_mailbox.highest_modseq,
             )
-            old = previous.get(now.id, empty)
-            arrived = now.uid_next - old.uid_next
+            old = previous.get(new_mailbox.id, empty)
+            arrived = new_mailbox.uid_next - old.uid_next
             occurred = {
                 "MESSAGENEW": arrived > 0,
-                "MESSAGEEXPUNGE": now.total_messages < old.total_messages + arrived,
-                "FLAGCHANGE": now.highest_modseq != old.highest_modseq
-                or now.uid_validity != old.uid_validity,
+                "MESSAGEEXPUNGE": new_mailbox.total_messages < old.total_messages + arrived,
+                "FLAGCHANGE": new_mailbox.highest_modseq != old.highest_modseq
+                or new_mailbox.uid_validity != old.uid_validity,
             }
             if events := frozenset(event for event, holds in occurred.items() if holds):
-                wanted = self._filter.events(path, now.subscribed)
-                await self._send_status(path, now, events & wanted)
+                requested = self._filter.events(path, new_mailbox.subscribed)
+                await self._send_status(path, new_mailbox, events & requested)
 
-    def _wants(self, event: str, path: str, among: folders.Folders | None = None) -> bool:
-        mailbox = (among or self._folders).by_path.get(path)
+    def _is_requested(
+        self, event: str, path: str, snapshot: folders.MailboxTree | None = None
+    ) -> bool:
+        mailbox = (snapshot or self._folders).by_path.get(path)
         return mailbox is not None and event in self._filter.events(path, mailbox.subscribed)
 
     async def _send_list(self, path: str, *attributes: str, old_path: str = "") -> None:
@@ -153,7 +164,7 @@ class _Notifier:
             attributes += ("\\NonExistent",)
         if path in self._folders.subscribed:
             attributes += ("\\Subscribed",)
-        if mailbox is not None and (use := folders.use_of(mailbox)):
+        if mailbox is not None and (use := folders.get_special_use(mailbox)):
             attributes += (use,)
         send_list(self._connection, path, attributes, old_path=old_path)
         await self._connection.out.drain()
@@ -174,4 +185,4 @@ class _Notifier:
             await connection.out.drain()
 
 
-HANDLERS: dict[type, Handler] = {c.Notify: _notify}
+HANDLERS: dict[type, Handler] = {c.NotifyCommand: _handle_notify}

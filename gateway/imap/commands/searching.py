@@ -9,17 +9,17 @@ from mailraft.client import MailraftError
 from mailraft.gateway.imap.commands.fetching import send_new_message_data
 from mailraft.gateway.imap.errors import NoError
 from mailraft.gateway.imap.grammar import commands as c
-from mailraft.gateway.imap.grammar.search import BAD_CHARSET, BadCharsetError, Key, walk
+from mailraft.gateway.imap.grammar.search import BAD_CHARSET, BadCharsetError, SearchKey, walk
 from mailraft.gateway.imap.mailbox import tables, uids
 from mailraft.gateway.imap.search import results, sorting, threads
-from mailraft.gateway.imap.search.matching import matching
+from mailraft.gateway.imap.search.matching import find_matches
 
 if TYPE_CHECKING:
-    from mailraft.gateway.imap.connection import Connection, Handler
+    from mailraft.gateway.imap.connection import Handler, ImapConnection
 
 
-async def _search(connection: Connection, command: c.Search) -> str:
-    selected = connection.mailbox()
+async def _handle_search(connection: ImapConnection, command: c.SearchCommand) -> str:
+    selected = connection.require_selected()
     options = command.returned or frozenset()
     if "UPDATE" in options:
         connection.updates.check_tag(connection.tag)
@@ -33,67 +33,67 @@ async def _search(connection: Connection, command: c.Search) -> str:
     return "SORT completed" if command.sort else "SEARCH completed"
 
 
-async def _search_and_respond(connection: Connection, command: c.Search) -> None:
-    selected = connection.mailbox()
+async def _search_and_respond(connection: ImapConnection, command: c.SearchCommand) -> None:
+    selected = connection.require_selected()
     options = command.returned or frozenset()
-    found, modseqs = await _find(connection, command.key, command.by_uid)
-    ordered = found
+    matches, modseqs = await _find_matches(connection, command.key, command.by_uid)
+    ordered = matches
     if command.sort:
-        order = await sorting.sort_messages(connection.mail, selected, found, command.sort)
+        order = await sorting.sort_messages(connection.mail, selected, matches, command.sort)
         ordered = await results.to_runs((uid, uid) for uid in order)
     modseq = 0
     if _has_modseq_key(command.key):
         returned = await results.select_returned(command, ordered)
-        modseq = await _highest_modseq(connection, returned, modseqs)
+        modseq = await _find_highest_modseq(connection, returned, modseqs)
     if "UPDATE" in options and command.sort:
-        connection.updates.refuse(connection.tag, "Updates of sorted results are not supported")
+        connection.updates.reject(connection.tag, "Updates of sorted results are not supported")
     elif "UPDATE" in options:
         items = command.update_items
         send_new = partial(send_new_message_data, connection, items) if items else None
         await connection.updates.add(
-            selected, connection.tag, command.key, command.by_uid, found, send_new=send_new
+            selected, connection.tag, command.key, command.by_uid, matches, send_new=send_new
         )
     if "SAVE" in options:
         selected.saved = await results.select_returned(command, ordered)
     if options != {"SAVE"}:
-        await _respond(connection, command, ordered, modseq)
+        await _send_results(connection, command, ordered, modseq)
 
 
-async def _respond(
-    connection: Connection, command: c.Search, ordered: results.Runs, modseq: int
+async def _send_results(
+    connection: ImapConnection, command: c.SearchCommand, ordered: results.Runs, modseq: int
 ) -> None:
     if not command.by_uid:
-        number = connection.mailbox().map.number
+        number = connection.require_selected().uid_map.to_sequence_number
         ordered = await results.to_runs((number(first), number(last)) for first, last in ordered)
     if command.returned is None and (command.sort or "IMAP4REV2" not in connection.enabled):
         name = "SORT" if command.sort else "SEARCH"
         numbers = await results.format_list(ordered)
-        connection.out.untagged(name, numbers, f" (MODSEQ {modseq})" if modseq else "")
+        connection.out.write_untagged(name, numbers, f" (MODSEQ {modseq})" if modseq else "")
     else:
         prefix = f'ESEARCH (TAG "{connection.tag}"){" UID" if command.by_uid else ""}'
         data = await results.format_return_data(command, ordered)
-        connection.out.untagged(prefix, data, f" MODSEQ {modseq}" if modseq else "")
+        connection.out.write_untagged(prefix, data, f" MODSEQ {modseq}" if modseq else "")
 
 
-async def _thread(connection: Connection, command: c.Thread) -> str:
-    selected = connection.mailbox()
-    found, _ = await _find(connection, command.key, command.by_uid)
-    envelopes = sorting.read_envelopes(connection.mail, selected, found)
-    number_of_uid = int if command.by_uid else selected.map.number
-    listed = await threads.thread_messages(command.algorithm, envelopes, number_of_uid)
-    connection.out.untagged("THREAD", f" {listed}" if listed else "")
+async def _handle_thread(connection: ImapConnection, command: c.ThreadCommand) -> str:
+    selected = connection.require_selected()
+    matches, _ = await _find_matches(connection, command.key, command.by_uid)
+    envelopes = sorting.read_envelopes(connection.mail, selected, matches)
+    number_of_uid = int if command.by_uid else selected.uid_map.to_sequence_number
+    thread_list = await threads.thread_messages(command.algorithm, envelopes, number_of_uid)
+    connection.out.write_untagged("THREAD", f" {thread_list}" if thread_list else "")
     return "THREAD completed"
 
 
-async def _cancel_update(connection: Connection, command: c.CancelUpdate) -> str:
-    connection.mailbox()
+async def _handle_cancel_update(connection: ImapConnection, command: c.CancelUpdateCommand) -> str:
+    connection.require_selected()
     for tag in command.tags:
         connection.updates.cancel(tag)
     return "CANCELUPDATE completed"
 
 
-async def _find(
-    connection: Connection, key: Key, by_uid: bool
+async def _find_matches(
+    connection: ImapConnection, key: SearchKey, by_uid: bool
 ) -> tuple[uids.Ranges, dict[int, int]]:
     """Send pending untagged updates, and search the mailbox as the client then knows it."""
     if key is BAD_CHARSET:
@@ -103,28 +103,30 @@ async def _find(
     await connection.send_updates(expunges=by_uid and not has_sequence_numbers)
     if _has_modseq_key(key):
         connection.enable_condstore()
-    return await matching(connection.mail, connection.mailbox(), key)
+    return await find_matches(connection.mail, connection.require_selected(), key)
 
 
-def _has_modseq_key(key: Key) -> bool:
+def _has_modseq_key(key: SearchKey) -> bool:
     return any(each.name == "MODSEQ" for each in walk(key))
 
 
-async def _highest_modseq(
-    connection: Connection, returned: uids.Ranges, recent_modseqs: dict[int, int]
+async def _find_highest_modseq(
+    connection: ImapConnection, returned: uids.Ranges, recent_modseqs: dict[int, int]
 ) -> int:
     """Return the highest MODSEQ of the returned messages, or 0 (RFC 7162 section 3.1.5)."""
     highest = 0
-    async for batch in results.batches(uids.each(returned)):
+    async for batch in results.iter_batches(uids.iter_numbers(returned)):
         highest = max(highest, *(recent_modseqs.get(uid, 0) for uid in batch))
     if not highest:  # The search has read only the MODSEQs above its keys, as in NOT MODSEQ 7.
-        async for table in tables.read(connection.mail, connection.mailbox(), returned, ["MODSEQ"]):
+        async for table in tables.read(
+            connection.mail, connection.require_selected(), returned, ["MODSEQ"]
+        ):
             highest = max([highest, *(int(each[1:-1]) for each in table.columns["MODSEQ"])])
     return highest
 
 
 HANDLERS: dict[type, Handler] = {
-    c.Search: _search,
-    c.Thread: _thread,
-    c.CancelUpdate: _cancel_update,
+    c.SearchCommand: _handle_search,
+    c.ThreadCommand: _handle_thread,
+    c.CancelUpdateCommand: _handle_cancel_update,
 }

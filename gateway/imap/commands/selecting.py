@@ -6,63 +6,63 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from mailraft.client import MailraftError, errors
-from mailraft.gateway.common.pacing import Pacer, paced
+from mailraft.gateway.common.pacing import Pacer, iterate_paced
 from mailraft.gateway.imap.commands.changing import expunge_deleted
 from mailraft.gateway.imap.commands.mailboxes import send_list
 from mailraft.gateway.imap.errors import BadError
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.mailbox import folders, opening, uids
-from mailraft.gateway.imap.mailbox.selected import Selected
+from mailraft.gateway.imap.mailbox.selected import SelectedMailbox
 
 if TYPE_CHECKING:
-    from mailraft.gateway.imap.connection import Connection, Handler
+    from mailraft.gateway.imap.connection import Handler, ImapConnection
 
 
-async def _select(connection: Connection, command: c.Select) -> str:
+async def _handle_select(connection: ImapConnection, command: c.SelectCommand) -> str:
     mail, account, out = connection.mail, connection.account, connection.out
     if command.resync is not None and "QRESYNC" not in connection.enabled:
         raise BadError("The QRESYNC parameter requires ENABLE QRESYNC")
     connection.updates.clear()
     if connection.selected is not None:
         connection.selected = None
-        out.untagged("OK [CLOSED] Previous mailbox closed")
+        out.write_untagged("OK [CLOSED] Previous mailbox closed")
     if command.condstore:
         connection.enabled.add("CONDSTORE")
     mailbox = await folders.find(mail, account, command.mailbox)
     path = command.mailbox
     if "IMAP4REV2" in connection.enabled and not path.isascii():
         path = (await folders.read(mail, account)).resolve(path)
-    index = connection.shared.indexes.of(account, mailbox, connection.incarnation)
-    selected = Selected(account, mailbox, index, command.read_only)
+    index = connection.shared.indexes.get_or_create(account, mailbox, connection.incarnation)
+    selected = SelectedMailbox(account, mailbox, index, command.read_only)
     pacer = Pacer()
-    ranges, first_unseen = await opening.read(mail, selected, mailbox)
+    ranges, first_unseen = await opening.read_uids(mail, selected, mailbox)
     await pacer.checkpoint()
-    selected.map = uids.UidMap(ranges)
+    selected.uid_map = uids.UidMap(ranges)
     await pacer.checkpoint()
-    selected.met_keywords = connection.shared.keywords.setdefault(
+    selected.shared_keywords = connection.shared.keywords.setdefault(
         (connection.incarnation, selected.key), set()
     )
-    selected.meet(selected.keywords)
-    selected.keywords |= selected.met_keywords
+    selected.record_keywords(selected.keywords)
+    selected.keywords |= selected.shared_keywords
     await connection.spellings.load(selected.keywords)
     connection.selected = selected
-    out.untagged(f"{len(selected.map)} EXISTS")
+    out.write_untagged(f"{len(selected.uid_map)} EXISTS")
     if "IMAP4REV2" in connection.enabled:
-        use, renamed = folders.use_of(mailbox), path != command.mailbox
+        use, renamed = folders.get_special_use(mailbox), path != command.mailbox
         send_list(
             connection, path, [use] if use else [], old_path=command.mailbox if renamed else ""
         )
     else:
         # No message is recent in a mailbox that no session has selected before.
-        first = connection.recent.first(selected.key, selected.uid_next)
+        first = connection.recent.get_first_recent_uid(selected.key, selected.uid_next)
         connection.send_recent([(first, selected.uid_next)])
-        if number := selected.map.number(first_unseen):
-            out.untagged(f"OK [UNSEEN {number}] First unseen message")
+        if number := selected.uid_map.to_sequence_number(first_unseen):
+            out.write_untagged(f"OK [UNSEEN {number}] First unseen message")
     connection.send_all_flags()
-    out.untagged(f"OK [UIDVALIDITY {selected.uid_validity}] UIDs are valid")
-    out.untagged(f"OK [UIDNEXT {selected.uid_next}] Predicted next UID")
+    out.write_untagged(f"OK [UIDVALIDITY {selected.uid_validity}] UIDs are valid")
+    out.write_untagged(f"OK [UIDNEXT {selected.uid_next}] Predicted next UID")
     connection.send_highest_modseq()
-    out.untagged(f"OK [MAILBOXID ({selected.mailbox_id})] Mailbox ID")
+    out.write_untagged(f"OK [MAILBOXID ({selected.mailbox_id})] Mailbox ID")
     if command.resync is not None and command.resync.uid_validity == selected.uid_validity:
         try:
             await _resynchronize(connection, command.resync)
@@ -72,25 +72,31 @@ async def _select(connection: Connection, command: c.Select) -> str:
     return f"[READ-{'ONLY] EXAMINE' if command.read_only else 'WRITE] SELECT'} completed"
 
 
-async def _resynchronize(connection: Connection, resync: c.Resync) -> None:
+async def _resynchronize(connection: ImapConnection, resync: c.QresyncParameter) -> None:
     """Send the expunges and flag changes since the client's MODSEQ (RFC 7162 section 3.2.5)."""
     known = resync.known.ranges if resync.known else ()
-    gone, changed = await connection.mailbox().changes_since(connection.mail, resync.modseq, known)
-    if gone:
-        connection.out.untagged("VANISHED (EARLIER) ", uids.written(gone))
+    expunged, changed = await connection.require_selected().read_changes_since(
+        connection.mail, resync.modseq, known
+    )
+    if expunged:
+        connection.out.write_untagged("VANISHED (EARLIER) ", uids.format_set(expunged))
     if known:
-        wanted = uids.UidMap(known)
-        changed = [change async for change in paced(changed) if wanted.number(change.uid)]
+        known_uids = uids.UidMap(known)
+        changed = [
+            change
+            async for change in iterate_paced(changed)
+            if known_uids.to_sequence_number(change.uid)
+        ]
     await connection.send_flag_changes(changed)
 
 
-async def _close(connection: Connection, command: c.Close) -> str:
-    selected = connection.mailbox()
+async def _handle_close(connection: ImapConnection, command: c.CloseCommand) -> str:
+    selected = connection.require_selected()
     if command.expunge and not selected.read_only:
         with suppress(errors.MailboxNotFoundError):  # A deleted mailbox has nothing to expunge.
-            await expunge_deleted(connection, selected.map.ranges)
+            await expunge_deleted(connection, selected.uid_map.ranges)
     connection.selected = None
     return "CLOSE completed" if command.expunge else "UNSELECT completed"
 
 
-HANDLERS: dict[type, Handler] = {c.Select: _select, c.Close: _close}
+HANDLERS: dict[type, Handler] = {c.SelectCommand: _handle_select, c.CloseCommand: _handle_close}

@@ -6,18 +6,18 @@ import asyncio
 from base64 import b64encode
 from typing import TYPE_CHECKING
 
-from mailraft.gateway.auth.logins import LoginFailedError, LoginThrottledError
+from mailraft.gateway.auth.logins import AuthenticationError, LoginThrottledError
 from mailraft.gateway.imap.errors import BadError, ByeError, NoError
 from mailraft.gateway.imap.grammar import commands as c
-from mailraft.gateway.imap.grammar.parser import base64
+from mailraft.gateway.imap.grammar.parser import decode_base64
 from mailraft.gateway.imap.mailbox.defaults import create_default_mailboxes
-from mailraft.gateway.imap.settings import BEFORE_LOGIN_MAX_BYTES, LOGINS_MAX
+from mailraft.gateway.imap.settings import BEFORE_LOGIN_MAX_BYTES, FAILED_LOGINS_MAX
 
 if TYPE_CHECKING:
-    from mailraft.gateway.imap.connection import Connection, Handler
+    from mailraft.gateway.imap.connection import Handler, ImapConnection
 
-_ALWAYS = ("IMAP4rev1", "IMAP4rev2", "LITERAL+", "SASL-IR", "ID", "ENABLE", "IDLE")
-_LOGGED_IN = (
+_BASE_CAPABILITIES = ("IMAP4rev1", "IMAP4rev2", "LITERAL+", "SASL-IR", "ID", "ENABLE", "IDLE")
+_AUTHENTICATED_CAPABILITIES = (
     *("NAMESPACE", "UNSELECT", "CHILDREN", "UIDPLUS", "MOVE", "MULTIAPPEND", "ESEARCH"),
     *("SEARCHRES", "LIST-EXTENDED", "LIST-STATUS", "SPECIAL-USE", "CREATE-SPECIAL-USE"),
     *("STATUS=SIZE", "UTF8=ACCEPT", "SORT", "SORT=DISPLAY", "ESORT", "THREAD=REFERENCES"),
@@ -33,11 +33,14 @@ _ENABLED_BY = {
 }
 
 
-def capabilities(connection: Connection) -> str:
+def format_capabilities(connection: ImapConnection) -> str:
     """Return the capabilities that apply in the current state of the connection."""
-    words = list(_ALWAYS)
+    words = list(_BASE_CAPABILITIES)
     if connection.account:
-        words += [*_LOGGED_IN, f"APPENDLIMIT={connection.settings.message_max_bytes}"]
+        words += [
+            *_AUTHENTICATED_CAPABILITIES,
+            f"APPENDLIMIT={connection.settings.message_max_bytes}",
+        ]
         return " ".join(words)
     if connection.settings.tls and not connection.encrypted:
         words.append("STARTTLS")
@@ -45,31 +48,31 @@ def capabilities(connection: Connection) -> str:
     return " ".join(words)
 
 
-def _may_log_in(connection: Connection) -> bool:
+def _may_log_in(connection: ImapConnection) -> bool:
     return connection.encrypted or connection.settings.plain_login
 
 
-async def _capability(connection: Connection, _: c.Capability) -> str:
-    connection.out.untagged("CAPABILITY ", capabilities(connection))
+async def _handle_capability(connection: ImapConnection, _: c.CapabilityCommand) -> str:
+    connection.out.write_untagged("CAPABILITY ", format_capabilities(connection))
     return "CAPABILITY completed"
 
 
-async def _noop(_: Connection, __: c.Noop) -> str:
+async def _handle_noop(_: ImapConnection, __: c.NoopCommand) -> str:
     return "NOOP completed"
 
 
-async def _logout(connection: Connection, _: c.Logout) -> str:
-    connection.out.untagged("BYE Logging out")
+async def _handle_logout(connection: ImapConnection, _: c.LogoutCommand) -> str:
+    connection.out.write_untagged("BYE Logging out")
     connection.selected, connection.ended = None, True
     return "LOGOUT completed"
 
 
-async def _id(connection: Connection, _: c.Id) -> str:
-    connection.out.untagged('ID ("name" "mailraft")')
+async def _handle_id(connection: ImapConnection, _: c.IdCommand) -> str:
+    connection.out.write_untagged('ID ("name" "mailraft")')
     return "ID completed"
 
 
-async def _start_tls(connection: Connection, _: c.StartTls) -> str:
+async def _handle_start_tls(connection: ImapConnection, _: c.StartTlsCommand) -> str:
     tls, writer = connection.settings.tls, connection.writer
     if tls is None or connection.encrypted or connection.account:
         raise BadError("STARTTLS is not available")
@@ -77,22 +80,22 @@ async def _start_tls(connection: Connection, _: c.StartTls) -> str:
     writer.transport.pause_reading()  # type: ignore[attr-defined]  # all stream transports can
     if connection.reader.pending or await _has_buffered_data(connection.stream):
         raise ByeError("Unexpected data after STARTTLS")
-    connection.afterwards = lambda: writer.start_tls(tls)
+    connection.after_response = lambda: writer.start_tls(tls)
     return "Begin TLS negotiation now"
 
 
-async def _compress(connection: Connection, _: c.Compress) -> str:
+async def _handle_compress(connection: ImapConnection, _: c.CompressCommand) -> str:
     """Start DEFLATE compression (RFC 4978)."""
     if connection.out.compressed:
         raise NoError("Compression is already active", "COMPRESSIONACTIVE")
     if connection.reader.pending:
         raise ByeError("Unexpected data after COMPRESS")
 
-    async def begin() -> None:
+    async def start_compression() -> None:
         connection.reader.decompress()
         connection.out.compress()
 
-    connection.afterwards = begin
+    connection.after_response = start_compression
     return "DEFLATE active"
 
 
@@ -104,22 +107,24 @@ async def _has_buffered_data(stream: asyncio.StreamReader) -> bool:
         return False
 
 
-async def _login(connection: Connection, command: c.Login) -> str:
+async def _handle_login(connection: ImapConnection, command: c.LoginCommand) -> str:
     _check_login_allowed(connection)
     return await _log_in(connection, command.name, command.password)
 
 
-async def _authenticate(connection: Connection, command: c.Authenticate) -> str:
+async def _handle_authenticate(connection: ImapConnection, command: c.AuthenticateCommand) -> str:
     """Run AUTHENTICATE with PLAIN (RFC 4616) or LOGIN (draft-murchison-sasl-login)."""
     _check_login_allowed(connection)
     if command.mechanism == "PLAIN":
         response = command.initial
-        fields = (await _challenge(connection, b"") if response is None else response).split(b"\0")
+        fields = (await _send_challenge(connection, b"") if response is None else response).split(
+            b"\0"
+        )
         if len(fields) != 3:
             raise BadError("Invalid PLAIN response")
     elif command.mechanism == "LOGIN":
-        username = command.initial or await _challenge(connection, b"Username:")
-        fields = [b"", username, await _challenge(connection, b"Password:")]
+        username = command.initial or await _send_challenge(connection, b"Username:")
+        fields = [b"", username, await _send_challenge(connection, b"Password:")]
     else:
         raise NoError("Unsupported authentication mechanism", "CANNOT")
     try:
@@ -131,34 +136,34 @@ async def _authenticate(connection: Connection, command: c.Authenticate) -> str:
     return await _log_in(connection, name, password)
 
 
-async def _challenge(connection: Connection, challenge: bytes) -> bytes:
+async def _send_challenge(connection: ImapConnection, challenge: bytes) -> bytes:
     """Send a SASL challenge and return the client's decoded response."""
-    connection.out.line("+ ", b64encode(challenge).decode())
+    connection.out.write_line("+ ", b64encode(challenge).decode())
     await connection.out.flush()
     try:
         async with asyncio.timeout(connection.settings.login_timeout_s):
-            line = await connection.reader.line(BEFORE_LOGIN_MAX_BYTES)
+            line = await connection.reader.read_line(BEFORE_LOGIN_MAX_BYTES)
     except TimeoutError:
         raise ByeError("Timeout during authentication") from None
     if line == b"*":
         raise BadError("Authentication canceled")
-    return base64(line)
+    return decode_base64(line)
 
 
-def _check_login_allowed(connection: Connection) -> None:
+def _check_login_allowed(connection: ImapConnection) -> None:
     if connection.account:
         raise BadError("Already logged in")
     if not _may_log_in(connection):
         raise NoError("Plaintext authentication requires TLS", "PRIVACYREQUIRED")
 
 
-async def _log_in(connection: Connection, name: str, password: str) -> str:
+async def _log_in(connection: ImapConnection, name: str, password: str) -> str:
     try:
         login = await connection.shared.logins.authenticate(name, password, connection.address)
-    except LoginFailedError as error:
+    except AuthenticationError as error:
         connection.failed_logins += 1
         throttled = isinstance(error, LoginThrottledError)
-        if connection.failed_logins >= LOGINS_MAX:
+        if connection.failed_logins >= FAILED_LOGINS_MAX:
             raise ByeError("Too many failed logins", "UNAVAILABLE" if throttled else "") from None
         if throttled:
             raise NoError("Too many failed logins, try again later", "UNAVAILABLE") from None
@@ -166,28 +171,28 @@ async def _log_in(connection: Connection, name: str, password: str) -> str:
     connection.log_in(login.account_id, login.incarnation)
     if connection.settings.default_mailboxes:
         await create_default_mailboxes(connection.mail, connection.account)
-    return f"[CAPABILITY {capabilities(connection)}] Logged in"
+    return f"[CAPABILITY {format_capabilities(connection)}] Logged in"
 
 
-async def _enable(connection: Connection, command: c.Enable) -> str:
+async def _handle_enable(connection: ImapConnection, command: c.EnableCommand) -> str:
     """Run ENABLE, ignoring the names of unknown extensions (RFC 5161 section 3.1)."""
-    found = [name for name in dict.fromkeys(command.names) if name in _ENABLED_BY]
-    for name in found:
+    supported = [name for name in dict.fromkeys(command.names) if name in _ENABLED_BY]
+    for name in supported:
         if "CONDSTORE" in _ENABLED_BY[name]:
             connection.enable_condstore()
         connection.enabled |= _ENABLED_BY[name]
-    connection.out.untagged(" ".join(["ENABLED", *found]).replace("REV2", "rev2"))
+    connection.out.write_untagged(" ".join(["ENABLED", *supported]).replace("REV2", "rev2"))
     return "ENABLE completed"
 
 
 HANDLERS: dict[type, Handler] = {
-    c.Capability: _capability,
-    c.Noop: _noop,
-    c.Logout: _logout,
-    c.Id: _id,
-    c.StartTls: _start_tls,
-    c.Login: _login,
-    c.Authenticate: _authenticate,
-    c.Enable: _enable,
-    c.Compress: _compress,
+    c.CapabilityCommand: _handle_capability,
+    c.NoopCommand: _handle_noop,
+    c.LogoutCommand: _handle_logout,
+    c.IdCommand: _handle_id,
+    c.StartTlsCommand: _handle_start_tls,
+    c.LoginCommand: _handle_login,
+    c.AuthenticateCommand: _handle_authenticate,
+    c.EnableCommand: _handle_enable,
+    c.CompressCommand: _handle_compress,
 }

@@ -9,37 +9,37 @@ from dataclasses import dataclass
 from datetime import datetime
 
 from mailraft.gateway.imap.grammar.fetch import FetchItem
-from mailraft.gateway.imap.grammar.scanner import Numbers, Piece
-from mailraft.gateway.imap.grammar.search import Key
+from mailraft.gateway.imap.grammar.scanner import Piece, SequenceSet
+from mailraft.gateway.imap.grammar.search import SearchKey
 
 
 @dataclass(frozen=True, slots=True)
-class Capability:
+class CapabilityCommand:
     """The CAPABILITY command (RFC 9051 section 6.1.1)."""
 
 
 @dataclass(frozen=True, slots=True)
-class Noop:
+class NoopCommand:
     """The NOOP command (RFC 9051 section 6.1.2), or the CHECK command of RFC 3501."""
 
 
 @dataclass(frozen=True, slots=True)
-class Logout:
+class LogoutCommand:
     """The LOGOUT command (RFC 9051 section 6.1.3)."""
 
 
 @dataclass(frozen=True, slots=True)
-class Id:
+class IdCommand:
     """The ID command (RFC 2971). The server ignores the client's parameters."""
 
 
 @dataclass(frozen=True, slots=True)
-class StartTls:
+class StartTlsCommand:
     """The STARTTLS command (RFC 9051 section 6.2.1)."""
 
 
 @dataclass(frozen=True, slots=True)
-class Authenticate:
+class AuthenticateCommand:
     """The AUTHENTICATE command (RFC 9051 section 6.2.2).
 
     `initial` is the decoded initial response, or None if the client waits for a challenge.
@@ -50,12 +50,12 @@ class Authenticate:
 
 
 @dataclass(frozen=True, slots=True)
-class Compress:
+class CompressCommand:
     """The COMPRESS DEFLATE command (RFC 4978)."""
 
 
 @dataclass(frozen=True, slots=True)
-class Login:
+class LoginCommand:
     """The LOGIN command (RFC 9051 section 6.2.3)."""
 
     name: str
@@ -63,14 +63,14 @@ class Login:
 
 
 @dataclass(frozen=True, slots=True)
-class Enable:
+class EnableCommand:
     """The ENABLE command (RFC 9051 section 6.3.1), with extension names in upper case."""
 
     names: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class Resync:
+class QresyncParameter:
     """The QRESYNC parameter of SELECT: the client's cached state (RFC 7162 section 3.2.5).
 
     `known` is the set of UIDs that the client knows, or None for all UIDs.
@@ -78,21 +78,21 @@ class Resync:
 
     uid_validity: int
     modseq: int
-    known: Numbers | None
+    known: SequenceSet | None
 
 
 @dataclass(frozen=True, slots=True)
-class Select:
+class SelectCommand:
     """The SELECT or EXAMINE command (RFC 9051 sections 6.3.2 and 6.3.3)."""
 
     mailbox: str
     read_only: bool
     condstore: bool = False
-    resync: Resync | None = None
+    resync: QresyncParameter | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class Create:
+class CreateCommand:
     """The CREATE command (RFC 9051 section 6.3.4).
 
     `role` is the requested special-use attribute (RFC 6154 section 3), or an empty string.
@@ -103,22 +103,22 @@ class Create:
 
 
 @dataclass(frozen=True, slots=True)
-class Delete:
+class DeleteCommand:
     """The DELETE command (RFC 9051 section 6.3.5)."""
 
     mailbox: str
 
 
 @dataclass(frozen=True, slots=True)
-class Rename:
+class RenameCommand:
     """The RENAME command (RFC 9051 section 6.3.6)."""
 
     mailbox: str
-    to: str
+    new_name: str
 
 
 @dataclass(frozen=True, slots=True)
-class Subscribe:
+class SubscribeCommand:
     """The SUBSCRIBE or UNSUBSCRIBE command (RFC 9051 sections 6.3.7 and 6.3.8)."""
 
     mailbox: str
@@ -126,7 +126,7 @@ class Subscribe:
 
 
 @dataclass(frozen=True, slots=True)
-class ListMailboxes:
+class ListMailboxesCommand:
     """The LIST command (RFC 9051 section 6.3.9), or the LSUB command of RFC 3501.
 
     The selection options, return options and STATUS items are in upper case. `extended` is true if
@@ -138,17 +138,17 @@ class ListMailboxes:
     selection: frozenset[str] = frozenset()
     returned: frozenset[str] = frozenset()
     status: tuple[str, ...] = ()
-    old: bool = False
+    is_lsub: bool = False
     extended: bool = False
 
 
 @dataclass(frozen=True, slots=True)
-class Namespace:
+class NamespaceCommand:
     """The NAMESPACE command (RFC 9051 section 6.3.10)."""
 
 
 @dataclass(frozen=True, slots=True)
-class Status:
+class StatusCommand:
     """The STATUS command (RFC 9051 section 6.3.11)."""
 
     mailbox: str
@@ -156,7 +156,7 @@ class Status:
 
 
 @dataclass(frozen=True, slots=True)
-class Appended:
+class AppendData:
     """One message of an APPEND command, with its flags and internal date.
 
     `parts` holds the message data, or the text and the URLs of CATENATE (RFC 4469). `binary` is
@@ -170,42 +170,42 @@ class Appended:
 
 
 @dataclass(frozen=True, slots=True)
-class Append:
+class AppendCommand:
     """The APPEND command with one or more messages (RFC 9051 section 6.3.12, RFC 3502)."""
 
     mailbox: str
-    messages: tuple[Appended, ...]
+    messages: tuple[AppendData, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class Replace:
+class ReplaceCommand:
     """The REPLACE command, which appends a message and expunges a selected one (RFC 8508)."""
 
-    numbers: Numbers
-    by: Append
+    numbers: SequenceSet
+    append: AppendCommand
 
 
 @dataclass(frozen=True, slots=True)
-class Idle:
+class IdleCommand:
     """The IDLE command (RFC 9051 section 6.3.13)."""
 
 
 @dataclass(frozen=True, slots=True)
-class Close:
+class CloseCommand:
     """The CLOSE command, which expunges, or UNSELECT (RFC 9051 sections 6.4.1 and 6.4.2)."""
 
     expunge: bool
 
 
 @dataclass(frozen=True, slots=True)
-class Expunge:
+class ExpungeCommand:
     """The EXPUNGE command, or UID EXPUNGE if `uids` is set (RFC 9051 sections 6.4.3, 6.4.9)."""
 
-    uids: Numbers | None
+    uids: SequenceSet | None
 
 
 @dataclass(frozen=True, slots=True)
-class Search:
+class SearchCommand:
     """The SEARCH command (RFC 9051 section 6.4.4), or the SORT command (RFC 5256).
 
     `returned` holds the RETURN options, or is None without a RETURN clause. `sort` holds the sort
@@ -213,7 +213,7 @@ class Search:
     """
 
     by_uid: bool
-    key: Key
+    key: SearchKey
     returned: frozenset[str] | None = None
     sort: tuple[str, ...] = ()
     # These are the positions of the first and the last result to return (RFC 5267).
@@ -223,7 +223,7 @@ class Search:
 
 
 @dataclass(frozen=True, slots=True)
-class CancelUpdate:
+class CancelUpdateCommand:
     """The CANCELUPDATE command, which ends search update contexts (RFC 5267 section 4.3.5)."""
 
     tags: tuple[str, ...]
@@ -244,7 +244,7 @@ class EventGroup:
 
 
 @dataclass(frozen=True, slots=True)
-class Notify:
+class NotifyCommand:
     """The NOTIFY command (RFC 5465).
 
     Empty `groups` stand for NOTIFY NONE.
@@ -257,32 +257,32 @@ class Notify:
 
 
 @dataclass(frozen=True, slots=True)
-class Thread:
+class ThreadCommand:
     """The THREAD command (RFC 5256 section 3)."""
 
     by_uid: bool
     algorithm: str
-    key: Key
+    key: SearchKey
 
 
 @dataclass(frozen=True, slots=True)
-class Fetch:
+class FetchCommand:
     """The FETCH command (RFC 9051 section 6.4.5), with the modifiers of RFC 7162."""
 
-    numbers: Numbers
+    numbers: SequenceSet
     items: tuple[FetchItem, ...]
     changed_since: int | None = None
     vanished: bool = False
 
 
 @dataclass(frozen=True, slots=True)
-class Store:
+class StoreCommand:
     """The STORE command (RFC 9051 section 6.4.6).
 
     `mode` is "+" to add the flags, "-" to remove them, and empty to replace all flags.
     """
 
-    numbers: Numbers
+    numbers: SequenceSet
     mode: str
     flags: tuple[str, ...]
     silent: bool
@@ -290,16 +290,16 @@ class Store:
 
 
 @dataclass(frozen=True, slots=True)
-class Copy:
+class CopyCommand:
     """The COPY or MOVE command (RFC 9051 sections 6.4.7 and 6.4.8)."""
 
-    numbers: Numbers
+    numbers: SequenceSet
     mailbox: str
     move: bool
 
 
 @dataclass(frozen=True, slots=True)
-class GetQuota:
+class GetQuotaCommand:
     """The GETQUOTA command, or GETQUOTAROOT for `mailbox` if `root` is None (RFC 9208)."""
 
     root: str | None
@@ -307,34 +307,34 @@ class GetQuota:
 
 
 Command = (
-    Capability
-    | Noop
-    | Logout
-    | Id
-    | StartTls
-    | Authenticate
-    | Login
-    | Compress
-    | Enable
-    | Select
-    | Create
-    | Delete
-    | Rename
-    | Subscribe
-    | ListMailboxes
-    | Namespace
-    | Status
-    | Append
-    | Replace
-    | Idle
-    | Close
-    | Expunge
-    | Search
-    | CancelUpdate
-    | Notify
-    | Thread
-    | Fetch
-    | Store
-    | Copy
-    | GetQuota
+    CapabilityCommand
+    | NoopCommand
+    | LogoutCommand
+    | IdCommand
+    | StartTlsCommand
+    | AuthenticateCommand
+    | LoginCommand
+    | CompressCommand
+    | EnableCommand
+    | SelectCommand
+    | CreateCommand
+    | DeleteCommand
+    | RenameCommand
+    | SubscribeCommand
+    | ListMailboxesCommand
+    | NamespaceCommand
+    | StatusCommand
+    | AppendCommand
+    | ReplaceCommand
+    | IdleCommand
+    | CloseCommand
+    | ExpungeCommand
+    | SearchCommand
+    | CancelUpdateCommand
+    | NotifyCommand
+    | ThreadCommand
+    | FetchCommand
+    | StoreCommand
+    | CopyCommand
+    | GetQuotaCommand
 )

@@ -6,7 +6,7 @@ import re
 from dataclasses import dataclass
 
 from mailraft.gateway.imap.errors import BadError
-from mailraft.gateway.imap.grammar.scanner import Scanner
+from mailraft.gateway.imap.grammar.scanner import CommandScanner
 
 PATH_MAX = 100
 ITEMS_MAX = 100
@@ -16,15 +16,15 @@ _MACROS = {
     "FAST": ("FLAGS", "INTERNALDATE", "RFC822.SIZE"),
     "FULL": ("FLAGS", "INTERNALDATE", "RFC822.SIZE", "ENVELOPE", "BODY"),
 }
-_PLAIN = {
+_SIMPLE_ITEMS = {
     *("FLAGS", "INTERNALDATE", "RFC822.SIZE", "ENVELOPE", "BODY", "BODYSTRUCTURE", "UID"),
     *("MODSEQ", "EMAILID", "THREADID", "SAVEDATE", "PREVIEW"),
 }
-_TEXTS = ("HEADER.FIELDS.NOT", "HEADER.FIELDS", "HEADER", "TEXT", "MIME")
+_SECTION_TEXTS = ("HEADER.FIELDS.NOT", "HEADER.FIELDS", "HEADER", "TEXT", "MIME")
 
 
 @dataclass(frozen=True, slots=True)
-class Section:
+class SectionSpec:
     """A section specifier of FETCH, such as 1.2.HEADER.FIELDS (To).
 
     `path` is the part number, and is empty for the entire message. `text` is HEADER, HEADER.FIELDS,
@@ -47,98 +47,98 @@ class FetchItem:
 
     name: str
     label: str
-    section: Section | None = None
+    section: SectionSpec | None = None
     start: int = 0
     count: int | None = None
     peek: bool = True
 
 
-_OLD = {
-    "RFC822": FetchItem("BODY[]", "RFC822", Section(), peek=False),
-    "RFC822.HEADER": FetchItem("BODY[]", "RFC822.HEADER", Section(text="HEADER")),
-    "RFC822.TEXT": FetchItem("BODY[]", "RFC822.TEXT", Section(text="TEXT"), peek=False),
+_RFC822_ITEMS = {
+    "RFC822": FetchItem("BODY[]", "RFC822", SectionSpec(), peek=False),
+    "RFC822.HEADER": FetchItem("BODY[]", "RFC822.HEADER", SectionSpec(text="HEADER")),
+    "RFC822.TEXT": FetchItem("BODY[]", "RFC822.TEXT", SectionSpec(text="TEXT"), peek=False),
 }
 
 
-def fetch_items(words: Scanner) -> tuple[FetchItem, ...]:
+def parse_fetch_items(scanner: CommandScanner) -> tuple[FetchItem, ...]:
     """Parse a single FETCH item, a macro such as ALL, or a parenthesized list of items."""
     for macro, names in _MACROS.items():
-        if words.peek(macro.encode()) and not words.peek(macro.encode() + b"."):
-            words.expect(macro.encode())
+        if scanner.peek(macro.encode()) and not scanner.peek(macro.encode() + b"."):
+            scanner.expect(macro.encode())
             return tuple(FetchItem(name, name) for name in names)
-    found = words.one_or_listed(lambda: _item(words))
-    if len(found) > ITEMS_MAX:
+    items = scanner.read_item_or_list(lambda: _parse_item(scanner))
+    if len(items) > ITEMS_MAX:
         raise BadError(f"Too many FETCH items; the limit is {ITEMS_MAX}", "LIMIT")
-    return tuple(dict.fromkeys(found))
+    return tuple(dict.fromkeys(items))
 
 
-def _item(words: Scanner) -> FetchItem:
+def _parse_item(scanner: CommandScanner) -> FetchItem:
     for start in ("BODY.PEEK", "BODY", "BINARY.PEEK", "BINARY.SIZE", "BINARY"):
-        if words.skip(start.encode() + b"["):
-            return _bytes(words, start)
-    name = words.atom()
-    if name in _OLD:
-        return _OLD[name]
-    if name == "PREVIEW" and words.skip(b" (LAZY"):
-        while words.skip(b" LAZY"):
+        if scanner.skip(start.encode() + b"["):
+            return _parse_section_item(scanner, start)
+    name = scanner.read_atom()
+    if name in _RFC822_ITEMS:
+        return _RFC822_ITEMS[name]
+    if name == "PREVIEW" and scanner.skip(b" (LAZY"):
+        while scanner.skip(b" LAZY"):
             pass
-        words.expect(b")")
-    if name not in _PLAIN:
+        scanner.expect(b")")
+    if name not in _SIMPLE_ITEMS:
         raise BadError(f"Unknown FETCH item {name}")
     return FetchItem(name, name)
 
 
-def _bytes(words: Scanner, start: str) -> FetchItem:
-    section = section_of(words)
-    words.expect(b"]")
+def _parse_section_item(scanner: CommandScanner, start: str) -> FetchItem:
+    section = parse_section(scanner)
+    scanner.expect(b"]")
     kind = start.removesuffix(".PEEK")
     if kind != "BODY" and section.text:
         raise BadError(f"{kind} accepts only a part number as its section")
-    label = f"{kind}[{_label(section)}]"
-    begin, count = 0, None
-    if kind != "BINARY.SIZE" and words.skip(b"<"):
-        begin = words.number(2**63 - 1)
-        words.expect(b".")
-        count = words.number(2**63 - 1)
+    label = f"{kind}[{_format_section(section)}]"
+    offset, count = 0, None
+    if kind != "BINARY.SIZE" and scanner.skip(b"<"):
+        offset = scanner.read_number(2**63 - 1)
+        scanner.expect(b".")
+        count = scanner.read_number(2**63 - 1)
         if not count:
             raise BadError("The length of a partial fetch must not be 0")
-        words.expect(b">")
-        label += f"<{begin}>"
-    return FetchItem(f"{kind}[]", label, section, begin, count, start != kind or "SIZE" in kind)
+        scanner.expect(b">")
+        label += f"<{offset}>"
+    return FetchItem(f"{kind}[]", label, section, offset, count, start != kind or "SIZE" in kind)
 
 
-def section_of(words: Scanner) -> Section:
+def parse_section(scanner: CommandScanner) -> SectionSpec:
     """Parse a section specifier, from after its opening bracket up to its closing bracket."""
     path: list[int] = []
-    while not words.peek(b"]"):
-        for text in _TEXTS:
-            if words.skip(text.encode()):
+    while not scanner.peek(b"]"):
+        for text in _SECTION_TEXTS:
+            if scanner.skip(text.encode()):
                 if text == "MIME" and not path:
                     raise BadError("The section MIME requires a part number")
                 fields: tuple[str, ...] = ()
                 if text.startswith("HEADER.FIELDS"):
-                    words.space()
-                    fields = tuple(words.listed(words.text))
-                return Section(tuple(path), text, fields)
-        path.append(words.number())
+                    scanner.expect_space()
+                    fields = tuple(scanner.read_list(scanner.read_text))
+                return SectionSpec(tuple(path), text, fields)
+        path.append(scanner.read_number())
         if not path[-1] or len(path) > PATH_MAX:
             raise BadError("Invalid part number")
-        if not words.skip(b"."):
+        if not scanner.skip(b"."):
             break
-    return Section(tuple(path))
+    return SectionSpec(tuple(path))
 
 
-def _label(section: Section) -> str:
+def _format_section(section: SectionSpec) -> str:
     parts = [str(number) for number in section.path]
     if section.text:
         parts.append(section.text)
     label = ".".join(parts)
     if section.fields:
-        label += f" ({' '.join(_field(each) for each in section.fields)})"
+        label += f" ({' '.join(_format_field_name(each) for each in section.fields)})"
     return label
 
 
-def _field(name: str) -> str:
+def _format_field_name(name: str) -> str:
     """Format a header field name for a response: as an atom if possible, otherwise quoted."""
     if _ATOM.fullmatch(name):
         return name

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from mailraft.gateway.imap.errors import BadError, NoError
 from mailraft.gateway.imap.grammar import commands as c
-from mailraft.gateway.imap.grammar.fetch import FetchItem, fetch_items
-from mailraft.gateway.imap.grammar.scanner import Scanner
+from mailraft.gateway.imap.grammar.fetch import FetchItem, parse_fetch_items
+from mailraft.gateway.imap.grammar.scanner import CommandScanner
 
 MESSAGE_EVENTS = frozenset({"MESSAGENEW", "MESSAGEEXPUNGE", "FLAGCHANGE"})
 _EVENTS = "MessageNew MessageExpunge FlagChange MailboxName SubscriptionChange"
@@ -14,35 +14,35 @@ _KINDS = ("SELECTED", "SELECTED-DELAYED", "INBOXES", "PERSONAL", "SUBSCRIBED", *
 _GROUPS_MAX = 100
 
 
-def notify(words: Scanner) -> c.Command:
+def parse_notify(scanner: CommandScanner) -> c.Command:
     """Parse the arguments of a NOTIFY command."""
-    if words.skip(b"NONE"):
-        return c.Notify()
-    words.expect(b"SET ")
-    status = words.skip(b"STATUS ")
-    groups = [_group(words)]
-    while words.skip(b" "):
-        groups.append(_group(words))
+    if scanner.skip(b"NONE"):
+        return c.NotifyCommand()
+    scanner.expect(b"SET ")
+    status = scanner.skip(b"STATUS ")
+    groups = [_parse_event_group(scanner)]
+    while scanner.skip(b" "):
+        groups.append(_parse_event_group(scanner))
     for group in groups:
         _validate(group, status)
     if len(groups) > _GROUPS_MAX:
         raise NoError(f"Too many event groups (maximum {_GROUPS_MAX})", "NOTIFICATIONOVERFLOW")
     if sum(group.kind.startswith("SELECTED") for group in groups) > 1:
         raise BadError("Only one of SELECTED and SELECTED-DELAYED may be given, and only once")
-    return c.Notify(tuple(groups), status)
+    return c.NotifyCommand(tuple(groups), status)
 
 
-def _group(words: Scanner) -> c.EventGroup:
-    words.expect(b"(")
-    kind, names = words.atom(), []
+def _parse_event_group(scanner: CommandScanner) -> c.EventGroup:
+    scanner.expect(b"(")
+    kind, names = scanner.read_atom(), []
     if kind not in _KINDS:
         raise BadError(f"Unknown mailbox specifier {kind}")
-    words.space()
+    scanner.expect_space()
     if kind in _WITH_NAMES:
-        names = words.one_or_listed(words.mailbox)
-        words.space()
-    events = {} if words.skip(b"NONE") else dict(words.listed(lambda: _event(words)))
-    words.expect(b")")
+        names = scanner.read_item_or_list(scanner.read_mailbox_name)
+        scanner.expect_space()
+    events = {} if scanner.skip(b"NONE") else dict(scanner.read_list(lambda: _parse_event(scanner)))
+    scanner.expect(b")")
     return c.EventGroup(kind, tuple(names), frozenset(events), events.get("MESSAGENEW", ()))
 
 
@@ -62,11 +62,11 @@ def _validate(group: c.EventGroup, status: bool) -> None:
         raise BadError("Fetch attributes are allowed only for the selected mailbox")
 
 
-def _event(words: Scanner) -> tuple[str, tuple[FetchItem, ...]]:
-    name = words.atom()
+def _parse_event(scanner: CommandScanner) -> tuple[str, tuple[FetchItem, ...]]:
+    name = scanner.read_atom()
     if name not in _EVENTS.upper().split():
         raise NoError(f"Unsupported event {name}", f"BADEVENT ({_EVENTS})")
-    if name == "MESSAGENEW" and words.peek(b" ("):
-        words.space()
-        return name, fetch_items(words)
+    if name == "MESSAGENEW" and scanner.peek(b" ("):
+        scanner.expect_space()
+        return name, parse_fetch_items(scanner)
     return name, ()

@@ -28,38 +28,38 @@ def replace_nul(data: bytes) -> bytes:
     return data.replace(b"\0", b"\x80")
 
 
-def literal(data: bytes) -> bytes:
+def format_literal(data: bytes) -> bytes:
     """Format bytes as a literal (RFC 9051 section 4.3)."""
     return b"{%d}\r\n%b" % (len(data), replace_nul(data))
 
 
-def string(value: bytes) -> bytes:
+def format_string(value: bytes) -> bytes:
     """Format bytes as a quoted string, or as a literal if they are long or cannot be quoted."""
     if len(value) <= _QUOTED_MAX_BYTES and _QUOTABLE.match(value):
         return b'"' + value.replace(b"\\", b"\\\\").replace(b'"', b'\\"') + b'"'
-    return literal(value)
+    return format_literal(value)
 
 
-def nil_or(value: bytes) -> bytes:
+def format_nstring(value: bytes) -> bytes:
     """Format bytes as an IMAP string, or as NIL if they are empty."""
-    return string(value) if value else NIL
+    return format_string(value) if value else NIL
 
 
-def listed(items: Iterable[bytes]) -> bytes:
+def format_list(items: Iterable[bytes]) -> bytes:
     """Format items as a parenthesized list, separated by spaces."""
     return b"(" + b" ".join(items) + b")"
 
 
-def mailbox(name: str, utf8: bool) -> bytes:
+def format_mailbox_name(name: str, utf8: bool) -> bytes:
     """Format a mailbox name, in UTF-8 if the client has enabled it or else in modified UTF-7."""
     if utf8:
         if any(each in name for each in "\0\r\n"):
-            return literal(name.encode())
+            return format_literal(name.encode())
         return b'"' + name.replace("\\", "\\\\").replace('"', '\\"').encode() + b'"'
-    return string(utf7.encode(name).encode("ascii"))
+    return format_string(utf7.encode(name).encode("ascii"))
 
 
-class Output:
+class ResponseWriter:
     """Buffers the responses of a connection, so that many small ones are sent in one write."""
 
     def __init__(self, stream: asyncio.StreamWriter, timeout_s: float) -> None:
@@ -77,7 +77,7 @@ class Output:
         """Compress all further responses with DEFLATE (RFC 4978)."""
         self._deflate = zlib.compressobj(level=1, wbits=-zlib.MAX_WBITS)
 
-    def line(self, *parts: str | bytes) -> None:
+    def write_line(self, *parts: str | bytes) -> None:
         """Append one response line, made of the given parts and CRLF, to the buffer.
 
         CR, LF and NUL in a str part are replaced with spaces, so a literal must be passed as bytes.
@@ -89,11 +89,11 @@ class Output:
                 self._buffer += part
         self._buffer += b"\r\n"
 
-    def untagged(self, *parts: str | bytes) -> None:
+    def write_untagged(self, *parts: str | bytes) -> None:
         """Append an untagged response, made of "* " and the given parts, to the buffer."""
-        self.line("* ", *parts)
+        self.write_line("* ", *parts)
 
-    def raw(self, data: bytes) -> None:
+    def write_raw(self, data: bytes) -> None:
         """Append a fragment of a response to the buffer, without a line ending."""
         self._buffer += data
 
@@ -131,18 +131,18 @@ class Output:
         # The kernel reports a socket as writable only after a large share of its buffer was sent,
         # which can take a slow client longer than the timeout.
         transport = self._stream.transport
-        queued = self._queued_bytes() if transport.get_write_buffer_size() else None
+        queued = self._count_queued_bytes() if transport.get_write_buffer_size() else None
         while True:
             timeout = asyncio.timeout(self._timeout_s)
             try:
                 async with timeout:
                     return await self._stream.drain()
             except TimeoutError:
-                before, queued = queued, self._queued_bytes()
+                before, queued = queued, self._count_queued_bytes()
                 if queued == before or not timeout.expired():
                     raise
 
-    def _queued_bytes(self) -> tuple[int, int]:
+    def _count_queued_bytes(self) -> tuple[int, int]:
         """Return how many bytes wait for the client in the transport and in the kernel."""
         in_kernel, socket = 0, self._stream.get_extra_info("socket")
         if socket is not None:

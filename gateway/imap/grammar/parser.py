@@ -10,15 +10,15 @@ from typing import NamedTuple
 
 from mailraft.gateway.imap.errors import BadError, NoError
 from mailraft.gateway.imap.grammar import commands as c
-from mailraft.gateway.imap.grammar.fetch import FetchItem, fetch_items
-from mailraft.gateway.imap.grammar.notify import notify
-from mailraft.gateway.imap.grammar.scanner import TAG, Piece, Scanner
+from mailraft.gateway.imap.grammar.fetch import FetchItem, parse_fetch_items
+from mailraft.gateway.imap.grammar.notify import parse_notify
+from mailraft.gateway.imap.grammar.scanner import TAG, CommandScanner, Piece
 from mailraft.gateway.imap.grammar.search import (
     BAD_CHARSET,
     BadCharsetError,
-    Key,
-    search_key,
-    take_charset,
+    SearchKey,
+    parse_charset,
+    parse_search_keys,
 )
 
 # A longer command is parsed in a thread, because it may take tens of milliseconds.
@@ -30,12 +30,12 @@ _SORT_KEYS = (
 )
 
 
-def tag_of(pieces: Sequence[Piece]) -> str:
+def parse_tag(pieces: Sequence[Piece]) -> str:
     """Return the tag at the start of a command. Raises BadError if it is missing or invalid."""
-    found = TAG.match(bytes(pieces[0]))
-    if not found:
+    tag_match = TAG.match(bytes(pieces[0]))
+    if not tag_match:
         raise BadError("Missing or invalid command tag")
-    return found[0].decode("ascii")
+    return tag_match[0].decode("ascii")
 
 
 async def parse_paced(pieces: Sequence[Piece], utf8: bool = False) -> c.Command:
@@ -52,44 +52,44 @@ def parse(pieces: Sequence[Piece], utf8: bool = False) -> c.Command:
 
     If `utf8` is true, mailbox names are in UTF-8 instead of modified UTF-7.
     """
-    words = Scanner(pieces, utf8)
-    words.expect(tag_of(pieces).upper().encode())
-    words.space()
-    name = words.atom()
+    scanner = CommandScanner(pieces, utf8)
+    scanner.expect(parse_tag(pieces).upper().encode())
+    scanner.expect_space()
+    name = scanner.read_atom()
     if name in ("UID", "COMPRESS"):
-        words.space()
-        name = f"{name} {words.atom()}"
-    if name in _ALONE:
-        command = _ALONE[name]
+        scanner.expect_space()
+        name = f"{name} {scanner.read_atom()}"
+    if name in _COMMANDS_WITHOUT_ARGUMENTS:
+        command = _COMMANDS_WITHOUT_ARGUMENTS[name]
     elif name in _PARSERS:
-        words.space()
-        command = _PARSERS[name](words)
+        scanner.expect_space()
+        command = _PARSERS[name](scanner)
     else:
         raise BadError(f"Unknown command {name}")
-    words.end()
+    scanner.expect_end()
     return command
 
 
-def _id(words: Scanner) -> c.Command:
-    if not words.skip(b"NIL"):
-        words.listed(words.nil_or_string, empty=True)
-    return c.Id()
+def _parse_id(scanner: CommandScanner) -> c.Command:
+    if not scanner.skip(b"NIL"):
+        scanner.read_list(scanner.read_nstring, allow_empty=True)
+    return c.IdCommand()
 
 
-def _login(words: Scanner) -> c.Command:
-    name = words.text()
-    words.space()
-    return c.Login(name, words.text())
+def _parse_login(scanner: CommandScanner) -> c.Command:
+    name = scanner.read_text()
+    scanner.expect_space()
+    return c.LoginCommand(name, scanner.read_text())
 
 
-def _authenticate(words: Scanner) -> c.Command:
-    mechanism, initial = words.atom(), None
-    if words.skip(b" "):
-        initial = b"" if words.skip(b"=") else base64(words.astring())
-    return c.Authenticate(mechanism, initial)
+def _parse_authenticate(scanner: CommandScanner) -> c.Command:
+    mechanism, initial = scanner.read_atom(), None
+    if scanner.skip(b" "):
+        initial = b"" if scanner.skip(b"=") else decode_base64(scanner.read_astring())
+    return c.AuthenticateCommand(mechanism, initial)
 
 
-def base64(line: bytes) -> bytes:
+def decode_base64(line: bytes) -> bytes:
     """Decode a base64 SASL response. Raises BadError if the encoding is invalid."""
     try:
         return binascii.a2b_base64(line, strict_mode=True)
@@ -97,84 +97,91 @@ def base64(line: bytes) -> bytes:
         raise BadError("Invalid base64 data in the authentication response") from None
 
 
-def _enable(words: Scanner) -> c.Command:
-    names = [words.atom()]
-    while words.skip(b" "):
-        names.append(words.atom())
-    return c.Enable(tuple(names))
+def _parse_enable(scanner: CommandScanner) -> c.Command:
+    names = [scanner.read_atom()]
+    while scanner.skip(b" "):
+        names.append(scanner.read_atom())
+    return c.EnableCommand(tuple(names))
 
 
-def _select(words: Scanner, read_only: bool) -> c.Command:
-    mailbox = words.mailbox()
-    found: list[c.Resync | None] = []
-    if words.skip(b" "):
-        found = words.listed(lambda: _select_option(words))
-    resync = next((each for each in found if each), None)
-    return c.Select(mailbox, read_only, bool(found), resync)
+def _parse_select(scanner: CommandScanner, read_only: bool) -> c.Command:
+    mailbox = scanner.read_mailbox_name()
+    parameters: list[c.QresyncParameter | None] = []
+    if scanner.skip(b" "):
+        parameters = scanner.read_list(lambda: _parse_select_parameter(scanner))
+    resync = next((each for each in parameters if each), None)
+    return c.SelectCommand(mailbox, read_only, bool(parameters), resync)
 
 
-def _select_option(words: Scanner) -> c.Resync | None:
-    option = words.atom()
+def _parse_select_parameter(scanner: CommandScanner) -> c.QresyncParameter | None:
+    option = scanner.read_atom()
     if option == "CONDSTORE":
         return None
     if option != "QRESYNC":
         raise BadError(f"Unknown SELECT parameter {option}")
-    words.expect(b" (")
-    uid_validity = words.number()
-    words.space()
-    modseq, known = words.number(MODSEQ_MAX), None
-    if words.skip(b" ") and not words.peek(b"("):
-        known = words.numbers(by_uid=True)
-        words.skip(b" ")
+    scanner.expect(b" (")
+    uid_validity = scanner.read_number()
+    scanner.expect_space()
+    modseq, known = scanner.read_number(MODSEQ_MAX), None
+    if scanner.skip(b" ") and not scanner.peek(b"("):
+        known = scanner.read_sequence_set(by_uid=True)
+        scanner.skip(b" ")
     # The sequence match data is ignored, because it would only make the response shorter.
-    if words.skip(b"("):
-        words.numbers(by_uid=False)
-        words.space()
-        words.numbers(by_uid=True)
-        words.expect(b")")
-    words.expect(b")")
-    return c.Resync(uid_validity, modseq, known)
+    if scanner.skip(b"("):
+        scanner.read_sequence_set(by_uid=False)
+        scanner.expect_space()
+        scanner.read_sequence_set(by_uid=True)
+        scanner.expect(b")")
+    scanner.expect(b")")
+    return c.QresyncParameter(uid_validity, modseq, known)
 
 
-def _create(words: Scanner) -> c.Command:
-    mailbox, role = words.mailbox(), ""
-    if words.skip(b" (USE "):
-        uses = words.listed(words.flag, empty=True)
-        words.expect(b")")
+def _parse_create(scanner: CommandScanner) -> c.Command:
+    mailbox, role = scanner.read_mailbox_name(), ""
+    if scanner.skip(b" (USE "):
+        uses = scanner.read_list(scanner.read_flag, allow_empty=True)
+        scanner.expect(b")")
         if len({use.lower() for use in uses}) > 1:
             raise NoError("A mailbox can have only one special use", "USEATTR")
         role = "".join(uses[:1])
-    return c.Create(mailbox, role)
+    return c.CreateCommand(mailbox, role)
 
 
-def _rename(words: Scanner) -> c.Command:
-    mailbox = words.mailbox()
-    words.space()
-    return c.Rename(mailbox, words.mailbox())
+def _parse_rename(scanner: CommandScanner) -> c.Command:
+    mailbox = scanner.read_mailbox_name()
+    scanner.expect_space()
+    return c.RenameCommand(mailbox, scanner.read_mailbox_name())
 
 
-def _lsub(words: Scanner) -> c.Command:
-    reference = words.mailbox()
-    words.space()
-    return c.ListMailboxes(
-        reference, (words.pattern(),), frozenset({"SUBSCRIBED"}), frozenset(), (), old=True
+def _parse_lsub(scanner: CommandScanner) -> c.Command:
+    reference = scanner.read_mailbox_name()
+    scanner.expect_space()
+    return c.ListMailboxesCommand(
+        reference,
+        (scanner.read_pattern(),),
+        frozenset({"SUBSCRIBED"}),
+        frozenset(),
+        (),
+        is_lsub=True,
     )
 
 
-def _list(words: Scanner) -> c.Command:
+def _parse_list(scanner: CommandScanner) -> c.Command:
     selection: list[str] = []
-    extended = words.peek(b"(")
+    extended = scanner.peek(b"(")
     if extended:
-        selection = words.listed(words.atom, empty=True)
-        words.space()
-    reference = words.mailbox()
-    words.space()
-    extended |= words.peek(b"(")
-    patterns = words.one_or_listed(words.pattern)
+        selection = scanner.read_list(scanner.read_atom, allow_empty=True)
+        scanner.expect_space()
+    reference = scanner.read_mailbox_name()
+    scanner.expect_space()
+    extended |= scanner.peek(b"(")
+    patterns = scanner.read_item_or_list(scanner.read_pattern)
     returned: dict[str, tuple[str, ...]] = {}
-    if words.skip(b" RETURN "):
+    if scanner.skip(b" RETURN "):
         extended = True
-        returned = dict(words.listed(lambda: _returned(words), empty=True))
+        returned = dict(
+            scanner.read_list(lambda: _parse_list_return_option(scanner), allow_empty=True)
+        )
     unknown = {*selection} - {"SUBSCRIBED", "REMOTE", "RECURSIVEMATCH", "SPECIAL-USE"}
     unknown |= {*returned} - {"SUBSCRIBED", "CHILDREN", "STATUS", "SPECIAL-USE"}
     if unknown or {*selection} in ({"RECURSIVEMATCH"}, {"RECURSIVEMATCH", "REMOTE"}):
@@ -182,7 +189,7 @@ def _list(words: Scanner) -> c.Command:
             f"Invalid LIST option: {' '.join(unknown) or 'RECURSIVEMATCH requires SUBSCRIBED'}"
         )
     status = returned.get("STATUS", ())
-    return c.ListMailboxes(
+    return c.ListMailboxesCommand(
         reference,
         tuple(patterns),
         frozenset(selection),
@@ -192,82 +199,84 @@ def _list(words: Scanner) -> c.Command:
     )
 
 
-def _returned(words: Scanner) -> tuple[str, tuple[str, ...]]:
-    name = words.atom()
+def _parse_list_return_option(scanner: CommandScanner) -> tuple[str, tuple[str, ...]]:
+    name = scanner.read_atom()
     if name != "STATUS":
         return name, ()
-    words.space()
-    return name, _status_items(words)
+    scanner.expect_space()
+    return name, _parse_status_items(scanner)
 
 
-def _status_items(words: Scanner) -> tuple[str, ...]:
+def _parse_status_items(scanner: CommandScanner) -> tuple[str, ...]:
     known = {
         *("MESSAGES", "UIDNEXT", "UIDVALIDITY", "UNSEEN", "DELETED", "SIZE", "RECENT"),
         *("HIGHESTMODSEQ", "MAILBOXID", "APPENDLIMIT", "DELETED-STORAGE"),
     }
-    items = words.listed(words.atom)
+    items = scanner.read_list(scanner.read_atom)
     if unknown := {*items} - known:
         raise BadError(f"Unknown STATUS item {' '.join(unknown)}")
     return tuple(items)
 
 
-def _status(words: Scanner) -> c.Command:
-    mailbox = words.mailbox()
-    words.space()
-    return c.Status(mailbox, _status_items(words))
+def _parse_status(scanner: CommandScanner) -> c.Command:
+    mailbox = scanner.read_mailbox_name()
+    scanner.expect_space()
+    return c.StatusCommand(mailbox, _parse_status_items(scanner))
 
 
-def _append(words: Scanner) -> c.Command:
-    mailbox = words.mailbox()
+def _parse_append(scanner: CommandScanner) -> c.Command:
+    mailbox = scanner.read_mailbox_name()
     messages = []
-    while not words.at_end:
-        words.space()
-        messages.append(_appended(words))
+    while not scanner.at_end:
+        scanner.expect_space()
+        messages.append(_parse_append_data(scanner))
     if not messages:
         raise BadError("APPEND requires a message")
-    return c.Append(mailbox, tuple(messages))
+    return c.AppendCommand(mailbox, tuple(messages))
 
 
-def _replace(words: Scanner, by_uid: bool) -> c.Command:
-    numbers = words.numbers(by_uid)
-    words.space()
-    mailbox = words.mailbox()
-    words.space()
-    return c.Replace(numbers, c.Append(mailbox, (_appended(words),)))
+def _parse_replace(scanner: CommandScanner, by_uid: bool) -> c.Command:
+    numbers = scanner.read_sequence_set(by_uid)
+    scanner.expect_space()
+    mailbox = scanner.read_mailbox_name()
+    scanner.expect_space()
+    return c.ReplaceCommand(numbers, c.AppendCommand(mailbox, (_parse_append_data(scanner),)))
 
 
-def _appended(words: Scanner) -> c.Appended:
+def _parse_append_data(scanner: CommandScanner) -> c.AppendData:
     flags: list[str] = []
-    if words.peek(b"("):
-        flags = words.listed(words.flag, empty=True)
-        words.space()
+    if scanner.peek(b"("):
+        flags = scanner.read_list(scanner.read_flag, allow_empty=True)
+        scanner.expect_space()
     time = None
-    if words.peek(b'"'):
-        time = words.date_time()
-        words.space()
-    if words.skip(b"CATENATE "):
-        parts = words.listed(lambda: _catenated(words))
+    if scanner.peek(b'"'):
+        time = scanner.read_date_time()
+        scanner.expect_space()
+    if scanner.skip(b"CATENATE "):
+        parts = scanner.read_list(lambda: _parse_catenate_part(scanner))
     else:
-        parts = [_message_data(words)]
+        parts = [_parse_message_data(scanner)]
     binary = any(is_binary for _, is_binary in parts)
-    return c.Appended(tuple(part for part, _ in parts), tuple(flags), time, binary)
+    return c.AppendData(
+        tuple(partial_range for partial_range, _ in parts), tuple(flags), time, binary
+    )
 
 
-def _catenated(words: Scanner) -> tuple[Piece | str, bool]:
-    if words.skip(b"URL "):
-        return words.text(), False
-    if not words.peek(b"UTF8 ("):
-        words.expect(b"TEXT ")
-    return _message_data(words)
+def _parse_catenate_part(scanner: CommandScanner) -> tuple[Piece | str, bool]:
+    if scanner.skip(b"URL "):
+        return scanner.read_text(), False
+    if not scanner.peek(b"UTF8 ("):
+        scanner.expect(b"TEXT ")
+    return _parse_message_data(scanner)
 
 
-def _message_data(words: Scanner) -> tuple[Piece | str, bool]:
+def _parse_message_data(scanner: CommandScanner) -> tuple[Piece | str, bool]:
     """Parse the data of an appended message, and return it with whether it is a literal8."""
-    wrapped = words.skip(b"UTF8 (")  # RFC 6855 section 4 defines this wrapper.
-    binary = words.peek(b"~")
-    data = words.message_data()
+    wrapped = scanner.skip(b"UTF8 (")  # RFC 6855 section 4 defines this wrapper.
+    binary = scanner.peek(b"~")
+    data = scanner.read_message_data()
     if wrapped:
-        words.expect(b")")
+        scanner.expect(b")")
     return data, binary
 
 
@@ -279,20 +288,26 @@ class _ReturnOptions(NamedTuple):
     update_items: tuple[FetchItem, ...] = ()
 
 
-def _search(words: Scanner, by_uid: bool) -> c.Command:
-    returned, part, update_items = _search_returns(words)
-    key = _in_charset(words, returned) if words.skip(b"CHARSET ") else search_key(words)
-    return c.Search(by_uid, key, returned, partial=part, update_items=update_items)
+def _parse_search(scanner: CommandScanner, by_uid: bool) -> c.Command:
+    returned, partial_range, update_items = _parse_search_return_options(scanner)
+    key = (
+        _parse_charset_and_keys(scanner, returned)
+        if scanner.skip(b"CHARSET ")
+        else parse_search_keys(scanner)
+    )
+    return c.SearchCommand(by_uid, key, returned, partial=partial_range, update_items=update_items)
 
 
-def _search_returns(words: Scanner) -> _ReturnOptions:
+def _parse_search_return_options(scanner: CommandScanner) -> _ReturnOptions:
     """Parse the optional RETURN clause of a SEARCH or SORT command."""
-    if not words.skip(b"RETURN "):
+    if not scanner.skip(b"RETURN "):
         return _ReturnOptions()
-    options = dict(words.listed(lambda: _search_return(words), empty=True))
+    options = dict(
+        scanner.read_list(lambda: _parse_search_return_option(scanner), allow_empty=True)
+    )
     if {"ALL", "PARTIAL"} <= {*options}:
         raise BadError("ALL and PARTIAL cannot be combined")
-    words.space()
+    scanner.expect_space()
     return _ReturnOptions(
         frozenset({*options} - {"CONTEXT"} or {"ALL"}),
         options.get("PARTIAL", _ReturnOptions()).partial,
@@ -300,41 +315,41 @@ def _search_returns(words: Scanner) -> _ReturnOptions:
     )
 
 
-def _search_return(words: Scanner) -> tuple[str, _ReturnOptions]:
-    name = words.atom()
+def _parse_search_return_option(scanner: CommandScanner) -> tuple[str, _ReturnOptions]:
+    name = scanner.read_atom()
     # The grammar of RFC 5465 has no space before the list, but its example has one.
-    if name == "UPDATE" and (words.peek(b" (") or words.peek(b"(")):
-        words.skip(b" ")
-        return name, _ReturnOptions(update_items=fetch_items(words))
+    if name == "UPDATE" and (scanner.peek(b" (") or scanner.peek(b"(")):
+        scanner.skip(b" ")
+        return name, _ReturnOptions(update_items=parse_fetch_items(scanner))
     if name in ("ALL", "COUNT", "MIN", "MAX", "SAVE", "UPDATE", "CONTEXT"):
         return name, _ReturnOptions()
     if name != "PARTIAL":
         raise BadError(f"Unknown RETURN option {name}")
-    words.space()
-    one = words.number()
-    words.expect(b":")
-    first, last = sorted((one, words.number()))
+    scanner.expect_space()
+    one = scanner.read_number()
+    scanner.expect(b":")
+    first, last = sorted((one, scanner.read_number()))
     if not first:
         raise BadError("PARTIAL positions start at 1")
     return name, _ReturnOptions(partial=(first, last))
 
 
-def _cancel_update(words: Scanner) -> c.Command:
-    tags = [words.text()]
-    while words.skip(b" "):
-        tags.append(words.text())
-    return c.CancelUpdate(tuple(tags))
+def _parse_cancel_update(scanner: CommandScanner) -> c.Command:
+    tags = [scanner.read_text()]
+    while scanner.skip(b" "):
+        tags.append(scanner.read_text())
+    return c.CancelUpdateCommand(tuple(tags))
 
 
-def _set_quota(_: Scanner) -> c.Command:
+def _reject_set_quota(_: CommandScanner) -> c.Command:
     raise NoError("Only an administrator can set quotas", "NOPERM")
 
 
-def _sort(words: Scanner, by_uid: bool) -> c.Command:
-    returned, part, update_items = _search_returns(words)
+def _parse_sort(scanner: CommandScanner, by_uid: bool) -> c.Command:
+    returned, partial_range, update_items = _parse_search_return_options(scanner)
     keys: list[str] = []
     reverse = ""
-    for word in words.listed(words.atom):
+    for word in scanner.read_list(scanner.read_atom):
         if word == "REVERSE" and not reverse:
             reverse = "-"
         elif word in _SORT_KEYS:
@@ -344,117 +359,128 @@ def _sort(words: Scanner, by_uid: bool) -> c.Command:
             raise BadError(f"Unexpected sort key {word}")
     if not keys or reverse:
         raise BadError("REVERSE must be followed by a sort key")
-    words.space()
-    return c.Search(by_uid, _in_charset(words, returned), returned, tuple(keys), part, update_items)
+    scanner.expect_space()
+    return c.SearchCommand(
+        by_uid,
+        _parse_charset_and_keys(scanner, returned),
+        returned,
+        tuple(keys),
+        partial_range,
+        update_items,
+    )
 
 
-def _in_charset(words: Scanner, returned: frozenset[str] | None = None) -> Key:
+def _parse_charset_and_keys(
+    scanner: CommandScanner, returned: frozenset[str] | None = None
+) -> SearchKey:
     """Parse the name of a charset and the search keys that follow it."""
     try:
-        take_charset(words)
+        parse_charset(scanner)
     except BadCharsetError:
         if "SAVE" not in (returned or ()):
             raise
         # The handler has to run, because it must empty the saved result (RFC 5182 section 2.1).
-        words.skip_rest()
+        scanner.skip_rest()
         return BAD_CHARSET
-    return search_key(words)
+    return parse_search_keys(scanner)
 
 
-def _thread(words: Scanner, by_uid: bool) -> c.Command:
-    algorithm = words.atom()
+def _parse_thread(scanner: CommandScanner, by_uid: bool) -> c.Command:
+    algorithm = scanner.read_atom()
     if algorithm not in ("REFERENCES", "REFS", "ORDEREDSUBJECT"):
         raise BadError(f"Unknown threading algorithm {algorithm}")
-    words.space()
-    return c.Thread(by_uid, algorithm, _in_charset(words))
+    scanner.expect_space()
+    return c.ThreadCommand(by_uid, algorithm, _parse_charset_and_keys(scanner))
 
 
-def _fetch(words: Scanner, by_uid: bool) -> c.Command:
-    numbers = words.numbers(by_uid)
-    words.space()
-    items = fetch_items(words)
+def _parse_fetch(scanner: CommandScanner, by_uid: bool) -> c.Command:
+    numbers = scanner.read_sequence_set(by_uid)
+    scanner.expect_space()
+    items = parse_fetch_items(scanner)
     changed_since, vanished = None, False
-    if words.skip(b" ("):
-        vanished = words.skip(b"VANISHED ")
-        words.expect(b"CHANGEDSINCE ")
-        changed_since = words.number(MODSEQ_MAX)
-        vanished |= words.skip(b" VANISHED")
-        words.expect(b")")
+    if scanner.skip(b" ("):
+        vanished = scanner.skip(b"VANISHED ")
+        scanner.expect(b"CHANGEDSINCE ")
+        changed_since = scanner.read_number(MODSEQ_MAX)
+        vanished |= scanner.skip(b" VANISHED")
+        scanner.expect(b")")
     if vanished and not by_uid:
         raise BadError("VANISHED requires UID FETCH")
-    return c.Fetch(numbers, items, changed_since, vanished)
+    return c.FetchCommand(numbers, items, changed_since, vanished)
 
 
-def _store(words: Scanner, by_uid: bool) -> c.Command:
-    numbers = words.numbers(by_uid)
-    words.space()
+def _parse_store(scanner: CommandScanner, by_uid: bool) -> c.Command:
+    numbers = scanner.read_sequence_set(by_uid)
+    scanner.expect_space()
     unchanged_since = None
-    if words.skip(b"(UNCHANGEDSINCE "):
-        unchanged_since = words.number(MODSEQ_MAX)
-        words.expect(b") ")
-    mode = "+" if words.skip(b"+") else "-" if words.skip(b"-") else ""
-    words.expect(b"FLAGS")
-    silent = words.skip(b".SILENT")
-    words.space()
-    if words.peek(b"("):
-        flags = words.listed(words.flag, empty=True)
+    if scanner.skip(b"(UNCHANGEDSINCE "):
+        unchanged_since = scanner.read_number(MODSEQ_MAX)
+        scanner.expect(b") ")
+    mode = "+" if scanner.skip(b"+") else "-" if scanner.skip(b"-") else ""
+    scanner.expect(b"FLAGS")
+    silent = scanner.skip(b".SILENT")
+    scanner.expect_space()
+    if scanner.peek(b"("):
+        flags = scanner.read_list(scanner.read_flag, allow_empty=True)
     else:
-        flags = [words.flag()]
-        while words.skip(b" "):
-            flags.append(words.flag())
-    return c.Store(numbers, mode, tuple(flags), silent, unchanged_since)
+        flags = [scanner.read_flag()]
+        while scanner.skip(b" "):
+            flags.append(scanner.read_flag())
+    return c.StoreCommand(numbers, mode, tuple(flags), silent, unchanged_since)
 
 
-def _copy(words: Scanner, by_uid: bool, move: bool) -> c.Command:
-    numbers = words.numbers(by_uid)
-    words.space()
-    return c.Copy(numbers, words.mailbox(), move)
+def _parse_copy(scanner: CommandScanner, by_uid: bool, move: bool) -> c.Command:
+    numbers = scanner.read_sequence_set(by_uid)
+    scanner.expect_space()
+    return c.CopyCommand(numbers, scanner.read_mailbox_name(), move)
 
 
-_ALONE: dict[str, c.Command] = {
-    "CAPABILITY": c.Capability(),
-    "NOOP": c.Noop(),
-    "CHECK": c.Noop(),
-    "LOGOUT": c.Logout(),
-    "STARTTLS": c.StartTls(),
-    "COMPRESS DEFLATE": c.Compress(),
-    "NAMESPACE": c.Namespace(),
-    "IDLE": c.Idle(),
-    "CLOSE": c.Close(expunge=True),
-    "UNSELECT": c.Close(expunge=False),
-    "EXPUNGE": c.Expunge(None),
+_COMMANDS_WITHOUT_ARGUMENTS: dict[str, c.Command] = {
+    "CAPABILITY": c.CapabilityCommand(),
+    "NOOP": c.NoopCommand(),
+    "CHECK": c.NoopCommand(),
+    "LOGOUT": c.LogoutCommand(),
+    "STARTTLS": c.StartTlsCommand(),
+    "COMPRESS DEFLATE": c.CompressCommand(),
+    "NAMESPACE": c.NamespaceCommand(),
+    "IDLE": c.IdleCommand(),
+    "CLOSE": c.CloseCommand(expunge=True),
+    "UNSELECT": c.CloseCommand(expunge=False),
+    "EXPUNGE": c.ExpungeCommand(None),
 }
-_PARSERS: dict[str, Callable[[Scanner], c.Command]] = {
-    "ID": _id,
-    "LOGIN": _login,
-    "AUTHENTICATE": _authenticate,
-    "ENABLE": _enable,
-    "SELECT": lambda words: _select(words, read_only=False),
-    "EXAMINE": lambda words: _select(words, read_only=True),
-    "CREATE": _create,
-    "DELETE": lambda words: c.Delete(words.mailbox()),
-    "RENAME": _rename,
-    "SUBSCRIBE": lambda words: c.Subscribe(words.mailbox(), subscribed=True),
-    "UNSUBSCRIBE": lambda words: c.Subscribe(words.mailbox(), subscribed=False),
-    "LIST": _list,
-    "LSUB": _lsub,
-    "STATUS": _status,
-    "APPEND": _append,
-    "NOTIFY": notify,
-    "CANCELUPDATE": _cancel_update,
-    "SETQUOTA": _set_quota,
-    "GETQUOTA": lambda words: c.GetQuota(words.text()),
-    "GETQUOTAROOT": lambda words: c.GetQuota(None, words.mailbox()),
-    "UID EXPUNGE": lambda words: c.Expunge(words.numbers(by_uid=True)),
+_PARSERS: dict[str, Callable[[CommandScanner], c.Command]] = {
+    "ID": _parse_id,
+    "LOGIN": _parse_login,
+    "AUTHENTICATE": _parse_authenticate,
+    "ENABLE": _parse_enable,
+    "SELECT": lambda scanner: _parse_select(scanner, read_only=False),
+    "EXAMINE": lambda scanner: _parse_select(scanner, read_only=True),
+    "CREATE": _parse_create,
+    "DELETE": lambda scanner: c.DeleteCommand(scanner.read_mailbox_name()),
+    "RENAME": _parse_rename,
+    "SUBSCRIBE": lambda scanner: c.SubscribeCommand(scanner.read_mailbox_name(), subscribed=True),
+    "UNSUBSCRIBE": lambda scanner: c.SubscribeCommand(
+        scanner.read_mailbox_name(), subscribed=False
+    ),
+    "LIST": _parse_list,
+    "LSUB": _parse_lsub,
+    "STATUS": _parse_status,
+    "APPEND": _parse_append,
+    "NOTIFY": parse_notify,
+    "CANCELUPDATE": _parse_cancel_update,
+    "SETQUOTA": _reject_set_quota,
+    "GETQUOTA": lambda scanner: c.GetQuotaCommand(scanner.read_text()),
+    "GETQUOTAROOT": lambda scanner: c.GetQuotaCommand(None, scanner.read_mailbox_name()),
+    "UID EXPUNGE": lambda scanner: c.ExpungeCommand(scanner.read_sequence_set(by_uid=True)),
 }
 for _prefix, _by_uid in (("", False), ("UID ", True)):
     _PARSERS |= {
-        f"{_prefix}SEARCH": partial(_search, by_uid=_by_uid),
-        f"{_prefix}SORT": partial(_sort, by_uid=_by_uid),
-        f"{_prefix}THREAD": partial(_thread, by_uid=_by_uid),
-        f"{_prefix}FETCH": partial(_fetch, by_uid=_by_uid),
-        f"{_prefix}REPLACE": partial(_replace, by_uid=_by_uid),
-        f"{_prefix}STORE": partial(_store, by_uid=_by_uid),
-        f"{_prefix}COPY": partial(_copy, by_uid=_by_uid, move=False),
-        f"{_prefix}MOVE": partial(_copy, by_uid=_by_uid, move=True),
+        f"{_prefix}SEARCH": partial(_parse_search, by_uid=_by_uid),
+        f"{_prefix}SORT": partial(_parse_sort, by_uid=_by_uid),
+        f"{_prefix}THREAD": partial(_parse_thread, by_uid=_by_uid),
+        f"{_prefix}FETCH": partial(_parse_fetch, by_uid=_by_uid),
+        f"{_prefix}REPLACE": partial(_parse_replace, by_uid=_by_uid),
+        f"{_prefix}STORE": partial(_parse_store, by_uid=_by_uid),
+        f"{_prefix}COPY": partial(_parse_copy, by_uid=_by_uid, move=False),
+        f"{_prefix}MOVE": partial(_parse_copy, by_uid=_by_uid, move=True),
     }

@@ -27,7 +27,7 @@ _LITERAL = re.compile(rb"\{(\d{1,100})(\+?)\}\Z")
 _APPEND = re.compile(rb"[^ ]+ +(?:UID +)?(?:APPEND|REPLACE) ", re.IGNORECASE)
 
 
-class LiteralRefusedError(ImapError):
+class CommandTooLargeError(ImapError):
     """A command was rejected because a line or a literal exceeded a limit.
 
     The reader has consumed the rest of the command, so the connection stays usable.
@@ -35,7 +35,7 @@ class LiteralRefusedError(ImapError):
 
     def __init__(self, tag: str, cause: ImapError) -> None:
         super().__init__(cause.text, cause.code)
-        self.tag, self.word = tag, cause.word
+        self.tag, self.status = tag, cause.status
 
 
 class CommandReader:
@@ -89,22 +89,22 @@ class CommandReader:
         self._buffer += inflated
         return bool(inflated)
 
-    async def ready(self) -> None:
+    async def wait_for_input(self) -> None:
         """Wait until the buffer holds input from the client."""
         while not self._buffer:
             await self._fill()
 
-    async def line(self, max_bytes: int) -> bytes:
+    async def read_line(self, max_bytes: int) -> bytes:
         """Return a line without its ending.
 
         A longer line is discarded and raises BadError. The end of the input raises EOFError.
         """
-        line, too_long = await self._read_line(max_bytes)
+        read_line, too_long = await self._read_bounded_line(max_bytes)
         if too_long:
-            raise _line_too_long(max_bytes)
-        return line
+            raise _make_line_too_long_error(max_bytes)
+        return read_line
 
-    async def _read_line(self, max_bytes: int) -> tuple[bytes, bool]:
+    async def _read_bounded_line(self, max_bytes: int) -> tuple[bytes, bool]:
         """Read a line, and return it with whether it exceeds max_bytes.
 
         The middle of an overlong line may have been discarded.
@@ -118,12 +118,12 @@ class CommandReader:
                     raise ByeError("Line is too long", "TOOBIG")
             searched = len(self._buffer)
             await self._fill()
-        line = bytes(self._buffer[:end]).removesuffix(b"\r")
+        read_line = bytes(self._buffer[:end]).removesuffix(b"\r")
         del self._buffer[: end + 1]
-        return line, bool(discarded) or len(line) > max_bytes
+        return read_line, bool(discarded) or len(read_line) > max_bytes
 
     async def _read_chunk(self, max_bytes: int) -> bytes:
-        await self.ready()
+        await self.wait_for_input()
         chunk = bytes(self._buffer[:max_bytes])
         del self._buffer[:max_bytes]
         return chunk
@@ -153,7 +153,7 @@ class CommandReader:
                 raise
         return bytes(data) if spool is None else spool.extent_from(start)
 
-    async def command(
+    async def read_command(
         self,
         line_max_bytes: int,
         literals_max_bytes: int,
@@ -172,61 +172,65 @@ class CommandReader:
         self._idle_s = idle_s
         pieces: list[Piece] = []
         try:
-            line, too_long = await self._read_line(line_max_bytes)
-            first_line, line_left = line, line_max_bytes
-            each_max = left = literals_max_bytes
-            if _APPEND.match(line):
-                each_max = min(message_max_bytes, limits.UPLOAD_MAX_BYTES)
-                left = 2 * each_max
+            read_line, too_long = await self._read_bounded_line(line_max_bytes)
+            first_line, line_remaining_bytes = read_line, line_max_bytes
+            literal_max_bytes = remaining_bytes = literals_max_bytes
+            if _APPEND.match(read_line):
+                literal_max_bytes = min(message_max_bytes, limits.UPLOAD_MAX_BYTES)
+                remaining_bytes = 2 * literal_max_bytes
             else:
                 spool = None
             while not too_long:
-                pieces.append(line)
-                literal = _literal_at_end(line)
+                pieces.append(read_line)
+                literal = _parse_trailing_literal(read_line)
                 if literal is None:
                     return pieces
                 size, synchronizing = literal
-                if size > (allowed := min(left, each_max)):
+                if size > (allowed := min(remaining_bytes, literal_max_bytes)):
                     text = f"Literal of {size} bytes is too large: the limit is {allowed} bytes"
-                    raise await self._refuse(first_line, line, NoError(text, "TOOBIG"))
-                left -= size
-                line_left -= len(line) + _LITERAL_COST_BYTES
+                    raise await self._reject_command(first_line, read_line, NoError(text, "TOOBIG"))
+                remaining_bytes -= size
+                line_remaining_bytes -= len(read_line) + _LITERAL_COST_BYTES
                 if synchronizing:
                     await request_literal()
                 try:
                     pieces.append(await self._read_literal(size, spool))
                 except SpoolFullError as error:
-                    line, _ = await self._read_line(0)
+                    read_line, _ = await self._read_bounded_line(0)
                     cause = NoError(f"Temporary failure, try again later: {error}", "UNAVAILABLE")
-                    raise await self._refuse(first_line, line, cause) from None
+                    raise await self._reject_command(first_line, read_line, cause) from None
                 await self._pacer.checkpoint()
-                line, too_long = await self._read_line(line_left)
-            raise await self._refuse(first_line, line, _line_too_long(line_max_bytes))
+                read_line, too_long = await self._read_bounded_line(line_remaining_bytes)
+            raise await self._reject_command(
+                first_line, read_line, _make_line_too_long_error(line_max_bytes)
+            )
         finally:
             self._idle_s = None
 
-    async def _refuse(self, first_line: bytes, line: bytes, cause: ImapError) -> ImapError:
+    async def _reject_command(
+        self, first_line: bytes, read_line: bytes, cause: ImapError
+    ) -> ImapError:
         """Discard what the client sends after `line` without waiting, and return the error.
 
         Otherwise the content of a non-synchronizing literal would be executed as commands.
         """
         discarded = 0
-        while (literal := _literal_at_end(line)) and not literal[1]:
-            discarded += len(line) + literal[0]
+        while (literal := _parse_trailing_literal(read_line)) and not literal[1]:
+            discarded += len(read_line) + literal[0]
             if discarded > DISCARD_MAX_BYTES:
                 return ByeError(cause.text, cause.code)
             await self._discard(literal[0])
             await self._pacer.checkpoint()
-            line, _ = await self._read_line(0)
+            read_line, _ = await self._read_bounded_line(0)
         tag = TAG.match(first_line)
-        return LiteralRefusedError(tag[0].decode("ascii") if tag else "*", cause)
+        return CommandTooLargeError(tag[0].decode("ascii") if tag else "*", cause)
 
 
-def _literal_at_end(line: bytes) -> tuple[int, bool] | None:
+def _parse_trailing_literal(line: bytes) -> tuple[int, bool] | None:
     """Return the size of the literal that follows a line, and whether it is synchronizing."""
-    found = _LITERAL.search(line[-_EDGE_BYTES:]) if line.endswith(b"}") else None
-    return (int(found[1]), not found[2]) if found else None
+    literal_match = _LITERAL.search(line[-_EDGE_BYTES:]) if line.endswith(b"}") else None
+    return (int(literal_match[1]), not literal_match[2]) if literal_match else None
 
 
-def _line_too_long(max_bytes: int) -> BadError:
+def _make_line_too_long_error(max_bytes: int) -> BadError:
     return BadError(f"Line is too long: the limit is {max_bytes} bytes", "TOOBIG")

@@ -9,7 +9,7 @@ from dataclasses import field as dataclass_field
 from datetime import date
 
 from mailraft.gateway.imap.errors import BadError, NoError
-from mailraft.gateway.imap.grammar.scanner import Numbers, Scanner
+from mailraft.gateway.imap.grammar.scanner import CommandScanner, SequenceSet
 
 # This bounds the time for parsing a search. Operators and parentheses count as keys.
 KEYS_MAX = 4_096
@@ -25,7 +25,7 @@ _OBJECT_ID = re.compile(r"[A-Za-z0-9_-]{1,255}")  # RFC 8474 section 7 defines t
 
 
 @dataclass(frozen=True, slots=True)
-class Key:
+class SearchKey:
     """A search key. `name` is the RFC's name in upper case, or AND, FLAG or SET.
 
     AND, OR and NOT have operands in `keys`. FLAG has the flag in `text`. SET has `numbers`.
@@ -33,12 +33,12 @@ class Key:
     """
 
     name: str
-    keys: tuple[Key, ...] = ()
+    keys: tuple[SearchKey, ...] = ()
     text: str = ""
     field: str = ""
     day: date | None = None
     number: int = 0
-    numbers: Numbers | None = None
+    numbers: SequenceSet | None = None
 
 
 class BadCharsetError(NoError):
@@ -51,7 +51,7 @@ class BadCharsetError(NoError):
 
 # This stands for the keys of a command with SAVE and an unsupported charset. The handler rejects
 # that command, because it has to empty the saved result (RFC 5182 section 2.1).
-BAD_CHARSET = Key("BADCHARSET")
+BAD_CHARSET = SearchKey("BADCHARSET")
 
 
 @dataclass(slots=True)
@@ -59,10 +59,10 @@ class _OpenOperator:
     """An operator whose operands are still being parsed."""
 
     name: str
-    operands: list[Key] = dataclass_field(default_factory=list)
+    operands: list[SearchKey] = dataclass_field(default_factory=list)
 
 
-def walk(key: Key) -> Iterator[Key]:
+def walk(key: SearchKey) -> Iterator[SearchKey]:
     """Yield all keys of a tree in the order in which they were written."""
     pending = [key]
     while pending:
@@ -71,67 +71,69 @@ def walk(key: Key) -> Iterator[Key]:
         pending += reversed(key.keys)
 
 
-def replace_leaves(root: Key, replacement: Callable[[Key], Key]) -> Key:
+def replace_leaves(root: SearchKey, replacement: Callable[[SearchKey], SearchKey]) -> SearchKey:
     """Return the tree with a replacement for each key that has no operands."""
-    built: list[Key] = []
+    built: list[SearchKey] = []
     for key in reversed(list(walk(root))):
         operands = tuple(built.pop() for _ in key.keys)
-        built.append(Key(key.name, operands) if operands else replacement(key))
+        built.append(SearchKey(key.name, operands) if operands else replacement(key))
     return built[0]
 
 
-def take_charset(words: Scanner) -> None:
+def parse_charset(scanner: CommandScanner) -> None:
     """Read the name of a charset. Raise BadCharsetError if it is not supported."""
-    if words.text().upper() not in CHARSETS:
+    if scanner.read_text().upper() not in CHARSETS:
         raise BadCharsetError
-    words.space()
+    scanner.expect_space()
 
 
-def search_key(words: Scanner) -> Key:
+def parse_search_keys(scanner: CommandScanner) -> SearchKey:
     """Parse the rest of the command as search keys, all of which have to match."""
     stack = [_OpenOperator("AND")]
     for _ in range(KEYS_MAX):
-        if words.skip(b"("):
+        if scanner.skip(b"("):
             stack.append(_OpenOperator("AND"))
             continue
-        name = "SET" if words.is_set() else words.atom()
+        name = "SET" if scanner.is_at_sequence_set() else scanner.read_atom()
         if name in _OPERAND_COUNTS:
             stack.append(_OpenOperator(name))
         else:
-            stack[-1].operands.append(_parse_leaf(words, name))
-            _close_operators(words, stack)
-            if len(stack) == 1 and words.at_end:
+            stack[-1].operands.append(_parse_leaf(scanner, name))
+            _close_operators(scanner, stack)
+            if len(stack) == 1 and scanner.at_end:
                 return _flatten(_build(stack[0]))
-        words.space()
+        scanner.expect_space()
     raise BadError(f"A search is limited to {KEYS_MAX} keys", "LIMIT")
 
 
-def _close_operators(words: Scanner, stack: list[_OpenOperator]) -> None:
+def _close_operators(scanner: CommandScanner, stack: list[_OpenOperator]) -> None:
     """Replace each operator on the parser stack that has all its operands with a search key."""
     while len(stack) > 1:
         top = stack[-1]
         count = _OPERAND_COUNTS.get(top.name)
-        if not (len(top.operands) == count if count else words.skip(b")")):
+        if not (len(top.operands) == count if count else scanner.skip(b")")):
             return
         stack.pop()
         stack[-1].operands.append(_build(top))
 
 
-def _build(operator: _OpenOperator) -> Key:
+def _build(operator: _OpenOperator) -> SearchKey:
     first = operator.operands[0]
     if operator.name == "NOT":
         return _negate(first)
-    return Key(operator.name, tuple(operator.operands)) if len(operator.operands) > 1 else first
+    return (
+        SearchKey(operator.name, tuple(operator.operands)) if len(operator.operands) > 1 else first
+    )
 
 
-def _negate(key: Key) -> Key:
-    return key.keys[0] if key.name == "NOT" else Key("NOT", (key,))
+def _negate(key: SearchKey) -> SearchKey:
+    return key.keys[0] if key.name == "NOT" else SearchKey("NOT", (key,))
 
 
-def _flatten(root: Key) -> Key:
+def _flatten(root: SearchKey) -> SearchKey:
     """Merge each OR within an OR, and each AND within an AND, into the outer key."""
     # This holds each remaining key with the number of its operands.
-    order: list[tuple[Key, int]] = []
+    order: list[tuple[SearchKey, int]] = []
     pending = [root]
     while pending:
         key = pending.pop()
@@ -144,88 +146,89 @@ def _flatten(root: Key) -> Key:
                 pending.append(operand)
                 count += 1
         order.append((key, count))
-    built: list[Key] = []
+    built: list[SearchKey] = []
     for key, count in reversed(order):
         if count:
-            built[-count:] = [Key(key.name, tuple(built[-count:]))]
+            built[-count:] = [SearchKey(key.name, tuple(built[-count:]))]
         else:
             built.append(key)
     return built[0]
 
 
-def _parse_leaf(words: Scanner, name: str) -> Key:
+def _parse_leaf(scanner: CommandScanner, name: str) -> SearchKey:
     if name == "SET":
-        return Key("SET", numbers=words.numbers(by_uid=False))
+        return SearchKey("SET", numbers=scanner.read_sequence_set(by_uid=False))
     if name in ("ALL", "SAVEDATESUPPORTED"):
-        return Key("ALL")
+        return SearchKey("ALL")
     if name in ("RECENT", "OLD"):
-        return Key("RECENT") if name == "RECENT" else _negate(Key("RECENT"))
+        return SearchKey("RECENT") if name == "RECENT" else _negate(SearchKey("RECENT"))
     if name == "NEW":
-        return Key("AND", (Key("RECENT"), _negate(Key("FLAG", text="\\Seen"))))
+        return SearchKey("AND", (SearchKey("RECENT"), _negate(SearchKey("FLAG", text="\\Seen"))))
     if name.removeprefix("UN") in _FLAGS:
-        key = Key("FLAG", text="\\" + name.removeprefix("UN").capitalize())
+        key = SearchKey("FLAG", text="\\" + name.removeprefix("UN").capitalize())
         return _negate(key) if name.startswith("UN") else key
     parse_argument = _ARGUMENT_PARSERS.get(name)
     if parse_argument is None:
         raise BadError(f"Unknown search key {name}")
-    words.space()
-    return parse_argument(words, name)
+    scanner.expect_space()
+    return parse_argument(scanner, name)
 
 
-def _parse_keyword(words: Scanner, name: str) -> Key:
-    key = Key("FLAG", text=words.atom())
+def _parse_keyword(scanner: CommandScanner, name: str) -> SearchKey:
+    key = SearchKey("FLAG", text=scanner.read_atom())
     return key if name == "KEYWORD" else _negate(key)
 
 
-def _parse_text(words: Scanner, name: str) -> Key:
-    text = words.text()
-    return Key(name, text=text) if text else Key("ALL")
+def _parse_text(scanner: CommandScanner, name: str) -> SearchKey:
+    text = scanner.read_text()
+    return SearchKey(name, text=text) if text else SearchKey("ALL")
 
 
-def _parse_header(words: Scanner, name: str) -> Key:
-    field = words.text()
-    words.space()
-    text = words.text()
-    return Key(name, field=field, text=text) if field else _negate(Key("ALL"))
+def _parse_header(scanner: CommandScanner, name: str) -> SearchKey:
+    field = scanner.read_text()
+    scanner.expect_space()
+    text = scanner.read_text()
+    return SearchKey(name, field=field, text=text) if field else _negate(SearchKey("ALL"))
 
 
-def _parse_object_id(words: Scanner, name: str) -> Key:
-    text = words.text()
+def _parse_object_id(scanner: CommandScanner, name: str) -> SearchKey:
+    text = scanner.read_text()
     if not _OBJECT_ID.fullmatch(text):
         raise BadError(f"{name} requires 1 to 255 letters, digits, underscores or hyphens")
-    return Key(name, text=text)
+    return SearchKey(name, text=text)
 
 
-def _parse_interval(words: Scanner, name: str) -> Key:
-    seconds = words.number(2**40)
+def _parse_interval(scanner: CommandScanner, name: str) -> SearchKey:
+    seconds = scanner.read_number(2**40)
     if not seconds:  # RFC 5032 section 3 requires a positive interval.
         raise BadError(f"{name} requires an interval of at least one second")
-    return Key(name, number=seconds)
+    return SearchKey(name, number=seconds)
 
 
-def _parse_modseq(words: Scanner, name: str) -> Key:
+def _parse_modseq(scanner: CommandScanner, name: str) -> SearchKey:
     """Parse the argument of a MODSEQ search key.
 
     The optional entry name and type are skipped, because all flags of a message share one MODSEQ.
     """
-    if words.peek(b'"'):
-        words.string()
-        words.space()
-        words.atom()
-        words.space()
-    return Key(name, number=words.number(2**63 - 1))
+    if scanner.peek(b'"'):
+        scanner.read_string()
+        scanner.expect_space()
+        scanner.read_atom()
+        scanner.expect_space()
+    return SearchKey(name, number=scanner.read_number(2**63 - 1))
 
 
-_ARGUMENT_PARSERS: dict[str, Callable[[Scanner, str], Key]] = {
+_ARGUMENT_PARSERS: dict[str, Callable[[CommandScanner, str], SearchKey]] = {
     **dict.fromkeys(("KEYWORD", "UNKEYWORD"), _parse_keyword),
     **dict.fromkeys(_TEXTS, _parse_text),
     **dict.fromkeys(("EMAILID", "THREADID"), _parse_object_id),
     **dict.fromkeys(("OLDER", "YOUNGER"), _parse_interval),
-    **dict.fromkeys(_DATES, lambda words, name: Key(name, day=words.date())),
+    **dict.fromkeys(_DATES, lambda scanner, name: SearchKey(name, day=scanner.read_date())),
     **dict.fromkeys(
-        ("LARGER", "SMALLER"), lambda words, name: Key(name, number=words.number(2**63 - 1))
+        ("LARGER", "SMALLER"),
+        lambda scanner, name: SearchKey(name, number=scanner.read_number(2**63 - 1)),
     ),
-    "UID": lambda words, _: Key("SET", numbers=words.numbers(by_uid=True)),
+    "UID": lambda scanner, _: SearchKey("SET", numbers=scanner.read_sequence_set(by_uid=True)),
     "HEADER": _parse_header,
     "MODSEQ": _parse_modseq,
 }

@@ -7,7 +7,7 @@ from contextlib import suppress
 
 from mailraft.client import AsyncClient, Consistency, MailboxRole, errors
 from mailraft.gateway.common import keywords
-from mailraft.gateway.common.retry import once
+from mailraft.gateway.common.retry import write_once
 from mailraft.gateway.imap.errors import NoError
 from mailraft.gateway.imap.mailbox import names
 from mailraft.v1 import mailbox_pb2
@@ -21,7 +21,7 @@ SUBSCRIPTIONS_MAX = limits.ATTRIBUTES_MAX - keywords.ATTRIBUTES_MAX - 1
 _ATTEMPTS_MAX = 10
 
 
-def subscriptions(inbox: mailbox_pb2.Mailbox) -> list[str]:
+def list_subscriptions(inbox: mailbox_pb2.Mailbox) -> list[str]:
     """Return the names that are subscribed independently of a mailbox."""
     return [
         key.removeprefix(_SUBSCRIBED_PREFIX)
@@ -50,11 +50,11 @@ async def add_subscriptions(mail: AsyncClient, account: str, paths: Sequence[str
 
 async def remove_subscription(mail: AsyncClient, account: str, path: str) -> None:
     """Remove the subscription to a name that is stored independently of a mailbox."""
-    wanted = _SUBSCRIBED_PREFIX + names.normalize(path)
+    subscription_key = _SUBSCRIBED_PREFIX + names.normalize(path)
 
     def remove(attributes: dict[str, str]) -> None:
         for key in list(attributes):
-            if names.normalize(key) == wanted:
+            if names.normalize(key) == subscription_key:
                 del attributes[key]
 
     await update(mail, account, remove)
@@ -75,7 +75,7 @@ async def update(
         change(attributes)
         with suppress(errors.EtagMismatchError):
             if attributes != dict(inbox.attributes):
-                await once(
+                await write_once(
                     mail.update_mailbox, account, inbox.id, attributes=attributes, etag=inbox.etag
                 )
             return attributes

@@ -7,8 +7,8 @@ import logging
 from contextlib import suppress
 
 from mailraft.client import AsyncClient, MailboxRole, MailraftError, errors
-from mailraft.gateway.common.pacing import paced
-from mailraft.gateway.common.retry import once
+from mailraft.gateway.common.pacing import iterate_paced
+from mailraft.gateway.common.retry import write_once
 from mailraft.gateway.imap.errors import NoError
 from mailraft.gateway.imap.mailbox import attributes, folders, names
 from mailraft.v1 import mailbox_pb2
@@ -56,12 +56,14 @@ async def _provision(mail: AsyncClient, account: str) -> None:
             if role in existing.path_by_role:
                 mailbox = existing.by_path[existing.path_by_role[role]]
                 if not mailbox.subscribed:
-                    await once(mail.update_mailbox, account, mailbox.id, subscribed=True)
+                    await write_once(mail.update_mailbox, account, mailbox.id, subscribed=True)
             elif role in candidates:
                 mailbox = candidates[role]
-                await once(mail.update_mailbox, account, mailbox.id, role=role, subscribed=True)
+                await write_once(
+                    mail.update_mailbox, account, mailbox.id, role=role, subscribed=True
+                )
             else:
-                await once(mail.create_mailbox, account, name, role=role, subscribed=True)
+                await write_once(mail.create_mailbox, account, name, role=role, subscribed=True)
     # The marker is written last, so that an interrupted attempt is repeated.
     await attributes.update(mail, account, _set_marker)
 
@@ -70,11 +72,11 @@ def _set_marker(values: dict[str, str]) -> None:
     values[attributes.DEFAULTS_CREATED] = "created"
 
 
-async def _find_candidates(existing: folders.Folders) -> dict[MailboxRole, mailbox_pb2.Mailbox]:
+async def _find_candidates(existing: folders.MailboxTree) -> dict[MailboxRole, mailbox_pb2.Mailbox]:
     """Return, for each role, the fullest mailbox that has a common name for it and no role."""
     candidates: dict[MailboxRole, mailbox_pb2.Mailbox] = {}
-    async for path, mailbox in paced(existing.by_path.items()):
-        role = names.implied_role(path)
+    async for path, mailbox in iterate_paced(existing.by_path.items()):
+        role = names.infer_role(path)
         if role and not mailbox.role:
             best = candidates.setdefault(role, mailbox)
             if mailbox.total_messages > best.total_messages:

@@ -22,7 +22,7 @@ SYSTEM = {
 _KEYWORDS = {flag.lower(): keyword for keyword, flag in SYSTEM.items()}
 # The store keeps keywords in lower case. These keywords have a well-known spelling, and some
 # clients compare them case-sensitively.
-_SPELLED = {
+_WELL_KNOWN_SPELLINGS = {
     each.lower(): each
     for each in (
         *("$Forwarded", "$MDNSent", "$Junk", "$NotJunk", "$Phishing", "$Important"),
@@ -31,33 +31,33 @@ _SPELLED = {
 }
 
 
-def told(keywords: Iterable[str], deleted: bool = False) -> list[str]:
+def to_flag_names(keywords: Iterable[str], deleted: bool = False) -> list[str]:
     """Convert the stored keywords and the deleted marker of a message to IMAP flag names."""
-    found = [SYSTEM.get(each) or _SPELLED.get(each, each) for each in keywords]
-    return [*found, DELETED] if deleted else found
+    flag_names = [SYSTEM.get(each) or _WELL_KNOWN_SPELLINGS.get(each, each) for each in keywords]
+    return [*flag_names, DELETED] if deleted else flag_names
 
 
-def written(keywords: Sequence[str], deleted: bool) -> bytes:
+def format_list(keywords: Sequence[str], deleted: bool) -> bytes:
     """Format stored keywords and the deleted marker as a parenthesized IMAP flag list."""
-    return _written(deleted, *keywords[:])
+    return _format_list_cached(deleted, *keywords[:])
 
 
 @functools.lru_cache(maxsize=256)  # Most messages have one of a few flag combinations.
-def _written(deleted: bool, *keywords: str) -> bytes:
-    return f"({' '.join(told(keywords, deleted))})".encode()
+def _format_list_cached(deleted: bool, *keywords: str) -> bytes:
+    return f"({' '.join(to_flag_names(keywords, deleted))})".encode()
 
 
-def read(listed: bytes) -> list[str]:
+def parse_list(flag_list: bytes) -> list[str]:
     """Return the flag names in a parenthesized list that `format_list` has produced."""
-    return listed[1:-1].decode().split()
+    return flag_list[1:-1].decode().split()
 
 
-def own(told: Iterable[str]) -> set[str]:
+def select_keywords(flag_names: Iterable[str]) -> set[str]:
     """Return the keywords among the given flag names, leaving out the system flags."""
-    return {each for each in told if not each.startswith("\\")}
+    return {each for each in flag_names if not each.startswith("\\")}
 
 
-def kept(flags: Iterable[str]) -> tuple[list[str], bool]:
+def to_keywords(flags: Iterable[str]) -> tuple[list[str], bool]:
     r"""Convert IMAP flags to keywords of the store, and return whether \Deleted is among them.
 
     \Recent is ignored, because clients cannot set it. Raises NoError for an unknown system flag.

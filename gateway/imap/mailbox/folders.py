@@ -7,8 +7,8 @@ from contextlib import suppress
 
 from mailraft.client import AsyncClient, Consistency, MailboxRole, errors
 from mailraft.client.paths import LEVELS_MAX, SEPARATOR
-from mailraft.gateway.common.pacing import paced
-from mailraft.gateway.common.retry import once
+from mailraft.gateway.common.pacing import iterate_paced
+from mailraft.gateway.common.retry import write_once
 from mailraft.gateway.imap.errors import NoError
 from mailraft.gateway.imap.mailbox import attributes, names
 from mailraft.v1 import mailbox_pb2
@@ -33,12 +33,12 @@ def is_inbox(mailbox: mailbox_pb2.Mailbox) -> bool:
     return int(mailbox.role) == MailboxRole.INBOX
 
 
-def use_of(mailbox: mailbox_pb2.Mailbox) -> str:
+def get_special_use(mailbox: mailbox_pb2.Mailbox) -> str:
     """Return the special-use attribute of the mailbox, or an empty string."""
     return _USES.get(int(mailbox.role), "")
 
 
-class Folders:
+class MailboxTree:
     """A snapshot of all mailboxes of an account."""
 
     def __init__(self) -> None:
@@ -51,14 +51,14 @@ class Folders:
         self._stored_paths: dict[str, str] = {}
 
     @classmethod
-    async def build(cls, mailboxes: Sequence[mailbox_pb2.Mailbox]) -> Folders:
+    async def build(cls, mailboxes: Sequence[mailbox_pb2.Mailbox]) -> MailboxTree:
         """Index the mailboxes by name."""
         folders = cls()
-        by_id = {each.id: each async for each in paced(mailboxes)}
-        async for mailbox in paced(mailboxes):
-            folders._add(_path_of(mailbox, by_id), mailbox)
+        by_id = {each.id: each async for each in iterate_paced(mailboxes)}
+        async for mailbox in iterate_paced(mailboxes):
+            folders._add(_build_path(mailbox, by_id), mailbox)
         if inbox := folders.by_path.get(INBOX):
-            folders.subscribed.update(map(folders.resolve, attributes.subscriptions(inbox)))
+            folders.subscribed.update(map(folders.resolve, attributes.list_subscriptions(inbox)))
         return folders
 
     def _add(self, path: str, mailbox: mailbox_pb2.Mailbox) -> None:
@@ -86,13 +86,13 @@ class Folders:
 
     def find(self, path: str, code: str = "NONEXISTENT") -> mailbox_pb2.Mailbox:
         """Return the mailbox with this name. Raises NoError with the given response code."""
-        found = self.get(path)
-        if found is None:
+        mailbox = self.get(path)
+        if mailbox is None:
             raise NoError("Mailbox does not exist", code)
-        return found
+        return mailbox
 
 
-def _path_of(mailbox: mailbox_pb2.Mailbox, by_id: dict[str, mailbox_pb2.Mailbox]) -> str:
+def _build_path(mailbox: mailbox_pb2.Mailbox, by_id: dict[str, mailbox_pb2.Mailbox]) -> str:
     levels: list[str] = []
     current: mailbox_pb2.Mailbox | None = mailbox
     # The list is read in pages, so a concurrent rename can make the parents appear as a cycle.
@@ -105,22 +105,22 @@ def _path_of(mailbox: mailbox_pb2.Mailbox, by_id: dict[str, mailbox_pb2.Mailbox]
     return SEPARATOR.join(reversed(levels))
 
 
-async def read(mail: AsyncClient, account: str) -> Folders:
+async def read(mail: AsyncClient, account: str) -> MailboxTree:
     """Read the current mailboxes of the account."""
     mailboxes = await mail.list_mailboxes(account, consistency=Consistency.LINEARIZABLE)
-    return await Folders.build(mailboxes)
+    return await MailboxTree.build(mailboxes)
 
 
 async def find(
     mail: AsyncClient, account: str, path: str, code: str = "NONEXISTENT"
 ) -> mailbox_pb2.Mailbox:
     """Read one mailbox. Raises NoError with the given response code if it does not exist."""
-    now = Consistency.LINEARIZABLE
+    linearizable = Consistency.LINEARIZABLE
     if path == INBOX:
-        return await mail.get_mailbox(account, MailboxRole.INBOX, consistency=now)
+        return await mail.get_mailbox(account, MailboxRole.INBOX, consistency=linearizable)
     with suppress(errors.MailboxNotFoundError, errors.BadFieldError):
         levels = path.split(SEPARATOR, LEVELS_MAX)
-        return await mail.get_mailbox_by_path(account, levels, consistency=now)
+        return await mail.get_mailbox_by_path(account, levels, consistency=linearizable)
     # The stored name may contain the separator, or be in another normalization form.
     return (await read(mail, account)).find(path, code)
 
@@ -136,13 +136,13 @@ async def create(
     try:
         if role in folders.path_by_role:
             raise errors.MailboxRoleExistsError(role.name)
-        parent_id = await ensure_exists(mail, account, folders, names.parent(path))
+        parent_id = await ensure_exists(mail, account, folders, names.get_parent(path))
         return await _create_child(mail, account, folders, parent_id, path, role)
     except errors.MailboxRoleExistsError:
         raise NoError("Another mailbox has this special use", "USEATTR") from None
 
 
-async def ensure_exists(mail: AsyncClient, account: str, folders: Folders, path: str) -> str:
+async def ensure_exists(mail: AsyncClient, account: str, folders: MailboxTree, path: str) -> str:
     """Return the id of the mailbox at `path`, creating it and its superiors if necessary.
 
     An empty path stands for the top level, and has an empty id.
@@ -151,7 +151,7 @@ async def ensure_exists(mail: AsyncClient, account: str, folders: Folders, path:
         return ""
     if existing := folders.get(path):
         return existing.id
-    parent_id = await ensure_exists(mail, account, folders, names.parent(path))
+    parent_id = await ensure_exists(mail, account, folders, names.get_parent(path))
     try:
         return (await _create_child(mail, account, folders, parent_id, path)).id
     except errors.MailboxExistsError:  # Another connection has just created it.
@@ -161,13 +161,13 @@ async def ensure_exists(mail: AsyncClient, account: str, folders: Folders, path:
 async def _create_child(
     mail: AsyncClient,
     account: str,
-    folders: Folders,
+    folders: MailboxTree,
     parent_id: str,
     path: str,
     role: MailboxRole = MailboxRole.NONE,
 ) -> mailbox_pb2.Mailbox:
     async def create_with(role: MailboxRole) -> mailbox_pb2.Mailbox:
-        return await once(
+        return await write_once(
             mail.create_mailbox,
             account,
             path.rpartition(SEPARATOR)[2],
@@ -177,7 +177,7 @@ async def _create_child(
         )
 
     # Few clients send USE with CREATE, but most look for the attributes in LIST.
-    implied = names.implied_role(path)
+    implied = names.infer_role(path)
     if implied and not role and implied not in folders.path_by_role:
         with suppress(errors.MailboxRoleExistsError):
             return await create_with(implied)

@@ -22,26 +22,26 @@ PAGES_MAX: Final = 10
 # These estimate the memory overhead of an index, of a UID range and of a cached value.
 _INDEX_BYTES, _RANGE_BYTES, _VALUE_BYTES = 2_000, 130, 120
 
-Change = change_pb2.MailboxChange | message_service_pb2.KeywordChange
+MessageChange = change_pb2.MailboxChange | message_service_pb2.KeywordChange
 """The UID, MODSEQ and flags of a changed message, from a change listing or from a write."""
 
 # Only these values can change. All others are constant for the lifetime of a UID.
-CHANGING: Final[dict[str, Callable[[Change], bytes]]] = {
-    "FLAGS": lambda change: flags.written(change.keywords, change.deleted),
+MUTABLE_COLUMNS: Final[dict[str, Callable[[MessageChange], bytes]]] = {
+    "FLAGS": lambda change: flags.format_list(change.keywords, change.deleted),
     "MODSEQ": lambda change: b"(%d)" % change.modseq,
 }
 
 
-class Index:
+class MailboxIndex:
     """The cache of one mailbox. No entry is older than `modseq`, and any entry may be missing.
 
     first_unseen is a UID, 0 if a search found none, or None if it is unknown.
     """
 
     def __init__(
-        self, account: str, mailbox: mailbox_pb2.Mailbox, used: Callable[[Index], None]
+        self, account: str, mailbox: mailbox_pb2.Mailbox, on_use: Callable[[MailboxIndex], None]
     ) -> None:
-        self._mailbox, self._used = (account, mailbox.id, mailbox.uid_validity), used
+        self._mailbox, self._on_use = (account, mailbox.id, mailbox.uid_validity), on_use
         self.modseq = mailbox.highest_modseq
         self.clear()
 
@@ -57,29 +57,29 @@ class Index:
         """The estimated memory use of the index in bytes."""
         return _INDEX_BYTES + _RANGE_BYTES * len(self.ranges or ()) + self._columns_bytes
 
-    def column(self, name: str) -> Mapping[int, bytes]:
+    def get_column(self, name: str) -> Mapping[int, bytes]:
         """Return the cached values with the given name, by UID.
 
         The mapping is valid only until the caller's next await.
         """
         return self._columns.get(name, {})
 
-    def keep(self, columns: Mapping[str, Mapping[int, bytes]], modseq: int) -> None:
+    def store_columns(self, columns: Mapping[str, Mapping[int, bytes]], modseq: int) -> None:
         """Add values that were read from the store to the index.
 
         `modseq` is the MODSEQ that the index had before the values were read. If the index has
         advanced since, flags and MODSEQs are discarded, because they may be out of date.
         """
         for name, values in columns.items():
-            if name not in CHANGING or modseq == self.modseq:
+            if name not in MUTABLE_COLUMNS or modseq == self.modseq:
                 self._put(name, values)
-        self._used(self)
+        self._on_use(self)
 
-    def keep_uids(self, ranges: uids.Ranges, first_unseen: int | None, modseq: int) -> None:
+    def store_uids(self, ranges: uids.Ranges, first_unseen: int | None, modseq: int) -> None:
         """Cache the UID ranges and the first unseen UID, if the index is still at `modseq`."""
         if modseq == self.modseq:
             self.ranges, self.first_unseen = ranges, first_unseen
-            self._used(self)
+            self._on_use(self)
 
     async def catch_up(self, mail: AsyncClient, modseq: int) -> None:
         """Bring the index up to a MODSEQ that the store has reported for the mailbox.
@@ -89,8 +89,8 @@ class Index:
         """
         if self.modseq < modseq and (self._columns or self.ranges is not None):
             since = until = self.modseq
-            changed: list[Change] = []
-            gone: uids.Ranges = []
+            changed: list[MessageChange] = []
+            expunged_ranges: uids.Ranges = []
             with suppress(errors.StateTooOldError):
                 for _ in range(PAGES_MAX):
                     page = await mail.list_mailbox_changes(
@@ -100,17 +100,19 @@ class Index:
                         consistency=Consistency.SESSION,
                     )
                     changed += page.changed
-                    gone += uids.paired(page.vanished_ranges)
+                    expunged_ranges += uids.from_flat(page.vanished_ranges)
                     until = page.new_modseq
                     if not page.more:
-                        self.take_in(since, until, changed, uids.joined(gone))
+                        self.apply_changes(since, until, changed, uids.merge(expunged_ranges))
                         break
         if self.modseq < modseq:
             self.clear()
             self.modseq = modseq
-        self._used(self)
+        self._on_use(self)
 
-    def take_in(self, since: int, until: int, changes: Iterable[Change], gone: uids.Ranges) -> None:
+    def apply_changes(
+        self, since: int, until: int, changes: Iterable[MessageChange], expunged_ranges: uids.Ranges
+    ) -> None:
         """Apply all changes and expunges between the MODSEQs `since` and `until` to the index.
 
         They are ignored if they would leave a gap, or if the index already includes them.
@@ -121,35 +123,39 @@ class Index:
             return
         self.modseq = until
         changed = {each.uid: each for each in changes}
-        expunged = set(uids.each(gone))
+        expunged = set(uids.iter_numbers(expunged_ranges))
         for uid in changed.keys() & expunged:
             del changed[uid]
-        for column in self._columns.values():
-            self._drop(column, expunged)
-        for name, value in CHANGING.items():
+        for get_column in self._columns.values():
+            self._drop(get_column, expunged)
+        for name, value in MUTABLE_COLUMNS.items():
             if name in self._columns:
                 self._put(name, {uid: value(each) for uid, each in changed.items()})
         if self.ranges is not None:
-            self.ranges = uids.without(uids.added(self.ranges, uids.of(changed)), gone)
+            self.ranges = uids.subtract(
+                uids.unite(self.ranges, uids.from_numbers(changed)), expunged_ranges
+            )
         if first := self.first_unseen:
             unseen = [uid for uid, each in changed.items() if flags.SEEN not in each.keywords]
-            if first not in changed and not uids.common([(first, first)], gone):
+            if first not in changed and not uids.intersect([(first, first)], expunged_ranges):
                 unseen.append(first)
             self.first_unseen = min((uid for uid in unseen if uid <= first), default=None)
-        self._used(self)
+        self._on_use(self)
 
     def _put(self, name: str, values: Mapping[int, bytes]) -> None:
-        column = self._columns.setdefault(name, {})
-        self._drop(column, values.keys())
-        column.update(values)
+        get_column = self._columns.setdefault(name, {})
+        self._drop(get_column, values.keys())
+        get_column.update(values)
         self._columns_bytes += sum(map(len, values.values())) + _VALUE_BYTES * len(values)
 
-    def _drop(self, column: dict[int, bytes], dropped: Set[int]) -> None:
-        present = column.keys() & dropped
-        self._columns_bytes -= sum(map(len, map(column.pop, present))) + _VALUE_BYTES * len(present)
+    def _drop(self, get_column: dict[int, bytes], dropped: Set[int]) -> None:
+        present = get_column.keys() & dropped
+        self._columns_bytes -= sum(map(len, map(get_column.pop, present))) + _VALUE_BYTES * len(
+            present
+        )
 
 
-class Indexes:
+class MailboxIndexCache:
     """The cached indexes of all mailboxes, within one memory limit.
 
     Above `max_bytes`, the least recently used indexes are cleared.
@@ -157,15 +163,19 @@ class Indexes:
 
     def __init__(self, max_bytes: int) -> None:
         self._max_bytes, self._bytes = max_bytes, 0
-        self._all: WeakValueDictionary[tuple[str, str, str, int], Index] = WeakValueDictionary()
-        self._sizes: OrderedDict[Index, int] = OrderedDict()
+        self._by_key: WeakValueDictionary[tuple[str, str, str, int], MailboxIndex] = (
+            WeakValueDictionary()
+        )
+        self._sizes: OrderedDict[MailboxIndex, int] = OrderedDict()
 
-    def of(self, account: str, mailbox: mailbox_pb2.Mailbox, incarnation: str = "") -> Index:
+    def get_or_create(
+        self, account: str, mailbox: mailbox_pb2.Mailbox, incarnation: str = ""
+    ) -> MailboxIndex:
         """Return the index that all connections to this incarnation of the account share."""
         key = account, incarnation, mailbox.id, mailbox.uid_validity
-        return self._all.setdefault(key, Index(account, mailbox, self._used))
+        return self._by_key.setdefault(key, MailboxIndex(account, mailbox, self._record_use))
 
-    def _used(self, index: Index) -> None:
+    def _record_use(self, index: MailboxIndex) -> None:
         if index.size_bytes > self._max_bytes // 2:  # One large mailbox must not evict all others.
             index.clear()
         self._bytes += index.size_bytes - self._sizes.pop(index, 0)

@@ -53,11 +53,11 @@ def validate(path: str) -> str:
     return path
 
 
-def parent(path: str) -> str:
+def get_parent(path: str) -> str:
     """Return the name of the superior mailbox, which is empty at the top level."""
     return path.rpartition(SEPARATOR)[0]
 
 
-def implied_role(path: str) -> MailboxRole:
+def infer_role(path: str) -> MailboxRole:
     """Return the special use that a common name such as "Sent Items" implies."""
-    return special_use.role_of(tuple(path.split(SEPARATOR)))
+    return special_use.infer_role(tuple(path.split(SEPARATOR)))

@@ -9,7 +9,7 @@ from typing import Final
 
 from mailraft.client import AsyncClient
 from mailraft.gateway.imap.mailbox import flags, uids
-from mailraft.gateway.imap.mailbox.selected import Selected
+from mailraft.gateway.imap.mailbox.selected import SelectedMailbox
 from mailraft.v1 import mailbox_pb2
 from mailraft.v1.search_pb2 import FilterList, MessageFilter
 
@@ -20,8 +20,8 @@ SEEN_MAX: Final = 500
 UNSEEN_MAX: Final = 2_000
 
 
-async def read(
-    mail: AsyncClient, selected: Selected, mailbox: mailbox_pb2.Mailbox
+async def read_uids(
+    mail: AsyncClient, selected: SelectedMailbox, mailbox: mailbox_pb2.Mailbox
 ) -> tuple[uids.Ranges, int]:
     """Return the UID ranges of a mailbox and the UID of its first unseen message.
 
@@ -35,37 +35,39 @@ async def read(
     if ranges is None and mailbox.total_messages == mailbox.uid_next - 1:
         ranges = [(1, mailbox.total_messages)] if mailbox.total_messages else []
     if ranges is None:
-        ranges = uids.joined(await mail.list_uids(selected.account, mailbox.id))
+        ranges = uids.merge(await mail.list_uids(selected.account, mailbox.id))
     # Newer messages are reported later, as untagged updates.
-    ranges = uids.without(ranges, [(mailbox.uid_next, 2**32)])
+    ranges = uids.subtract(ranges, [(mailbox.uid_next, 2**32)])
     if not mailbox.unseen_messages or not ranges:
         unseen = None
     elif mailbox.unseen_messages == mailbox.total_messages:
         unseen = ranges[0][0]
     elif unseen is None:
-        unseen = await _first_unseen(mail, selected, uids.UidMap(ranges), mailbox.unseen_messages)
-    index.keep_uids(ranges, unseen, mailbox.highest_modseq)
+        unseen = await _find_first_unseen(
+            mail, selected, uids.UidMap(ranges), mailbox.unseen_messages
+        )
+    index.store_uids(ranges, unseen, mailbox.highest_modseq)
     return ranges, unseen or 0
 
 
-async def _first_unseen(
-    mail: AsyncClient, selected: Selected, known: uids.UidMap, count: int
+async def _find_first_unseen(
+    mail: AsyncClient, selected: SelectedMailbox, known: uids.UidMap, count: int
 ) -> int:
-    async def between(first: int, last: int) -> uids.Ranges:
-        span = known.uid(max(first, 1)), known.uid(min(last, len(known)))
+    async def search_unseen(first: int, last: int) -> uids.Ranges:
+        span = known.to_uid(max(first, 1)), known.to_uid(min(last, len(known)))
         # The count of unseen messages does not include later changes.
         later = MessageFilter(modseq_min=selected.modseq + 1)
         conditions = [
-            MessageFilter(uid_set=selected.uid_sets([span])[0]),
+            MessageFilter(uid_set=selected.to_uid_sets([span])[0]),
             MessageFilter(not_keyword=flags.SEEN),
             *([MessageFilter(none_of=FilterList(filters=[later]))] if first > 1 else []),
         ]
-        only = MessageFilter(all_of=FilterList(filters=conditions))
-        return list(await mail.search_uids(selected.account, only, selected.mailbox_id))
+        condition = MessageFilter(all_of=FilterList(filters=conditions))
+        return list(await mail.search_uids(selected.account, condition, selected.mailbox_id))
 
     if count <= UNSEEN_MAX:
-        newest = await between(len(known) - count - SEEN_MAX + 1, len(known))
+        newest = await search_unseen(len(known) - count - SEEN_MAX + 1, len(known))
         if uids.count(newest) >= count:
             return newest[0][0]
-    oldest = await between(1, SEEN_MAX + 1)
+    oldest = await search_unseen(1, SEEN_MAX + 1)
     return oldest[0][0] if oldest else 0

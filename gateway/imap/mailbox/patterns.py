@@ -17,7 +17,7 @@ _WILDCARDS = re.compile(r"[*%]+")
 _INBOX_PREFIX = re.compile(r"(i|in|inb|inbo|inbox)(?=[*%/])", re.IGNORECASE | re.ASCII)
 
 
-class Patterns:
+class MailboxPatterns:
     """The compiled patterns of a LIST or LSUB command.
 
     Matching a mailbox name takes time linear in the length of the name.
@@ -27,13 +27,13 @@ class Patterns:
         canonical = _accept_within_limits(reference, patterns)
         wild = {each for each in canonical if _WILDCARDS.search(each)}
         self._exact = canonical - wild
-        self._automaton = _Automaton(wild)
+        self._automaton = _PatternAutomaton(wild)
         # INBOX is the only name that is case-insensitive.
         upper = {each.upper() for each in canonical if each.isascii()}
-        self._matches_inbox = INBOX in upper or _Automaton(
+        self._matches_inbox = INBOX in upper or _PatternAutomaton(
             each for each in upper if _WILDCARDS.search(each)
         ).accepts(INBOX)
-        self._below_inbox = _Automaton(
+        self._below_inbox = _PatternAutomaton(
             prefix[0].upper() + each[prefix.end() :]
             for each in wild
             if (prefix := _INBOX_PREFIX.match(each))
@@ -69,7 +69,7 @@ def _accept_within_limits(reference: str, patterns: Sequence[str]) -> set[str]:
     return accepted
 
 
-class _Automaton:
+class _PatternAutomaton:
     """A nondeterministic automaton with one bit per pattern position (the shift-and algorithm).
 
     A regular expression would backtrack, which a user could exploit to block the event loop.

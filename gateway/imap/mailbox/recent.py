@@ -6,13 +6,13 @@ from typing import Final
 
 from cachetools import LRUCache
 
-_REMEMBERED_MAX: Final = 100_000
+_MAILBOXES_MAX: Final = 100_000
 
-Key = tuple[str, str, int]
+MailboxKey = tuple[str, str, int]
 """The account id, the mailbox id and the UIDVALIDITY of a mailbox."""
 
 
-class Recent:
+class RecentTracker:
     """Remembers the first UID of each mailbox that no session of this gateway has seen.
 
     Messages from that UID on are recent for the next session that selects the mailbox. The flag is
@@ -22,19 +22,19 @@ class Recent:
 
     def __init__(self) -> None:
         self._incarnation = ""
-        self._next: LRUCache[tuple[str, Key], int] = LRUCache(_REMEMBERED_MAX)
+        self._first_recent_uids: LRUCache[tuple[str, MailboxKey], int] = LRUCache(_MAILBOXES_MAX)
 
-    def for_incarnation(self, incarnation: str) -> Recent:
+    def for_incarnation(self, incarnation: str) -> RecentTracker:
         """Return a view of the same table that is restricted to one incarnation of an account."""
-        view = Recent()
-        view._incarnation, view._next = incarnation, self._next
+        view = RecentTracker()
+        view._incarnation, view._first_recent_uids = incarnation, self._first_recent_uids
         return view
 
-    def first(self, key: Key, uid_next: int) -> int:
+    def get_first_recent_uid(self, key: MailboxKey, uid_next: int) -> int:
         """Return the first UID that no session has seen, or uid_next for an unknown mailbox."""
-        return self._next.get((self._incarnation, key), uid_next)
+        return self._first_recent_uids.get((self._incarnation, key), uid_next)
 
-    def claim(self, key: Key, uid_next: int) -> None:
+    def claim(self, key: MailboxKey, uid_next: int) -> None:
         """Record that a session has seen all UIDs below uid_next."""
         entry = self._incarnation, key
-        self._next[entry] = max(self._next.get(entry, 0), uid_next)
+        self._first_recent_uids[entry] = max(self._first_recent_uids.get(entry, 0), uid_next)

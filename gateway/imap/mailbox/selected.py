@@ -6,12 +6,12 @@ from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 
 from mailraft.client import AsyncClient, Consistency, MessageView, errors
-from mailraft.gateway.common.pacing import paced
+from mailraft.gateway.common.pacing import iterate_paced
 from mailraft.gateway.imap.errors import ACCOUNT_DELETED, BadError, ByeError
-from mailraft.gateway.imap.grammar.scanner import STAR, Numbers
+from mailraft.gateway.imap.grammar.scanner import STAR, SequenceSet
 from mailraft.gateway.imap.mailbox import flags, uids
-from mailraft.gateway.imap.mailbox.indexes import Change, Index
-from mailraft.gateway.imap.mailbox.recent import Key
+from mailraft.gateway.imap.mailbox.indexes import MailboxIndex, MessageChange
+from mailraft.gateway.imap.mailbox.recent import MailboxKey
 from mailraft.v1 import change_pb2, common_pb2, mailbox_pb2, message_pb2
 from mailraft.wire import limits
 
@@ -20,17 +20,17 @@ RANGES_MAX = 10_000  # This limits the number of UID ranges in one request to th
 
 
 @dataclass(slots=True)
-class News:
+class MailboxChanges:
     """The changes to the selected mailbox since the session last read them from the store."""
 
     arrived: uids.Ranges = field(default_factory=list)
     vanished: uids.Ranges = field(default_factory=list)
-    changed: list[Change] = field(default_factory=list)
+    changed: list[MessageChange] = field(default_factory=list)
     # These are the UIDs of the messages that the client changed itself.
-    own: list[int] = field(default_factory=list)
+    own_uids: list[int] = field(default_factory=list)
 
 
-class Selected:
+class SelectedMailbox:
     """The client's view of the selected mailbox.
 
     `modseq` is the point up to which changes were read from the store. Some of them may not have
@@ -39,20 +39,20 @@ class Selected:
     """
 
     def __init__(
-        self, account: str, mailbox: mailbox_pb2.Mailbox, index: Index, read_only: bool
+        self, account: str, mailbox: mailbox_pb2.Mailbox, index: MailboxIndex, read_only: bool
     ) -> None:
         self.account, self.mailbox_id = account, mailbox.id
         self.index, self.read_only = index, read_only
         self.uid_validity, self.uid_next = mailbox.uid_validity, mailbox.uid_next
         self.modseq = mailbox.highest_modseq
         # These keywords have been announced to this client.
-        self.keywords = flags.own(flags.told(mailbox.keywords_in_use))
+        self.keywords = flags.select_keywords(flags.to_flag_names(mailbox.keywords_in_use))
         # All sessions of this gateway that have selected the mailbox share this set.
-        self.met_keywords: set[str] = set()
-        self.map = uids.UidMap()
+        self.shared_keywords: set[str] = set()
+        self.uid_map = uids.UidMap()
         self.recent: uids.Ranges = []  # These messages are recent for this session only.
-        self.gone: uids.Ranges = []
-        self.pending_flags: dict[int, Change] = {}
+        self.pending_expunges: uids.Ranges = []
+        self.pending_flags: dict[int, MessageChange] = {}
         self.pending_arrivals: uids.Ranges = []  # NOTIFY has yet to report these new messages.
         # The client has received all expunges, and all flag changes, up to these MODSEQs.
         self.expunges_modseq = self.flags_modseq = self.modseq
@@ -61,12 +61,12 @@ class Selected:
         self.saved: uids.Ranges = []
         # This maps the UID of each message that the client changed to the MODSEQ of that change,
         # which needs no further response.
-        self.told: dict[int, int] = {}
+        self.reported_modseqs: dict[int, int] = {}
         # The changes of the running command, if they are provably the only ones since `modseq`.
-        self.sole_changes: Sequence[Change] = ()
+        self.sole_changes: Sequence[MessageChange] = ()
 
     @property
-    def key(self) -> Key:
+    def key(self) -> MailboxKey:
         """The key that identifies this mailbox among all mailboxes while its UIDs are valid."""
         return self.account, self.mailbox_id, self.uid_validity
 
@@ -79,12 +79,12 @@ class Selected:
         """Record that a response may send this MODSEQ to the client."""
         self.exposed_modseq = max(self.exposed_modseq, modseq)
 
-    def meet(self, told: Iterable[str]) -> None:
+    def record_keywords(self, flag_names: Iterable[str]) -> None:
         """Record the keywords among a message's flags, so that all sessions announce them."""
-        if len(self.met_keywords) < KEYWORDS_MAX:
-            self.met_keywords |= flags.own(told)
+        if len(self.shared_keywords) < KEYWORDS_MAX:
+            self.shared_keywords |= flags.select_keywords(flag_names)
 
-    def record_own_changes(self, changes: Sequence[Change]) -> None:
+    def record_own_changes(self, changes: Sequence[MessageChange]) -> None:
         """Record all changes that the running command has made, and that no other session made.
 
         If they all have the next MODSEQ, nothing else has changed in the mailbox, and the untagged
@@ -93,15 +93,15 @@ class Selected:
         if {each.modseq for each in changes} == {self.modseq + 1}:
             self.sole_changes = changes
 
-    async def news(self, mail: AsyncClient) -> News:
+    async def read_changes(self, mail: AsyncClient) -> MailboxChanges:
         """Read the changes to the mailbox since the previous call, with a linearizable read.
 
         The result includes every write that was acknowledged before this call. Raises ByeError if
         the mailbox or the account was deleted, or if the change history has expired.
         """
-        news = News()
+        changes = MailboxChanges()
         try:
-            await self._read_changes(mail, news)
+            await self._collect_new_changes(mail, changes)
         except errors.StateTooOldError:
             # This occurs after a restore, or after weeks without a command. The client reconnects
             # and resynchronizes.
@@ -113,53 +113,55 @@ class Selected:
         except errors.AccountNotFoundError:
             raise ByeError(ACCOUNT_DELETED) from None
         self.drop_superseded_flags()
-        news.own = list(self.told)
-        self.told.clear()
-        return news
+        changes.own_uids = list(self.reported_modseqs)
+        self.reported_modseqs.clear()
+        return changes
 
     def drop_superseded_flags(self) -> None:
         """Discard pending flag changes of messages whose newer flags the client already has."""
-        self.note_modseq(max(self.told.values(), default=0))
-        for uid in self.pending_flags.keys() & self.told.keys():
-            if self.pending_flags[uid].modseq <= self.told[uid]:
+        self.note_modseq(max(self.reported_modseqs.values(), default=0))
+        for uid in self.pending_flags.keys() & self.reported_modseqs.keys():
+            if self.pending_flags[uid].modseq <= self.reported_modseqs[uid]:
                 del self.pending_flags[uid]
 
-    async def _read_changes(self, mail: AsyncClient, news: News) -> None:
+    async def _collect_new_changes(self, mail: AsyncClient, changes: MailboxChanges) -> None:
         arrived: list[int] = []
         vanished: uids.Ranges = []
         modseq, uid_next = self.modseq, self.uid_next
         sole_changes, self.sole_changes = self.sole_changes, ()
         if sole_changes:
-            self.index.take_in(modseq, modseq + 1, sole_changes, [])
-            arrived += await self._classify_changes(sole_changes, news)
+            self.index.apply_changes(modseq, modseq + 1, sole_changes, [])
+            arrived += await self._classify_changes(sole_changes, changes)
             modseq, uid_next = modseq + 1, sole_changes[-1].uid + 1
         else:
-            async for page in self._changes(mail, modseq, Consistency.LINEARIZABLE):
-                gone = uids.paired(page.vanished_ranges)
+            async for page in self._iter_change_pages(mail, modseq, Consistency.LINEARIZABLE):
+                page_vanished = uids.from_flat(page.vanished_ranges)
                 if not page.more:
-                    self.index.take_in(modseq, page.new_modseq, page.changed, gone)
-                arrived += await self._classify_changes(page.changed, news)
-                vanished += gone
+                    self.index.apply_changes(modseq, page.new_modseq, page.changed, page_vanished)
+                arrived += await self._classify_changes(page.changed, changes)
+                vanished += page_vanished
                 modseq, uid_next = page.new_modseq, page.uid_next
         self.modseq, self.uid_next = modseq, max(self.uid_next, uid_next)
         # A message may be added on one page and expunged on the next.
-        lost = uids.joined(vanished)
-        news.arrived = uids.without(uids.of(arrived), lost)
-        news.vanished = uids.common(self.map.ranges, lost)
+        expunged = uids.merge(vanished)
+        changes.arrived = uids.subtract(uids.from_numbers(arrived), expunged)
+        changes.vanished = uids.intersect(self.uid_map.ranges, expunged)
 
-    async def _classify_changes(self, changes: Iterable[Change], news: News) -> list[int]:
+    async def _classify_changes(
+        self, changes: Iterable[MessageChange], result: MailboxChanges
+    ) -> list[int]:
         """Add the unreported flag changes to the updates, and return the UIDs of new messages."""
         arrived = []
-        async for change in paced(changes):
-            self.meet(flags.told(change.keywords))
-            if not self.map.number(change.uid):
+        async for change in iterate_paced(changes):
+            self.record_keywords(flags.to_flag_names(change.keywords))
+            if not self.uid_map.to_sequence_number(change.uid):
                 arrived.append(change.uid)
-            elif change.modseq > self.told.get(change.uid, 0):
-                news.changed.append(change)
+            elif change.modseq > self.reported_modseqs.get(change.uid, 0):
+                result.changed.append(change)
         return arrived
 
-    async def _changes(
-        self, mail: AsyncClient, since: int, level: Consistency
+    async def _iter_change_pages(
+        self, mail: AsyncClient, since: int, consistency: Consistency
     ) -> AsyncIterator[change_pb2.ListMailboxChangesResponse]:
         while True:
             page = await mail.list_mailbox_changes(
@@ -168,14 +170,14 @@ class Selected:
                 self.uid_validity,
                 since,
                 page_size=limits.PAGE_SIZE_MAX,
-                consistency=level,
+                consistency=consistency,
             )
             yield page
             if not page.more:
                 return
-            level, since = Consistency.SESSION, page.new_modseq
+            consistency, since = Consistency.SESSION, page.new_modseq
 
-    async def changes_since(
+    async def read_changes_since(
         self, mail: AsyncClient, modseq: int, known: Iterable[tuple[int, int]] = ()
     ) -> tuple[uids.Ranges, list[change_pb2.MailboxChange]]:
         """Return the UIDs expunged and the messages changed after a MODSEQ (RFC 7162, 3.2.5).
@@ -185,40 +187,40 @@ class Selected:
         from the client, so the result never enters the shared index.
         """
         try:
-            gone, changed = await self._collect_changes(mail, modseq, modseq)
+            expunged, changed = await self._collect_changes(mail, modseq, modseq)
         except errors.StateTooOldError:
-            gone, changed = await self._collect_changes(mail, 0, modseq)
-        wanted = uids.common(uids.joined(known), [(1, STAR - 1)]) or [(1, STAR - 1)]
+            expunged, changed = await self._collect_changes(mail, 0, modseq)
+        requested = uids.intersect(uids.merge(known), [(1, STAR - 1)]) or [(1, STAR - 1)]
         # Messages that still have a sequence number get a regular expunge response later.
-        return uids.without(uids.common(gone, wanted), self.map.ranges), changed
+        return uids.subtract(uids.intersect(expunged, requested), self.uid_map.ranges), changed
 
     async def _collect_changes(
         self, mail: AsyncClient, since: int, above: int
     ) -> tuple[uids.Ranges, list[change_pb2.MailboxChange]]:
-        gone: uids.Ranges = [] if since else [(1, self.uid_next - 1)]
+        expunged: uids.Ranges = [] if since else [(1, self.uid_next - 1)]
         changed: dict[int, change_pb2.MailboxChange] = {}
-        async for page in self._changes(mail, since, Consistency.SESSION):
-            gone += uids.paired(page.vanished_ranges)
+        async for page in self._iter_change_pages(mail, since, Consistency.SESSION):
+            expunged += uids.from_flat(page.vanished_ranges)
             for change in page.changed:
-                if change.modseq > above and self.map.number(change.uid):
+                if change.modseq > above and self.uid_map.to_sequence_number(change.uid):
                     changed[change.uid] = change
                     self.note_modseq(change.modseq)
-        return uids.joined(gone), list(changed.values())
+        return uids.merge(expunged), list(changed.values())
 
-    def find(self, numbers: Numbers, *, any_number: bool = False) -> uids.Ranges:
+    def resolve_uids(self, numbers: SequenceSet, *, any_number: bool = False) -> uids.Ranges:
         """Resolve a sequence set to the UIDs of messages that the client knows.
 
         A sequence number that does not exist raises BadError (RFC 9051 section 9, seq-number),
         unless any_number is set.
         """
         if numbers.saved:
-            return uids.common(self.saved, self.map.ranges)
-        known = len(self.map)
+            return uids.intersect(self.saved, self.uid_map.ranges)
+        known = len(self.uid_map)
         spans: list[tuple[int, int]] = []
         for first, last in numbers.ranges:
             if numbers.by_uid:
                 # "*" is the highest UID in use, even in 1000:* if that UID is below 1000.
-                top = self.map.last
+                top = self.uid_map.last
                 low, high = (min(each, top) if each == STAR else each for each in (first, last))
                 spans.append((min(low, high), max(low, high)))
                 continue
@@ -229,39 +231,41 @@ class Selected:
                     continue
             # Clients send 1:* without checking whether the mailbox is empty.
             if known:
-                spans.append((self.map.uid(min(first, known)), self.map.uid(min(last, known))))
-        return uids.common(uids.joined(spans), self.map.ranges)
+                spans.append(
+                    (self.uid_map.to_uid(min(first, known)), self.uid_map.to_uid(min(last, known)))
+                )
+        return uids.intersect(uids.merge(spans), self.uid_map.ranges)
 
-    async def pages(
+    async def iter_pages(
         self,
         mail: AsyncClient,
         ranges: uids.Ranges,
         view: MessageView,
-        level: Consistency = Consistency.SESSION,
+        consistency: Consistency = Consistency.SESSION,
     ) -> AsyncIterator[Sequence[message_pb2.Message]]:
         """Yield pages with the messages in the UID ranges that still exist, in UID order."""
-        for uid_set in self.uid_sets(ranges):
+        for uid_set in self.to_uid_sets(ranges):
             token = ""
             while True:
                 page = await mail.get_messages(
-                    self.account, uid_set, view=view, page_token=token, consistency=level
+                    self.account, uid_set, view=view, page_token=token, consistency=consistency
                 )
                 for message in page.messages:
-                    self.note_modseq(self.membership(message).modseq)
+                    self.note_modseq(self.get_membership(message).modseq)
                 yield page.messages
                 token = page.next_page_token
                 if not token:
                     break
 
-    async def messages(
+    async def iter_messages(
         self, mail: AsyncClient, ranges: uids.Ranges, view: MessageView
     ) -> AsyncIterator[message_pb2.Message]:
         """Yield each message in the UID ranges that still exists, in UID order."""
-        async for page in self.pages(mail, ranges, view):
+        async for page in self.iter_pages(mail, ranges, view):
             for message in page:
                 yield message
 
-    def membership(self, message: message_pb2.Message) -> message_pb2.Membership:
+    def get_membership(self, message: message_pb2.Message) -> message_pb2.Membership:
         """Return the UID, MODSEQ and deleted marker that a message has in the selected mailbox.
 
         The message must have been read from this mailbox.
@@ -271,18 +275,18 @@ class Selected:
                 return each
         raise AssertionError("the message is not in the selected mailbox")
 
-    def write_batches(self, ranges: uids.Ranges) -> Iterator[common_pb2.UidSet]:
+    def split_for_writes(self, ranges: uids.Ranges) -> Iterator[common_pb2.UidSet]:
         """Split UID ranges into sets that the store can each change in one atomic write."""
-        for batch in uids.batches(ranges, limits.MESSAGES_PER_COMMAND_MAX):
-            yield from self.uid_sets(batch)
+        for batch in uids.split_into_batches(ranges, limits.MESSAGES_PER_COMMAND_MAX):
+            yield from self.to_uid_sets(batch)
 
-    def uid_sets(self, ranges: uids.Ranges) -> list[common_pb2.UidSet]:
+    def to_uid_sets(self, ranges: uids.Ranges) -> list[common_pb2.UidSet]:
         """Convert UID ranges to as few UidSet messages as the store's request limit allows."""
         return [
             common_pb2.UidSet(
                 mailbox_id=self.mailbox_id,
                 uid_validity=self.uid_validity,
-                ranges=uids.flat(ranges[at : at + RANGES_MAX]),
+                ranges=uids.to_flat(ranges[offset : offset + RANGES_MAX]),
             )
-            for at in range(0, len(ranges), RANGES_MAX)
+            for offset in range(0, len(ranges), RANGES_MAX)
         ]

@@ -15,84 +15,84 @@ Ranges = list[tuple[int, int]]
 """A set of numbers as inclusive, ascending ranges that neither overlap nor are adjacent."""
 
 
-def joined(ranges: Iterable[tuple[int, int]]) -> Ranges:
+def merge(ranges: Iterable[tuple[int, int]]) -> Ranges:
     """Sort arbitrary inclusive ranges, and merge those that overlap or are adjacent."""
-    found: Ranges = []
+    result: Ranges = []
     for first, last in sorted(ranges):
-        if found and first <= found[-1][1] + 1:
-            if last > found[-1][1]:
-                found[-1] = (found[-1][0], last)
+        if result and first <= result[-1][1] + 1:
+            if last > result[-1][1]:
+                result[-1] = (result[-1][0], last)
         else:
-            found.append((first, last))
-    return found
+            result.append((first, last))
+    return result
 
 
-def of(uids: Iterable[int]) -> Ranges:
+def from_numbers(uids: Iterable[int]) -> Ranges:
     """Convert numbers in any order to ascending, merged ranges."""
-    return runs(sorted(set(uids)))
+    return group_consecutive(sorted(set(uids)))
 
 
-def added(ranges: Ranges, more: Ranges) -> Ranges:
+def unite(ranges: Ranges, more: Ranges) -> Ranges:
     """Return the union of two range lists.
 
     This is fast if the second list only adds numbers near the end of the first.
     """
     if not ranges or not more:
         return [*ranges, *more]
-    new = without(more, common(ranges, more))
-    at = bisect_left(ranges, new[0][0] - 1, key=_LAST) if new else len(ranges)
-    return ranges[:at] + joined([*ranges[at:], *new])
+    new = subtract(more, intersect(ranges, more))
+    index = bisect_left(ranges, new[0][0] - 1, key=_LAST) if new else len(ranges)
+    return ranges[:index] + merge([*ranges[index:], *new])
 
 
-def common(one: Ranges, other: Ranges) -> Ranges:
+def intersect(one: Ranges, other: Ranges) -> Ranges:
     """Return the intersection of two range lists.
 
     The cost depends mainly on the lengths of the shorter list and of the result.
     """
-    few, many = sorted((one, other), key=len)
-    if len(few) * _BISECT_RATIO > len(many) > _BISECT_RATIO:
-        return _merge_common(few, many)
-    found: Ranges = []
-    for first, last in few:
-        begin, end = bisect_left(many, first, key=_LAST), bisect_right(many, last, key=_FIRST)
-        if first <= last and (met := many[begin:end]):
-            met[0] = (max(first, met[0][0]), met[0][1])
-            met[-1] = (met[-1][0], min(last, met[-1][1]))
-            found += met
-    return found
+    shorter, longer = sorted((one, other), key=len)
+    if len(shorter) * _BISECT_RATIO > len(longer) > _BISECT_RATIO:
+        return _intersect_linear(shorter, longer)
+    result: Ranges = []
+    for first, last in shorter:
+        begin, end = bisect_left(longer, first, key=_LAST), bisect_right(longer, last, key=_FIRST)
+        if first <= last and (overlapping := longer[begin:end]):
+            overlapping[0] = (max(first, overlapping[0][0]), overlapping[0][1])
+            overlapping[-1] = (overlapping[-1][0], min(last, overlapping[-1][1]))
+            result += overlapping
+    return result
 
 
-def _merge_common(one: Ranges, other: Ranges) -> Ranges:
+def _intersect_linear(one: Ranges, other: Ranges) -> Ranges:
     """Intersect two range lists of similar length in one pass, which is faster than bisection."""
-    found: Ranges = []
+    result: Ranges = []
     others = iter(other)
     low, high = next(others)
     for first, last in one:
         while low <= last:
             if high >= first and first <= last:
-                found.append((max(low, first), min(high, last)))
+                result.append((max(low, first), min(high, last)))
             if high > last:
                 break
             low, high = next(others, _END)
-    return found
+    return result
 
 
-def cut(ranges: Ranges, first: int, last: int) -> Ranges:
+def slice_by_position(ranges: Ranges, first: int, last: int) -> Ranges:
     """Return the numbers at positions `first` to `last` in the ranges, counting from 1."""
     counted = UidMap(ranges)
-    return counted.between(first, min(last, len(counted))) if first <= len(counted) else []
+    return counted.to_uid_ranges(first, min(last, len(counted))) if first <= len(counted) else []
 
 
-def without(one: Ranges, other: Ranges) -> Ranges:
+def subtract(one: Ranges, other: Ranges) -> Ranges:
     """Return the numbers that are in the first range list but not in the second."""
-    between: Ranges = []
+    gaps: Ranges = []
     begin = 0
     for first, last in other:
         if begin < first:
-            between.append((begin, first - 1))
+            gaps.append((begin, first - 1))
         begin = last + 1
-    between.append((begin, 2**32))
-    return common(one, between)
+    gaps.append((begin, 2**32))
+    return intersect(one, gaps)
 
 
 def count(ranges: Ranges) -> int:
@@ -100,44 +100,44 @@ def count(ranges: Ranges) -> int:
     return sum(last - first + 1 for first, last in ranges)
 
 
-def each(ranges: Iterable[tuple[int, int]]) -> Iterator[int]:
+def iter_numbers(ranges: Iterable[tuple[int, int]]) -> Iterator[int]:
     """Iterate over every number in the ranges, in the order of the ranges."""
     return chain.from_iterable(range(first, last + 1) for first, last in ranges)
 
 
-def written(ranges: Iterable[tuple[int, int]]) -> str:
+def format_set(ranges: Iterable[tuple[int, int]]) -> str:
     """Format ranges as an IMAP sequence set, such as 1:3,5."""
     return ",".join(f"{first}:{last}" if last > first else f"{first}" for first, last in ranges)
 
 
-def runs(numbers: Iterable[int]) -> Ranges:
+def group_consecutive(numbers: Iterable[int]) -> Ranges:
     """Group consecutive numbers into ranges, without sorting the numbers."""
-    found: Ranges = []
+    result: Ranges = []
     first = last = None
     for number in numbers:
         if number - 1 != last:
             if first is not None and last is not None:
-                found.append((first, last))
+                result.append((first, last))
             first = number
         last = number
     if first is not None and last is not None:
-        found.append((first, last))
-    return found
+        result.append((first, last))
+    return result
 
 
-def batches(ranges: Ranges, size: int) -> Iterator[Ranges]:
+def split_into_batches(ranges: Ranges, size: int) -> Iterator[Ranges]:
     """Split the ranges into consecutive batches of at most `size` numbers."""
-    numbers = each(ranges)
-    while batch := runs(islice(numbers, size)):
+    numbers = iter_numbers(ranges)
+    while batch := group_consecutive(islice(numbers, size)):
         yield batch
 
 
-def paired(flat: Sequence[int]) -> Ranges:
+def from_flat(flat: Sequence[int]) -> Ranges:
     """Convert the store's flat list (first, last, first, last, ...) to merged ranges."""
-    return joined(zip(flat[::2], flat[1::2], strict=True))
+    return merge(zip(flat[::2], flat[1::2], strict=True))
 
 
-def flat(ranges: Iterable[tuple[int, int]]) -> list[int]:
+def to_flat(ranges: Iterable[tuple[int, int]]) -> list[int]:
     """Convert ranges to the store's flat list (first, last, first, last, ...)."""
     return [number for pair in ranges for number in pair]
 
@@ -149,7 +149,7 @@ class UidMap:
     """
 
     def __init__(self, ranges: Iterable[tuple[int, int]] = ()) -> None:
-        self._set(joined(ranges))
+        self._set(merge(ranges))
 
     def _set(self, ranges: Ranges) -> None:
         self.ranges = ranges
@@ -164,52 +164,55 @@ class UidMap:
         """The highest UID in the map, or 0 if the map is empty."""
         return self._lasts[-1] if self._lasts else 0
 
-    def number(self, uid: int) -> int:
+    def to_sequence_number(self, to_uid: int) -> int:
         """Return the sequence number of a UID, or 0 if the UID is not in the map."""
-        at = bisect_left(self._lasts, uid)
-        if at == len(self._lasts) or uid < self.ranges[at][0]:
+        index = bisect_left(self._lasts, to_uid)
+        if index == len(self._lasts) or to_uid < self.ranges[index][0]:
             return 0
-        return self._before[at] + uid - self.ranges[at][0] + 1
+        return self._before[index] + to_uid - self.ranges[index][0] + 1
 
-    def numbers(self, ranges: Ranges) -> Ranges:
+    def to_sequence_ranges(self, ranges: Ranges) -> Ranges:
         """Convert UID ranges to ranges of sequence numbers. All UIDs must be in the map."""
-        found: Ranges = []
-        lasts, before, at = self._lasts, self._before, 0
+        result: Ranges = []
+        lasts, before, index = self._lasts, self._before, 0
         begin, end = 1, 0
         for first, last in ranges:
-            if lasts[at] < last:
-                at = at + 1 if lasts[at + 1] >= last else bisect_left(lasts, last, at)
-            offset = before[at + 1] - lasts[at]
+            if lasts[index] < last:
+                index = index + 1 if lasts[index + 1] >= last else bisect_left(lasts, last, index)
+            offset = before[index + 1] - lasts[index]
             if first + offset != end + 1:
                 if end:
-                    found.append((begin, end))
+                    result.append((begin, end))
                 begin = first + offset
             end = last + offset
-        return [*found, (begin, end)] if end else []
+        return [*result, (begin, end)] if end else []
 
-    def each_number(self, rising: Sequence[int]) -> Sequence[int]:
+    def to_sequence_numbers(self, ascending_uids: Sequence[int]) -> Sequence[int]:
         """Return the sequence number of each of the ascending UIDs, which must be in the map."""
-        if rising:
-            span = range(self.number(rising[0]), self.number(rising[-1]) + 1)
-            if len(span) == len(rising):
+        if ascending_uids:
+            span = range(
+                self.to_sequence_number(ascending_uids[0]),
+                self.to_sequence_number(ascending_uids[-1]) + 1,
+            )
+            if len(span) == len(ascending_uids):
                 return span
-        return [self.number(uid) for uid in rising]
+        return [self.to_sequence_number(to_uid) for to_uid in ascending_uids]
 
-    def uid(self, number: int) -> int:
+    def to_uid(self, to_sequence_number: int) -> int:
         """Return the UID of the message with the given sequence number, which must exist."""
-        at = bisect_right(self._before, number - 1) - 1
-        return self.ranges[at][0] + number - 1 - self._before[at]
+        index = bisect_right(self._before, to_sequence_number - 1) - 1
+        return self.ranges[index][0] + to_sequence_number - 1 - self._before[index]
 
-    def between(self, first: int, last: int) -> Ranges:
+    def to_uid_ranges(self, first: int, last: int) -> Ranges:
         """Return the UIDs of the messages with the existing sequence numbers `first` to `last`."""
-        return common(self.ranges, [(self.uid(first), self.uid(last))])
+        return intersect(self.ranges, [(self.to_uid(first), self.to_uid(last))])
 
     def add(self, ranges: Ranges) -> None:
         """Add the UIDs of new messages to the map."""
         if ranges:
-            self._set(added(self.ranges, ranges))
+            self._set(unite(self.ranges, ranges))
 
     def remove(self, ranges: Ranges) -> None:
         """Remove the UIDs of expunged messages from the map, which renumbers the later messages."""
         if ranges:
-            self._set(without(self.ranges, ranges))
+            self._set(subtract(self.ranges, ranges))

@@ -9,21 +9,21 @@ from typing import TypeVar
 
 from mailraft.client import AsyncClient, errors
 from mailraft.gateway.common.pacing import Pacer
-from mailraft.gateway.imap.grammar.fetch import Section
-from mailraft.gateway.imap.message.line_ends import Layout
+from mailraft.gateway.imap.grammar.fetch import SectionSpec
+from mailraft.gateway.imap.message.line_ends import CrlfLayout
 from mailraft.mime.fields import find_body
-from mailraft.mime.line_ends import with_crlf
+from mailraft.mime.line_ends import convert_to_crlf
 from mailraft.mime.raw_fields import normalize_names, select_fields
 from mailraft.v1 import blob_pb2, message_pb2
 
 T = TypeVar("T")
-AT_ONCE = 32  # Messages read concurrently. The client batches them into one RPC.
-WHOLE_BYTES = 256 * 1024  # A message up to this size is read in one request.
+CONCURRENT_READS = 32  # Messages read concurrently. The client batches them into one RPC.
+SINGLE_READ_MAX_BYTES = 256 * 1024  # A message up to this size is read in one request.
 # The gateway searches this much for the end of a header. The store locates the end of a longer one.
 _HEADER_BYTES = 32 * 1024
 READ_AHEAD_BYTES = 1024 * 1024  # The largest single request for a bigger message.
 
-Place = tuple[int, int]
+ByteRange = tuple[int, int]
 """The offset and the length of a byte range."""
 
 
@@ -38,7 +38,7 @@ class _SharedPacer:
             await self._pacer.checkpoint()
 
 
-class Content:
+class MessageContent:
     """The bytes of one message, fetched from the store on demand and with CRLF line endings.
 
     Sizes and offsets count a CR before each LF, whether or not it is stored. Long computations on
@@ -47,74 +47,76 @@ class Content:
 
     def __init__(
         self,
-        mail: AsyncClient,
+        client: AsyncClient,
         account: str,
         message: message_pb2.Message,
         pacer: _SharedPacer | None = None,
     ) -> None:
-        self._mail, self._account, self.message = mail, account, message
+        self._client, self._account, self.message = client, account, message
         self.checkpoint = (pacer or _SharedPacer()).checkpoint
-        self._small = message.size_bytes <= WHOLE_BYTES
-        self._prefix = with_crlf(message.header)  # The leading bytes that have already been read.
+        self._is_small = message.size_bytes <= SINGLE_READ_MAX_BYTES
+        self._prefix = convert_to_crlf(
+            message.header
+        )  # The leading bytes that have already been read.
         self._header: bytes | None = None
-        self._whole: bytes | None = None
-        self._whole_stored: bytes | None = None
-        self._layout: Layout | None = None
+        self._converted: bytes | None = None
+        self._stored: bytes | None = None
+        self._layout: CrlfLayout | None = None
 
     @property
     def key(self) -> Hashable:
         """The cache key of the message's bytes. A recreated account never reuses a blob ID."""
         return self._account, self.message.blob_id, self.message.size_bytes
 
-    async def size(self) -> int:
+    async def read_size(self) -> int:
         """Return the RFC822.SIZE of the message, which counts each line ending as CRLF."""
         if self.message.crlf_size_bytes:
             return self.message.crlf_size_bytes
-        return len(await self._all()) if self._small else (await self.layout()).size
+        return len(await self._read_all()) if self._is_small else (await self.read_layout()).size
 
-    async def structure(self) -> blob_pb2.BodyPart:
+    async def read_structure(self) -> blob_pb2.BodyPart:
         """Return the tree of MIME parts of the message, with offsets that count CRLF line
         endings.
         """
-        return (await self.layout()).root
+        return (await self.read_layout()).root
 
     async def read(self, start: int, count: int) -> bytes:
         """Return `count` bytes of the message from offset `start`. The range must be within it."""
         if start + count <= len(self._prefix):
             return self._prefix[start : start + count]
-        return b"".join([each async for each in self.chunks(start, count)])
+        return b"".join([each async for each in self.iter_chunks(start, count)])
 
-    async def chunks(self, start: int, count: int) -> AsyncIterator[bytes]:
+    async def iter_chunks(self, start: int, count: int) -> AsyncIterator[bytes]:
         """Yield `count` bytes of the message from offset `start` in chunks, with CRLF line
         endings.
         """
         if not count:
             return
-        if self._small:
-            yield (await self._all())[start : start + count]
+        if self._is_small:
+            yield (await self._read_all())[start : start + count]
             return
-        layout = await self.layout()
-        begin, end, skip = layout.stored(start, count)
-        if layout.as_stored:
-            async for chunk in self.stored_chunks(begin, end - begin):
+        read_layout = await self.read_layout()
+        begin, end, skip = read_layout.to_stored_range(start, count)
+        if read_layout.as_stored:
+            async for chunk in self.iter_stored_chunks(begin, end - begin):
                 yield chunk
             return
         before = b"".join(await self._download(begin - 1, begin)) if begin else b""
-        async for chunk in self.stored_chunks(begin, end - begin):
-            sent, before = with_crlf(chunk, before), chunk[-1:]
+        async for chunk in self.iter_stored_chunks(begin, end - begin):
+            sent, before = convert_to_crlf(chunk, before), chunk[-1:]
             piece = sent[skip : skip + count]
             skip, count = max(skip - len(sent), 0), count - len(piece)
             yield piece
 
-    async def stored_chunks(self, start: int, count: int) -> AsyncIterator[bytes]:
+    async def iter_stored_chunks(self, start: int, count: int) -> AsyncIterator[bytes]:
         """Yield a range of the stored bytes, whose line ends are not converted.
 
         No call to the store is open while the consumer waits for its client. A slow client
         therefore neither runs into the deadline of a call nor occupies a stream of the store.
         """
         end = start + count
-        if self._small:
-            yield (await self._all_stored())[start:end]
+        if self._is_small:
+            yield (await self._read_all_stored())[start:end]
             return
         while start < end:
             stop = min(end, (start // READ_AHEAD_BYTES + 1) * READ_AHEAD_BYTES)
@@ -123,7 +125,7 @@ class Content:
                 yield chunk
             start = stop
 
-    async def header(self) -> bytes:
+    async def read_header(self) -> bytes:
         """Return the header of the message, including the empty line after it if there is one.
 
         The header ends where the store's MIME parser ends it, so that BODY[HEADER] and BODY[TEXT]
@@ -131,32 +133,34 @@ class Content:
         """
         if self._header is None:
             # The record's header runs to the first empty line, and nothing after that matters.
-            is_complete = bool(self._prefix) or self._small
+            is_complete = bool(self._prefix) or self._is_small
             if not self._prefix:
                 self._prefix = await self._read_prefix()
             window = self._prefix[:_HEADER_BYTES]
             offsets = find_body(window, is_complete and len(window) == len(self._prefix))
-            size = offsets[1] if offsets else (await self.structure()).body_offset_bytes
-            self._header = await self.read(0, size)
+            read_size = offsets[1] if offsets else (await self.read_structure()).body_offset_bytes
+            self._header = await self.read(0, read_size)
         return self._header
 
     async def _read_prefix(self) -> bytes:
-        if self._small:
-            return await self._all()
-        size = min(_HEADER_BYTES, self.message.size_bytes)
-        return with_crlf(b"".join([chunk async for chunk in self.stored_chunks(0, size)]))
+        if self._is_small:
+            return await self._read_all()
+        read_size = min(_HEADER_BYTES, self.message.size_bytes)
+        return convert_to_crlf(
+            b"".join([chunk async for chunk in self.iter_stored_chunks(0, read_size)])
+        )
 
-    async def place(self, section: Section) -> Place | None:
+    async def locate_section(self, section: SectionSpec) -> ByteRange | None:
         """Return the offset and length of a FETCH section, or None if there is no such part.
 
         For HEADER.FIELDS, this is the range of the whole header.
         """
         if not section.path:
-            header = 0 if not section.text else len(await self.header())
+            read_header = 0 if not section.text else len(await self.read_header())
             if section.text.startswith("HEADER"):
-                return 0, header
-            return header, await self.size() - header
-        part = find_part(await self.structure(), section.path)
+                return 0, read_header
+            return read_header, await self.read_size() - read_header
+        part = find_part(await self.read_structure(), section.path)
         if part is None:
             return None
         if section.text == "MIME":
@@ -169,44 +173,44 @@ class Content:
                 return part.header_offset_bytes, part.header_size_bytes
         return part.body_offset_bytes, part.body_size_bytes
 
-    async def layout(self) -> Layout:
+    async def read_layout(self) -> CrlfLayout:
         """Return the MIME parts of the message, with the mapping from CRLF offsets to stored
         offsets.
         """
         if self._layout is None:
-            structure = await self._mail.get_structure(self._account, self.message.id)
+            read_structure = await self._client.get_structure(self._account, self.message.id)
             await self.checkpoint()
-            self._layout = Layout(structure)
+            self._layout = CrlfLayout(read_structure)
         return self._layout
 
-    async def _all(self) -> bytes:
-        if self._whole is None:
-            stored = await self._all_stored()
+    async def _read_all(self) -> bytes:
+        if self._converted is None:
+            stored = await self._read_all_stored()
             await self.checkpoint()
-            converted = with_crlf(stored)
+            converted = convert_to_crlf(stored)
             # Avoid a duplicate.
-            self._whole = stored if len(converted) == len(stored) else converted
-        return self._whole
+            self._converted = stored if len(converted) == len(stored) else converted
+        return self._converted
 
-    async def _all_stored(self) -> bytes:
-        if self._whole_stored is None:
-            self._whole_stored = await self._fetch(0, self.message.size_bytes)
-        return self._whole_stored
+    async def _read_all_stored(self) -> bytes:
+        if self._stored is None:
+            self._stored = await self._fetch(0, self.message.size_bytes)
+        return self._stored
 
     async def _fetch(self, begin: int, end: int) -> bytes:
         if begin == end:  # The store would treat a length of 0 as the whole message.
             return b""
-        return await self._mail.fetch_body(
+        return await self._client.fetch_body(
             self._account, self.message.id, offset=begin, length=end - begin
         )
 
     async def _download(self, begin: int, end: int) -> list[bytes]:
-        if end - begin <= WHOLE_BYTES:
+        if end - begin <= SINGLE_READ_MAX_BYTES:
             with suppress(errors.MessageNotFoundError):
                 return [await self._fetch(begin, end)]
         # The blob outlives the message, so an expunge by another client does not cut a literal off.
         message = self.message
-        stream = self._mail.download(
+        stream = self._client.download(
             self._account, message.id, offset=begin, length=end - begin, blob_id=message.blob_id
         )
         try:
@@ -215,26 +219,26 @@ class Content:
             raise errors.MessageNotFoundError from None
 
 
-async def of_each(
-    mail: AsyncClient,
+async def read_each(
+    client: AsyncClient,
     account: str,
     messages: Sequence[message_pb2.Message],
-    read: Callable[[Content], Awaitable[T]],
-) -> list[tuple[Content, T]]:
+    read: Callable[[MessageContent], Awaitable[T]],
+) -> list[tuple[MessageContent, T]]:
     """Call `read` on the content of each message concurrently, and return contents and results.
 
     Messages that have just been expunged are omitted.
     """
     pacer = _SharedPacer()
-    contents = [Content(mail, account, each, pacer) for each in messages]
+    contents = [MessageContent(client, account, each, pacer) for each in messages]
     results = await asyncio.gather(*map(read, contents), return_exceptions=True)
-    found = []
+    pairs = []
     for content, result in zip(contents, results, strict=True):
         if not isinstance(result, BaseException):
-            found.append((content, result))
+            pairs.append((content, result))
         elif not isinstance(result, errors.MessageNotFoundError):
             raise result
-    return found
+    return pairs
 
 
 def find_part(root: blob_pb2.BodyPart, path: tuple[int, ...]) -> blob_pb2.BodyPart | None:
@@ -255,6 +259,6 @@ def find_part(root: blob_pb2.BodyPart, path: tuple[int, ...]) -> blob_pb2.BodyPa
     return part
 
 
-def chosen_fields(header: bytes, names: tuple[str, ...], others: bool) -> bytes:
+def select_named_fields(header: bytes, names: tuple[str, ...], negate: bool) -> bytes:
     """Return the named header fields, or all others if `negate` is set, and an empty line."""
-    return select_fields(header, normalize_names(names), others)
+    return select_fields(header, normalize_names(names), negate)

@@ -9,8 +9,8 @@ from typing import Final, NamedTuple, Protocol
 from cachetools import LRUCache
 
 from mailraft.gateway.imap.errors import NoError
-from mailraft.gateway.imap.message.content import READ_AHEAD_BYTES, Content, find_part
-from mailraft.mime.line_ends import with_crlf
+from mailraft.gateway.imap.message.content import READ_AHEAD_BYTES, MessageContent, find_part
+from mailraft.mime.line_ends import convert_to_crlf
 from mailraft.mime.transfer_streams import DECODERS, IDENTITY_ENCODINGS
 from mailraft.v1 import blob_pb2
 
@@ -24,16 +24,16 @@ _WIDE_CHARSETS = ("utf-16", "utf16", "utf-32", "utf32", "ucs-", "unicode", "iso-
 class BinarySection(Protocol):
     """The content of a MIME part or a whole message as FETCH BINARY returns it, after decoding."""
 
-    async def size(self) -> int:
+    async def read_size(self) -> int:
         """Return the decoded size of the section in bytes."""
 
-    def chunks(self, start: int, end: int) -> AsyncIterator[bytes]:
+    def iter_chunks(self, start: int, end: int) -> AsyncIterator[bytes]:
         """Yield the decoded bytes between two offsets, which may lie beyond the end of the
         section.
         """
 
 
-class _Checkpoint(NamedTuple):
+class _DecoderCheckpoint(NamedTuple):
     """The state of a transfer decoder at the start of a block, from which decoding can resume."""
 
     offset: int = 0  # The offset in the decoded bytes.
@@ -49,37 +49,37 @@ class CheckpointCache:
     """
 
     def __init__(self) -> None:
-        self._parts = LRUCache[Hashable, list[_Checkpoint]](_CACHED_PARTS_MAX)
+        self._parts = LRUCache[Hashable, list[_DecoderCheckpoint]](_CACHED_PARTS_MAX)
 
-    def get(self, key: Hashable) -> list[_Checkpoint]:
+    def get(self, key: Hashable) -> list[_DecoderCheckpoint]:
         """Return the checkpoint list of a MIME part, creating it if necessary.
 
         Readers append to it.
         """
-        return self._parts.setdefault(key, [_Checkpoint()])
+        return self._parts.setdefault(key, [_DecoderCheckpoint()])
 
 
 async def open_section(
-    content: Content, path: tuple[int, ...], cache: CheckpointCache
+    content: MessageContent, path: tuple[int, ...], cache: CheckpointCache
 ) -> BinarySection | None:
     """Open a section for FETCH BINARY, or return None if there is no such part.
 
     A whole message and a multipart keep the encodings of the parts inside them. Raises NoError for
     an unknown transfer encoding.
     """
-    root = await content.structure()
+    root = await content.read_structure()
     if not path:
-        return await _unencoded(content, root, 0)
+        return await _open_unencoded(content, root, 0)
     part = find_part(root, path)
     if part is None:
         return None
     if part.type == "multipart" or part.encoding in IDENTITY_ENCODINGS:
-        return await _unencoded(content, part, part.body_offset_bytes)
+        return await _open_unencoded(content, part, part.body_offset_bytes)
     if part.encoding not in DECODERS:
         raise NoError(f"Part {part.part_id} has an unknown transfer encoding", "UNKNOWN-CTE")
     if part.body_size_bytes <= BLOCK_BYTES:
-        return _Decoded(content, part, [_Checkpoint()])
-    return _Decoded(content, part, cache.get((content.key, part.body_offset_bytes)))
+        return _DecodedSection(content, part, [_DecoderCheckpoint()])
+    return _DecodedSection(content, part, cache.get((content.key, part.body_offset_bytes)))
 
 
 def _is_text(part: blob_pb2.BodyPart) -> bool:
@@ -87,11 +87,14 @@ def _is_text(part: blob_pb2.BodyPart) -> bool:
     return part.type in ("text", "message") and not charset.lower().startswith(_WIDE_CHARSETS)
 
 
-class _Decoded:
+class _DecodedSection:
     """A part in base64 or quoted-printable. It is decoded in blocks at fixed offsets."""
 
     def __init__(
-        self, content: Content, part: blob_pb2.BodyPart, checkpoints: list[_Checkpoint]
+        self,
+        content: MessageContent,
+        part: blob_pb2.BodyPart,
+        checkpoints: list[_DecoderCheckpoint],
     ) -> None:
         self._content, self._checkpoints = content, checkpoints
         self._start, self._encoded_size = part.body_offset_bytes, part.body_size_bytes
@@ -103,12 +106,12 @@ class _Decoded:
             _is_text(part) and part.disposition != "attachment" and part.encoding != "base64"
         )
 
-    async def size(self) -> int:
-        async for _ in self.chunks(END, END + 1):
+    async def read_size(self) -> int:
+        async for _ in self.iter_chunks(END, END + 1):
             pass
         return self._checkpoints[-1].offset
 
-    async def chunks(self, start: int, end: int) -> AsyncIterator[bytes]:
+    async def iter_chunks(self, start: int, end: int) -> AsyncIterator[bytes]:
         checkpoints = self._checkpoints
         block = bisect_right(checkpoints, start, key=lambda each: each.offset) - 1
         encoded = b""
@@ -132,10 +135,12 @@ class _Decoded:
         state = self._checkpoints[block]
         data, remainder = self._decode(state.remainder + encoded, block + 1 == self._blocks)
         if self._has_lines:
-            data = with_crlf(data, state.last_byte)
+            data = convert_to_crlf(data, state.last_byte)
         if block + 1 == len(self._checkpoints):
             last_byte = data[-1:] or state.last_byte
-            self._checkpoints.append(_Checkpoint(state.offset + len(data), remainder, last_byte))
+            self._checkpoints.append(
+                _DecoderCheckpoint(state.offset + len(data), remainder, last_byte)
+            )
         return data
 
 
@@ -147,40 +152,46 @@ class _Segment(NamedTuple):
     stored: bool = False
 
 
-class _Unencoded:
+class _UnencodedSection:
     """A FETCH BINARY section that has no transfer encoding to decode."""
 
-    def __init__(self, content: Content, segments: list[_Segment]) -> None:
+    def __init__(self, content: MessageContent, segments: list[_Segment]) -> None:
         self._content, self._segments = content, segments
 
-    async def size(self) -> int:
+    async def read_size(self) -> int:
         return sum(each.size for each in self._segments)
 
-    async def chunks(self, start: int, end: int) -> AsyncIterator[bytes]:
+    async def iter_chunks(self, start: int, end: int) -> AsyncIterator[bytes]:
         offset = 0
         for segment in self._segments:
             first, last = max(start - offset, 0), min(end - offset, segment.size)
             offset += segment.size
             if first < last:
-                read = self._content.stored_chunks if segment.stored else self._content.chunks
+                read = (
+                    self._content.iter_stored_chunks
+                    if segment.stored
+                    else self._content.iter_chunks
+                )
                 async for chunk in read(segment.start + first, last - first):
                     yield chunk
 
 
-async def _unencoded(content: Content, part: blob_pb2.BodyPart, start: int) -> _Unencoded:
+async def _open_unencoded(
+    content: MessageContent, part: blob_pb2.BodyPart, start: int
+) -> _UnencodedSection:
     """Return the section from `start` to the end of a part, keeping bare LFs in binary data."""
-    layout, segments = await content.layout(), []
-    for leaf in () if layout.as_stored else _binary_leaves(part):
-        begin, end, _ = layout.stored(leaf.body_offset_bytes, leaf.body_size_bytes)
+    layout, segments = await content.read_layout(), []
+    for leaf in () if layout.as_stored else _iter_binary_leaves(part):
+        begin, end, _ = layout.to_stored_range(leaf.body_offset_bytes, leaf.body_size_bytes)
         segments.append(_Segment(start, leaf.body_offset_bytes - start))
         segments.append(_Segment(begin, end - begin, stored=True))
         start = leaf.body_offset_bytes + leaf.body_size_bytes
     segments.append(_Segment(start, part.body_offset_bytes + part.body_size_bytes - start))
-    return _Unencoded(content, segments)
+    return _UnencodedSection(content, segments)
 
 
-def _binary_leaves(part: blob_pb2.BodyPart) -> Iterator[blob_pb2.BodyPart]:
+def _iter_binary_leaves(part: blob_pb2.BodyPart) -> Iterator[blob_pb2.BodyPart]:
     for child in part.parts:
-        yield from _binary_leaves(child)
+        yield from _iter_binary_leaves(child)
     if not part.parts and part.encoding == "binary" and not _is_text(part):
         yield part

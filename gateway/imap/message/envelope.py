@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Awaitable, Callable
 
-from mailraft.gateway.imap.grammar.output import NIL, listed, nil_or, string
+from mailraft.gateway.imap.grammar.output import NIL, format_list, format_nstring, format_string
 from mailraft.mime.addresses import parse_undecoded
 from mailraft.mime.raw_fields import read_first_values
 from mailraft.mime.steps import Steps, run_steps, run_steps_paced
@@ -16,24 +16,24 @@ _CACHED_MAX_BYTES = 200
 _ADDRESS_FIELDS = (b"from", b"sender", b"reply-to", b"to", b"cc", b"bcc")
 _FIELDS = (b"date", b"subject", *_ADDRESS_FIELDS, b"in-reply-to", b"message-id")
 
-Address = tuple[bytes, bytes, bytes, bytes]
+EnvelopeAddress = tuple[bytes, bytes, bytes, bytes]
 """The name, source route, mailbox and host of an address in an ENVELOPE.
 
 An address with an empty host starts a group, and an entirely empty address ends the group.
 """
 
 
-def envelope(header: bytes) -> bytes:
+def format_envelope(header: bytes) -> bytes:
     """Return the ENVELOPE of a header, without yielding to the event loop."""
     return run_steps(_format_envelope(header))
 
 
-async def paced_envelope(header: bytes, checkpoint: Callable[[], Awaitable[None]]) -> bytes:
+async def format_envelope_paced(header: bytes, checkpoint: Callable[[], Awaitable[None]]) -> bytes:
     """Return the ENVELOPE of a header of any size, and await `checkpoint` between the steps."""
     return await run_steps_paced(_format_envelope(header), checkpoint)
 
 
-def addresses(value: bytes) -> list[Address]:
+def parse_envelope_addresses(value: bytes) -> list[EnvelopeAddress]:
     """Parse the value of an address field into the addresses of an ENVELOPE."""
     return run_steps(_parse_addresses(value))
 
@@ -51,29 +51,33 @@ def _format_envelope(header: bytes) -> Steps[bytes]:
     for index in (1, 2):  # Sender and Reply-To default to From.
         if address_lists[index] == NIL:
             address_lists[index] = address_lists[0]
-    return listed(
+    return format_list(
         [
-            nil_or(fields.get(b"date", b"")),
-            string(fields[b"subject"]) if b"subject" in fields else NIL,
+            format_nstring(fields.get(b"date", b"")),
+            format_string(fields[b"subject"]) if b"subject" in fields else NIL,
             *address_lists,
-            nil_or(fields.get(b"in-reply-to", b"")),
-            nil_or(fields.get(b"message-id", b"")),
+            format_nstring(fields.get(b"in-reply-to", b"")),
+            format_nstring(fields.get(b"message-id", b"")),
         ]
     )
 
 
 @functools.lru_cache(maxsize=10_000)  # The same senders and recipients occur in many messages.
 def _format_short_field(value: bytes) -> bytes:
-    return _format_addresses(addresses(value))
+    return _format_addresses(parse_envelope_addresses(value))
 
 
-def _format_addresses(parsed: list[Address]) -> bytes:
+def _format_addresses(parsed: list[EnvelopeAddress]) -> bytes:
     if not parsed:
         return NIL
-    return b"(" + b"".join(listed(nil_or(part) for part in each) for each in parsed) + b")"
+    return (
+        b"("
+        + b"".join(format_list(format_nstring(part) for part in each) for each in parsed)
+        + b")"
+    )
 
 
-def _parse_addresses(value: bytes) -> Steps[list[Address]]:
+def _parse_addresses(value: bytes) -> Steps[list[EnvelopeAddress]]:
     parsed = yield from parse_undecoded(value, ADDRESSES_MAX, ADDRESS_FIELD_MAX_BYTES)
     # An empty host would mean a group to the client, so missing parts get Dovecot's placeholders.
     return [

@@ -7,7 +7,7 @@ from bisect import bisect_left, bisect_right
 from mailraft.v1 import blob_pb2
 
 
-class Layout:
+class CrlfLayout:
     """The MIME parts of a message, with offsets that count every line ending as CRLF.
 
     `as_stored` is true if the message has no bare LF, so that these offsets equal the stored ones.
@@ -18,18 +18,18 @@ class Layout:
         self._sent = [each.crlf_offset_bytes for each in structure.crlf_places]
         self.root, self.as_stored = structure.root, not self._sent
         if not self.as_stored:
-            self._move(self.root, dict(zip(self._stored, self._sent, strict=True)))
+            self._convert_offsets(self.root, dict(zip(self._stored, self._sent, strict=True)))
         self.size = self.root.body_offset_bytes + self.root.body_size_bytes
 
-    def _move(self, part: blob_pb2.BodyPart, to: dict[int, int]) -> None:
-        header, body = to[part.header_offset_bytes], to[part.body_offset_bytes]
-        end = to[part.body_offset_bytes + part.body_size_bytes]
+    def _convert_offsets(self, part: blob_pb2.BodyPart, crlf_offsets: dict[int, int]) -> None:
+        header, body = crlf_offsets[part.header_offset_bytes], crlf_offsets[part.body_offset_bytes]
+        end = crlf_offsets[part.body_offset_bytes + part.body_size_bytes]
         part.header_offset_bytes, part.header_size_bytes = header, body - header
         part.body_offset_bytes, part.body_size_bytes = body, end - body
         for each in part.parts:
-            self._move(each, to)
+            self._convert_offsets(each, crlf_offsets)
 
-    def stored(self, start: int, count: int) -> tuple[int, int, int]:
+    def to_stored_range(self, start: int, count: int) -> tuple[int, int, int]:
         """Map a range of the CRLF form of the message to a range of stored bytes that contains it.
 
         Return the start and end of the stored range, and the number of bytes to skip after

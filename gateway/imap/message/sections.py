@@ -6,10 +6,10 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
 from typing import NamedTuple
 
-from mailraft.gateway.imap.grammar.fetch import FetchItem, Section
-from mailraft.gateway.imap.grammar.output import NIL, literal, replace_nul
+from mailraft.gateway.imap.grammar.fetch import FetchItem, SectionSpec
+from mailraft.gateway.imap.grammar.output import NIL, format_literal, replace_nul
 from mailraft.gateway.imap.message import decoded, values
-from mailraft.gateway.imap.message.content import Content, Place
+from mailraft.gateway.imap.message.content import ByteRange, MessageContent
 from mailraft.gateway.imap.message.header_fields import FieldIndex
 from mailraft.mime.raw_fields import normalize_names, select_fields
 
@@ -24,7 +24,7 @@ class StreamedLiteral(NamedTuple):
     chunks: Callable[[], AsyncIterator[bytes]]
 
 
-Value = bytes | StreamedLiteral
+FetchValue = bytes | StreamedLiteral
 
 
 class ContentItems:
@@ -37,49 +37,50 @@ class ContentItems:
         ]
         self.all_field_names = frozenset[bytes]().union(*self.field_names)
 
-    async def prepare(self, content: Content) -> list[Value]:
+    async def prepare(self, content: MessageContent) -> list[FetchValue]:
         """Return the value of each FETCH item for one message.
 
         Any NoError is raised here, before part of the response has been written.
         """
-        reader = _Reader(content, self)
+        reader = _ItemReader(content, self)
         return [
-            await reader.value(*each) for each in zip(self.items, self.field_names, strict=True)
+            await reader.read_value(*each)
+            for each in zip(self.items, self.field_names, strict=True)
         ]
 
 
-class _Reader:
+class _ItemReader:
     """Reads the FETCH items of one message, and buffers at most HELD_MAX_BYTES of them."""
 
-    def __init__(self, content: Content, request: ContentItems) -> None:
+    def __init__(self, content: MessageContent, request: ContentItems) -> None:
         self._content, self._request = content, request
         self._free_bytes = HELD_MAX_BYTES
         self._binary: dict[tuple[int, ...], decoded.BinarySection | None] = {}
-        self._indexed: tuple[Place, FieldIndex] | None = None
+        self._indexed: tuple[ByteRange, FieldIndex] | None = None
 
-    async def value(self, item: FetchItem, field_names: frozenset[bytes]) -> Value:
+    async def read_value(self, item: FetchItem, field_names: frozenset[bytes]) -> FetchValue:
         await self._content.checkpoint()
         section = item.section
         if section is None:
-            return await values.OF_CONTENT[item.name](self._content)
+            return await values.CONTENT_FORMATTERS[item.name](self._content)
         if item.name.startswith("BINARY"):
-            return await self._binary_value(item, section)
-        place = await self._content.place(section)
-        if place is None:
+            return await self._read_binary_value(item, section)
+        byte_range = await self._content.locate_section(section)
+        if byte_range is None:
             return NIL
         if section.fields:
             negate = section.text.endswith("NOT")
-            read = partial(self._header_fields, item, place, field_names, negate)
-            return await self._measured(read, binary=False)
-        start = min(item.start, place[1])
-        count = min(_end(item), place[1]) - start
+            read = partial(self._read_header_fields, item, byte_range, field_names, negate)
+            return await self._measure_literal(read, binary=False)
+        start = min(item.start, byte_range[1])
+        count = min(_get_end_offset(item), byte_range[1]) - start
         if count > self._free_bytes:
-            read = partial(self._content.chunks, place[0] + start, count)
-            return StreamedLiteral(b"{%d}\r\n" % count, partial(_without_nul, read))
+            read = partial(self._content.iter_chunks, byte_range[0] + start, count)
+            return StreamedLiteral(b"{%d}\r\n" % count, partial(_replace_nul_in_chunks, read))
         self._free_bytes -= count
-        return literal(await self._content.read(place[0] + start, count))
+        return format_literal(await self._content.read(byte_range[0] + start, count))
 
-    async def _binary_value(self, item: FetchItem, section: Section) -> Value:
+    async def _read_binary_value(self, item: FetchItem, section: SectionSpec) -> FetchValue:
         if section.path not in self._binary:
             cache = self._request.cache
             self._binary[section.path] = await decoded.open_section(
@@ -87,12 +88,16 @@ class _Reader:
             )
         part = self._binary[section.path]
         if item.name == "BINARY.SIZE[]":
-            return b"%d" % (0 if part is None else await part.size())
+            return b"%d" % (0 if part is None else await part.read_size())
         if part is None:
             return NIL
-        return await self._measured(partial(part.chunks, item.start, _end(item)), binary=True)
+        return await self._measure_literal(
+            partial(part.iter_chunks, item.start, _get_end_offset(item)), binary=True
+        )
 
-    async def _measured(self, read: Callable[[], AsyncIterator[bytes]], binary: bool) -> Value:
+    async def _measure_literal(
+        self, read: Callable[[], AsyncIterator[bytes]], binary: bool
+    ) -> FetchValue:
         """Read a value once to learn the size that its literal must announce.
 
         A small value is kept and returned. A large value is returned as a stream that reads it
@@ -106,29 +111,31 @@ class _Reader:
         # Only data that contains NUL is sent as a literal8 (RFC 3516 section 4.3).
         prefix = (b"~{%d}\r\n" if binary and has_nul else b"{%d}\r\n") % size
         if size > self._free_bytes:
-            return StreamedLiteral(prefix, read if binary else partial(_without_nul, read))
+            return StreamedLiteral(
+                prefix, read if binary else partial(_replace_nul_in_chunks, read)
+            )
         self._free_bytes -= size
         data = b"".join(held)
         return prefix + (data if binary else replace_nul(data))
 
-    async def _header_fields(
-        self, item: FetchItem, place: Place, names: frozenset[bytes], negate: bool
+    async def _read_header_fields(
+        self, item: FetchItem, byte_range: ByteRange, names: frozenset[bytes], negate: bool
     ) -> AsyncIterator[bytes]:
-        if place[1] <= _INDEXED_ABOVE_BYTES:
-            data = select_fields(await self._content.read(*place), names, negate)
+        if byte_range[1] <= _INDEXED_ABOVE_BYTES:
+            data = select_fields(await self._content.read(*byte_range), names, negate)
         else:
-            if self._indexed is None or self._indexed[0] != place:
-                index = FieldIndex(await self._content.read(*place), self._content.checkpoint)
+            if self._indexed is None or self._indexed[0] != byte_range:
+                index = FieldIndex(await self._content.read(*byte_range), self._content.checkpoint)
                 await index.build(self._request.all_field_names)
-                self._indexed = place, index
+                self._indexed = byte_range, index
             data = await self._indexed[1].select(names, negate)
-        yield data[item.start : _end(item)]
+        yield data[item.start : _get_end_offset(item)]
 
 
-def _end(item: FetchItem) -> int:
+def _get_end_offset(item: FetchItem) -> int:
     return decoded.END if item.count is None else item.start + item.count
 
 
-async def _without_nul(read: Callable[[], AsyncIterator[bytes]]) -> AsyncIterator[bytes]:
+async def _replace_nul_in_chunks(read: Callable[[], AsyncIterator[bytes]]) -> AsyncIterator[bytes]:
     async for chunk in read():
         yield replace_nul(chunk)

@@ -6,21 +6,21 @@ from collections.abc import Awaitable, Callable, Collection
 from datetime import UTC, datetime
 
 from mailraft.client import MessageView
-from mailraft.gateway.imap.grammar.output import NIL, string
+from mailraft.gateway.imap.grammar.output import NIL, format_string
 from mailraft.gateway.imap.mailbox import flags
-from mailraft.gateway.imap.message.content import Content
-from mailraft.gateway.imap.message.envelope import paced_envelope
-from mailraft.gateway.imap.message.structure import body_structure
+from mailraft.gateway.imap.message.content import MessageContent
+from mailraft.gateway.imap.message.envelope import format_envelope_paced
+from mailraft.gateway.imap.message.structure import format_body_structure
 from mailraft.mime.dates import MONTH_ABBREVIATIONS
 from mailraft.v1 import message_pb2
-from mailraft.wire.derived_text import folded_field
+from mailraft.wire.derived_text import fold_field
 
 SIZE = "RFC822.SIZE"
-SEARCHED = ("SUBJECT", "FROM", "TO", "CC", "BCC")
+SEARCHED_FIELDS = ("SUBJECT", "FROM", "TO", "CC", "BCC")
 # These markers replace the value of a searched field. ABSENT means that the message has no such
 # field, and TRUNCATED that only the store can search all of it. Folded text is in lower case, so it
 # never equals them.
-ABSENT, CUT = b"ABSENT", b"CUT"
+ABSENT, TRUNCATED = b"ABSENT", b"CUT"
 
 # The names of the items whose value differs after ENABLE IMAP4rev2. Indexes keep them separately.
 REV2_NAMES = {"BODY": "BODY/rev2", "BODYSTRUCTURE": "BODYSTRUCTURE/rev2"}
@@ -28,62 +28,62 @@ REV2_NAMES = {"BODY": "BODY/rev2", "BODYSTRUCTURE": "BODYSTRUCTURE/rev2"}
 _PREVIEW_CHARS = 200  # RFC 8970 section 3.3
 _FIRST_S, _LAST_S = -62_135_596_800, 253_402_300_799  # A year must have four digits.
 
-_OfRecord = Callable[[message_pb2.Message, message_pb2.Membership], bytes]
+_RecordFormatter = Callable[[message_pb2.Message, message_pb2.Membership], bytes]
 
 
-def _date_time(time_ms: int) -> bytes:
+def _format_date_time(time_ms: int) -> bytes:
     """Format a time as a quoted IMAP date-time in UTC."""
-    at = datetime.fromtimestamp(min(max(time_ms // 1000, _FIRST_S), _LAST_S), UTC)
-    month = MONTH_ABBREVIATIONS[at.month - 1]
-    return f'"{at.day:02}-{month}-{at.year:04} {at:%H:%M:%S} +0000"'.encode()
+    moment = datetime.fromtimestamp(min(max(time_ms // 1000, _FIRST_S), _LAST_S), UTC)
+    month = MONTH_ABBREVIATIONS[moment.month - 1]
+    return f'"{moment.day:02}-{month}-{moment.year:04} {moment:%H:%M:%S} +0000"'.encode()
 
 
-def _searched(name: str) -> _OfRecord:
+def _make_field_formatter(name: str) -> _RecordFormatter:
     def text(message: message_pb2.Message, _: message_pb2.Membership) -> bytes:
         derived = message.derived
         if derived.truncated:
-            return CUT
-        found = folded_field(derived, name)
-        return ABSENT if found is None else found.encode()
+            return TRUNCATED
+        folded_value = fold_field(derived, name)
+        return ABSENT if folded_value is None else folded_value.encode()
 
     return text
 
 
-async def _size(content: Content) -> bytes:
-    return b"%d" % await content.size()
+async def _format_size(content: MessageContent) -> bytes:
+    return b"%d" % await content.read_size()
 
 
-async def _envelope(content: Content) -> bytes:
-    return await paced_envelope(await content.header(), content.checkpoint)
+async def _format_envelope(content: MessageContent) -> bytes:
+    return await format_envelope_paced(await content.read_header(), content.checkpoint)
 
 
-OF_RECORD: dict[str, _OfRecord] = {
-    "UID": lambda _, place: b"%d" % place.uid,
-    "FLAGS": lambda message, place: flags.written(message.keywords, place.deleted),
-    "INTERNALDATE": lambda message, _: _date_time(message.internal_time_ms),
-    "MODSEQ": lambda _, place: b"(%d)" % place.modseq,
+RECORD_FORMATTERS: dict[str, _RecordFormatter] = {
+    "UID": lambda _, membership: b"%d" % membership.uid,
+    "FLAGS": lambda message, membership: flags.format_list(message.keywords, membership.deleted),
+    "INTERNALDATE": lambda message, _: _format_date_time(message.internal_time_ms),
+    "MODSEQ": lambda _, membership: b"(%d)" % membership.modseq,
     "EMAILID": lambda message, _: f"({message.original_id or message.id})".encode(),
     "THREADID": lambda message, _: f"({message.thread_id})".encode() if message.thread_id else NIL,
-    "SAVEDATE": lambda _, place: _date_time(place.saved_time_ms),
-    "PREVIEW": lambda message, _: string(message.derived.preview[:_PREVIEW_CHARS].encode()),
-    **{name: _searched(name.lower()) for name in SEARCHED},
+    "SAVEDATE": lambda _, membership: _format_date_time(membership.saved_time_ms),
+    "PREVIEW": lambda message, _: format_string(message.derived.preview[:_PREVIEW_CHARS].encode()),
+    **{name: _make_field_formatter(name.lower()) for name in SEARCHED_FIELDS},
 }
-OF_CONTENT: dict[str, Callable[[Content], Awaitable[bytes]]] = {
-    SIZE: _size,
-    "ENVELOPE": _envelope,
-    "BODY": lambda content: body_structure(content, extended=False),
-    "BODYSTRUCTURE": lambda content: body_structure(content, extended=True),
-    "BODY/rev2": lambda content: body_structure(content, extended=False, rev2=True),
-    "BODYSTRUCTURE/rev2": lambda content: body_structure(content, extended=True, rev2=True),
+CONTENT_FORMATTERS: dict[str, Callable[[MessageContent], Awaitable[bytes]]] = {
+    SIZE: _format_size,
+    "ENVELOPE": _format_envelope,
+    "BODY": lambda content: format_body_structure(content, extended=False),
+    "BODYSTRUCTURE": lambda content: format_body_structure(content, extended=True),
+    "BODY/rev2": lambda content: format_body_structure(content, extended=False, rev2=True),
+    "BODYSTRUCTURE/rev2": lambda content: format_body_structure(content, extended=True, rev2=True),
 }
 
 
-def view_for(names: Collection[str], *, header: bool = False) -> MessageView:
+def choose_view(names: Collection[str], *, header: bool = False) -> MessageView:
     """Return the message view that provides the named items with the fewest further requests.
 
     `header` means that the caller also needs the raw header.
     """
-    if any(each == "PREVIEW" or each in SEARCHED for each in names):
+    if any(each == "PREVIEW" or each in SEARCHED_FIELDS for each in names):
         return MessageView.FULL
     header = header or "ENVELOPE" in names or SIZE in names
     return MessageView.HEADER if header else MessageView.BASIC

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from datetime import UTC, date, datetime
 from typing import Final, NamedTuple
 
-from mailraft.gateway.imap.grammar.search import Key
+from mailraft.gateway.imap.grammar.search import SearchKey
 from mailraft.gateway.imap.mailbox import flags
 from mailraft.v1 import search_pb2
 from mailraft.v1.search_pb2 import FilterList, MessageFilter, TimeRange
@@ -28,10 +28,10 @@ _TEXT_FIELDS: Final = {
 }
 
 
-class Query(NamedTuple):
+class StoreQuery(NamedTuple):
     """An IMAP search key with the equivalent filter, which the store evaluates in one request."""
 
-    key: Key
+    key: SearchKey
     filter: MessageFilter
     levels: int = 1
     conditions: int = 1
@@ -42,28 +42,31 @@ class Query(NamedTuple):
         return self.filter.ByteSize() + _FRAMING_BYTES
 
 
-def translate(key: Key, now_s: int) -> Query | None:
+def translate(key: SearchKey, now_s: int) -> StoreQuery | None:
     """Translate a search key without operands into a store query, or None if there is none."""
-    condition = _condition(key, now_s)
-    return None if condition is None else Query(key, condition)
+    condition = _build_condition(key, now_s)
+    return None if condition is None else StoreQuery(key, condition)
 
 
-def combine(operator: str, queries: Iterable[Query]) -> list[Query]:
+def combine(operator: str, queries: Iterable[StoreQuery]) -> list[StoreQuery]:
     """Join the operands of AND or OR into as few queries as the limits allow."""
-    return [batch[0] if len(batch) == 1 else _join(operator, batch) for batch in _batches(queries)]
+    return [
+        batch[0] if len(batch) == 1 else _join(operator, batch)
+        for batch in _split_into_batches(queries)
+    ]
 
 
-def negate(query: Query) -> Query | None:
+def negate(query: StoreQuery) -> StoreQuery | None:
     """Return the negation of a store query, or None if it would exceed the filter limits."""
     return _join("NOT", [query]) if _can_nest(query) else None
 
 
-def _can_nest(query: Query) -> bool:
+def _can_nest(query: StoreQuery) -> bool:
     return query.levels < _LEVELS_MAX and query.conditions < _CONDITIONS_MAX
 
 
-def _batches(queries: Iterable[Query]) -> Iterator[list[Query]]:
-    batch: list[Query] = []
+def _split_into_batches(queries: Iterable[StoreQuery]) -> Iterator[list[StoreQuery]]:
+    batch: list[StoreQuery] = []
     conditions = size_bytes = 0
     for query in queries:
         if not _can_nest(query):
@@ -78,7 +81,7 @@ def _batches(queries: Iterable[Query]) -> Iterator[list[Query]]:
         yield batch
 
 
-def _join(operator: str, queries: list[Query]) -> Query:
+def _join(operator: str, queries: list[StoreQuery]) -> StoreQuery:
     operands = FilterList(filters=[each.filter for each in queries])
     if operator == "NOT":
         joined = MessageFilter(none_of=operands)
@@ -86,15 +89,15 @@ def _join(operator: str, queries: list[Query]) -> Query:
         joined = (
             MessageFilter(all_of=operands) if operator == "AND" else MessageFilter(any_of=operands)
         )
-    return Query(
-        Key(operator, tuple(each.key for each in queries)),
+    return StoreQuery(
+        SearchKey(operator, tuple(each.key for each in queries)),
         joined,
         levels=1 + max(each.levels for each in queries),
         conditions=1 + sum(each.conditions for each in queries),
     )
 
 
-def _condition(key: Key, now_s: int) -> MessageFilter | None:
+def _build_condition(key: SearchKey, now_s: int) -> MessageFilter | None:
     condition = MessageFilter()
     match key.name:
         case name if name in _TEXT_FIELDS:
@@ -102,7 +105,7 @@ def _condition(key: Key, now_s: int) -> MessageFilter | None:
         case "HEADER":
             condition.header.name, condition.header.value = key.field, key.text
         case "FLAG":
-            keywords, deleted = flags.kept([key.text])
+            keywords, deleted = flags.to_keywords([key.text])
             if deleted:
                 condition.deleted = True
             else:
@@ -112,9 +115,9 @@ def _condition(key: Key, now_s: int) -> MessageFilter | None:
         case "YOUNGER":
             condition.received.from_ms = (now_s - key.number) * 1000
         case "BEFORE" | "ON" | "SINCE":
-            condition.received.CopyFrom(day_range(key))
+            condition.received.CopyFrom(compute_day_range(key))
         case "SAVEDBEFORE" | "SAVEDON" | "SAVEDSINCE":
-            condition.saved.CopyFrom(day_range(key))
+            condition.saved.CopyFrom(compute_day_range(key))
         case "THREADID":
             condition.thread_id = key.text
         case _:
@@ -122,7 +125,7 @@ def _condition(key: Key, now_s: int) -> MessageFilter | None:
     return condition
 
 
-def day_range(key: Key, margin_ms: int = 0) -> TimeRange:
+def compute_day_range(key: SearchKey, margin_ms: int = 0) -> TimeRange:
     """Return the UTC time range of a search key such as BEFORE, ON or SINCE, plus a margin."""
     assert key.day is not None, "the parser gives each of these keys a day"
     start_ms = _start_of_day_ms(key.day)

@@ -12,12 +12,12 @@ from dataclasses import dataclass
 from typing import Final
 
 from mailraft.client import AsyncClient, MessageView
-from mailraft.gateway.common.pacing import Pacer, paced
-from mailraft.gateway.imap.grammar.search import Key, walk
+from mailraft.gateway.common.pacing import Pacer, iterate_paced
+from mailraft.gateway.imap.grammar.search import SearchKey, walk
 from mailraft.gateway.imap.mailbox import tables, uids
-from mailraft.gateway.imap.mailbox.selected import Selected
+from mailraft.gateway.imap.mailbox.selected import SelectedMailbox
 from mailraft.gateway.imap.search import filters, indexed
-from mailraft.gateway.imap.search.filters import Query
+from mailraft.gateway.imap.search.filters import StoreQuery
 from mailraft.mime import dates
 from mailraft.v1.search_pb2 import FilterList, MessageFilter, TimeRange
 
@@ -33,13 +33,16 @@ class _Operation:
     steps: int
 
 
-_Step = Key | Query | _Operation
+_Step = SearchKey | StoreQuery | _Operation
 # An evaluation yields an operand with the UIDs to search, and is sent the UIDs that match.
 _Evaluation = Generator[tuple[_Step, uids.Ranges], uids.Ranges, uids.Ranges]
 
 
-async def matching(
-    mail: AsyncClient, selected: Selected, key: Key, within: uids.Ranges | None = None
+async def find_matches(
+    client: AsyncClient,
+    selected: SelectedMailbox,
+    key: SearchKey,
+    within: uids.Ranges | None = None,
 ) -> tuple[uids.Ranges, dict[int, int]]:
     """Search the selected mailbox.
 
@@ -49,15 +52,19 @@ async def matching(
     recent as the connection's last untagged responses. With it, only those UIDs are searched, and
     the store is queried instead of the index.
     """
-    search = _Search(mail, selected, key, use_index=within is None)
-    found = await search.run(await _plan(key), selected.map.ranges if within is None else within)
-    return found, search.modseqs or {}
+    search = _SearchRun(client, selected, key, use_index=within is None)
+    matches = await search.run(
+        await _plan(key), selected.uid_map.ranges if within is None else within
+    )
+    return matches, search.modseqs or {}
 
 
-async def _plan(root: Key) -> _Step:
+async def _plan(root: SearchKey) -> _Step:
     now_s = int(time.time())
     planned: list[_Step] = []
-    async for key in paced(reversed(list(walk(root)))):  # Operands come before their operator.
+    async for key in iterate_paced(
+        reversed(list(walk(root)))
+    ):  # Operands come before their operator.
         if key.keys:
             planned.append(_plan_operation(key.name, [planned.pop() for _ in key.keys]))
         else:
@@ -66,14 +73,14 @@ async def _plan(root: Key) -> _Step:
 
 
 def _plan_operation(operator: str, operands: list[_Step]) -> _Step:
-    queries = [each for each in operands if isinstance(each, Query)]
+    queries = [each for each in operands if isinstance(each, StoreQuery)]
     if operator == "NOT":
         if queries and (negated := filters.negate(queries[0])):
             return negated
     else:
         # Sets cost nothing, and they reduce what the store has to read for an AND.
-        others = [each for each in operands if not isinstance(each, Query)]
-        others.sort(key=lambda each: not (isinstance(each, Key) and each.name == "SET"))
+        others = [each for each in operands if not isinstance(each, StoreQuery)]
+        others.sort(key=lambda each: not (isinstance(each, SearchKey) and each.name == "SET"))
         operands = [*others, *filters.combine(operator, queries)]
         if len(operands) == 1:
             return operands[0]
@@ -86,25 +93,27 @@ def _plan_operation(operator: str, operands: list[_Step]) -> _Step:
 
 def _evaluate(operation: _Operation, within: uids.Ranges) -> _Evaluation:
     if operation.operator == "NOT":
-        return uids.without(within, (yield operation.operands[0], within))
+        return uids.subtract(within, (yield operation.operands[0], within))
     if operation.operator == "AND":
         for operand in operation.operands:
             within = yield operand, within
         return within
-    found: uids.Ranges = []
+    matches: uids.Ranges = []
     unmerged: uids.Ranges = []
     for operand in operation.operands:
         unmerged += yield operand, within
-        if len(unmerged) > len(found):  # Merging after each operand would be quadratic.
-            found, unmerged = uids.joined(found + unmerged), []
-    return uids.joined(found + unmerged)
+        if len(unmerged) > len(matches):  # Merging after each operand would be quadratic.
+            matches, unmerged = uids.merge(matches + unmerged), []
+    return uids.merge(matches + unmerged)
 
 
-class _Search:
+class _SearchRun:
     """The state of one IMAP search while its plan is being evaluated."""
 
-    def __init__(self, mail: AsyncClient, selected: Selected, key: Key, *, use_index: bool) -> None:
-        self._mail, self._selected, self._key, self._use_index = mail, selected, key, use_index
+    def __init__(
+        self, client: AsyncClient, selected: SelectedMailbox, key: SearchKey, *, use_index: bool
+    ) -> None:
+        self._client, self._selected, self._key, self._use_index = client, selected, key, use_index
         self._pacer = Pacer()
         self._uids_by_email_id: dict[bytes, uids.Ranges] | None = None
         self.modseqs: dict[int, int] | None = None
@@ -120,31 +129,33 @@ class _Search:
                 stack.append(_evaluate(step, within))
                 step, within = next(stack[-1])
                 continue
-            found = await self._find(step, within) if within else []
+            matches = await self._find(step, within) if within else []
             while stack:
                 await self._pacer.checkpoint()
                 try:
-                    step, within = stack[-1].send(found)
+                    step, within = stack[-1].send(matches)
                     break
                 except StopIteration as finished:
-                    found = finished.value
+                    matches = finished.value
                     stack.pop()
             else:
-                return found
+                return matches
 
-    async def _find(self, step: Key | Query, within: uids.Ranges) -> uids.Ranges:
-        if isinstance(step, Query):
-            found: uids.Ranges = []
+    async def _find(self, step: SearchKey | StoreQuery, within: uids.Ranges) -> uids.Ranges:
+        if isinstance(step, StoreQuery):
+            matches: uids.Ranges = []
             if self._use_index and indexed.can_find(step.key, within):
-                found, within = await indexed.find(self._mail, self._selected, step.key, within)
-            return uids.added(found, await self._ask_store(step.filter, within))
+                matches, within = await indexed.find(self._client, self._selected, step.key, within)
+            return uids.unite(matches, await self._query_store(step.filter, within))
         if step.numbers is not None:
-            return uids.common(self._selected.find(step.numbers, any_number=True), within)
+            return uids.intersect(
+                self._selected.resolve_uids(step.numbers, any_number=True), within
+            )
         match step.name:
             case "ALL":
                 return within
             case "RECENT":
-                return uids.common(self._selected.recent, within)
+                return uids.intersect(self._selected.recent, within)
             case "MODSEQ":
                 return await self._find_by_modseq(step, within)
             case "EMAILID":
@@ -154,33 +165,35 @@ class _Search:
             case _:
                 return await self._find_by_sent_date(step, within)
 
-    async def _ask_store(self, condition: MessageFilter, within: uids.Ranges) -> uids.Ranges:
+    async def _query_store(self, condition: MessageFilter, within: uids.Ranges) -> uids.Ranges:
         if not within:
             return []
         selected = self._selected
-        if within != selected.map.ranges:
+        if within != selected.uid_map.ranges:
             is_short = len(within) <= filters.UID_RANGES_MAX
             span = within if is_short else [(within[0][0], within[-1][1])]
-            in_span = MessageFilter(uid_set=selected.uid_sets(span)[0])
+            in_span = MessageFilter(uid_set=selected.to_uid_sets(span)[0])
             condition = MessageFilter(all_of=FilterList(filters=[in_span, condition]))
-        found = await self._mail.search_uids(selected.account, condition, selected.mailbox_id)
-        return uids.common(list(found), within)
+        matches = await self._client.search_uids(selected.account, condition, selected.mailbox_id)
+        return uids.intersect(list(matches), within)
 
-    async def _find_by_size(self, key: Key, within: uids.Ranges) -> uids.Ranges:
+    async def _find_by_size(self, key: SearchKey, within: uids.Ranges) -> uids.Ranges:
         """Return the UIDs that match a LARGER or SMALLER key.
 
         The keys compare RFC822.SIZE, which lies between the stored size and twice that size.
         """
         least = key.number + (key.name == "LARGER")
-        candidates = await self._ask_store(MessageFilter(size_min_bytes=least // 2), within)
-        large = await self._ask_store(MessageFilter(size_min_bytes=least), candidates)
-        sizes = await tables.sizes(self._mail, self._selected, uids.without(candidates, large))
-        large = uids.added(large, await self._select_at_least(sizes, least))
+        candidates = await self._query_store(MessageFilter(size_min_bytes=least // 2), within)
+        large = await self._query_store(MessageFilter(size_min_bytes=least), candidates)
+        sizes = await tables.read_sizes(
+            self._client, self._selected, uids.subtract(candidates, large)
+        )
+        large = uids.unite(large, await self._select_at_least(sizes, least))
         if key.name == "LARGER":
             return large
-        return uids.without(within, uids.added(large, self._selected.gone))
+        return uids.subtract(within, uids.unite(large, self._selected.pending_expunges))
 
-    async def _find_by_email_id(self, key: Key, within: uids.Ranges) -> uids.Ranges:
+    async def _find_by_email_id(self, key: SearchKey, within: uids.Ranges) -> uids.Ranges:
         """Return the UIDs that match an EMAILID key.
 
         It is compared with the value that FETCH returns, because a copy has its own ID in the
@@ -190,28 +203,30 @@ class _Search:
             keys = (each for each in walk(self._key) if each.name == "EMAILID")
             self._uids_by_email_id = {f"({each.text})".encode(): [] for each in keys}
             selected = self._selected
-            async for table in tables.read(self._mail, selected, selected.map.ranges, ["EMAILID"]):
+            async for table in tables.read(
+                self._client, selected, selected.uid_map.ranges, ["EMAILID"]
+            ):
                 for uid, email_id in zip(table.uids, table.columns["EMAILID"], strict=True):
                     if email_id in self._uids_by_email_id:
                         _append_uid(self._uids_by_email_id[email_id], uid)
-        return uids.common(self._uids_by_email_id[f"({key.text})".encode()], within)
+        return uids.intersect(self._uids_by_email_id[f"({key.text})".encode()], within)
 
-    async def _find_by_modseq(self, key: Key, within: uids.Ranges) -> uids.Ranges:
+    async def _find_by_modseq(self, key: SearchKey, within: uids.Ranges) -> uids.Ranges:
         if self.modseqs is None:
             lowest = min(each.number for each in walk(self._key) if each.name == "MODSEQ")
-            _, changed = await self._selected.changes_since(self._mail, max(lowest - 1, 0))
-            self.modseqs = {each.uid: each.modseq async for each in paced(changed)}
-        return uids.common(await self._select_at_least(self.modseqs, key.number), within)
+            _, changed = await self._selected.read_changes_since(self._client, max(lowest - 1, 0))
+            self.modseqs = {each.uid: each.modseq async for each in iterate_paced(changed)}
+        return uids.intersect(await self._select_at_least(self.modseqs, key.number), within)
 
     async def _select_at_least(self, values: dict[int, int], least: int) -> uids.Ranges:
         """Return the UIDs whose value is at least `least`."""
-        found: uids.Ranges = []
-        async for uid in paced(sorted(values)):
+        matches: uids.Ranges = []
+        async for uid in iterate_paced(sorted(values)):
             if values[uid] >= least:
-                _append_uid(found, uid)
-        return found
+                _append_uid(matches, uid)
+        return matches
 
-    async def _find_by_sent_date(self, key: Key, within: uids.Ranges) -> uids.Ranges:
+    async def _find_by_sent_date(self, key: SearchKey, within: uids.Ranges) -> uids.Ranges:
         """Return the UIDs that match a SENTBEFORE, SENTON or SENTSINCE key.
 
         The day in the Date field is compared without regard to its time zone (RFC 9051 section
@@ -219,22 +234,22 @@ class _Search:
         """
         # The store compares UTC times, so only messages near the day have to be read.
         margin_ms = dates.OFFSET_MAX_S * 1000
-        candidates = await self._ask_store(
-            MessageFilter(sent=filters.day_range(key, margin_ms)), within
+        candidates = await self._query_store(
+            MessageFilter(sent=filters.compute_day_range(key, margin_ms)), within
         )
         certain: uids.Ranges = []
         if key.name != "SENTON":
-            far = MessageFilter(sent=filters.day_range(key, -margin_ms))
-            certain = await self._ask_store(far, candidates)
-        selected, days = self._selected, filters.day_range(key)
-        found: uids.Ranges = []
-        uncertain = uids.without(candidates, certain)
-        async for message in selected.messages(self._mail, uncertain, MessageView.ENVELOPE):
-            local_ms = dates.local_time_ms(message.derived.envelope.date)
+            far = MessageFilter(sent=filters.compute_day_range(key, -margin_ms))
+            certain = await self._query_store(far, candidates)
+        selected, days = self._selected, filters.compute_day_range(key)
+        matches: uids.Ranges = []
+        uncertain = uids.subtract(candidates, certain)
+        async for message in selected.iter_messages(self._client, uncertain, MessageView.ENVELOPE):
+            local_ms = dates.parse_local_time_ms(message.derived.envelope.date)
             if local_ms is not None and _contains(days, local_ms):
-                _append_uid(found, selected.membership(message).uid)
+                _append_uid(matches, selected.get_membership(message).uid)
             await self._pacer.checkpoint()
-        return uids.added(certain, found)
+        return uids.unite(certain, matches)
 
 
 def _contains(times: TimeRange, time_ms: int) -> bool:

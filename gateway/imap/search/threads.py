@@ -11,12 +11,12 @@ from collections.abc import AsyncIterable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from mailraft.gateway.common.pacing import Pacer, paced
+from mailraft.gateway.common.pacing import Pacer, iterate_paced
 from mailraft.gateway.imap.search.forest import NO_NODE, Forest
-from mailraft.gateway.imap.search.sorting import arrival_time_s, sent_time_s, sort_paced
+from mailraft.gateway.imap.search.sorting import get_arrival_time_s, get_sent_time_s, sort_paced
 from mailraft.mime.addresses import unescape
 from mailraft.mime.collation import collation_key
-from mailraft.mime.subjects import base_subject
+from mailraft.mime.subjects import extract_base_subject
 from mailraft.v1 import message_pb2
 
 # This bounds memory. Once so many message IDs are known, a message adds only its own ID and its
@@ -27,7 +27,7 @@ _OPEN, _CLOSE = -1, -2  # These mark the parentheses between nodes while a respo
 Envelopes = AsyncIterable[tuple[int, message_pb2.Message]]
 
 
-class _Summary(NamedTuple):
+class _ThreadedMessage(NamedTuple):
     """The values of a message that threading compares. The natural order is by sent date."""
 
     sent_s: int
@@ -38,17 +38,17 @@ class _Summary(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Threads:
+class _ThreadTrees:
     """Message threads as trees of numbered nodes.
 
     A node without a message is a dummy (RFC 5256 section 3). Only roots can be dummies.
     """
 
     roots: list[int] = field(default_factory=list)
-    messages: dict[int, _Summary] = field(default_factory=dict)
+    messages: dict[int, _ThreadedMessage] = field(default_factory=dict)
     children: dict[int, list[int]] = field(default_factory=dict)
 
-    def first_message(self, node: int) -> _Summary:
+    def first_message(self, node: int) -> _ThreadedMessage:
         """Return the node's message, or that of a dummy's first child."""
         return self.messages.get(node) or self.messages[self.children[node][0]]
 
@@ -57,7 +57,7 @@ class _Threads:
 
     async def sort(self) -> None:
         """Order all siblings by sent date."""
-        async for node, siblings in paced(self.children.items()):
+        async for node, siblings in iterate_paced(self.children.items()):
             if len(siblings) > 1:
                 self.children[node] = await sort_paced(siblings, self.messages.__getitem__)
         self.roots = await sort_paced(self.roots, self.first_message)
@@ -80,18 +80,18 @@ async def thread_messages(
     return await _format(threads, number_of_uid)
 
 
-def _summarize(uid: int, message: message_pb2.Message) -> _Summary:
-    subject, is_reply = base_subject(message.derived.envelope.subject)
-    sent_s, arrival_s = sent_time_s(message), arrival_time_s(message)
-    return _Summary(sent_s, uid, arrival_s, collation_key(subject), is_reply)
+def _summarize(uid: int, message: message_pb2.Message) -> _ThreadedMessage:
+    subject, is_reply = extract_base_subject(message.derived.envelope.subject)
+    sent_s, arrival_s = get_sent_time_s(message), get_arrival_time_s(message)
+    return _ThreadedMessage(sent_s, uid, arrival_s, collation_key(subject), is_reply)
 
 
-async def _group_by_subject(envelopes: Envelopes) -> _Threads:
+async def _group_by_subject(envelopes: Envelopes) -> _ThreadTrees:
     """Make the earliest message of each base subject the parent of all others."""
     messages = {uid: _summarize(uid, message) async for uid, message in envelopes}
-    threads = _Threads(messages=messages)
+    threads = _ThreadTrees(messages=messages)
     roots: dict[bytes, int] = {}
-    async for uid in paced(await sort_paced(list(messages), messages.__getitem__)):
+    async for uid in iterate_paced(await sort_paced(list(messages), messages.__getitem__)):
         root = roots.setdefault(messages[uid].subject, uid)
         if root == uid:
             threads.roots.append(uid)
@@ -107,9 +107,9 @@ def _hash_id(message_id: str) -> int:
     return hash(message_id)
 
 
-async def _link_references(forest: Forest, envelopes: Envelopes) -> dict[int, _Summary]:
+async def _link_references(forest: Forest, envelopes: Envelopes) -> dict[int, _ThreadedMessage]:
     """Link messages to their parents (step 1 of REFERENCES), and return the messages by node."""
-    messages: dict[int, _Summary] = {}
+    messages: dict[int, _ThreadedMessage] = {}
     # An ID can be kilobytes long. Its hash has 64 bits and a key that senders do not know.
     nodes: dict[int, int] = {}
 
@@ -142,9 +142,9 @@ async def _link_references(forest: Forest, envelopes: Envelopes) -> dict[int, _S
     return messages
 
 
-async def _prune_dummies(forest: Forest, messages: dict[int, _Summary]) -> _Threads:
+async def _prune_dummies(forest: Forest, messages: dict[int, _ThreadedMessage]) -> _ThreadTrees:
     """Remove all dummy nodes except roots with several children (steps 2 and 3 of REFERENCES)."""
-    threads, pacer = _Threads(messages=messages), Pacer()
+    threads, pacer = _ThreadTrees(messages=messages), Pacer()
     parents = forest.parents[:]
     for node in messages:
         ancestor = parents[node]
@@ -162,25 +162,25 @@ async def _prune_dummies(forest: Forest, messages: dict[int, _Summary]) -> _Thre
         else:
             threads.roots.append(node)
         await pacer.checkpoint()
-    async for node in paced(list(threads.children)):
+    async for node in iterate_paced(list(threads.children)):
         if node not in messages:
             is_needed = len(threads.children[node]) > 1
             threads.roots.append(node if is_needed else threads.children.pop(node)[0])
     return threads
 
 
-async def _merge_by_subject(threads: _Threads, add_node: Callable[[], int]) -> None:
+async def _merge_by_subject(threads: _ThreadTrees, add_node: Callable[[], int]) -> None:
     """Merge the threads that have the same base subject (step 5 of REFERENCES)."""
     messages = threads.messages
     table: dict[bytes, int] = {}
-    async for node in paced(threads.roots):
+    async for node in iterate_paced(threads.roots):
         if subject := threads.first_message(node).subject:
             known = messages.get(table.setdefault(subject, node))
             if known and (node not in messages or known.is_reply > messages[node].is_reply):
                 table[subject] = node
     without_subject: list[int] = []
     preferred = set(table.values())
-    async for node in paced(threads.roots):
+    async for node in iterate_paced(threads.roots):
         subject = threads.first_message(node).subject
         if not subject:
             without_subject.append(node)
@@ -198,7 +198,7 @@ async def _merge_by_subject(threads: _Threads, add_node: Callable[[], int]) -> N
     threads.roots = [*without_subject, *table.values()]
 
 
-async def _sort_by_latest_arrival(threads: _Threads) -> None:
+async def _sort_by_latest_arrival(threads: _ThreadTrees) -> None:
     latest: dict[int, tuple[int, int]] = {}
     pacer = Pacer()
     for root in threads.roots:
@@ -213,7 +213,7 @@ async def _sort_by_latest_arrival(threads: _Threads) -> None:
     threads.roots = await sort_paced(threads.roots, latest.__getitem__)
 
 
-async def _format(threads: _Threads, number_of_uid: Callable[[int], int]) -> str:
+async def _format(threads: _ThreadTrees, number_of_uid: Callable[[int], int]) -> str:
     parts: list[str] = []
     pending: list[int] = []
     pacer = Pacer()

@@ -9,25 +9,25 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 
 from mailraft.client import AsyncClient, MailraftError
-from mailraft.gateway.common.pacing import paced
+from mailraft.gateway.common.pacing import iterate_paced
 from mailraft.gateway.imap.errors import BadError, NoError
-from mailraft.gateway.imap.grammar.output import Output
-from mailraft.gateway.imap.grammar.scanner import Numbers
-from mailraft.gateway.imap.grammar.search import Key, replace_leaves, walk
+from mailraft.gateway.imap.grammar.output import ResponseWriter
+from mailraft.gateway.imap.grammar.scanner import SequenceSet
+from mailraft.gateway.imap.grammar.search import SearchKey, replace_leaves, walk
 from mailraft.gateway.imap.mailbox import uids
-from mailraft.gateway.imap.mailbox.selected import News, Selected
-from mailraft.gateway.imap.search.matching import matching
+from mailraft.gateway.imap.mailbox.selected import MailboxChanges, SelectedMailbox
+from mailraft.gateway.imap.search.matching import find_matches
 
 SEARCHES_MAX = 10  # This is per connection. Each search calls the store after each change.
 RANGES_MAX = 100_000  # This bounds the sets of UIDs that the key of one search retains.
 
 
 @dataclass(slots=True)
-class _Search:
+class _UpdateContext:
     tag: str
-    key: Key
+    key: SearchKey
     by_uid: bool
-    found: uids.Ranges
+    matches: uids.Ranges
     # OLDER and YOUNGER match other messages as time passes. This is the second in which such a
     # search last ran, or None for any other search.
     searched_s: int | None
@@ -35,12 +35,12 @@ class _Search:
     send_new: Callable[[uids.Ranges], Awaitable[None]] | None
 
 
-class Updates:
+class SearchUpdates:
     """Holds the update contexts of one connection in its selected mailbox."""
 
-    def __init__(self, mail: AsyncClient, out: Output) -> None:
-        self._mail, self._out = mail, out
-        self._searches: dict[str, _Search] = {}
+    def __init__(self, client: AsyncClient, out: ResponseWriter) -> None:
+        self._client, self._out = client, out
+        self._searches: dict[str, _UpdateContext] = {}
 
     @property
     def has_contexts(self) -> bool:
@@ -54,34 +54,36 @@ class Updates:
 
     async def add(
         self,
-        selected: Selected,
+        selected: SelectedMailbox,
         tag: str,
-        key: Key,
+        key: SearchKey,
         by_uid: bool,
-        found: uids.Ranges,
+        matches: uids.Ranges,
         *,
         send_new: Callable[[uids.Ranges], Awaitable[None]] | None = None,
     ) -> None:
         """Create an update context for a search that has just run, or send NOUPDATE."""
         if len(self._searches) >= SEARCHES_MAX:
-            self.refuse(tag, f"A connection is limited to {SEARCHES_MAX} update contexts")
+            self.reject(tag, f"A connection is limited to {SEARCHES_MAX} update contexts")
             return
-        pinned: dict[Numbers, Key] = {}
+        pinned: dict[SequenceSet, SearchKey] = {}
         ranges = 0
-        async for each in paced(walk(key)):
+        async for each in iterate_paced(walk(key)):
             if each.numbers is not None and each.numbers not in pinned:
                 pinned[each.numbers] = _pin_numbers(each, selected)
                 ranges += len((pinned[each.numbers].numbers or each.numbers).ranges)
                 if ranges > RANGES_MAX:
-                    self.refuse(tag, f"An update context is limited to {RANGES_MAX} UID ranges")
+                    self.reject(tag, f"An update context is limited to {RANGES_MAX} UID ranges")
                     return
         key = replace_leaves(key, lambda each: pinned[each.numbers] if each.numbers else each)
         is_timed = any(each.name in ("OLDER", "YOUNGER") for each in walk(key))
-        self._searches[tag] = _Search(tag, key, by_uid, found, 0 if is_timed else None, send_new)
+        self._searches[tag] = _UpdateContext(
+            tag, key, by_uid, matches, 0 if is_timed else None, send_new
+        )
 
-    def refuse(self, tag: str, why: str) -> None:
+    def reject(self, tag: str, reason: str) -> None:
         """Send NOUPDATE, which notifies the client that it will get no updates for a search."""
-        self._out.untagged(f'NO [NOUPDATE "{tag}"] {why}')
+        self._out.write_untagged(f'NO [NOUPDATE "{tag}"] {reason}')
 
     def cancel(self, tag: str) -> None:
         """Remove an update context. Raise NoError if none has this tag."""
@@ -92,45 +94,53 @@ class Updates:
         """Remove all update contexts, because the mailbox is being closed."""
         self._searches.clear()
 
-    def send_vanished(self, selected: Selected, gone: uids.Ranges) -> None:
+    def send_vanished(self, selected: SelectedMailbox, gone: uids.Ranges) -> None:
         """Remove expunged messages from the search results, and send the corresponding updates.
 
         This must happen while their sequence numbers are still valid.
         """
         for search in self._searches.values():
-            self._tell(selected, search, uids.without(search.found, gone))
+            self._send_difference(selected, search, uids.subtract(search.matches, gone))
 
-    async def send_updates(self, selected: Selected, news: News) -> None:
+    async def send_updates(self, selected: SelectedMailbox, changes: MailboxChanges) -> None:
         """Search the new and changed messages, and report how the results have changed."""
         for search in list(self._searches.values()):
-            changed = uids.of([*news.own, *(each.uid for each in news.changed)])
-            among = uids.common(uids.joined([*changed, *news.arrived]), selected.map.ranges)
+            changed = uids.from_numbers(
+                [*changes.own_uids, *(each.uid for each in changes.changed)]
+            )
+            candidates = uids.intersect(
+                uids.merge([*changed, *changes.arrived]), selected.uid_map.ranges
+            )
             if search.searched_s not in (None, now_s := int(time.time())):
-                among, search.searched_s = selected.map.ranges, now_s
-            if not among:
+                candidates, search.searched_s = selected.uid_map.ranges, now_s
+            if not candidates:
                 continue
             try:
-                found, _ = await matching(self._mail, selected, search.key, among)
-                if search.send_new and (new := uids.common(found, news.arrived)):
+                matches, _ = await find_matches(self._client, selected, search.key, candidates)
+                if search.send_new and (new := uids.intersect(matches, changes.arrived)):
                     await search.send_new(new)
             except MailraftError:
                 self.cancel(search.tag)
-                self.refuse(search.tag, "The mail store did not respond")
+                self.reject(search.tag, "The mail store did not respond")
                 continue
-            self._tell(selected, search, uids.joined([*uids.without(search.found, among), *found]))
+            self._send_difference(
+                selected, search, uids.merge([*uids.subtract(search.matches, candidates), *matches])
+            )
 
-    def _tell(self, selected: Selected, search: _Search, now: uids.Ranges) -> None:
-        before, search.found = search.found, now
-        begin = f'ESEARCH (TAG "{search.tag}"){" UID" * search.by_uid}'
-        for word, one, other in (("REMOVEFROM", before, now), ("ADDTO", now, before)):
-            if ranges := uids.without(one, other):
-                numbers = ranges if search.by_uid else selected.map.numbers(ranges)
-                self._out.untagged(f"{begin} {word} (0 {uids.written(numbers)})")
+    def _send_difference(
+        self, selected: SelectedMailbox, search: _UpdateContext, current: uids.Ranges
+    ) -> None:
+        previous, search.matches = search.matches, current
+        prefix = f'ESEARCH (TAG "{search.tag}"){" UID" * search.by_uid}'
+        for word, one, other in (("REMOVEFROM", previous, current), ("ADDTO", current, previous)):
+            if ranges := uids.subtract(one, other):
+                numbers = ranges if search.by_uid else selected.uid_map.to_sequence_ranges(ranges)
+                self._out.write_untagged(f"{prefix} {word} (0 {uids.format_set(numbers)})")
 
 
-def _pin_numbers(key: Key, selected: Selected) -> Key:
+def _pin_numbers(key: SearchKey, selected: SelectedMailbox) -> SearchKey:
     """Replace sequence numbers and $ with the UIDs that they mean now (RFC 5267 section 4.3)."""
     if key.numbers is not None and (key.numbers.saved or not key.numbers.by_uid):
-        meant = selected.find(key.numbers, any_number=True)
-        return replace(key, numbers=Numbers(tuple(meant), by_uid=True))
+        resolved = selected.resolve_uids(key.numbers, any_number=True)
+        return replace(key, numbers=SequenceSet(tuple(resolved), by_uid=True))
     return key

@@ -14,9 +14,9 @@ from mailraft.node.common.interfaces import (
     DeleteBody,
     DeleteRange,
     Effect,
+    EffectRows,
     Entry,
     Put,
-    Rows,
 )
 
 _ENTRY = struct.Struct("<QQI")
@@ -49,7 +49,7 @@ def chain_digest(previous: bytes, effects: Iterable[Effect]) -> bytes:
     applied the same entries have the same digest, and a replica that diverged once differs forever.
     Digests are stored, so changing the encoding below requires a new record format.
     """
-    if isinstance(effects, Rows):
+    if isinstance(effects, EffectRows):
         return xxhash.xxh3_128_digest(previous + effects.digest_input)
     parts = [previous]
     add, tagged, length = parts.append, _TAGGED.pack, _LENGTH.pack

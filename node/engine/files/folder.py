@@ -5,15 +5,15 @@ from __future__ import annotations
 from pathlib import Path
 
 from mailraft.node.engine import log_blocks
-from mailraft.node.engine.errors import FileDamagedError, WrongClusterError, WrongNodeError
+from mailraft.node.engine.errors import FileDamagedError, WrongClusterDirectoryError, WrongNodeError
 from mailraft.node.engine.files.watermark import sync_path
-from mailraft.node.engine.records import Identity
+from mailraft.node.engine.records import StoreIdentity
 
 
-def make_folder(path: Path) -> None:
+def make_directory(path: Path) -> None:
     """Create a directory and its parents, and sync them so that they survive a power failure."""
     if not path.exists():
-        make_folder(path.parent)
+        make_directory(path.parent)
         path.mkdir(mode=0o700, exist_ok=True)
         sync_path(path.parent)
 
@@ -29,7 +29,7 @@ def check_manifest(database: Path) -> None:
         data = (database / name).read_bytes()
     except (OSError, ValueError):
         return  # Either the directory is new, or RocksDB will report the problem itself.
-    block = log_blocks.damaged_block(data)
+    block = log_blocks.find_damaged_block(data)
     if block is not None:
         raise FileDamagedError(
             f"{database / name}: a record is damaged in the block at offset {block}. Move "
@@ -37,17 +37,17 @@ def check_manifest(database: Path) -> None:
         )
 
 
-def check_identity(found: Identity, wanted: Identity, where: str) -> None:
+def check_identity(stored: StoreIdentity, expected: StoreIdentity, location: str) -> None:
     """Raise WrongClusterError or WrongNodeError unless the stored identity is the expected one."""
-    if found.cluster_id != wanted.cluster_id:
-        raise WrongClusterError(
-            f"{where} belongs to cluster {found.cluster_id!r} (node {found.node}), not to "
-            f"{wanted.cluster_id!r}. Configure this node with its own data directory, or "
+    if stored.cluster_id != expected.cluster_id:
+        raise WrongClusterDirectoryError(
+            f"{location} belongs to cluster {stored.cluster_id!r} (node {stored.node}), not to "
+            f"{expected.cluster_id!r}. Configure this node with its own data directory, or "
             "with an empty one"
         )
-    if found.node != wanted.node:
+    if stored.node != expected.node:
         raise WrongNodeError(
-            f"{where} belongs to node {found.node} of this cluster, not to node "
-            f"{wanted.node}. Using one data directory for two node numbers would lose "
+            f"{location} belongs to node {stored.node} of this cluster, not to node "
+            f"{expected.node}. Using one data directory for two node numbers would lose "
             "acknowledged mail: correct the node number or the data directory"
         )

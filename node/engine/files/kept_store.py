@@ -18,7 +18,7 @@ from mailraft.node.common.interfaces import Entry, GroupId
 from mailraft.node.engine import keys, records
 from mailraft.node.engine.backend import Backend
 from mailraft.node.engine.errors import CorruptionError
-from mailraft.node.engine.files.reach import READ_BYTES, Reach, reach
+from mailraft.node.engine.files.reach import READ_BYTES, ReplicaExtent, measure_extent
 from mailraft.node.engine.groups import GroupState, load_group
 from mailraft.node.engine.log import GroupLog
 from mailraft.node.engine.options import MIB, StoreOptions
@@ -45,31 +45,31 @@ class KeptStore:
     def groups(self) -> list[GroupId]:
         """Return the groups that have a replica in this store. Raises CorruptionError."""
         rows = self._backend.scan(keys.META, *keys.GROUP_RECORDS)
-        return [keys.group_of_record(key) for key, _ in rows]
+        return [keys.parse_group(key) for key, _ in rows]
 
-    def reach(self, group: GroupId) -> Reach:
+    def measure_extent(self, group: GroupId) -> ReplicaExtent:
         """Return how much of a group's replica is readable. Raises EngineError."""
         state = load_group(self._backend, group)
-        return reach(self._backend, state, self._log(state))
+        return measure_extent(self._backend, state, self._log(state))
 
-    def source(self, group: GroupId) -> Salvage:
+    def source(self, group: GroupId) -> SalvageSource:
         """Return a snapshot source for a group's applied state. Raises EngineError."""
-        return Salvage(self._backend, load_group(self._backend, group))
+        return SalvageSource(self._backend, load_group(self._backend, group))
 
     def entries(self, group: GroupId, last: int) -> Iterator[Entry]:
         """Yield the log entries after the applied index, up to `last`. Raises LogCorruptError."""
         state = load_group(self._backend, group)
-        log, at = self._log(state), state.applied.index
-        while at < last:
-            for entry in log.entries(at + 1, last, READ_BYTES):
+        log, index = self._log(state), state.applied.index
+        while index < last:
+            for entry in log.entries(index + 1, last, READ_BYTES):
                 yield entry
-                at = entry.index
+                index = entry.index
 
     def _log(self, state: GroupState) -> GroupLog:
         return GroupLog(self._backend, {state.group: state}, state.group)
 
 
-class Salvage(SnapshotSource):
+class SalvageSource(SnapshotSource):
     """A snapshot source for a damaged store that skips unreadable message bodies.
 
     `lost` counts the referenced bodies that could not be read.
@@ -96,29 +96,29 @@ class Salvage(SnapshotSource):
         def rows(start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
             return backend.scan(keys.STATE, prefix + start, prefix + end)
 
-        counted = (
-            (keys.blob_of(key), record_pb2.BlobRecord.FromString(value).references > 0)
+        with_refcounts = (
+            (keys.parse_blob(key), record_pb2.BlobRecord.FromString(value).references > 0)
             for key, value in rows(keys.blob(0, 0), keys.request_bucket(0))
         )
         # A body without references may belong to an upload in progress.
         free = sorted(
-            (keys.free_body_of(key)[1:], False)
+            (keys.parse_free_body(key)[1:], False)
             for key, _ in rows(keys.free_body(0), keys.DEAD_BODIES[0])
         )
-        for place, found in groupby(heapq.merge(counted, free), key=itemgetter(0)):
-            key = keys.body(state.group, state.birth.generation, *place)
-            packed = _read(backend, key)
-            if packed is not None:
-                yield key, packed
+        for position, candidates in groupby(heapq.merge(with_refcounts, free), key=itemgetter(0)):
+            key = keys.body(state.group, state.metadata.generation, *position)
+            encoded = _read(backend, key)
+            if encoded is not None:
+                yield key, encoded
             else:
-                self.lost += any(is_referred_to for _, is_referred_to in found)
+                self.lost += any(is_referred_to for _, is_referred_to in candidates)
 
 
 def _read(backend: Backend, key: bytes) -> bytes | None:
     try:
-        packed = backend.get(keys.BODY, key)
-        if packed is not None:
-            bodies.check(packed)
+        encoded = backend.get(keys.BODY, key)
+        if encoded is not None:
+            bodies.verify(encoded)
     except (CorruptionError, bodies.BodyCorruptError):
         return None
-    return packed
+    return encoded

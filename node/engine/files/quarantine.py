@@ -26,173 +26,177 @@ from mailraft.node.engine.errors import CorruptionError
 from mailraft.node.engine.files.watermark import sync_path
 
 DAMAGED_FILE: Final = "damaged"
-QUARANTINE_FOLDER: Final = "quarantine"
-KEPT_FOLDER: Final = "kept"
+QUARANTINE_DIRECTORY: Final = "quarantine"
+KEPT_DIRECTORY: Final = "kept"
 UNFINISHED: Final = "new"  # A copy in progress, inside the `kept` directory.
-GONE_FOLDER: Final = "quarantine.gone"  # A directory that is being removed.
+DELETING_DIRECTORY: Final = "quarantine.gone"  # A directory that is being removed.
 # The names of the RocksDB directory in a store and in a checkpoint of a store.
 DATABASES: Final = ("db", "db-copy")
 REASON_BYTES_MAX: Final = 4096
 
 
 @dataclass(frozen=True, slots=True)
-class Aside:
+class RetainedStore:
     """A quarantined or kept store: its name in the data directory, its path and the reason."""
 
     name: str
     database: Path
-    why: str
+    reason: str
 
 
-def mark(folder: Path, reason: str) -> None:
+def mark_damaged(directory: Path, reason: str) -> None:
     """Durably mark the store as damaged, so that the next start quarantines it.
 
     If the store is already marked, the first reason is kept. Raises OSError if the marker cannot be
     written; the next start will then detect the damage itself.
     """
-    if (folder / DAMAGED_FILE).exists():
+    if (directory / DAMAGED_FILE).exists():
         return
-    fresh = folder / f"{DAMAGED_FILE}.new"
-    with fresh.open("w", encoding="utf-8") as file:
+    temporary = directory / f"{DAMAGED_FILE}.new"
+    with temporary.open("w", encoding="utf-8") as file:
         file.write(reason[:REASON_BYTES_MAX] + "\n")
         file.flush()
         os.fsync(file.fileno())
-    fresh.replace(folder / DAMAGED_FILE)
-    sync_path(folder)
+    temporary.replace(directory / DAMAGED_FILE)
+    sync_path(directory)
 
 
-def marked(folder: Path) -> str | None:
+def read_damage_marker(directory: Path) -> str | None:
     """Return the reason why the store is marked as damaged, or None if it is not marked."""
-    return _read(folder / DAMAGED_FILE)
+    return _read(directory / DAMAGED_FILE)
 
 
-def kept(folder: Path) -> str | None:
+def read_reason(directory: Path) -> str | None:
     """Return the reason for the current quarantine, or None if no repair is in progress."""
-    return _read(folder / QUARANTINE_FOLDER / DAMAGED_FILE)
+    return _read(directory / QUARANTINE_DIRECTORY / DAMAGED_FILE)
 
 
-def set_aside(folder: Path, names: tuple[str, ...]) -> None:
+def move_to_quarantine(directory: Path, names: tuple[str, ...]) -> None:
     """Move the named entries of a data directory that is marked as damaged into quarantine.
 
     An interrupted call can be repeated to complete the move. Raises CorruptionError if a quarantine
     already exists, and OSError if the move fails.
     """
-    kept_folder = folder / QUARANTINE_FOLDER
-    before = kept(folder)
-    if before is not None:
+    target_directory = directory / QUARANTINE_DIRECTORY
+    earlier_reason = read_reason(directory)
+    if earlier_reason is not None:
         raise CorruptionError(
-            f"{folder} is damaged ({marked(folder)}), and earlier damage ({before}) has not "
-            f"been repaired from its peers yet. Replace the disk and copy {kept_folder} to "
+            f"{directory} is damaged ({read_damage_marker(directory)}), and earlier damage ({earlier_reason}) has not "
+            f"been repaired from its peers yet. Replace the disk and copy {target_directory} to "
             "the new one, because it may be the best remaining copy. Alternatively, move "
-            f"the other files in {folder} away and start the node again"
+            f"the other files in {directory} away and start the node again"
         )
-    kept_folder.mkdir(mode=0o700, exist_ok=True)
+    target_directory.mkdir(mode=0o700, exist_ok=True)
     for name in names:
-        if (folder / name).exists():
-            (folder / name).replace(kept_folder / name)
-    sync_path(kept_folder)
+        if (directory / name).exists():
+            (directory / name).replace(target_directory / name)
+    sync_path(target_directory)
     # The marker is moved last, because its presence in the quarantine completes the move.
-    (folder / DAMAGED_FILE).replace(kept_folder / DAMAGED_FILE)
-    sync_path(kept_folder)
-    sync_path(folder)
+    (directory / DAMAGED_FILE).replace(target_directory / DAMAGED_FILE)
+    sync_path(target_directory)
+    sync_path(directory)
 
 
-def keep_copy(folder: Path, reason: str, copy: Callable[[Path], None]) -> None:
+def copy_to_quarantine(directory: Path, reason: str, copy: Callable[[Path], None]) -> None:
     """Save a copy of the store in quarantine, before a part of the store is discarded.
 
     `copy` writes the copy to the given directory. Raises OSError, or any error of `copy`.
     """
-    assert kept(folder) is None
-    _copy_into(folder / QUARANTINE_FOLDER, reason, copy)
+    assert read_reason(directory) is None
+    _copy_into(directory / QUARANTINE_DIRECTORY, reason, copy)
 
 
-def aside(folder: Path) -> list[Aside]:
+def list_retained(directory: Path) -> list[RetainedStore]:
     """Return all complete quarantined and kept stores in a data directory."""
-    found: list[Aside] = []
-    for place in (folder / QUARANTINE_FOLDER, *_held(folder)):
-        why = _read(place / DAMAGED_FILE)
-        databases = [place / name for name in DATABASES if (place / name).exists()]
-        if why is not None and databases:
-            found.append(Aside(str(place.relative_to(folder)), databases[0], why))
-    return found
+    stores: list[RetainedStore] = []
+    for store_path in (directory / QUARANTINE_DIRECTORY, *_list_kept_paths(directory)):
+        reason = _read(store_path / DAMAGED_FILE)
+        databases = [store_path / name for name in DATABASES if (store_path / name).exists()]
+        if reason is not None and databases:
+            stores.append(
+                RetainedStore(str(store_path.relative_to(directory)), databases[0], reason)
+            )
+    return stores
 
 
-def keep(folder: Path) -> str:
+def keep_quarantined(directory: Path) -> str:
     """Keep the quarantined store until an operator discards it, and return its new name.
 
     Raises OSError.
     """
-    place = _next(folder)
-    (folder / QUARANTINE_FOLDER).replace(place)
-    for path in (place.parent, folder):
+    store_path = _new_kept_path(directory)
+    (directory / QUARANTINE_DIRECTORY).replace(store_path)
+    for path in (store_path.parent, directory):
         sync_path(path)
-    return str(place.relative_to(folder))
+    return str(store_path.relative_to(directory))
 
 
-def add_copy(folder: Path, reason: str, copy: Callable[[Path], None]) -> str:
+def add_kept_copy(directory: Path, reason: str, copy: Callable[[Path], None]) -> str:
     """Save a copy of the store that stays until an operator discards it, and return its name."""
-    place = _next(folder)
-    unfinished = place.with_name(UNFINISHED)
+    store_path = _new_kept_path(directory)
+    unfinished = store_path.with_name(UNFINISHED)
     _copy_into(unfinished, reason, copy)
-    unfinished.replace(place)
-    sync_path(place.parent)
-    return str(place.relative_to(folder))
+    unfinished.replace(store_path)
+    sync_path(store_path.parent)
+    return str(store_path.relative_to(directory))
 
 
-def held(folder: Path) -> list[str]:
+def list_kept(directory: Path) -> list[str]:
     """Return the names of the stores that stay until an operator discards them."""
-    return [each.name for each in aside(folder) if each.name != QUARANTINE_FOLDER]
+    return [each.name for each in list_retained(directory) if each.name != QUARANTINE_DIRECTORY]
 
 
-def drop_held(folder: Path, names: Iterable[str]) -> None:
+def drop_kept(directory: Path, names: Iterable[str]) -> None:
     """Delete the named kept stores, ignoring names that no longer exist.
 
     The call blocks on the disk, and raises OSError.
     """
-    gone = folder / GONE_FOLDER
-    for name in set(names) & set(held(folder)):
-        shutil.rmtree(gone, ignore_errors=True)
-        (folder / name).replace(gone)
-        shutil.rmtree(gone, ignore_errors=True)
+    deleting = directory / DELETING_DIRECTORY
+    for name in set(names) & set(list_kept(directory)):
+        shutil.rmtree(deleting, ignore_errors=True)
+        (directory / name).replace(deleting)
+        shutil.rmtree(deleting, ignore_errors=True)
 
 
-def clear(folder: Path) -> None:
+def clean_up(directory: Path) -> None:
     """At startup, remove the remains of a deletion or copy that the last process did not finish."""
-    for name in (GONE_FOLDER, f"{KEPT_FOLDER}/{UNFINISHED}"):
-        shutil.rmtree(folder / name, ignore_errors=True)
+    for name in (DELETING_DIRECTORY, f"{KEPT_DIRECTORY}/{UNFINISHED}"):
+        shutil.rmtree(directory / name, ignore_errors=True)
 
 
-def drop(folder: Path) -> None:
+def drop(directory: Path) -> None:
     """Delete the quarantined store after its repair. Blocks on the disk, and raises OSError."""
-    gone = folder / GONE_FOLDER
-    shutil.rmtree(gone, ignore_errors=True)
-    (folder / QUARANTINE_FOLDER).replace(gone)
-    shutil.rmtree(gone, ignore_errors=True)
+    deleting = directory / DELETING_DIRECTORY
+    shutil.rmtree(deleting, ignore_errors=True)
+    (directory / QUARANTINE_DIRECTORY).replace(deleting)
+    shutil.rmtree(deleting, ignore_errors=True)
 
 
-def _copy_into(place: Path, reason: str, copy: Callable[[Path], None]) -> None:
-    shutil.rmtree(place, ignore_errors=True)  # Remove the remains of an interrupted attempt.
-    place.mkdir(mode=0o700)
-    copy(place)
-    file = place / DAMAGED_FILE
+def _copy_into(store_path: Path, reason: str, copy: Callable[[Path], None]) -> None:
+    shutil.rmtree(store_path, ignore_errors=True)  # Remove the remains of an interrupted attempt.
+    store_path.mkdir(mode=0o700)
+    copy(store_path)
+    file = store_path / DAMAGED_FILE
     file.write_text(reason[:REASON_BYTES_MAX] + "\n", encoding="utf-8")
-    for path in (file, place, place.parent):
+    for path in (file, store_path, store_path.parent):
         sync_path(path)
 
 
-def _held(folder: Path) -> list[Path]:
+def _list_kept_paths(directory: Path) -> list[Path]:
     """Return the directories of the kept stores, oldest first."""
-    return sorted(each for each in (folder / KEPT_FOLDER).glob("*") if each.name != UNFINISHED)
+    return sorted(
+        each for each in (directory / KEPT_DIRECTORY).glob("*") if each.name != UNFINISHED
+    )
 
 
-def _next(folder: Path) -> Path:
+def _new_kept_path(directory: Path) -> Path:
     """Return the path for a new kept store, named after the current time."""
-    kept_folder = folder / KEPT_FOLDER
-    if not kept_folder.exists():
-        kept_folder.mkdir(mode=0o700)
-        sync_path(folder)
+    target_directory = directory / KEPT_DIRECTORY
+    if not target_directory.exists():
+        target_directory.mkdir(mode=0o700)
+        sync_path(directory)
     now = f"{datetime.now(UTC):%Y%m%dT%H%M%S.%f}"[:-3]
-    return kept_folder / now
+    return target_directory / now
 
 
 def _read(path: Path) -> str | None:

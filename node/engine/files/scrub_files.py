@@ -21,8 +21,8 @@ from typing import Final
 import xxhash
 
 from mailraft.node.engine import log_blocks
-from mailraft.node.engine.files.watermark import is_whole
-from mailraft.node.engine.store import DATABASE_FOLDER, WATERMARK_FILE
+from mailraft.node.engine.files.watermark import is_intact
+from mailraft.node.engine.store import DATABASE_DIRECTORY, WATERMARK_FILE
 
 CHUNK_BYTES: Final = 1 << 20
 # A file counts as complete once it has a footer and has been unchanged for this long. RocksDB may
@@ -35,11 +35,11 @@ _BLOB_MAGIC: Final = (2395959).to_bytes(4, "little")
 _BLOB_FOOTER_BYTES: Final = 32
 _CURRENT = re.compile(rb"MANIFEST-\d{6,}\n")
 # RocksDB writes these files but never reads them. It writes a new OPTIONS file at each start.
-UNREAD: Final = ("OPTIONS-", "IDENTITY", "rocksdict-config.json")
+NEVER_READ: Final = ("OPTIONS-", "IDENTITY", "rocksdict-config.json")
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
+class FileFingerprint:
     """The inode, size and hash that were recorded for a complete file."""
 
     inode: int
@@ -47,17 +47,19 @@ class Seen:
     digest: str
 
 
-class FileLook:
+class FileCheck:
     """One integrity check of one file.
 
     Iterating over `steps` reads the file. Afterwards `problem` describes any corruption, and
     `fingerprint` holds the value to remember for the next check.
     """
 
-    def __init__(self, path: Path, before: Seen | None, *, settled_s: float = SETTLED_S) -> None:
-        self._path, self._before, self._settled_s = path, before, settled_s
-        self.wrong = ""
-        self.seen: Seen | None = None
+    def __init__(
+        self, path: Path, previous: FileFingerprint | None, *, settled_s: float = SETTLED_S
+    ) -> None:
+        self._path, self._previous, self._settled_s = path, previous, settled_s
+        self.problem = ""
+        self.fingerprint: FileFingerprint | None = None
 
     def steps(self) -> Iterator[int]:
         """Check the file in chunks, and yield the number of bytes read for each chunk.
@@ -69,59 +71,61 @@ class FileLook:
             with self._path.open("rb", buffering=0) as file:
                 # Drop clean pages from the page cache, so that the check reads the disk itself.
                 os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-                yield from self._look(file.fileno())
+                yield from self._check(file.fileno())
         except FileNotFoundError:
             return
         except OSError as error:
-            self.wrong = f"cannot be read: {error.strerror}"
+            self.problem = f"cannot be read: {error.strerror}"
 
-    def _look(self, file: int) -> Iterator[int]:
+    def _check(self, file: int) -> Iterator[int]:
         name = self._path.name
         if name.endswith(".log") or name.startswith("MANIFEST-"):
-            yield from self._records(file)
+            yield from self._check_records(file)
         elif name == WATERMARK_FILE:
             data = os.pread(file, CHUNK_BYTES, 0)
             yield len(data)
-            self.wrong = "" if is_whole(data) else "one of its slots is damaged"
+            self.problem = "" if is_intact(data) else "one of its slots is damaged"
         else:
-            yield from self._whole(file)
+            yield from self._check_immutable(file)
 
-    def _whole(self, file: int) -> Iterator[int]:
+    def _check_immutable(self, file: int) -> Iterator[int]:
         status = os.fstat(file)
-        before = self._before
-        if before is not None and before.inode != status.st_ino:
-            before = None  # A different file has taken the same name.
-        if before is None and not (
-            self._is_settled(file) and _ended(self._path.name, file, status.st_size)
+        previous = self._previous
+        if previous is not None and previous.inode != status.st_ino:
+            previous = None  # A different file has taken the same name.
+        if previous is None and not (
+            self._is_settled(file) and _has_footer(self._path.name, file, status.st_size)
         ):
             return
-        digest, at = xxhash.xxh3_128(), 0
-        while data := os.pread(file, CHUNK_BYTES, at):
+        digest, offset = xxhash.xxh3_128(), 0
+        while data := os.pread(file, CHUNK_BYTES, offset):
             digest.update(data)
-            at += len(data)
+            offset += len(data)
             yield len(data)
-        self.seen = Seen(status.st_ino, at, digest.hexdigest())
+        self.fingerprint = FileFingerprint(status.st_ino, offset, digest.hexdigest())
         if self._path.name == "CURRENT" and not _CURRENT.fullmatch(os.pread(file, 64, 0)):
-            self.wrong = "it does not name a manifest"
-        if before is not None and before != self.seen:
-            self.wrong = "its contents have changed since the last check"
-        if self.wrong:
-            self.seen = before
+            self.problem = "it does not name a manifest"
+        if previous is not None and previous != self.fingerprint:
+            self.problem = "its contents have changed since the last check"
+        if self.problem:
+            self.fingerprint = previous
 
-    def _records(self, file: int) -> Iterator[int]:
+    def _check_records(self, file: int) -> Iterator[int]:
         """Verify the records of a write-ahead log or manifest, and yield the bytes read.
 
         The last record may be incomplete, because it is being written or its writer was killed.
         """
-        at, end = 0, os.fstat(file).st_size
+        offset, end = 0, os.fstat(file).st_size
         open_ended = not self._is_settled(file) or not self._is_newest()
-        while data := os.pread(file, CHUNK_BYTES, at):
+        while data := os.pread(file, CHUNK_BYTES, offset):
             for begin in range(0, len(data), log_blocks.BLOCK_BYTES):
-                last = open_ended and at + begin + log_blocks.BLOCK_BYTES >= end
-                if not log_blocks.is_whole(data[begin : begin + log_blocks.BLOCK_BYTES], last=last):
-                    self.wrong = f"a record is damaged in the block at offset {at + begin}"
+                last = open_ended and offset + begin + log_blocks.BLOCK_BYTES >= end
+                if not log_blocks.is_intact(
+                    data[begin : begin + log_blocks.BLOCK_BYTES], last=last
+                ):
+                    self.problem = f"a record is damaged in the block at offset {offset + begin}"
                     return
-            at += len(data)
+            offset += len(data)
             yield len(data)
 
     def _is_settled(self, file: int) -> bool:
@@ -133,19 +137,21 @@ class FileLook:
         return self._path == max(self._path.parent.glob(kind))
 
 
-def files_of(folder: Path) -> list[Path]:
+def list_files(directory: Path) -> list[Path]:
     """Return the files to check in a node's data directory, in a stable order."""
-    kept = ("LOCK", "LOG")  # LOCK is empty, and LOG is RocksDB's diagnostic log.
-    found = [
-        path for path in (folder / DATABASE_FOLDER).iterdir() if not path.name.startswith(kept)
+    skipped = ("LOCK", "LOG")  # LOCK is empty, and LOG is RocksDB's diagnostic log.
+    paths = [
+        path
+        for path in (directory / DATABASE_DIRECTORY).iterdir()
+        if not path.name.startswith(skipped)
     ]
-    return [*sorted(found), folder / WATERMARK_FILE]
+    return [*sorted(paths), directory / WATERMARK_FILE]
 
 
-def _ended(name: str, file: int, size_bytes: int) -> bool:
+def _has_footer(name: str, file: int, size_bytes: int) -> bool:
     if name.endswith(".sst"):
         return os.pread(file, len(_TABLE_MAGIC), size_bytes - len(_TABLE_MAGIC)) == _TABLE_MAGIC
     if name.endswith(".blob"):
-        at = max(0, size_bytes - _BLOB_FOOTER_BYTES)
-        return os.pread(file, len(_BLOB_MAGIC), at) == _BLOB_MAGIC
+        offset = max(0, size_bytes - _BLOB_FOOTER_BYTES)
+        return os.pread(file, len(_BLOB_MAGIC), offset) == _BLOB_MAGIC
     return True

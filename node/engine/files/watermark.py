@@ -20,7 +20,7 @@ from typing import Final
 
 import google_crc32c
 
-from mailraft.node.engine.errors import CorruptionError, DiskError, DiskFullError
+from mailraft.node.engine.errors import CorruptionError, DiskError, NoSpaceError
 
 INTERVAL_SECONDS: Final = 0.1
 _SLOT = struct.Struct("<8sIQI")
@@ -61,15 +61,15 @@ class FileWatermark:
     def record(self, sequence: int, *, force: bool = False) -> None:
         self._flushed = max(self._flushed, sequence)
         now_seconds = self._clock()
-        due = force or now_seconds >= self._next_write_seconds
-        if not due or (self._sequence is not None and not self.pending):
+        should_write = force or now_seconds >= self._next_write_seconds
+        if not should_write or (self._sequence is not None and not self.pending):
             return
         self._next_write_seconds = now_seconds + INTERVAL_SECONDS
         try:
             self._write(self._flushed)
         except OSError as error:
             full = error.errno in {errno.ENOSPC, errno.EDQUOT}
-            raise (DiskFullError if full else DiskError)(f"{self._path}: {error}") from error
+            raise (NoSpaceError if full else DiskError)(f"{self._path}: {error}") from error
         self._sequence = self._flushed
 
     def close(self) -> None:
@@ -79,14 +79,16 @@ class FileWatermark:
 
     def _load(self) -> None:
         data = self._path.read_bytes()
-        slots = [_decode(data[at : at + _SLOT.size]) for at in (0, _SLOT_BYTES)]
-        found = [(sequence, slot) for slot, sequence in enumerate(slots) if sequence is not None]
-        if not found:
+        slots = [_decode(data[offset : offset + _SLOT.size]) for offset in (0, _SLOT_BYTES)]
+        valid_slots = [
+            (sequence, slot) for slot, sequence in enumerate(slots) if sequence is not None
+        ]
+        if not valid_slots:
             raise CorruptionError(
                 f"{self._path} is damaged, so this store may have lost writes. Move the data "
                 "directory away and let the node be rebuilt from its peers"
             )
-        self._sequence, newest = max(found)
+        self._sequence, newest = max(valid_slots)
         self._flushed = self._sequence
         self._slot = 1 - newest
 
@@ -94,10 +96,10 @@ class FileWatermark:
         if self._sequence is None:
             # Write a temporary file and rename it, so that an existing file always has an intact
             # slot.
-            fresh = self._path.with_suffix(".new")
-            fresh.write_bytes(_encode(sequence) * 2)
-            sync_path(fresh)
-            fresh.replace(self._path)
+            temporary = self._path.with_suffix(".new")
+            temporary.write_bytes(_encode(sequence) * 2)
+            sync_path(temporary)
+            temporary.replace(self._path)
             sync_path(self._path.parent)
             return
         if self._file is None:
@@ -116,17 +118,17 @@ def sync_path(path: Path) -> None:
         os.close(file)
 
 
-def is_whole(data: bytes) -> bool:
+def is_intact(data: bytes) -> bool:
     """Return whether both slots of a watermark file are intact.
 
     This is stricter than opening the store, for which one intact slot is enough.
     """
     return len(data) == 2 * _SLOT_BYTES and all(
-        _is_whole(data[at : at + _SLOT_BYTES]) for at in (0, _SLOT_BYTES)
+        _is_slot_intact(data[offset : offset + _SLOT_BYTES]) for offset in (0, _SLOT_BYTES)
     )
 
 
-def _is_whole(slot: bytes) -> bool:
+def _is_slot_intact(slot: bytes) -> bool:
     sequence = _decode(slot[: _SLOT.size])
     return sequence is not None and slot == _encode(sequence)
 
@@ -138,9 +140,9 @@ def _encode(sequence: int) -> bytes:
 def _decode(data: bytes) -> int | None:
     if len(data) < _SLOT.size:
         return None
-    magic, form, sequence, checksum = _SLOT.unpack(data)
-    whole = magic == _MAGIC and form == _FORMAT and checksum == _checksum(sequence)
-    return int(sequence) if whole else None
+    magic, format_version, sequence, checksum = _SLOT.unpack(data)
+    intact = magic == _MAGIC and format_version == _FORMAT and checksum == _checksum(sequence)
+    return int(sequence) if intact else None
 
 
 def _checksum(sequence: int) -> int:

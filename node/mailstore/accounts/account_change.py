@@ -8,12 +8,12 @@ from typing import Literal, Protocol
 from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
-from mailraft.node.mailstore.errors import Refused, mailbox_not_found
+from mailraft.node.mailstore.errors import MailstoreError, mailbox_not_found_error
 from mailraft.node.mailstore.maintenance import chores
-from mailraft.node.mailstore.queries.deleted_mailboxes import being_cleared
-from mailraft.node.mailstore.transaction import Context
+from mailraft.node.mailstore.queries.deleted_mailboxes import find_clearing_mailboxes
+from mailraft.node.mailstore.transaction import CommandContext
 from mailraft.v1 import error_pb2
-from mailraft.wire.slots import slot_of
+from mailraft.wire.slots import compute_slot
 
 _CREATED = record_pb2.CHANGE_KIND_CREATED
 _UPDATED = record_pb2.CHANGE_KIND_UPDATED
@@ -25,19 +25,19 @@ _Change = tuple[record_pb2.ChangeKind.ValueType, int]
 
 
 @functools.lru_cache(maxsize=8192)  # Cached because each command calls it several times.
-def prefix_of(account_id: str) -> bytes:
+def account_key_prefix(account_id: str) -> bytes:
     """Return the prefix of all storage keys of an account.
 
     Raises BAD_FIELD if `account_id` is not a valid account id.
     """
-    return keys.account_prefix(slot_of(account_id), rules.account_key(account_id))
+    return keys.account_prefix(compute_slot(account_id), rules.encode_account_id(account_id))
 
 
-def account_not_found() -> Refused:
-    return Refused(error_pb2.ERROR_REASON_ACCOUNT_NOT_FOUND, "no such account")
+def account_not_found_error() -> MailstoreError:
+    return MailstoreError(error_pb2.ERROR_REASON_ACCOUNT_NOT_FOUND, "no such account")
 
 
-def state_of(record: record_pb2.AccountRecord) -> command_pb2.AccountState:
+def to_account_state(record: record_pb2.AccountRecord) -> command_pb2.AccountState:
     state = command_pb2.AccountState()
     state.restore_epoch, state.creation_index = record.restore_epoch, record.creation_index
     state.modseq = record.modseq
@@ -52,34 +52,34 @@ class AccountChange:
     changes nothing does not consume a MODSEQ.
     """
 
-    __slots__ = ("_changes", "_doomed", "context", "modseq", "prefix", "record", "txn")
+    __slots__ = ("_changes", "_deleted_mailboxes", "context", "modseq", "prefix", "record", "txn")
 
     def __init__(
         self,
-        context: Context,
+        context: CommandContext,
         prefix: bytes,
         record: record_pb2.AccountRecord | None = None,
     ) -> None:
         record = record or context.txn.edit(keys.account_record(prefix), record_pb2.AccountRecord)
         if record is None:
-            raise account_not_found()
+            raise account_not_found_error()
         self.txn = context.txn
         self.context = context
         self.prefix = prefix
         self.record = record
         self.modseq = record.modseq + 1
-        self._doomed: frozenset[int] | None = None
+        self._deleted_mailboxes: frozenset[int] | None = None
         # The kind of change of each object and, for a message, its thread. Entries are in the order
         # of their first change, so the change record is identical on every replica.
         self._changes: dict[_Object, _Change] = {}
 
-    def check_state(self, asked: command_pb2.AccountState) -> None:
+    def check_state(self, expected: command_pb2.AccountState) -> None:
         """Raise STATE_MISMATCH unless the account is still in the expected state.
 
         This implements ifInState of RFC 8620 section 5.3.
         """
-        if asked != state_of(self.record):
-            raise Refused(
+        if expected != to_account_state(self.record):
+            raise MailstoreError(
                 error_pb2.ERROR_REASON_STATE_MISMATCH,
                 "the account state does not match the expected state",
                 {
@@ -89,14 +89,16 @@ class AccountChange:
                 },
             )
 
-    def check_object(self, asked: command_pb2.AccountState, object_modseq: int, what: str) -> None:
+    def check_etag(
+        self, expected: command_pb2.AccountState, object_modseq: int, object_name: str
+    ) -> None:
         """Raise ETAG_MISMATCH if an object was modified after the caller read its etag."""
         record = self.record
-        now = (record.restore_epoch, record.creation_index, object_modseq)
-        if (asked.restore_epoch, asked.creation_index, asked.modseq) != now:
-            raise Refused(
+        current = (record.restore_epoch, record.creation_index, object_modseq)
+        if (expected.restore_epoch, expected.creation_index, expected.modseq) != current:
+            raise MailstoreError(
                 error_pb2.ERROR_REASON_ETAG_MISMATCH,
-                f"etag mismatch: the {what} was modified after it was read",
+                f"etag mismatch: the {object_name} was modified after it was read",
                 {
                     "restore_epoch": record.restore_epoch,
                     "creation_index": record.creation_index,
@@ -104,7 +106,7 @@ class AccountChange:
                 },
             )
 
-    def skip_to(self, floor: int) -> None:
+    def raise_modseq_above(self, floor: int) -> None:
         """Raise the command's MODSEQ above `floor`.
 
         Call this before making any change.
@@ -118,24 +120,24 @@ class AccountChange:
 
     # ---- Recording changes -----------------------------------------------------------------------
 
-    def created(
+    def record_created(
         self, kind: record_pb2.ObjectKind.ValueType, number: int, *, thread: int = 0
     ) -> None:
         self._changes[kind, number] = _CREATED, thread
 
-    def updated(self, kind: record_pb2.ObjectKind.ValueType, number: int) -> None:
+    def record_updated(self, kind: record_pb2.ObjectKind.ValueType, number: int) -> None:
         if (kind, number) not in self._changes:
             self._changes[kind, number] = _UPDATED, 0
 
-    def destroyed(
+    def record_destroyed(
         self, kind: record_pb2.ObjectKind.ValueType, number: int, *, thread: int = 0
     ) -> None:
         self._changes[kind, number] = _DESTROYED, thread
 
-    def message_changed(self, message: record_pb2.MessageRecord) -> None:
+    def record_message_updated(self, message: record_pb2.MessageRecord) -> None:
         """Stamp a message that was edited in place with the new MODSEQ and record the update."""
         message.modseq = self.modseq
-        self.updated(_MESSAGE, message.message)
+        self.record_updated(_MESSAGE, message.message)
 
     @property
     def changed(self) -> bool:
@@ -143,45 +145,45 @@ class AccountChange:
 
     # ---- Looking up mailboxes --------------------------------------------------------------------
 
-    def mailbox(self, number: int) -> record_pb2.MailboxRecord | None:
+    def edit_mailbox(self, number: int) -> record_pb2.MailboxRecord | None:
         """Return a mailbox record for editing in place, or None if it does not exist.
 
         The caller must report its modification with record_updated().
         """
         return self.txn.edit(keys.mailbox_record(self.prefix, number), record_pb2.MailboxRecord)
 
-    def existing_mailbox(self, number: int) -> record_pb2.MailboxRecord:
+    def edit_existing_mailbox(self, number: int) -> record_pb2.MailboxRecord:
         """Return a mailbox record for editing in place, or raise MAILBOX_NOT_FOUND."""
-        mailbox = self.mailbox(number)
-        if mailbox is None:
-            raise mailbox_not_found("no such mailbox")
-        return mailbox
+        edit_mailbox = self.edit_mailbox(number)
+        if edit_mailbox is None:
+            raise mailbox_not_found_error("no such mailbox")
+        return edit_mailbox
 
     def read_mailbox(self, number: int) -> record_pb2.MailboxRecord:
         """Return a mailbox record that must not be modified, or raise MAILBOX_NOT_FOUND."""
         key = keys.mailbox_record(self.prefix, number)
-        mailbox = self.txn.read(key, record_pb2.MailboxRecord)
-        if mailbox is None:
-            raise mailbox_not_found("no such mailbox")
-        return mailbox
+        edit_mailbox = self.txn.read(key, record_pb2.MailboxRecord)
+        if edit_mailbox is None:
+            raise mailbox_not_found_error("no such mailbox")
+        return edit_mailbox
 
-    def mailbox_of_role(self, role: int) -> record_pb2.MailboxRecord:
+    def edit_mailbox_by_role(self, role: int) -> record_pb2.MailboxRecord:
         number = self.txn.get(keys.mailbox_role(self.prefix, role))
         if number is None:
-            raise mailbox_not_found("no mailbox has this role")
-        return self.existing_mailbox(int.from_bytes(number))
+            raise mailbox_not_found_error("no mailbox has this role")
+        return self.edit_existing_mailbox(int.from_bytes(number))
 
-    def mailbox_of(self, target: command_pb2.Target) -> record_pb2.MailboxRecord:
+    def edit_target_mailbox(self, target: command_pb2.Target) -> record_pb2.MailboxRecord:
         if target.WhichOneof("target") == "role":
-            return self.mailbox_of_role(target.role)
-        return self.existing_mailbox(target.mailbox)
+            return self.edit_mailbox_by_role(target.role)
+        return self.edit_existing_mailbox(target.mailbox)
 
     @property
-    def doomed(self) -> frozenset[int]:
+    def deleted_mailboxes(self) -> frozenset[int]:
         """The numbers of deleted mailboxes whose messages have not all been removed yet."""
-        if self._doomed is None:
-            self._doomed = being_cleared(self.txn, self.prefix, self.record)
-        return self._doomed
+        if self._deleted_mailboxes is None:
+            self._deleted_mailboxes = find_clearing_mailboxes(self.txn, self.prefix, self.record)
+        return self._deleted_mailboxes
 
     # ---- Finishing the command -------------------------------------------------------------------
 
@@ -192,14 +194,14 @@ class AccountChange:
         previous value plus one if that is higher.
         """
         seconds = self.context.now_ms // 1000
-        following = self.record.last_uid_validity + 1
-        if following > rules.UINT32_MAX:
-            raise Refused(
+        next_value = self.record.last_uid_validity + 1
+        if next_value > rules.UINT32_MAX:
+            raise MailstoreError(
                 error_pb2.ERROR_REASON_LIMIT_REACHED,
                 "the account has exhausted its UIDVALIDITY values",
             )
         self.record.last_uid_validity = (
-            max(following, seconds) if seconds <= rules.UINT32_MAX else following
+            max(next_value, seconds) if seconds <= rules.UINT32_MAX else next_value
         )
         return self.record.last_uid_validity
 
@@ -210,18 +212,26 @@ class AccountChange:
             change = record_pb2.ChangeRecord()
             change.format, change.time_ms = rules.FORMAT, self.context.now_ms
             add = change.changes.add
-            for (kind, number), (what, thread) in self._changes.items():  # tidy: a plain dict
-                one = add()
-                one.object, one.change, one.number, one.thread = kind, what, number, thread
+            for (kind, number), (
+                change_kind,
+                thread,
+            ) in self._changes.items():  # tidy: a plain dict
+                entry = add()
+                entry.object, entry.change, entry.number, entry.thread = (
+                    kind,
+                    change_kind,
+                    number,
+                    thread,
+                )
             self.txn.put(keys.change(self.prefix, self.modseq), change)
             if not self.record.trim_due_ms:
                 due_ms = self.context.now_ms + rules.CHANGES_KEPT_MS
                 self.record.trim_due_ms = due_ms
                 chores.enqueue(self.txn, due_ms, chores.TRIM_CHANGES, self.prefix)
-        return state_of(self.record)
+        return to_account_state(self.record)
 
 
-class _AboutAccount(Protocol):
+class _AccountCommand(Protocol):
     """A command that applies to one account and can have an `if_in_state` precondition."""
 
     account_id: str
@@ -232,9 +242,9 @@ class _AboutAccount(Protocol):
     def HasField(self, field_name: Literal["if_in_state"], /) -> bool: ...  # noqa: N802 - protobuf's
 
 
-def open_account(context: Context, command: _AboutAccount) -> AccountChange:
+def open_account(context: CommandContext, command: _AccountCommand) -> AccountChange:
     """Open the account that a command names, and check its `if_in_state` precondition."""
-    account = AccountChange(context, prefix_of(command.account_id))
+    account = AccountChange(context, account_key_prefix(command.account_id))
     if command.HasField("if_in_state"):
         account.check_state(command.if_in_state)
     return account

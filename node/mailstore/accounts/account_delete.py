@@ -17,22 +17,22 @@ from itertools import islice
 from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
-from mailraft.node.mailstore.accounts.account_change import open_account, state_of
-from mailraft.node.mailstore.errors import Refused
+from mailraft.node.mailstore.accounts.account_change import open_account, to_account_state
+from mailraft.node.mailstore.errors import MailstoreError
 from mailraft.node.mailstore.maintenance import chores
 from mailraft.node.mailstore.messages import blobs, uploads
-from mailraft.node.mailstore.transaction import Context, Transaction
+from mailraft.node.mailstore.transaction import CommandContext, Transaction
 from mailraft.v1 import error_pb2
 
 
-def delete(context: Context, command: command_pb2.DeleteAccount) -> command_pb2.Reply:
+def delete(context: CommandContext, command: command_pb2.DeleteAccount) -> command_pb2.Reply:
     """Delete an account. The reply contains the final state of the deleted incarnation."""
     account = open_account(context, command)
     record, prefix = account.record, account.prefix
     if command.HasField("if_object"):
-        account.check_object(command.if_object, record.object_modseq, "account")
+        account.check_etag(command.if_object, record.object_modseq, "account")
     if record.used_messages and not command.force:
-        raise Refused(
+        raise MailstoreError(
             error_pb2.ERROR_REASON_ACCOUNT_NOT_EMPTY, "the account still contains messages"
         )
     tombstone = record_pb2.AccountTombstone(
@@ -45,7 +45,7 @@ def delete(context: Context, command: command_pb2.DeleteAccount) -> command_pb2.
         deleted_ms=context.now_ms,
         clearing=True,
     )
-    state = state_of(record)
+    state = to_account_state(record)
     context.txn.put(keys.tombstone(prefix), tombstone)
     context.txn.delete(keys.account_record(prefix))
     if clear(context, prefix):
@@ -53,27 +53,27 @@ def delete(context: Context, command: command_pb2.DeleteAccount) -> command_pb2.
     return command_pb2.Reply(format=rules.FORMAT, deleted=command_pb2.DeleteOutcome(), state=state)
 
 
-def clear(context: Context, prefix: bytes) -> bool:
+def clear(context: CommandContext, prefix: bytes) -> bool:
     """Remove one batch of a deleted account's messages, and return whether more remain.
 
     The messages release their bodies. Maintenance tasks that are still queued for the account find
     no account when they run, and remove themselves.
     """
-    txn, now_ms, left = context.txn, context.now_ms, context.step_messages
+    txn, now_ms, budget = context.txn, context.now_ms, context.step_messages
     start = keys.message_record(prefix)
-    for key, value in islice(txn.scan(start, keys.after(start[:-8])), left):
+    for key, value in islice(txn.scan(start, keys.after(start[:-8])), budget):
         message = record_pb2.MessageRecord.FromString(value)
         blobs.release(txn, prefix, message.body, now_ms)
         txn.delete(key)
-        left -= 1
+        budget -= 1
     start = keys.expunged(prefix)
-    for key, value in islice(txn.scan(start, keys.after(start[:-8])), left):
+    for key, value in islice(txn.scan(start, keys.after(start[:-8])), budget):
         row = record_pb2.ExpungedRecord.FromString(value)
         blobs.release(txn, prefix, row.message.body, now_ms)
         txn.delete(key)
-        left -= 1
-    left = uploads.clear(txn, prefix, now_ms, left)
-    if left <= 0:
+        budget -= 1
+    budget = uploads.clear(txn, prefix, now_ms, budget)
+    if budget <= 0:
         return True
     txn.delete_range(*keys.account_rows(prefix))
     # Deleted by key as well, so that watchers of this key are notified.
@@ -84,7 +84,7 @@ def clear(context: Context, prefix: bytes) -> bool:
     return False
 
 
-def earlier_life(txn: Transaction, prefix: bytes) -> record_pb2.AccountTombstone | None:
+def read_tombstone(txn: Transaction, prefix: bytes) -> record_pb2.AccountTombstone | None:
     """Return the tombstone of a deleted account with this key prefix, if there is one.
 
     A new account starts its counters above those of the tombstone. Raises OVERLOADED while the data
@@ -92,7 +92,7 @@ def earlier_life(txn: Transaction, prefix: bytes) -> record_pb2.AccountTombstone
     """
     tombstone = txn.read(keys.tombstone(prefix), record_pb2.AccountTombstone)
     if tombstone is not None and tombstone.clearing:
-        raise Refused(
+        raise MailstoreError(
             error_pb2.ERROR_REASON_OVERLOADED,
             "a deleted account with this id is still being removed; retry later",
         )

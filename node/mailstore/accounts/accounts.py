@@ -6,10 +6,14 @@ from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.accounts import account_delete, logins, mailbox_change
-from mailraft.node.mailstore.accounts.account_change import AccountChange, open_account, prefix_of
-from mailraft.node.mailstore.errors import Refused, limit_reached
+from mailraft.node.mailstore.accounts.account_change import (
+    AccountChange,
+    account_key_prefix,
+    open_account,
+)
+from mailraft.node.mailstore.errors import MailstoreError, limit_reached_error
 from mailraft.node.mailstore.maintenance import retention
-from mailraft.node.mailstore.transaction import Context
+from mailraft.node.mailstore.transaction import CommandContext
 from mailraft.v1 import common_pb2, error_pb2
 
 _ACCOUNT = record_pb2.OBJECT_KIND_ACCOUNT
@@ -19,22 +23,24 @@ INBOX = 1  # The number of every account's first mailbox.
 _NO_ROLE = common_pb2.MAILBOX_ROLE_UNSPECIFIED
 
 
-def create_account(context: Context, command: command_pb2.CreateAccount) -> command_pb2.Reply:
+def create_account(
+    context: CommandContext, command: command_pb2.CreateAccount
+) -> command_pb2.Reply:
     """Create an account that contains only an empty INBOX.
 
     If an account with the same name existed before, the counters start above its last values.
     """
-    prefix = prefix_of(command.account_id)
+    prefix = account_key_prefix(command.account_id)
     key = keys.account_record(prefix)
     if context.txn.get(key) is not None:
-        raise Refused(
+        raise MailstoreError(
             error_pb2.ERROR_REASON_ACCOUNT_EXISTS, "an account with this id already exists"
         )
     if context.txn.get(logins.alias_key(command.account_id)) is not None:
-        raise Refused(
+        raise MailstoreError(
             error_pb2.ERROR_REASON_ACCOUNT_EXISTS, "an alias with this name already exists"
         )
-    earlier = account_delete.earlier_life(context.txn, prefix)
+    tombstone = account_delete.read_tombstone(context.txn, prefix)
     record = record_pb2.AccountRecord(
         format=rules.FORMAT,
         creation_index=context.entry_index,
@@ -43,22 +49,22 @@ def create_account(context: Context, command: command_pb2.CreateAccount) -> comm
         quota_messages=command.quota_messages,
         next_mailbox=INBOX,
         next_message=1,
-        attributes=rules.attributes(command.attributes),
+        attributes=rules.normalize_attributes(command.attributes),
         undelete_window_ms=command.undelete_window_ms,
         restore_epoch=command.restore_epoch,
         last_uid_validity=command.last_uid_validity,
     )
-    if earlier is not None:
-        record.restore_epoch = max(command.restore_epoch, earlier.restore_epoch)
+    if tombstone is not None:
+        record.restore_epoch = max(command.restore_epoch, tombstone.restore_epoch)
         # An account that is deleted and recreated within one log entry must still be a new
         # incarnation.
-        record.creation_index = max(context.entry_index, earlier.creation_index + 1)
-        record.last_uid_validity = max(command.last_uid_validity, earlier.last_uid_validity)
-        record.next_message = earlier.next_message
+        record.creation_index = max(context.entry_index, tombstone.creation_index + 1)
+        record.last_uid_validity = max(command.last_uid_validity, tombstone.last_uid_validity)
+        record.next_message = tombstone.next_message
     context.txn.put(key, record)
     account = AccountChange(context, prefix, record)
     record.object_modseq = account.modseq
-    account.created(_ACCOUNT, 0)
+    account.record_created(_ACCOUNT, 0)
     inbox = command_pb2.CreateMailbox(
         name="INBOX", role=common_pb2.MAILBOX_ROLE_INBOX, subscribed=True
     )
@@ -67,7 +73,9 @@ def create_account(context: Context, command: command_pb2.CreateAccount) -> comm
     return command_pb2.Reply(format=rules.FORMAT, account=record, state=state)
 
 
-def update_account(context: Context, command: command_pb2.UpdateAccount) -> command_pb2.Reply:
+def update_account(
+    context: CommandContext, command: command_pb2.UpdateAccount
+) -> command_pb2.Reply:
     """Update the quotas, the undelete window and the attributes of an account.
 
     A quota below the current usage removes nothing; it only causes additions to be rejected.
@@ -75,7 +83,7 @@ def update_account(context: Context, command: command_pb2.UpdateAccount) -> comm
     account = open_account(context, command)
     record = account.record
     if command.HasField("if_object"):
-        account.check_object(command.if_object, record.object_modseq, "account")
+        account.check_etag(command.if_object, record.object_modseq, "account")
     if command.HasField("quota_bytes"):
         record.quota_bytes = command.quota_bytes
     if command.HasField("quota_messages"):
@@ -83,16 +91,18 @@ def update_account(context: Context, command: command_pb2.UpdateAccount) -> comm
     if command.HasField("undelete_window_ms"):
         record.undelete_window_ms = command.undelete_window_ms
     if command.set_attributes:
-        attributes = rules.attributes(command.attributes)
+        attributes = rules.normalize_attributes(command.attributes)
         del record.attributes[:]
         record.attributes.extend(attributes)
     record.object_modseq = account.modseq
-    account.updated(_ACCOUNT, 0)
+    account.record_updated(_ACCOUNT, 0)
     state = account.close()
     return command_pb2.Reply(format=rules.FORMAT, account=record, state=state)
 
 
-def create_mailbox(context: Context, command: command_pb2.CreateMailbox) -> command_pb2.Reply:
+def create_mailbox(
+    context: CommandContext, command: command_pb2.CreateMailbox
+) -> command_pb2.Reply:
     """Create a mailbox with a number and a UIDVALIDITY that the account has never used."""
     account = open_account(context, command)
     mailbox = _add_mailbox(account, command)
@@ -104,15 +114,15 @@ def _add_mailbox(
     account: AccountChange, command: command_pb2.CreateMailbox
 ) -> record_pb2.MailboxRecord:
     record = account.record
-    name = rules.mailbox_name(command.name)
-    attributes = rules.attributes(command.attributes)
+    name = rules.encode_mailbox_name(command.name)
+    attributes = rules.normalize_attributes(command.attributes)
     if record.mailbox_count >= rules.MAILBOXES_PER_ACCOUNT_MAX:
-        raise limit_reached("mailboxes", rules.MAILBOXES_PER_ACCOUNT_MAX)
-    mailbox_change.depth_below(account, command.parent)
+        raise limit_reached_error("mailboxes", rules.MAILBOXES_PER_ACCOUNT_MAX)
+    mailbox_change.check_child_depth(account, command.parent)
     number = record.next_mailbox
-    mailbox_change.take_name(account, command.parent, name, number)
+    mailbox_change.claim_name(account, command.parent, name, number)
     if command.role != _NO_ROLE:
-        mailbox_change.take_role(account, command.role, number)
+        mailbox_change.claim_role(account, command.role, number)
     mailbox = record_pb2.MailboxRecord(
         format=rules.FORMAT,
         mailbox=number,
@@ -133,5 +143,5 @@ def _add_mailbox(
         retention.set_rule(account, mailbox, command.retention)
     record.next_mailbox = number + 1
     record.mailbox_count += 1
-    account.created(_MAILBOX, number)
+    account.record_created(_MAILBOX, number)
     return mailbox

@@ -13,20 +13,23 @@ from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules, shard_clock
-from mailraft.node.mailstore.accounts.account_change import account_not_found, prefix_of
-from mailraft.node.mailstore.errors import Refused
+from mailraft.node.mailstore.accounts.account_change import (
+    account_key_prefix,
+    account_not_found_error,
+)
+from mailraft.node.mailstore.errors import MailstoreError
 from mailraft.node.mailstore.transaction import Transaction
 from mailraft.v1 import error_pb2
 
 # The key in a rejection's metadata for the creation index of the account that now has the id.
-_CURRENT = "current_creation_index"
+_CURRENT_CREATION_INDEX_KEY = "current_creation_index"
 
 
 def check(view: View, account_id: str, expected: command_pb2.Incarnation) -> None:
     """Raise ACCOUNT_NOT_FOUND unless the account exists and is the expected incarnation."""
-    account = _account(view, account_id)
+    account = _read_account(view, account_id)
     if account is None or not matches(account, expected):
-        raise account_not_found()
+        raise account_not_found_error()
 
 
 def matches(account: record_pb2.AccountRecord, expected: command_pb2.Incarnation) -> bool:
@@ -42,11 +45,11 @@ def is_repeated_deletion(view: View, command: command_pb2.Command) -> bool:
     """
     if not command.HasField("delete_account"):
         return False
-    name = rules.account_key(command.delete_account.account_id)
+    name = rules.encode_account_id(command.delete_account.account_id)
     return shard_clock.lookup(view, command.request_id, name) is not None
 
 
-def recall(
+def find_duplicate_request(
     txn: Transaction, request_id: bytes, account_id: str, fingerprint: bytes
 ) -> record_pb2.RequestRecord | None:
     """Return the stored result of a retried request, or None if the request is new.
@@ -56,71 +59,77 @@ def recall(
     from derive_replacement_id(). Like the replay of a stored reply, the rejection changes no row,
     so replicas of all versions stay identical.
     """
-    name = rules.account_key(account_id)
-    known = shard_clock.lookup(txn, request_id, name)
-    if known is None:
+    name = rules.encode_account_id(account_id)
+    request_record = shard_clock.lookup(txn, request_id, name)
+    if request_record is None:
         shard_clock.check_capacity(txn, request_id)
         return None
-    current = _successor(txn, account_id, known)
+    current = _find_successor(txn, account_id, request_record)
     if current is not None:
-        raise Refused(
+        raise MailstoreError(
             error_pb2.ERROR_REASON_REQUEST_ID_REUSED,
             "request_id was used in a deleted account with the same id",
-            {_CURRENT: current},
+            {_CURRENT_CREATION_INDEX_KEY: current},
         )
-    if known.fingerprint != fingerprint:
-        raise shard_clock.request_id_reused()
-    return known
+    if request_record.fingerprint != fingerprint:
+        raise shard_clock.request_id_reused_error()
+    return request_record
 
 
-def replacement_id(request_id: bytes, refusal: command_pb2.Refusal) -> bytes | None:
+def derive_replacement_id(request_id: bytes, refusal: command_pb2.Refusal) -> bytes | None:
     """Return a substitute for a request id that a deleted account had already used.
 
     The leader proposes the rejected command again with this id. Returns None if the command was
     rejected for any other reason.
     """
-    for each in refusal.metadata:
-        if each.key == _CURRENT:
-            return _scoped_id(request_id, int(each.value))
+    for item in refusal.metadata:
+        if item.key == _CURRENT_CREATION_INDEX_KEY:
+            return _derive_scoped_id(request_id, int(item.value))
     return None
 
 
-def remembered(view: View, request_id: bytes, account_id: str) -> record_pb2.RequestRecord | None:
+def find_request_result(
+    view: View, request_id: bytes, account_id: str
+) -> record_pb2.RequestRecord | None:
     """Return the stored result of a request in the account's current incarnation, or None.
 
     Raises REQUEST_ID_TOO_OLD if results of that age are no longer stored.
     """
-    name = rules.account_key(account_id)
-    known = shard_clock.remembered(view, request_id, name)
-    current = None if known is None else _successor(view, account_id, known)
+    name = rules.encode_account_id(account_id)
+    request_record = shard_clock.find_request_result(view, request_id, name)
+    current = None if request_record is None else _find_successor(view, account_id, request_record)
     if current is None:
-        return known
-    return shard_clock.lookup(view, _scoped_id(request_id, current), name)
+        return request_record
+    return shard_clock.lookup(view, _derive_scoped_id(request_id, current), name)
 
 
-def used_by_predecessor(view: View, request_id: bytes, account_id: str) -> bool:
+def was_used_by_predecessor(view: View, request_id: bytes, account_id: str) -> bool:
     """Return whether the request id was used in an earlier incarnation of the account."""
-    known = shard_clock.lookup(view, request_id, rules.account_key(account_id))
-    return known is not None and _successor(view, account_id, known) is not None
+    request_record = shard_clock.lookup(view, request_id, rules.encode_account_id(account_id))
+    return (
+        request_record is not None and _find_successor(view, account_id, request_record) is not None
+    )
 
 
-def _successor(view: View, account_id: str, known: record_pb2.RequestRecord) -> int | None:
+def _find_successor(
+    view: View, account_id: str, request_record: record_pb2.RequestRecord
+) -> int | None:
     """Return the account's current creation index if the request record predates the account.
 
     Returns None unless the record was written by an earlier incarnation of the account.
     """
-    if known.recipient_reply:
-        state = command_pb2.RecipientReply.FromString(known.recipient_reply).state
+    if request_record.recipient_reply:
+        state = command_pb2.RecipientReply.FromString(request_record.recipient_reply).state
     else:
-        state = command_pb2.Reply.FromString(known.reply).state
-    account = _account(view, account_id)
+        state = command_pb2.Reply.FromString(request_record.reply).state
+    account = _read_account(view, account_id)
     # The reply to a command about an alias has no state.
     if account is None or state.creation_index in (0, account.creation_index):
         return None
     return account.creation_index
 
 
-def _scoped_id(request_id: bytes, creation_index: int) -> bytes:
+def _derive_scoped_id(request_id: bytes, creation_index: int) -> bytes:
     """Derive a request id that is specific to one incarnation of an account.
 
     The result is a UUIDv7 with the timestamp of the original id, so both expire together.
@@ -132,6 +141,6 @@ def _scoped_id(request_id: bytes, creation_index: int) -> bytes:
     return bytes(digest)
 
 
-def _account(view: View, account_id: str) -> record_pb2.AccountRecord | None:
-    stored = view.get(keys.account_record(prefix_of(account_id)))
+def _read_account(view: View, account_id: str) -> record_pb2.AccountRecord | None:
+    stored = view.get(keys.account_record(account_key_prefix(account_id)))
     return None if stored is None else record_pb2.AccountRecord.FromString(stored)

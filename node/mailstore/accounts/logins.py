@@ -12,24 +12,24 @@ from itertools import islice
 from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
-from mailraft.node.mailstore.accounts.account_change import open_account, prefix_of
-from mailraft.node.mailstore.errors import Refused, bad_field, limit_reached
-from mailraft.node.mailstore.transaction import Context
+from mailraft.node.mailstore.accounts.account_change import account_key_prefix, open_account
+from mailraft.node.mailstore.errors import MailstoreError, bad_field_error, limit_reached_error
+from mailraft.node.mailstore.transaction import CommandContext
 from mailraft.v1 import error_pb2
-from mailraft.wire.slots import slot_of
+from mailraft.wire.slots import compute_slot
 
 
-def set_password(context: Context, command: command_pb2.SetPassword) -> command_pb2.Reply:
+def set_password(context: CommandContext, command: command_pb2.SetPassword) -> command_pb2.Reply:
     """Set, rehash or delete a password of an account. The account's MODSEQ does not change."""
     account, txn = open_account(context, command), context.txn
     name = command.name.encode()
     if len(name) > rules.PASSWORD_NAME_MAX_BYTES:
-        raise bad_field(f"name: must be at most {rules.PASSWORD_NAME_MAX_BYTES} bytes long")
+        raise bad_field_error(f"name: must be at most {rules.PASSWORD_NAME_MAX_BYTES} bytes long")
     if len(command.hash.encode()) > rules.PASSWORD_HASH_MAX_BYTES:
-        raise bad_field(f"hash: must be at most {rules.PASSWORD_HASH_MAX_BYTES} bytes long")
+        raise bad_field_error(f"hash: must be at most {rules.PASSWORD_HASH_MAX_BYTES} bytes long")
     key = keys.password(account.prefix, name)
     stored = txn.get(key)
-    known = stored is not None
+    exists = stored is not None
     if command.if_hash:
         # A rehash must not undo a change or a deletion that was committed since the login.
         record = record_pb2.PasswordRecord.FromString(stored or b"")
@@ -37,53 +37,53 @@ def set_password(context: Context, command: command_pb2.SetPassword) -> command_
             record.hash = command.hash
             txn.put(key, record)
     elif not command.hash:
-        if not known:
-            raise Refused(
+        if not exists:
+            raise MailstoreError(
                 error_pb2.ERROR_REASON_PASSWORD_NOT_FOUND,
                 "the account has no password with this name",
             )
         txn.delete(key)
     else:
         start = keys.password(account.prefix)
-        most = rules.PASSWORDS_PER_ACCOUNT_MAX
-        if not known and len(tuple(islice(txn.scan(start, keys.after(start)), most))) == most:
-            raise limit_reached("passwords", most)
+        limit = rules.PASSWORDS_PER_ACCOUNT_MAX
+        if not exists and len(tuple(islice(txn.scan(start, keys.after(start)), limit))) == limit:
+            raise limit_reached_error("passwords", limit)
         record = record_pb2.PasswordRecord(
             format=rules.FORMAT, hash=command.hash, created_ms=context.now_ms
         )
         txn.put(key, record)
-    return _done(account.close())
+    return _make_reply(account.close())
 
 
-def set_alias(context: Context, command: command_pb2.SetAlias) -> command_pb2.Reply:
+def set_alias(context: CommandContext, command: command_pb2.SetAlias) -> command_pb2.Reply:
     """Set the targets of an alias, or delete the alias if the command has no targets."""
     txn, key = context.txn, alias_key(command.account_id)
     if not command.targets:
         if txn.get(key) is None:
-            raise Refused(error_pb2.ERROR_REASON_ALIAS_NOT_FOUND, "no such alias")
+            raise MailstoreError(error_pb2.ERROR_REASON_ALIAS_NOT_FOUND, "no such alias")
         txn.delete(key)
-        return _done()
-    if txn.get(keys.account_record(prefix_of(command.account_id))) is not None:
-        raise Refused(
+        return _make_reply()
+    if txn.get(keys.account_record(account_key_prefix(command.account_id))) is not None:
+        raise MailstoreError(
             error_pb2.ERROR_REASON_ACCOUNT_EXISTS, "an account with this name already exists"
         )
     if len(command.targets) > rules.ALIAS_TARGETS_MAX:
-        raise limit_reached("targets per alias", rules.ALIAS_TARGETS_MAX)
-    if max(len(each.encode()) for each in command.targets) > rules.ALIAS_TARGET_MAX_BYTES:
-        raise bad_field(
+        raise limit_reached_error("targets per alias", rules.ALIAS_TARGETS_MAX)
+    if max(len(target.encode()) for target in command.targets) > rules.ALIAS_TARGET_MAX_BYTES:
+        raise bad_field_error(
             f"targets: each target must be at most {rules.ALIAS_TARGET_MAX_BYTES} bytes long"
         )
     record = record_pb2.AliasRecord(
         format=rules.FORMAT, targets=command.targets, created_ms=context.now_ms
     )
     txn.put(key, record)
-    return _done()
+    return _make_reply()
 
 
 def alias_key(name: str) -> bytes:
     """Return the storage key of an alias. Raises BAD_FIELD if `name` is not a valid id."""
-    return keys.alias(slot_of(name), rules.account_key(name))
+    return keys.alias(compute_slot(name), rules.encode_account_id(name))
 
 
-def _done(state: command_pb2.AccountState | None = None) -> command_pb2.Reply:
+def _make_reply(state: command_pb2.AccountState | None = None) -> command_pb2.Reply:
     return command_pb2.Reply(format=rules.FORMAT, login=command_pb2.LoginOutcome(), state=state)

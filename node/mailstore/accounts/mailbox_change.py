@@ -13,15 +13,20 @@ from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.accounts.account_change import AccountChange, open_account
-from mailraft.node.mailstore.errors import Refused, bad_field, limit_reached, mailbox_not_found
+from mailraft.node.mailstore.errors import (
+    MailstoreError,
+    bad_field_error,
+    limit_reached_error,
+    mailbox_not_found_error,
+)
 from mailraft.node.mailstore.maintenance import chores, retention
 from mailraft.node.mailstore.messages import expunge, memberships
 from mailraft.node.mailstore.queries import changes_rows
-from mailraft.node.mailstore.transaction import Context
+from mailraft.node.mailstore.transaction import CommandContext
 from mailraft.v1 import common_pb2, error_pb2
 
 _MAILBOX = record_pb2.OBJECT_KIND_MAILBOX
-_TOP = 0  # The parent number of top-level mailboxes.
+_TOP_LEVEL = 0  # The parent number of top-level mailboxes.
 _NO_ROLE = common_pb2.MAILBOX_ROLE_UNSPECIFIED
 _INBOX = common_pb2.MAILBOX_ROLE_INBOX
 # An imported UIDVALIDITY above this value does not advance the account's counter, because too few
@@ -29,17 +34,17 @@ _INBOX = common_pb2.MAILBOX_ROLE_INBOX
 _UID_VALIDITY_FOLLOWED_MAX = rules.UINT32_MAX - 2**24
 
 
-def update(context: Context, command: command_pb2.UpdateMailbox) -> command_pb2.Reply:
+def update(context: CommandContext, command: command_pb2.UpdateMailbox) -> command_pb2.Reply:
     """Update the mailbox properties that are set in the command. Existing UIDs do not change."""
     account = open_account(context, command)
-    mailbox = account.existing_mailbox(command.mailbox)
+    mailbox = account.edit_existing_mailbox(command.mailbox)
     if command.HasField("if_object"):
-        account.check_object(command.if_object, mailbox.object_modseq, "mailbox")
+        account.check_etag(command.if_object, mailbox.object_modseq, "mailbox")
     if command.modseq_floor:
-        account.skip_to(command.modseq_floor)
+        account.raise_modseq_above(command.modseq_floor)
         mailbox.highest_modseq = account.modseq
     if command.HasField("parent") or command.HasField("name"):
-        _place(account, mailbox, command)
+        _rename_or_move(account, mailbox, command)
     if command.HasField("role") and command.role != mailbox.role:
         _set_role(account, mailbox, command.role)
     if command.HasField("subscribed"):
@@ -47,22 +52,22 @@ def update(context: Context, command: command_pb2.UpdateMailbox) -> command_pb2.
     if command.HasField("sort_order"):
         mailbox.sort_order = command.sort_order
     if command.set_attributes:
-        attributes = rules.attributes(command.attributes)
+        attributes = rules.normalize_attributes(command.attributes)
         del mailbox.attributes[:]
         mailbox.attributes.extend(attributes)
     if command.set_retention:
         rule = command.retention if command.HasField("retention") else None
         retention.set_rule(account, mailbox, rule)
     if command.uid_validity not in (0, mailbox.uid_validity):
-        _take_uid_validity(account, mailbox, command.uid_validity)
+        _adopt_uid_validity(account, mailbox, command.uid_validity)
     mailbox.uid_next = max(mailbox.uid_next, command.uid_next)
     mailbox.object_modseq = account.modseq
-    account.updated(_MAILBOX, mailbox.mailbox)
+    account.record_updated(_MAILBOX, mailbox.mailbox)
     state = account.close()
     return command_pb2.Reply(format=rules.FORMAT, mailbox=mailbox, state=state)
 
 
-def _take_uid_validity(
+def _adopt_uid_validity(
     account: AccountChange, mailbox: record_pb2.MailboxRecord, uid_validity: int
 ) -> None:
     """Give a mailbox the UIDVALIDITY that it had on the server from which it is imported.
@@ -71,7 +76,7 @@ def _take_uid_validity(
     value.
     """
     if mailbox.uid_next > 1:
-        raise Refused(
+        raise MailstoreError(
             error_pb2.ERROR_REASON_MAILBOX_NOT_EMPTY,
             "UIDVALIDITY cannot be changed because the mailbox has already assigned UIDs",
         )
@@ -80,65 +85,65 @@ def _take_uid_validity(
         account.record.last_uid_validity = uid_validity
 
 
-def take_name(account: AccountChange, parent: int, name: bytes, number: int) -> None:
+def claim_name(account: AccountChange, parent: int, name: bytes, number: int) -> None:
     """Register a mailbox name under `parent`, or raise MAILBOX_EXISTS if a sibling has it."""
     key = keys.mailbox_name(account.prefix, parent, name)
     if account.txn.get(key) is not None:
-        raise Refused(
+        raise MailstoreError(
             error_pb2.ERROR_REASON_MAILBOX_EXISTS,
             "a mailbox with this name already exists under the same parent",
         )
     account.txn.put(key, keys.U32.pack(number))
 
 
-def take_role(account: AccountChange, role: int, number: int) -> None:
+def claim_role(account: AccountChange, role: int, number: int) -> None:
     """Assign a special-use role to a mailbox, or raise MAILBOX_ROLE_EXISTS if it is taken.
 
     At most one mailbox of an account has each role (RFC 8621 section 2).
     """
     key = keys.mailbox_role(account.prefix, role)
     if account.txn.get(key) is not None:
-        raise Refused(
+        raise MailstoreError(
             error_pb2.ERROR_REASON_MAILBOX_ROLE_EXISTS, "another mailbox already has this role"
         )
     account.txn.put(key, keys.U32.pack(number))
 
 
-def depth_below(account: AccountChange, parent: int, moved: int = 0) -> int:
+def check_child_depth(account: AccountChange, parent: int, moved: int = 0) -> int:
     """Return the depth that a child of `parent` has in the mailbox tree (1 at the top level).
 
     `moved` is the mailbox that is being moved there, if any. Raises BAD_FIELD if it is `parent` or
     an ancestor of `parent`, and LIMIT_REACHED if the tree would be too deep.
     """
     depth = 1
-    while parent != _TOP:
+    while parent != _TOP_LEVEL:
         if parent == moved:
-            raise bad_field(
+            raise bad_field_error(
                 "parent_id: a mailbox cannot be moved under itself or one of its descendants"
             )
         key = keys.mailbox_record(account.prefix, parent)
         mailbox = account.txn.read(key, record_pb2.MailboxRecord)
         if mailbox is None:
-            raise mailbox_not_found("the parent mailbox does not exist")
+            raise mailbox_not_found_error("the parent mailbox does not exist")
         parent = mailbox.parent
         depth += 1
         if depth > rules.MAILBOX_DEPTH_MAX:
-            raise limit_reached("levels of nested mailboxes", rules.MAILBOX_DEPTH_MAX)
+            raise limit_reached_error("levels of nested mailboxes", rules.MAILBOX_DEPTH_MAX)
     return depth
 
 
-def _place(
+def _rename_or_move(
     account: AccountChange, mailbox: record_pb2.MailboxRecord, command: command_pb2.UpdateMailbox
 ) -> None:
     parent = command.parent if command.HasField("parent") else mailbox.parent
     name = command.name if command.HasField("name") else mailbox.name
-    encoded = rules.mailbox_name(name)
+    encoded = rules.encode_mailbox_name(name)
     if (parent, name) == (mailbox.parent, mailbox.name):
         return
     if parent != mailbox.parent:
-        depth = depth_below(account, parent, mailbox.mailbox)
+        depth = check_child_depth(account, parent, mailbox.mailbox)
         _check_height(account, mailbox.mailbox, rules.MAILBOX_DEPTH_MAX - depth)
-    take_name(account, parent, encoded, mailbox.mailbox)
+    claim_name(account, parent, encoded, mailbox.mailbox)
     _drop_name(account, mailbox)
     mailbox.parent, mailbox.name = parent, name
 
@@ -149,13 +154,13 @@ def _check_height(account: AccountChange, number: int, levels: int) -> None:
     Each descendant is visited once, so the limit on mailboxes per account bounds the work.
     """
     level = [number]
-    while level := [child for each in level for child in _children(account, each)]:
+    while level := [child for each in level for child in _list_children(account, each)]:
         levels -= 1
         if levels < 0:
-            raise limit_reached("levels of nested mailboxes", rules.MAILBOX_DEPTH_MAX)
+            raise limit_reached_error("levels of nested mailboxes", rules.MAILBOX_DEPTH_MAX)
 
 
-def _children(account: AccountChange, number: int, count: int | None = None) -> list[int]:
+def _list_children(account: AccountChange, number: int, count: int | None = None) -> list[int]:
     start = keys.mailbox_name(account.prefix, number)
     rows = account.txn.scan(start, keys.after(start))
     return [int.from_bytes(value) for _, value in islice(rows, count)]
@@ -168,9 +173,9 @@ def _drop_name(account: AccountChange, mailbox: record_pb2.MailboxRecord) -> Non
 
 def _set_role(account: AccountChange, mailbox: record_pb2.MailboxRecord, role: int) -> None:
     if mailbox.role == _INBOX:
-        raise bad_field("role: the role of the INBOX cannot be changed")
+        raise bad_field_error("role: the role of the INBOX cannot be changed")
     if role != _NO_ROLE:
-        take_role(account, role, mailbox.mailbox)
+        claim_role(account, role, mailbox.mailbox)
     if mailbox.role != _NO_ROLE:
         account.txn.delete(keys.mailbox_role(account.prefix, mailbox.role))
     mailbox.role = role
@@ -179,24 +184,24 @@ def _set_role(account: AccountChange, mailbox: record_pb2.MailboxRecord, role: i
 # ---- Deleting mailboxes --------------------------------------------------------------------------
 
 
-def delete(context: Context, command: command_pb2.DeleteMailbox) -> command_pb2.Reply:
+def delete(context: CommandContext, command: command_pb2.DeleteMailbox) -> command_pb2.Reply:
     """Delete a mailbox, which immediately disappears for all readers.
 
     If the mailbox has more messages than one command can remove, a maintenance task removes the
     rest.
     """
     account = open_account(context, command)
-    mailbox = account.existing_mailbox(command.mailbox)
+    mailbox = account.edit_existing_mailbox(command.mailbox)
     if mailbox.role == _INBOX:
-        raise bad_field("mailbox_id: the INBOX cannot be deleted")
+        raise bad_field_error("mailbox_id: the INBOX cannot be deleted")
     if command.HasField("if_object"):
-        account.check_object(command.if_object, mailbox.object_modseq, "mailbox")
-    if _children(account, mailbox.mailbox, 1):
-        raise Refused(
+        account.check_etag(command.if_object, mailbox.object_modseq, "mailbox")
+    if _list_children(account, mailbox.mailbox, 1):
+        raise MailstoreError(
             error_pb2.ERROR_REASON_MAILBOX_HAS_CHILDREN, "the mailbox has child mailboxes"
         )
     if mailbox.total_messages and not command.force:
-        raise Refused(
+        raise MailstoreError(
             error_pb2.ERROR_REASON_MAILBOX_NOT_EMPTY, "the mailbox still contains messages"
         )
     prefix = account.prefix
@@ -208,16 +213,16 @@ def delete(context: Context, command: command_pb2.DeleteMailbox) -> command_pb2.
     context.txn.put(keys.doomed_mailbox(prefix, mailbox.mailbox), mailbox)
     account.record.mailbox_count -= 1
     account.record.doomed_mailboxes += 1
-    account.destroyed(_MAILBOX, mailbox.mailbox)
-    most = rules.MESSAGES_PER_COMMAND_MAX
-    step = most if mailbox.total_messages <= most else context.step_messages
+    account.record_destroyed(_MAILBOX, mailbox.mailbox)
+    limit = rules.MESSAGES_PER_COMMAND_MAX
+    step = limit if mailbox.total_messages <= limit else context.step_messages
     if clear(account, mailbox.mailbox, step):
         chores.enqueue(context.txn, chores.NOW, chores.CLEAR_MAILBOX, prefix, mailbox.mailbox)
     state = account.close()
     return command_pb2.Reply(format=rules.FORMAT, deleted=command_pb2.DeleteOutcome(), state=state)
 
 
-def clear(account: AccountChange, number: int, most: int) -> bool:
+def clear(account: AccountChange, number: int, limit: int) -> bool:
     """Remove up to `limit` messages from a deleted mailbox, and return whether more remain.
 
     The counters and change rows of the mailbox are not maintained, because no call can read them.
@@ -225,28 +230,28 @@ def clear(account: AccountChange, number: int, most: int) -> bool:
     txn, prefix = account.txn, account.prefix
     start = keys.uid_mailbox(prefix, number)
     for count, (_, value) in enumerate(txn.scan(start, keys.after(start))):
-        if count >= most:
+        if count >= limit:
             return True
-        _clear_one(account, number, int(keys.U64.unpack(value)[0]))
-    changes_rows.forget(txn, prefix, number)
-    words = keys.keyword(prefix, number)
-    txn.delete_range(words, keys.after(words))
+        _remove_message(account, number, int(keys.U64.unpack(value)[0]))
+    changes_rows.delete_all(txn, prefix, number)
+    keyword_prefix = keys.keyword(prefix, number)
+    txn.delete_range(keyword_prefix, keys.after(keyword_prefix))
     txn.delete(keys.doomed_mailbox(prefix, number))
     account.record.doomed_mailboxes -= 1
     return False
 
 
-def _clear_one(account: AccountChange, mailbox: int, number: int) -> None:
+def _remove_message(account: AccountChange, mailbox: int, number: int) -> None:
     key = keys.message_record(account.prefix, number)
     message = account.txn.edit(key, record_pb2.MessageRecord)
     assert message is not None, f"the UID index refers to missing message {number}"
-    last = record_pb2.MessageRecord()
-    last.CopyFrom(message)
-    place = memberships.find(message, mailbox)
-    assert place is not None
-    memberships.drop_index(account, message, place)
-    message.memberships.remove(place)
+    snapshot = record_pb2.MessageRecord()
+    snapshot.CopyFrom(message)
+    membership = memberships.find(message, mailbox)
+    assert membership is not None
+    memberships.drop_index(account, message, membership)
+    message.memberships.remove(membership)
     if message.memberships:
-        account.message_changed(message)
+        account.record_message_updated(message)
     else:
-        expunge.destroy(account, last)
+        expunge.destroy(account, snapshot)

@@ -20,57 +20,57 @@ from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
 from mailraft.node.mailstore.transaction import Transaction
 
-Kind: TypeAlias = "command_pb2.ChoreKind.ValueType"
+TaskKind: TypeAlias = "command_pb2.ChoreKind.ValueType"
 
-CLEAR_MAILBOX: Kind = command_pb2.CHORE_KIND_CLEAR_MAILBOX
-CLEAR_ACCOUNT: Kind = command_pb2.CHORE_KIND_CLEAR_ACCOUNT
-FORGET_EXPUNGED: Kind = command_pb2.CHORE_KIND_FORGET_EXPUNGED
-APPLY_RETENTION: Kind = command_pb2.CHORE_KIND_APPLY_RETENTION
-TRIM_CHANGES: Kind = command_pb2.CHORE_KIND_TRIM_CHANGES
-EXPIRE_UPLOADS: Kind = command_pb2.CHORE_KIND_EXPIRE_UPLOADS
+CLEAR_MAILBOX: TaskKind = command_pb2.CHORE_KIND_CLEAR_MAILBOX
+CLEAR_ACCOUNT: TaskKind = command_pb2.CHORE_KIND_CLEAR_ACCOUNT
+FORGET_EXPUNGED: TaskKind = command_pb2.CHORE_KIND_FORGET_EXPUNGED
+APPLY_RETENTION: TaskKind = command_pb2.CHORE_KIND_APPLY_RETENTION
+TRIM_CHANGES: TaskKind = command_pb2.CHORE_KIND_TRIM_CHANGES
+EXPIRE_UPLOADS: TaskKind = command_pb2.CHORE_KIND_EXPIRE_UPLOADS
 
 NOW = 0  # A scheduled time that sorts before all others.
 
 
-def enqueue(txn: Transaction, due_ms: int, kind: Kind, prefix: bytes, number: int = 0) -> None:
-    txn.put(keys.chore(due_ms, kind, prefix, number), b"")
+def enqueue(txn: Transaction, due_ms: int, kind: TaskKind, prefix: bytes, number: int = 0) -> None:
+    txn.put(keys.maintenance_task(due_ms, kind, prefix, number), b"")
 
 
-def remove(txn: Transaction, due_ms: int, kind: Kind, prefix: bytes, number: int = 0) -> None:
-    txn.delete(keys.chore(due_ms, kind, prefix, number))
+def remove(txn: Transaction, due_ms: int, kind: TaskKind, prefix: bytes, number: int = 0) -> None:
+    txn.delete(keys.maintenance_task(due_ms, kind, prefix, number))
 
 
-def due_commands(view: View, now_ms: int, count: int) -> list[command_pb2.Command]:
+def list_due_commands(view: View, now_ms: int, count: int) -> list[command_pb2.Command]:
     """Return up to `count` commands for the tasks that are due at `now_ms`, oldest first.
 
     The proposer must set the time of each command. Proposing a command twice is harmless.
     """
-    rows = view.scan(keys.chore(0), keys.chore(now_ms + 1))
-    found = [_command(key) for key, _ in islice(rows, count)]
+    rows = view.scan(keys.maintenance_task(0), keys.maintenance_task(now_ms + 1))
+    commands = [_to_command(key) for key, _ in islice(rows, count)]
     free = view.scan(keys.free_body(0), keys.free_body(now_ms + 1))
-    if len(found) < count and next(free, None) is not None:
-        found.append(command_pb2.Command(collect_bodies=command_pb2.CollectBodies()))
-    return found
+    if len(commands) < count and next(free, None) is not None:
+        commands.append(command_pb2.Command(collect_bodies=command_pb2.CollectBodies()))
+    return commands
 
 
-def clearing(view: View, prefix: bytes) -> command_pb2.Command | None:
+def next_clearing_command(view: View, prefix: bytes) -> command_pb2.Command | None:
     """Return the next command that removes data of a deleted account or its deleted mailboxes.
 
     Returns None if no such task is queued for the account.
     """
     for kind in (CLEAR_MAILBOX, CLEAR_ACCOUNT):
-        first = keys.chore(NOW, kind, prefix)
+        first = keys.maintenance_task(NOW, kind, prefix)
         for key, _ in view.scan(first, keys.after(first[:-4])):
-            return _command(key)
+            return _to_command(key)
     return None
 
 
-def _command(key: bytes) -> command_pb2.Command:
-    due_ms, kind, account, number = keys.chore_of(key)
-    asked = command_pb2.DoChore(
+def _to_command(key: bytes) -> command_pb2.Command:
+    due_ms, kind, account, number = keys.parse_maintenance_task(key)
+    task = command_pb2.DoChore(
         account_id=account.decode(),
         kind=kind,  # type: ignore[arg-type]  # stored as its number
         due_ms=due_ms,
         number=number,
     )
-    return command_pb2.Command(do_chore=asked)
+    return command_pb2.Command(do_chore=task)

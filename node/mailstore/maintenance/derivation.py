@@ -14,8 +14,8 @@ from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
-from mailraft.node.mailstore.accounts.account_change import prefix_of
-from mailraft.node.mailstore.transaction import Context
+from mailraft.node.mailstore.accounts.account_change import account_key_prefix
+from mailraft.node.mailstore.transaction import CommandContext
 from mailraft.v1 import message_pb2
 
 MESSAGES_MAX = 16  # The maximum number of messages that one step parses again.
@@ -23,7 +23,7 @@ ROWS_MAX = 200  # The maximum number of rows that one step scans, which keeps th
 END = keys.SHARD_ROWS  # A key that sorts after all messages.
 
 
-class Step(NamedTuple):
+class ReparseBatch(NamedTuple):
     """One batch of an account's messages whose metadata came from an older parser version.
 
     When the batch has been replaced, all messages with keys below `done_before` are up to date.
@@ -34,7 +34,7 @@ class Step(NamedTuple):
     done_before: bytes
 
 
-def done_before(view: View, parser_version: int) -> bytes:
+def read_resume_key(view: View, parser_version: int) -> bytes:
     """Return the key at which the scan for outdated metadata resumes for `parser_version`.
 
     Returns END if a newer parser version has already started its own scan.
@@ -46,26 +46,26 @@ def done_before(view: View, parser_version: int) -> bytes:
     return record.done_before if record.parser_version == parser_version else b""
 
 
-def next_step(view: View, parser_version: int, start: bytes) -> Step:
-    looked_at = 0
+def find_next_batch(view: View, parser_version: int, start: bytes) -> ReparseBatch:
+    rows_scanned = 0
     while key := next(view.scan(start, END), (b"", b""))[0]:
-        account = keys.account_of(key)
+        account = keys.parse_account(key)
         prefix = key[: keys.ACCOUNT_HEADER_BYTES + len(account)]
-        found: list[record_pb2.MessageRecord] = []
-        for row, message in _messages(view, prefix, start):
-            looked_at += 1
+        outdated: list[record_pb2.MessageRecord] = []
+        for row, message in _scan_messages(view, prefix, start):
+            rows_scanned += 1
             if message_pb2.Derived.FromString(message.derived).parser_version < parser_version:
-                found.append(message)
-            if len(found) == MESSAGES_MAX or looked_at >= ROWS_MAX:
-                return Step(account.decode(), found, row + b"\0")
+                outdated.append(message)
+            if len(outdated) == MESSAGES_MAX or rows_scanned >= ROWS_MAX:
+                return ReparseBatch(account.decode(), outdated, row + b"\0")
         start = keys.after(prefix)
-        looked_at += 1
-        if found or looked_at >= ROWS_MAX:
-            return Step(account.decode(), found, start)
-    return Step("", [], END)
+        rows_scanned += 1
+        if outdated or rows_scanned >= ROWS_MAX:
+            return ReparseBatch(account.decode(), outdated, start)
+    return ReparseBatch("", [], END)
 
 
-def _messages(
+def _scan_messages(
     view: View, prefix: bytes, start: bytes
 ) -> Iterator[tuple[bytes, record_pb2.MessageRecord]]:
     """Yield the keys and records of an account's messages, including recoverable expunged ones."""
@@ -77,18 +77,18 @@ def _messages(
         yield key, record_pb2.ExpungedRecord.FromString(value).message
 
 
-def replace(context: Context, command: command_pb2.Command) -> command_pb2.Reply:
+def replace(context: CommandContext, command: command_pb2.Command) -> command_pb2.Reply:
     """Store the reparsed metadata of a batch of messages, and the new scan position."""
-    asked, txn = command.derive_again, context.txn
-    prefix = prefix_of(asked.account_id) if asked.account_id else b""
-    for each in asked.messages:
-        message = txn.edit(keys.message_record(prefix, each.message), record_pb2.MessageRecord)
+    arguments, txn = command.derive_again, context.txn
+    prefix = account_key_prefix(arguments.account_id) if arguments.account_id else b""
+    for item in arguments.messages:
+        message = txn.edit(keys.message_record(prefix, item.message), record_pb2.MessageRecord)
         if message is None:
-            row = txn.edit(keys.expunged(prefix, each.message), record_pb2.ExpungedRecord)
+            row = txn.edit(keys.expunged(prefix, item.message), record_pb2.ExpungedRecord)
             message = None if row is None else row.message
         if message is not None:
-            message.derived = each.derived
-    record = txn.edit_or_new(keys.DERIVATION, record_pb2.DerivationRecord)
-    record.parser_version, record.done_before = asked.parser_version, asked.done_before
-    outcome = command_pb2.ChoreOutcome(count=len(asked.messages))
+            message.derived = item.derived
+    record = txn.edit_or_create(keys.DERIVATION, record_pb2.DerivationRecord)
+    record.parser_version, record.done_before = arguments.parser_version, arguments.done_before
+    outcome = command_pb2.ChoreOutcome(count=len(arguments.messages))
     return command_pb2.Reply(format=rules.FORMAT, chore=outcome)

@@ -7,7 +7,7 @@ from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.accounts.account_change import AccountChange
 from mailraft.node.mailstore.maintenance import chores
 from mailraft.node.mailstore.messages import expunge, memberships, selection
-from mailraft.node.mailstore.messages.selection import Selected
+from mailraft.node.mailstore.messages.selection import SelectedMessage
 from mailraft.node.mailstore.queries import queries
 
 
@@ -29,7 +29,7 @@ def set_rule(
         mailbox.retention_due_ms = 0
     if rule is not None:
         mailbox.retention.CopyFrom(rule)
-        if removes(rule):
+        if is_expunging_rule(rule):
             _schedule(account, mailbox, account.context.now_ms)
     elif keep_window:
         mailbox.retention.ClearField("expunge_after_ms")
@@ -38,7 +38,7 @@ def set_rule(
         mailbox.ClearField("retention")
 
 
-def removes(rule: record_pb2.RetentionRule) -> bool:
+def is_expunging_rule(rule: record_pb2.RetentionRule) -> bool:
     return bool(rule.expunge_after_ms or rule.messages_max)
 
 
@@ -48,23 +48,23 @@ def apply(account: AccountChange, number: int, due_ms: int) -> bool:
     Returns whether more such messages remain. The oldest messages are expunged first, at most 1,000
     per call. UIDs are assigned in order of arrival, so the oldest messages have the lowest UIDs.
     """
-    mailbox = account.mailbox(number)
+    mailbox = account.edit_mailbox(number)
     if mailbox is None or mailbox.retention_due_ms != due_ms:
         return False  # The mailbox was deleted, or its rule was replaced.
     rule, now_ms = mailbox.retention, account.context.now_ms
     surplus = mailbox.total_messages - rule.messages_max if rule.messages_max else 0
-    rows = queries.uid_rows(account.txn, account.prefix, number, 1, rules.UINT32_MAX)
+    rows = queries.scan_uids(account.txn, account.prefix, number, 1, rules.UINT32_MAX)
     for count, (uid, stored) in enumerate(rows):
         message = selection.read(account, int.from_bytes(stored))
         assert message is not None
-        place = memberships.find(message, number)
-        assert place is not None
-        too_old = rule.expunge_after_ms and place.saved_ms + rule.expunge_after_ms <= now_ms
+        membership = memberships.find(message, number)
+        assert membership is not None
+        too_old = rule.expunge_after_ms and membership.saved_ms + rule.expunge_after_ms <= now_ms
         if not (too_old or count < surplus):
             break
         if count >= account.context.step_messages:
             return True
-        expunge.take_out(account, Selected(message, uid, place))
+        expunge.remove_message(account, SelectedMessage(message, uid, membership))
     _schedule(account, mailbox, now_ms + rules.RETENTION_PERIOD_MS)
     return False
 

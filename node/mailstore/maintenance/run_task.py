@@ -13,63 +13,63 @@ from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.accounts import account_delete, mailbox_change
-from mailraft.node.mailstore.accounts.account_change import AccountChange, prefix_of
-from mailraft.node.mailstore.errors import bad_field
+from mailraft.node.mailstore.accounts.account_change import AccountChange, account_key_prefix
+from mailraft.node.mailstore.errors import bad_field_error
 from mailraft.node.mailstore.maintenance import chores, retention
 from mailraft.node.mailstore.messages import expunge, uploads
 from mailraft.node.mailstore.queries import changes_rows
-from mailraft.node.mailstore.transaction import Context
+from mailraft.node.mailstore.transaction import CommandContext
 
 _MAILBOX = record_pb2.OBJECT_KIND_MAILBOX
-_Step = Callable[[AccountChange, command_pb2.DoChore], bool]
+_StepHandler = Callable[[AccountChange, command_pb2.DoChore], bool]
 
 
-def do(context: Context, command: command_pb2.Command) -> command_pb2.Reply:
+def run_step(context: CommandContext, command: command_pb2.Command) -> command_pb2.Reply:
     """Run one step of a maintenance task if it is still queued and due.
 
     The task stays in the queue while it has more work to do.
     """
-    asked = command.do_chore
-    prefix = prefix_of(asked.account_id)
-    if asked.due_ms < 0 or asked.kind not in command_pb2.ChoreKind.values() or not asked.kind:
-        raise bad_field("the maintenance command has an invalid kind or scheduled time")
+    task = command.do_chore
+    prefix = account_key_prefix(task.account_id)
+    if task.due_ms < 0 or task.kind not in command_pb2.ChoreKind.values() or not task.kind:
+        raise bad_field_error("the maintenance command has an invalid kind or scheduled time")
     reply = command_pb2.Reply(format=rules.FORMAT, chore=command_pb2.ChoreOutcome())
-    key = keys.chore(asked.due_ms, asked.kind, prefix, asked.number)
-    if asked.due_ms > context.now_ms or context.txn.get(key) is None:
+    key = keys.maintenance_task(task.due_ms, task.kind, prefix, task.number)
+    if task.due_ms > context.now_ms or context.txn.get(key) is None:
         return reply
     context.txn.delete(key)  # The step may schedule the task again for a different time.
-    if asked.kind == chores.CLEAR_ACCOUNT:
+    if task.kind == chores.CLEAR_ACCOUNT:
         reply.chore.more = _clear_account(context, prefix)
     elif context.txn.get(keys.account_record(prefix)) is not None:
         account = AccountChange(context, prefix)
-        reply.chore.more = _STEPS[asked.kind](account, asked)
+        reply.chore.more = _STEP_HANDLERS[task.kind](account, task)
         reply.state.CopyFrom(account.close())
     if reply.chore.more:
         context.txn.put(key, b"")
     return reply
 
 
-def _clear_account(context: Context, prefix: bytes) -> bool:
+def _clear_account(context: CommandContext, prefix: bytes) -> bool:
     tombstone = context.txn.read(keys.tombstone(prefix), record_pb2.AccountTombstone)
     if tombstone is None or not tombstone.clearing:
         return False
     return account_delete.clear(context, prefix)
 
 
-def _clear_mailbox(account: AccountChange, asked: command_pb2.DoChore) -> bool:
-    if account.txn.get(keys.doomed_mailbox(account.prefix, asked.number)) is None:
+def _clear_mailbox(account: AccountChange, task: command_pb2.DoChore) -> bool:
+    if account.txn.get(keys.doomed_mailbox(account.prefix, task.number)) is None:
         return False
-    return mailbox_change.clear(account, asked.number, account.context.step_messages)
+    return mailbox_change.clear(account, task.number, account.context.step_messages)
 
 
-def _trim_changes(account: AccountChange, asked: command_pb2.DoChore) -> bool:
+def _trim_changes(account: AccountChange, task: command_pb2.DoChore) -> bool:
     """Remove up to 1,000 expired change records, and return whether more have expired.
 
     The vanished UIDs of the same MODSEQs are removed too. If the account has newer change records,
     the task is scheduled again for when they expire.
     """
     record, txn, prefix = account.record, account.txn, account.prefix
-    if record.trim_due_ms != asked.due_ms:
+    if record.trim_due_ms != task.due_ms:
         return False
     oldest_ms = account.context.now_ms - rules.CHANGES_KEPT_MS
     mailboxes: set[int] = set()
@@ -81,29 +81,29 @@ def _trim_changes(account: AccountChange, asked: command_pb2.DoChore) -> bool:
             next_ms = change.time_ms
             break
         last = int(keys.U64.unpack(key[-8:])[0])
-        mailboxes.update(each.number for each in change.changes if each.object == _MAILBOX)
+        mailboxes.update(item.number for item in change.changes if item.object == _MAILBOX)
     if last:
         txn.delete_range(start, keys.change(prefix, last + 1))
-        record.trimmed_modseq = max(last, record.trimmed_modseq if asked.keep_modseq_floor else 0)
+        record.trimmed_modseq = max(last, record.trimmed_modseq if task.keep_modseq_floor else 0)
         for mailbox in sorted(mailboxes):
             changes_rows.trim(txn, prefix, mailbox, last)
     if next_ms and next_ms <= oldest_ms:
         return True
     record.trim_due_ms = 0
     if next_ms:
-        record.trim_due_ms = next_ms + rules.CHANGES_KEPT_MS + rules.TRIM_STEP_MS
+        record.trim_due_ms = next_ms + rules.CHANGES_KEPT_MS + rules.TRIM_INTERVAL_MS
         chores.enqueue(txn, record.trim_due_ms, chores.TRIM_CHANGES, prefix)
     return False
 
 
-_STEPS: dict[int, _Step] = {
+_STEP_HANDLERS: dict[int, _StepHandler] = {
     chores.CLEAR_MAILBOX: _clear_mailbox,
-    chores.FORGET_EXPUNGED: lambda account, asked: expunge.forget(account, asked.due_ms),
-    chores.APPLY_RETENTION: lambda account, asked: retention.apply(
-        account, asked.number, asked.due_ms
+    chores.FORGET_EXPUNGED: lambda account, task: expunge.purge_expired(account, task.due_ms),
+    chores.APPLY_RETENTION: lambda account, task: retention.apply(
+        account, task.number, task.due_ms
     ),
     chores.TRIM_CHANGES: _trim_changes,
-    chores.EXPIRE_UPLOADS: lambda account, asked: uploads.expire(
-        account.txn, account.prefix, asked.due_ms, account.context.now_ms
+    chores.EXPIRE_UPLOADS: lambda account, task: uploads.expire(
+        account.txn, account.prefix, task.due_ms, account.context.now_ms
     ),
 }

@@ -19,13 +19,13 @@ from typing import NamedTuple
 from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
-from mailraft.node.mailstore.accounts.account_change import prefix_of
-from mailraft.node.mailstore.errors import Refused, bad_field
-from mailraft.node.mailstore.transaction import Context, Transaction
+from mailraft.node.mailstore.accounts.account_change import account_key_prefix
+from mailraft.node.mailstore.errors import MailstoreError, bad_field_error
+from mailraft.node.mailstore.transaction import CommandContext, Transaction
 from mailraft.v1 import error_pb2
 
 
-class Body(NamedTuple):
+class BodyReference(NamedTuple):
     """The position in the log, the size and the hash of a body that a message can reference."""
 
     log_index: int
@@ -36,25 +36,31 @@ class Body(NamedTuple):
     is_new: bool  # True if the body arrived in the log entry that is being applied.
 
 
-def new_body(context: Context, body: command_pb2.NewBody) -> Body:
+def resolve_new_body(context: CommandContext, body: command_pb2.NewBody) -> BodyReference:
     """Validate and return a body that arrived in the log entry that is being applied."""
     sha256 = body.sha256
     size_bytes, stored_bytes = body.size_bytes, body.stored_bytes
     if body.ordinal >= context.body_count:
-        raise bad_field("body: the ordinal refers to a body that the command does not contain")
+        raise bad_field_error(
+            "body: the ordinal refers to a body that the command does not contain"
+        )
     if len(sha256) != 32:
-        raise bad_field("body: sha256 must be 32 bytes long")
+        raise bad_field_error("body: sha256 must be 32 bytes long")
     if max(size_bytes, stored_bytes) > rules.BODY_MAX_BYTES:
-        raise Refused(
+        raise MailstoreError(
             error_pb2.ERROR_REASON_MESSAGE_TOO_LARGE,
             "the message is too large",
             {"size_bytes": size_bytes, "max_bytes": rules.BODY_MAX_BYTES},
         )
-    at = context.body_base + body.ordinal
-    return Body(context.entry_index, at, size_bytes, stored_bytes, sha256, is_new=True)
+    ordinal = context.body_base + body.ordinal
+    return BodyReference(
+        context.entry_index, ordinal, size_bytes, stored_bytes, sha256, is_new=True
+    )
 
 
-def known_body(txn: Transaction, prefix: bytes, position: record_pb2.BodyPosition) -> Body:
+def resolve_stored_body(
+    txn: Transaction, prefix: bytes, position: record_pb2.BodyPosition
+) -> BodyReference:
     """Return a stored body that the account has access to, or raise BLOB_NOT_FOUND.
 
     Knowing the hash or the position of a body does not grant access to it.
@@ -62,8 +68,8 @@ def known_body(txn: Transaction, prefix: bytes, position: record_pb2.BodyPositio
     access = keys.blob_access(prefix, position.index, position.ordinal)
     blob = txn.read(keys.blob(position.index, position.ordinal), record_pb2.BlobRecord)
     if blob is None or txn.get(access) is None:
-        raise Refused(error_pb2.ERROR_REASON_BLOB_NOT_FOUND, "no such blob in this account")
-    return Body(
+        raise MailstoreError(error_pb2.ERROR_REASON_BLOB_NOT_FOUND, "no such blob in this account")
+    return BodyReference(
         position.index,
         position.ordinal,
         blob.size_bytes,
@@ -73,10 +79,10 @@ def known_body(txn: Transaction, prefix: bytes, position: record_pb2.BodyPositio
     )
 
 
-def refer(txn: Transaction, prefix: bytes, body: Body) -> None:
+def add_reference(txn: Transaction, prefix: bytes, body: BodyReference) -> None:
     """Add a message's reference to a body, and grant the message's account access to it."""
     # An earlier log entry cannot refer to a body of this entry, so no lookup is needed.
-    blob = txn.edit_or_new(
+    blob = txn.edit_or_create(
         keys.blob(body.log_index, body.ordinal), record_pb2.BlobRecord, never_stored=body.is_new
     )
     if not blob.references:
@@ -90,7 +96,7 @@ def refer(txn: Transaction, prefix: bytes, body: Body) -> None:
         txn.delete(keys.upload(prefix, blob.upload_id))
         _forget_upload(blob)
     blob.references += 1
-    access = txn.edit_or_new(
+    access = txn.edit_or_create(
         keys.blob_access(prefix, body.log_index, body.ordinal),
         record_pb2.BlobAccessRecord,
         never_stored=body.is_new,
@@ -123,9 +129,9 @@ def release(
 # ---- Uploads -------------------------------------------------------------------------------------
 
 
-def hold(txn: Transaction, body: Body) -> None:
+def hold_part(txn: Transaction, body: BodyReference) -> None:
     """Record that an upload references `body` as one of its parts."""
-    blob = txn.edit_or_new(
+    blob = txn.edit_or_create(
         keys.blob(body.log_index, body.ordinal), record_pb2.BlobRecord, never_stored=True
     )
     blob.references = 1
@@ -134,7 +140,7 @@ def hold(txn: Transaction, body: Body) -> None:
     blob.sha256 = body.sha256
 
 
-def let_go(txn: Transaction, index: int, ordinal: int, now_ms: int) -> None:
+def release_part(txn: Transaction, index: int, ordinal: int, now_ms: int) -> None:
     """Schedule an upload part that is no longer referenced for garbage collection."""
     blob = txn.edit(keys.blob(index, ordinal), record_pb2.BlobRecord)
     assert blob is not None, f"part {index}/{ordinal} has no blob record"
@@ -166,12 +172,12 @@ def compose(
     blob.upload_account_id, blob.upload_id = account_id, upload_id
     blob.free_ms = upload.expires_ms
     txn.put(keys.free_body(blob.free_ms, first.index, first.ordinal), b"")
-    txn.edit_or_new(
+    txn.edit_or_create(
         keys.blob_access(prefix, first.index, first.ordinal), record_pb2.BlobAccessRecord
     )
 
 
-def disown(txn: Transaction, upload: record_pb2.UploadRecord) -> None:
+def detach_upload(txn: Transaction, upload: record_pb2.UploadRecord) -> None:
     """Detach the blob of a completed upload from the upload's row, which is being removed.
 
     The blob is still garbage collected at its scheduled time.
@@ -190,7 +196,7 @@ def _forget_upload(blob: record_pb2.BlobRecord) -> None:
 # ---- Garbage collection --------------------------------------------------------------------------
 
 
-def free_untaken(context: Context) -> None:
+def free_unreferenced(context: CommandContext) -> None:
     """Schedule the bodies that a command left unreferenced for garbage collection.
 
     This happens when the command was rejected or was a retry. A body that must be kept for some
@@ -203,19 +209,19 @@ def free_untaken(context: Context) -> None:
             context.txn.put(keys.free_body(due_ms, context.entry_index, ordinal), b"")
 
 
-def collect(context: Context, _command: command_pb2.Command) -> command_pb2.Reply:
+def collect(context: CommandContext, _command: command_pb2.Command) -> command_pb2.Reply:
     """Delete about 1,000 unreferenced bodies whose grace period has ended.
 
     A blob is always deleted together with all its parts.
     """
     rows = context.txn.scan(keys.free_body(0), keys.free_body(context.now_ms + 1))
-    found = [key for key, _ in islice(rows, rules.MESSAGES_PER_COMMAND_MAX + 1)]
+    free_keys = [key for key, _ in islice(rows, rules.MESSAGES_PER_COMMAND_MAX + 1)]
     count, more = 0, False
-    for key in found:
+    for key in free_keys:
         if count >= rules.MESSAGES_PER_COMMAND_MAX:
             more = True
             break
-        _, index, ordinal = keys.free_body_of(key)
+        _, index, ordinal = keys.parse_free_body(key)
         context.txn.delete(key)
         count += _collect_one(context.txn, index, ordinal)
     outcome = command_pb2.ChoreOutcome(count=count, more=more)
@@ -227,13 +233,13 @@ def _collect_one(txn: Transaction, index: int, ordinal: int) -> int:
     if blob is not None:
         assert not blob.references, f"body {index}/{ordinal} is marked as free but is referenced"
         if blob.upload_id:
-            prefix = prefix_of(blob.upload_account_id)
+            prefix = account_key_prefix(blob.upload_account_id)
             txn.delete(keys.upload(prefix, blob.upload_id))
             txn.delete(keys.blob_access(prefix, index, ordinal))
     bodies = {(index, ordinal): None}
     if blob is not None:
-        bodies.update(((each.index, each.ordinal), None) for each in blob.parts)
-    for place in bodies:
-        txn.delete(keys.blob(*place))
-        txn.delete_body(*place)
+        bodies.update(((part.index, part.ordinal), None) for part in blob.parts)
+    for position in bodies:
+        txn.delete(keys.blob(*position))
+        txn.delete_body(*position)
     return len(bodies)

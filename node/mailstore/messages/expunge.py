@@ -15,17 +15,17 @@ from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules, uid_sets
 from mailraft.node.mailstore.accounts.account_change import AccountChange, open_account
-from mailraft.node.mailstore.errors import bad_field, check_reply
+from mailraft.node.mailstore.errors import bad_field_error, check_reply_size
 from mailraft.node.mailstore.maintenance import chores
 from mailraft.node.mailstore.messages import blobs, memberships, selection, threads
-from mailraft.node.mailstore.messages.selection import Selected
-from mailraft.node.mailstore.transaction import Context, Transaction
+from mailraft.node.mailstore.messages.selection import SelectedMessage
+from mailraft.node.mailstore.transaction import CommandContext, Transaction
 
 _MESSAGE = record_pb2.OBJECT_KIND_MESSAGE
 ANY_MAILBOX = 0  # The mailbox number of the expunged_at rows that index the entire account.
 
 
-def expunge(context: Context, command: command_pb2.ExpungeMessages) -> command_pb2.Reply:
+def expunge(context: CommandContext, command: command_pb2.ExpungeMessages) -> command_pb2.Reply:
     """Expunge the selected messages.
 
     Messages selected by id are removed from all their mailboxes. Messages selected by UID are
@@ -33,65 +33,68 @@ def expunge(context: Context, command: command_pb2.ExpungeMessages) -> command_p
     """
     by_uid = command.messages.HasField("uids")
     if command.only_deleted and not by_uid:
-        raise bad_field("only_deleted: requires a selection by UID")
+        raise bad_field_error("only_deleted: requires a selection by UID")
     account = open_account(context, command)
     selected = selection.select(account, command.messages)
     outcome = command_pb2.ExpungeOutcome(
         not_found=selected.not_found, resume_uid=selected.resume_uid
     )
     expunged_uids = []
-    for each in selected.found:
-        place = each.membership
-        if command.only_deleted and (place is None or not place.deleted):
+    for selected_message in selected.found:
+        membership = selected_message.membership
+        if command.only_deleted and (membership is None or not membership.deleted):
             continue
-        if take_out(account, each):
-            outcome.destroyed.append(each.message.message)
-        expunged_uids.append(each.uid)
+        if remove_message(account, selected_message):
+            outcome.destroyed.append(selected_message.message.message)
+        expunged_uids.append(selected_message.uid)
     if by_uid:
         outcome.vanished.extend(uid_sets.to_range_list(expunged_uids))
         outcome.highest_modseq = account.read_mailbox(selected.mailbox).highest_modseq
     state = account.close()
-    check_reply(outcome)
+    check_reply_size(outcome)
     return command_pb2.Reply(format=rules.FORMAT, expunged=outcome, state=state)
 
 
-def take_out(account: AccountChange, each: Selected) -> bool:
+def remove_message(account: AccountChange, selected: SelectedMessage) -> bool:
     """Remove a message from the mailbox it was selected in, or from all if selected by id.
 
     Returns True if the message was destroyed because it is no longer in any mailbox.
     """
-    message = selection.edit(account, each.message.message)
-    last = record_pb2.MessageRecord()
-    last.CopyFrom(message)
-    for place in list(message.memberships):
-        if each.membership is None or place.mailbox == each.membership.mailbox:
-            memberships.leave(account, message, place)
+    message = selection.edit(account, selected.message.message)
+    snapshot = record_pb2.MessageRecord()
+    snapshot.CopyFrom(message)
+    for membership in list(message.memberships):
+        if selected.membership is None or membership.mailbox == selected.membership.mailbox:
+            memberships.leave(account, message, membership)
     if message.memberships:
-        account.message_changed(message)
+        account.record_message_updated(message)
         return False
-    destroy(account, last)
+    destroy(account, snapshot)
     return True
 
 
-def destroy(account: AccountChange, last: record_pb2.MessageRecord) -> None:
+def destroy(account: AccountChange, snapshot: record_pb2.MessageRecord) -> None:
     """Destroy a message that has left its last mailbox, keeping it for undeletion if possible.
 
     `snapshot` is the message's record from before its memberships were removed.
     """
     txn, prefix, record = account.txn, account.prefix, account.record
-    record.used_bytes -= last.size_bytes
+    record.used_bytes -= snapshot.size_bytes
     record.used_messages -= 1
-    txn.delete(keys.message_record(prefix, last.message))
-    txn.delete(keys.thread_member(prefix, last.thread, last.message))
-    account.destroyed(_MESSAGE, last.message, thread=last.thread)
-    window_ms = max(_window_ms(account, place.mailbox) for place in last.memberships)
-    if not window_ms or 0 < record.quota_bytes < record.kept_bytes + last.size_bytes:
-        _let_go(account, last)
+    txn.delete(keys.message_record(prefix, snapshot.message))
+    txn.delete(keys.thread_member(prefix, snapshot.thread, snapshot.message))
+    account.record_destroyed(_MESSAGE, snapshot.message, thread=snapshot.thread)
+    window_ms = max(
+        _resolve_undelete_window_ms(account, membership.mailbox)
+        for membership in snapshot.memberships
+    )
+    if not window_ms or 0 < record.quota_bytes < record.kept_bytes + snapshot.size_bytes:
+        _release_references(account, snapshot)
     else:
-        _keep(account, last, window_ms)
+        _store_expunged(account, snapshot, window_ms)
 
 
-def _window_ms(account: AccountChange, number: int) -> int:
+def _resolve_undelete_window_ms(account: AccountChange, number: int) -> int:
     for key in (keys.mailbox_record, keys.doomed_mailbox):
         mailbox = account.txn.read(key(account.prefix, number), record_pb2.MailboxRecord)
         if mailbox is not None and mailbox.retention.HasField("undelete_window_ms"):
@@ -99,52 +102,54 @@ def _window_ms(account: AccountChange, number: int) -> int:
     return account.record.undelete_window_ms or account.context.undelete_window_ms
 
 
-def _keep(account: AccountChange, last: record_pb2.MessageRecord, window_ms: int) -> None:
+def _store_expunged(
+    account: AccountChange, snapshot: record_pb2.MessageRecord, window_ms: int
+) -> None:
     now_ms = account.context.now_ms
     row = record_pb2.ExpungedRecord(
         format=rules.FORMAT,
-        message=last,
+        message=snapshot,
         expunged_ms=now_ms,
         expires_ms=min(now_ms + window_ms, rules.LATEST_MS),
         modseq=account.modseq,
     )
     txn, prefix = account.txn, account.prefix
-    txn.put(keys.expunged(prefix, last.message), row)
-    for key in _index_rows(prefix, row):
+    txn.put(keys.expunged(prefix, snapshot.message), row)
+    for key in _build_index_keys(prefix, row):
         txn.put(key, b"")
     # One task covers all messages that expire in the same interval, because a task per message
     # would double the work.
-    step = -(-row.expires_ms // rules.FORGET_STEP_MS)
-    chores.enqueue(txn, step * rules.FORGET_STEP_MS, chores.FORGET_EXPUNGED, prefix)
-    account.record.kept_bytes += last.size_bytes
+    step = -(-row.expires_ms // rules.PURGE_INTERVAL_MS)
+    chores.enqueue(txn, step * rules.PURGE_INTERVAL_MS, chores.FORGET_EXPUNGED, prefix)
+    account.record.kept_bytes += snapshot.size_bytes
     account.record.kept_messages += 1
 
 
-def unkeep(account: AccountChange, row: record_pb2.ExpungedRecord) -> None:
+def delete_expunged_rows(account: AccountChange, row: record_pb2.ExpungedRecord) -> None:
     """Delete the rows of an expunged message that is being undeleted or purged."""
     txn, prefix = account.txn, account.prefix
     txn.delete(keys.expunged(prefix, row.message.message))
-    for key in _index_rows(prefix, row):
+    for key in _build_index_keys(prefix, row):
         txn.delete(key)
     account.record.kept_bytes -= row.message.size_bytes
     account.record.kept_messages -= 1
 
 
-def _index_rows(prefix: bytes, row: record_pb2.ExpungedRecord) -> list[bytes]:
+def _build_index_keys(prefix: bytes, row: record_pb2.ExpungedRecord) -> list[bytes]:
     number = row.message.message
-    boxes = {ANY_MAILBOX, *(place.mailbox for place in row.message.memberships)}
+    mailboxes = {ANY_MAILBOX, *(membership.mailbox for membership in row.message.memberships)}
     return [
         keys.expires(prefix, row.expires_ms, number),
-        *(keys.expunged_at(prefix, box, row.modseq, number) for box in sorted(boxes)),
+        *(keys.expunged_at(prefix, mailbox, row.modseq, number) for mailbox in sorted(mailboxes)),
     ]
 
 
-def _let_go(account: AccountChange, message: record_pb2.MessageRecord) -> None:
+def _release_references(account: AccountChange, message: record_pb2.MessageRecord) -> None:
     threads.leave(account.txn, account.prefix, message.thread_keys)
     blobs.release(account.txn, account.prefix, message.body, account.context.now_ms)
 
 
-def forget(account: AccountChange, due_ms: int) -> bool:
+def purge_expired(account: AccountChange, due_ms: int) -> bool:
     """Purge one batch of expunged messages whose undelete window has ended.
 
     Returns whether more remain. Readers see no change, so no MODSEQ is consumed.
@@ -154,12 +159,14 @@ def forget(account: AccountChange, due_ms: int) -> bool:
     for count, (key, _) in enumerate(account.txn.scan(start, end)):
         if count >= account.context.step_messages:
             return True
-        row = expunged_row(account.txn, account.prefix, keys.message_of(key))
+        row = read_expunged_row(account.txn, account.prefix, keys.parse_message_number(key))
         assert row is not None, "an expiry row refers to a missing expunged message"
-        unkeep(account, row)
-        _let_go(account, row.message)
+        delete_expunged_rows(account, row)
+        _release_references(account, row.message)
     return False
 
 
-def expunged_row(txn: Transaction, prefix: bytes, number: int) -> record_pb2.ExpungedRecord | None:
+def read_expunged_row(
+    txn: Transaction, prefix: bytes, number: int
+) -> record_pb2.ExpungedRecord | None:
     return txn.read(keys.expunged(prefix, number), record_pb2.ExpungedRecord)

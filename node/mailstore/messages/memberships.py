@@ -12,7 +12,7 @@ from mailraft.internal.v1 import record_pb2
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.accounts.account_change import AccountChange
-from mailraft.node.mailstore.errors import limit_reached
+from mailraft.node.mailstore.errors import limit_reached_error
 from mailraft.node.mailstore.queries import changes_rows
 
 _MAILBOX = record_pb2.OBJECT_KIND_MAILBOX
@@ -40,9 +40,9 @@ def join(
     number, uid = mailbox.mailbox, mailbox.uid_next
     keywords, memberships = message.keywords, message.memberships
     if uid >= rules.UINT32_MAX:  # UIDNEXT must exceed every UID and also fit in 32 bits.
-        raise limit_reached("UIDs per mailbox", rules.UINT32_MAX - 1)
+        raise limit_reached_error("UIDs per mailbox", rules.UINT32_MAX - 1)
     if len(memberships) >= rules.TARGETS_PER_MESSAGE_MAX:
-        raise limit_reached("mailboxes per message", rules.TARGETS_PER_MESSAGE_MAX)
+        raise limit_reached_error("mailboxes per message", rules.TARGETS_PER_MESSAGE_MAX)
     mailbox.uid_next = uid + 1
     mailbox.total_messages += 1
     if not keywords or rules.SEEN not in keywords:
@@ -55,7 +55,7 @@ def join(
     txn.put(keys.uid(prefix, number, uid), target)
     txn.put(keys.received(prefix, number, message.internal_time_ms, uid), target)
     if keywords:
-        _count(account, number, keywords, 1)
+        _adjust_keyword_counts(account, number, keywords, 1)
     membership = memberships.add()
     membership.mailbox, membership.uid = number, uid
     membership.deleted, membership.saved_ms = deleted, account.context.now_ms
@@ -73,15 +73,17 @@ def leave(
     If this was the message's last mailbox, the caller must destroy the message.
     """
     number, uid = membership.mailbox, membership.uid
-    mailbox = account.existing_mailbox(number)
+    mailbox = account.edit_existing_mailbox(number)
     mailbox.total_messages -= 1
     mailbox.unseen_messages -= rules.SEEN not in message.keywords
     mailbox.deleted_messages -= membership.deleted
     mailbox.size_bytes -= message.size_bytes
     mailbox.highest_modseq = account.modseq
-    account.updated(_MAILBOX, number)
-    _count(account, number, message.keywords, -1)
-    changes_rows.vanish(account.txn, account.prefix, number, uid, membership.modseq, account.modseq)
+    account.record_updated(_MAILBOX, number)
+    _adjust_keyword_counts(account, number, message.keywords, -1)
+    changes_rows.record_vanished(
+        account.txn, account.prefix, number, uid, membership.modseq, account.modseq
+    )
     drop_index(account, message, membership)
     message.memberships.remove(membership)
 
@@ -107,10 +109,10 @@ def set_keywords(
     del message.keywords[:]
     message.keywords.extend(keywords)
     for membership in message.memberships:
-        mailbox = account.existing_mailbox(membership.mailbox)
+        mailbox = account.edit_existing_mailbox(membership.mailbox)
         mailbox.unseen_messages += unseen
-        _count(account, mailbox.mailbox, before - after, -1)
-        _count(account, mailbox.mailbox, after - before, 1)
+        _adjust_keyword_counts(account, mailbox.mailbox, before - after, -1)
+        _adjust_keyword_counts(account, mailbox.mailbox, after - before, 1)
         _touch(account, mailbox, message, membership)
 
 
@@ -122,7 +124,7 @@ def set_deleted(
     deleted: bool,
 ) -> None:
     """Set or clear a message's Deleted flag in one mailbox only (RFC 9051 section 2.3.2)."""
-    mailbox = account.existing_mailbox(membership.mailbox)
+    mailbox = account.edit_existing_mailbox(membership.mailbox)
     mailbox.deleted_messages += deleted - membership.deleted
     membership.deleted = deleted
     _touch(account, mailbox, message, membership)
@@ -136,7 +138,7 @@ def _touch(
 ) -> None:
     """Record in a mailbox that a message changed at the command's MODSEQ (RFC 7162)."""
     number, modseq = mailbox.mailbox, account.modseq
-    changes_rows.touch(
+    changes_rows.record_changed(
         account.txn,
         account.prefix,
         number,
@@ -146,13 +148,15 @@ def _touch(
         modseq,
     )
     membership.modseq = mailbox.highest_modseq = modseq
-    account.updated(_MAILBOX, number)
+    account.record_updated(_MAILBOX, number)
 
 
-def _count(account: AccountChange, mailbox: int, keywords: Iterable[str], step: int) -> None:
+def _adjust_keyword_counts(
+    account: AccountChange, mailbox: int, keywords: Iterable[str], delta: int
+) -> None:
     for keyword in sorted(keywords):
         key = keys.keyword(account.prefix, mailbox, keyword.encode())
-        row = account.txn.edit_or_new(key, record_pb2.KeywordRecord)
-        row.messages += step
+        row = account.txn.edit_or_create(key, record_pb2.KeywordRecord)
+        row.messages += delta
         if not row.messages:
             account.txn.delete(key)

@@ -9,32 +9,32 @@ from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.accounts.account_change import AccountChange
-from mailraft.node.mailstore.errors import Refused, limit_reached
+from mailraft.node.mailstore.errors import MailstoreError, limit_reached_error
 from mailraft.node.mailstore.messages import blobs, memberships, threads
-from mailraft.node.mailstore.messages.blobs import Body
+from mailraft.node.mailstore.messages.blobs import BodyReference
 from mailraft.v1 import common_pb2, error_pb2
 
 _MESSAGE = record_pb2.OBJECT_KIND_MESSAGE
 
 
-class Content(NamedTuple):
+class NewMessageContent(NamedTuple):
     """A message's body, with the metadata that was parsed from it before it was proposed."""
 
-    body: Body
+    body: BodyReference
     received_ms: int
     derived: bytes
     thread_keys: Sequence[int]
 
 
-def unique_thread_keys(asked: Sequence[int]) -> Sequence[int]:
-    return list(dict.fromkeys(asked[:]))[: rules.THREAD_KEYS_MAX]
+def deduplicate_thread_keys(thread_keys: Sequence[int]) -> Sequence[int]:
+    return list(dict.fromkeys(thread_keys[:]))[: rules.THREAD_KEYS_MAX]
 
 
 def store(
     account: AccountChange,
-    content: Content,
+    content: NewMessageContent,
     targets: Sequence[command_pb2.Target],
-    asked_keywords: Sequence[str],
+    requested_keywords: Sequence[str],
     stored: command_pb2.StoredMessage,
     *,
     deleted: bool = False,
@@ -46,12 +46,12 @@ def store(
     # Fields are assigned one by one because protobuf constructor arguments are several times
     # slower, and every delivery runs this code.
     body = content.body
-    keywords = rules.keywords(asked_keywords)
-    mailboxes = resolve(account, targets)
+    keywords = rules.normalize_keywords(requested_keywords)
+    mailboxes = resolve_targets(account, targets)
     message = record_pb2.MessageRecord()
     message.format = rules.FORMAT
-    at = message.body
-    at.index, at.ordinal = body.log_index, body.ordinal
+    position = message.body
+    position.index, position.ordinal = body.log_index, body.ordinal
     message.size_bytes, message.stored_bytes = body.size_bytes, body.stored_bytes
     message.sha256, message.internal_time_ms = body.sha256, content.received_ms
     message.derived = content.derived
@@ -62,14 +62,14 @@ def store(
     stored.message, stored.thread, stored.modseq = message.message, message.thread, account.modseq
     stored.body.index, stored.body.ordinal = body.log_index, body.ordinal
     stored.size_bytes, stored.sha256 = body.size_bytes, body.sha256
-    for mailbox, each in zip(mailboxes, message.memberships[:], strict=True):
-        _fill_place(stored.memberships.add(), mailbox, each)
+    for mailbox, membership in zip(mailboxes, message.memberships[:], strict=True):
+        _fill_membership(stored.memberships.add(), mailbox, membership)
 
 
 def add(
     account: AccountChange,
     message: record_pb2.MessageRecord,
-    body: Body,
+    body: BodyReference,
     mailboxes: Sequence[record_pb2.MailboxRecord],
     *,
     deleted: bool = False,
@@ -86,12 +86,12 @@ def add(
     message.thread = threads.join(
         account.txn, account.prefix, message.thread_keys[:], message.thread or number
     )
-    admit(account, message, mailboxes, deleted=deleted, quota_factor=quota_factor)
+    insert(account, message, mailboxes, deleted=deleted, quota_factor=quota_factor)
     record.next_message = number + 1
-    blobs.refer(account.txn, account.prefix, body)
+    blobs.add_reference(account.txn, account.prefix, body)
 
 
-def admit(
+def insert(
     account: AccountChange,
     message: record_pb2.MessageRecord,
     mailboxes: Sequence[record_pb2.MailboxRecord],
@@ -103,10 +103,10 @@ def admit(
 
     The caller is responsible for the reference to the message's body.
     """
-    use_quota(account.record, message.size_bytes, quota_factor)
+    charge_quota(account.record, message.size_bytes, quota_factor)
     message.modseq = account.modseq
     number, thread = message.message, message.thread
-    account.created(_MESSAGE, number, thread=thread)
+    account.record_created(_MESSAGE, number, thread=thread)
     for mailbox in mailboxes:
         memberships.join(account, mailbox, message, deleted=deleted)
     txn, prefix = account.txn, account.prefix
@@ -114,19 +114,19 @@ def admit(
     txn.put(keys.thread_member(prefix, thread, number), b"")
 
 
-def places(
+def to_stored_memberships(
     account: AccountChange, message: record_pb2.MessageRecord
 ) -> list[command_pb2.StoredMembership]:
     """Return the mailbox memberships of a message in the form used in replies."""
-    found = []
-    for each in message.memberships:
-        place = command_pb2.StoredMembership()
-        _fill_place(place, account.read_mailbox(each.mailbox), each)
-        found.append(place)
-    return found
+    stored_memberships = []
+    for membership in message.memberships:
+        stored = command_pb2.StoredMembership()
+        _fill_membership(stored, account.read_mailbox(membership.mailbox), membership)
+        stored_memberships.append(stored)
+    return stored_memberships
 
 
-def _fill_place(
+def _fill_membership(
     stored: command_pb2.StoredMembership,
     mailbox: record_pb2.MailboxRecord,
     membership: record_pb2.MembershipRecord,
@@ -136,22 +136,22 @@ def _fill_place(
     stored.saved_ms, stored.modseq = membership.saved_ms, membership.modseq
 
 
-def resolve(
+def resolve_targets(
     account: AccountChange, targets: Sequence[command_pb2.Target]
 ) -> list[record_pb2.MailboxRecord]:
     """Return the distinct mailboxes that `targets` name, in order, or the INBOX if it is empty."""
     if not targets:
-        return [account.mailbox_of_role(common_pb2.MAILBOX_ROLE_INBOX)]
+        return [account.edit_mailbox_by_role(common_pb2.MAILBOX_ROLE_INBOX)]
     if len(targets) > rules.TARGETS_PER_MESSAGE_MAX:
-        raise limit_reached("target mailboxes per message", rules.TARGETS_PER_MESSAGE_MAX)
-    found: dict[int, record_pb2.MailboxRecord] = {}
+        raise limit_reached_error("target mailboxes per message", rules.TARGETS_PER_MESSAGE_MAX)
+    mailboxes: dict[int, record_pb2.MailboxRecord] = {}
     for target in targets:
-        mailbox = account.mailbox_of(target)
-        found[mailbox.mailbox] = mailbox
-    return list(found.values())  # tidy: a plain dict
+        mailbox = account.edit_target_mailbox(target)
+        mailboxes[mailbox.mailbox] = mailbox
+    return list(mailboxes.values())  # tidy: a plain dict
 
 
-def use_quota(record: record_pb2.AccountRecord, size_bytes: int, factor: int | None = 1) -> None:
+def charge_quota(record: record_pb2.AccountRecord, size_bytes: int, factor: int | None = 1) -> None:
     """Add one message to the account's usage, or raise OVER_QUOTA if it does not fit.
 
     A message counts once, however many mailboxes it is in (RFC 9208 sections 5.1 and 5.2). The
@@ -163,7 +163,7 @@ def use_quota(record: record_pb2.AccountRecord, size_bytes: int, factor: int | N
         0 < record.quota_bytes * factor < used_bytes
         or 0 < record.quota_messages * factor < used_messages
     ):
-        raise Refused(
+        raise MailstoreError(
             error_pb2.ERROR_REASON_OVER_QUOTA,
             "quota exceeded",
             {

@@ -8,13 +8,13 @@ from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules, uid_sets
 from mailraft.node.mailstore.accounts.account_change import AccountChange
-from mailraft.node.mailstore.errors import bad_field, limit_reached
+from mailraft.node.mailstore.errors import bad_field_error, limit_reached_error
 from mailraft.node.mailstore.messages import memberships
 from mailraft.node.mailstore.queries import queries
 
 
 @dataclass(frozen=True, slots=True)
-class Selected:
+class SelectedMessage:
     """A message that a command selected, in its state before the command.
 
     `uid` and `membership` are set only if the message was selected by UID.
@@ -35,34 +35,34 @@ class Selected:
 
 
 @dataclass(slots=True)
-class Selection:
-    found: list[Selected] = field(default_factory=list)
+class SelectedMessages:
+    found: list[SelectedMessage] = field(default_factory=list)
     not_found: list[int] = field(default_factory=list)
     mailbox: int = 0  # For a selection by UID, the mailbox that the UIDs refer to.
     resume_uid: int = 0  # For a selection by UID, the first UID beyond the command's limit, or 0.
 
 
-def select(account: AccountChange, asked: command_pb2.Selection) -> Selection:
+def select(account: AccountChange, requested: command_pb2.Selection) -> SelectedMessages:
     """Return up to 1,000 messages that a command selects by message number or by UID.
 
     A selection by number keeps the requested order and reports missing messages in `not_found`. A
     selection by UID is in UID order and ignores missing UIDs (RFC 9051 section 6.4.9).
     """
-    if asked.HasField("uids"):
-        if asked.messages:
-            raise bad_field("messages: select either by id or by UID, not both")
-        return _by_uid(account, asked.uids)
-    if len(asked.messages) > rules.MESSAGES_PER_COMMAND_MAX:
-        raise limit_reached("messages", rules.MESSAGES_PER_COMMAND_MAX)
-    if len(set(asked.messages)) != len(asked.messages):
-        raise bad_field("messages: must not contain duplicates")
-    selection = Selection()
-    for number in asked.messages:
+    if requested.HasField("uids"):
+        if requested.messages:
+            raise bad_field_error("messages: select either by id or by UID, not both")
+        return _select_by_uid(account, requested.uids)
+    if len(requested.messages) > rules.MESSAGES_PER_COMMAND_MAX:
+        raise limit_reached_error("messages", rules.MESSAGES_PER_COMMAND_MAX)
+    if len(set(requested.messages)) != len(requested.messages):
+        raise bad_field_error("messages: must not contain duplicates")
+    selection = SelectedMessages()
+    for number in requested.messages:
         message = read(account, number)
         if message is None:
             selection.not_found.append(number)
         else:
-            selection.found.append(Selected(message))
+            selection.found.append(SelectedMessage(message))
     return selection
 
 
@@ -73,10 +73,10 @@ def read(account: AccountChange, number: int) -> record_pb2.MessageRecord | None
     """
     key = keys.message_record(account.prefix, number)
     message = account.txn.read(key, record_pb2.MessageRecord)
-    if message is None or not account.doomed:
+    if message is None or not account.deleted_mailboxes:
         return message
-    lives = any(each.mailbox not in account.doomed for each in message.memberships)
-    return edit(account, number) if lives else None
+    is_visible = any(each.mailbox not in account.deleted_mailboxes for each in message.memberships)
+    return edit(account, number) if is_visible else None
 
 
 def edit(account: AccountChange, number: int) -> record_pb2.MessageRecord:
@@ -87,22 +87,24 @@ def edit(account: AccountChange, number: int) -> record_pb2.MessageRecord:
     key = keys.message_record(account.prefix, number)
     message = account.txn.edit(key, record_pb2.MessageRecord)
     assert message is not None, f"selected message {number} is missing"
-    if account.doomed:
-        for membership in [each for each in message.memberships if each.mailbox in account.doomed]:
+    if account.deleted_mailboxes:
+        for membership in [
+            each for each in message.memberships if each.mailbox in account.deleted_mailboxes
+        ]:
             memberships.drop_index(account, message, membership)
             message.memberships.remove(membership)
     return message
 
 
-def _by_uid(account: AccountChange, asked: command_pb2.UidSelection) -> Selection:
-    queries.check_uid_validity(account.read_mailbox(asked.mailbox), asked.uid_validity)
+def _select_by_uid(account: AccountChange, requested: command_pb2.UidSelection) -> SelectedMessages:
+    queries.check_uid_validity(account.read_mailbox(requested.mailbox), requested.uid_validity)
     try:
-        pairs = uid_sets.parse_range_list(asked.ranges, rules.UID_PAIRS_PER_COMMAND_MAX)
+        pairs = uid_sets.parse_range_list(requested.ranges, rules.UID_PAIRS_PER_COMMAND_MAX)
     except ValueError as error:
-        raise bad_field(f"ranges: {error}") from None
-    selection = Selection(mailbox=asked.mailbox)
+        raise bad_field_error(f"ranges: {error}") from None
+    selection = SelectedMessages(mailbox=requested.mailbox)
     for first, last in pairs:
-        rows = queries.uid_rows(account.txn, account.prefix, asked.mailbox, first, last)
+        rows = queries.scan_uids(account.txn, account.prefix, requested.mailbox, first, last)
         for uid, stored in rows:
             if len(selection.found) >= rules.MESSAGES_PER_COMMAND_MAX:
                 selection.resume_uid = uid
@@ -110,7 +112,7 @@ def _by_uid(account: AccountChange, asked: command_pb2.UidSelection) -> Selectio
             number = int.from_bytes(stored)
             message = read(account, number)
             assert message is not None, f"UID {uid} refers to missing message {number}"
-            membership = memberships.find(message, asked.mailbox)
+            membership = memberships.find(message, requested.mailbox)
             assert membership is not None, f"message {number} has no membership for UID {uid}"
-            selection.found.append(Selected(message, uid, membership))
+            selection.found.append(SelectedMessage(message, uid, membership))
     return selection

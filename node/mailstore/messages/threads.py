@@ -26,7 +26,7 @@ from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.transaction import Transaction
 from mailraft.v1 import message_pb2
 
-key_of = xxhash.xxh3_64_intdigest  # Returns the thread key of a Message-ID.
+hash_message_id = xxhash.xxh3_64_intdigest  # Returns the thread key of a Message-ID.
 
 
 def fill_keys(command: command_pb2.Command) -> None:
@@ -38,37 +38,37 @@ def fill_keys(command: command_pb2.Command) -> None:
         case "deliver":
             deliver = command.deliver
             if not deliver.thread_keys:
-                deliver.thread_keys.extend(_keys_of_bytes(deliver.derived))
+                deliver.thread_keys.extend(_compute_keys_from_bytes(deliver.derived))
         case "append":
             for item in command.append.items:
                 if not item.thread_keys:
-                    item.thread_keys.extend(_keys_of_bytes(item.derived))
+                    item.thread_keys.extend(_compute_keys_from_bytes(item.derived))
         case _:
             pass
 
 
-def keys_of(derived: message_pb2.Derived) -> list[int]:
+def compute_keys(derived: message_pb2.Derived) -> list[int]:
     """Return the thread keys of a message: hashes of its own id and of the ids it replies to.
 
     The message's own id comes first, then In-Reply-To, then References in reverse order (RFC 5322
     section 3.6.4).
     """
     envelope = derived.envelope
-    answered = (*envelope.in_reply_to[:], *derived.references[::-1])
-    ids = dict.fromkeys((envelope.message_id, *answered))
+    ancestors = (*envelope.in_reply_to[:], *derived.references[::-1])
+    ids = dict.fromkeys((envelope.message_id, *ancestors))
     ids.pop("", None)
-    return [key_of(name.encode()) for name in ids][: rules.THREAD_KEYS_MAX]
+    return [hash_message_id(name.encode()) for name in ids][: rules.THREAD_KEYS_MAX]
 
 
-def _keys_of_bytes(derived: bytes) -> list[int]:
+def _compute_keys_from_bytes(derived: bytes) -> list[int]:
     """Return the thread keys of a serialized Derived, or none if it cannot be decoded."""
     try:
-        return keys_of(message_pb2.Derived.FromString(derived))
+        return compute_keys(message_pb2.Derived.FromString(derived))
     except DecodeError:
         return []
 
 
-def join(txn: Transaction, prefix: bytes, thread_keys: Sequence[int], otherwise: int) -> int:
+def join(txn: Transaction, prefix: bytes, thread_keys: Sequence[int], default_thread: int) -> int:
     """Return the thread of a new message, and add a reference to each of its thread keys.
 
     The keys must be distinct. If no key is known, the thread is `default_thread`: the message's own
@@ -84,7 +84,7 @@ def join(txn: Transaction, prefix: bytes, thread_keys: Sequence[int], otherwise:
         else:
             row.references += 1
             thread = thread or row.thread
-    thread = thread or otherwise
+    thread = thread or default_thread
     if unknown:
         first = record_pb2.ThreadKeyRecord()
         first.format, first.thread, first.references = rules.FORMAT, thread, 1

@@ -10,35 +10,37 @@ from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules, shard_clock
 from mailraft.node.mailstore.accounts.account_change import (
     AccountChange,
-    account_not_found,
+    account_key_prefix,
+    account_not_found_error,
     open_account,
-    prefix_of,
 )
-from mailraft.node.mailstore.errors import bad_field, check_reply, limit_reached
+from mailraft.node.mailstore.errors import bad_field_error, check_reply_size, limit_reached_error
 from mailraft.node.mailstore.messages import expunge, messages
-from mailraft.node.mailstore.transaction import Context, Transaction
+from mailraft.node.mailstore.transaction import CommandContext, Transaction
 from mailraft.v1 import common_pb2
 
-_WALKED_MAX = 2_000  # The maximum number of expunged rows, expired or not, that one command scans.
+_SCANNED_ROWS_MAX = (
+    2_000  # The maximum number of expunged rows, expired or not, that one command scans.
+)
 
 
-def undelete(context: Context, command: command_pb2.UndeleteMessages) -> command_pb2.Reply:
+def undelete(context: CommandContext, command: command_pb2.UndeleteMessages) -> command_pb2.Reply:
     """Restore the requested expunged messages that are still recoverable.
 
     The messages keep their ids. If they do not all fit in the quota, none is restored.
     """
     account = open_account(context, command)
-    target = [account.mailbox_of(command.target)] if command.HasField("target") else []
+    target = [account.edit_target_mailbox(command.target)] if command.HasField("target") else []
     rows, outcome = find(context.txn, account.prefix, context.now_ms, command)
     for row in rows:
         message = record_pb2.MessageRecord()
         message.CopyFrom(row.message)
         del message.memberships[:]
-        messages.admit(account, message, target or _home(account, row))
-        expunge.unkeep(account, row)
-        outcome.messages.add().CopyFrom(shown(message))
+        messages.insert(account, message, target or _find_original_mailboxes(account, row))
+        expunge.delete_expunged_rows(account, row)
+        outcome.messages.add().CopyFrom(strip_for_reply(message))
     state = account.close()
-    check_reply(outcome)
+    check_reply_size(outcome)
     return command_pb2.Reply(format=rules.FORMAT, undeleted=outcome, state=state)
 
 
@@ -49,16 +51,16 @@ def preview(
 
     Each message is listed with the memberships that it had when it was expunged.
     """
-    prefix = prefix_of(account_id)
+    prefix = account_key_prefix(account_id)
     if view.get(keys.account_record(prefix)) is None:
-        raise account_not_found()
+        raise account_not_found_error()
     rows, outcome = find(Transaction(view), prefix, now_ms, command)
-    outcome.messages.extend(shown(row.message) for row in rows)
+    outcome.messages.extend(strip_for_reply(row.message) for row in rows)
     return outcome
 
 
-def since(
-    view: View, account_id: str, now_ms: int, asked: command_pb2.ExpungedSince, end: bytes = b""
+def list_expunged_since(
+    view: View, account_id: str, now_ms: int, selector: command_pb2.ExpungedSince, end: bytes = b""
 ) -> tuple[list[int], bytes]:
     """Return one page of the recoverable messages that were expunged since a given time.
 
@@ -67,9 +69,11 @@ def since(
     """
     txn = Transaction(view)
     now_ms = shard_clock.advance(txn, now_ms)
-    found: list[record_pb2.ExpungedRecord] = []
-    end = _since(txn, prefix_of(account_id), now_ms, asked, found, end)
-    return [row.message.message for row in found], end
+    recoverable: list[record_pb2.ExpungedRecord] = []
+    end = _scan_expunged_since(
+        txn, account_key_prefix(account_id), now_ms, selector, recoverable, end
+    )
+    return [row.message.message for row in recoverable], end
 
 
 def find(
@@ -80,27 +84,27 @@ def find(
     The second result is an outcome that lists the missing messages and says whether more remain.
     """
     outcome = command_pb2.UndeleteOutcome()
-    found: list[record_pb2.ExpungedRecord] = []
+    recoverable: list[record_pb2.ExpungedRecord] = []
     if command.HasField("since"):
         if command.messages:
-            raise bad_field("selector: select either by id or by time, not both")
+            raise bad_field_error("selector: select either by id or by time, not both")
         # Only leaders before 0.3.0 propose a selection by time. It can repeatedly find nothing and
         # still report more, until the expired rows are purged. Current leaders resolve the time to
         # message numbers with list_expunged_since().
-        outcome.more = bool(_since(txn, prefix, now_ms, command.since, found))
-        return found, outcome
+        outcome.more = bool(_scan_expunged_since(txn, prefix, now_ms, command.since, recoverable))
+        return recoverable, outcome
     if len(command.messages) > rules.MESSAGES_PER_COMMAND_MAX:
-        raise limit_reached("messages", rules.MESSAGES_PER_COMMAND_MAX)
+        raise limit_reached_error("messages", rules.MESSAGES_PER_COMMAND_MAX)
     for number in dict.fromkeys(command.messages):
-        row = expunge.expunged_row(txn, prefix, number)
+        row = expunge.read_expunged_row(txn, prefix, number)
         if row is None or row.expires_ms <= now_ms:
             outcome.not_found.append(number)
         else:
-            found.append(row)
-    return found, outcome
+            recoverable.append(row)
+    return recoverable, outcome
 
 
-def shown(message: record_pb2.MessageRecord) -> record_pb2.MessageRecord:
+def strip_for_reply(message: record_pb2.MessageRecord) -> record_pb2.MessageRecord:
     """Return a copy of a message record without the fields that replies omit."""
     copy = record_pb2.MessageRecord()
     copy.CopyFrom(message)
@@ -109,34 +113,36 @@ def shown(message: record_pb2.MessageRecord) -> record_pb2.MessageRecord:
     return copy
 
 
-def _since(
+def _scan_expunged_since(
     txn: Transaction,
     prefix: bytes,
     now_ms: int,
-    asked: command_pb2.ExpungedSince,
-    found: list[record_pb2.ExpungedRecord],
+    selector: command_pb2.ExpungedSince,
+    rows_out: list[record_pb2.ExpungedRecord],
     end: bytes = b"",
 ) -> bytes:
     """Append recoverable expunged rows with keys below `end` to `rows_out`, newest first.
 
     Returns the `end` for the next call, or empty bytes if the scan is complete.
     """
-    start = keys.expunged_at(prefix, asked.mailbox)
+    start = keys.expunged_at(prefix, selector.mailbox)
     rows = txn.scan(start, end or keys.after(start[:-16]), reverse=True)
-    for walked, (key, _) in enumerate(rows):
-        row = expunge.expunged_row(txn, prefix, keys.message_of(key))
+    for scanned, (key, _) in enumerate(rows):
+        row = expunge.read_expunged_row(txn, prefix, keys.parse_message_number(key))
         assert row is not None, "an expunged_at row refers to a missing expunged message"
-        if row.expunged_ms < asked.from_ms:
+        if row.expunged_ms < selector.from_ms:
             return b""
-        if len(found) >= rules.MESSAGES_PER_COMMAND_MAX or walked >= _WALKED_MAX:
+        if len(rows_out) >= rules.MESSAGES_PER_COMMAND_MAX or scanned >= _SCANNED_ROWS_MAX:
             return key + b"\0"  # The next call must include this row.
         if row.expires_ms > now_ms:
-            found.append(row)
+            rows_out.append(row)
     return b""
 
 
-def _home(account: AccountChange, row: record_pb2.ExpungedRecord) -> list[record_pb2.MailboxRecord]:
+def _find_original_mailboxes(
+    account: AccountChange, row: record_pb2.ExpungedRecord
+) -> list[record_pb2.MailboxRecord]:
     """Return the former mailboxes of an expunged message that still exist, or else the INBOX."""
-    were = [account.mailbox(place.mailbox) for place in row.message.memberships]
-    there = [mailbox for mailbox in were if mailbox is not None]
-    return there or [account.mailbox_of_role(common_pb2.MAILBOX_ROLE_INBOX)]
+    former = [account.edit_mailbox(membership.mailbox) for membership in row.message.memberships]
+    existing = [mailbox for mailbox in former if mailbox is not None]
+    return existing or [account.edit_mailbox_by_role(common_pb2.MAILBOX_ROLE_INBOX)]

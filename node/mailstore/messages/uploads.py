@@ -13,75 +13,79 @@ from itertools import islice
 from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
-from mailraft.node.mailstore.accounts.account_change import account_not_found, prefix_of, state_of
-from mailraft.node.mailstore.errors import Refused, bad_field
+from mailraft.node.mailstore.accounts.account_change import (
+    account_key_prefix,
+    account_not_found_error,
+    to_account_state,
+)
+from mailraft.node.mailstore.errors import MailstoreError, bad_field_error
 from mailraft.node.mailstore.maintenance import chores
 from mailraft.node.mailstore.messages import blobs
-from mailraft.node.mailstore.shard_clock import request_id_reused
-from mailraft.node.mailstore.transaction import Context, Transaction
+from mailraft.node.mailstore.shard_clock import request_id_reused_error
+from mailraft.node.mailstore.transaction import CommandContext, Transaction
 from mailraft.v1 import error_pb2
 
 
-def begin(context: Context, command: command_pb2.Command) -> command_pb2.Reply:
+def begin(context: CommandContext, command: command_pb2.Command) -> command_pb2.Reply:
     """Start or resume an upload, and reply with the offset at which the client must continue.
 
     The offset is 0 for a new upload. If the upload is already complete, the reply names its blob.
     """
-    asked = command.begin_upload
-    prefix = prefix_of(asked.account_id)
-    account = _account(context.txn, prefix)
-    _check_form(asked, command.request_id)
+    arguments = command.begin_upload
+    prefix = account_key_prefix(arguments.account_id)
+    account = _read_account(context.txn, prefix)
+    _validate_begin(arguments, command.request_id)
     key = keys.upload(prefix, command.request_id)
     upload = context.txn.read(key, record_pb2.UploadRecord)
     if upload is not None:
-        if (upload.size_bytes, upload.sha256) != (asked.size_bytes, asked.sha256):
-            raise request_id_reused()
-        return _reply(account, upload)
-    if 0 < account.quota_bytes < account.used_bytes + asked.size_bytes:
-        raise Refused(
+        if (upload.size_bytes, upload.sha256) != (arguments.size_bytes, arguments.sha256):
+            raise request_id_reused_error()
+        return _make_reply(account, upload)
+    if 0 < account.quota_bytes < account.used_bytes + arguments.size_bytes:
+        raise MailstoreError(
             error_pb2.ERROR_REASON_OVER_QUOTA,
             "quota exceeded",
             {"used_bytes": account.used_bytes, "max_bytes": account.quota_bytes},
         )
     rows = context.txn.scan(keys.upload(prefix), keys.after(keys.upload(prefix)))
     if sum(1 for _ in islice(rows, rules.UPLOADS_PER_ACCOUNT_MAX)) == rules.UPLOADS_PER_ACCOUNT_MAX:
-        raise Refused(
+        raise MailstoreError(
             error_pb2.ERROR_REASON_OVERLOADED, "the account has too many open uploads; retry later"
         )
     upload = record_pb2.UploadRecord(
         format=rules.FORMAT,
-        size_bytes=asked.size_bytes,
-        sha256=asked.sha256,
+        size_bytes=arguments.size_bytes,
+        sha256=arguments.sha256,
         expires_ms=context.now_ms + rules.UPLOAD_WINDOW_MS,
     )
     context.txn.put(key, upload)
     chores.enqueue(context.txn, upload.expires_ms, chores.EXPIRE_UPLOADS, prefix)
-    return _reply(account, upload)
+    return _make_reply(account, upload)
 
 
-def part(context: Context, command: command_pb2.Command) -> command_pb2.Reply:
+def add_part(context: CommandContext, command: command_pb2.Command) -> command_pb2.Reply:
     """Append one part to an upload. The part must start where the previous part ended."""
-    asked = command.upload_part
-    prefix = prefix_of(asked.account_id)
-    account = _account(context.txn, prefix)
-    body = blobs.new_body(context, asked.body)
+    arguments = command.upload_part
+    prefix = account_key_prefix(arguments.account_id)
+    account = _read_account(context.txn, prefix)
+    body = blobs.resolve_new_body(context, arguments.body)
     upload = context.txn.edit(keys.upload(prefix, command.request_id), record_pb2.UploadRecord)
     stored_bytes = 0 if upload is None else upload.received_bytes
-    if upload is None or asked.offset_bytes != stored_bytes:
-        raise Refused(
+    if upload is None or arguments.offset_bytes != stored_bytes:
+        raise MailstoreError(
             error_pb2.ERROR_REASON_UPLOAD_OFFSET_MISMATCH,
             f"wrong upload offset; resume at offset {stored_bytes}",
             {"offset_bytes": stored_bytes},
         )
     received_bytes = stored_bytes + body.size_bytes
     if not 0 < body.size_bytes <= rules.UPLOAD_PART_MAX_BYTES or received_bytes > upload.size_bytes:
-        raise bad_field(
+        raise bad_field_error(
             "body: the part is empty, exceeds the maximum part size, or exceeds the rest of the "
             "upload"
         )
     if body.size_bytes < rules.UPLOAD_PART_MIN_BYTES and received_bytes < upload.size_bytes:
-        raise bad_field("body: only the last part may be smaller than the minimum part size")
-    blobs.hold(context.txn, body)
+        raise bad_field_error("body: only the last part may be smaller than the minimum part size")
+    blobs.hold_part(context.txn, body)
     upload.received_bytes = received_bytes
     upload.stored_bytes += body.stored_bytes
     upload.parts.add(
@@ -92,19 +96,19 @@ def part(context: Context, command: command_pb2.Command) -> command_pb2.Reply:
     )
     if received_bytes == upload.size_bytes:
         upload.expires_ms = context.now_ms + rules.UPLOAD_WINDOW_MS
-        blobs.compose(context.txn, asked.account_id, prefix, command.request_id, upload)
-    return _reply(account, upload)
+        blobs.compose(context.txn, arguments.account_id, prefix, command.request_id, upload)
+    return _make_reply(account, upload)
 
 
-def drop(context: Context, command: command_pb2.Command) -> command_pb2.Reply:
+def drop(context: CommandContext, command: command_pb2.Command) -> command_pb2.Reply:
     """Abort an upload and free its parts. A completed or unknown upload is left unchanged."""
-    prefix = prefix_of(command.drop_upload.account_id)
-    account = _account(context.txn, prefix)
+    prefix = account_key_prefix(command.drop_upload.account_id)
+    account = _read_account(context.txn, prefix)
     key = keys.upload(prefix, command.request_id)
     upload = context.txn.read(key, record_pb2.UploadRecord)
-    if upload is not None and not _complete(upload):
-        forget(context.txn, key, upload, context.now_ms)
-    return _reply(account, record_pb2.UploadRecord())
+    if upload is not None and not _is_complete(upload):
+        remove(context.txn, key, upload, context.now_ms)
+    return _make_reply(account, record_pb2.UploadRecord())
 
 
 def expire(txn: Transaction, prefix: bytes, due_ms: int, now_ms: int) -> bool:
@@ -112,75 +116,77 @@ def expire(txn: Transaction, prefix: bytes, due_ms: int, now_ms: int) -> bool:
 
     Always returns False (no more work), because an account has few uploads.
     """
-    for key, value in _rows(txn, prefix):
+    for key, value in _list_rows(txn, prefix):
         upload = record_pb2.UploadRecord.FromString(value)
-        if upload.expires_ms <= due_ms and not _complete(upload):
-            forget(txn, key, upload, now_ms)
+        if upload.expires_ms <= due_ms and not _is_complete(upload):
+            remove(txn, key, upload, now_ms)
     return False
 
 
-def clear(txn: Transaction, prefix: bytes, now_ms: int, left: int) -> int:
+def clear(txn: Transaction, prefix: bytes, now_ms: int, budget: int) -> int:
     """Remove uploads of a deleted account until `budget` parts have been removed.
 
     Returns the unused part of the budget.
     """
-    for key, value in _rows(txn, prefix):
-        if left <= 0:
+    for key, value in _list_rows(txn, prefix):
+        if budget <= 0:
             break
         upload = record_pb2.UploadRecord.FromString(value)
-        left -= max(1, len(upload.parts))
-        forget(txn, key, upload, now_ms)
-    return left
+        budget -= max(1, len(upload.parts))
+        remove(txn, key, upload, now_ms)
+    return budget
 
 
-def forget(txn: Transaction, key: bytes, upload: record_pb2.UploadRecord, now_ms: int) -> None:
+def remove(txn: Transaction, key: bytes, upload: record_pb2.UploadRecord, now_ms: int) -> None:
     """Delete the row of an upload, and free its parts if the upload is incomplete."""
     txn.delete(key)
-    if _complete(upload):
-        blobs.disown(txn, upload)
+    if _is_complete(upload):
+        blobs.detach_upload(txn, upload)
     else:
-        for each in upload.parts:
-            blobs.let_go(txn, each.index, each.ordinal, now_ms)
+        for part in upload.parts:
+            blobs.release_part(txn, part.index, part.ordinal, now_ms)
 
 
-def _complete(upload: record_pb2.UploadRecord) -> bool:
+def _is_complete(upload: record_pb2.UploadRecord) -> bool:
     return upload.received_bytes == upload.size_bytes
 
 
-def _rows(txn: Transaction, prefix: bytes) -> list[tuple[bytes, bytes]]:
+def _list_rows(txn: Transaction, prefix: bytes) -> list[tuple[bytes, bytes]]:
     start = keys.upload(prefix)
     return list(txn.scan(start, keys.after(start)))
 
 
-def _account(txn: Transaction, prefix: bytes) -> record_pb2.AccountRecord:
+def _read_account(txn: Transaction, prefix: bytes) -> record_pb2.AccountRecord:
     # The record is only read, because an upload does not change its account until a message
     # references the blob.
     account = txn.read(keys.account_record(prefix), record_pb2.AccountRecord)
     if account is None:
-        raise account_not_found()
+        raise account_not_found_error()
     return account
 
 
-def _check_form(asked: command_pb2.BeginUpload, request_id: bytes) -> None:
+def _validate_begin(arguments: command_pb2.BeginUpload, request_id: bytes) -> None:
     if not request_id:
-        raise bad_field("request_id: is required because it identifies the upload")
-    if not asked.size_bytes:
-        raise bad_field("size_bytes: must not be 0")
-    if len(asked.sha256) != 32:
-        raise bad_field("sha256: must be 32 bytes long")
-    if asked.size_bytes > rules.UPLOAD_MAX_BYTES:
-        raise Refused(
+        raise bad_field_error("request_id: is required because it identifies the upload")
+    if not arguments.size_bytes:
+        raise bad_field_error("size_bytes: must not be 0")
+    if len(arguments.sha256) != 32:
+        raise bad_field_error("sha256: must be 32 bytes long")
+    if arguments.size_bytes > rules.UPLOAD_MAX_BYTES:
+        raise MailstoreError(
             error_pb2.ERROR_REASON_MESSAGE_TOO_LARGE,
             "the upload is too large",
-            {"size_bytes": asked.size_bytes, "max_bytes": rules.UPLOAD_MAX_BYTES},
+            {"size_bytes": arguments.size_bytes, "max_bytes": rules.UPLOAD_MAX_BYTES},
         )
 
 
-def _reply(account: record_pb2.AccountRecord, upload: record_pb2.UploadRecord) -> command_pb2.Reply:
+def _make_reply(
+    account: record_pb2.AccountRecord, upload: record_pb2.UploadRecord
+) -> command_pb2.Reply:
     outcome = command_pb2.UploadOutcome(
         offset_bytes=upload.received_bytes, expires_ms=upload.expires_ms
     )
-    if upload.parts and _complete(upload):
+    if upload.parts and _is_complete(upload):
         first = upload.parts[0]
         outcome.blob.index, outcome.blob.ordinal = first.index, first.ordinal
-    return command_pb2.Reply(format=rules.FORMAT, upload=outcome, state=state_of(account))
+    return command_pb2.Reply(format=rules.FORMAT, upload=outcome, state=to_account_state(account))

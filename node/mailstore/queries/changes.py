@@ -15,12 +15,12 @@ from typing import NamedTuple, TypeAlias, TypeVar
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
-from mailraft.node.mailstore.accounts.account_change import prefix_of
-from mailraft.node.mailstore.errors import Refused
+from mailraft.node.mailstore.accounts.account_change import account_key_prefix
+from mailraft.node.mailstore.errors import MailstoreError
 from mailraft.node.mailstore.queries import queries
 from mailraft.v1 import error_pb2
 
-Kind: TypeAlias = record_pb2.ObjectKind.ValueType
+ObjectKind: TypeAlias = record_pb2.ObjectKind.ValueType
 # Threads have no records and therefore no ObjectKind value. A thread changes when a message joins
 # or leaves it (RFC 8621 section 3).
 THREAD = record_pb2.ObjectKind.ValueType(100)
@@ -31,14 +31,14 @@ _DESTROYED = record_pb2.CHANGE_KIND_DESTROYED
 
 # The maximum number of changes, of any kind, that one page scans. It limits the time spent on the
 # event loop.
-WALKED_MAX = 8_000
+SCANNED_CHANGES_MAX = 8_000
 # The maximum number of change records that a summary reads. Beyond it, the summary reports that
 # anything may have changed.
-SUMMED_ROWS_MAX = 200
-SUMMED_MAILBOXES_MAX = 100
+SUMMARY_ROWS_MAX = 200
+SUMMARY_MAILBOXES_MAX = 100
 
 
-class Place(NamedTuple):
+class ChangePosition(NamedTuple):
     """A position in an account's change history.
 
     It covers all changes up to `modseq` and the first `position` changes of the next MODSEQ.
@@ -54,7 +54,7 @@ class Place(NamedTuple):
 
 
 @dataclass(slots=True)
-class Changed:
+class ChangedObjects:
     """The numbers of the created, updated and destroyed objects of one kind.
 
     Each number is in only one list, and each list is in the order of first change.
@@ -67,27 +67,27 @@ class Changed:
     only_counts: bool = False
 
     @property
-    def any(self) -> bool:
+    def has_changes(self) -> bool:
         return bool(self.created or self.updated or self.destroyed)
 
 
 @dataclass(frozen=True, slots=True)
-class Changes:
-    kinds: dict[Kind, Changed]
-    place: Place
+class AccountChanges:
+    kinds: dict[ObjectKind, ChangedObjects]
+    position: ChangePosition
     more: bool
 
 
 @dataclass(frozen=True, slots=True)
-class Summary:
+class ChangeSummary:
     """The kinds of objects and the mailboxes that changed. None means too many to list."""
 
     modseq: int
-    kinds: frozenset[Kind] | None
+    kinds: frozenset[ObjectKind] | None
     mailboxes: dict[int, int] | None  # Maps each mailbox number to its current highest_modseq.
 
 
-class _Fate:
+class _NetChange:
     """The net effect of a page of changes on one object: whether it existed before and after."""
 
     __slots__ = ("existed", "exists")
@@ -97,87 +97,101 @@ class _Fate:
         self.exists = change != _DESTROYED
 
 
-class _Page:
+class _ChangePage:
     """Collects changes until the page contains the requested number of object ids."""
 
-    def __init__(self, kinds: Collection[Kind] | None, count: int) -> None:
+    def __init__(self, kinds: Collection[ObjectKind] | None, count: int) -> None:
         self._threads_wanted = kinds is None or THREAD in kinds
         self._kinds, self._count = kinds, count
-        self._fates: dict[tuple[Kind, int], _Fate] = {}
-        self._walked = 0
+        self._net_changes: dict[tuple[ObjectKind, int], _NetChange] = {}
+        self._scanned = 0
         # Maps each thread to the net changes of the messages that joined or left it.
-        self.threads: dict[int, dict[int, _Fate]] = {}
+        self.threads: dict[int, dict[int, _NetChange]] = {}
 
-    def take(self, change: record_pb2.ObjectChange) -> bool:
+    def try_add(self, change: record_pb2.ObjectChange) -> bool:
         """Add a change to the page and return True, or return False if the page is full."""
         key = change.object, change.number
         wanted = self._kinds is None or change.object in self._kinds
         thread = change.thread if self._threads_wanted else 0
-        new = (wanted and key not in self._fates) + (thread > 0 and thread not in self.threads)
-        ids = len(self._fates) + len(self.threads)
-        if (ids and new and ids + new > self._count) or self._walked >= WALKED_MAX:
+        new = (wanted and key not in self._net_changes) + (
+            thread > 0 and thread not in self.threads
+        )
+        ids = len(self._net_changes) + len(self.threads)
+        if (ids and new and ids + new > self._count) or self._scanned >= SCANNED_CHANGES_MAX:
             return False
-        self._walked += 1
+        self._scanned += 1
         if wanted:
-            _meet(self._fates, key, change.change)
+            _merge_change(self._net_changes, key, change.change)
         if thread:
-            _meet(self.threads.setdefault(thread, {}), change.number, change.change)
+            _merge_change(self.threads.setdefault(thread, {}), change.number, change.change)
         return True
 
-    def lists(self) -> dict[Kind, Changed]:
-        found: dict[Kind, Changed] = {}
-        for (kind, number), fate in self._fates.items():
-            _list(found.setdefault(kind, Changed()), number, fate)
-        return found
+    def group_by_kind(self) -> dict[ObjectKind, ChangedObjects]:
+        by_kind: dict[ObjectKind, ChangedObjects] = {}
+        for (kind, number), net_change in self._net_changes.items():
+            _classify(by_kind.setdefault(kind, ChangedObjects()), number, net_change)
+        return by_kind
 
-    def threads_changed(self, view: View, prefix: bytes, *, whole: bool) -> Changed:
+    def list_changed_threads(
+        self, view: View, prefix: bytes, *, is_last_page: bool
+    ) -> ChangedObjects:
         """Return the threads that this page's message changes created, updated or destroyed.
 
         A thread exists while it has a message. If the page is not the last one, the current state
         can be newer than the page, so the next page may report the same thread again.
         """
-        found = Changed()
-        for thread, fates in self.threads.items():
-            fate = _Fate(record_pb2.CHANGE_KIND_UPDATED)
-            fate.exists = _any_member(view, prefix, thread, ())
-            if not any(each.existed for each in fates.values()):
+        changed = ChangedObjects()
+        for thread, net_changes in self.threads.items():
+            net_change = _NetChange(record_pb2.CHANGE_KIND_UPDATED)
+            net_change.exists = _has_member(view, prefix, thread, ())
+            if not any(each.existed for each in net_changes.values()):
                 # The thread existed before if it has a message that was not added within this page.
-                first = fates.get(thread)  # A thread has the number of its first message.
-                began = first is not None and not first.existed
-                fate.existed = _any_member(view, prefix, thread, fates) if whole else not began
-            _list(found, thread, fate)
-        return found
+                first = net_changes.get(thread)  # A thread has the number of its first message.
+                started_in_page = first is not None and not first.existed
+                net_change.existed = (
+                    _has_member(view, prefix, thread, net_changes)
+                    if is_last_page
+                    else not started_in_page
+                )
+            _classify(changed, thread, net_change)
+        return changed
 
 
 K = TypeVar("K")
 
 
-def _meet(fates: dict[K, _Fate], key: K, change: record_pb2.ChangeKind.ValueType) -> None:
-    fates.setdefault(key, _Fate(change)).exists = change != _DESTROYED
+def _merge_change(
+    net_changes: dict[K, _NetChange], key: K, change: record_pb2.ChangeKind.ValueType
+) -> None:
+    net_changes.setdefault(key, _NetChange(change)).exists = change != _DESTROYED
 
 
-def _list(changed: Changed, number: int, fate: _Fate) -> None:
-    if not fate.existed:
-        if fate.exists:
+def _classify(changed: ChangedObjects, number: int, net_change: _NetChange) -> None:
+    if not net_change.existed:
+        if net_change.exists:
             changed.created.append(number)
-    elif fate.exists:
+    elif net_change.exists:
         changed.updated.append(number)
     else:
         changed.destroyed.append(number)
 
 
-def _any_member(view: View, prefix: bytes, thread: int, but: Collection[int]) -> bool:
+def _has_member(view: View, prefix: bytes, thread: int, excluded: Collection[int]) -> bool:
     """Return whether a thread contains any message whose number is not in `excluded`."""
     start = keys.thread_member(prefix, thread)
     for key, _ in view.scan(start, keys.thread_member(prefix, thread + 1)):
-        if keys.message_of(key) not in but:
+        if keys.parse_message_number(key) not in excluded:
             return True
     return False
 
 
-def changes(
-    view: View, account_id: str, since: Place, kinds: Collection[Kind] | None, count: int
-) -> Changes:
+def list_changes(
+    view: View,
+    account_id: str,
+    since: ChangePosition,
+    kinds: Collection[ObjectKind] | None,
+    count: int,
+) -> AccountChanges:
     """Return a page of up to `count` ids of objects that changed after the position `since`.
 
     Only the given `kinds` of objects are listed, or all kinds if it is None. An object that was
@@ -185,68 +199,68 @@ def changes(
     and then destroyed, as destroyed; destroyed and then undeleted, as updated. Raises STATE_TOO_OLD
     if the history was trimmed.
     """
-    prefix, record = prefix_of(account_id), queries.account(view, account_id)
-    page = _Page(kinds, count)
-    place, full = since, False
-    for modseq, row in _rows(view, prefix, since, record.modseq):
+    prefix, record = account_key_prefix(account_id), queries.get_account(view, account_id)
+    page = _ChangePage(kinds, count)
+    position, full = since, False
+    for modseq, row in _scan_records(view, prefix, since, record.modseq):
         begin = since.position if modseq == since.modseq + 1 else 0
         for index in range(begin, len(row.changes)):
-            if not page.take(row.changes[index]):
-                place, full = Place(modseq - 1, index), True
+            if not page.try_add(row.changes[index]):
+                position, full = ChangePosition(modseq - 1, index), True
                 break
         if full:
             break
-        place = Place(modseq)
-    found = page.lists()
-    mailboxes = found.get(_MAILBOX)
+        position = ChangePosition(modseq)
+    by_kind = page.group_by_kind()
+    mailboxes = by_kind.get(_MAILBOX)
     if mailboxes is not None and mailboxes.updated:
-        mailboxes.only_counts = _only_counts(view, prefix, mailboxes.updated, since)
+        mailboxes.only_counts = _have_only_counts_changed(view, prefix, mailboxes.updated, since)
     if page.threads:
-        found[THREAD] = page.threads_changed(view, prefix, whole=not full)
-    listed = {kind: each for kind, each in found.items() if each.any}
-    return Changes(listed, place, full)
+        by_kind[THREAD] = page.list_changed_threads(view, prefix, is_last_page=not full)
+    listed = {kind: each for kind, each in by_kind.items() if each.has_changes}
+    return AccountChanges(listed, position, full)
 
 
-def summary(view: View, account_id: str, since: Place) -> Summary:
+def summarize_changes(view: View, account_id: str, since: ChangePosition) -> ChangeSummary:
     """Return the kinds of objects and the mailboxes that changed after the position `since`.
 
     Raises STATE_TOO_OLD if the history was trimmed.
     """
-    prefix, record = prefix_of(account_id), queries.account(view, account_id)
-    kinds: set[Kind] = set()
+    prefix, record = account_key_prefix(account_id), queries.get_account(view, account_id)
+    kinds: set[ObjectKind] = set()
     numbers: dict[int, None] = {}
-    for count, (_, row) in enumerate(_rows(view, prefix, since, record.modseq)):
-        if count >= SUMMED_ROWS_MAX:
-            return Summary(record.modseq, None, None)
+    for count, (_, row) in enumerate(_scan_records(view, prefix, since, record.modseq)):
+        if count >= SUMMARY_ROWS_MAX:
+            return ChangeSummary(record.modseq, None, None)
         for change in row.changes:
             kinds.add(change.object)
             if change.thread:
                 kinds.add(THREAD)
             if change.object == _MAILBOX:
                 numbers[change.number] = None
-    if len(numbers) > SUMMED_MAILBOXES_MAX:
-        return Summary(record.modseq, frozenset(kinds), None)
+    if len(numbers) > SUMMARY_MAILBOXES_MAX:
+        return ChangeSummary(record.modseq, frozenset(kinds), None)
     mailboxes: dict[int, int] = {}
     for number in numbers:
         stored = view.get(keys.mailbox_record(prefix, number))
         if stored is not None:
             mailboxes[number] = record_pb2.MailboxRecord.FromString(stored).highest_modseq
-    return Summary(record.modseq, frozenset(kinds), mailboxes)
+    return ChangeSummary(record.modseq, frozenset(kinds), mailboxes)
 
 
-def check_held(view: View, account_id: str, since: Place) -> None:
+def check_retained(view: View, account_id: str, since: ChangePosition) -> None:
     """Raise STATE_TOO_OLD if any change after the position `since` has been trimmed."""
-    prefix, record = prefix_of(account_id), queries.account(view, account_id)
-    for _ in _rows(view, prefix, since, record.modseq):
+    prefix, record = account_key_prefix(account_id), queries.get_account(view, account_id)
+    for _ in _scan_records(view, prefix, since, record.modseq):
         return
 
 
-def state_too_old(message: str) -> Refused:
-    return Refused(error_pb2.ERROR_REASON_STATE_TOO_OLD, message)
+def state_too_old_error(message: str) -> MailstoreError:
+    return MailstoreError(error_pb2.ERROR_REASON_STATE_TOO_OLD, message)
 
 
-def _rows(
-    view: View, prefix: bytes, since: Place, last: int
+def _scan_records(
+    view: View, prefix: bytes, since: ChangePosition, last: int
 ) -> Iterator[tuple[int, record_pb2.ChangeRecord]]:
     """Yield the change records after `since` up to the MODSEQ `last`, each with its MODSEQ.
 
@@ -261,12 +275,14 @@ def _rows(
         yield modseq, record_pb2.ChangeRecord.FromString(value)
         expected += 1
     if expected <= last:
-        raise state_too_old(
+        raise state_too_old_error(
             f"the changes at MODSEQ {expected} are no longer retained; resynchronize in full"
         )
 
 
-def _only_counts(view: View, prefix: bytes, numbers: list[int], since: Place) -> bool:
+def _have_only_counts_changed(
+    view: View, prefix: bytes, numbers: list[int], since: ChangePosition
+) -> bool:
     for number in numbers:
         stored = view.get(keys.mailbox_record(prefix, number))
         if stored is None:

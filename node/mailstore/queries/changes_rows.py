@@ -30,26 +30,32 @@ from mailraft.node.engine import keys
 from mailraft.node.mailstore.transaction import Transaction
 
 
-def touch(
-    txn: Transaction, prefix: bytes, mailbox: int, uid: int, message: int, before: int, modseq: int
+def record_changed(
+    txn: Transaction,
+    prefix: bytes,
+    mailbox: int,
+    uid: int,
+    message: int,
+    previous_modseq: int,
+    modseq: int,
 ) -> None:
     """Record that a message changed in a mailbox at `modseq`.
 
     `previous_modseq` is the MODSEQ of the message's previous change there, or 0 if it has just
     arrived.
     """
-    if before == modseq:
+    if previous_modseq == modseq:
         return
-    if before:
-        txn.delete(keys.touched(prefix, mailbox, before, uid))
+    if previous_modseq:
+        txn.delete(keys.touched(prefix, mailbox, previous_modseq, uid))
     txn.put(keys.touched(prefix, mailbox, modseq, uid), keys.U64.pack(message))
 
 
-def vanish(
-    txn: Transaction, prefix: bytes, mailbox: int, uid: int, before: int, modseq: int
+def record_vanished(
+    txn: Transaction, prefix: bytes, mailbox: int, uid: int, previous_modseq: int, modseq: int
 ) -> None:
     """Record that a UID, last changed at `previous_modseq`, left a mailbox at `modseq`."""
-    txn.delete(keys.touched(prefix, mailbox, before, uid))
+    txn.delete(keys.touched(prefix, mailbox, previous_modseq, uid))
     txn.put(keys.vanished(prefix, mailbox, modseq, uid), b"")
 
 
@@ -58,7 +64,7 @@ def trim(txn: Transaction, prefix: bytes, mailbox: int, modseq: int) -> None:
     txn.delete_range(keys.vanished(prefix, mailbox), keys.vanished(prefix, mailbox, modseq + 1))
 
 
-def forget(txn: Transaction, prefix: bytes, mailbox: int) -> None:
+def delete_all(txn: Transaction, prefix: bytes, mailbox: int) -> None:
     """Delete all change rows of a deleted mailbox."""
     for family in (keys.touched, keys.vanished):
         txn.delete_range(family(prefix, mailbox), family(prefix, mailbox + 1))

@@ -15,21 +15,21 @@ from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
-from mailraft.node.mailstore.accounts.account_change import prefix_of
-from mailraft.node.mailstore.queries.changes import state_too_old
+from mailraft.node.mailstore.accounts.account_change import account_key_prefix
+from mailraft.node.mailstore.queries.changes import state_too_old_error
 
 ROWS_MAX = 200  # The maximum number of change records that one call reads from an account.
 
 
 @dataclass(frozen=True, slots=True)
-class AccountChange:
+class ShardFeedChange:
     """The change of one object, with the state of its account after that change."""
 
     change: record_pb2.ObjectChange
     state: command_pb2.AccountState
 
 
-def clock_ms(view: View) -> int:
+def read_clock_ms(view: View) -> int:
     stored = view.get(keys.SHARD_CLOCK)
     return 0 if stored is None else record_pb2.ClockRecord.FromString(stored).clock_ms
 
@@ -40,29 +40,35 @@ def check_time(view: View, since_ms: int) -> None:
     Zero is the clock of a shard that has not applied a command yet, so it is always accepted here;
     list_changes_since() checks it per account.
     """
-    if 0 < since_ms < clock_ms(view) - rules.CHANGES_KEPT_MS:
-        raise state_too_old("changes since this time are no longer retained; resynchronize in full")
+    if 0 < since_ms < read_clock_ms(view) - rules.CHANGES_KEPT_MS:
+        raise state_too_old_error(
+            "changes since this time are no longer retained; resynchronize in full"
+        )
 
 
-def changes_since(
+def list_changes_since(
     view: View, account_id: str, since_ms: int, after_modseq: int
-) -> tuple[list[AccountChange], int]:
+) -> tuple[list[ShardFeedChange], int]:
     """Return a page of an account's changes at or after `since_ms`, oldest first.
 
     A nonzero `after_modseq` continues a previous page. The second result is the `after_modseq` for
     the next page, or 0 after the last page. The deletion of an earlier account with this id is
     listed first. Raises STATE_TOO_OLD if the history was trimmed.
     """
-    prefix = prefix_of(account_id)
-    found = [] if after_modseq else list(_deleted(view, prefix, since_ms))
+    prefix = account_key_prefix(account_id)
+    changes = [] if after_modseq else list(_yield_account_deletion(view, prefix, since_ms))
     stored = view.get(keys.account_record(prefix))
     if stored is None:
-        return found, 0
+        return changes, 0
     account = record_pb2.AccountRecord.FromString(stored)
     if not since_ms:
         check_time(view, account.created_ms)
-    begin = after_modseq + 1 if after_modseq else _first_since(view, prefix, account, since_ms)
-    following = 0
+    begin = (
+        after_modseq + 1
+        if after_modseq
+        else _find_first_modseq_since(view, prefix, account, since_ms)
+    )
+    resume_modseq = 0
     end = keys.change(prefix, account.modseq + 1)
     for key, value in islice(view.scan(keys.change(prefix, begin), end), ROWS_MAX):
         modseq = int(keys.U64.unpack(key[-8:])[0])
@@ -72,12 +78,12 @@ def changes_since(
             modseq=modseq,
         )
         row = record_pb2.ChangeRecord.FromString(value)
-        found += [AccountChange(each, state) for each in row.changes]
-        following = modseq if modseq < account.modseq else 0
-    return found, following
+        changes += [ShardFeedChange(each, state) for each in row.changes]
+        resume_modseq = modseq if modseq < account.modseq else 0
+    return changes, resume_modseq
 
 
-def _first_since(
+def _find_first_modseq_since(
     view: View, prefix: bytes, account: record_pb2.AccountRecord, since_ms: int
 ) -> int:
     """Return the account's first MODSEQ whose change happened at or after `since_ms`.
@@ -101,7 +107,7 @@ def _first_since(
     return low
 
 
-def _deleted(view: View, prefix: bytes, since_ms: int) -> Iterator[AccountChange]:
+def _yield_account_deletion(view: View, prefix: bytes, since_ms: int) -> Iterator[ShardFeedChange]:
     stored = view.get(keys.tombstone(prefix))
     if stored is None:
         return
@@ -113,4 +119,4 @@ def _deleted(view: View, prefix: bytes, since_ms: int) -> Iterator[AccountChange
         state = command_pb2.AccountState(
             restore_epoch=row.restore_epoch, creation_index=row.creation_index, modseq=row.modseq
         )
-        yield AccountChange(change, state)
+        yield ShardFeedChange(change, state)

@@ -15,13 +15,17 @@ from mailraft.internal.v1 import record_pb2
 from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
 
-Cleared = frozenset[int]  # The numbers of the deleted mailboxes that are still being emptied.
-_NONE: Cleared = frozenset()
+ClearingMailboxes = frozenset[
+    int
+]  # The numbers of the deleted mailboxes that are still being emptied.
+_NONE: ClearingMailboxes = frozenset()
 # The number of rows that are counted at a time, to limit the time spent on the event loop.
 ROWS_MAX = 1_000
 
 
-def being_cleared(view: View, prefix: bytes, account: record_pb2.AccountRecord) -> Cleared:
+def find_clearing_mailboxes(
+    view: View, prefix: bytes, account: record_pb2.AccountRecord
+) -> ClearingMailboxes:
     """Return the numbers of an account's deleted mailboxes that are still being emptied.
 
     The set is almost always empty, and then nothing is read from storage.
@@ -33,7 +37,7 @@ def being_cleared(view: View, prefix: bytes, account: record_pb2.AccountRecord) 
     return frozenset(int.from_bytes(key[-4:]) for key, _ in rows)
 
 
-def stored_message(stored: bytes, cleared: Cleared) -> bytes | None:
+def filter_stored_message(stored: bytes, cleared: ClearingMailboxes) -> bytes | None:
     """Return a serialized message record without its memberships in deleted mailboxes.
 
     Returns None if no membership remains. If `cleared` is empty, the record is returned without
@@ -41,11 +45,13 @@ def stored_message(stored: bytes, cleared: Cleared) -> bytes | None:
     """
     if not cleared:
         return stored
-    record = message(stored, cleared)
+    record = decode_visible_message(stored, cleared)
     return None if record is None else record.SerializeToString()
 
 
-def message(stored: bytes, cleared: Cleared) -> record_pb2.MessageRecord | None:
+def decode_visible_message(
+    stored: bytes, cleared: ClearingMailboxes
+) -> record_pb2.MessageRecord | None:
     """Decode a message record and remove its memberships in deleted mailboxes.
 
     Returns None if no membership remains.
@@ -63,7 +69,7 @@ def message(stored: bytes, cleared: Cleared) -> record_pb2.MessageRecord | None:
 # ---- Counting the messages of deleted mailboxes --------------------------------------------------
 
 
-class Part(NamedTuple):
+class UidRangeUsage(NamedTuple):
     """The count and size of the messages in a UID range of a deleted mailbox.
 
     Messages that are also in an existing mailbox are excluded. A message that is in several deleted
@@ -76,39 +82,45 @@ class Part(NamedTuple):
     size_bytes: int
 
 
-def count_on(view: View, prefix: bytes, cleared: Cleared, mailbox: int, parts: list[Part]) -> bool:
+def count_next_range(
+    view: View, prefix: bytes, cleared: ClearingMailboxes, mailbox: int, parts: list[UidRangeUsage]
+) -> bool:
     """Count the next UID range of a deleted mailbox, and return whether counting is complete.
 
     Ranges are appended to `parts`, highest UIDs first. A range that has been partly removed since
     it was counted is counted again.
     """
-    whole = keys.uid_mailbox(prefix, mailbox)
-    lowest, _ = next(view.scan(whole, keys.after(whole)), (b"", b""))
+    index_prefix = keys.uid_mailbox(prefix, mailbox)
+    lowest, _ = next(view.scan(index_prefix, keys.after(index_prefix)), (b"", b""))
     if not lowest:
         parts.clear()
         return True
-    first = keys.uid_of(lowest)
+    first = keys.parse_uid(lowest)
     while parts and parts[-1].last < first:
         parts.pop()
     if parts and parts[-1].first < first:
-        parts.append(_count(view, prefix, cleared, mailbox, parts.pop().last + 1))
+        parts.append(_count_range(view, prefix, cleared, mailbox, parts.pop().last + 1))
     if not parts:
-        parts.append(_count(view, prefix, cleared, mailbox, None))
+        parts.append(_count_range(view, prefix, cleared, mailbox, None))
     elif parts[-1].first > first:
-        parts.append(_count(view, prefix, cleared, mailbox, parts[-1].first))
+        parts.append(_count_range(view, prefix, cleared, mailbox, parts[-1].first))
     return parts[-1].first == first
 
 
-def _count(view: View, prefix: bytes, cleared: Cleared, mailbox: int, below: int | None) -> Part:
-    whole = keys.uid_mailbox(prefix, mailbox)
-    end = keys.after(whole) if below is None else keys.uid(prefix, mailbox, below)
-    rows = list(islice(view.scan(whole, end, reverse=True), ROWS_MAX))
+def _count_range(
+    view: View, prefix: bytes, cleared: ClearingMailboxes, mailbox: int, below: int | None
+) -> UidRangeUsage:
+    index_prefix = keys.uid_mailbox(prefix, mailbox)
+    end = keys.after(index_prefix) if below is None else keys.uid(prefix, mailbox, below)
+    rows = list(islice(view.scan(index_prefix, end, reverse=True), ROWS_MAX))
     messages = size_bytes = 0
-    for stored in view.get_many(keys.messages_named(prefix, [message for _, message in rows])):
+    for stored in view.get_many(keys.message_records(prefix, [message for _, message in rows])):
         assert stored is not None, "an index row refers to a missing message"
         record = record_pb2.MessageRecord.FromString(stored)
-        held_by = {each.mailbox for each in record.memberships}
-        if held_by <= cleared and max(held_by) == mailbox:
+        mailboxes = {each.mailbox for each in record.memberships}
+        if mailboxes <= cleared and max(mailboxes) == mailbox:
             messages += 1
             size_bytes += record.size_bytes
-    return Part(keys.uid_of(rows[-1][0]), keys.uid_of(rows[0][0]), messages, size_bytes)
+    return UidRangeUsage(
+        keys.parse_uid(rows[-1][0]), keys.parse_uid(rows[0][0]), messages, size_bytes
+    )

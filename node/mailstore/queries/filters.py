@@ -15,12 +15,12 @@ from bisect import bisect_right
 from collections.abc import Callable, Sequence
 
 from mailraft.internal.v1 import record_pb2
-from mailraft.mime.folding import containing
+from mailraft.mime.folding import build_matcher
 from mailraft.mime.message_text import SearchableText
-from mailraft.node.mailstore.errors import Refused, bad_field, mailbox_not_found
+from mailraft.node.mailstore.errors import MailstoreError, bad_field_error, mailbox_not_found_error
 from mailraft.v1 import error_pb2, message_pb2, search_pb2
 from mailraft.wire import tokens
-from mailraft.wire.derived_text import folded_field, header_texts
+from mailraft.wire.derived_text import fold_field, get_header_values
 
 LEVELS_MAX = 16
 NODES_MAX = 256
@@ -35,7 +35,7 @@ _TEXT_FIELDS = {
 }
 
 
-class Candidate:
+class SearchCandidate:
     """A message that is being tested against a filter.
 
     Its parsed metadata is decoded on first use, and each header field is case-folded only once,
@@ -51,10 +51,10 @@ class Candidate:
         self._derived: message_pb2.Derived | None = None
         self._folded: dict[str, str | None] = {}
 
-    def folded(self, name: str) -> str | None:
+    def fold_field(self, name: str) -> str | None:
         """Return the case-folded values of a header field, or None if the metadata lacks it."""
         if name not in self._folded:
-            self._folded[name] = folded_field(self.derived, name)
+            self._folded[name] = fold_field(self.derived, name)
         return self._folded[name]
 
     @property
@@ -71,19 +71,21 @@ class Candidate:
 
 # A predicate returns None if the result depends on message text or thread keywords that have not
 # been read.
-Test = Callable[[Candidate], bool | None]
+MessagePredicate = Callable[[SearchCandidate], bool | None]
 # Returns the keywords that all messages of a thread have and those that at least one has, or None
 # if the thread has not been read yet.
-KeywordsOf = Callable[[int], tuple[frozenset[str], frozenset[str]] | None]
+ThreadKeywordsLookup = Callable[[int], tuple[frozenset[str], frozenset[str]] | None]
 # Takes a mailbox number and a UIDVALIDITY, and raises MailstoreError on a mismatch.
 CheckUidValidity = Callable[[int, int], None]
 
 
-def unsupported(what: str) -> Refused:
-    return Refused(error_pb2.ERROR_REASON_FILTER_UNSUPPORTED, f"filter: {what} is not supported")
+def unsupported_error(feature: str) -> MailstoreError:
+    return MailstoreError(
+        error_pb2.ERROR_REASON_FILTER_UNSUPPORTED, f"filter: {feature} is not supported"
+    )
 
 
-class Compiler:
+class FilterCompiler:
     """Compiles a tree of search conditions into a single predicate.
 
     `mailbox` is the number of the mailbox that is searched, or 0 for all mailboxes. With
@@ -95,200 +97,206 @@ class Compiler:
         self,
         mailbox: int,
         check_uid_validity: CheckUidValidity,
-        keywords_of: KeywordsOf,
+        get_thread_keywords: ThreadKeywordsLookup,
         *,
-        own_record: bool = False,
+        record_only: bool = False,
     ) -> None:
         self._mailbox, self._check = mailbox, check_uid_validity
-        self._keywords_of, self._own_record = keywords_of, own_record
+        self._get_thread_keywords, self._record_only = get_thread_keywords, record_only
         self._nodes = 0
 
-    def compile(self, asked: search_pb2.MessageFilter) -> Test:
+    def compile(self, condition: search_pb2.MessageFilter) -> MessagePredicate:
         """Compile a filter into a predicate on messages.
 
         Raises BAD_FIELD, FILTER_UNSUPPORTED, UID_VALIDITY_MISMATCH or MAILBOX_NOT_FOUND.
         """
-        if asked.ByteSize() > FILTER_MAX_BYTES:
-            raise bad_field(f"filter: must be at most {FILTER_MAX_BYTES} bytes long")
-        return self._node(asked, 1)
+        if condition.ByteSize() > FILTER_MAX_BYTES:
+            raise bad_field_error(f"filter: must be at most {FILTER_MAX_BYTES} bytes long")
+        return self._compile_node(condition, 1)
 
-    def _node(self, asked: search_pb2.MessageFilter, level: int) -> Test:
+    def _compile_node(self, condition: search_pb2.MessageFilter, level: int) -> MessagePredicate:
         self._nodes += 1
         if level > LEVELS_MAX or self._nodes > NODES_MAX:
-            raise bad_field(
+            raise bad_field_error(
                 f"filter: must have at most {LEVELS_MAX} levels of nesting and {NODES_MAX} "
                 "conditions"
             )
-        kind = asked.WhichOneof("condition")
+        kind = condition.WhichOneof("condition")
         match kind:
             case None:
-                raise bad_field("filter: exactly one condition must be set")
+                raise bad_field_error("filter: exactly one condition must be set")
             case "all_of":
-                return _first(False, self._several(asked.all_of, level))
+                return _combine(False, self._compile_list(condition.all_of, level))
             case "any_of":
-                return _first(True, self._several(asked.any_of, level))
+                return _combine(True, self._compile_list(condition.any_of, level))
             case "none_of":
-                test = _first(True, self._several(asked.none_of, level))
+                test = _combine(True, self._compile_list(condition.none_of, level))
                 return lambda each: None if (found := test(each)) is None else not found
             case "header" | "text" | "sent" | "has_attachment":
-                if self._own_record:
-                    raise unsupported(f"{kind} in a listing (use search instead)")
-                return self._derived(kind, asked)
+                if self._record_only:
+                    raise unsupported_error(f"{kind} in a listing (use search instead)")
+                return self._compile_derived(kind, condition)
             case "in_mailbox_id" | "in_other_than" | "deleted" | "saved" | "uid_set":
-                return self._membership(kind, asked)
+                return self._compile_membership(kind, condition)
             case (
                 "all_in_thread_have_keyword"
                 | "some_in_thread_have_keyword"
                 | "none_in_thread_have_keyword"
             ):
-                if self._own_record:
-                    raise unsupported(f"{kind} in a listing (use search instead)")
-                return self._thread(kind, getattr(asked, kind).lower())
+                if self._record_only:
+                    raise unsupported_error(f"{kind} in a listing (use search instead)")
+                return self._compile_thread(kind, getattr(condition, kind).lower())
             case _:
-                return _record(kind, asked)
+                return _compile_record_condition(kind, condition)
 
-    def _several(self, asked: search_pb2.FilterList, level: int) -> list[Test]:
-        if not asked.filters:
-            raise bad_field("filter: a list of conditions must not be empty")
-        return [self._node(each, level + 1) for each in asked.filters]
+    def _compile_list(self, condition: search_pb2.FilterList, level: int) -> list[MessagePredicate]:
+        if not condition.filters:
+            raise bad_field_error("filter: a list of conditions must not be empty")
+        return [self._compile_node(each, level + 1) for each in condition.filters]
 
     # ---- Conditions on mailbox memberships -------------------------------------------------------
 
-    def _membership(self, kind: str, asked: search_pb2.MessageFilter) -> Test:
+    def _compile_membership(
+        self, kind: str, condition: search_pb2.MessageFilter
+    ) -> MessagePredicate:
         match kind:
             case "in_mailbox_id":
-                wanted = _mailbox_number(asked.in_mailbox_id)
+                wanted = _parse_mailbox_number(condition.in_mailbox_id)
                 return lambda each: any(m.mailbox == wanted for m in each.record.memberships)
             case "in_other_than":
-                but = {_mailbox_number(each) for each in asked.in_other_than.ids}
-                return lambda each: any(m.mailbox not in but for m in each.record.memberships)
+                excluded = {_parse_mailbox_number(each) for each in condition.in_other_than.ids}
+                return lambda each: any(m.mailbox not in excluded for m in each.record.memberships)
             case "deleted":
-                flag = asked.deleted
-                return lambda each: any(m.deleted == flag for m in self._members(each))
+                flag = condition.deleted
+                return lambda each: any(m.deleted == flag for m in self._select_memberships(each))
             case "saved":
-                begin, end = _bounds(asked.saved)
-                return lambda each: any(begin <= m.saved_ms < end for m in self._members(each))
+                begin, end = _to_bounds(condition.saved)
+                return lambda each: any(
+                    begin <= m.saved_ms < end for m in self._select_memberships(each)
+                )
             case _:
-                return self._uids(asked)
+                return self._compile_uid_set(condition)
 
-    def _members(self, each: Candidate) -> Sequence[record_pb2.MembershipRecord]:
+    def _select_memberships(self, each: SearchCandidate) -> Sequence[record_pb2.MembershipRecord]:
         """Return a message's membership in the searched mailbox, or all if none is specified."""
         if not self._mailbox:
             return each.record.memberships
         return [m for m in each.record.memberships if m.mailbox == self._mailbox]
 
-    def _uids(self, asked: search_pb2.MessageFilter) -> Test:
-        numbers = list(asked.uid_set.ranges)
-        mailbox = _mailbox_number(asked.uid_set.mailbox_id)
+    def _compile_uid_set(self, condition: search_pb2.MessageFilter) -> MessagePredicate:
+        numbers = list(condition.uid_set.ranges)
+        mailbox = _parse_mailbox_number(condition.uid_set.mailbox_id)
         if len(numbers) % 2 or sorted(numbers) != numbers:
-            raise bad_field("filter: uid_set.ranges must be pairs of UIDs in ascending order")
-        self._check(mailbox, asked.uid_set.uid_validity)
+            raise bad_field_error("filter: uid_set.ranges must be pairs of UIDs in ascending order")
+        self._check(mailbox, condition.uid_set.uid_validity)
         firsts, lasts = numbers[::2], numbers[1::2]
 
-        def test(each: Candidate) -> bool:
+        def test(each: SearchCandidate) -> bool:
             for member in each.record.memberships:
                 if member.mailbox == mailbox:
-                    place = bisect_right(firsts, member.uid) - 1
-                    return place >= 0 and member.uid <= lasts[place]
+                    index = bisect_right(firsts, member.uid) - 1
+                    return index >= 0 and member.uid <= lasts[index]
             return False
 
         return test
 
     # ---- Conditions on all messages of the thread, including the candidate -----------------------
 
-    def _thread(self, kind: str, wanted: str) -> Test:
-        keywords_of = self._keywords_of
+    def _compile_thread(self, kind: str, wanted: str) -> MessagePredicate:
+        get_thread_keywords = self._get_thread_keywords
         by_all, expected = kind.startswith("all_"), not kind.startswith("none_")
 
-        def test(each: Candidate) -> bool | None:
-            known = keywords_of(each.record.thread)
+        def test(each: SearchCandidate) -> bool | None:
+            known = get_thread_keywords(each.record.thread)
             if known is None:
                 return None
-            everywhere, somewhere = known
-            return (wanted in (everywhere if by_all else somewhere)) is expected
+            in_all, in_any = known
+            return (wanted in (in_all if by_all else in_any)) is expected
 
         return test
 
     # ---- Conditions on parsed metadata and text --------------------------------------------------
 
-    def _derived(self, kind: str, asked: search_pb2.MessageFilter) -> Test:
+    def _compile_derived(self, kind: str, condition: search_pb2.MessageFilter) -> MessagePredicate:
         match kind:
             case "sent":
-                begin, end = _bounds(asked.sent)
+                begin, end = _to_bounds(condition.sent)
                 return lambda each: each.sent_ms is not None and begin <= each.sent_ms < end
             case "has_attachment":
-                wanted = asked.has_attachment
+                wanted = condition.has_attachment
                 return lambda each: each.derived.has_attachment == wanted
             case "header":
-                return self._header(asked.header.name.lower(), asked.header.value)
+                return self._compile_header(condition.header.name.lower(), condition.header.value)
             case _:
-                return self._text(asked.text.field, asked.text.value)
+                return self._compile_text(condition.text.field, condition.text.value)
 
-    def _header(self, name: str, value: str) -> Test:
+    def _compile_header(self, name: str, value: str) -> MessagePredicate:
         if not name:
-            raise bad_field("filter: header.name must not be empty")
-        if header_texts(message_pb2.Derived(), name) is not None:
-            return _derived_header(name, value)
-        return _text_header(name, containing(value))
+            raise bad_field_error("filter: header.name must not be empty")
+        if get_header_values(message_pb2.Derived(), name) is not None:
+            return _match_derived_header(name, value)
+        return _match_full_header(name, build_matcher(value))
 
-    def _text(self, field: search_pb2.TextField.ValueType, value: str) -> Test:
+    def _compile_text(self, field: search_pb2.TextField.ValueType, value: str) -> MessagePredicate:
         if not value:
-            raise bad_field("filter: text.value must not be empty")
+            raise bad_field_error("filter: text.value must not be empty")
         if field in _TEXT_FIELDS:
-            return _derived_header(_TEXT_FIELDS[field], value)
-        contains = containing(value)
-        in_body = _in_text(lambda text: contains(text.body))
+            return _match_derived_header(_TEXT_FIELDS[field], value)
+        contains = build_matcher(value)
+        in_body = _match_text(lambda text: contains(text.body))
         match field:
             case search_pb2.TEXT_FIELD_BODY:
                 return in_body
             case search_pb2.TEXT_FIELD_WHOLE:
-                in_header = _in_text(lambda text: any(contains(each) for _, each in text.fields))
-                return _first(True, [in_header, in_body])
+                in_header = _match_text(lambda text: any(contains(each) for _, each in text.fields))
+                return _combine(True, [in_header, in_body])
             case search_pb2.TEXT_FIELD_ANY | search_pb2.TEXT_FIELD_UNSPECIFIED:
                 fields = _TEXT_FIELDS.values()  # tidy: a plain dict
-                return _first(True, [*(_derived_header(each, value) for each in fields), in_body])
+                return _combine(
+                    True, [*(_match_derived_header(each, value) for each in fields), in_body]
+                )
             case _:
-                raise bad_field("filter: text.field has an unknown value")
+                raise bad_field_error("filter: text.field has an unknown value")
 
 
-def _first(decides: bool, tests: Sequence[Test]) -> Test:
+def _combine(decisive: bool, tests: Sequence[MessagePredicate]) -> MessagePredicate:
     """Combine predicates with OR if `decisive` is True, or with AND if it is False.
 
     The combined predicate returns None if its result depends on a predicate that returned None.
     """
 
-    def test(each: Candidate) -> bool | None:
+    def test(each: SearchCandidate) -> bool | None:
         known = True
         for one in tests:
             found = one(each)
-            if found is decides:
-                return decides
+            if found is decisive:
+                return decisive
             known = known and found is not None
-        return (not decides) if known else None
+        return (not decisive) if known else None
 
     return test
 
 
-def _in_text(says: Callable[[SearchableText], bool]) -> Test:
-    return lambda each: None if each.text is None else says(each.text)
+def _match_text(matches: Callable[[SearchableText], bool]) -> MessagePredicate:
+    return lambda each: None if each.text is None else matches(each.text)
 
 
-def _text_header(name: str, contains: Callable[[str], bool]) -> Test:
-    return _in_text(
+def _match_full_header(name: str, contains: Callable[[str], bool]) -> MessagePredicate:
+    return _match_text(
         lambda text: any(name == field and contains(found) for field, found in text.fields)
     )
 
 
-def _derived_header(name: str, value: str) -> Test:
+def _match_derived_header(name: str, value: str) -> MessagePredicate:
     """Return a predicate that searches a header field in a message's parsed metadata.
 
     If the metadata was truncated, the predicate falls back to the full header of the message.
     """
-    contains = containing(value, name)
-    in_text = _text_header(name, lambda found: contains(found.replace('"', "")))
+    contains = build_matcher(value, name)
+    in_text = _match_full_header(name, lambda found: contains(found.replace('"', "")))
 
-    def test(each: Candidate) -> bool | None:
-        found = each.folded(name)
+    def test(each: SearchCandidate) -> bool | None:
+        found = each.fold_field(name)
         if found is not None and contains(found):
             return True
         return in_text(each) if each.derived.truncated else False
@@ -296,37 +304,37 @@ def _derived_header(name: str, value: str) -> Test:
     return test
 
 
-def _record(kind: str, asked: search_pb2.MessageFilter) -> Test:
+def _compile_record_condition(kind: str, condition: search_pb2.MessageFilter) -> MessagePredicate:
     match kind:
         case "has_keyword":
-            wanted = asked.has_keyword.lower()
+            wanted = condition.has_keyword.lower()
             return lambda each: wanted in each.record.keywords
         case "not_keyword":
-            unwanted = asked.not_keyword.lower()
+            unwanted = condition.not_keyword.lower()
             return lambda each: unwanted not in each.record.keywords
         case "size_min_bytes":
-            least = asked.size_min_bytes
+            least = condition.size_min_bytes
             return lambda each: each.record.size_bytes >= least
         case "size_below_bytes":
-            above = asked.size_below_bytes
+            above = condition.size_below_bytes
             return lambda each: each.record.size_bytes < above
         case "received":
-            begin, end = _bounds(asked.received)
+            begin, end = _to_bounds(condition.received)
             return lambda each: begin <= each.record.internal_time_ms < end
         case "thread_id":
-            thread = _number(tokens.parse_thread_id, asked.thread_id)
+            thread = _parse_number(tokens.parse_thread_id, condition.thread_id)
             return lambda each: each.record.thread == thread
         case "modseq_min":
-            modseq = asked.modseq_min
+            modseq = condition.modseq_min
             return lambda each: each.record.modseq >= modseq
         case "ids":
-            ids = {_number(tokens.parse_message_id, each) for each in asked.ids.ids}
+            ids = {_parse_number(tokens.parse_message_id, each) for each in condition.ids.ids}
             return lambda each: each.record.message in ids
         case _:
-            raise unsupported(kind)
+            raise unsupported_error(kind)
 
 
-def _number(parse: Callable[[str], int], text: str) -> int:
+def _parse_number(parse: Callable[[str], int], text: str) -> int:
     """Parse an object id into its number, or return -1, which matches nothing, if it is invalid."""
     try:
         return parse(text)
@@ -334,14 +342,14 @@ def _number(parse: Callable[[str], int], text: str) -> int:
         return -1
 
 
-def _mailbox_number(text: str) -> int:
-    number = _number(tokens.parse_mailbox_id, text)
+def _parse_mailbox_number(text: str) -> int:
+    number = _parse_number(tokens.parse_mailbox_id, text)
     if number < 0:
-        raise mailbox_not_found("no such mailbox")
+        raise mailbox_not_found_error("no such mailbox")
     return number
 
 
-def _bounds(asked: search_pb2.TimeRange) -> tuple[int, float]:
+def _to_bounds(condition: search_pb2.TimeRange) -> tuple[int, float]:
     """Return the half-open bounds of a time range. An absent bound is unlimited."""
-    begin = asked.from_ms if asked.HasField("from_ms") else -(1 << 63)
-    return begin, asked.below_ms if asked.HasField("below_ms") else float("inf")
+    begin = condition.from_ms if condition.HasField("from_ms") else -(1 << 63)
+    return begin, condition.below_ms if condition.HasField("below_ms") else float("inf")

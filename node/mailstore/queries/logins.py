@@ -8,17 +8,17 @@ from itertools import islice
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
-from mailraft.node.mailstore.accounts.account_change import prefix_of
+from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.accounts.logins import alias_key
-from mailraft.node.mailstore.errors import Refused
+from mailraft.node.mailstore.errors import MailstoreError
 from mailraft.v1 import error_pb2
 
 _FIRST, _END = keys.ALIASES
 
 
-def passwords(view: View, account_id: str) -> list[tuple[str, record_pb2.PasswordRecord]]:
+def list_passwords(view: View, account_id: str) -> list[tuple[str, record_pb2.PasswordRecord]]:
     """Return an account's passwords sorted by name, or an empty list if it does not exist."""
-    prefix = prefix_of(account_id)
+    prefix = account_key_prefix(account_id)
     if view.get(keys.account_record(prefix)) is None:
         return []
     start = keys.password(prefix)
@@ -28,27 +28,27 @@ def passwords(view: View, account_id: str) -> list[tuple[str, record_pb2.Passwor
     ]
 
 
-def alias(view: View, name: str) -> record_pb2.AliasRecord:
+def get_alias(view: View, name: str) -> record_pb2.AliasRecord:
     stored = view.get(alias_key(name))
     if stored is None:
-        raise Refused(error_pb2.ERROR_REASON_ALIAS_NOT_FOUND, "no such alias")
+        raise MailstoreError(error_pb2.ERROR_REASON_ALIAS_NOT_FOUND, "no such alias")
     return record_pb2.AliasRecord.FromString(stored)
 
 
-def aliases(
+def scan_aliases(
     view: View, after: bytes, count: int | None = None
 ) -> Iterator[tuple[bytes, str, record_pb2.AliasRecord]]:
     """Yield the key, name and record of each alias in the shard whose key follows `after`.
 
     An empty `after` starts at the first alias.
     """
-    for key, value in islice(view.scan(_behind(after), _END), count):
+    for key, value in islice(view.scan(_start_key_after(after), _END), count):
         yield key, keys.alias_name(key), record_pb2.AliasRecord.FromString(value)
 
 
 def has_more_aliases(view: View, after: bytes) -> bool:
-    return next(view.scan(_behind(after), _END), None) is not None
+    return next(view.scan(_start_key_after(after), _END), None) is not None
 
 
-def _behind(after: bytes) -> bytes:
+def _start_key_after(after: bytes) -> bytes:
     return after + b"\0" if after else _FIRST

@@ -17,21 +17,25 @@ from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
-from mailraft.node.mailstore.accounts.account_change import account_not_found, prefix_of, state_of
-from mailraft.node.mailstore.errors import Refused, bad_field, mailbox_not_found
+from mailraft.node.mailstore.accounts.account_change import (
+    account_key_prefix,
+    account_not_found_error,
+    to_account_state,
+)
+from mailraft.node.mailstore.errors import MailstoreError, bad_field_error, mailbox_not_found_error
 from mailraft.node.mailstore.queries import deleted_mailboxes
 from mailraft.v1 import error_pb2
 
 ROWS_MAX = 1_000  # The maximum number of records in one page.
-KEYWORDS_TOLD_MAX = 1_000  # The maximum number of keywords that are reported for one mailbox.
+KEYWORDS_REPORTED_MAX = 1_000  # The maximum number of keywords that are reported for one mailbox.
 # The maximum number of rows that one UID listing scans, to limit the time spent on the event loop.
 UIDS_MAX = 4_000
 
 # The account's record, if the caller has already read it from the same view.
-Known = record_pb2.AccountRecord | None
+KnownAccount = record_pb2.AccountRecord | None
 
 
-class Order(enum.IntEnum):
+class ListingOrder(enum.IntEnum):
     """The sort order of a mailbox listing. Page tokens contain these values, so never reuse one."""
 
     UID_ASCENDING = 1
@@ -46,7 +50,7 @@ class PageCursor:
 
     mailbox: int
     uid_validity: int
-    order: Order
+    order: ListingOrder
     last_uid: int
     last_received_ms: int = 0  # Used only when sorting by received time.
 
@@ -55,7 +59,7 @@ class PageCursor:
 class MessagePage:
     stored: tuple[bytes, ...]  # The serialized message records.
     uids: tuple[int, ...]  # The UID of each message in the listed mailbox.
-    following: PageCursor | None
+    next_cursor: PageCursor | None
 
     @property
     def messages(self) -> tuple[record_pb2.MessageRecord, ...]:
@@ -81,138 +85,143 @@ class BodyRow:
 # ---- Accounts ------------------------------------------------------------------------------------
 
 
-def account(view: View, account_id: str) -> record_pb2.AccountRecord:
-    stored = view.get(keys.account_record(prefix_of(account_id)))
+def get_account(view: View, account_id: str) -> record_pb2.AccountRecord:
+    stored = view.get(keys.account_record(account_key_prefix(account_id)))
     if stored is None:
-        raise account_not_found()
+        raise account_not_found_error()
     return record_pb2.AccountRecord.FromString(stored)
 
 
 def deletion_time_ms(view: View, account_id: str) -> int:
     """Return when an account with this id was last deleted, or 0 if that has never happened."""
-    stored = view.get(keys.tombstone(prefix_of(account_id)))
+    stored = view.get(keys.tombstone(account_key_prefix(account_id)))
     return 0 if stored is None else record_pb2.AccountTombstone.FromString(stored).deleted_ms
 
 
-def account_state(view: View, account_id: str) -> command_pb2.AccountState:
-    return state_of(account(view, account_id))
+def get_account_state(view: View, account_id: str) -> command_pb2.AccountState:
+    return to_account_state(get_account(view, account_id))
 
 
-def names(view: View, after: str) -> Iterator[tuple[str, bytes]]:
+def scan_account_names(view: View, after: str) -> Iterator[tuple[str, bytes]]:
     """Yield the id and key prefix of each existing or deleted account that follows `after`.
 
     An empty `after` starts at the first account. Each account costs one seek, however many messages
     it has. The order is stable but not alphabetical.
     """
-    start = keys.after(prefix_of(after)) if after else b""
+    start = keys.after(account_key_prefix(after)) if after else b""
     while key := next(view.scan(start, keys.SHARD_ROWS), (b"", b""))[0]:
-        name = keys.account_of(key)
+        name = keys.parse_account(key)
         prefix = key[: keys.ACCOUNT_HEADER_BYTES + len(name)]
         start = keys.after(prefix)
         yield name.decode(), prefix
 
 
-def accounts(
+def list_accounts(
     view: View, after: str, count: int
 ) -> tuple[list[tuple[str, record_pb2.AccountRecord]], str]:
     """Return a page of the shard's accounts that follow `after`, and the next `after`.
 
     The second result is empty after the last page.
     """
-    found: list[tuple[str, record_pb2.AccountRecord]] = []
-    for name, prefix in names(view, after):
-        if len(found) >= _bounded(count):
-            return found, found[-1][0]
+    records: list[tuple[str, record_pb2.AccountRecord]] = []
+    for name, prefix in scan_account_names(view, after):
+        if len(records) >= _clamp_page_size(count):
+            return records, records[-1][0]
         stored = view.get(keys.account_record(prefix))
         if stored is not None:
-            found.append((name, record_pb2.AccountRecord.FromString(stored)))
-    return found, ""
+            records.append((name, record_pb2.AccountRecord.FromString(stored)))
+    return records, ""
 
 
 # ---- Mailboxes -----------------------------------------------------------------------------------
 
 
-def mailbox(view: View, account_id: str, number: int) -> record_pb2.MailboxRecord:
-    return _mailbox(view, _existing(view, account_id), number)
+def get_mailbox(view: View, account_id: str, number: int) -> record_pb2.MailboxRecord:
+    return _read_mailbox(view, _require_account(view, account_id), number)
 
 
-def mailbox_by_role(view: View, account_id: str, role: int) -> record_pb2.MailboxRecord:
-    prefix = _existing(view, account_id)
+def get_mailbox_by_role(view: View, account_id: str, role: int) -> record_pb2.MailboxRecord:
+    prefix = _require_account(view, account_id)
     number = view.get(keys.mailbox_role(prefix, role))
     if number is None:
-        raise mailbox_not_found("no mailbox has this role")
-    return _mailbox(view, prefix, int.from_bytes(number))
+        raise mailbox_not_found_error("no mailbox has this role")
+    return _read_mailbox(view, prefix, int.from_bytes(number))
 
 
-def mailbox_by_path(view: View, account_id: str, names: Iterable[str]) -> record_pb2.MailboxRecord:
-    prefix, number = _existing(view, account_id), 0
+def get_mailbox_by_path(
+    view: View, account_id: str, names: Iterable[str]
+) -> record_pb2.MailboxRecord:
+    prefix, number = _require_account(view, account_id), 0
     for name in names:
-        found = view.get(keys.mailbox_name(prefix, number, name.encode()))
-        if found is None:
-            raise mailbox_not_found("no mailbox has this path")
-        number = int.from_bytes(found)
-    return _mailbox(view, prefix, number)
+        stored = view.get(keys.mailbox_name(prefix, number, name.encode()))
+        if stored is None:
+            raise mailbox_not_found_error("no mailbox has this path")
+        number = int.from_bytes(stored)
+    return _read_mailbox(view, prefix, number)
 
 
-def mailboxes(
+def list_mailboxes(
     view: View, account_id: str, after: int, count: int
 ) -> tuple[list[record_pb2.MailboxRecord], int]:
     """Return a page of an account's mailboxes numbered above `after`, and the next `after`.
 
     Pass 0 for the first page. The second result is 0 after the last page.
     """
-    prefix = _existing(view, account_id)
+    prefix = _require_account(view, account_id)
     rows = view.scan(
         keys.mailbox_record(prefix, after + 1), keys.mailbox_record(prefix, rules.UINT32_MAX)
     )
-    found: list[record_pb2.MailboxRecord] = []
+    records: list[record_pb2.MailboxRecord] = []
     for _, value in rows:
-        if len(found) >= _bounded(count):
-            return found, found[-1].mailbox
-        found.append(record_pb2.MailboxRecord.FromString(value))
-    return found, 0
+        if len(records) >= _clamp_page_size(count):
+            return records, records[-1].mailbox
+        records.append(record_pb2.MailboxRecord.FromString(value))
+    return records, 0
 
 
 # ---- Messages ------------------------------------------------------------------------------------
 
 
-def message(
-    view: View, account_id: str, number: int, known: Known = None
+def get_message(
+    view: View, account_id: str, number: int, account_record: KnownAccount = None
 ) -> record_pb2.MessageRecord:
-    prefix, cleared = readable(view, account_id, known)
+    prefix, cleared = get_read_scope(view, account_id, account_record)
     stored = view.get(keys.message_record(prefix, number))
-    record = None if stored is None else deleted_mailboxes.message(stored, cleared)
+    record = None if stored is None else deleted_mailboxes.decode_visible_message(stored, cleared)
     if record is None:
-        raise Refused(error_pb2.ERROR_REASON_MESSAGE_NOT_FOUND, "no such message")
+        raise MailstoreError(error_pb2.ERROR_REASON_MESSAGE_NOT_FOUND, "no such message")
     return record
 
 
-def messages(
+def get_messages(
     view: View, account_id: str, numbers: Sequence[int]
 ) -> tuple[list[record_pb2.MessageRecord], list[int]]:
     """Return the requested messages that exist, in order, and the numbers of the missing ones."""
-    prefix, cleared = readable(view, account_id)
+    prefix, cleared = get_read_scope(view, account_id)
     if len(numbers) > ROWS_MAX:
-        raise bad_field(f"ids: must contain at most {ROWS_MAX} ids")
-    found, missing = [], []
+        raise bad_field_error(f"ids: must contain at most {ROWS_MAX} ids")
+    records, missing = [], []
     stored = view.get_many([keys.message_record(prefix, number) for number in numbers])
     for number, each in zip(numbers, stored, strict=True):
-        record = None if each is None else deleted_mailboxes.message(each, cleared)
+        record = None if each is None else deleted_mailboxes.decode_visible_message(each, cleared)
         if record is None:
             missing.append(number)
         else:
-            found.append(record)
-    return found, missing
+            records.append(record)
+    return records, missing
 
 
-def any_being_cleared(view: View, account_id: str, messages: Sequence[int]) -> bool:
+def is_any_being_cleared(view: View, account_id: str, messages: Sequence[int]) -> bool:
     """Return whether any of the messages is only in deleted mailboxes that await emptying."""
-    prefix, cleared = readable(view, account_id)
+    prefix, cleared = get_read_scope(view, account_id)
     found = view.get_many([keys.message_record(prefix, each) for each in messages])
-    return any(stored and deleted_mailboxes.message(stored, cleared) is None for stored in found)
+    return any(
+        stored and deleted_mailboxes.decode_visible_message(stored, cleared) is None
+        for stored in found
+    )
 
 
-def messages_by_uid(
+def get_messages_by_uid(
     view: View,
     account_id: str,
     number: int,
@@ -226,20 +235,20 @@ def messages_by_uid(
     UIDs are ignored (RFC 9051 section 6.4.9). Raises UID_VALIDITY_MISMATCH if the UIDVALIDITY of
     the mailbox has changed.
     """
-    prefix, cleared = readable(view, account_id)
-    check_uid_validity(_mailbox(view, prefix, number), uid_validity)
-    rows = (row for first, last in ranges for row in uid_rows(view, prefix, number, first, last))
-    taken = list(islice(rows, _bounded(count)))
-    following = next(rows, (0, b""))[0]
-    found = pointed_at(view, prefix, [target for _, target in taken], cleared)
-    return [(uid, each) for (uid, _), each in zip(taken, found, strict=True)], following
+    prefix, cleared = get_read_scope(view, account_id)
+    check_uid_validity(_read_mailbox(view, prefix, number), uid_validity)
+    rows = (row for first, last in ranges for row in scan_uids(view, prefix, number, first, last))
+    page_rows = list(islice(rows, _clamp_page_size(count)))
+    resume_uid = next(rows, (0, b""))[0]
+    found = read_indexed_messages(view, prefix, [target for _, target in page_rows], cleared)
+    return [(uid, each) for (uid, _), each in zip(page_rows, found, strict=True)], resume_uid
 
 
-def page(
+def list_messages(
     view: View,
     account_id: str,
     record: record_pb2.MailboxRecord,
-    order: Order,
+    order: ListingOrder,
     count: int,
     cursor: PageCursor | None = None,
 ) -> MessagePage:
@@ -248,26 +257,26 @@ def page(
     Raises BAD_PAGE_TOKEN if the cursor belongs to a different listing, and UID_VALIDITY_MISMATCH if
     the UIDVALIDITY of the mailbox has changed since the cursor was issued.
     """
-    prefix, cleared = readable(view, account_id)
+    prefix, cleared = get_read_scope(view, account_id)
     if cursor is not None:
         if (cursor.mailbox, cursor.order) != (record.mailbox, order):
-            raise Refused(
+            raise MailstoreError(
                 error_pb2.ERROR_REASON_BAD_PAGE_TOKEN,
                 "the page token belongs to a different listing",
             )
         check_uid_validity(record, cursor.uid_validity)
-    rows = _rows_behind(view, prefix, record.mailbox, order, cursor)
-    taken = list(islice(rows, _bounded(count)))
+    rows = _scan_after_cursor(view, prefix, record.mailbox, order, cursor)
+    page_rows = list(islice(rows, _clamp_page_size(count)))
     more = next(rows, None) is not None
-    found = _stored_at(view, prefix, [target for _, target in taken], cleared)
+    records = _read_indexed_records(view, prefix, [target for _, target in page_rows], cleared)
     return MessagePage(
-        tuple(found),
-        tuple(keys.uids_of(taken)),
-        _cursor_at(record, order, taken[-1][0]) if more else None,
+        tuple(records),
+        tuple(keys.parse_uids(page_rows)),
+        _make_cursor(record, order, page_rows[-1][0]) if more else None,
     )
 
 
-def uid_ranges(
+def list_uid_ranges(
     view: View, account_id: str, number: int, after: int = 0, rows: int = UIDS_MAX
 ) -> tuple[list[tuple[int, int]], int]:
     """Return a mailbox's UIDs above `after` as inclusive ranges, and the next `after`.
@@ -275,131 +284,145 @@ def uid_ranges(
     The second result is 0 when all UIDs have been listed. At most `rows` rows are scanned, so the
     caller can yield to the event loop between calls.
     """
-    prefix = _existing(view, account_id)
-    _mailbox(view, prefix, number)
-    found: list[tuple[int, int]] = []
+    prefix = _require_account(view, account_id)
+    _read_mailbox(view, prefix, number)
+    ranges: list[tuple[int, int]] = []
     last = after
-    for walked, (uid, _) in enumerate(uid_rows(view, prefix, number, after + 1, rules.UINT32_MAX)):
-        if walked >= rows:
-            return found, last
-        if found and found[-1][1] == uid - 1:
-            found[-1] = (found[-1][0], uid)
+    for scanned, (uid, _) in enumerate(
+        scan_uids(view, prefix, number, after + 1, rules.UINT32_MAX)
+    ):
+        if scanned >= rows:
+            return ranges, last
+        if ranges and ranges[-1][1] == uid - 1:
+            ranges[-1] = (ranges[-1][0], uid)
         else:
-            found.append((uid, uid))
+            ranges.append((uid, uid))
         last = uid
-    return found, 0
+    return ranges, 0
 
 
 def check_uid_validity(record: record_pb2.MailboxRecord, uid_validity: int) -> None:
     if record.uid_validity != uid_validity:
-        raise Refused(
+        raise MailstoreError(
             error_pb2.ERROR_REASON_UID_VALIDITY_MISMATCH,
             "the UIDVALIDITY of the mailbox has changed",
             {"mailbox": record.mailbox, "uid_validity": record.uid_validity},
         )
 
 
-def keywords_in_use(view: View, account_id: str, number: int) -> list[str]:
+def list_keywords(view: View, account_id: str, number: int) -> list[str]:
     """Return up to 1,000 sorted keywords that are in use in a mailbox (RFC 9051 section 7.3.5)."""
-    start = keys.keyword(prefix_of(account_id), number)
+    start = keys.keyword(account_key_prefix(account_id), number)
     rows = view.scan(start, keys.after(start))
-    return [key[len(start) :].decode() for key, _ in islice(rows, KEYWORDS_TOLD_MAX)]
+    return [key[len(start) :].decode() for key, _ in islice(rows, KEYWORDS_REPORTED_MAX)]
 
 
 # ---- Bodies --------------------------------------------------------------------------------------
 
 
-def body(view: View, account_id: str, index: int, ordinal: int) -> BodyRow:
+def get_body(view: View, account_id: str, index: int, ordinal: int) -> BodyRow:
     """Return the position, size and hash of a body that the account has access to.
 
     Raises BLOB_NOT_FOUND both for a missing body and for the body of another account.
     """
-    prefix = _existing(view, account_id)
+    prefix = _require_account(view, account_id)
     stored = view.get(keys.blob(index, ordinal))
     if stored is None or view.get(keys.blob_access(prefix, index, ordinal)) is None:
-        raise Refused(error_pb2.ERROR_REASON_BLOB_NOT_FOUND, "no such blob in this account")
+        raise MailstoreError(error_pb2.ERROR_REASON_BLOB_NOT_FOUND, "no such blob in this account")
     blob = record_pb2.BlobRecord.FromString(stored)
-    return _body_row(index, ordinal, blob)
+    return _to_body_row(index, ordinal, blob)
 
 
-def body_of_message(view: View, account_id: str, number: int, known: Known = None) -> BodyRow:
-    record = message(view, account_id, number, known)
+def get_message_body(
+    view: View, account_id: str, number: int, account_record: KnownAccount = None
+) -> BodyRow:
+    record = get_message(view, account_id, number, account_record)
     position = record.body
     index, ordinal = position.index, position.ordinal
     if record.size_bytes > rules.UPLOAD_PART_MIN_BYTES:  # A smaller body cannot have several parts.
         stored = view.get(keys.blob(index, ordinal))
         assert stored is not None, f"body {index}/{ordinal} has no blob record"
-        return _body_row(index, ordinal, record_pb2.BlobRecord.FromString(stored))
+        return _to_body_row(index, ordinal, record_pb2.BlobRecord.FromString(stored))
     return BodyRow(index, ordinal, record.size_bytes, record.stored_bytes, record.sha256)
 
 
-def upload(view: View, account_id: str, request_id: bytes) -> tuple[BodyRow, ...]:
+def get_upload_parts(view: View, account_id: str, request_id: bytes) -> tuple[BodyRow, ...]:
     """Return the parts of an upload received so far, in order, or none for an unknown upload."""
-    stored = view.get(keys.upload(prefix_of(account_id), request_id))
+    stored = view.get(keys.upload(account_key_prefix(account_id), request_id))
     if stored is None:
         return ()
-    return _parts(record_pb2.UploadRecord.FromString(stored).parts)
+    return _to_part_rows(record_pb2.UploadRecord.FromString(stored).parts)
 
 
 # ---- Helpers -------------------------------------------------------------------------------------
 
 
-def readable(
-    view: View, account_id: str, known: Known = None
-) -> tuple[bytes, deleted_mailboxes.Cleared]:
+def get_read_scope(
+    view: View, account_id: str, account_record: KnownAccount = None
+) -> tuple[bytes, deleted_mailboxes.ClearingMailboxes]:
     """Return an account's key prefix and its deleted mailboxes that are still being emptied.
 
     Every read of messages needs both.
     """
-    prefix = prefix_of(account_id)
-    return prefix, deleted_mailboxes.being_cleared(view, prefix, known or account(view, account_id))
+    prefix = account_key_prefix(account_id)
+    return prefix, deleted_mailboxes.find_clearing_mailboxes(
+        view, prefix, account_record or get_account(view, account_id)
+    )
 
 
-def _body_row(index: int, ordinal: int, blob: record_pb2.BlobRecord) -> BodyRow:
-    parts = _parts(blob.parts)
+def _to_body_row(index: int, ordinal: int, blob: record_pb2.BlobRecord) -> BodyRow:
+    parts = _to_part_rows(blob.parts)
     return BodyRow(index, ordinal, blob.size_bytes, blob.stored_bytes, blob.sha256, parts)
 
 
-def _parts(stored: Iterable[record_pb2.BlobPart]) -> tuple[BodyRow, ...]:
+def _to_part_rows(stored: Iterable[record_pb2.BlobPart]) -> tuple[BodyRow, ...]:
     return tuple(
         BodyRow(each.index, each.ordinal, each.size_bytes, each.stored_bytes, b"")
         for each in stored
     )
 
 
-def _existing(view: View, account_id: str) -> bytes:
-    prefix = prefix_of(account_id)
+def _require_account(view: View, account_id: str) -> bytes:
+    prefix = account_key_prefix(account_id)
     if view.get(keys.account_record(prefix)) is None:
-        raise account_not_found()
+        raise account_not_found_error()
     return prefix
 
 
-def _mailbox(view: View, prefix: bytes, number: int) -> record_pb2.MailboxRecord:
+def _read_mailbox(view: View, prefix: bytes, number: int) -> record_pb2.MailboxRecord:
     stored = view.get(keys.mailbox_record(prefix, number))
     if stored is None:
-        raise mailbox_not_found("no such mailbox")
+        raise mailbox_not_found_error("no such mailbox")
     return record_pb2.MailboxRecord.FromString(stored)
 
 
-def pointed_at(
-    view: View, prefix: bytes, targets: Sequence[bytes], cleared: deleted_mailboxes.Cleared
+def read_indexed_messages(
+    view: View,
+    prefix: bytes,
+    targets: Sequence[bytes],
+    cleared: deleted_mailboxes.ClearingMailboxes,
 ) -> list[record_pb2.MessageRecord]:
     """Return the messages that the values of index rows refer to, using one batched read."""
-    found = _stored_at(view, prefix, targets, cleared)
-    return list(map(record_pb2.MessageRecord.FromString, found))
+    records = _read_indexed_records(view, prefix, targets, cleared)
+    return list(map(record_pb2.MessageRecord.FromString, records))
 
 
-def _stored_at(
-    view: View, prefix: bytes, targets: Sequence[bytes], cleared: deleted_mailboxes.Cleared
+def _read_indexed_records(
+    view: View,
+    prefix: bytes,
+    targets: Sequence[bytes],
+    cleared: deleted_mailboxes.ClearingMailboxes,
 ) -> list[bytes]:
-    found = view.get_many(keys.messages_named(prefix, targets))
+    records = view.get_many(keys.message_records(prefix, targets))
     if cleared:
-        found = [each and deleted_mailboxes.stored_message(each, cleared) for each in found]
-    assert all(found), "an index row refers to a missing message"
-    return cast("list[bytes]", found)
+        records = [
+            each and deleted_mailboxes.filter_stored_message(each, cleared) for each in records
+        ]
+    assert all(records), "an index row refers to a missing message"
+    return cast("list[bytes]", records)
 
 
-def uid_rows(
+def scan_uids(
     view: View, prefix: bytes, number: int, first: int, last: int
 ) -> Iterator[tuple[int, bytes]]:
     """Yield each UID of a mailbox from `first` to `last` with its encoded message number."""
@@ -413,17 +436,17 @@ def uid_rows(
         return
     end = keys.after(keys.uid(prefix, number, min(last, rules.UINT32_MAX)))
     for key, value in view.scan(start, end):
-        yield keys.uid_of(key), value
+        yield keys.parse_uid(key), value
 
 
-def _rows_behind(
-    view: View, prefix: bytes, number: int, order: Order, cursor: PageCursor | None
+def _scan_after_cursor(
+    view: View, prefix: bytes, number: int, order: ListingOrder, cursor: PageCursor | None
 ) -> Iterator[tuple[bytes, bytes]]:
     """Return an iterator over a mailbox's index rows that follow `cursor` in the given order."""
-    by_uid = order in (Order.UID_ASCENDING, Order.UID_DESCENDING)
-    whole = (keys.uid_mailbox if by_uid else keys.received_mailbox)(prefix, number)
-    start, end = whole, keys.after(whole)
-    descending = order in (Order.UID_DESCENDING, Order.RECEIVED_DESCENDING)
+    by_uid = order in (ListingOrder.UID_ASCENDING, ListingOrder.UID_DESCENDING)
+    index_prefix = (keys.uid_mailbox if by_uid else keys.received_mailbox)(prefix, number)
+    start, end = index_prefix, keys.after(index_prefix)
+    descending = order in (ListingOrder.UID_DESCENDING, ListingOrder.RECEIVED_DESCENDING)
     if cursor is not None:
         uid, received_ms = cursor.last_uid, cursor.last_received_ms
         last = (
@@ -435,12 +458,12 @@ def _rows_behind(
     return view.scan(start, end, reverse=descending)
 
 
-def _cursor_at(record: record_pb2.MailboxRecord, order: Order, key: bytes) -> PageCursor:
-    if order in (Order.UID_ASCENDING, Order.UID_DESCENDING):
-        return PageCursor(record.mailbox, record.uid_validity, order, keys.uid_of(key))
-    received_ms, uid = keys.received_of(key)
+def _make_cursor(record: record_pb2.MailboxRecord, order: ListingOrder, key: bytes) -> PageCursor:
+    if order in (ListingOrder.UID_ASCENDING, ListingOrder.UID_DESCENDING):
+        return PageCursor(record.mailbox, record.uid_validity, order, keys.parse_uid(key))
+    received_ms, uid = keys.parse_received(key)
     return PageCursor(record.mailbox, record.uid_validity, order, uid, received_ms)
 
 
-def _bounded(count: int) -> int:
+def _clamp_page_size(count: int) -> int:
     return max(1, min(count, ROWS_MAX))

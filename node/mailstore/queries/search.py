@@ -32,9 +32,13 @@ from mailraft.mime.collation import casefold_key
 from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
 from mailraft.node.mailstore.queries import deleted_mailboxes, queries, search_walks
-from mailraft.node.mailstore.queries.filters import Candidate, Test, unsupported
-from mailraft.node.mailstore.queries.threads import Collapse, Threads
-from mailraft.wire.derived_text import address_text
+from mailraft.node.mailstore.queries.filters import (
+    MessagePredicate,
+    SearchCandidate,
+    unsupported_error,
+)
+from mailraft.node.mailstore.queries.threads import ThreadCollapser, ThreadReader
+from mailraft.wire.derived_text import format_address
 
 EXAMINED_MAX = 2_000  # The maximum number of messages that one page of an index scan examines.
 SORTED_MAX = 10_000  # The maximum number of messages in the scope of a full sort.
@@ -50,7 +54,7 @@ _SUBJECT_CHARS_MAX = (
 )
 
 
-class Property(enum.IntEnum):
+class SortProperty(enum.IntEnum):
     """A message property that results can be sorted by.
 
     The values match mailraft.v1.SortProperty.
@@ -65,12 +69,12 @@ class Property(enum.IntEnum):
     TO = 7
 
 
-SortKey = tuple[Property, bool]  # The flag is True for descending order.
+SortKey = tuple[SortProperty, bool]  # The flag is True for descending order.
 _Records = list[record_pb2.MessageRecord]
 
 
 @dataclass(frozen=True, slots=True)
-class Query:
+class SearchQuery:
     """The parameters of one page of a search.
 
     `mailbox` is 0 to search all mailboxes, and `sort` has at least one key. A page contains the
@@ -81,10 +85,10 @@ class Query:
 
     account_id: str
     mailbox: int
-    test: Test
+    test: MessagePredicate
     sort: Sequence[SortKey]
     count: int
-    threads: Threads
+    threads: ThreadReader
     texts: int = 1
     collapse: bool = False  # Return only the first match of each thread.
     # In a search of all mailboxes, use the cursor format that nodes before 0.4.0 do not support.
@@ -94,171 +98,194 @@ class Query:
 
 
 @dataclass(slots=True)
-class Found:
+class SearchPage:
     """One page of search results, including the candidates whose text must still be checked."""
 
     messages: list[record_pb2.MessageRecord] = field(default_factory=list)
     # For each message, the position at which a page that follows it would start.
     positions: list[bytes] = field(default_factory=list)
     examined: int = 0
-    following: bytes = b""  # The position of the next page, or empty if the search is complete.
+    next_position: bytes = b""  # The position of the next page, or empty if the search is complete.
     # The numbers of the messages whose match depends on their text.
-    unsure: set[int] = field(default_factory=set)
+    undecided: set[int] = field(default_factory=set)
     # When threads are collapsed: for each message number, the earlier messages of its thread whose
     # match depends on their text. The message is omitted if any of them matches.
-    rivals: dict[int, _Records] = field(default_factory=dict)
+    earlier_candidates: dict[int, _Records] = field(default_factory=dict)
 
     def add(
-        self, record: record_pb2.MessageRecord, position: bytes, rivals: _Records, *, sure: bool
+        self,
+        record: record_pb2.MessageRecord,
+        position: bytes,
+        earlier_candidates: _Records,
+        *,
+        is_decided: bool,
     ) -> None:
         self.messages.append(record)
         self.positions.append(position)
-        if not sure:
-            self.unsure.add(record.message)
-        if rivals:
-            self.rivals[record.message] = rivals
+        if not is_decided:
+            self.undecided.add(record.message)
+        if earlier_candidates:
+            self.earlier_candidates[record.message] = earlier_candidates
 
-    def full(self, query: Query) -> bool:
-        unsure = len(self.unsure)
-        return len(self.messages) - unsure >= query.count or unsure >= query.texts
-
-
-Work = Generator[None, None, Found]  # The generator yields wherever the search may be paused.
+    def is_full(self, query: SearchQuery) -> bool:
+        undecided = len(self.undecided)
+        return len(self.messages) - undecided >= query.count or undecided >= query.texts
 
 
-def search(view: View, query: Query, position: bytes = b"") -> Work:
+SearchTask = Generator[
+    None, None, SearchPage
+]  # The generator yields wherever the search may be paused.
+
+
+def search(view: View, query: SearchQuery, position: bytes = b"") -> SearchTask:
     """Return a generator that computes the page of search results after `position`.
 
     An empty position gives the first page. Raises FILTER_UNSUPPORTED for a sort order that cannot
     be paged in bounded memory, and ValueError for an invalid position.
     """
     first, _ = query.sort[0]
-    if not query.mailbox and any(wanted is Property.UID for wanted, _ in query.sort):
-        raise unsupported("sorting by UID without a mailbox")
-    if len(query.sort) == 1 and first in (Property.RECEIVED, Property.UID):
-        return _walk(view, query, position)
-    return _sorted(view, query, position)
+    if not query.mailbox and any(
+        sort_property is SortProperty.UID for sort_property, _ in query.sort
+    ):
+        raise unsupported_error("sorting by UID without a mailbox")
+    if len(query.sort) == 1 and first in (SortProperty.RECEIVED, SortProperty.UID):
+        return _search_by_scan(view, query, position)
+    return _search_by_sort(view, query, position)
 
 
 # ---- Searching by index scan ---------------------------------------------------------------------
 
 
-def _walk_for(query: Query, position: bytes) -> search_walks.Walk:
-    wanted, descending = query.sort[0]
+def _choose_scan(query: SearchQuery, position: bytes) -> search_walks.IndexScan:
+    sort_property, descending = query.sort[0]
     if query.mailbox:
-        by_uid = wanted is Property.UID
+        by_uid = sort_property is SortProperty.UID
         if by_uid and query.uids and not descending:
-            return search_walks.AmongUids(query.mailbox, query.uids)
-        return search_walks.InMailbox(query.mailbox, by_uid=by_uid, descending=descending)
-    if search_walks.is_in_all(position) if position else query.by_number:
-        return search_walks.InAll(query.account_id, descending=descending)
-    return search_walks.InAllByMailbox(query.account_id, descending=descending)
+            return search_walks.UidRangeScan(query.mailbox, query.uids)
+        return search_walks.MailboxScan(query.mailbox, by_uid=by_uid, descending=descending)
+    if search_walks.is_account_cursor(position) if position else query.by_number:
+        return search_walks.AccountScan(query.account_id, descending=descending)
+    return search_walks.LegacyAccountScan(query.account_id, descending=descending)
 
 
-def _walk(view: View, query: Query, position: bytes) -> Work:
-    prefix, cleared = queries.readable(view, query.account_id)
-    walk = _walk_for(query, position)
+def _search_by_scan(view: View, query: SearchQuery, position: bytes) -> SearchTask:
+    prefix, cleared = queries.get_read_scope(view, query.account_id)
+    scan = _choose_scan(query, position)
     threads = query.threads
-    found, last = Found(), b""
-    collapse = _collapse(query, lambda each: walk.key(each.record))
-    rows = walk.rows(view, prefix, position)
-    while chunk := list(islice(rows, search_walks.ROWS_AT_ONCE)):
-        stored = view.get_many(keys.messages_named(prefix, [message for _, message in chunk]))
-        for (place, _), each in zip(chunk, stored, strict=True):
+    page, last = SearchPage(), b""
+    collapse = _make_collapser(query, lambda each: scan.sort_key(each.record))
+    rows = scan.rows(view, prefix, position)
+    while chunk := list(islice(rows, search_walks.CHUNK_ROWS)):
+        stored = view.get_many(keys.message_records(prefix, [message for _, message in chunk]))
+        for (cursor, _), each in zip(chunk, stored, strict=True):
             assert each is not None, "an index row refers to a missing message"
-            record = deleted_mailboxes.message(each, cleared)
-            late = threads.paused or threads.over()
-            late = late or (record is not None and _costs_too_much(threads, record.thread))
-            if found.full(query) or found.examined >= EXAMINED_MAX or (last and late):
-                found.following = last
-                return found
-            last = place
-            found.examined += 1
-            if record is None or not walk.shows(record, place):
+            record = deleted_mailboxes.decode_visible_message(each, cleared)
+            must_stop = threads.paused or threads.should_yield()
+            must_stop = must_stop or (
+                record is not None and _exceeds_thread_budget(threads, record.thread)
+            )
+            if page.is_full(query) or page.examined >= EXAMINED_MAX or (last and must_stop):
+                page.next_position = last
+                return page
+            last = cursor
+            page.examined += 1
+            if record is None or not scan.is_listed_at(record, cursor):
                 continue
-            candidate = Candidate(record)
-            matches = yield from threads.tested(query.test, candidate)
+            candidate = SearchCandidate(record)
+            matches = yield from threads.evaluate(query.test, candidate)
             if matches is False:
                 continue
-            before = (yield from collapse.before(candidate)) if collapse else []
-            if before is not None:
-                found.add(record, last, before, sure=matches is True)
-    return found
+            earlier = (yield from collapse.find_earlier_candidates(candidate)) if collapse else []
+            if earlier is not None:
+                page.add(record, last, earlier, is_decided=matches is True)
+    return page
 
 
-def _collapse(query: Query, key_of: Callable[[Candidate], Any]) -> Collapse | None:
+def _make_collapser(
+    query: SearchQuery, sort_key: Callable[[SearchCandidate], Any]
+) -> ThreadCollapser | None:
     if not query.collapse:
         return None
-    return Collapse(query.threads, query.mailbox, query.test, key_of)
+    return ThreadCollapser(query.threads, query.mailbox, query.test, sort_key)
 
 
-def _costs_too_much(threads: Threads, thread: int) -> bool:
+def _exceeds_thread_budget(threads: ThreadReader, thread: int) -> bool:
     """Return whether this page has read too many thread members to start another thread."""
-    return threads.read >= EXAMINED_MAX and thread not in threads
+    return threads.messages_read >= EXAMINED_MAX and thread not in threads
 
 
 # ---- Searching by full sort ----------------------------------------------------------------------
 
 
-def _sorted(view: View, query: Query, position: bytes) -> Work:
+def _search_by_sort(view: View, query: SearchQuery, position: bytes) -> SearchTask:
     if len(query.sort) > SORT_KEYS_MAX:
-        raise unsupported(f"sorting by more than {SORT_KEYS_MAX} properties")
-    prefix, cleared = queries.readable(view, query.account_id)
+        raise unsupported_error(f"sorting by more than {SORT_KEYS_MAX} properties")
+    prefix, cleared = queries.get_read_scope(view, query.account_id)
     _check_scope(view, query, cleared)
-    key_of = _key_maker(query.sort, query.mailbox)
-    collapse = _collapse(query, key_of)
-    found = Found()
+    sort_key = _make_sort_key_function(query.sort, query.mailbox)
+    collapse = _make_collapser(query, sort_key)
+    page = SearchPage()
     rows: list[tuple[bytes, record_pb2.MessageRecord, _Records, bool]] = []
-    most = query.count + query.texts  # The maximum number of results in a page.
-    for records in _scope(view, prefix, query, cleared):
+    limit = query.count + query.texts  # The maximum number of results in a page.
+    for records in _scan_scope(view, prefix, query, cleared):
         for record in records:
-            found.examined += 1
+            page.examined += 1
             yield from query.threads.pause()
-            candidate = Candidate(record)
-            matches = yield from query.threads.tested(query.test, candidate)
+            candidate = SearchCandidate(record)
+            matches = yield from query.threads.evaluate(query.test, candidate)
             if matches is False:
                 continue
-            key = key_of(candidate)
+            key = sort_key(candidate)
             if key <= position:
                 continue
-            before = (yield from collapse.before(candidate)) if collapse else []
-            if before is not None:
-                rows.append((key, record, before, matches is True))
-        if len(rows) > most + search_walks.ROWS_AT_ONCE:
-            rows = nsmallest(most, rows, key=itemgetter(0))
-    for key, record, before, sure in nsmallest(most, rows, key=itemgetter(0)):
-        if found.full(query):
-            found.following = found.positions[-1]
+            earlier = (yield from collapse.find_earlier_candidates(candidate)) if collapse else []
+            if earlier is not None:
+                rows.append((key, record, earlier, matches is True))
+        if len(rows) > limit + search_walks.CHUNK_ROWS:
+            rows = nsmallest(limit, rows, key=itemgetter(0))
+    for key, record, earlier, is_decided in nsmallest(limit, rows, key=itemgetter(0)):
+        if page.is_full(query):
+            page.next_position = page.positions[-1]
             break
-        found.add(record, key, before, sure=sure)
-    return found
+        page.add(record, key, earlier, is_decided=is_decided)
+    return page
 
 
-def _check_scope(view: View, query: Query, cleared: deleted_mailboxes.Cleared) -> None:
+def _check_scope(
+    view: View, query: SearchQuery, cleared: deleted_mailboxes.ClearingMailboxes
+) -> None:
     if query.mailbox:
-        total = queries.mailbox(view, query.account_id, query.mailbox).total_messages
+        total = queries.get_mailbox(view, query.account_id, query.mailbox).total_messages
     elif not cleared:  # Otherwise the account's counter includes the messages of deleted mailboxes.
-        total = queries.account(view, query.account_id).used_messages
+        total = queries.get_account(view, query.account_id).used_messages
     else:
-        total = sum(each.total_messages for each in search_walks.filled(view, query.account_id))
+        total = sum(
+            each.total_messages
+            for each in search_walks.list_nonempty_mailboxes(view, query.account_id)
+        )
     if total > SORTED_MAX:
-        raise unsupported(f"sorting more than {SORTED_MAX} messages in this order")
+        raise unsupported_error(f"sorting more than {SORTED_MAX} messages in this order")
 
 
-def _scope(
-    view: View, prefix: bytes, query: Query, cleared: deleted_mailboxes.Cleared
+def _scan_scope(
+    view: View, prefix: bytes, query: SearchQuery, cleared: deleted_mailboxes.ClearingMailboxes
 ) -> Iterator[list[record_pb2.MessageRecord]]:
     """Return an iterator over chunks of the messages in a search's scope, each message once."""
     if query.mailbox:
-        return _of_mailboxes(view, prefix, [query.mailbox], cleared)
+        return _scan_mailboxes(view, prefix, [query.mailbox], cleared)
     if cleared:  # Use the mailbox indexes, because deleted messages may far outnumber the others.
-        filled = [each.mailbox for each in search_walks.filled(view, query.account_id)]
-        return _of_mailboxes(view, prefix, filled, cleared)
-    return _of_account(view, prefix)
+        nonempty = [
+            each.mailbox for each in search_walks.list_nonempty_mailboxes(view, query.account_id)
+        ]
+        return _scan_mailboxes(view, prefix, nonempty, cleared)
+    return _scan_account(view, prefix)
 
 
-def _of_mailboxes(
-    view: View, prefix: bytes, mailboxes: Sequence[int], cleared: deleted_mailboxes.Cleared
+def _scan_mailboxes(
+    view: View,
+    prefix: bytes,
+    mailboxes: Sequence[int],
+    cleared: deleted_mailboxes.ClearingMailboxes,
 ) -> Iterator[list[record_pb2.MessageRecord]]:
     # The indexes are read in one go, so a message that moves between two mailboxes while the search
     # pauses is not missed.
@@ -271,34 +298,36 @@ def _of_mailboxes(
             )
         )
     )
-    for at in range(0, len(listed), search_walks.ROWS_AT_ONCE):
-        chunk = listed[at : at + search_walks.ROWS_AT_ONCE]
-        found = []
-        for stored in view.get_many(keys.messages_named(prefix, chunk)):
-            record = deleted_mailboxes.message(stored, cleared) if stored else None
+    for offset in range(0, len(listed), search_walks.CHUNK_ROWS):
+        chunk = listed[offset : offset + search_walks.CHUNK_ROWS]
+        records = []
+        for stored in view.get_many(keys.message_records(prefix, chunk)):
+            record = deleted_mailboxes.decode_visible_message(stored, cleared) if stored else None
             if record and any(each.mailbox in mailboxes for each in record.memberships):
-                found.append(record)
-        yield found
+                records.append(record)
+        yield records
 
 
-def _of_account(view: View, prefix: bytes) -> Iterator[list[record_pb2.MessageRecord]]:
+def _scan_account(view: View, prefix: bytes) -> Iterator[list[record_pb2.MessageRecord]]:
     start = keys.message_record(prefix)
     end = keys.after(start[:-8])
-    while chunk := list(islice(view.scan(start, end), search_walks.ROWS_AT_ONCE)):
+    while chunk := list(islice(view.scan(start, end), search_walks.CHUNK_ROWS)):
         yield [record_pb2.MessageRecord.FromString(stored) for _, stored in chunk]
         start = chunk[-1][0] + b"\0"
 
 
-def _key_maker(sort: Sequence[SortKey], mailbox: int) -> Callable[[Candidate], bytes]:
+def _make_sort_key_function(
+    sort: Sequence[SortKey], mailbox: int
+) -> Callable[[SearchCandidate], bytes]:
     """Return a function that computes a message's binary sort key, with its number as
     tiebreaker.
     """
     text_max_bytes = SORT_TEXT_MAX_BYTES // len(sort)
 
-    def make(candidate: Candidate) -> bytes:
+    def make(candidate: SearchCandidate) -> bytes:
         parts = []
-        for wanted, descending in sort:
-            value = _value(candidate, wanted, mailbox)
+        for sort_property, descending in sort:
+            value = _get_sort_value(candidate, sort_property, mailbox)
             if isinstance(value, int):
                 part = _NUMBER.pack(max(0, min(value + _BIAS, (1 << 64) - 1)))
             else:
@@ -309,28 +338,34 @@ def _key_maker(sort: Sequence[SortKey], mailbox: int) -> Callable[[Candidate], b
     return make
 
 
-def _value(candidate: Candidate, wanted: Property, mailbox: int) -> int | str:
+def _get_sort_value(
+    candidate: SearchCandidate, sort_property: SortProperty, mailbox: int
+) -> int | str:
     record = candidate.record
-    match wanted:
-        case Property.RECEIVED:
+    match sort_property:
+        case SortProperty.RECEIVED:
             return record.internal_time_ms
-        case Property.SENT:
+        case SortProperty.SENT:
             sent_ms = candidate.sent_ms
             return record.internal_time_ms if sent_ms is None else sent_ms
-        case Property.SIZE:
+        case SortProperty.SIZE:
             return record.size_bytes
-        case Property.UID:
+        case SortProperty.UID:
             return next(each.uid for each in record.memberships if each.mailbox == mailbox)
-        case Property.SUBJECT:
+        case SortProperty.SUBJECT:
             return base_subject(candidate.derived.envelope.subject)
         case _:
             envelope = candidate.derived.envelope
-            addresses = envelope.from_addrs if wanted is Property.FROM else envelope.to_addrs
+            addresses = (
+                envelope.from_addrs if sort_property is SortProperty.FROM else envelope.to_addrs
+            )
             first = next(iter(addresses), None)
-            return "" if first is None else casefold_key(first.name or address_text(first))
+            return "" if first is None else casefold_key(first.name or format_address(first))
 
 
 def base_subject(subject: str) -> str:
     """Return the sort key of a subject: its case-folded base subject (RFC 5256 section 2.1)."""
     # Folding comes first, so that a prefix in full-width characters is also removed.
-    return subjects.base_subject(casefold_key(" ".join(subject[:_SUBJECT_CHARS_MAX].split())))[0]
+    return subjects.extract_base_subject(
+        casefold_key(" ".join(subject[:_SUBJECT_CHARS_MAX].split()))
+    )[0]

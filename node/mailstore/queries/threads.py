@@ -10,44 +10,48 @@ from mailraft.internal.v1 import record_pb2
 from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
 from mailraft.node.mailstore.queries import deleted_mailboxes, queries
-from mailraft.node.mailstore.queries.filters import Candidate, Test, unsupported
+from mailraft.node.mailstore.queries.filters import (
+    MessagePredicate,
+    SearchCandidate,
+    unsupported_error,
+)
 
 MESSAGES_MAX = 1_000  # Only this many of the newest messages of a thread are returned.
 # The maximum number of thread members that one search page reads. Each thread counts once.
 READ_MAX = 10_000
 # Rows are read in chunks so that no iterator stays open while other rows are read.
-_ROWS_AT_ONCE = 64
+_CHUNK_ROWS = 64
 
 
-def members(view: View, account_id: str, thread: int) -> list[record_pb2.MessageRecord]:
+def list_members(view: View, account_id: str, thread: int) -> list[record_pb2.MessageRecord]:
     """Return up to 1,000 of the newest messages of a thread, in order of received time.
 
     The list is empty if the thread does not exist.
     """
-    prefix, cleared = queries.readable(view, account_id)
-    found = list(islice(_newest(view, prefix, thread, cleared), MESSAGES_MAX))
-    found.sort(key=lambda each: (each.internal_time_ms, each.message))
-    return found
+    prefix, cleared = queries.get_read_scope(view, account_id)
+    messages = list(islice(_scan_newest_first(view, prefix, thread, cleared), MESSAGES_MAX))
+    messages.sort(key=lambda each: (each.internal_time_ms, each.message))
+    return messages
 
 
-def _newest(
-    view: View, prefix: bytes, thread: int, cleared: deleted_mailboxes.Cleared
+def _scan_newest_first(
+    view: View, prefix: bytes, thread: int, cleared: deleted_mailboxes.ClearingMailboxes
 ) -> Iterator[record_pb2.MessageRecord]:
     """Yield all messages of a thread, the most recently stored message first."""
     start = keys.thread_member(prefix, thread)
     end = keys.after(start[:-8])
-    while chunk := [key for key, _ in islice(view.scan(start, end, reverse=True), _ROWS_AT_ONCE)]:
+    while chunk := [key for key, _ in islice(view.scan(start, end, reverse=True), _CHUNK_ROWS)]:
         for stored in view.get_many(
-            [keys.message_record(prefix, keys.message_of(key)) for key in chunk]
+            [keys.message_record(prefix, keys.parse_message_number(key)) for key in chunk]
         ):
             assert stored is not None, f"thread {thread} refers to a missing message"
-            record = deleted_mailboxes.message(stored, cleared)
+            record = deleted_mailboxes.decode_visible_message(stored, cleared)
             if record is not None:
                 yield record
         end = chunk[-1]
 
 
-class Threads:
+class ThreadReader:
     """Reads complete threads for one search page, with a limit on the total work.
 
     Each thread counts towards the limit only once. `should_yield` returns whether the current time
@@ -55,13 +59,13 @@ class Threads:
     """
 
     def __init__(
-        self, view: View, account_id: str, over: Callable[[], bool] = lambda: False
+        self, view: View, account_id: str, should_yield: Callable[[], bool] = lambda: False
     ) -> None:
-        self._view, self.over = view, over
-        self._prefix, self._cleared = queries.readable(view, account_id)
+        self._view, self.should_yield = view, should_yield
+        self._prefix, self._cleared = queries.get_read_scope(view, account_id)
         self._keywords: dict[int, tuple[frozenset[str], frozenset[str]]] = {}
         self._counted: set[int] = set()
-        self.read = 0  # The number of messages read so far.
+        self.messages_read = 0  # The number of messages read so far.
         self._missed = False  # A predicate needed the keywords of a thread that has not been read.
         self.paused = False  # The reader has yielded at least once.
 
@@ -70,24 +74,24 @@ class Threads:
 
     def pause(self) -> Iterator[None]:
         """Yield once if the current time slice is used up, so that other requests can run."""
-        if self.over():
+        if self.should_yield():
             self.paused = True
             yield
 
-    def records(self, thread: int) -> Iterator[record_pb2.MessageRecord]:
+    def scan_members(self, thread: int) -> Iterator[record_pb2.MessageRecord]:
         """Yield the visible messages of a thread, the most recently stored message first.
 
         Raises FILTER_UNSUPPORTED when the search page has read more than READ_MAX messages.
         """
         counts = thread not in self._counted
         self._counted.add(thread)
-        for record in _newest(self._view, self._prefix, thread, self._cleared):
-            self.read += counts
-            if self.read > READ_MAX:
-                raise unsupported(f"a condition on threads of more than {READ_MAX} messages")
+        for record in _scan_newest_first(self._view, self._prefix, thread, self._cleared):
+            self.messages_read += counts
+            if self.messages_read > READ_MAX:
+                raise unsupported_error(f"a condition on threads of more than {READ_MAX} messages")
             yield record
 
-    def keywords_of(self, thread: int) -> tuple[frozenset[str], frozenset[str]] | None:
+    def get_keywords(self, thread: int) -> tuple[frozenset[str], frozenset[str]] | None:
         """Return the keywords that all messages of a thread have, and those that any has.
 
         Returns None if the thread has not been read yet; evaluate() then reads it.
@@ -96,7 +100,9 @@ class Threads:
         self._missed |= known is None
         return known
 
-    def tested(self, test: Test, candidate: Candidate) -> Generator[None, None, bool | None]:
+    def evaluate(
+        self, test: MessagePredicate, candidate: SearchCandidate
+    ) -> Generator[None, None, bool | None]:
         """Evaluate a predicate on a message, reading its thread if the result depends on it.
 
         Raises FILTER_UNSUPPORTED when the search page has read more than READ_MAX messages.
@@ -106,18 +112,18 @@ class Threads:
         if matches is not None or not self._missed:
             return matches
         thread = candidate.record.thread
-        everywhere: frozenset[str] | None = None
-        somewhere: set[str] = set()
-        for record in self.records(thread):
+        in_all: frozenset[str] | None = None
+        in_any: set[str] = set()
+        for record in self.scan_members(thread):
             own = frozenset(record.keywords)
-            everywhere = own if everywhere is None else everywhere & own
-            somewhere |= own
+            in_all = own if in_all is None else in_all & own
+            in_any |= own
             yield from self.pause()
-        self._keywords[thread] = (everywhere or frozenset(), frozenset(somewhere))
+        self._keywords[thread] = (in_all or frozenset(), frozenset(in_any))
         return test(candidate)
 
 
-class Collapse:
+class ThreadCollapser:
     """Reduces each thread to its first matching message in a search (RFC 8621 section 4.4.3).
 
     A match is listed if no other match of its thread sorts before it, so a page does not need to
@@ -126,16 +132,20 @@ class Collapse:
     """
 
     def __init__(
-        self, threads: Threads, mailbox: int, test: Test, key_of: Callable[[Candidate], Any]
+        self,
+        threads: ThreadReader,
+        mailbox: int,
+        test: MessagePredicate,
+        sort_key: Callable[[SearchCandidate], Any],
     ) -> None:
         self._threads, self._mailbox = threads, mailbox
-        self._test, self._key_of = test, key_of
+        self._test, self._sort_key = test, sort_key
         # For each thread: the sort key of its first match, and the messages whose result depends on
         # their text.
         self._known: dict[int, tuple[Any, list[tuple[Any, record_pb2.MessageRecord]]]] = {}
 
-    def before(
-        self, candidate: Candidate
+    def find_earlier_candidates(
+        self, candidate: SearchCandidate
     ) -> Generator[None, None, list[record_pb2.MessageRecord] | None]:
         """Return the earlier messages of the candidate's thread that might also match.
 
@@ -147,7 +157,7 @@ class Collapse:
         if thread not in self._known:
             self._known[thread] = yield from self._read(thread)
         first, unknown = self._known[thread]
-        key = self._key_of(candidate)
+        key = self._sort_key(candidate)
         if first is not None and first < key:
             return None
         return [record for other, record in unknown if other < key]
@@ -157,15 +167,15 @@ class Collapse:
     ) -> Generator[None, None, tuple[Any, list[tuple[Any, record_pb2.MessageRecord]]]]:
         first: Any = None
         unknown = []
-        for record in self._threads.records(thread):
+        for record in self._threads.scan_members(thread):
             yield from self._threads.pause()
             if self._mailbox and all(m.mailbox != self._mailbox for m in record.memberships):
                 continue
-            candidate = Candidate(record)
-            matches = yield from self._threads.tested(self._test, candidate)
+            candidate = SearchCandidate(record)
+            matches = yield from self._threads.evaluate(self._test, candidate)
             if matches is False:
                 continue
-            key = self._key_of(candidate)
+            key = self._sort_key(candidate)
             if matches is None:
                 unknown.append((key, record))
             elif first is None or key < first:

@@ -8,14 +8,14 @@ from itertools import islice, pairwise
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
-from mailraft.node.mailstore.accounts.account_change import prefix_of
+from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.queries import queries
 
 GAPS_MAX = 99_999  # The UID ranges between this many gaps fit in one response.
 
 
-def all_uids(
-    view: View, account_id: str, record: record_pb2.MailboxRecord, over: Callable[[], bool]
+def compute_uid_ranges(
+    view: View, account_id: str, record: record_pb2.MailboxRecord, should_yield: Callable[[], bool]
 ) -> Generator[None, None, list[tuple[int, int]]]:
     """Return all UIDs of a large mailbox as inclusive ranges, computed from its vanished UIDs.
 
@@ -27,10 +27,10 @@ def all_uids(
     """
     if record.total_messages <= queries.UIDS_MAX:
         return []
-    prefix, number = prefix_of(account_id), record.mailbox
-    whole = keys.uid_mailbox(prefix, number)
+    prefix, number = account_key_prefix(account_id), record.mailbox
+    index_prefix = keys.uid_mailbox(prefix, number)
     first, last = (
-        keys.uid_of(next(view.scan(whole, keys.after(whole), reverse=reverse))[0])
+        keys.parse_uid(next(view.scan(index_prefix, keys.after(index_prefix), reverse=reverse))[0])
         for reverse in (False, True)
     )
     missing = last - first + 1 - record.total_messages
@@ -42,11 +42,11 @@ def all_uids(
         rows = list(islice(view.scan(start, end), queries.UIDS_MAX))
         if not rows:
             break
-        gaps.update(uid for uid in keys.uids_of(rows) if first < uid < last)
+        gaps.update(uid for uid in keys.parse_uids(rows) if first < uid < last)
         start, rows_left = rows[-1][0] + b"\0", rows_left - len(rows)
-        if over():
+        if should_yield():
             yield
     if len(gaps) != missing:
         return []
-    ends = pairwise([first - 1, *sorted(gaps), last + 1])
-    return [(below + 1, above - 1) for below, above in ends if above - below > 1]
+    boundaries = pairwise([first - 1, *sorted(gaps), last + 1])
+    return [(below + 1, above - 1) for below, above in boundaries if above - below > 1]

@@ -16,7 +16,7 @@ from mailraft.node.mailstore.accounts import incarnations
 from mailraft.node.mailstore.queries import logins, queries
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services import convert, read_levels, validate
-from mailraft.node.services.base import Call, ReplyRoom
+from mailraft.node.services.base import HandlerCall, ResponseBudget
 from mailraft.node.services.writing import mutations
 from mailraft.v1 import common_pb2
 from mailraft.v1 import login_pb2 as pb
@@ -27,21 +27,21 @@ from mailraft.wire import errors, feature_levels, limits, passwords, tokens
 CHECKS_WAITING_MAX = 64
 # Mail clients log in repeatedly, so successful checks are cached, up to this time and this number
 # of entries.
-MATCHED_S, MATCHED_MAX = 600.0, 50_000
+SUCCESS_CACHE_TTL_S, SUCCESS_CACHE_ENTRIES_MAX = 600.0, 50_000
 # A login waits at most this long for its rehash to be committed.
 REHASH_TIMEOUT_S = 2.0
 _T = TypeVar("_T")
-_ORDERED = common_pb2.CONSISTENCY_LINEARIZABLE
+_LINEARIZABLE = common_pb2.CONSISTENCY_LINEARIZABLE
 
 
-async def SetPassword(request: pb.SetPasswordRequest, call: Call) -> pb.SetPasswordResponse:
-    mutations.check(request)
-    validate.size(request.name, "name", limits.PASSWORD_NAME_MAX_BYTES, least=0)
-    validate.size(request.hash, "hash", limits.PASSWORD_HASH_MAX_BYTES)
+async def SetPassword(request: pb.SetPasswordRequest, call: HandlerCall) -> pb.SetPasswordResponse:
+    mutations.validate_request(request)
+    validate.check_size(request.name, "name", limits.PASSWORD_NAME_MAX_BYTES, minimum=0)
+    validate.check_size(request.hash, "hash", limits.PASSWORD_HASH_MAX_BYTES)
     try:
         needed = passwords.required_level(request.hash)
     except ValueError as error:
-        raise validate.bad("hash", str(error)) from None
+        raise validate.bad_field_error("hash", str(error)) from None
     enabled = call.node.cluster.feature_level
     if needed > max(enabled, feature_levels.LOGINS):  # The command itself is gated at LOGINS.
         raise errors.FeatureNotEnabledError(
@@ -52,89 +52,95 @@ async def SetPassword(request: pb.SetPasswordRequest, call: Call) -> pb.SetPassw
     action = command_pb2.SetPassword(
         account_id=request.account_id, name=request.name, hash=request.hash
     )
-    done = await mutations.change(request, call, "set_password", action)
-    return pb.SetPasswordResponse(state=done.state, served=done.served)
+    result = await mutations.commit_action(request, call, "set_password", action)
+    return pb.SetPasswordResponse(state=result.state, served=result.served)
 
 
 async def DeletePassword(
-    request: pb.DeletePasswordRequest, call: Call
+    request: pb.DeletePasswordRequest, call: HandlerCall
 ) -> pb.DeletePasswordResponse:
-    mutations.check(request)
+    mutations.validate_request(request)
     action = command_pb2.SetPassword(account_id=request.account_id, name=request.name)
-    done = await mutations.change(request, call, "set_password", action)
-    return pb.DeletePasswordResponse(state=done.state, served=done.served)
+    result = await mutations.commit_action(request, call, "set_password", action)
+    return pb.DeletePasswordResponse(state=result.state, served=result.served)
 
 
-async def ListPasswords(request: pb.ListPasswordsRequest, call: Call) -> pb.ListPasswordsResponse:
-    validate.account_id(request.account_id)
-    at = await read_levels.read(request.account_id, request.read_options, call)
-    found = logins.passwords(at.view, request.account_id)
+async def ListPasswords(
+    request: pb.ListPasswordsRequest, call: HandlerCall
+) -> pb.ListPasswordsResponse:
+    validate.check_account_id(request.account_id)
+    snapshot = await read_levels.read_account(request.account_id, request.read_options, call)
+    records = logins.list_passwords(snapshot.view, request.account_id)
     return pb.ListPasswordsResponse(
-        state=at.state,
-        served=at.served,
-        passwords=[pb.Password(name=name, created_time_ms=each.created_ms) for name, each in found],
+        state=snapshot.state,
+        served=snapshot.served,
+        passwords=[
+            pb.Password(name=name, created_time_ms=each.created_ms) for name, each in records
+        ],
     )
 
 
 async def ExportPasswords(
-    request: pb.ExportPasswordsRequest, call: Call
+    request: pb.ExportPasswordsRequest, call: HandlerCall
 ) -> pb.ExportPasswordsResponse:
-    validate.account_id(request.account_id)
-    at = await read_levels.read(request.account_id, request.read_options, call)
-    hashes = {name: each.hash for name, each in logins.passwords(at.view, request.account_id)}
-    return pb.ExportPasswordsResponse(state=at.state, served=at.served, hashes=hashes)
+    validate.check_account_id(request.account_id)
+    snapshot = await read_levels.read_account(request.account_id, request.read_options, call)
+    hashes = {
+        name: each.hash for name, each in logins.list_passwords(snapshot.view, request.account_id)
+    }
+    return pb.ExportPasswordsResponse(state=snapshot.state, served=snapshot.served, hashes=hashes)
 
 
-class PasswordChecks:
+class PasswordCheckHandler:
     """The handler of CheckPassword. Its work is bounded because anyone can attempt a login."""
 
     def __init__(self) -> None:
         self._lock, self._waiting = asyncio.Lock(), 0
         # This hash is verified for an unknown account, so that timing does not reveal which
         # accounts exist.
-        self._dummy_hash = passwords.hashed(secrets.token_urlsafe())
-        self._matched = _Matched()
+        self._dummy_hash = passwords.hash_password(secrets.token_urlsafe())
+        self._success_cache = _LoginSuccessCache()
 
     async def CheckPassword(
-        self, request: pb.CheckPasswordRequest, call: Call
+        self, request: pb.CheckPasswordRequest, call: HandlerCall
     ) -> pb.CheckPasswordResponse:
-        validate.account_id(request.account_id)
-        validate.size(request.password, "password", passwords.PASSWORD_MAX_BYTES)
-        view, served = await _read(request, call)
+        validate.check_account_id(request.account_id)
+        validate.check_size(request.password, "password", passwords.PASSWORD_MAX_BYTES)
+        view, served = await _read_shard_for_name(request, call)
         if incarnation := request.read_options.incarnation:
-            incarnations.check(view, request.account_id, validate.incarnation(incarnation))
-        hashes = {name: each.hash for name, each in logins.passwords(view, request.account_id)}
+            incarnations.check(view, request.account_id, validate.parse_incarnation(incarnation))
+        hashes = {name: each.hash for name, each in logins.list_passwords(view, request.account_id)}
         if not hashes:
             await self._compute(passwords.matches, self._dummy_hash, request.password)
             raise errors.LoginFailedError
         # The state is read before the next await, so it belongs to the same account as the hashes.
-        state = convert.state_token(queries.account(view, request.account_id))
+        state = convert.to_state_token(queries.get_account(view, request.account_id))
         name = await self._verify(hashes, request.password, call)
         # The login has succeeded regardless, and the next login retries a failed rehash.
         with suppress(errors.MailraftError):
             await self._rehash(request, name, hashes[name], call)
         return pb.CheckPasswordResponse(served=served, name=name, state=state)
 
-    async def _verify(self, hashes: Mapping[str, str], password: str, call: Call) -> str:
+    async def _verify(self, hashes: Mapping[str, str], password: str, call: HandlerCall) -> str:
         """Return the name of the hash that matches `password`, or raise LoginFailedError."""
         for cached, stored in hashes.items():
-            if self._matched.has(stored, password, call.node.now_s()):
+            if self._success_cache.has(stored, password, call.node.now_s()):
                 return cached
         name = await self._compute(_find_match, hashes, password)
         if name is None:
             raise errors.LoginFailedError
-        self._matched.add(hashes[name], password)
+        self._success_cache.add(hashes[name], password)
         return name
 
     async def _rehash(
-        self, request: pb.CheckPasswordRequest, name: str, stored: str, call: Call
+        self, request: pb.CheckPasswordRequest, name: str, stored: str, call: HandlerCall
     ) -> None:
         """Replace a weak password hash with an Argon2id hash, unless the password has changed."""
         enabled = call.node.cluster.feature_level >= feature_levels.PASSWORD_SCHEMES
         if not enabled or not passwords.needs_rehash(stored, request.password):
             return
-        replica = mutations.leader(request.account_id, call)
-        new_hash = await self._compute(passwords.hashed, request.password)
+        replica = mutations.require_leader(request.account_id, call)
+        new_hash = await self._compute(passwords.hash_password, request.password)
         action = command_pb2.SetPassword(
             account_id=request.account_id, name=name, hash=new_hash, if_hash=stored
         )
@@ -143,7 +149,7 @@ class PasswordChecks:
         timeout_s = min(REHASH_TIMEOUT_S, (call.deadline_s - now_s) / 2)
         command = command_pb2.Command(set_password=action)
         await mutations.propose(replica, command, replace(call, deadline_s=now_s + timeout_s))
-        self._matched.add(new_hash, request.password)
+        self._success_cache.add(new_hash, request.password)
 
     async def _compute(self, function: Callable[..., _T], *arguments: object) -> _T:
         """Run a password hash function in a worker thread, one call at a time.
@@ -162,7 +168,7 @@ class PasswordChecks:
             self._waiting -= 1
 
 
-class _Matched:
+class _LoginSuccessCache:
     """A cache of successful password checks, stored as HMACs under a key that is only in memory.
 
     Each entry covers the stored hash and the password. A changed or deleted password stops working
@@ -174,8 +180,8 @@ class _Matched:
         self._digests: set[bytes] = set()
 
     def has(self, stored: str, password: str, now_s: float) -> bool:
-        if now_s >= self._until_s or len(self._digests) >= MATCHED_MAX:
-            self._key, self._until_s = secrets.token_bytes(), now_s + MATCHED_S
+        if now_s >= self._until_s or len(self._digests) >= SUCCESS_CACHE_ENTRIES_MAX:
+            self._key, self._until_s = secrets.token_bytes(), now_s + SUCCESS_CACHE_TTL_S
             self._digests.clear()
         return self._digest(stored, password) in self._digests
 
@@ -204,83 +210,89 @@ def _find_match(hashes: Mapping[str, str], password: str) -> str | None:
     return None
 
 
-async def SetAlias(request: pb.SetAliasRequest, call: Call) -> pb.SetAliasResponse:
-    mutations.check(request)
+async def SetAlias(request: pb.SetAliasRequest, call: HandlerCall) -> pb.SetAliasResponse:
+    mutations.validate_request(request)
     targets = request.targets
     if not 1 <= len(targets) <= limits.ALIAS_TARGETS_MAX:
-        raise validate.bad("targets", f"must contain 1 to {limits.ALIAS_TARGETS_MAX} targets")
-    validate.unique(targets, "targets")
+        raise validate.bad_field_error(
+            "targets", f"must contain 1 to {limits.ALIAS_TARGETS_MAX} targets"
+        )
+    validate.check_unique(targets, "targets")
     for each in targets:
-        validate.size(each, "targets", limits.ALIAS_TARGET_MAX_BYTES)
+        validate.check_size(each, "targets", limits.ALIAS_TARGET_MAX_BYTES)
     if request.write_options.if_in_state:
-        raise validate.bad(
+        raise validate.bad_field_error(
             "write_options.if_in_state", "must be empty because an alias has no state token"
         )
     action = command_pb2.SetAlias(account_id=request.account_id, targets=targets)
-    done = await mutations.change(request, call, "set_alias", action)
-    return pb.SetAliasResponse(served=done.served)
+    result = await mutations.commit_action(request, call, "set_alias", action)
+    return pb.SetAliasResponse(served=result.served)
 
 
-async def DeleteAlias(request: pb.DeleteAliasRequest, call: Call) -> pb.DeleteAliasResponse:
-    mutations.check(request)
+async def DeleteAlias(request: pb.DeleteAliasRequest, call: HandlerCall) -> pb.DeleteAliasResponse:
+    mutations.validate_request(request)
     if request.write_options.if_in_state:
-        raise validate.bad(
+        raise validate.bad_field_error(
             "write_options.if_in_state", "must be empty because an alias has no state token"
         )
     action = command_pb2.SetAlias(account_id=request.account_id)
-    done = await mutations.change(request, call, "set_alias", action)
-    return pb.DeleteAliasResponse(served=done.served)
+    result = await mutations.commit_action(request, call, "set_alias", action)
+    return pb.DeleteAliasResponse(served=result.served)
 
 
-async def GetAlias(request: pb.GetAliasRequest, call: Call) -> pb.GetAliasResponse:
-    validate.account_id(request.account_id)
-    view, served = await _read(request, call)
-    record = logins.alias(view, request.account_id)
-    return pb.GetAliasResponse(served=served, alias=_alias(request.account_id, record))
+async def GetAlias(request: pb.GetAliasRequest, call: HandlerCall) -> pb.GetAliasResponse:
+    validate.check_account_id(request.account_id)
+    view, served = await _read_shard_for_name(request, call)
+    record = logins.get_alias(view, request.account_id)
+    return pb.GetAliasResponse(served=served, alias=_to_alias(request.account_id, record))
 
 
-async def ListAliases(request: pb.ListAliasesRequest, call: Call) -> pb.ListAliasesResponse:
+async def ListAliases(request: pb.ListAliasesRequest, call: HandlerCall) -> pb.ListAliasesResponse:
     if request.read_options.min_state or request.read_options.require_replica:
-        raise validate.bad(
+        raise validate.bad_field_error(
             "read_options",
             "min_state and require_replica apply only to requests for a single account",
         )
-    replica = read_levels.of_shard(request.shard, 0, call)
-    bound = ("ListAliases", request.shard)
-    after = tokens.open_page_token(request.page_token, bound) if request.page_token else b""
-    view, served = await _at(replica, request.read_options, call)
-    response, room = pb.ListAliasesResponse(served=served), ReplyRoom()
-    for key, name, record in logins.aliases(view, after, validate.page_size(request.page_size)):
-        shown = _alias(name, record)
-        if not room.take(shown.ByteSize()):
+    replica = read_levels.find_shard_replica(request.shard, 0, call)
+    token_scope = ("ListAliases", request.shard)
+    after = tokens.decode_page_token(request.page_token, token_scope) if request.page_token else b""
+    view, served = await _read_replica(replica, request.read_options, call)
+    response, budget = pb.ListAliasesResponse(served=served), ResponseBudget()
+    for key, name, record in logins.scan_aliases(
+        view, after, validate.resolve_page_size(request.page_size)
+    ):
+        alias = _to_alias(name, record)
+        if not budget.take(alias.ByteSize()):
             break
-        response.aliases.append(shown)
+        response.aliases.append(alias)
         after = key
     if logins.has_more_aliases(view, after):
-        response.next_page_token = tokens.page_token(bound, after)
+        response.next_page_token = tokens.encode_page_token(token_scope, after)
     return response
 
 
-async def _read(
-    request: pb.CheckPasswordRequest | pb.GetAliasRequest, call: Call
+async def _read_shard_for_name(
+    request: pb.CheckPasswordRequest | pb.GetAliasRequest, call: HandlerCall
 ) -> tuple[View, common_pb2.Served]:
     """Return a view of the shard that the requested name maps to. No account needs to exist."""
-    return await _at(call.node.replica_for_account(request.account_id), request.read_options, call)
+    return await _read_replica(
+        call.node.replica_for_account(request.account_id), request.read_options, call
+    )
 
 
-async def _at(
-    replica: Replica, options: common_pb2.ReadOptions, call: Call
+async def _read_replica(
+    replica: Replica, options: common_pb2.ReadOptions, call: HandlerCall
 ) -> tuple[View, common_pb2.Served]:
     """Return a view of a replica at the requested consistency level, LINEARIZABLE by default.
 
     The strict default ensures that a revoked password or alias is never accepted.
     """
-    level = read_levels.ReadLevel(_ORDERED)
+    level = read_levels.ResolvedReadLevel(_LINEARIZABLE)
     if options.consistency:
-        level = read_levels.level_of(options, call)
-    point = await read_levels.at(replica, level, call)
-    return point.view, read_levels.served_read(replica, point, call)
+        level = read_levels.resolve_read_level(options, call)
+    point = await read_levels.wait_for_level(replica, level, call)
+    return point.view, read_levels.make_served(replica, point, call)
 
 
-def _alias(name: str, record: record_pb2.AliasRecord) -> pb.Alias:
+def _to_alias(name: str, record: record_pb2.AliasRecord) -> pb.Alias:
     return pb.Alias(name=name, targets=record.targets, created_time_ms=record.created_ms)

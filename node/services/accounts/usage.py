@@ -14,11 +14,11 @@ from dataclasses import dataclass, field
 from cachetools import FIFOCache
 
 from mailraft.internal.v1 import record_pb2
-from mailraft.node.mailstore.accounts.account_change import prefix_of
+from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.queries import deleted_mailboxes, queries
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services.accounts import clearing
-from mailraft.node.services.base import Call
+from mailraft.node.services.base import HandlerCall
 from mailraft.wire import errors
 
 # The number of accounts whose counts are cached. The oldest entry is evicted first.
@@ -26,57 +26,61 @@ ACCOUNTS_MAX = 64
 
 
 @dataclass(slots=True)
-class _Counted:
+class _DeletedMailboxCounts:
     """The counted UID ranges of each deleted mailbox of an account, highest UIDs first."""
 
-    since: tuple[int, ...]
-    parts: dict[int, list[deleted_mailboxes.Part]] = field(default_factory=dict)
+    version: tuple[int, ...]
+    parts: dict[int, list[deleted_mailboxes.UidRangeUsage]] = field(default_factory=dict)
 
 
-class Usage:
+class UsageCalculator:
     """Computes the usage of accounts, caching partial counts. Each node has one instance."""
 
     def __init__(self) -> None:
-        self._counted: FIFOCache[str, _Counted] = FIFOCache(ACCOUNTS_MAX)
+        self._counted: FIFOCache[str, _DeletedMailboxCounts] = FIFOCache(ACCOUNTS_MAX)
 
-    async def account(
-        self, replica: Replica, account_id: str, call: Call
+    async def read_account(
+        self, replica: Replica, account_id: str, call: HandlerCall
     ) -> record_pb2.AccountRecord:
         """Return an account's current record, with deleted mailboxes excluded from its usage.
 
         Raises ACCOUNT_NOT_FOUND, or DEADLINE_EXCEEDED if counting outlasts the call. A retry
         continues the count.
         """
-        prefix = prefix_of(account_id)
+        prefix = account_key_prefix(account_id)
         while True:
-            record = queries.account(replica.view, account_id)
-            cleared = deleted_mailboxes.being_cleared(replica.view, prefix, record)
+            record = queries.get_account(replica.view, account_id)
+            cleared = deleted_mailboxes.find_clearing_mailboxes(replica.view, prefix, record)
             if not cleared:
                 self._counted.pop(account_id, None)
                 return record
-            counted = self._counted_of(account_id, record)
+            counted = self._get_counts(account_id, record)
             for mailbox in cleared:
                 parts = counted.parts.setdefault(mailbox, [])
-                if not deleted_mailboxes.count_on(replica.view, prefix, cleared, mailbox, parts):
+                if not deleted_mailboxes.count_next_range(
+                    replica.view, prefix, cleared, mailbox, parts
+                ):
                     break
             else:
-                found = [part for mailbox in cleared for part in counted.parts[mailbox]]
-                record.used_messages -= sum(part.messages for part in found)
-                record.used_bytes -= sum(part.size_bytes for part in found)
+                all_parts = [part for mailbox in cleared for part in counted.parts[mailbox]]
+                record.used_messages -= sum(part.messages for part in all_parts)
+                record.used_bytes -= sum(part.size_bytes for part in all_parts)
                 return record
-            if call.node.now_s() > call.deadline_s - clearing.CALL_S:
+            if call.node.now_s() > call.deadline_s - clearing.CALL_RESERVE_S:
                 raise errors.DeadlineExceededError(
                     "the usage of this account is being recalculated after a mailbox "
                     "deletion; retry the request"
                 )
             await asyncio.sleep(0)
 
-    def _counted_of(self, account_id: str, record: record_pb2.AccountRecord) -> _Counted:
+    def _get_counts(
+        self, account_id: str, record: record_pb2.AccountRecord
+    ) -> _DeletedMailboxCounts:
         # Deleting any mailbox can leave more messages only in deleted mailboxes, so counting
         # restarts whenever the total number of deleted mailboxes changes.
-        gone = record.next_mailbox - record.mailbox_count
-        since = record.restore_epoch, record.creation_index, gone
-        known = self._counted.get(account_id)
-        if known is None or known.since != since:
-            known = self._counted[account_id] = _Counted(since)
-        return known
+        deleted_count = record.next_mailbox - record.mailbox_count
+        version = record.restore_epoch, record.creation_index, deleted_count
+        counts = self._counted.get(account_id)
+        if counts is None or counts.version != version:
+            counts = self._counted[account_id] = _DeletedMailboxCounts(version)
+        return counts

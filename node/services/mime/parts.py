@@ -6,35 +6,35 @@ from dataclasses import dataclass
 
 from mailraft.mime.chunked_bytes import ChunkedBytes
 from mailraft.mime.parts import MimePart, parse_parts
-from mailraft.node.services.mime.derive import envelope_of
+from mailraft.node.services.mime.derive import parse_envelope
 from mailraft.v1 import blob_pb2, message_pb2
 
 
 @dataclass(frozen=True, slots=True)
-class Structure:
+class MessageStructure:
     """The BodyPart tree of a message. `truncated` means that a limit cut off parts or values."""
 
     root: blob_pb2.BodyPart
     truncated: bool
 
 
-def parse(raw: bytes) -> Structure:
+def parse(raw: bytes) -> MessageStructure:
     """Return the MIME structure of a message that is in memory."""
-    return parse_chunked(ChunkedBytes.of(raw))
+    return parse_chunked(ChunkedBytes.from_bytes(raw))
 
 
-def parse_chunked(raw: ChunkedBytes) -> Structure:
+def parse_chunked(raw: ChunkedBytes) -> MessageStructure:
     """Return the MIME structure of a message that is read chunk by chunk."""
     envelopes: dict[MimePart, message_pb2.Envelope] = {}
 
     def read_envelope(message: MimePart, header: bytes, charset: str) -> int:
-        envelopes[message] = envelope_of(header, charset)
+        envelopes[message] = parse_envelope(header, charset)
         return envelopes[message].ByteSize()
 
     tree = parse_parts(raw, read_envelope)
     root = blob_pb2.BodyPart()
     _fill_record(root, tree.root, envelopes)
-    return Structure(root, tree.truncated)
+    return MessageStructure(root, tree.truncated)
 
 
 def _fill_record(

@@ -8,7 +8,7 @@ import google_crc32c
 
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.services import read_levels, validate
-from mailraft.node.services.base import Call
+from mailraft.node.services.base import HandlerCall
 from mailraft.node.services.reading import blob_source
 from mailraft.v1 import blob_pb2 as pb
 from mailraft.wire import bodies, limits, tokens
@@ -16,50 +16,50 @@ from mailraft.wire import bodies, limits, tokens
 PIECE_MAX_BYTES = 1024 * 1024
 
 
-async def GetBlob(request: pb.GetBlobRequest, call: Call) -> pb.GetBlobResponse:
-    at, row = await _find(request, call)
+async def GetBlob(request: pb.GetBlobRequest, call: HandlerCall) -> pb.GetBlobResponse:
+    snapshot, row = await _find_blob(request, call)
     begin = request.offset_bytes
     # Assigning fields is faster than passing them to the constructor.
     response = pb.GetBlobResponse()
-    response.served.CopyFrom(at.served)
-    response.state, response.blob_id = at.state, tokens.blob_id(row.index, row.ordinal)
+    response.served.CopyFrom(snapshot.served)
+    response.state, response.blob_id = snapshot.state, tokens.format_blob_id(row.index, row.ordinal)
     response.size_bytes, response.offset_bytes, response.sha256 = row.size_bytes, begin, row.sha256
     length = min(request.length_bytes or PIECE_MAX_BYTES, PIECE_MAX_BYTES)
     if request.accept_zstd and not begin and length >= row.size_bytes and not row.parts:
-        stored = blob_source.packed(at.replica, row, call)
+        stored = blob_source.read_compressed(snapshot.replica, row, call)
         try:
             # This verifies the checksum of the compressed data, but not the hash of the message.
-            found = bodies.zstd_payload(stored, request.accept_dictionary)
+            zstd_payload = bodies.extract_zstd_frame(stored, request.accept_dictionary)
         except bodies.BodyCorruptError as error:
-            raise blob_source.corrupt(at.replica, row, str(error)) from None
-        if found is not None:
+            raise blob_source.blob_corrupt_error(snapshot.replica, row, str(error)) from None
+        if zstd_payload is not None:
             zstd = response.content.zstd
-            zstd.data, zstd.dictionary = found
+            zstd.data, zstd.dictionary = zstd_payload
             zstd.size_bytes, zstd.sha256 = row.size_bytes, row.sha256
             return response
-    pieces = blob_source.read(at.replica, row, begin, begin + length, call)
+    pieces = blob_source.read_range(snapshot.replica, row, begin, begin + length, call)
     response.content.raw = b"".join([piece async for piece in pieces])
     return response
 
 
 async def DownloadBlob(
-    request: pb.DownloadBlobRequest, call: Call
+    request: pb.DownloadBlobRequest, call: HandlerCall
 ) -> AsyncIterator[pb.DownloadBlobResponse]:
     """Stream a blob, or a byte range of it, as a header followed by chunks.
 
     Each stored body is verified completely before any of its bytes are sent.
     """
-    at, row = await _find(request, call)
+    snapshot, row = await _find_blob(request, call)
     first, end = request.offset_bytes, row.size_bytes
     if request.length_bytes:
         end = min(end, first + request.length_bytes)
-    pieces = blob_source.read(at.replica, row, first, end, call)
+    pieces = blob_source.read_range(snapshot.replica, row, first, end, call)
     piece = await anext(pieces, b"")
     yield pb.DownloadBlobResponse(
         header=pb.DownloadHeader(
-            state=at.state,
-            served=at.served,
-            blob_id=tokens.blob_id(row.index, row.ordinal),
+            state=snapshot.state,
+            served=snapshot.served,
+            blob_id=tokens.format_blob_id(row.index, row.ordinal),
             size_bytes=row.size_bytes,
             sha256=row.sha256,
             offset_bytes=request.offset_bytes,
@@ -73,18 +73,20 @@ async def DownloadBlob(
         piece = await anext(pieces, b"")
 
 
-async def _find(
-    request: pb.GetBlobRequest | pb.DownloadBlobRequest, call: Call
-) -> tuple[read_levels.Reading, queries.BodyRow]:
+async def _find_blob(
+    request: pb.GetBlobRequest | pb.DownloadBlobRequest, call: HandlerCall
+) -> tuple[read_levels.AccountReadView, queries.BodyRow]:
     account_id = request.account_id
-    validate.account_id(account_id)
-    at = await read_levels.read(account_id, request.read_options, call)
+    validate.check_account_id(account_id)
+    snapshot = await read_levels.read_account(account_id, request.read_options, call)
     match request.WhichOneof("source"):
         case "blob_id":
-            position = validate.blob_id(request.blob_id)
-            return at, queries.body(at.view, account_id, *position)
+            position = validate.parse_blob_id(request.blob_id)
+            return snapshot, queries.get_body(snapshot.view, account_id, *position)
         case "message_id":
-            number = validate.message_id(request.message_id)
-            return at, queries.body_of_message(at.view, account_id, number, at.account)
+            number = validate.parse_message_id(request.message_id)
+            return snapshot, queries.get_message_body(
+                snapshot.view, account_id, number, snapshot.account
+            )
         case _:
-            raise validate.bad("blob_id", "either blob_id or message_id must be set")
+            raise validate.bad_field_error("blob_id", "either blob_id or message_id must be set")

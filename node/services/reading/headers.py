@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from mailraft.mime.line_ends import crlf_size
 from mailraft.mime.raw_fields import find_empty_line
-from mailraft.node.mailstore.errors import Refused
+from mailraft.node.mailstore.errors import MailstoreError
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.replica.shard import Replica
-from mailraft.node.services.base import Call
+from mailraft.node.services.base import HandlerCall
 from mailraft.node.services.reading import blob_source
 from mailraft.v1 import message_pb2
 from mailraft.wire import tokens
@@ -18,7 +18,7 @@ PAGE_MESSAGES_MAX = 250
 PAGE_READ_MAX_BYTES = 16 * 1024 * 1024
 
 
-def block_of(raw: bytes) -> bytes:
+def extract_header(raw: bytes) -> bytes:
     """Return a message up to and including its first empty line, or all of it if it has none.
 
     Return b"" if that would be longer than HEADER_MAX_BYTES.
@@ -28,16 +28,16 @@ def block_of(raw: bytes) -> bytes:
     return raw if len(raw) <= HEADER_MAX_BYTES else b""
 
 
-class Headers:
+class HeaderReader:
     """Adds raw headers to the messages of one response page, within the page's read budget."""
 
-    def __init__(self, replica: Replica, account_id: str, call: Call) -> None:
+    def __init__(self, replica: Replica, account_id: str, call: HandlerCall) -> None:
         self._replica, self._account_id, self._call = replica, account_id, call
-        self._read = self._read_bytes = 0
+        self._read_count = self._read_bytes = 0
 
     @property
-    def spent(self) -> bool:
-        return self._read >= PAGE_MESSAGES_MAX or self._read_bytes >= PAGE_READ_MAX_BYTES
+    def is_exhausted(self) -> bool:
+        return self._read_count >= PAGE_MESSAGES_MAX or self._read_bytes >= PAGE_READ_MAX_BYTES
 
     async def add_to(self, message: message_pb2.Message) -> None:
         """Set the header and CRLF size of a message, unless it has been expunged in the meantime.
@@ -45,15 +45,15 @@ class Headers:
         Fails with BLOB_CORRUPT if the stored body is corrupt.
         """
         number = tokens.parse_message_id(message.id)
-        await self._call.step.give_way()
+        await self._call.step.yield_if_expired()
         try:
-            row = queries.body_of_message(self._replica.view, self._account_id, number)
-        except Refused:
+            row = queries.get_message_body(self._replica.view, self._account_id, number)
+        except MailstoreError:
             return
-        first = blob_source.bodies_of(row)[0]
-        self._read += 1
+        first = blob_source.list_bodies(row)[0]
+        self._read_count += 1
         self._read_bytes += first.size_bytes
-        raw = await blob_source.opened(self._replica, first, self._call)
-        message.header = block_of(raw)
+        raw = await blob_source.read_body(self._replica, first, self._call)
+        message.header = extract_header(raw)
         if len(raw) == row.size_bytes:
             message.crlf_size_bytes = crlf_size(raw)

@@ -10,7 +10,7 @@ from cachetools import LRUCache
 from mailraft.mime.chunked_bytes import ChunkedBytes
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.services import read_levels, validate
-from mailraft.node.services.base import Call
+from mailraft.node.services.base import HandlerCall
 from mailraft.node.services.mime import parts as mime
 from mailraft.node.services.reading import blob_source, line_ends
 from mailraft.node.services.writing.content import INLINE_MAX_BYTES
@@ -24,81 +24,87 @@ READ_TIMEOUT_S = 10.0  # How long a busy event loop may take to read one chunk.
 _Key = tuple[int, int, int]  # The group, log index and ordinal of an immutable body.
 
 
-class Structures:
+class StructureService:
     def __init__(self) -> None:
         self._cache = _Cache(CACHE_MAX_BYTES)
-        self._large = asyncio.Lock()
+        self._large_message_lock = asyncio.Lock()
 
     async def GetStructure(
-        self, request: pb.GetStructureRequest, call: Call
+        self, request: pb.GetStructureRequest, call: HandlerCall
     ) -> pb.GetStructureResponse:
         """Return the MIME structure of a message.
 
         Fails with BLOB_CORRUPT if the structure is not cached and this replica's copy of the body
         is corrupt.
         """
-        validate.account_id(request.account_id)
-        at = await read_levels.read(request.account_id, request.read_options, call)
-        number = validate.message_id(request.message_id)
-        row = queries.body_of_message(at.view, request.account_id, number)
+        validate.check_account_id(request.account_id)
+        reading = await read_levels.read_account(request.account_id, request.read_options, call)
+        number = validate.parse_message_id(request.message_id)
+        row = queries.get_message_body(reading.view, request.account_id, number)
         response = pb.GetStructureResponse(
-            state=at.state, served=at.served, blob_id=tokens.blob_id(row.index, row.ordinal)
+            state=reading.state,
+            served=reading.served,
+            blob_id=tokens.format_blob_id(row.index, row.ordinal),
         )
-        key = at.replica.group, row.index, row.ordinal
-        known = self._cache.get(key)
-        if known is None:
-            known = await self._computed(at, row, call)
-            self._cache.put(key, known)
-        response.MergeFromString(known)
+        key = reading.replica.group, row.index, row.ordinal
+        serialized = self._cache.get(key)
+        if serialized is None:
+            serialized = await self._compute_structure(reading, row, call)
+            self._cache.put(key, serialized)
+        response.MergeFromString(serialized)
         return response
 
-    async def _computed(self, at: read_levels.Reading, row: queries.BodyRow, call: Call) -> bytes:
+    async def _compute_structure(
+        self, reading: read_levels.AccountReadView, row: queries.BodyRow, call: HandlerCall
+    ) -> bytes:
         """Return the serialized GetStructureResponse fields that depend only on the message's
         bytes.
         """
         if row.parts:  # Parse one at a time, because each nesting level reads the chunks again.
-            async with self._large:
-                return await self._of_parts(at, row, call)
-        raw = ChunkedBytes.of(await blob_source.opened(at.replica, row, call))
+            async with self._large_message_lock:
+                return await self._parse_in_chunks(reading, row, call)
+        raw = ChunkedBytes.from_bytes(await blob_source.read_body(reading.replica, row, call))
         if row.size_bytes <= INLINE_MAX_BYTES:
-            return _serialized(raw)
-        return await asyncio.to_thread(_serialized, raw)
+            return _serialize_structure(raw)
+        return await asyncio.to_thread(_serialize_structure, raw)
 
-    async def _of_parts(self, at: read_levels.Reading, row: queries.BodyRow, call: Call) -> bytes:
+    async def _parse_in_chunks(
+        self, reading: read_levels.AccountReadView, row: queries.BodyRow, call: HandlerCall
+    ) -> bytes:
         """Parse a chunked message in a worker thread that holds at most two chunks in memory.
 
         The chunks are read from storage on the event loop's thread.
         """
         loop = asyncio.get_running_loop()
-        wanted = True
+        is_active = True
 
-        async def stored(part: queries.BodyRow) -> bytes:
-            if not wanted:
+        async def read_compressed(part: queries.BodyRow) -> bytes:
+            if not is_active:
                 raise asyncio.CancelledError
-            return blob_source.packed(at.replica, part, call)
+            return blob_source.read_compressed(reading.replica, part, call)
 
-        def opened(number: int) -> bytes:
+        def load_chunk(number: int) -> bytes:
             part = row.parts[number]
-            future = asyncio.run_coroutine_threadsafe(stored(part), loop)
+            future = asyncio.run_coroutine_threadsafe(read_compressed(part), loop)
             try:
-                packed = future.result(READ_TIMEOUT_S)
+                compressed = future.result(READ_TIMEOUT_S)
             except TimeoutError:
                 raise errors.OverloadedError(
                     "timed out reading a large message because the node is busy"
                 ) from None
-            return blob_source.raw(at.replica, part, packed)
+            return blob_source.decompress(reading.replica, part, compressed)
 
-        pieces = ChunkedBytes([part.size_bytes for part in row.parts], opened)
+        pieces = ChunkedBytes([part.size_bytes for part in row.parts], load_chunk)
         try:
-            return await asyncio.to_thread(_serialized, pieces)
+            return await asyncio.to_thread(_serialize_structure, pieces)
         finally:
-            wanted = False
+            is_active = False
 
 
-def _serialized(raw: ChunkedBytes) -> bytes:
+def _serialize_structure(raw: ChunkedBytes) -> bytes:
     structure = mime.parse_chunked(raw)
     response = pb.GetStructureResponse(root=structure.root, truncated=structure.truncated)
-    response.crlf_places.extend(line_ends.crlf_places(raw, structure.root))
+    response.crlf_places.extend(line_ends.map_crlf_offsets(raw, structure.root))
     return response.SerializeToString()
 
 

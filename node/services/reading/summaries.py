@@ -14,67 +14,72 @@ from dataclasses import dataclass
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.services import convert
 from mailraft.v1 import message_service_pb2
-from mailraft.wire.server.ready import tag
-from mailraft.wire.varints import varint
+from mailraft.wire.server.ready import encode_tag
+from mailraft.wire.varints import encode_varint
 
 # The size limits of a node's cache and of one entry. The oldest entries are evicted first, and
 # larger messages are not cached.
-KEPT_BYTES_MAX = 32 * 1024 * 1024
-ONE_BYTES_MAX = 4 * 1024
+CACHE_BYTES_MAX = 32 * 1024 * 1024
+ENTRY_BYTES_MAX = 4 * 1024
 _OVERHEAD_BYTES = 256  # The approximate memory overhead of an entry.
 
 
-_TAG = tag(message_service_pb2.ListMessagesResponse.DESCRIPTOR.fields_by_name["messages"])
+_TAG = encode_tag(message_service_pb2.ListMessagesResponse.DESCRIPTOR.fields_by_name["messages"])
 
 
 @dataclass(slots=True)
-class _Summary:
-    in_reply: bytes
+class _CachedSummary:
+    encoded: bytes
     # The number and the UIDVALIDITY of each mailbox of the message.
-    places: tuple[tuple[int, int], ...]
+    mailbox_versions: tuple[tuple[int, int], ...]
     size_bytes: int  # The approximate memory use of this entry.
 
 
-class Summaries:
+class SummaryCache:
     """A node-wide cache of serialized messages, keyed by message view and stored record."""
 
     def __init__(self) -> None:
         # Every listed message is looked up here, and cachetools does its lookups in Python code.
-        self._kept: OrderedDict[tuple[int, bytes], _Summary] = OrderedDict()
+        self._entries: OrderedDict[tuple[int, bytes], _CachedSummary] = OrderedDict()
         self._bytes = 0
 
-    def of(self, records: Sequence[bytes], show: convert.Messages, bytes_max: int) -> list[bytes]:
+    def serialize(
+        self, records: Sequence[bytes], converter: convert.MessageConverter, bytes_max: int
+    ) -> list[bytes]:
         """Return stored message records serialized as fields of a ListMessagesResponse.
 
         The result contains as many messages as fit in `bytes_max`, but at least one.
         """
         messages: list[bytes] = []
-        kept, shown, agreed = self._kept.get, show.shown, None
+        lookup, message_view, verified_versions = self._entries.get, converter.message_view, None
         for stored in records:
-            found = kept((shown, stored))
-            if found is None or (found.places != agreed and not show.agrees(found.places)):
-                found = _made(stored, show)
-                self._keep((shown, stored), found)
-            agreed = found.places
-            bytes_max -= len(found.in_reply)
+            entry = lookup((message_view, stored))
+            if entry is None or (
+                entry.mailbox_versions != verified_versions
+                and not converter.are_mailbox_versions_current(entry.mailbox_versions)
+            ):
+                entry = _build_entry(stored, converter)
+                self._insert((message_view, stored), entry)
+            verified_versions = entry.mailbox_versions
+            bytes_max -= len(entry.encoded)
             if bytes_max < 0 and messages:
                 break
-            messages.append(found.in_reply)
+            messages.append(entry.encoded)
         return messages
 
-    def _keep(self, key: tuple[int, bytes], made: _Summary) -> None:
-        if made.size_bytes > ONE_BYTES_MAX:
+    def _insert(self, key: tuple[int, bytes], entry: _CachedSummary) -> None:
+        if entry.size_bytes > ENTRY_BYTES_MAX:
             return
-        replaced = self._kept.pop(key, None)
-        self._bytes += made.size_bytes - (replaced.size_bytes if replaced else 0)
-        self._kept[key] = made
-        while self._bytes > KEPT_BYTES_MAX:
-            self._bytes -= self._kept.popitem(last=False)[1].size_bytes
+        replaced = self._entries.pop(key, None)
+        self._bytes += entry.size_bytes - (replaced.size_bytes if replaced else 0)
+        self._entries[key] = entry
+        while self._bytes > CACHE_BYTES_MAX:
+            self._bytes -= self._entries.popitem(last=False)[1].size_bytes
 
 
-def _made(stored: bytes, show: convert.Messages) -> _Summary:
+def _build_entry(stored: bytes, converter: convert.MessageConverter) -> _CachedSummary:
     record = record_pb2.MessageRecord.FromString(stored)
-    message = show.show(record).SerializeToString()
-    in_reply = b"".join((_TAG, varint(len(message)), message))
-    size_bytes = len(stored) + len(in_reply) + _OVERHEAD_BYTES
-    return _Summary(in_reply, show.places_of(record), size_bytes)
+    message = converter.to_proto(record).SerializeToString()
+    encoded = b"".join((_TAG, encode_varint(len(message)), message))
+    size_bytes = len(stored) + len(encoded) + _OVERHEAD_BYTES
+    return _CachedSummary(encoded, converter.get_mailbox_versions(record), size_bytes)

@@ -8,8 +8,8 @@ from contextlib import closing
 from mailraft.node.common.interfaces import View
 from mailraft.node.mailstore.queries import threads
 from mailraft.node.services import read_levels, validate
-from mailraft.node.services.base import Call
-from mailraft.node.services.steps import SteadyView, Steps
+from mailraft.node.services.base import HandlerCall
+from mailraft.node.services.steps import PinnableView, ReadScheduler
 from mailraft.v1 import message_service_pb2 as pb
 from mailraft.wire import errors, tokens
 
@@ -18,48 +18,49 @@ THREADS_MAX = 100
 MESSAGES_MAX = 10_000
 
 
-class Threads:
-    def __init__(self, steps: Steps) -> None:
-        self._steps = steps
+class ThreadHandler:
+    def __init__(self, scheduler: ReadScheduler) -> None:
+        self._scheduler = scheduler
 
     async def BatchGetThreads(
-        self, request: pb.BatchGetThreadsRequest, call: Call
+        self, request: pb.BatchGetThreadsRequest, call: HandlerCall
     ) -> pb.BatchGetThreadsResponse:
         """Return the message ids of each requested thread.
 
         Raises LIMIT_REACHED if the threads contain too many messages in total.
         """
-        validate.account_id(request.account_id)
+        validate.check_account_id(request.account_id)
         if not 1 <= len(request.thread_ids) <= THREADS_MAX:
-            raise validate.bad("thread_ids", f"must contain 1 to {THREADS_MAX} ids")
-        at = await read_levels.read(request.account_id, request.read_options, call)
-        response = pb.BatchGetThreadsResponse(state=at.state, served=at.served)
-        with closing(SteadyView(at.replica.view)) as view:
-            await self._steps.run(self._read(request, view, response), view, call)
+            raise validate.bad_field_error("thread_ids", f"must contain 1 to {THREADS_MAX} ids")
+        snapshot = await read_levels.read_account(request.account_id, request.read_options, call)
+        response = pb.BatchGetThreadsResponse(state=snapshot.state, served=snapshot.served)
+        with closing(PinnableView(snapshot.replica.view)) as view:
+            await self._scheduler.run(self._read(request, view, response), view, call)
         return response
 
     def _read(
         self, request: pb.BatchGetThreadsRequest, view: View, response: pb.BatchGetThreadsResponse
     ) -> Generator[None, None, None]:
-        left = MESSAGES_MAX
-        for asked in request.thread_ids:
-            if self._steps.over():
+        remaining = MESSAGES_MAX
+        for thread_id in request.thread_ids:
+            if self._scheduler.is_slice_expired():
                 yield
             try:
-                number = tokens.parse_thread_id(asked)
+                number = tokens.parse_thread_id(thread_id)
             except ValueError:
                 number = 0
-            found = threads.members(view, request.account_id, number) if number else []
-            if not found:
-                response.not_found_ids.append(asked)
+            members = threads.list_members(view, request.account_id, number) if number else []
+            if not members:
+                response.not_found_ids.append(thread_id)
                 continue
-            left -= len(found)
-            if left < 0:
+            remaining -= len(members)
+            if remaining < 0:
                 raise errors.LimitReachedError(
                     f"the requested threads contain more than {MESSAGES_MAX} messages; "
                     "request fewer threads",
                     metadata={"limit": "messages_in_threads_per_call", "max": str(MESSAGES_MAX)},
                 )
             response.threads.add(
-                id=asked, message_ids=[tokens.message_id(each.message) for each in found]
+                id=thread_id,
+                message_ids=[tokens.format_message_id(each.message) for each in members],
             )

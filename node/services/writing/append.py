@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.services import convert, validate
-from mailraft.node.services.base import Call
+from mailraft.node.services.base import HandlerCall
 from mailraft.node.services.reading import blob_source
 from mailraft.node.services.writing import internal_time, mutations
-from mailraft.node.services.writing.content import Budget, prepare
+from mailraft.node.services.writing.content import DecompressionBudget, prepare
 from mailraft.v1 import delivery_pb2 as pb
 from mailraft.wire import bodies, tokens
 
@@ -15,71 +15,80 @@ ITEMS_MAX = 256
 
 
 async def AppendMessages(
-    request: pb.AppendMessagesRequest, call: Call
+    request: pb.AppendMessagesRequest, call: HandlerCall
 ) -> pb.AppendMessagesResponse:
-    mutations.check(request)
-    mutations.if_in_state(request.write_options)  # Reject a malformed token before reading bodies.
+    mutations.validate_request(request)
+    mutations.parse_if_in_state(
+        request.write_options
+    )  # Reject a malformed token before reading bodies.
     if not 1 <= len(request.messages) <= ITEMS_MAX:
-        raise validate.bad("messages", f"must contain 1 to {ITEMS_MAX} messages")
-    replica = mutations.leader(request.account_id, call)
+        raise validate.bad_field_error("messages", f"must contain 1 to {ITEMS_MAX} messages")
+    replica = mutations.require_leader(request.account_id, call)
     action = command_pb2.Append(account_id=request.account_id)
-    budget, dictionary = Budget(), bodies.dictionary_at(call.node.cluster.feature_level)
-    packed: list[bytes] = []
-    said: list[bytes] = []
-    for number, asked in enumerate(request.messages):
-        await call.step.give_way()
+    budget, dictionary = (
+        DecompressionBudget(),
+        bodies.max_dictionary_for_level(call.node.cluster.feature_level),
+    )
+    compressed_bodies: list[bytes] = []
+    fingerprint_parts: list[bytes] = []
+    for number, requested in enumerate(request.messages):
+        await call.step.yield_if_expired()
         field = f"messages[{number}]"
         item = action.items.add()
-        _place(asked, item, field, call)
-        derived = asked.derived if asked.HasField("derived") else None
-        match asked.WhichOneof("source"):
+        _copy_placement(requested, item, field, call)
+        derived = requested.derived if requested.HasField("derived") else None
+        match requested.WhichOneof("source"):
             case "content":
                 content = await prepare(
-                    asked.content, derived, budget, f"{field}.content", dictionary
+                    requested.content, derived, budget, f"{field}.content", dictionary
                 )
-                content.fill(item, ordinal=len(packed))
-                packed.append(content.packed)
-                said.append(content.sha256)
+                content.fill(item, ordinal=len(compressed_bodies))
+                compressed_bodies.append(content.compressed)
+                fingerprint_parts.append(content.sha256)
             case "blob_id":
-                blob = await blob_source.named(
+                blob = await blob_source.resolve_blob(
                     replica,
                     request.account_id,
                     request.request_id,
-                    validate.blob_id(asked.blob_id),
+                    validate.parse_blob_id(requested.blob_id),
                     derived,
                     budget,
                     call,
                 )
                 item.blob.CopyFrom(blob.position)
                 item.derived = blob.derived
-                said.append(blob.sha256)
+                fingerprint_parts.append(blob.sha256)
             case _:
-                raise validate.bad(field, "either content or blob_id must be set")
-        said.append(mutations.placement(item.targets, item.keywords, item.internal_time_ms))
-        said.append(b"deleted" if item.deleted else b"")
+                raise validate.bad_field_error(field, "either content or blob_id must be set")
+        fingerprint_parts.append(
+            mutations.fingerprint_placement(item.targets, item.keywords, item.internal_time_ms)
+        )
+        fingerprint_parts.append(b"deleted" if item.deleted else b"")
         if item.uid:
-            said.append(b"uid %d" % item.uid)
-    fingerprint = mutations.fingerprint("append", *said)
-    done = await mutations.change(
-        request, call, "append", action, request_fingerprint=fingerprint, bodies=packed
+            fingerprint_parts.append(b"uid %d" % item.uid)
+    fingerprint = mutations.compute_fingerprint("append", *fingerprint_parts)
+    result = await mutations.commit_action(
+        request, call, "append", action, request_fingerprint=fingerprint, bodies=compressed_bodies
     )
-    response = pb.AppendMessagesResponse(state=done.state, served=done.served)
-    for stored in done.reply.append.messages:
-        await call.step.give_way()
-        shown = response.messages.add(
-            message_id=tokens.message_id(stored.message),
-            blob_id=tokens.blob_id(stored.body.index, stored.body.ordinal),
-            thread_id=tokens.thread_id(stored.thread),
+    response = pb.AppendMessagesResponse(state=result.state, served=result.served)
+    for stored in result.reply.append.messages:
+        await call.step.yield_if_expired()
+        response_message = response.messages.add(
+            message_id=tokens.format_message_id(stored.message),
+            blob_id=tokens.format_blob_id(stored.body.index, stored.body.ordinal),
+            thread_id=tokens.format_thread_id(stored.thread),
             size_bytes=stored.size_bytes,
         )
-        convert.add_memberships(shown.memberships, stored.memberships)
+        convert.add_memberships(response_message.memberships, stored.memberships)
     return response
 
 
-def _place(asked: pb.AppendItem, item: command_pb2.AppendItem, field: str, call: Call) -> None:
+def _copy_placement(
+    requested: pb.AppendItem, item: command_pb2.AppendItem, field: str, call: HandlerCall
+) -> None:
     """Validate a message's mailboxes, flags, time and UID, and copy them into the command."""
-    item.targets.extend(validate.targets(asked.targets, f"{field}.targets"))
-    item.keywords.extend(validate.keywords(asked.keywords, f"{field}.keywords"))
-    internal_time.copy_into(item, asked, call)
-    validate.internal_time(item.internal_time_ms, f"{field}.internal_time_ms")
-    item.deleted, item.uid = asked.deleted, asked.uid
+    item.targets.extend(validate.parse_targets(requested.targets, f"{field}.targets"))
+    item.keywords.extend(validate.normalize_keywords(requested.keywords, f"{field}.keywords"))
+    internal_time.copy_into(item, requested, call)
+    validate.check_internal_time(item.internal_time_ms, f"{field}.internal_time_ms")
+    item.deleted, item.uid = requested.deleted, requested.uid

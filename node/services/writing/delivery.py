@@ -19,161 +19,194 @@ from collections.abc import Iterable, Sequence
 from mailraft.node.common.interfaces import Proposal
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services import convert, validate, write_levels
-from mailraft.node.services.base import Call, to_error
+from mailraft.node.services.base import HandlerCall, to_error
 from mailraft.node.services.writing import mutations, native_parts
-from mailraft.node.services.writing.content import Budget
-from mailraft.node.services.writing.parts import Asked, Part, name_blob, parts_of, split
-from mailraft.node.services.writing.results import accepted, refuse, serialized
+from mailraft.node.services.writing.content import DecompressionBudget
+from mailraft.node.services.writing.parts import (
+    DeliveryCommand,
+    PendingDelivery,
+    build_commands,
+    resolve_blob,
+    split,
+)
+from mailraft.node.services.writing.results import serialize_results, set_error, to_success_result
 from mailraft.v1 import common_pb2
 from mailraft.v1 import delivery_pb2 as pb
 from mailraft.wire import errors, limits, tracing
 from mailraft.wire.server import observed
 
-_WHAT = "DeliverMessages"
+_METHOD_NAME = "DeliverMessages"
 # After this many consecutive groups of deliveries have fallen back to Python, the native core is
 # not used for the rest of the call.
-UNUSUAL_RUNS_MAX = 4
+FALLBACK_RUNS_MAX = 4
 
 
 async def DeliverMessages(
-    request: pb.DeliverMessagesRequest, call: Call
+    request: pb.DeliverMessagesRequest, call: HandlerCall
 ) -> pb.DeliverMessagesResponse:
     deliveries = [(each, each.recipients[:]) for each in request.deliveries[:]]
-    _check_form(request.write_options, [recipients for _, recipients in deliveries])
-    response, budget = pb.DeliverMessagesResponse(), Budget()
-    asked: list[Asked] = []
+    _validate_request(request.write_options, [recipients for _, recipients in deliveries])
+    response, budget = pb.DeliverMessagesResponse(), DecompressionBudget()
+    pending: list[PendingDelivery] = []
     for delivery, recipients in deliveries:
         add = response.results.add().recipients.add
-        asked.append((delivery, recipients, [add() for _ in recipients]))
-    parts = await _all_parts(request.SerializeToString(), asked, budget, call)
+        pending.append((delivery, recipients, [add() for _ in recipients]))
+    parts = await _build_commands(request.SerializeToString(), pending, budget, call)
     await _commit_all(parts, request.write_options, budget, call)
-    level = observed.level_of(request)
-    for code, count in Counter([each.code for _, _, results in asked for each in results]).items():
-        observed.answered("recipient", level, code, count)
+    level = observed.get_level_label(request)
+    for code, count in Counter(
+        [each.code for _, _, results in pending for each in results]
+    ).items():
+        observed.record_item_result("recipient", level, code, count)
     return response
 
 
-async def _all_parts(request: bytes, asked: list[Asked], budget: Budget, call: Call) -> list[Part]:
+async def _build_commands(
+    request: bytes, pending: list[PendingDelivery], budget: DecompressionBudget, call: HandlerCall
+) -> list[DeliveryCommand]:
     """Return the shard commands for all deliveries of a call, in the order of the deliveries.
 
     Invalid deliveries and recipients get an error in their results instead of a command.
     """
-    parts: list[Part] = []
-    first = unusual = 0
-    while first < len(asked):
-        count, made = len(asked) - first, None
-        if unusual < UNUSUAL_RUNS_MAX:
-            count, made = await native_parts.run(request, asked, first, budget, call)
-        if made is None:
-            unusual += 1
-            parts += await _one_by_one(asked[first : first + count], budget, call)
+    parts: list[DeliveryCommand] = []
+    first = fallbacks = 0
+    while first < len(pending):
+        count, native_commands = len(pending) - first, None
+        if fallbacks < FALLBACK_RUNS_MAX:
+            count, native_commands = await native_parts.build_commands(
+                request, pending, first, budget, call
+            )
+        if native_commands is None:
+            fallbacks += 1
+            parts += await _build_commands_in_python(pending[first : first + count], budget, call)
         else:
-            unusual = 0
-            parts += made
+            fallbacks = 0
+            parts += native_commands
         first += count
     return [each for part in parts for each in split(part)]
 
 
-async def _one_by_one(asked: list[Asked], budget: Budget, call: Call) -> list[Part]:
-    parts: list[Part] = []
-    for mail in asked:
+async def _build_commands_in_python(
+    pending: list[PendingDelivery], budget: DecompressionBudget, call: HandlerCall
+) -> list[DeliveryCommand]:
+    parts: list[DeliveryCommand] = []
+    for delivery in pending:
         try:
-            parts += await parts_of(mail, budget, call)
+            parts += await build_commands(delivery, budget, call)
         except Exception as error:  # noqa: BLE001 - to_error logs unexpected exceptions
-            refuse(mail[-1], to_error(error, _WHAT))
+            set_error(delivery[-1], to_error(error, _METHOD_NAME))
     return parts
 
 
 async def _commit_all(
-    parts: list[Part], options: common_pb2.WriteOptions, budget: Budget, call: Call
+    parts: list[DeliveryCommand],
+    options: common_pb2.WriteOptions,
+    budget: DecompressionBudget,
+    call: HandlerCall,
 ) -> None:
     try:
-        level = write_levels.level_of(options, call)
+        level = write_levels.resolve_write_level(options, call)
     except errors.LevelNotAllowedError as error:
-        refuse([result for part in parts for result in part.results], error)
+        set_error([result for part in parts for result in part.results], error)
         return
-    commits = [_commit(each, level, budget, call) for each in _grouped(parts, level)]
+    commits = [_commit(each, level, budget, call) for each in _group_commands(parts, level)]
     if len(commits) == 1:  # Avoid the overhead of creating a task.
         await commits[0]
     else:
         await asyncio.gather(*commits)
 
 
-def _grouped(parts: list[Part], level: write_levels.WriteLevel) -> Iterable[list[Part]]:
+def _group_commands(
+    parts: list[DeliveryCommand], level: write_levels.ResolvedWriteLevel
+) -> Iterable[list[DeliveryCommand]]:
     """Group the commands by shard, unless any command needs separate handling or its own span."""
     if (
-        level.accepted
-        or tracing.recorded()
+        level.is_accepted_level
+        or tracing.recorded_traceparent()
         or any([part.blob or part.delivery.traceparent for part in parts])  # noqa: C419 - faster
     ):
         return [[part] for part in parts]
-    by_shard: defaultdict[Replica, list[Part]] = defaultdict(list)
+    by_shard: defaultdict[Replica, list[DeliveryCommand]] = defaultdict(list)
     for part in parts:
         by_shard[part.replica].append(part)
     return by_shard.values()
 
 
 async def _commit(
-    parts: list[Part], level: write_levels.WriteLevel, budget: Budget, call: Call
+    parts: list[DeliveryCommand],
+    level: write_levels.ResolvedWriteLevel,
+    budget: DecompressionBudget,
+    call: HandlerCall,
 ) -> None:
     """Commit one group of commands, and record each recipient's outcome in its result."""
     first = parts[0]
     try:
         if first.blob is not None:
-            await name_blob(first, first.blob, budget, call)
+            await resolve_blob(first, first.blob, budget, call)
         with tracing.span(
             "commit",
             {"shard": first.replica.group, "node": call.node.node_name},
             parent=first.delivery.traceparent,
         ):
-            proposals = [Proposal(part.command, part.packed) for part in parts]
+            proposals = [Proposal(part.command, part.compressed) for part in parts]
             outcomes = await mutations.write_all(first.replica, proposals, level, call)
             if len(parts) == 1 and isinstance(outcomes[0], errors.MailraftError):
                 raise outcomes[0]  # Raising marks the tracing span as failed.
-        _answer(parts, outcomes)
+        _fill_results(parts, outcomes)
     except Exception as error:  # noqa: BLE001 - to_error logs unexpected exceptions
-        refuse([result for part in parts for result in part.results], to_error(error, _WHAT))
+        set_error(
+            [result for part in parts for result in part.results], to_error(error, _METHOD_NAME)
+        )
 
 
-def _answer(parts: list[Part], outcomes: list[mutations.Done | errors.MailraftError]) -> None:
-    replies = [done.reply.deliver for done in outcomes if isinstance(done, mutations.Done)]
-    made = iter(serialized(replies))
-    for part, done in zip(parts, outcomes, strict=True):
-        if isinstance(done, errors.MailraftError):
-            refuse(part.results, done)
-        elif done.is_pending:
+def _fill_results(
+    parts: list[DeliveryCommand], outcomes: list[mutations.WriteResult | errors.MailraftError]
+) -> None:
+    replies = [
+        outcome.reply.deliver for outcome in outcomes if isinstance(outcome, mutations.WriteResult)
+    ]
+    serialized_results = iter(serialize_results(replies))
+    for part, outcome in zip(parts, outcomes, strict=True):
+        if isinstance(outcome, errors.MailraftError):
+            set_error(part.results, outcome)
+        elif outcome.is_pending:
             for result in part.results:
-                result.served.CopyFrom(done.served)
+                result.served.CopyFrom(outcome.served)
         elif part.blob is not None:
-            part.results[0].CopyFrom(accepted(done.reply.append.messages[0], done.reply.state))
-            part.results[0].served.CopyFrom(done.served)
+            part.results[0].CopyFrom(
+                to_success_result(outcome.reply.append.messages[0], outcome.reply.state)
+            )
+            part.results[0].served.CopyFrom(outcome.served)
         else:
-            for place, result in enumerate(part.results):
-                if result.ParseFromString(next(made)):
-                    result.served.CopyFrom(done.served)
+            for index, result in enumerate(part.results):
+                if result.ParseFromString(next(serialized_results)):
+                    result.served.CopyFrom(outcome.served)
                 else:
-                    refuse([result], convert.refusal(done.reply.deliver.recipients[place].refusal))
+                    set_error(
+                        [result],
+                        convert.to_api_error(outcome.reply.deliver.recipients[index].refusal),
+                    )
 
 
 # ---- Request validation --------------------------------------------------------------------------
 
 
-def _check_form(
+def _validate_request(
     options: common_pb2.WriteOptions, recipients: Sequence[Sequence[pb.Recipient]]
 ) -> None:
-    write_levels.check(options)
+    write_levels.validate_options(options)
     if options.if_in_state:
-        raise validate.bad(
+        raise validate.bad_field_error(
             "write_options.if_in_state",
             "must be empty because a state token applies to a single account",
         )
     if options.incarnation:
-        raise validate.bad(
+        raise validate.bad_field_error(
             "write_options.incarnation",
             "must be empty; set the incarnation on each recipient instead",
         )
     if not 1 <= len(recipients) <= limits.DELIVERIES_PER_CALL_MAX:
-        raise validate.bad(
+        raise validate.bad_field_error(
             "deliveries", f"must contain 1 to {limits.DELIVERIES_PER_CALL_MAX} deliveries"
         )
     check_counts(recipients)
@@ -189,10 +222,10 @@ def check_counts(recipients: Iterable[Sequence[pb.Recipient]]) -> None:
         count += len(each)
         targets += sum([len(recipient.targets) for recipient in each])
     if count > validate.RECIPIENTS_PER_CALL_MAX:
-        what = f"must have at most {validate.RECIPIENTS_PER_CALL_MAX} recipients in total"
-        raise validate.bad("deliveries", what)
+        description = f"must have at most {validate.RECIPIENTS_PER_CALL_MAX} recipients in total"
+        raise validate.bad_field_error("deliveries", description)
     if targets > validate.TARGETS_PER_CALL_MAX:
-        raise validate.bad(
+        raise validate.bad_field_error(
             "deliveries",
             f"must have at most {validate.TARGETS_PER_CALL_MAX} target mailboxes in total",
         )

@@ -10,7 +10,7 @@ from mailraft.node.mailstore.messages import undelete
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services import convert, read_levels, validate
 from mailraft.node.services.accounts import clearing
-from mailraft.node.services.base import Call
+from mailraft.node.services.base import HandlerCall
 from mailraft.node.services.writing import mutations, selection
 from mailraft.v1 import common_pb2
 from mailraft.v1 import message_service_pb2 as pb
@@ -18,77 +18,81 @@ from mailraft.wire import tokens
 
 
 async def ExpungeMessages(
-    request: pb.ExpungeMessagesRequest, call: Call
+    request: pb.ExpungeMessagesRequest, call: HandlerCall
 ) -> pb.ExpungeMessagesResponse:
-    mutations.check(request)
-    chosen = selection.chosen(request.messages)
-    if request.only_deleted and chosen.uid_set is None:
-        raise validate.bad("only_deleted", "requires a selection by UID")
+    mutations.validate_request(request)
+    selector = selection.parse_selector(request.messages)
+    if request.only_deleted and selector.uid_set is None:
+        raise validate.bad_field_error("only_deleted", "requires a selection by UID")
     action = command_pb2.ExpungeMessages(
         account_id=request.account_id,
-        messages=chosen.selection,
+        messages=selector.selection,
         only_deleted=request.only_deleted,
     )
-    done = await mutations.change(request, call, "expunge_messages", action, chosen.content)
-    if done.is_pending:
-        return pb.ExpungeMessagesResponse(served=done.served)
-    outcome = done.reply.expunged
+    result = await mutations.commit_action(
+        request, call, "expunge_messages", action, selector.content
+    )
+    if result.is_pending:
+        return pb.ExpungeMessagesResponse(served=result.served)
+    outcome = result.reply.expunged
     return pb.ExpungeMessagesResponse(
-        state=done.state,
-        served=done.served,
-        destroyed_ids=map(tokens.message_id, outcome.destroyed),
+        state=result.state,
+        served=result.served,
+        destroyed_ids=map(tokens.format_message_id, outcome.destroyed),
         vanished_ranges=outcome.vanished,
         highest_modseq=outcome.highest_modseq,
-        not_found_ids=chosen.not_found_ids(outcome.not_found),
-        remaining=chosen.remaining(outcome.resume_uid),
+        not_found_ids=selector.list_not_found_ids(outcome.not_found),
+        remaining=selector.compute_remaining(outcome.resume_uid),
     )
 
 
 async def UndeleteMessages(
-    request: pb.UndeleteMessagesRequest, call: Call
+    request: pb.UndeleteMessagesRequest, call: HandlerCall
 ) -> pb.UndeleteMessagesResponse:
     """Restore expunged messages, or with `validate_only` list those that would be restored.
 
     A `validate_only` request is a read at the cluster's default consistency level.
     """
-    mutations.check(request)
-    asked, unknown = _undelete(request)
+    mutations.validate_request(request)
+    requested, unknown_ids = _build_undelete_command(request)
     replica = call.node.replica_for_account(request.account_id)
     if not request.validate_only:
-        mutations.leader(request.account_id, call)
+        mutations.require_leader(request.account_id, call)
         # A new leader may not have applied the last deletions yet.
         await replica.read(common_pb2.CONSISTENCY_LINEARIZABLE, deadline_s=call.deadline_s)
-    await clearing.finish(replica, request.account_id, call, asked.messages)
+    await clearing.finish(replica, request.account_id, call, requested.messages)
     if request.validate_only:
         options = common_pb2.ReadOptions(incarnation=request.write_options.incarnation)
-        at = await read_levels.read(request.account_id, options, call)
-        action = await _named(replica, asked, call)
+        snapshot = await read_levels.read_account(request.account_id, options, call)
+        action = await _resolve_time_selector(replica, requested, call)
         now_ms = call.node.wall_ms()
         outcome = undelete.preview(replica.view, request.account_id, now_ms, action)
-        state, served = at.state, at.served
+        state, served = snapshot.state, snapshot.served
     else:
-        action = await _named(replica, asked, call)
-        done = await mutations.change(request, call, "undelete_messages", action, asked=asked)
-        if done.is_pending:
-            return pb.UndeleteMessagesResponse(served=done.served)
-        outcome, state, served = done.reply.undeleted, done.state, done.served
-    since = asked.HasField("since")
+        action = await _resolve_time_selector(replica, requested, call)
+        result = await mutations.commit_action(
+            request, call, "undelete_messages", action, requested_action=requested
+        )
+        if result.is_pending:
+            return pb.UndeleteMessagesResponse(served=result.served)
+        outcome, state, served = result.reply.undeleted, result.state, result.served
+    since = requested.HasField("since")
     if not since:
-        unknown += map(tokens.message_id, outcome.not_found)
+        unknown_ids += map(tokens.format_message_id, outcome.not_found)
     # `more` depends only on the command's stored reply, so a retry gets the same response.
     count = len(outcome.messages) + len(outcome.not_found)
-    show = convert.Messages(replica.view, request.account_id, convert.BASIC)
+    converter = convert.MessageConverter(replica.view, request.account_id, convert.BASIC)
     return pb.UndeleteMessagesResponse(
         state=state,
         served=served,
-        messages=map(show.show, outcome.messages),
-        not_found_ids=unknown,
+        messages=map(converter.to_proto, outcome.messages),
+        not_found_ids=unknown_ids,
         more=since and count >= rules.MESSAGES_PER_COMMAND_MAX,
     )
 
 
-async def _named(
-    replica: Replica, asked: command_pb2.UndeleteMessages, call: Call
+async def _resolve_time_selector(
+    replica: Replica, requested: command_pb2.UndeleteMessages, call: HandlerCall
 ) -> command_pb2.UndeleteMessages:
     """Return the undelete command with a selection by time resolved to message numbers.
 
@@ -96,42 +100,44 @@ async def _named(
     rows, which remain for up to an hour, can precede them. That is too much for the state machine
     to scan in one command, so this function scans them and yields to the event loop between pages.
     """
-    if not asked.HasField("since"):
-        return asked
-    found: list[int] = []
+    if not requested.HasField("since"):
+        return requested
+    numbers: list[int] = []
     end = b""
     while True:
         now_ms = call.node.wall_ms()
-        more, end = undelete.since(replica.view, asked.account_id, now_ms, asked.since, end)
-        found += more
-        if not end or len(found) >= rules.MESSAGES_PER_COMMAND_MAX:
+        page, end = undelete.list_expunged_since(
+            replica.view, requested.account_id, now_ms, requested.since, end
+        )
+        numbers += page
+        if not end or len(numbers) >= rules.MESSAGES_PER_COMMAND_MAX:
             break
         await asyncio.sleep(0)
     action = command_pb2.UndeleteMessages()
-    action.CopyFrom(asked)
+    action.CopyFrom(requested)
     action.ClearField("since")
-    action.messages.extend(found[: rules.MESSAGES_PER_COMMAND_MAX])
+    action.messages.extend(numbers[: rules.MESSAGES_PER_COMMAND_MAX])
     return action
 
 
-def _undelete(
+def _build_undelete_command(
     request: pb.UndeleteMessagesRequest,
 ) -> tuple[command_pb2.UndeleteMessages, list[str]]:
     action = command_pb2.UndeleteMessages(account_id=request.account_id)
-    unknown: list[str] = []
+    unknown_ids: list[str] = []
     match request.WhichOneof("selector"):
         case "ids":
-            numbers, unknown = selection.message_ids(request.ids, "ids")
+            numbers, unknown_ids = selection.parse_message_ids(request.ids, "ids")
             action.messages.extend(numbers)
         case "expunged":
-            asked = request.expunged
+            requested = request.expunged
             action.since.SetInParent()
-            action.since.from_ms = asked.from_ms
-            if asked.mailbox_id:
-                action.since.mailbox = validate.mailbox_id(asked.mailbox_id)
+            action.since.from_ms = requested.from_ms
+            if requested.mailbox_id:
+                action.since.mailbox = validate.parse_mailbox_id(requested.mailbox_id)
         case _:
-            raise validate.bad("ids", "either ids or expunged must be set")
+            raise validate.bad_field_error("ids", "either ids or expunged must be set")
     if request.HasField("target"):
-        (target,) = validate.targets([request.target], "target")
+        (target,) = validate.parse_targets([request.target], "target")
         action.target.CopyFrom(target)
-    return action, unknown
+    return action, unknown_ids

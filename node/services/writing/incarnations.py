@@ -13,12 +13,12 @@ from dataclasses import replace
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.common.interfaces import Proposal, View
 from mailraft.node.mailstore.accounts import incarnations
-from mailraft.node.mailstore.errors import Refused
-from mailraft.node.replica.commands import accounts_of
-from mailraft.node.replica.proposals import Committed
+from mailraft.node.mailstore.errors import MailstoreError
+from mailraft.node.replica.commands import affected_accounts
+from mailraft.node.replica.proposals import CommitResult
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services import convert, validate
-from mailraft.node.services.base import Call
+from mailraft.node.services.base import HandlerCall
 from mailraft.v1 import common_pb2
 from mailraft.wire import errors, feature_levels
 
@@ -28,7 +28,7 @@ async def require(
     account_id: str,
     incarnation: str,
     replica: Replica,
-    call: Call,
+    call: HandlerCall,
 ) -> None:
     """Make a command, or one recipient of a delivery, conditional on the account's incarnation.
 
@@ -37,7 +37,7 @@ async def require(
     """
     if not incarnation:
         return
-    expected = validate.incarnation(incarnation)
+    expected = validate.parse_incarnation(incarnation)
     if call.node.cluster.feature_level >= feature_levels.INCARNATIONS:
         target.incarnation.CopyFrom(expected)
         return
@@ -48,22 +48,22 @@ async def require(
             incarnations.is_repeated_deletion(point.view, target)
         ):
             incarnations.check(point.view, account_id, expected)
-    except Refused as refused:
-        raise convert.refusal(refused.to_refusal()) from None
+    except MailstoreError as error:
+        raise convert.to_api_error(error.to_refusal()) from None
 
 
 def needs_replacement_id(view: View, command: command_pb2.Command) -> bool:
     """Return whether the command's request id was used in an earlier incarnation of its account."""
     request_id = command.request_id
     return any(
-        incarnations.used_by_predecessor(view, request_id, account_id)
-        for account_id in accounts_of(command)
+        incarnations.was_used_by_predecessor(view, request_id, account_id)
+        for account_id in affected_accounts(command)
     )
 
 
 async def propose_again(
-    replica: Replica, proposal: Proposal, committed: Committed, call: Call
-) -> Committed | errors.MailraftError:
+    replica: Replica, proposal: Proposal, committed: CommitResult, call: HandlerCall
+) -> CommitResult | errors.MailraftError:
     """Retry a command whose request id was already used in an earlier account incarnation.
 
     The retry uses a replacement id. Returns the outcome of the entire command; for a delivery, the
@@ -72,51 +72,54 @@ async def propose_again(
     command, reply = proposal.command, committed.reply
     assert isinstance(command, command_pb2.Command)
     assert isinstance(reply, command_pb2.Reply)
-    retries = dict(_retries(command, reply))
+    retries = dict(_build_retries(command, reply))
     proposals = [Proposal(each, proposal.bodies) for each in retries.values()]
     outcomes = await replica.propose_all(proposals, deadline_s=call.deadline_s)
     if not reply.HasField("deliver"):
         return outcomes[0]
     merged = copy.copy(reply)
-    for place, outcome in zip(retries, outcomes, strict=True):
-        answer = merged.deliver.recipients[place]
-        answer.Clear()
-        if not isinstance(outcome, Committed):
-            answer.refusal.reason, answer.refusal.message = outcome.reason, outcome.message
+    for index, outcome in zip(retries, outcomes, strict=True):
+        recipient_reply = merged.deliver.recipients[index]
+        recipient_reply.Clear()
+        if not isinstance(outcome, CommitResult):
+            recipient_reply.refusal.reason, recipient_reply.refusal.message = (
+                outcome.reason,
+                outcome.message,
+            )
             continue
         assert isinstance(outcome.reply, command_pb2.Reply)
         if outcome.reply.HasField("refusal"):
-            answer.refusal.CopyFrom(outcome.reply.refusal)
+            recipient_reply.refusal.CopyFrom(outcome.reply.refusal)
         else:
-            answer.CopyFrom(outcome.reply.deliver.recipients[0])
+            recipient_reply.CopyFrom(outcome.reply.deliver.recipients[0])
         # The write acknowledgement level applies to the last log entry that contains part of the
         # delivery.
         committed = max(committed, outcome, key=lambda each: each.index)
     return replace(committed, reply=merged)
 
 
-def was_refused(command: command_pb2.Command, reply: object) -> bool:
+def has_inherited_id_rejection(command: command_pb2.Command, reply: object) -> bool:
     """Return whether a reply rejects a request id that an earlier account incarnation used."""
     assert isinstance(reply, command_pb2.Reply)
-    return next(_retries(command, reply), None) is not None
+    return next(_build_retries(command, reply), None) is not None
 
 
-def _retries(
+def _build_retries(
     command: command_pb2.Command, reply: command_pb2.Reply
 ) -> Iterator[tuple[int, command_pb2.Command]]:
     """Yield each command that needs a replacement request id, with its recipient's index."""
     is_delivery = reply.HasField("deliver")
-    answers: Sequence[command_pb2.RecipientReply | command_pb2.Reply]
-    answers = reply.deliver.recipients[:] if is_delivery else [reply]
-    for place, answer in enumerate(answers):
-        if not answer.HasField("refusal"):
+    recipient_replies: Sequence[command_pb2.RecipientReply | command_pb2.Reply]
+    recipient_replies = reply.deliver.recipients[:] if is_delivery else [reply]
+    for index, recipient_reply in enumerate(recipient_replies):
+        if not recipient_reply.HasField("refusal"):
             continue
-        request_id = incarnations.replacement_id(command.request_id, answer.refusal)
+        request_id = incarnations.derive_replacement_id(command.request_id, recipient_reply.refusal)
         if request_id is None:
             continue
         retry = copy.copy(command)
         retry.request_id = request_id
         if is_delivery:
             del retry.deliver.recipients[:]
-            retry.deliver.recipients.append(command.deliver.recipients[place])
-        yield place, retry
+            retry.deliver.recipients.append(command.deliver.recipients[index])
+        yield index, retry

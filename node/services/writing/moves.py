@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.services import convert, validate
-from mailraft.node.services.base import Call
+from mailraft.node.services.base import HandlerCall
 from mailraft.node.services.writing import mutations, selection
 from mailraft.v1 import message_pb2
 from mailraft.v1 import message_service_pb2 as pb
@@ -14,132 +14,144 @@ _COPY_MODES = pb.CopyMode.values()
 
 
 async def UpdateMemberships(
-    request: pb.UpdateMembershipsRequest, call: Call
+    request: pb.UpdateMembershipsRequest, call: HandlerCall
 ) -> pb.UpdateMembershipsResponse:
-    mutations.check(request)
-    chosen = selection.chosen(request.messages)
-    action = _update(request, chosen)
-    done = await mutations.change(request, call, "update_memberships", action, chosen.content)
-    if done.is_pending:
-        return pb.UpdateMembershipsResponse(served=done.served)
-    outcome = done.reply.changed
+    mutations.validate_request(request)
+    selector = selection.parse_selector(request.messages)
+    action = _build_update_action(request, selector)
+    result = await mutations.commit_action(
+        request, call, "update_memberships", action, selector.content
+    )
+    if result.is_pending:
+        return pb.UpdateMembershipsResponse(served=result.served)
+    outcome = result.reply.changed
     response = pb.UpdateMembershipsResponse(
-        state=done.state,
-        served=done.served,
-        modified_ids=selection.modified_ids(outcome),
-        modified_ranges=selection.modified_ranges(outcome),
-        not_found_ids=chosen.not_found_ids(outcome.not_found),
-        remaining=chosen.remaining(outcome.resume_uid),
+        state=result.state,
+        served=result.served,
+        modified_ids=selection.list_modified_ids(outcome),
+        modified_ranges=selection.list_modified_ranges(outcome),
+        not_found_ids=selector.list_not_found_ids(outcome.not_found),
+        remaining=selector.compute_remaining(outcome.resume_uid),
     )
     for each in outcome.changed:
-        await call.step.give_way()
-        shown = response.changed.add(
-            message_id=tokens.message_id(each.message), modseq=each.modseq, source_uid=each.uid
+        await call.step.yield_if_expired()
+        response_message = response.changed.add(
+            message_id=tokens.format_message_id(each.message),
+            modseq=each.modseq,
+            source_uid=each.uid,
         )
-        convert.add_memberships(shown.memberships, each.memberships)
+        convert.add_memberships(response_message.memberships, each.memberships)
     return response
 
 
-async def MoveMessages(request: pb.MoveMessagesRequest, call: Call) -> pb.MoveMessagesResponse:
-    mutations.check(request)
-    chosen = selection.chosen(request.messages)
+async def MoveMessages(
+    request: pb.MoveMessagesRequest, call: HandlerCall
+) -> pb.MoveMessagesResponse:
+    mutations.validate_request(request)
+    selector = selection.parse_selector(request.messages)
     source = request.source_mailbox_id
-    if chosen.uid_set is None and not source:
-        raise validate.bad("source_mailbox_id", "is required when messages are selected by id")
-    if chosen.uid_set is not None and source not in {"", chosen.uid_set.mailbox_id}:
-        raise validate.bad(
+    if selector.uid_set is None and not source:
+        raise validate.bad_field_error(
+            "source_mailbox_id", "is required when messages are selected by id"
+        )
+    if selector.uid_set is not None and source not in {"", selector.uid_set.mailbox_id}:
+        raise validate.bad_field_error(
             "source_mailbox_id", "must be empty or the mailbox that the UIDs refer to"
         )
     action = command_pb2.MoveMessages(
         account_id=request.account_id,
-        messages=chosen.selection,
-        source=validate.mailbox_id(source) if source else 0,
-        target=_target(request.target),
+        messages=selector.selection,
+        source=validate.parse_mailbox_id(source) if source else 0,
+        target=_parse_target(request.target),
         duplicate=request.duplicate,
     )
-    done = await mutations.change(request, call, "move_messages", action, chosen.content)
-    if done.is_pending:
-        return pb.MoveMessagesResponse(served=done.served)
-    outcome = done.reply.mapped
+    result = await mutations.commit_action(request, call, "move_messages", action, selector.content)
+    if result.is_pending:
+        return pb.MoveMessagesResponse(served=result.served)
+    outcome = result.reply.mapped
     return pb.MoveMessagesResponse(
-        state=done.state,
-        served=done.served,
-        moved=[await _mapping(each, call) for each in outcome.mapped[:]],
-        not_found_ids=chosen.not_found_ids(outcome.not_found),
-        remaining=chosen.remaining(outcome.resume_uid),
+        state=result.state,
+        served=result.served,
+        moved=[await _to_mapping(each, call) for each in outcome.mapped[:]],
+        not_found_ids=selector.list_not_found_ids(outcome.not_found),
+        remaining=selector.compute_remaining(outcome.resume_uid),
     )
 
 
-async def CopyMessages(request: pb.CopyMessagesRequest, call: Call) -> pb.CopyMessagesResponse:
-    mutations.check(request)
-    chosen = selection.chosen(request.messages)
+async def CopyMessages(
+    request: pb.CopyMessagesRequest, call: HandlerCall
+) -> pb.CopyMessagesResponse:
+    mutations.validate_request(request)
+    selector = selection.parse_selector(request.messages)
     if request.mode not in _COPY_MODES:
-        raise validate.bad("mode", f"{request.mode} is not a valid copy mode")
-    asked = command_pb2.CopyMessages(
+        raise validate.bad_field_error("mode", f"{request.mode} is not a valid copy mode")
+    requested = command_pb2.CopyMessages(
         account_id=request.account_id,
-        messages=chosen.selection,
-        target=_target(request.target),
+        messages=selector.selection,
+        target=_parse_target(request.target),
         duplicate=request.mode == pb.COPY_MODE_DUPLICATE,
     )
     # Fields that depend on the feature level are excluded from the fingerprint, so that a retry is
     # still recognized after the upgrade has been finalized.
     action = command_pb2.CopyMessages()
-    action.CopyFrom(asked)
-    if asked.duplicate and call.node.cluster.feature_level >= feature_levels.IMAP_COPIES:
+    action.CopyFrom(requested)
+    if requested.duplicate and call.node.cluster.feature_level >= feature_levels.IMAP_COPIES:
         action.record_original, action.exceed_quota = True, request.exceed_quota
-    done = await mutations.change(
-        request, call, "copy_messages", action, chosen.content, asked=asked
+    result = await mutations.commit_action(
+        request, call, "copy_messages", action, selector.content, requested_action=requested
     )
-    if done.is_pending:
-        return pb.CopyMessagesResponse(served=done.served)
-    outcome = done.reply.mapped
+    if result.is_pending:
+        return pb.CopyMessagesResponse(served=result.served)
+    outcome = result.reply.mapped
     return pb.CopyMessagesResponse(
-        state=done.state,
-        served=done.served,
-        copied=[await _mapping(each, call) for each in outcome.mapped[:]],
-        not_found_ids=chosen.not_found_ids(outcome.not_found),
-        remaining=chosen.remaining(outcome.resume_uid),
+        state=result.state,
+        served=result.served,
+        copied=[await _to_mapping(each, call) for each in outcome.mapped[:]],
+        not_found_ids=selector.list_not_found_ids(outcome.not_found),
+        remaining=selector.compute_remaining(outcome.resume_uid),
     )
 
 
-def _update(
-    request: pb.UpdateMembershipsRequest, chosen: selection.Chosen
+def _build_update_action(
+    request: pb.UpdateMembershipsRequest, selector: selection.ParsedSelector
 ) -> command_pb2.UpdateMemberships:
-    for field, asked in (
+    for field, requested in (
         ("remove_mailbox_ids", request.remove_mailbox_ids),
         ("deleted", [mark.mailbox_id for mark in request.deleted]),
     ):
-        validate.unique(asked, field)
-        if len(asked) > limits.TARGETS_PER_MESSAGE_MAX:
-            raise validate.bad(
+        validate.check_unique(requested, field)
+        if len(requested) > limits.TARGETS_PER_MESSAGE_MAX:
+            raise validate.bad_field_error(
                 field, f"must contain at most {limits.TARGETS_PER_MESSAGE_MAX} mailboxes"
             )
     action = command_pb2.UpdateMemberships(
         account_id=request.account_id,
-        messages=chosen.selection,
-        add=validate.targets(request.add, "add"),
-        remove=map(validate.mailbox_id, request.remove_mailbox_ids),
+        messages=selector.selection,
+        add=validate.parse_targets(request.add, "add"),
+        remove=map(validate.parse_mailbox_id, request.remove_mailbox_ids),
     )
     for mark in request.deleted:
-        action.deleted.add(mailbox=validate.mailbox_id(mark.mailbox_id), deleted=mark.deleted)
+        action.deleted.add(mailbox=validate.parse_mailbox_id(mark.mailbox_id), deleted=mark.deleted)
     if request.HasField("unchanged_since"):
         action.unchanged_since = request.unchanged_since
     return action
 
 
-def _target(asked: message_pb2.MailboxTarget) -> command_pb2.Target:
-    (target,) = validate.targets([asked], "target")
+def _parse_target(requested: message_pb2.MailboxTarget) -> command_pb2.Target:
+    (target,) = validate.parse_targets([requested], "target")
     return target
 
 
-async def _mapping(mapped: command_pb2.MappedMessage, call: Call) -> message_pb2.MessageMapping:
+async def _to_mapping(
+    mapped: command_pb2.MappedMessage, call: HandlerCall
+) -> message_pb2.MessageMapping:
     """Convert one source-to-target UID mapping, as COPYUID reports it (RFC 9051 section 7.1)."""
-    await call.step.give_way()
+    await call.step.yield_if_expired()
     return message_pb2.MessageMapping(
-        message_id=tokens.message_id(mapped.message),
+        message_id=tokens.format_message_id(mapped.message),
         source_uid=mapped.source_uid,
-        mailbox_id=tokens.mailbox_id(mapped.mailbox),
+        mailbox_id=tokens.format_mailbox_id(mapped.mailbox),
         uid_validity=mapped.uid_validity,
         uid=mapped.uid,
-        new_message_id=tokens.message_id(mapped.new_message) if mapped.new_message else "",
+        new_message_id=tokens.format_message_id(mapped.new_message) if mapped.new_message else "",
     )

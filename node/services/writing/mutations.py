@@ -11,17 +11,17 @@ from typing import Any, NamedTuple, Protocol
 
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.common.interfaces import Proposal
-from mailraft.node.replica.proposals import Committed
+from mailraft.node.replica.proposals import CommitResult
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services import convert, validate, write_levels
 from mailraft.node.services.accounts import clearing
-from mailraft.node.services.base import Call
+from mailraft.node.services.base import HandlerCall
 from mailraft.node.services.writing import incarnations
 from mailraft.v1 import common_pb2, error_pb2
 from mailraft.wire import errors
 
 
-class Request(Protocol):
+class WriteRequest(Protocol):
     """The fields that every write request for a single account has."""
 
     account_id: str
@@ -31,7 +31,7 @@ class Request(Protocol):
     def write_options(self) -> common_pb2.WriteOptions: ...
 
 
-class Done(NamedTuple):
+class WriteResult(NamedTuple):
     """The result of a write that succeeded: the state machine's reply and how it was served."""
 
     reply: command_pb2.Reply
@@ -48,49 +48,51 @@ class Done(NamedTuple):
     @property
     def state(self) -> str:
         """The account's state token after the write, or an empty string if the write is pending."""
-        return convert.state_token(self.reply.state) if self.served.committed else ""
+        return convert.to_state_token(self.reply.state) if self.served.committed else ""
 
 
-def check(request: Request) -> None:
+def validate_request(request: WriteRequest) -> None:
     """Validate the account id, the request id and the write options of a write request."""
-    validate.account_id(request.account_id)
-    validate.request_id(request.request_id)
-    write_levels.check(request.write_options)
+    validate.check_account_id(request.account_id)
+    validate.check_request_id(request.request_id)
+    write_levels.validate_options(request.write_options)
 
 
-def leader(account_id: str, call: Call) -> Replica:
+def require_leader(account_id: str, call: HandlerCall) -> Replica:
     """Return the local replica of an account's shard, or raise NOT_LEADER if it is a follower.
 
     Handlers call this early to avoid preparing a command that could not be proposed.
     """
     replica = call.node.replica_for_account(account_id)
     if not replica.leadership.leading:
-        raise replica.not_leader()
+        raise replica.not_leader_error()
     return replica
 
 
-def if_in_state(options: common_pb2.WriteOptions) -> command_pb2.AccountState | None:
+def parse_if_in_state(options: common_pb2.WriteOptions) -> command_pb2.AccountState | None:
     """Return the `if_in_state` precondition of a write, or None if it has none.
 
     Raises BAD_FIELD if the state token is malformed.
     """
     if not options.if_in_state:
         return None
-    return convert.account_state(validate.state(options.if_in_state, "write_options.if_in_state"))
+    return convert.to_account_state(
+        validate.parse_state(options.if_in_state, "write_options.if_in_state")
+    )
 
 
-async def change(
-    request: Request,
-    call: Call,
+async def commit_action(
+    request: WriteRequest,
+    call: HandlerCall,
     name: str,
     action: Any,
     content: bytes = b"",
     *,
-    asked: Any = None,
+    requested_action: Any = None,
     if_object: str = "",
     request_fingerprint: bytes = b"",
     bodies: Sequence[bytes] = (),
-) -> Done:
+) -> WriteResult:
     """Commit one command on an account, and wait for the requested write acknowledgement level.
 
     `action` becomes the field `name` of the command, `if_object` is an etag precondition, and
@@ -103,140 +105,149 @@ async def change(
     receives the original reply whether or not they still hold.
     """
     if not request_fingerprint:
-        serialized = (action if asked is None else asked).SerializeToString(deterministic=True)
-        request_fingerprint = fingerprint(name, serialized, content)
+        serialized = (action if requested_action is None else requested_action).SerializeToString(
+            deterministic=True
+        )
+        request_fingerprint = compute_fingerprint(name, serialized, content)
     command, options = command_pb2.Command(), request.write_options
     command.request_id, command.fingerprint = request.request_id, request_fingerprint
     command_action = getattr(command, name)
     command_action.CopyFrom(action)
-    state = if_in_state(options)
+    state = parse_if_in_state(options)
     if state is not None:
         command_action.if_in_state.CopyFrom(state)
     if if_object:
         command_action.if_object.CopyFrom(convert.parse_etag(if_object))
     replica = call.node.replica_for_account(request.account_id)
-    level = write_levels.level_of(options, call)
+    level = write_levels.resolve_write_level(options, call)
     if options.incarnation:
         await incarnations.require(command, request.account_id, options.incarnation, replica, call)
-    [done] = await write_all(replica, [Proposal(command, tuple(bodies))], level, call)
-    if isinstance(done, Done):
-        return done
-    raise done
+    [result] = await write_all(replica, [Proposal(command, tuple(bodies))], level, call)
+    if isinstance(result, WriteResult):
+        return result
+    raise result
 
 
 async def write_all(
-    replica: Replica, proposals: Sequence[Proposal], level: write_levels.WriteLevel, call: Call
-) -> list[Done | errors.MailraftError]:
+    replica: Replica,
+    proposals: Sequence[Proposal],
+    level: write_levels.ResolvedWriteLevel,
+    call: HandlerCall,
+) -> list[WriteResult | errors.MailraftError]:
     """Commit commands of one kind in a shard, and wait for the write acknowledgement level.
 
     Returns the result or the error of each command, and raises errors that apply to all of them. At
     level ACCEPTED, `proposals` must contain exactly one command, and its result may be pending.
     """
     level.check(replica)
-    if level.accepted and not _needs_reply(replica, _command(proposals[0])):
-        [only] = proposals
-        await _accept(replica, only, call)
-        return [Done(command_pb2.Reply(), write_levels.served_accepted(replica, call))]
-    done: list[Done | errors.MailraftError] = []
+    if level.is_accepted_level and not _needs_reply(replica, _get_command(proposals[0])):
+        [proposal] = proposals
+        await _accept(replica, proposal, call)
+        return [WriteResult(command_pb2.Reply(), write_levels.make_accepted_served(replica, call))]
+    results: list[WriteResult | errors.MailraftError] = []
     served: dict[int, common_pb2.Served] = {}  # Keyed by log index.
     for outcome in await _propose_all(replica, proposals, call):
         try:
-            if not isinstance(outcome, Committed):
+            if not isinstance(outcome, CommitResult):
                 raise outcome
-            reply = reply_of(outcome)
+            reply = unwrap_reply(outcome)
             if outcome.index not in served:
-                served[outcome.index] = await level.reached(replica, outcome, call)
-            done.append(Done(reply, served[outcome.index]))
+                served[outcome.index] = await level.wait_until_met(replica, outcome, call)
+            results.append(WriteResult(reply, served[outcome.index]))
         except errors.MailraftError as error:
-            done.append(error)
-    return done
+            results.append(error)
+    return results
 
 
 async def propose(
-    replica: Replica, command: command_pb2.Command, call: Call, packed: Sequence[bytes] = ()
-) -> Committed:
+    replica: Replica, command: command_pb2.Command, call: HandlerCall, bodies: Sequence[bytes] = ()
+) -> CommitResult:
     """Propose one command and wait until it is applied, without a write acknowledgement level."""
-    [outcome] = await _propose_all(replica, [Proposal(command, tuple(packed))], call)
-    if isinstance(outcome, Committed):
+    [outcome] = await _propose_all(replica, [Proposal(command, tuple(bodies))], call)
+    if isinstance(outcome, CommitResult):
         return outcome
     raise outcome
 
 
 async def _propose_all(
-    replica: Replica, proposals: Sequence[Proposal], call: Call
-) -> list[Committed | errors.MailraftError]:
+    replica: Replica, proposals: Sequence[Proposal], call: HandlerCall
+) -> list[CommitResult | errors.MailraftError]:
     """Propose commands, and return the committed result or the error of each.
 
     A command may be rejected only because deleted data has not been removed yet, for example for
     exceeding the quota. That data is then removed and the command is proposed again.
     """
-    commands = [*map(_command, proposals)]
+    commands = [*map(_get_command, proposals)]
     _admit(replica, commands, call)
     outcomes = await replica.propose_all(proposals, deadline_s=call.deadline_s)
     await _replace_inherited_ids(replica, proposals, outcomes, call)
-    refused = {
-        place: found
-        for place, outcome in enumerate(outcomes)
-        if isinstance(outcome, Committed)
-        and (found := clearing.refusals(commands[place], outcome.reply))
+    rejections = {
+        index: account_rejections
+        for index, outcome in enumerate(outcomes)
+        if isinstance(outcome, CommitResult)
+        and (
+            account_rejections := clearing.find_retryable_rejections(commands[index], outcome.reply)
+        )
     }
-    if refused:
+    if rejections:
         # These run concurrently, because a second command of the same account would otherwise find
         # nothing left to remove and would stay rejected.
         cleared = await asyncio.gather(
-            *(clearing.removed(replica, each, call) for each in refused.values())
+            *(clearing.finish_for_retry(replica, each, call) for each in rejections.values())
         )
-        places = [*itertools.compress(refused, cleared)]
-        again = [proposals[place] for place in places]
-        later = await replica.propose_all(again, deadline_s=call.deadline_s)
-        for place, outcome in zip(places, later, strict=True):
-            outcomes[place] = outcome
+        indexes = [*itertools.compress(rejections, cleared)]
+        retries = [proposals[index] for index in indexes]
+        retried = await replica.propose_all(retries, deadline_s=call.deadline_s)
+        for index, outcome in zip(indexes, retried, strict=True):
+            outcomes[index] = outcome
         await _replace_inherited_ids(replica, proposals, outcomes, call)
     for command, outcome in zip(commands, outcomes, strict=True):
         if isinstance(outcome, errors.CommitUnknownError):
-            outcome.detail = _unknown(replica, command)
+            outcome.detail = _make_commit_unknown_detail(replica, command)
     return outcomes
 
 
 async def _replace_inherited_ids(
     replica: Replica,
     proposals: Sequence[Proposal],
-    outcomes: list[Committed | errors.MailraftError],
-    call: Call,
+    outcomes: list[CommitResult | errors.MailraftError],
+    call: HandlerCall,
 ) -> None:
     """Retry commands whose request id a deleted account had used, and update their outcomes."""
     retries = {
-        place: incarnations.propose_again(replica, proposal, outcome, call)
-        for place, (proposal, outcome) in enumerate(zip(proposals, outcomes, strict=True))
-        if isinstance(outcome, Committed)
-        and incarnations.was_refused(_command(proposal), outcome.reply)
+        index: incarnations.propose_again(replica, proposal, outcome, call)
+        for index, (proposal, outcome) in enumerate(zip(proposals, outcomes, strict=True))
+        if isinstance(outcome, CommitResult)
+        and incarnations.has_inherited_id_rejection(_get_command(proposal), outcome.reply)
     }
     if retries:
-        for place, later in zip(retries, await asyncio.gather(*retries.values()), strict=True):
-            outcomes[place] = later
+        for index, retried in zip(retries, await asyncio.gather(*retries.values()), strict=True):
+            outcomes[index] = retried
 
 
-async def _accept(replica: Replica, proposal: Proposal, call: Call) -> None:
-    command = _command(proposal)
+async def _accept(replica: Replica, proposal: Proposal, call: HandlerCall) -> None:
+    command = _get_command(proposal)
     _admit(replica, [command], call)
     try:
-        await clearing.before(replica, command, call)
+        await clearing.finish_before_proposal(replica, command, call)
         await replica.accept(command, proposal.bodies, deadline_s=call.deadline_s)
     except errors.CommitUnknownError as error:
-        error.detail = _unknown(replica, command)
+        error.detail = _make_commit_unknown_detail(replica, command)
         raise
 
 
-def _command(proposal: Proposal) -> command_pb2.Command:
+def _get_command(proposal: Proposal) -> command_pb2.Command:
     assert isinstance(proposal.command, command_pb2.Command)
     return proposal.command
 
 
-def _unknown(replica: Replica, command: command_pb2.Command) -> error_pb2.CommitUnknown:
+def _make_commit_unknown_detail(
+    replica: Replica, command: command_pb2.Command
+) -> error_pb2.CommitUnknown:
     return error_pb2.CommitUnknown(shard=replica.group, request_id=command.request_id)
 
 
-def _admit(replica: Replica, commands: Sequence[command_pb2.Command], call: Call) -> None:
+def _admit(replica: Replica, commands: Sequence[command_pb2.Command], call: HandlerCall) -> None:
     """Stamp commands of one kind with the time and the cluster settings before proposing them.
 
     Raises DiskFullError if there is not enough free disk space for this kind of command.
@@ -252,10 +263,10 @@ def _admit(replica: Replica, commands: Sequence[command_pb2.Command], call: Call
 
 def _needs_reply(replica: Replica, command: command_pb2.Command) -> bool:
     """Return whether the command must be served at QUORUM although ACCEPTED was requested."""
-    return _tells_what_remains(command) or incarnations.needs_replacement_id(replica.view, command)
+    return _selects_by_uid(command) or incarnations.needs_replacement_id(replica.view, command)
 
 
-def _tells_what_remains(command: command_pb2.Command) -> bool:
+def _selects_by_uid(command: command_pb2.Command) -> bool:
     """Return whether the command selects messages by UID.
 
     Such a selection can exceed the limit of one command, so the client needs the reply to learn
@@ -265,12 +276,12 @@ def _tells_what_remains(command: command_pb2.Command) -> bool:
     return isinstance(selected, command_pb2.Selection) and selected.HasField("uids")
 
 
-def reply_of(committed: Committed) -> command_pb2.Reply:
+def unwrap_reply(committed: CommitResult) -> command_pb2.Reply:
     """Return the reply to a committed command, or raise the API error if it was rejected."""
     reply = committed.reply
     assert isinstance(reply, command_pb2.Reply)
     if reply.WhichOneof("outcome") == "refusal":
-        raise convert.refusal(reply.refusal)
+        raise convert.to_api_error(reply.refusal)
     return reply
 
 
@@ -282,28 +293,30 @@ def reply_of(committed: Committed) -> command_pb2.Reply:
 # options, etags and the other recipients of a delivery, which a retry may omit.
 
 
-def fingerprint(kind: str, *parts: bytes | str | int) -> bytes:
-    whole = _with_length(kind)
+def compute_fingerprint(kind: str, *parts: bytes | str | int) -> bytes:
+    encoded_parts = _prefix_with_length(kind)
     for part in parts:
         encoded = part if isinstance(part, bytes) else str(part).encode()
-        whole += len(encoded).to_bytes(4) + encoded
-    return hashlib.sha256(whole).digest()
+        encoded_parts += len(encoded).to_bytes(4) + encoded
+    return hashlib.sha256(encoded_parts).digest()
 
 
 @functools.cache  # The cache is bounded because every kind is a literal in the code.
-def _with_length(kind: str) -> bytes:
+def _prefix_with_length(kind: str) -> bytes:
     return len(kind).to_bytes(4) + kind.encode()
 
 
-def placement(
+def fingerprint_placement(
     targets: Sequence[command_pb2.Target], keywords: Sequence[str], internal_time_ms: int
 ) -> bytes:
     """Return the fingerprint of a new message's target mailboxes, keywords and internal date."""
     if not (targets or keywords or internal_time_ms):
-        return _INBOX_NOW
-    where = sorted((each.mailbox, each.role) for each in targets)
-    return fingerprint("placement", repr(where), "\n".join(keywords), internal_time_ms)
+        return _DEFAULT_PLACEMENT
+    sorted_targets = sorted((each.mailbox, each.role) for each in targets)
+    return compute_fingerprint(
+        "placement", repr(sorted_targets), "\n".join(keywords), internal_time_ms
+    )
 
 
 # The default: the INBOX, no keywords and the leader's time.
-_INBOX_NOW = fingerprint("placement", "[]", "", 0)
+_DEFAULT_PLACEMENT = compute_fingerprint("placement", "[]", "", 0)

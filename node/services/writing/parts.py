@@ -11,59 +11,63 @@ from mailraft.internal.v1 import command_pb2
 from mailraft.node.replica.proposals import SHARED_MESSAGES_MAX
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services import validate
-from mailraft.node.services.base import Call
+from mailraft.node.services.base import HandlerCall
 from mailraft.node.services.reading import blob_source
 from mailraft.node.services.writing import incarnations, internal_time, mutations
-from mailraft.node.services.writing.content import Budget, Prepared, prepare
-from mailraft.node.services.writing.results import refuse
+from mailraft.node.services.writing.content import DecompressionBudget, PreparedBody, prepare
+from mailraft.node.services.writing.results import set_error
 from mailraft.v1 import delivery_pb2 as pb
 from mailraft.wire import bodies, errors, limits
 
 # A delivery, its recipients, and the result message of each recipient in the response.
-Asked = tuple[pb.Delivery, list[pb.Recipient], list[pb.RecipientResult]]
+PendingDelivery = tuple[pb.Delivery, list[pb.Recipient], list[pb.RecipientResult]]
 # When a delivery is split, the extra copies of its body may use at most this many bytes per
 # recipient, about a third of the size of a recipient's rows.
 COPY_BYTES_MAX = 128
 
 
 @dataclass(slots=True)
-class Part:
+class DeliveryCommand:
     """The command that performs a delivery in one shard, with the results of its recipients."""
 
     replica: Replica
     delivery: pb.Delivery
     command: command_pb2.Command
-    packed: tuple[bytes, ...] = ()
+    compressed: tuple[bytes, ...] = ()
     # A stored blob that the only recipient references instead of inline content.
     blob: tuple[int, int] | None = None
     results: list[pb.RecipientResult] = field(default_factory=list)
 
 
-async def parts_of(mail: Asked, budget: Budget, call: Call) -> list[Part]:
+async def build_commands(
+    pending: PendingDelivery, budget: DecompressionBudget, call: HandlerCall
+) -> list[DeliveryCommand]:
     """Return the commands for one delivery: one per shard, and one per recipient with a blob.
 
     An invalid recipient gets an error in its result. An error in the delivery itself is raised.
     """
-    delivery, recipients, results = mail
+    delivery, recipients, results = pending
     _check_delivery(delivery, recipients)
-    parts: list[Part] = []
-    by_shard: dict[int, Part] = {}
-    content: Prepared | None = None
-    time_ms, fingerprint, last_place = internal_time.requested_ms(delivery), b"", b""
-    for asked, result in zip(recipients, results, strict=True):
-        await call.step.give_way()
-        account_id = asked.account_id
+    parts: list[DeliveryCommand] = []
+    by_shard: dict[int, DeliveryCommand] = {}
+    content: PreparedBody | None = None
+    time_ms, fingerprint, last_placement = internal_time.get_requested_ms(delivery), b"", b""
+    for requested, result in zip(recipients, results, strict=True):
+        await call.step.yield_if_expired()
+        account_id = requested.account_id
         try:
-            validate.account_id(account_id)
-            targets = validate.targets(asked.targets, "targets")
-            keywords = validate.keywords(asked.keywords, "keywords")
-            replica = mutations.leader(account_id, call)
-            blob = validate.blob_id(asked.blob_id) if asked.blob_id else None
+            validate.check_account_id(account_id)
+            targets = validate.parse_targets(requested.targets, "targets")
+            keywords = validate.normalize_keywords(requested.keywords, "keywords")
+            replica = mutations.require_leader(account_id, call)
+            blob = validate.parse_blob_id(requested.blob_id) if requested.blob_id else None
             recipient = command_pb2.DeliverRecipient()
-            if asked.incarnation:
-                await incarnations.require(recipient, account_id, asked.incarnation, replica, call)
+            if requested.incarnation:
+                await incarnations.require(
+                    recipient, account_id, requested.incarnation, replica, call
+                )
         except errors.MailraftError as error:
-            refuse([result], error)
+            set_error([result], error)
             continue
         recipient.account_id = account_id
         if targets:
@@ -71,16 +75,19 @@ async def parts_of(mail: Asked, budget: Budget, call: Call) -> list[Part]:
         if keywords:
             recipient.keywords.extend(keywords)
         if blob is not None:
-            command = _append_command(delivery, recipient, call)
-            parts.append(Part(replica, delivery, command, blob=blob, results=[result]))
+            command = _build_append_command(delivery, recipient, call)
+            parts.append(DeliveryCommand(replica, delivery, command, blob=blob, results=[result]))
             continue
         if content is None:
             derived = delivery.derived if delivery.HasField("derived") else None
-            dictionary = bodies.dictionary_at(call.node.cluster.feature_level)
+            dictionary = bodies.max_dictionary_for_level(call.node.cluster.feature_level)
             content = await prepare(delivery.content, derived, budget, "content", dictionary)
-        place = mutations.placement(targets, keywords, time_ms)
-        if place != last_place:
-            fingerprint, last_place = mutations.fingerprint("deliver", content.sha256, place), place
+        placement = mutations.fingerprint_placement(targets, keywords, time_ms)
+        if placement != last_placement:
+            fingerprint, last_placement = (
+                mutations.compute_fingerprint("deliver", content.sha256, placement),
+                placement,
+            )
         part = by_shard.get(replica.group)
         if part is None:
             # Assigning fields is faster than passing them to the constructor.
@@ -89,7 +96,9 @@ async def parts_of(mail: Asked, budget: Budget, call: Call) -> list[Part]:
             deliver = command.deliver
             content.fill(deliver, ordinal=0)
             internal_time.copy_into(deliver, delivery, call)
-            part = by_shard[replica.group] = Part(replica, delivery, command, (content.packed,))
+            part = by_shard[replica.group] = DeliveryCommand(
+                replica, delivery, command, (content.compressed,)
+            )
             parts.append(part)
         recipient.fingerprint = fingerprint
         part.command.deliver.recipients.append(recipient)
@@ -97,8 +106,8 @@ async def parts_of(mail: Asked, budget: Budget, call: Call) -> list[Part]:
     return parts
 
 
-def _append_command(
-    delivery: pb.Delivery, recipient: command_pb2.DeliverRecipient, call: Call
+def _build_append_command(
+    delivery: pb.Delivery, recipient: command_pb2.DeliverRecipient, call: HandlerCall
 ) -> command_pb2.Command:
     """Return the command for a recipient that references a blob; resolve_blob() completes it."""
     command = command_pb2.Command(request_id=delivery.request_id)
@@ -110,16 +119,16 @@ def _append_command(
     return command
 
 
-def split(part: Part) -> list[Part]:
+def split(part: DeliveryCommand) -> list[DeliveryCommand]:
     """Split a command with many recipients into several, so that other writes can interleave.
 
     Each command stores its own copy of the body, so larger bodies get more recipients per command.
     """
     if len(part.results) <= SHARED_MESSAGES_MAX:
         return [part]
-    [packed] = part.packed
+    [compressed] = part.compressed
     recipients = part.command.deliver.recipients[:]
-    count = math.ceil(len(recipients) / max(SHARED_MESSAGES_MAX, len(packed) / COPY_BYTES_MAX))
+    count = math.ceil(len(recipients) / max(SHARED_MESSAGES_MAX, len(compressed) / COPY_BYTES_MAX))
     # Split evenly, because a small remainder would be scheduled like an ordinary write.
     step = math.ceil(len(recipients) / count)
     empty = copy.copy(part.command)
@@ -132,14 +141,16 @@ def split(part: Part) -> list[Part]:
     return parts
 
 
-async def name_blob(part: Part, blob: tuple[int, int], budget: Budget, call: Call) -> None:
+async def resolve_blob(
+    part: DeliveryCommand, blob: tuple[int, int], budget: DecompressionBudget, call: HandlerCall
+) -> None:
     """Complete the command of a recipient that references a stored blob.
 
     The command is an Append of one message, because only the state machine can decide whether the
     account has access to the blob.
     """
     delivery, append = part.delivery, part.command.append
-    found = await blob_source.named(
+    resolved = await blob_source.resolve_blob(
         part.replica,
         append.account_id,
         delivery.request_id,
@@ -149,18 +160,18 @@ async def name_blob(part: Part, blob: tuple[int, int], budget: Budget, call: Cal
         call,
     )
     (item,) = append.items
-    item.blob.CopyFrom(found.position)
-    item.derived = found.derived
-    place = mutations.placement(item.targets, item.keywords, item.internal_time_ms)
-    part.command.fingerprint = mutations.fingerprint("deliver", found.sha256, place)
+    item.blob.CopyFrom(resolved.position)
+    item.derived = resolved.derived
+    placement = mutations.fingerprint_placement(item.targets, item.keywords, item.internal_time_ms)
+    part.command.fingerprint = mutations.compute_fingerprint("deliver", resolved.sha256, placement)
 
 
 def _check_delivery(delivery: pb.Delivery, recipients: Sequence[pb.Recipient]) -> None:
-    validate.request_id(delivery.request_id)
-    validate.internal_time(internal_time.requested_ms(delivery), "internal_time_ms")
+    validate.check_request_id(delivery.request_id)
+    validate.check_internal_time(internal_time.get_requested_ms(delivery), "internal_time_ms")
     if not 1 <= len(recipients) <= limits.RECIPIENTS_PER_DELIVERY_MAX:
-        raise validate.bad(
+        raise validate.bad_field_error(
             "recipients", f"must contain 1 to {limits.RECIPIENTS_PER_DELIVERY_MAX} recipients"
         )
     if len(recipients) > 1:
-        validate.unique((each.account_id for each in recipients), "recipients")
+        validate.check_unique((each.account_id for each in recipients), "recipients")

@@ -11,34 +11,36 @@ from mailraft.v1 import delivery_pb2 as pb
 from mailraft.wire import errors, tokens
 
 
-def serialized(replies: Sequence[command_pb2.DeliverReply]) -> list[bytes]:
+def serialize_results(replies: Sequence[command_pb2.DeliverReply]) -> list[bytes]:
     """Return a serialized RecipientResult for each recipient in the state machine's replies.
 
     The results lack the `served` field. A rejected recipient gets empty bytes.
     """
-    made = core.results(b"".join([each.SerializeToString() for each in replies]))
-    if made is not None:
-        return made.results[:]
+    native_results = core.build_results(b"".join([each.SerializeToString() for each in replies]))
+    if native_results is not None:
+        return native_results.results[:]
     return [
-        b"" if each.HasField("refusal") else accepted(each.message, each.state).SerializeToString()
+        b""
+        if each.HasField("refusal")
+        else to_success_result(each.message, each.state).SerializeToString()
         for reply in replies
         for each in reply.recipients[:]
     ]
 
 
-def accepted(
+def to_success_result(
     stored: command_pb2.StoredMessage, state: command_pb2.AccountState
 ) -> pb.RecipientResult:
     result, body = pb.RecipientResult(), stored.body
-    result.message_id = tokens.message_id(stored.message)
-    result.thread_id = tokens.thread_id(stored.thread)
-    result.blob_id = tokens.blob_id(body.index, body.ordinal)
-    result.state = convert.state_token(state)
+    result.message_id = tokens.format_message_id(stored.message)
+    result.thread_id = tokens.format_thread_id(stored.thread)
+    result.blob_id = tokens.format_blob_id(body.index, body.ordinal)
+    result.state = convert.to_state_token(state)
     convert.add_memberships(result.memberships, stored.memberships)
     return result
 
 
-def refuse(results: Iterable[pb.RecipientResult], error: errors.MailraftError) -> None:
+def set_error(results: Iterable[pb.RecipientResult], error: errors.MailraftError) -> None:
     for result in results:
         result.Clear()
         result.code = error.code.value[0]

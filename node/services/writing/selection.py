@@ -19,7 +19,7 @@ from mailraft.wire import limits, tokens
 PAIRS_MAX = 1_000
 
 
-class Chosen(NamedTuple):
+class ParsedSelector(NamedTuple):
     """A validated MessageSelector, with the part of it that fits in one command."""
 
     selection: command_pb2.Selection
@@ -28,10 +28,10 @@ class Chosen(NamedTuple):
     uid_set: common_pb2.UidSet | None = None
     pairs: Sequence[tuple[int, int]] = ()
 
-    def not_found_ids(self, numbers: Iterable[int]) -> list[str]:
-        return [*self.unknown_ids, *map(tokens.message_id, numbers)]
+    def list_not_found_ids(self, numbers: Iterable[int]) -> list[str]:
+        return [*self.unknown_ids, *map(tokens.format_message_id, numbers)]
 
-    def remaining(self, resume_uid: int) -> common_pb2.UidSet | None:
+    def compute_remaining(self, resume_uid: int) -> common_pb2.UidSet | None:
         """Return the requested UIDs that the command did not process, or None if there are none.
 
         `resume_uid` is the first UID that the command did not reach, or 0 if it processed all its
@@ -39,8 +39,10 @@ class Chosen(NamedTuple):
         """
         rest: list[tuple[int, int]] = []
         if resume_uid:
-            asked = self.pairs[:PAIRS_MAX]
-            rest = [(max(first, resume_uid), last) for first, last in asked if last >= resume_uid]
+            requested = self.pairs[:PAIRS_MAX]
+            rest = [
+                (max(first, resume_uid), last) for first, last in requested if last >= resume_uid
+            ]
         rest += self.pairs[PAIRS_MAX:]
         if self.uid_set is None or not rest:
             return None
@@ -51,34 +53,36 @@ class Chosen(NamedTuple):
         )
 
 
-def chosen(asked: common_pb2.MessageSelector) -> Chosen:
+def parse_selector(requested: common_pb2.MessageSelector) -> ParsedSelector:
     """Validate the message selector of a request and convert it for a command.
 
     Raises BAD_FIELD, or MAILBOX_NOT_FOUND if the mailbox id of a UID set is malformed.
     """
-    content = asked.SerializeToString(deterministic=True)
-    match asked.WhichOneof("selector"):
+    content = requested.SerializeToString(deterministic=True)
+    match requested.WhichOneof("selector"):
         case "ids":
-            numbers, unknown = message_ids(asked.ids, "messages.ids")
-            return Chosen(command_pb2.Selection(messages=numbers), content, unknown)
+            numbers, unknown = parse_message_ids(requested.ids, "messages.ids")
+            return ParsedSelector(command_pb2.Selection(messages=numbers), content, unknown)
         case "uid_set":
-            pairs = validate.uid_set(asked.uid_set, "messages.uid_set")
+            pairs = validate.parse_uid_set(requested.uid_set, "messages.uid_set")
             selection = command_pb2.Selection()
-            selection.uids.mailbox = validate.mailbox_id(asked.uid_set.mailbox_id)
-            selection.uids.uid_validity = asked.uid_set.uid_validity
+            selection.uids.mailbox = validate.parse_mailbox_id(requested.uid_set.mailbox_id)
+            selection.uids.uid_validity = requested.uid_set.uid_validity
             for pair in pairs[:PAIRS_MAX]:
                 selection.uids.ranges.extend(pair)
-            return Chosen(selection, content, (), asked.uid_set, pairs)
+            return ParsedSelector(selection, content, (), requested.uid_set, pairs)
         case _:
-            raise validate.bad("messages", "either ids or uid_set must be set")
+            raise validate.bad_field_error("messages", "either ids or uid_set must be set")
 
 
-def message_ids(asked: common_pb2.MessageIds, field: str) -> tuple[list[int], list[str]]:
+def parse_message_ids(requested: common_pb2.MessageIds, field: str) -> tuple[list[int], list[str]]:
     """Parse message ids, and return their numbers and a list of the malformed ids."""
-    if not 1 <= len(asked.ids) <= limits.MESSAGES_PER_COMMAND_MAX:
-        raise validate.bad(field, f"must contain 1 to {limits.MESSAGES_PER_COMMAND_MAX} ids")
-    ids = asked.ids[:]
-    validate.unique(ids, field)
+    if not 1 <= len(requested.ids) <= limits.MESSAGES_PER_COMMAND_MAX:
+        raise validate.bad_field_error(
+            field, f"must contain 1 to {limits.MESSAGES_PER_COMMAND_MAX} ids"
+        )
+    ids = requested.ids[:]
+    validate.check_unique(ids, field)
     numbers, unknown = [], []
     for each in ids:
         try:
@@ -88,11 +92,11 @@ def message_ids(asked: common_pb2.MessageIds, field: str) -> tuple[list[int], li
     return numbers, unknown
 
 
-def modified_ids(outcome: command_pb2.ChangeOutcome) -> list[str]:
-    return [tokens.message_id(each.message) for each in outcome.modified]
+def list_modified_ids(outcome: command_pb2.ChangeOutcome) -> list[str]:
+    return [tokens.format_message_id(each.message) for each in outcome.modified]
 
 
-def modified_ranges(outcome: command_pb2.ChangeOutcome) -> list[int]:
+def list_modified_ranges(outcome: command_pb2.ChangeOutcome) -> list[int]:
     """Return the UIDs that failed the `unchanged_since` test, as a flat list of range bounds.
 
     IMAP reports them in the MODIFIED response code (RFC 7162 section 3.1.3).

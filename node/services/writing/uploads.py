@@ -13,19 +13,19 @@ from collections.abc import AsyncIterator
 import google_crc32c
 
 from mailraft.internal.v1 import command_pb2
-from mailraft.node.mailstore.accounts.incarnations import remembered
+from mailraft.node.mailstore.accounts.incarnations import find_request_result
 from mailraft.node.mailstore.queries import queries
-from mailraft.node.replica.proposals import Committed
+from mailraft.node.replica.proposals import CommitResult
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services import convert, validate, write_levels
-from mailraft.node.services.base import Call
+from mailraft.node.services.base import HandlerCall
 from mailraft.node.services.reading import blob_source
 from mailraft.node.services.writing import incarnations, mutations
 from mailraft.v1 import blob_pb2 as pb
 from mailraft.v1 import error_pb2
 from mailraft.wire import bodies, errors, limits, tokens
 
-UPLOADS_AT_ONCE_MAX = 16  # The maximum number of concurrent uploads per node.
+CONCURRENT_UPLOADS_MAX = 16  # The maximum number of concurrent uploads per node.
 RETRY_AFTER_MS = 1_000
 # A part is committed when it reaches this size. It can exceed it by one chunk, which is still well
 # below the 1 MiB limit of a log entry.
@@ -34,7 +34,7 @@ PART_DEADLINE_S = 10.0  # The time limit for committing one part.
 CHUNK_TIMEOUT_S = 60.0  # The maximum wait for the next chunk.
 
 
-class Uploads:
+class UploadHandler:
     def __init__(self) -> None:
         self._running = 0
 
@@ -42,37 +42,37 @@ class Uploads:
         self,
         header: pb.UploadHeader,
         requests: AsyncIterator[pb.UploadBlobRequest],
-        call: Call,
+        call: HandlerCall,
     ) -> pb.UploadBlobResponse:
         """Receive a blob as a stream of chunks and store it for the account.
 
         Raises UPLOAD_OFFSET_MISMATCH, with the correct offset, if an interrupted upload must be
         resumed elsewhere.
         """
-        _check_form(header)
-        replica = mutations.leader(header.account_id, call)
-        if self._running >= UPLOADS_AT_ONCE_MAX:
+        _validate_header(header)
+        replica = mutations.require_leader(header.account_id, call)
+        if self._running >= CONCURRENT_UPLOADS_MAX:
             raise errors.OverloadedError(
                 f"this node is already running {self._running} uploads; retry later",
                 retry_after_ms=RETRY_AFTER_MS,
             )
         self._running += 1
         try:
-            return await _Upload(replica, header, call).run(requests)
+            return await _UploadStream(replica, header, call).run(requests)
         finally:
             self._running -= 1
 
 
-class _Upload:
+class _UploadStream:
     """The state of one UploadBlob stream, which starts or resumes an upload."""
 
-    def __init__(self, replica: Replica, header: pb.UploadHeader, call: Call) -> None:
+    def __init__(self, replica: Replica, header: pb.UploadHeader, call: HandlerCall) -> None:
         self._node, self._replica, self._header = call.node, replica, header
-        self._level = write_levels.level_of(header.write_options, call)
+        self._level = write_levels.resolve_write_level(header.write_options, call)
         self._hash = hashlib.sha256()
         self._sent_bytes = 0  # The number of bytes committed so far.
         self._chunks: list[bytes] = []  # Chunks that are not committed yet.
-        self._waiting_bytes = 0
+        self._buffered_bytes = 0
 
     async def run(self, requests: AsyncIterator[pb.UploadBlobRequest]) -> pb.UploadBlobResponse:
         header = self._header
@@ -82,41 +82,43 @@ class _Upload:
         )
         committed = await self._commit(command_pb2.Command(begin_upload=begin))
         try:
-            reply = mutations.reply_of(committed)
+            reply = mutations.unwrap_reply(committed)
         except errors.OverQuotaError:
-            stored = self._stored_before()
+            stored = self._find_previously_stored()
             if stored is None:
                 raise
             stored.served.CopyFrom(
-                await self._level.reached(self._replica, committed, self._call())
+                await self._level.wait_until_met(self._replica, committed, self._make_call())
             )
             return stored
         outcome = reply.upload
         if not outcome.HasField("blob"):
             await self._resume(outcome.offset_bytes)
-            committed, outcome = await self._take(requests)
+            committed, outcome = await self._receive(requests)
         return pb.UploadBlobResponse(
-            state=convert.state_token(mutations.reply_of(committed).state),
-            served=await self._level.reached(self._replica, committed, self._call()),
-            blob_id=tokens.blob_id(outcome.blob.index, outcome.blob.ordinal),
+            state=convert.to_state_token(mutations.unwrap_reply(committed).state),
+            served=await self._level.wait_until_met(self._replica, committed, self._make_call()),
+            blob_id=tokens.format_blob_id(outcome.blob.index, outcome.blob.ordinal),
             size_bytes=header.size_bytes,
             expires_time_ms=outcome.expires_ms,
         )
 
-    def _stored_before(self) -> pb.UploadBlobResponse | None:
+    def _find_previously_stored(self) -> pb.UploadBlobResponse | None:
         """Return the blob that an earlier attempt of the same delivery or append stored, if any.
 
         That message already counts against the quota, so the retry must not be rejected because of
         it.
         """
         header, view = self._header, self._replica.view
-        known = remembered(view, header.for_request_id, header.account_id)
-        reply = command_pb2.Reply.FromString(b"" if known is None else known.reply)
+        request_record = find_request_result(view, header.for_request_id, header.account_id)
+        reply = command_pb2.Reply.FromString(
+            b"" if request_record is None else request_record.reply
+        )
         for message in reply.append.messages:
             if (message.size_bytes, message.sha256) == (header.size_bytes, header.sha256):
                 return pb.UploadBlobResponse(
-                    state=convert.state_token(reply.state),
-                    blob_id=tokens.blob_id(message.body.index, message.body.ordinal),
+                    state=convert.to_state_token(reply.state),
+                    blob_id=tokens.format_blob_id(message.body.index, message.body.ordinal),
                     size_bytes=header.size_bytes,
                 )
         return None
@@ -133,32 +135,34 @@ class _Upload:
                 detail=error_pb2.UploadOffsetMismatch(offset_bytes=offset_bytes),
             )
         if offset_bytes:
-            for part in queries.upload(self._replica.view, header.account_id, header.request_id):
+            for part in queries.get_upload_parts(
+                self._replica.view, header.account_id, header.request_id
+            ):
                 if self._sent_bytes < offset_bytes:
-                    raw = await blob_source.opened(self._replica, part, self._call())
+                    raw = await blob_source.read_body(self._replica, part, self._make_call())
                     await asyncio.to_thread(self._hash.update, raw)
                     self._sent_bytes += len(raw)
 
-    async def _take(
+    async def _receive(
         self, requests: AsyncIterator[pb.UploadBlobRequest]
-    ) -> tuple[Committed, command_pb2.UploadOutcome]:
+    ) -> tuple[CommitResult, command_pb2.UploadOutcome]:
         size_bytes = self._header.size_bytes
         while True:
             data = await _next_chunk(requests)
             self._chunks.append(data)
-            self._waiting_bytes += len(data)
-            received_bytes = self._sent_bytes + self._waiting_bytes
+            self._buffered_bytes += len(data)
+            received_bytes = self._sent_bytes + self._buffered_bytes
             if received_bytes > size_bytes:
                 raise errors.ContentMismatchError(
                     f"the upload is longer than its declared size of {size_bytes} bytes"
                 )
             if received_bytes == size_bytes:
                 return await self._send(last=True)
-            if self._waiting_bytes >= PART_BYTES:
+            if self._buffered_bytes >= PART_BYTES:
                 await self._send(last=False)
 
-    async def _send(self, *, last: bool) -> tuple[Committed, command_pb2.UploadOutcome]:
-        packed, own_sha256 = await asyncio.to_thread(self._pack)
+    async def _send(self, *, last: bool) -> tuple[CommitResult, command_pb2.UploadOutcome]:
+        compressed, part_sha256 = await asyncio.to_thread(self._compress)
         if last and self._hash.digest() != self._header.sha256:
             drop = command_pb2.DropUpload(account_id=self._header.account_id)
             await self._propose(command_pb2.Command(drop_upload=drop))
@@ -166,14 +170,14 @@ class _Upload:
         part = command_pb2.UploadPart(
             account_id=self._header.account_id, offset_bytes=self._sent_bytes
         )
-        part.body.size_bytes, part.body.stored_bytes = self._waiting_bytes, len(packed)
-        part.body.sha256 = own_sha256
-        answer = await self._propose(command_pb2.Command(upload_part=part), packed)
-        self._sent_bytes += self._waiting_bytes
-        self._waiting_bytes = 0
-        return answer
+        part.body.size_bytes, part.body.stored_bytes = self._buffered_bytes, len(compressed)
+        part.body.sha256 = part_sha256
+        result = await self._propose(command_pb2.Command(upload_part=part), compressed)
+        self._sent_bytes += self._buffered_bytes
+        self._buffered_bytes = 0
+        return result
 
-    def _pack(self) -> tuple[bytes, bytes]:
+    def _compress(self) -> tuple[bytes, bytes]:
         """Return the buffered chunks as one compressed part, and the SHA-256 of that part.
 
         This method runs in a worker thread.
@@ -181,42 +185,42 @@ class _Upload:
         raw = b"".join(self._chunks)
         self._chunks.clear()
         self._hash.update(raw)
-        known = bodies.dictionary_at(self._node.cluster.feature_level)
-        packed = bodies.pack(raw, bodies.suited(known, len(raw)))
-        return packed, hashlib.sha256(raw).digest()
+        dictionary = bodies.max_dictionary_for_level(self._node.cluster.feature_level)
+        compressed = bodies.encode(raw, bodies.choose_dictionary(dictionary, len(raw)))
+        return compressed, hashlib.sha256(raw).digest()
 
     async def _propose(
-        self, command: command_pb2.Command, *packed: bytes
-    ) -> tuple[Committed, command_pb2.UploadOutcome]:
-        committed = await self._commit(command, *packed)
-        return committed, mutations.reply_of(committed).upload
+        self, command: command_pb2.Command, *compressed: bytes
+    ) -> tuple[CommitResult, command_pb2.UploadOutcome]:
+        committed = await self._commit(command, *compressed)
+        return committed, mutations.unwrap_reply(committed).upload
 
-    async def _commit(self, command: command_pb2.Command, *packed: bytes) -> Committed:
-        header, call = self._header, self._call()
+    async def _commit(self, command: command_pb2.Command, *compressed: bytes) -> CommitResult:
+        header, call = self._header, self._make_call()
         command.request_id = header.request_id
         incarnation = header.write_options.incarnation
         await incarnations.require(command, header.account_id, incarnation, self._replica, call)
-        return await mutations.propose(self._replica, command, call, packed)
+        return await mutations.propose(self._replica, command, call, compressed)
 
-    def _call(self) -> Call:
-        return Call(self._node, self._node.now_s() + PART_DEADLINE_S)
+    def _make_call(self) -> HandlerCall:
+        return HandlerCall(self._node, self._node.now_s() + PART_DEADLINE_S)
 
 
-def _check_form(header: pb.UploadHeader) -> None:
-    validate.account_id(header.account_id)
-    validate.request_id(header.request_id)
-    write_levels.check(header.write_options)
+def _validate_header(header: pb.UploadHeader) -> None:
+    validate.check_account_id(header.account_id)
+    validate.check_request_id(header.request_id)
+    write_levels.validate_options(header.write_options)
     if header.write_options.if_in_state:
-        raise validate.bad(
+        raise validate.bad_field_error(
             "write_options.if_in_state",
             "must be empty because an upload does not change the account state",
         )
     if not header.size_bytes:
-        raise validate.bad("size_bytes", "must not be 0")
+        raise validate.bad_field_error("size_bytes", "must not be 0")
     if len(header.sha256) != hashlib.sha256().digest_size:
-        raise validate.bad("sha256", "must be 32 bytes long")
+        raise validate.bad_field_error("sha256", "must be 32 bytes long")
     if header.offset_bytes > header.size_bytes:
-        raise validate.bad("offset_bytes", "must not exceed size_bytes")
+        raise validate.bad_field_error("offset_bytes", "must not exceed size_bytes")
     if header.size_bytes > limits.UPLOAD_MAX_BYTES:
         raise errors.MessageTooLargeError(
             f"the upload has {header.size_bytes} bytes, but the limit is "
@@ -242,10 +246,12 @@ async def _next_chunk(requests: AsyncIterator[pb.UploadBlobRequest]) -> bytes:
             "timed out waiting for the next chunk of the upload"
         ) from None
     if request.WhichOneof("part") != "chunk":
-        raise validate.bad("chunk", "every message after the header must be a chunk")
+        raise validate.bad_field_error("chunk", "every message after the header must be a chunk")
     data = request.chunk.data
     if not 1 <= len(data) <= limits.CHUNK_BYTES:
-        raise validate.bad("chunk.data", f"must be 1 to {limits.CHUNK_BYTES} bytes long")
+        raise validate.bad_field_error(
+            "chunk.data", f"must be 1 to {limits.CHUNK_BYTES} bytes long"
+        )
     if google_crc32c.value(data) != request.chunk.crc32c:
         raise errors.ContentMismatchError("a chunk does not match its CRC32C checksum")
     return data

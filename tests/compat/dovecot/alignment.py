@@ -5,10 +5,12 @@ differences.py gives the reasons. Without this step, every later LIST would diff
 
 from __future__ import annotations
 
-from tests.compat.dovecot.protocol import Client, Response, parse
+from tests.compat.dovecot.protocol import Response, StrictImapClient, parse
 
 
-async def align(command: str, mailraft: Client, dovecot: Client, succeeded: list[bool]) -> None:
+async def align(
+    command: str, mailraft: StrictImapClient, dovecot: StrictImapClient, succeeded: list[bool]
+) -> None:
     """Bring mailraft and Dovecot back to the same state after a command that they handle
     differently.
 
@@ -27,12 +29,14 @@ async def align(command: str, mailraft: Client, dovecot: Client, succeeded: list
     if verb == "DELETE" and succeeded == [False, True]:
         await dovecot.execute(f"CREATE {arguments}")
     if verb == "SUBSCRIBE" and succeeded == [True, False]:
-        listed = await _names(dovecot, f'LIST (SUBSCRIBED) "" {arguments}')
+        listed = await _list_names(dovecot, f'LIST (SUBSCRIBED) "" {arguments}')
         if not listed:
             await mailraft.execute(f"UNSUBSCRIBE {arguments}")
 
 
-async def undelete_copies(mailbox: str, uids: list[int], session: Client, helper: Client) -> None:
+async def undelete_copies(
+    mailbox: str, uids: list[int], session: StrictImapClient, helper: StrictImapClient
+) -> None:
     r"""Remove \Deleted from new copies in Dovecot, without changing the selected mailbox."""
     await helper.execute(f"SELECT {mailbox}")
     await helper.execute(f"UID STORE {','.join(map(str, uids))} -FLAGS.SILENT (\\Deleted)")
@@ -50,7 +54,7 @@ def needs_fresh_copy(command: str) -> bool:
     return sorts_all or command.startswith("THREAD ORDEREDSUBJECT")
 
 
-async def execute_on_copy(helper: Client, mailbox: str, command: str) -> Response:
+async def execute_on_copy(helper: StrictImapClient, mailbox: str, command: str) -> Response:
     """Run a command on a temporary copy of the mailbox, which has the same sequence numbers."""
     for step in ("CREATE Copy", f"EXAMINE {mailbox}", "UID COPY 1:* Copy", "EXAMINE Copy"):
         await helper.execute(step)
@@ -60,13 +64,13 @@ async def execute_on_copy(helper: Client, mailbox: str, command: str) -> Respons
     return response
 
 
-async def _subscribe_new_names(dovecot: Client, source: str, target: str) -> None:
-    for name in await _names(dovecot, 'LIST (SUBSCRIBED) "" *'):
+async def _subscribe_new_names(dovecot: StrictImapClient, source: str, target: str) -> None:
+    for name in await _list_names(dovecot, 'LIST (SUBSCRIBED) "" *'):
         if f"{name}/".startswith(f"{source}/"):
             await dovecot.execute(f"SUBSCRIBE {_quote(target + name[len(source) :])}")
 
 
-async def _names(client: Client, command: str) -> list[str]:
+async def _list_names(client: StrictImapClient, command: str) -> list[str]:
     return [data[3] for data in (await client.execute(command)).data if data[0] == "LIST"]
 
 

@@ -36,7 +36,7 @@ _SORT_KEYS = ("ARRIVAL", "CC", "DATE", "FROM", "SIZE", "SUBJECT", "TO", "DISPLAY
 
 
 @dataclass
-class State:
+class SessionState:
     """The state of an IMAP session that the command generator needs, taken from Dovecot's
     responses.
     """
@@ -47,7 +47,7 @@ class State:
     mailbox: str = ""
 
 
-def literal(text: str) -> str:
+def format_literal(text: str) -> str:
     """Return the text as a non-synchronizing literal."""
     return f"{{{len(text.encode())}+}}\r\n{text}"
 
@@ -65,13 +65,13 @@ def is_merged_wrongly(key: str) -> bool:
     return ("NOT " in key or "OR " in key) and len(flags) > 1 and bool(flags & {"SEEN", "DELETED"})
 
 
-class Generator:
+class CommandGenerator:
     """A generator of the random IMAP commands of one session."""
 
-    def __init__(self, rng: Random, state: State) -> None:
+    def __init__(self, rng: Random, state: SessionState) -> None:
         self._rng, self._state = rng, state
 
-    def prologue(self) -> list[str]:
+    def make_prologue(self) -> list[str]:
         """Return the commands that prepare a new account."""
         extension = self._rng.choice(("", "", "CONDSTORE", "QRESYNC"))
         return [
@@ -100,53 +100,55 @@ class Generator:
         }
         return self._rng.choices(list(weights), list(weights.values()))[0]()
 
-    def _one(self, *choices: str) -> str:
+    def _choose(self, *choices: str) -> str:
         return self._rng.choice(choices)
 
-    def _some(self, choices: tuple[str, ...], least: int = 1) -> str:
-        return " ".join(self._rng.sample(choices, self._rng.randint(least, min(3, len(choices)))))
+    def _choose_several(self, choices: tuple[str, ...], count_min: int = 1) -> str:
+        return " ".join(
+            self._rng.sample(choices, self._rng.randint(count_min, min(3, len(choices))))
+        )
 
-    def _set(self, by_uid: bool) -> str:
+    def _sequence_set(self, by_uid: bool) -> str:
         highest = self._state.appended + 3 if by_uid else self._state.exists
 
         def number() -> str:
             return "*" if self._rng.random() < 0.15 else str(self._rng.randint(1, highest))
 
-        ranges = (self._one(number(), f"{number()}:{number()}") for _ in range(2))
-        return self._one(",".join(ranges), f"{number()}:{number()}", "1:*")
+        ranges = (self._choose(number(), f"{number()}:{number()}") for _ in range(2))
+        return self._choose(",".join(ranges), f"{number()}:{number()}", "1:*")
 
     def _on_messages(self, verb: str) -> str:
         by_uid = not self._state.exists or self._rng.random() < 0.5
-        numbers = "$" if self._rng.random() < 0.05 else self._set(by_uid)
+        numbers = "$" if self._rng.random() < 0.05 else self._sequence_set(by_uid)
         return f"{'UID ' * by_uid}{verb} {numbers}"
 
     def _flags(self) -> str:
-        return f"({self._some(_SYSTEM_FLAGS + _KEYWORDS, least=0)})"
+        return f"({self._choose_several(_SYSTEM_FLAGS + _KEYWORDS, count_min=0)})"
 
     def _append(self, mailbox: str = "") -> str:
         self._state.appended += 1
-        content = literal(messages.message(self._rng, self._state.appended))
-        mailbox = mailbox or self._one(*MAIL_MAILBOXES, "inbox", "missing")
-        return f'APPEND {mailbox} {self._flags()} "{messages.date_time(self._rng, "-")}" {content}'
+        content = format_literal(messages.make_message(self._rng, self._state.appended))
+        mailbox = mailbox or self._choose(*MAIL_MAILBOXES, "inbox", "missing")
+        return f'APPEND {mailbox} {self._flags()} "{messages.make_date_time(self._rng, "-")}" {content}'
 
     def _select(self) -> str:
-        return f"{self._one('SELECT', 'SELECT', 'EXAMINE')} {self._one('INBOX', *MAIL_MAILBOXES)}"
+        return f"{self._choose('SELECT', 'SELECT', 'EXAMINE')} {self._choose('INBOX', *MAIL_MAILBOXES)}"
 
     def _fetch(self) -> str:
-        part = self._one("1", "1", "2", "3", "1.1", "1.2", "2.1")
-        section = self._one("", part, part, f"{part}.MIME", *_HEADER_SECTIONS)
-        partial = self._one("", "", f"<{self._rng.randrange(300)}.{self._rng.randint(1, 200)}>")
-        items = self._one(
-            self._one("ALL", "FAST", "FULL"),
-            f"({self._some(_FETCH_ITEMS)})",
-            f"({self._some(_FETCH_ITEMS)})",
+        part = self._choose("1", "1", "2", "3", "1.1", "1.2", "2.1")
+        section = self._choose("", part, part, f"{part}.MIME", *_HEADER_SECTIONS)
+        partial = self._choose("", "", f"<{self._rng.randrange(300)}.{self._rng.randint(1, 200)}>")
+        items = self._choose(
+            self._choose("ALL", "FAST", "FULL"),
+            f"({self._choose_several(_FETCH_ITEMS)})",
+            f"({self._choose_several(_FETCH_ITEMS)})",
             f"(BODY BODY.PEEK[{section}]{partial})",
             f"(FLAGS BODY BODY[{section}]{partial})",
         )
         return f"{self._on_messages('FETCH')} {items}"
 
     def _store(self) -> str:
-        action = f"{self._one('+', '+', '-', '')}FLAGS{self._one('', '', '.SILENT')}"
+        action = f"{self._choose('+', '+', '-', '')}FLAGS{self._choose('', '', '.SILENT')}"
         return f"{self._on_messages('STORE')} {action} {self._flags()}"
 
     def _key(self) -> str:
@@ -156,18 +158,22 @@ class Generator:
         return key
 
     def _any_key(self, depth: int) -> str:
-        word = self._one(*messages.WORDS)
-        word = self._one(word, word.upper(), word[1:4])
+        word = self._choose(*messages.WORDS)
+        word = self._choose(word, word.upper(), word[1:4])
         keys: list[Callable[[], str]] = [
-            lambda: self._one("", "UN") + self._one(*_FLAG_KEYS),
-            lambda: f"{self._one('KEYWORD', 'UNKEYWORD')} {self._one(*_KEYWORDS, 'WORK')}",
-            lambda: f"({self._one(*_DATE_KEYS)} {self._rng.randint(10, 14)}-Mar-2024)",
-            lambda: f"{self._one('LARGER', 'SMALLER')} {self._rng.randrange(200, 900)}",
-            lambda: f"{self._one('SUBJECT', 'BODY', 'TEXT', 'HEADER X-Label')} {literal(word)}",
-            lambda: f"{self._one('FROM', 'TO', 'CC', 'BCC')} {literal(self._one(*_ADDRESS_TEXTS))}",
-            lambda: f'HEADER {self._one("Cc", "References", "x-label", "Subject")} ""',
-            lambda: f"UID {self._set(by_uid=True)}",
-            lambda: self._set(by_uid=False) if self._state.exists else "ALL",
+            lambda: self._choose("", "UN") + self._choose(*_FLAG_KEYS),
+            lambda: f"{self._choose('KEYWORD', 'UNKEYWORD')} {self._choose(*_KEYWORDS, 'WORK')}",
+            lambda: f"({self._choose(*_DATE_KEYS)} {self._rng.randint(10, 14)}-Mar-2024)",
+            lambda: f"{self._choose('LARGER', 'SMALLER')} {self._rng.randrange(200, 900)}",
+            lambda: (
+                f"{self._choose('SUBJECT', 'BODY', 'TEXT', 'HEADER X-Label')} {format_literal(word)}"
+            ),
+            lambda: (
+                f"{self._choose('FROM', 'TO', 'CC', 'BCC')} {format_literal(self._choose(*_ADDRESS_TEXTS))}"
+            ),
+            lambda: f'HEADER {self._choose("Cc", "References", "x-label", "Subject")} ""',
+            lambda: f"UID {self._sequence_set(by_uid=True)}",
+            lambda: self._sequence_set(by_uid=False) if self._state.exists else "ALL",
         ]
         if depth < 2:
             keys += [
@@ -178,57 +184,61 @@ class Generator:
         return self._rng.choice(keys)()
 
     def _return_options(self) -> str:
-        return self._one("", "", f"RETURN ({self._some(('MIN', 'MAX', 'ALL', 'COUNT'), 0)}) ")
+        return self._choose(
+            "", "", f"RETURN ({self._choose_several(('MIN', 'MAX', 'ALL', 'COUNT'), 0)}) "
+        )
 
     def _search(self) -> str:
         options = "RETURN (SAVE) " if self._rng.random() < 0.15 else self._return_options()
-        return f"{self._one('', 'UID ')}SEARCH {options}CHARSET UTF-8 {self._key()}"
+        return f"{self._choose('', 'UID ')}SEARCH {options}CHARSET UTF-8 {self._key()}"
 
     def _sort(self) -> str:
-        names = self._some(_SORT_KEYS).split()
+        names = self._choose_several(_SORT_KEYS).split()
         # Only this form can be sent to a fresh copy; see alignment.needs_fresh_copy.
         on_copy = self._rng.random() < 0.4
         if len(names) > 1 and not on_copy:
-            names[0] = self._one("ARRIVAL", "DATE", "SIZE")
-        keys = " ".join(self._one("", "REVERSE ") + name for name in dict.fromkeys(names))
+            names[0] = self._choose("ARRIVAL", "DATE", "SIZE")
+        keys = " ".join(self._choose("", "REVERSE ") + name for name in dict.fromkeys(names))
         if on_copy:
             return f"SORT {self._return_options()}({keys}) UTF-8 ALL"
         if keys.startswith("REVERSE ") and names[0] not in ("ARRIVAL", "DATE", "SIZE"):
             keys = keys.removeprefix("REVERSE ")
-        criteria = self._one("ALL", self._key())
-        return f"{self._one('', 'UID ')}SORT {self._return_options()}({keys}) UTF-8 {criteria}"
+        criteria = self._choose("ALL", self._key())
+        return f"{self._choose('', 'UID ')}SORT {self._return_options()}({keys}) UTF-8 {criteria}"
 
     def _thread(self) -> str:
-        algorithm = self._one("REFERENCES", "REFS", "ORDEREDSUBJECT")
-        prefix = "" if algorithm == "ORDEREDSUBJECT" else self._one("", "UID ")
-        return f"{prefix}THREAD {algorithm} UTF-8 {self._one('ALL', 'UNSEEN')}"
+        algorithm = self._choose("REFERENCES", "REFS", "ORDEREDSUBJECT")
+        prefix = "" if algorithm == "ORDEREDSUBJECT" else self._choose("", "UID ")
+        return f"{prefix}THREAD {algorithm} UTF-8 {self._choose('ALL', 'UNSEEN')}"
 
     def _copy(self) -> str:
         # Copies would otherwise double the size of a mailbox again and again.
         if self._state.exists > 30:
             return "NOOP" if self._state.read_only else "UID MOVE 1:* Old"
-        verb = "COPY" if self._state.read_only else self._one("COPY", "MOVE")
-        return f"{self._on_messages(verb)} {self._one(*MAIL_MAILBOXES, 'missing')}"
+        verb = "COPY" if self._state.read_only else self._choose("COPY", "MOVE")
+        return f"{self._on_messages(verb)} {self._choose(*MAIL_MAILBOXES, 'missing')}"
 
     def _expunge(self) -> str:
-        return self._one("EXPUNGE", f"UID EXPUNGE {self._set(by_uid=True)}", "NOOP", "CHECK")
+        return self._choose(
+            "EXPUNGE", f"UID EXPUNGE {self._sequence_set(by_uid=True)}", "NOOP", "CHECK"
+        )
 
     def _manage_mailbox(self) -> str:
-        name, other = self._one(*_NAMES), self._one(*_NAMES)
-        verb = self._one("CREATE", "CREATE", "DELETE", "SUBSCRIBE", "UNSUBSCRIBE", "RENAME")
+        name, other = self._choose(*_NAMES), self._choose(*_NAMES)
+        verb = self._choose("CREATE", "CREATE", "DELETE", "SUBSCRIBE", "UNSUBSCRIBE", "RENAME")
         return f'RENAME "{name}" "{other}"' if verb == "RENAME" else f'{verb} "{name}"'
 
     def _list(self) -> str:
-        reference, pattern = self._one("", "", "", "a/", "a"), self._one(*_PATTERNS)
-        selection = self._one("", "(SUBSCRIBED) ", "(SUBSCRIBED RECURSIVEMATCH) ")
-        options = self._one("CHILDREN", "CHILDREN SUBSCRIBED", "CHILDREN STATUS (MESSAGES)")
-        patterns = self._one(f'"{pattern}"', f'("{pattern}" "{self._one(*_PATTERNS)}")')
-        return self._one(
+        reference, pattern = self._choose("", "", "", "a/", "a"), self._choose(*_PATTERNS)
+        selection = self._choose("", "(SUBSCRIBED) ", "(SUBSCRIBED RECURSIVEMATCH) ")
+        options = self._choose("CHILDREN", "CHILDREN SUBSCRIBED", "CHILDREN STATUS (MESSAGES)")
+        patterns = self._choose(f'"{pattern}"', f'("{pattern}" "{self._choose(*_PATTERNS)}")')
+        return self._choose(
             f'LIST "{reference}" "{pattern}"',
             f'LSUB "{reference}" "{pattern}"',
             f'LIST {selection}"{reference}" {patterns} RETURN ({options})',
         )
 
     def _status(self) -> str:
-        name = self._one(*MAIL_MAILBOXES, self._one(*_NAMES))
-        return f'STATUS "{name}" ({self._some(_STATUS_ITEMS)})'
+        name = self._choose(*MAIL_MAILBOXES, self._choose(*_NAMES))
+        return f'STATUS "{name}" ({self._choose_several(_STATUS_ITEMS)})'

@@ -184,6 +184,6 @@ INTENDED = (
 )
 
 
-def explain(mismatch: Mismatch) -> Difference | None:
+def find_intended_difference(mismatch: Mismatch) -> Difference | None:
     """Return the intended difference that covers the mismatch, or None if it is a fault."""
     return next((each for each in INTENDED if each.covers and each.covers(mismatch)), None)

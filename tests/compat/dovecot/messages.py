@@ -20,7 +20,7 @@ _PREFIXES = ("", "", "", "Re: ", "RE: re: ", "Fwd: ", "[list] ", "Re: [list] ", 
 _ZONES = ("+0000", "+0200", "-0800", "+0530")
 
 
-def date_time(rng: Random, separator: str) -> str:
+def make_date_time(rng: Random, separator: str) -> str:
     """Return a random time within a few days, formatted for a Date header or for INTERNALDATE."""
     if rng.random() < 0.4:  # Equal times make SORT use its secondary keys.
         return f"12{separator}Mar{separator}2024 00:00:00 +0000"
@@ -29,7 +29,7 @@ def date_time(rng: Random, separator: str) -> str:
     return f"{day} {time} {rng.choice(_ZONES)}"
 
 
-def message(rng: Random, number: int, depth: int = 0) -> str:
+def make_message(rng: Random, number: int, depth: int = 0) -> str:
     """Return a random message that may refer to messages with lower numbers."""
     # The header of an attached message is part of the body, but Dovecot's SEARCH BODY skips it.
     words = ("attached",) if depth else WORDS
@@ -45,7 +45,7 @@ def message(rng: Random, number: int, depth: int = 0) -> str:
         (0.1, "Sender", rng.choice(ADDRESSES)),
         (0.1, "Reply-To", rng.choice(ADDRESSES)),
         (0.9, "Subject", rng.choice(_PREFIXES) + subject + rng.choice(("", "", "", " (fwd)"))),
-        (0.9, "Date", date_time(rng, " ")),
+        (0.9, "Date", make_date_time(rng, " ")),
         (0.9, "Message-ID", f"<m{number}@example.org>"),
         (0.3 * bool(earlier), "References", " ".join(f"<m{it}@example.org>" for it in earlier)),
         (0.3 * bool(earlier), "In-Reply-To", f"<m{max(earlier, default=0)}@example.org>"),
@@ -54,20 +54,20 @@ def message(rng: Random, number: int, depth: int = 0) -> str:
         (1.0, "MIME-Version", "1.0"),
     ]
     header = "".join(f"{name}: {value}\r\n" for odds, name, value in fields if rng.random() < odds)
-    return header + _entity(rng, depth)
+    return header + _make_entity(rng, depth)
 
 
-def _entity(rng: Random, depth: int) -> str:
+def _make_entity(rng: Random, depth: int) -> str:
     kind = rng.choice(("text", "text", "text", "binary", "multipart", "multipart", "message"))
     if kind == "multipart" and depth < 3:
         boundary = f"level{depth}"
-        parts = (_entity(rng, depth + 1) for _ in range(rng.randint(1, 3)))
+        parts = (_make_entity(rng, depth + 1) for _ in range(rng.randint(1, 3)))
         body = "".join(f"--{boundary}\r\n{part}\r\n" for part in parts)
         subtype = rng.choice(("mixed", "alternative", "related"))
         header = f'Content-Type: multipart/{subtype}; boundary="{boundary}"\r\n'
         return f"{header}\r\n{body}--{boundary}--\r\n"
     if kind == "message" and 0 < depth < 3:
-        return "Content-Type: message/rfc822\r\n\r\n" + message(rng, 0, depth + 1)
+        return "Content-Type: message/rfc822\r\n\r\n" + make_message(rng, 0, depth + 1)
     if kind == "binary":
         return (
             'Content-Type: application/octet-stream; name="data.bin"\r\n'
@@ -75,10 +75,10 @@ def _entity(rng: Random, depth: int) -> str:
             "Content-ID: <part@example.org>\r\nContent-Transfer-Encoding: base64\r\n\r\n"
             f"{base64.b64encode(rng.randbytes(rng.randrange(40))).decode()}\r\n"
         )
-    return _text(rng)
+    return _make_text_part(rng)
 
 
-def _text(rng: Random) -> str:
+def _make_text_part(rng: Random) -> str:
     lines = (" ".join(rng.choices(WORDS, k=rng.randint(1, 3))) for _ in range(rng.randrange(4)))
     text = "".join(f"{line}\r\n" for line in lines)
     if text.isascii() and rng.random() < 0.5:

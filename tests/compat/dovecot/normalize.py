@@ -44,14 +44,14 @@ class Normalizer:
     def __init__(self) -> None:
         self.exists = 0
 
-    def facts(self, response: Response) -> Facts:
+    def extract_facts(self, response: Response) -> Facts:
         """Return the content of an IMAP response as a mapping that can be compared between
         servers.
         """
-        facts: Facts = {("status",): response.status}
+        collected: Facts = {("status",): response.status}
         for code in (*response.untagged_codes, response.code):
             if code and (response.status == "OK" or code[0] in ("TRYCREATE", "HASCHILDREN")):
-                facts |= _code_facts(code)
+                collected |= _code_facts(code)
         # Messages that arrive during the command get numbers after the existing ones.
         survivors = list(range(1, self.exists + 1000))
         for data in response.data:
@@ -59,16 +59,16 @@ class Normalizer:
                 case [count, "EXISTS"]:
                     self.exists = int(count)
                 case [number, "EXPUNGE"]:
-                    facts["EXPUNGE", survivors.pop(int(number) - 1)] = True
+                    collected["EXPUNGE", survivors.pop(int(number) - 1)] = True
                     self.exists -= 1
                 case ["VANISHED", uids]:
-                    facts |= {("VANISHED", uid): True for uid in expand(uids)}
+                    collected |= {("VANISHED", uid): True for uid in expand(uids)}
                     self.exists -= len(expand(uids))
                 case [number, "FETCH", items]:
-                    facts |= _fetch_facts(survivors[int(number) - 1], items)
+                    collected |= _fetch_facts(survivors[int(number) - 1], items)
                 case _:
-                    facts |= _data_facts(data)
-        return facts | {("EXISTS",): self.exists}
+                    collected |= _data_facts(data)
+        return collected | {("EXISTS",): self.exists}
 
 
 def _pairs(items: list[Any]) -> list[tuple[str, Any]]:
@@ -82,7 +82,7 @@ def _code_facts(code: list[Any]) -> Facts:
     return {(code[0],): code[1:]} if code[0] in _REQUIRED_CODES else {}
 
 
-def _mailbox(name: str) -> str:
+def _normalize_mailbox_name(name: str) -> str:
     return "INBOX" + name[5:] if name.upper().partition("/")[0] == "INBOX" else name
 
 
@@ -90,9 +90,14 @@ def _data_facts(data: list[Any]) -> Facts:
     match data:
         case ["LIST" | "LSUB" as verb, attributes, _, name, *extended]:
             kept = set(attributes) - {"\\Marked", "\\UnMarked"}
-            return {(verb, _mailbox(name)): sorted(kept) + ["CHILDINFO"] * bool(extended)}
+            return {
+                (verb, _normalize_mailbox_name(name)): sorted(kept) + ["CHILDINFO"] * bool(extended)
+            }
         case ["STATUS", name, items]:
-            return {("STATUS", _mailbox(name), item): value for item, value in _pairs(items)}
+            return {
+                ("STATUS", _normalize_mailbox_name(name), item): value
+                for item, value in _pairs(items)
+            }
         case ["ESEARCH", _, *items]:
             by_uid = items[:1] == ["UID"]
             return {("ESEARCH",): by_uid} | {

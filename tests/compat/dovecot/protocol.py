@@ -53,14 +53,14 @@ def parse(text: str) -> list[Any]:
     return stack[0]
 
 
-class Client:
+class StrictImapClient:
     """One IMAP connection that sends commands and parses their responses."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader, self._writer = reader, writer
 
     @classmethod
-    async def log_in(cls, port: int, user: str, password: str) -> Client:
+    async def log_in(cls, port: int, user: str, password: str) -> StrictImapClient:
         """Connect to a server on loopback and log in."""
         client = cls(*await asyncio.open_connection("127.0.0.1", port))
         response = await client.execute(f"LOGIN {user} {password}")

@@ -11,14 +11,14 @@ import tempfile
 import time
 from pathlib import Path
 
-from tests.compat.dovecot.comparison import both_servers
-from tests.compat.dovecot.server import unavailable_reason
+from tests.compat.dovecot.comparison import start_comparison
+from tests.compat.dovecot.server import find_unavailable_reason
 
 
 async def _run(seed: int, minutes: float, verbose: bool) -> int:
     print(f"seed {seed}", flush=True)
     with tempfile.TemporaryDirectory() as directory:
-        async with both_servers(Path(directory)) as comparison:
+        async with start_comparison(Path(directory)) as comparison:
             report, end_s = comparison.report, time.monotonic() + 60 * minutes
             for sessions in itertools.count(1):
                 known = len(report.faults)
@@ -43,7 +43,7 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=secrets.randbelow(10**9))
     parser.add_argument("--verbose", action="store_true", help="print every command")
     options = parser.parse_args()
-    if reason := unavailable_reason():
+    if reason := find_unavailable_reason():
         print(reason, file=sys.stderr)
         return 2
     return asyncio.run(_run(options.seed, options.minutes, options.verbose))

@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from bench.compare.daemon import Daemon, make_folder, own, ready
+from bench.compare.daemon import Daemon, change_owner, make_directory, wait_until_ready
 
 from dovecot_config import render_dovecot_config
 from mailraft.cluster.ops.local.ports import choose
@@ -27,7 +27,7 @@ import_environment = TZ=UTC
 """
 
 
-def unavailable_reason() -> str:
+def find_unavailable_reason() -> str:
     """Return why Dovecot cannot run on this machine, or an empty string if it can."""
     if not (shutil.which("dovecot") and Path("/usr/lib/dovecot/imap").exists()):
         return "Debian's package dovecot-imapd is not installed"
@@ -57,12 +57,12 @@ class Dovecot:
 
 
 @asynccontextmanager
-async def dovecot() -> AsyncIterator[Dovecot]:
+async def run_dovecot() -> AsyncIterator[Dovecot]:
     """Run Dovecot in a temporary directory that its unprivileged processes can enter."""
     with tempfile.TemporaryDirectory(prefix="dovecot-", ignore_cleanup_errors=True) as name:
         directory = Path(name)
         await asyncio.to_thread(directory.chmod, 0o711)
-        own(make_folder(directory / "mail"), "mail")
+        change_owner(make_directory(directory / "mail"), "mail")
         [port] = choose(1)
         config = directory / "dovecot.conf"
         home = f"{directory}/mail/%n"
@@ -79,7 +79,7 @@ async def dovecot() -> AsyncIterator[Dovecot]:
             return True
 
         try:
-            await ready([daemon], is_listening)
+            await wait_until_ready([daemon], is_listening)
             yield Dovecot(directory, port)
         finally:
             await daemon.stop()

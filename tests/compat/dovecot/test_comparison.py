@@ -3,20 +3,20 @@
 from pathlib import Path
 
 import pytest
-from tests.compat.dovecot.comparison import both_servers
-from tests.compat.dovecot.server import unavailable_reason
+from tests.compat.dovecot.comparison import start_comparison
+from tests.compat.dovecot.server import find_unavailable_reason
 
 import fuzzing
 
 SESSIONS = 4
 
 
-@pytest.mark.skipif(bool(unavailable_reason()), reason=unavailable_reason())
+@pytest.mark.skipif(bool(find_unavailable_reason()), reason=find_unavailable_reason())
 @pytest.mark.timeout(180)
 async def test_responses_match_those_of_dovecot(tmp_path: Path) -> None:
     """Random commands get the same responses from both servers, apart from listed differences."""
-    async with both_servers(tmp_path) as comparison:
+    async with start_comparison(tmp_path) as comparison:
         for offset in range(SESSIONS):
-            await comparison.run_session(fuzzing.seed() + offset)
+            await comparison.run_session(fuzzing.get_seed() + offset)
     assert not comparison.report.faults, "\n".join(comparison.report.faults)
     assert comparison.report.checks > 500 * SESSIONS

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import imap_gateway
-from imap_talk import connected
+from imap_talk import connect_client
 from mailraft.client import AsyncClient
 from mailraft.gateway.imap import ImapSettings
 
@@ -35,20 +35,20 @@ delete = {delete}
 """
 
 
-def getmail(home: Path, port: int, mailboxes: str, delete: bool) -> bytes:
+def run_getmail(home: Path, port: int, mailboxes: str, delete: bool) -> bytes:
     """Run getmail, and return all mail that it has retrieved so far."""
     config = CONFIG.format(
         port=port, password=imap_gateway.PASSWORD, home=home, mailboxes=mailboxes, delete=delete
     )
     (home / "getmailrc").write_text(config)
-    done = subprocess.run(
+    process = subprocess.run(
         [shutil.which("getmail") or "getmail", "--getmaildir", home],
         env={"HOME": str(home), "PATH": os.defpath},
         capture_output=True,
         timeout=50,
         check=False,
     )
-    assert (done.returncode, done.stderr) == (0, b""), done.stdout
+    assert (process.returncode, process.stderr) == (0, b""), process.stdout
     return (home / "retrieved").read_bytes()
 
 
@@ -58,16 +58,16 @@ async def test_new_account(tmp_path: Path) -> None:
     """The getmail client retrieves each message once, and moves deleted ones to Trash."""
     settings = ImapSettings(plain_login=True, default_mailboxes=True)
     async with (
-        imap_gateway.one_node(tmp_path / "node") as address,
+        imap_gateway.run_single_node(tmp_path / "node") as address,
         AsyncClient(address, insecure=True) as mail,
-        imap_gateway.gateway(address, settings) as port,
+        imap_gateway.run_gateway(address, settings) as port,
     ):
         await mail.create_account("alice")
         await mail.append("alice", [b"Subject: mail %d\r\n\r\ntext\r\n" % n for n in range(3)])
-        await asyncio.to_thread(getmail, tmp_path, port, "ALL", delete=False)
+        await asyncio.to_thread(run_getmail, tmp_path, port, "ALL", delete=False)
         await mail.append("alice", [b"Subject: mail 3\r\n\r\ntext\r\n"])
-        retrieved = await asyncio.to_thread(getmail, tmp_path, port, '("INBOX",)', delete=True)
+        retrieved = await asyncio.to_thread(run_getmail, tmp_path, port, '("INBOX",)', delete=True)
         assert [retrieved.count(b"Subject: mail %d" % n) for n in range(4)] == [1] * 4
-        async with connected(port) as talk:
+        async with connect_client(port) as talk:
             assert await talk.ok("STATUS INBOX (MESSAGES)") == ['* STATUS "INBOX" (MESSAGES 0)']
             assert await talk.ok("STATUS Trash (MESSAGES)") == ['* STATUS "Trash" (MESSAGES 4)']

@@ -28,7 +28,7 @@ async def test_the_scripted_tests_of_imaptest_pass(imaptest, tmp_path):
     program, scripts = imaptest
     async with plain_gateway(tmp_path) as (_, port):
         server = ["host=127.0.0.1", f"port={port}", "user=alice", "pass=secret"]
-        done = await asyncio.to_thread(
+        process = await asyncio.to_thread(
             subprocess.run,
             [program, *server, f"test={scripts}"],
             cwd=tmp_path,
@@ -39,6 +39,6 @@ async def test_the_scripted_tests_of_imaptest_pass(imaptest, tmp_path):
             timeout=800,
             check=False,
         )
-    print(done.stdout)
-    assert re.search(r"\b[1-9]\d* test groups: 0 failed, 0 skipped", done.stdout)
-    assert done.returncode == 0
+    print(process.stdout)
+    assert re.search(r"\b[1-9]\d* test groups: 0 failed, 0 skipped", process.stdout)
+    assert process.returncode == 0

@@ -22,16 +22,16 @@ from imapclient import FLAGGED, SEEN, IMAPClient
 
 from mailraft.cluster.control.topology.addresses import split_address
 from mailraft.cluster.ops.local import ports
-from mailraft.cluster.ops.local.child import Child
+from mailraft.cluster.ops.local.child import ChildProcess
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.process import settings
 from mailraft.wire import passwords
 
 pytestmark = pytest.mark.timeout(1800)
-MAILS, TRIES, PAIRS = 30, 10_000, 25
+MESSAGE_COUNT, CHANGE_COUNT, CLIENT_PAIRS = 30, 10_000, 25
 
 
-def mail(number: int) -> bytes:
+def make_message(number: int) -> bytes:
     """Return a small message whose subject and Message-ID contain the number."""
     head = f"From: bob@example.org\r\nMessage-ID: <{number}@example.org>\r\nSubject: mail {number}"
     return f"{head}\r\nContent-Type: text/plain; charset=utf-8\r\n\r\nGrüße\r\n".encode()
@@ -40,27 +40,29 @@ def mail(number: int) -> bytes:
 @pytest.fixture
 async def cluster(tmp_path: Path) -> AsyncIterator[LocalCluster]:
     """Yield a local cluster in which alice has messages in her INBOX and an empty Archive."""
-    async with LocalCluster(tmp_path / "cluster", LocalOptions(3, 1, imap_port=0)) as found:
-        await found.wait_ready()
-        async with found.client() as client:
+    async with LocalCluster(tmp_path / "cluster", LocalOptions(3, 1, imap_port=0)) as local_cluster:
+        await local_cluster.wait_ready()
+        async with local_cluster.client() as client:
             await client.create_account("alice")
-            await client.set_password("alice", passwords.hashed("secret"))
+            await client.set_password("alice", passwords.hash_password("secret"))
             await client.create_mailbox("alice", "Archive")
-            await client.append("alice", [mail(each) for each in range(1, MAILS + 1)])
-        yield found
+            await client.append(
+                "alice", [make_message(each) for each in range(1, MESSAGE_COUNT + 1)]
+            )
+        yield local_cluster
 
 
 @pytest.fixture
 def imap(cluster: LocalCluster) -> Iterator[IMAPClient]:
     """Yield an IMAP client that is logged in as alice and has selected the INBOX."""
-    with IMAPClient(*split_address(cluster.imap_address), ssl=False, timeout=60) as found:
-        found.starttls(ssl.create_default_context(cafile=f"{cluster.certs_folder}/ca.pem"))
-        found.login("alice", "secret")
-        found.select_folder("INBOX")
-        yield found
+    with IMAPClient(*split_address(cluster.imap_address), ssl=False, timeout=60) as imap_client:
+        imap_client.starttls(ssl.create_default_context(cafile=f"{cluster.certs_folder}/ca.pem"))
+        imap_client.login("alice", "secret")
+        imap_client.select_folder("INBOX")
+        yield imap_client
 
 
-def installed(program: str) -> str:
+def require_program(program: str) -> str:
     """Return the path of a program, or skip the test if it is not installed."""
     return shutil.which(program) or pytest.skip(f"{program} is not installed")
 
@@ -69,15 +71,15 @@ def run(home: Path, program: str, *arguments: str | Path) -> bytes:
     """Run a program with the given home directory, assert that it succeeds, and return its
     output.
     """
-    command = [installed(program), *arguments]
-    done = subprocess.run(
+    command = [require_program(program), *arguments]
+    process = subprocess.run(
         command, env={"HOME": str(home)}, capture_output=True, timeout=120, check=False
     )
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+    assert process.returncode == 0, process.stderr
+    return process.stdout
 
 
-SYNCHRONISERS = {
+SYNCHRONIZERS = {
     "mbsync -a": """\
 IMAPStore far
 Host localhost
@@ -120,38 +122,38 @@ sslcacertfile = {certs}/ca.pem
 }
 
 
-@pytest.mark.parametrize("command", SYNCHRONISERS)
+@pytest.mark.parametrize("command", SYNCHRONIZERS)
 def test_synchronization_works_in_both_directions(
     command: str, cluster: LocalCluster, imap: IMAPClient, tmp_path: Path
 ) -> None:
     """Both mbsync and offlineimap synchronize messages, flags and deletions in each direction."""
     config, inbox = tmp_path / "config", tmp_path / "mail/INBOX"
     config.write_text(
-        SYNCHRONISERS[command].format(port=imap.port, certs=cluster.certs_folder, home=tmp_path)
+        SYNCHRONIZERS[command].format(port=imap.port, certs=cluster.certs_folder, home=tmp_path)
     )
     inbox.parent.mkdir()
 
-    def synchronised() -> dict[int, Path]:
+    def synchronize() -> dict[int, Path]:
         run(tmp_path, *command.split(), "-c", config)
         return {
             int(it.read_bytes().split(b"Subject: mail")[1].split()[0]): it
             for it in inbox.glob("*/*")
         }
 
-    files = synchronised()
-    assert len(files) == MAILS
+    files = synchronize()
+    assert len(files) == MESSAGE_COUNT
     files[1].rename(inbox / "cur" / f"{files[1].name.partition(':')[0]}:2,F")
     files[2].unlink()
-    (inbox / "new/1.written.here").write_bytes(mail(100).replace(b"\r", b""))
+    (inbox / "new/1.written.here").write_bytes(make_message(100).replace(b"\r", b""))
     imap.add_flags(3, [SEEN])
     imap.move(4, "Archive")
-    imap.append("INBOX", mail(200))
-    files = synchronised()
-    assert sorted(files) == [1, 3, *range(5, MAILS + 1), 100, 200]
+    imap.append("INBOX", make_message(200))
+    files = synchronize()
+    assert sorted(files) == [1, 3, *range(5, MESSAGE_COUNT + 1), 100, 200]
     assert files[3].name.endswith(",S")
     assert imap.search("FLAGGED") == [1]
-    assert imap.search() == [1, 3, *range(5, MAILS + 3)]
-    assert synchronised() == files
+    assert imap.search() == [1, 3, *range(5, MESSAGE_COUNT + 3)]
+    assert synchronize() == files
 
 
 def test_neomutt(cluster: LocalCluster, imap: IMAPClient, tmp_path: Path) -> None:
@@ -163,16 +165,16 @@ def test_neomutt(cluster: LocalCluster, imap: IMAPClient, tmp_path: Path) -> Non
         "push '1<enter><display-message><exit>2<enter><flag-message>"
         "3<enter><save-message><kill-line>+Archive<enter><quit>'\n"
     )
-    command = [installed("neomutt"), "-n", "-F", tmp_path / "rc"]
+    command = [require_program("neomutt"), "-n", "-F", tmp_path / "rc"]
     screen, terminal = pty.openpty()
-    env, shown = {"HOME": str(tmp_path), "TERM": "xterm", "LANG": "C.UTF-8"}, b""
+    env, screen_output = {"HOME": str(tmp_path), "TERM": "xterm", "LANG": "C.UTF-8"}, b""
     with subprocess.Popen(["timeout", "60", *command], stdin=terminal, stdout=terminal, env=env):
         os.close(terminal)
         with suppress(OSError):  # Reading fails once NeoMutt has exited.
             while True:
-                shown += os.read(screen, 65536)
+                screen_output += os.read(screen, 65536)
     os.close(screen)
-    assert (imap.search("SEEN"), imap.search("FLAGGED")) == ([1], [2]), shown[-500:]
+    assert (imap.search("SEEN"), imap.search("FLAGGED")) == ([1], [2]), screen_output[-500:]
     assert 3 not in imap.search()
     assert imap.folder_status("Archive")[b"MESSAGES"] == 1
 
@@ -181,11 +183,11 @@ def test_curl(cluster: LocalCluster, tmp_path: Path) -> None:
     """The curl tool can list mailboxes, and upload, search and fetch messages."""
     trust = ("--ssl-reqd", "--cacert", f"{cluster.certs_folder}/ca.pem")
     curl, url = ("curl", "-sS", "-u", "alice:secret", *trust), f"imap://{cluster.imap_address}"
-    (tmp_path / "mail").write_bytes(mail(100))
+    (tmp_path / "mail").write_bytes(make_message(100))
     assert b'"Archive"' in run(tmp_path, *curl, url)
     run(tmp_path, *curl, "-T", tmp_path / "mail", f"{url}/Archive")
     assert run(tmp_path, *curl, f"{url}/Archive?SUBJECT%20100") == b"* SEARCH 1\r\n"
-    assert run(tmp_path, *curl, f"{url}/Archive;UID=1") == mail(100)
+    assert run(tmp_path, *curl, f"{url}/Archive;UID=1") == make_message(100)
 
 
 def test_imapclient(imap: IMAPClient) -> None:
@@ -193,40 +195,42 @@ def test_imapclient(imap: IMAPClient) -> None:
     data.
     """
     imap.create_folder("Entwürfe/alt")
-    odd = [each.read_bytes() for each in sorted((Path(__file__).parents[2] / "data").glob("*.eml"))]
-    odd = [each for each in odd if b"\0" not in each]
-    imap.multiappend("Entwürfe/alt", odd)
+    unusual_messages = [
+        each.read_bytes() for each in sorted((Path(__file__).parents[2] / "data").glob("*.eml"))
+    ]
+    unusual_messages = [each for each in unusual_messages if b"\0" not in each]
+    imap.multiappend("Entwürfe/alt", unusual_messages)
     imap.select_folder("Entwürfe/alt")
-    found = imap.fetch(imap.sort("SUBJECT"), ["ENVELOPE", "BODYSTRUCTURE", "BODY[]"])
-    with_crlf = [re.sub(rb"\r?\n", b"\r\n", each) for each in odd]
-    assert [found[uid][b"BODY[]"] for uid in sorted(found)] == with_crlf
+    fetched = imap.fetch(imap.sort("SUBJECT"), ["ENVELOPE", "BODYSTRUCTURE", "BODY[]"])
+    with_crlf = [re.sub(rb"\r?\n", b"\r\n", each) for each in unusual_messages]
+    assert [fetched[uid][b"BODY[]"] for uid in sorted(fetched)] == with_crlf
 
 
-def in_turns(both: tuple[int, int], name: str) -> int:
+def count_visible_changes(port_pair: tuple[int, int], name: str) -> int:
     """Make changes through one gateway port, and check each immediately through the other.
 
     The two clients use the mailbox `name`. Return the number of changes that the second client saw.
     """
     with (
-        IMAPClient("127.0.0.1", both[0], ssl=False, timeout=60) as does,
-        IMAPClient("127.0.0.1", both[1], ssl=False, timeout=60) as sees,
+        IMAPClient("127.0.0.1", port_pair[0], ssl=False, timeout=60) as writer,
+        IMAPClient("127.0.0.1", port_pair[1], ssl=False, timeout=60) as observer,
     ):
-        for each in (does, sees):
+        for each in (writer, observer):
             each.login("alice", "secret")
-        does.create_folder(f"{name}/old")
-        for each in (does, sees):
+        writer.create_folder(f"{name}/old")
+        for each in (writer, observer):
             each.select_folder(name)
-        seen = 0
-        for uid in range(1, TRIES // PAIRS // 4 + 1):
-            does.multiappend(name, [mail(uid)])
-            seen += sees.search() == [uid]
-            does.add_flags(uid, [FLAGGED])
-            seen += FLAGGED in sees.get_flags(uid)[uid]
-            does.copy(uid, f"{name}/old")
-            seen += sees.folder_status(f"{name}/old")[b"MESSAGES"] == 2 * uid - 1
-            does.move(uid, f"{name}/old")
-            seen += sees.search() == []
-    return seen
+        visible_count = 0
+        for uid in range(1, CHANGE_COUNT // CLIENT_PAIRS // 4 + 1):
+            writer.multiappend(name, [make_message(uid)])
+            visible_count += observer.search() == [uid]
+            writer.add_flags(uid, [FLAGGED])
+            visible_count += FLAGGED in observer.get_flags(uid)[uid]
+            writer.copy(uid, f"{name}/old")
+            visible_count += observer.folder_status(f"{name}/old")[b"MESSAGES"] == 2 * uid - 1
+            writer.move(uid, f"{name}/old")
+            visible_count += observer.search() == []
+    return visible_count
 
 
 def test_two_gateways(cluster: LocalCluster, imap: IMAPClient, tmp_path: Path) -> None:
@@ -234,15 +238,17 @@ def test_two_gateways(cluster: LocalCluster, imap: IMAPClient, tmp_path: Path) -
     [port], config = ports.choose(1), tmp_path / "second.toml"
     values = {"server": cluster.router_address, "certs_folder": cluster.certs_folder}
     settings.dump(config, {**values, "name": "second", "imap_address": f"127.0.0.1:{port}"})
-    second = Child("second", ("gateway", "--config", str(config)), tmp_path / "second.log")
+    second = ChildProcess("second", ("gateway", "--config", str(config)), tmp_path / "second.log")
     second.start()
     try:
         while not ports.accepts(port):
             second.check_running()
             time.sleep(0.1)
-        ways = [(imap.port, port), (port, imap.port)]
-        with ThreadPoolExecutor(PAIRS) as pool:
-            seen = pool.map(lambda n: in_turns(ways[n % 2], f"pair {n}"), range(PAIRS))
-            assert sum(seen) == TRIES
+        port_pairs = [(imap.port, port), (port, imap.port)]
+        with ThreadPoolExecutor(CLIENT_PAIRS) as pool:
+            visible_counts = pool.map(
+                lambda n: count_visible_changes(port_pairs[n % 2], f"pair {n}"), range(CLIENT_PAIRS)
+            )
+            assert sum(visible_counts) == CHANGE_COUNT
     finally:
         second.kill()

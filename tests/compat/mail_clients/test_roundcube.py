@@ -37,15 +37,17 @@ $config['enable_spellcheck'] = false;
 
 
 @contextmanager
-def roundcube(folder, imap_port):
+def roundcube(directory, imap_port):
     """Serve Roundcube on loopback, and yield its port."""
-    folder.mkdir()
-    shutil.copy(DEFAULTS, folder)
-    (folder / "config.inc.php").write_text(CONFIGURATION.format(folder=folder, imap_port=imap_port))
+    directory.mkdir()
+    shutil.copy(DEFAULTS, directory)
+    (directory / "config.inc.php").write_text(
+        CONFIGURATION.format(folder=directory, imap_port=imap_port)
+    )
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
     command = ["php", "-S", f"127.0.0.1:{port}", "-t", WEB_ROOT]
-    environment = {**os.environ, "ROUNDCUBE_CONFIG_DIR": str(folder)}
+    environment = {**os.environ, "ROUNDCUBE_CONFIG_DIR": str(directory)}
     with subprocess.Popen(command, env=environment, stderr=subprocess.DEVNULL) as server:
         try:
             for _ in range(300):
@@ -78,9 +80,9 @@ class Browser:
         return json.loads(page)["exec"]
 
 
-def use_webmail(folder, imap_port):
+def use_webmail(directory, imap_port):
     """Use Roundcube to log in, read a message, flag it, move it to Trash and save a draft."""
-    with roundcube(folder, imap_port) as port:
+    with roundcube(directory, imap_port) as port:
         browser = Browser(port)
         browser.request("_task=login")
         page = browser.request("_task=login", _action="login", _user="alice", _pass="secret")

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from bench.harness import local_cluster
-from tests.compat.migration.store import Store
+from tests.compat.migration.store import MigrationCluster
 
 
 @pytest.fixture
@@ -18,8 +18,8 @@ def folder() -> Iterator[Path]:
 
 
 @pytest.fixture
-async def store(folder: Path, request: pytest.FixtureRequest) -> AsyncIterator[Store]:
+async def store(folder: Path, request: pytest.FixtureRequest) -> AsyncIterator[MigrationCluster]:
     """Run a cluster with a router and as many nodes as the test module's NODES specifies."""
     nodes = request.module.NODES
     async with local_cluster(nodes, nodes) as cluster, cluster.client(deadline_s=60) as client:
-        yield Store(cluster, client, folder)
+        yield MigrationCluster(cluster, client, folder)

@@ -11,9 +11,9 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from bench.compare.daemon import Daemon, make_folder, ready
+from bench.compare.daemon import Daemon, make_directory, wait_until_ready
 from imapclient import IMAPClient
-from tests.compat.migration.store import Mail, Mails
+from tests.compat.migration.store import ComparedMessage, ComparedMessages
 
 from dovecot_config import render_dovecot_config
 from mailraft.cluster.ops.local.ports import choose
@@ -32,7 +32,7 @@ END = "=-=end-of-a-message=-="
 
 
 @dataclass
-class Dovecot:
+class MaildirDovecot:
     """A running Dovecot instance that serves Maildirs over IMAPS."""
 
     port: int
@@ -46,9 +46,9 @@ class Dovecot:
         client.login(user, PASSWORD)
         return client
 
-    def mails(self, user: str) -> Mails:
+    def fetch_messages(self, user: str) -> ComparedMessages:
         """Return all messages that Dovecot serves for a user."""
-        found: Mails = {}
+        messages: ComparedMessages = {}
         with self.login(user) as client:
             for marks, _, name in client.list_folders():
                 if b"\\Noselect" in marks:
@@ -60,11 +60,13 @@ class Dovecot:
                         each.decode().lower().replace("\\", "$") for each in it[b"FLAGS"]
                     )
                     when_s = int(it[b"INTERNALDATE"].timestamp())
-                    found[name, validity, uid] = Mail(it[b"BODY[]"], when_s, flags - {"$recent"})
-        return found
+                    messages[name, validity, uid] = ComparedMessage(
+                        it[b"BODY[]"], when_s, flags - {"$recent"}
+                    )
+        return messages
 
 
-def as_served(mails: Mails) -> Mails:
+def convert_as_served(mails: ComparedMessages) -> ComparedMessages:
     """Return messages as an IMAP server sends them, with CRLF line endings and without NUL
     bytes.
     """
@@ -77,16 +79,16 @@ def as_served(mails: Mails) -> Mails:
 def run(*command: object, folder: Path) -> None:
     """Run a command with the given working and home directory, and assert that it succeeds."""
     env = {"PATH": os.environ["PATH"], "HOME": str(folder), "TERM": "vt100", "LANG": "C.UTF-8"}
-    done = subprocess.run(
+    result = subprocess.run(
         list(map(str, command)), cwd=folder, env=env, capture_output=True, timeout=300, check=False
     )
-    assert done.returncode == 0, done.stderr + done.stdout[-500:]
+    assert result.returncode == 0, result.stderr + result.stdout[-500:]
 
 
 @asynccontextmanager
-async def dovecot(mail: Path) -> AsyncIterator[Dovecot]:
+async def dovecot(mail: Path) -> AsyncIterator[MaildirDovecot]:
     """Run Dovecot on the directory `mail`, which contains one Maildir per user."""
-    folder = make_folder(mail.with_suffix(".dovecot"))
+    folder = make_directory(mail.with_suffix(".dovecot"))
     run("chown", "-R", "mail:mail", mail, folder=folder)
     run(*CERTIFICATE.split(), folder=folder)
     [port] = choose(1)
@@ -95,18 +97,18 @@ async def dovecot(mail: Path) -> AsyncIterator[Dovecot]:
     daemon = Daemon(["dovecot", "-F", "-c", str(folder / "conf")], folder / "log")
     daemon.start()
 
-    async def listens() -> bool:
+    async def is_listening() -> bool:
         socket.create_connection(("127.0.0.1", port)).close()
         return True
 
     try:
-        await ready([daemon], listens)
-        yield Dovecot(port, folder / "cert.pem")
+        await wait_until_ready([daemon], is_listening)
+        yield MaildirDovecot(port, folder / "cert.pem")
     finally:
         await daemon.stop()
 
 
-def mutt(box: Path, patterns: list[str], folder: Path) -> list[list[bytes]]:
+def search_with_mutt(box: Path, patterns: list[str], folder: Path) -> list[list[bytes]]:
     """Return, for each mutt pattern, the messages in a mailbox that match it."""
     keys = "".join(
         f"<untag-pattern>~A<enter><tag-pattern>{pattern}<enter>"

@@ -19,7 +19,7 @@ CORPUS = Path(os.environ.get("MAILRAFT_MOVING_CORPUS") or default_path())
 FETCHES = 32  # The number of concurrent fetches.
 
 
-class Mail(NamedTuple):
+class ComparedMessage(NamedTuple):
     """The attributes of a message that a migration must preserve."""
 
     raw: bytes
@@ -27,31 +27,39 @@ class Mail(NamedTuple):
     flags: frozenset[str]
 
 
-Mails = dict[tuple[str, int, int], Mail]  # Keyed by folder, UIDVALIDITY and UID.
+ComparedMessages = dict[
+    tuple[str, int, int], ComparedMessage
+]  # Keyed by folder, UIDVALIDITY and UID.
 
 
-def corpus(count: int = 0) -> list[bytes]:
+def load_corpus(count: int = 0) -> list[bytes]:
     """Return `count` corpus messages, or all of them if it is 0, each with an X-Number field."""
     raws = [each.raw for each in Corpus(CORPUS)]
     chosen = islice(cycle(raws), count or len(raws))
     return [b"X-Number: %d\n%b" % each for each in enumerate(chosen)]
 
 
-def compare(what: str, found: dict[Any, Mail], wanted: dict[Any, Mail]) -> None:
+def compare(
+    label: str, actual: dict[Any, ComparedMessage], expected: dict[Any, ComparedMessage]
+) -> None:
     """Assert that two sets of messages are equal, and print the first differences."""
-    wrong = [key for key in sorted(found.keys() | wanted) if found.get(key) != wanted.get(key)]
-    print(f"{what}: {len(wanted)} messages, {len(wrong)} differences")
+    wrong = [
+        key for key in sorted(actual.keys() | expected) if actual.get(key) != expected.get(key)
+    ]
+    print(f"{label}: {len(expected)} messages, {len(wrong)} differences")
     for key in wrong[:5]:
-        pair = [each.get(key, Mail(b"", 0, frozenset())) for each in (found, wanted)]
+        pair = [each.get(key, ComparedMessage(b"", 0, frozenset())) for each in (actual, expected)]
         same = takewhile(bool, map(int.__eq__, pair[0].raw, pair[1].raw))
-        at = max(0, sum(same) - 40)
-        print(key, *(each._replace(raw=each.raw[at : at + 100]) for each in pair), sep="\n  ")
-    assert wanted
+        offset = max(0, sum(same) - 40)
+        print(
+            key, *(each._replace(raw=each.raw[offset : offset + 100]) for each in pair), sep="\n  "
+        )
+    assert expected
     assert len(wrong) == 0
 
 
 @dataclass
-class Store:
+class MigrationCluster:
     """A test cluster with its client, and the directory in which commands are run."""
 
     cluster: LocalCluster
@@ -71,13 +79,13 @@ class Store:
         )
         out, _ = await process.communicate()
         assert process.returncode == 0, out.decode()
-        told: dict[str, Any] = json.loads(out)
-        print(" ", *arguments[:2], {name: value for name, value in told.items() if value})
-        return told
+        output: dict[str, Any] = json.loads(out)
+        print(" ", *arguments[:2], {name: value for name, value in output.items() if value})
+        return output
 
-    async def mails(self, account: str) -> Mails:
+    async def fetch_messages(self, account: str) -> ComparedMessages:
         """Return all messages of an account."""
-        found: Mails = {}
+        actual: ComparedMessages = {}
         paths = split_paths(await self.client.list_mailboxes(account))
 
         async def fetch(message: message_pb2.Message) -> None:
@@ -85,10 +93,10 @@ class Store:
             for it in message.memberships:
                 flags = frozenset((*message.keywords, *["$deleted"] * it.deleted))
                 key = ("/".join(paths[it.mailbox_id]), it.uid_validity, it.uid)
-                found[key] = Mail(raw, message.internal_time_ms // 1000, flags)
+                actual[key] = ComparedMessage(raw, message.internal_time_ms // 1000, flags)
 
         for mailbox in paths:
             listed = [each async for each in self.client.iter_messages(account, mailbox)]
             for start in range(0, len(listed), FETCHES):
                 await asyncio.gather(*map(fetch, listed[start : start + FETCHES]))
-        return found
+        return actual

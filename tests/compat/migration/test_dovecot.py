@@ -10,10 +10,23 @@ from itertools import cycle
 from pathlib import Path
 
 import pytest
-from bench.compare.daemon import make_folder
+from bench.compare.daemon import make_directory
 from imapclient import IMAPClient
-from tests.compat.migration.programs import PASSWORD, Dovecot, as_served, dovecot, mutt, run
-from tests.compat.migration.store import Mail, Mails, Store, compare, corpus
+from tests.compat.migration.programs import (
+    PASSWORD,
+    MaildirDovecot,
+    convert_as_served,
+    dovecot,
+    run,
+    search_with_mutt,
+)
+from tests.compat.migration.store import (
+    ComparedMessage,
+    ComparedMessages,
+    MigrationCluster,
+    compare,
+    load_corpus,
+)
 
 from mailraft.cluster.migrate import files
 
@@ -59,13 +72,13 @@ SyncState *
 """
 
 
-class People:
+class SimulatedUsers:
     """Simulated users who receive, read, move and delete mail on the Dovecot server."""
 
-    def __init__(self, server: Dovecot) -> None:
+    def __init__(self, server: MaildirDovecot) -> None:
         self._server, self._random = server, random.Random(20)
-        self._mails: Iterator[bytes] = iter(corpus(3 * MAILS))
-        self.rest = threading.Event()
+        self._mails: Iterator[bytes] = iter(load_corpus(3 * MAILS))
+        self.stop = threading.Event()
 
     def fill(self) -> None:
         for number, user in enumerate(USERS):
@@ -73,41 +86,41 @@ class People:
                 for name in (*FOLDERS[1:], "Before"):
                     client.create_folder(name)
                 for _ in range(number, MAILS, len(USERS)):
-                    self._get(client, self._random.choice((*FOLDERS, "Before")))
+                    self._receive(client, self._random.choice((*FOLDERS, "Before")))
 
-    def _get(self, client: IMAPClient, name: str) -> None:
+    def _receive(self, client: IMAPClient, name: str) -> None:
         when = dt.datetime.fromtimestamp(self._random.randrange(10**9, 16 * 10**8), dt.UTC)
         flags = self._random.sample(FLAGS, self._random.randrange(4))
         client.append(name, next(self._mails), flags, when)
 
     def work(self) -> None:
         users = cycle(USERS)
-        while not self.rest.wait(0.3):
+        while not self.stop.wait(0.3):
             with self._server.login(next(users)) as client:
-                self._get(client, "INBOX")
-                here, there = self._random.sample(FOLDERS, 2)
-                client.select_folder(here)
+                self._receive(client, "INBOX")
+                source, target = self._random.sample(FOLDERS, 2)
+                client.select_folder(source)
                 read, marked, gone, *moved = self._random.sample(client.search(), 5)
                 client.add_flags(read, ["\\Seen"])
                 client.set_flags(marked, self._random.sample(FLAGS, 2))
-                client.move(moved, there)
+                client.move(moved, target)
                 client.delete_messages(gone)
                 client.uid_expunge(gone)
 
 
 async def test_migration_from_live_server(
-    store: Store, folder: Path, monkeypatch: pytest.MonkeyPatch
+    store: MigrationCluster, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Repeated imports from a live Dovecot preserve bytes, dates, flags, folders and UIDs.
 
     Three imports run while users are active and one after they stop, both over IMAP and from the
     Maildir. A repeated export has the same content.
     """
-    old = make_folder(folder / "old")
+    old = make_directory(folder / "old")
     async with dovecot(old) as server:
         monkeypatch.setenv("MAILRAFT_IMAP_PASSWORD", PASSWORD)
         monkeypatch.setenv("SSL_CERT_FILE", str(server.certificate))
-        people = People(server)
+        people = SimulatedUsers(server)
         await asyncio.to_thread(people.fill)
 
         async def import_all(*options: str) -> None:
@@ -129,54 +142,58 @@ async def test_migration_from_live_server(
             await import_all()
             await import_all("--expunge")
         finally:
-            people.rest.set()
+            people.stop.set()
             await working
         await import_all("--expunge")
-        served = {user: server.mails(user) for user in USERS}
-        stored = {user: await store.mails(user) for user in USERS}
+        served = {user: server.fetch_messages(user) for user in USERS}
+        stored = {user: await store.fetch_messages(user) for user in USERS}
         for user in USERS:
-            compare(f"{user}, over IMAP", await store.mails(f"{user}-imap"), served[user])
-            compare(f"{user}, from the Maildir", as_served(stored[user]), served[user])
+            compare(f"{user}, over IMAP", await store.fetch_messages(f"{user}-imap"), served[user])
+            compare(f"{user}, from the Maildir", convert_as_served(stored[user]), served[user])
             on_disk = {each.read_bytes() for each in (old / user).rglob("[cn][ue][rw]/*")}
             assert not on_disk ^ {each.raw for each in stored[user].values()}
-        await through_mbsync(store, server, served["one"])
+        await check_mbsync_import(store, server, served["one"])
     await export_all()
     async with dovecot(folder / "maildir") as server:
         for user in USERS:
-            compare(f"{user}, exported to Dovecot", server.mails(user), served[user])
+            compare(f"{user}, exported to Dovecot", server.fetch_messages(user), served[user])
     for user in USERS:
         for format_ in ("maildir", "mbox"):
-            through_mutt(folder, format_, user, stored[user])
+            check_with_mutt(folder, format_, user, stored[user])
 
 
-def number_of(raw: bytes) -> int:
+def get_message_number(raw: bytes) -> int:
     """Return the number in the X-Number field of a corpus message."""
     return int(re.findall(rb"X-Number: (\d+)", raw)[0])
 
 
-async def through_mbsync(store: Store, server: Dovecot, served: Mails) -> None:
+async def check_mbsync_import(
+    store: MigrationCluster, server: MaildirDovecot, served: ComparedMessages
+) -> None:
     """Import mbsync's copy of an account, and compare it with the server.
 
     Bytes and keywords are not compared, because mbsync adds a header field and drops keywords.
     """
-    near = make_folder(store.folder / "mbsync")
+    near = make_directory(store.folder / "mbsync")
     settings = MBSYNC.format(port=server.port, certificate=server.certificate, near=near)
     (store.folder / ".mbsyncrc").write_text(f"FSync no\n\n{settings}")
     run("mbsync", "--all", folder=store.folder)
     await store.run("import", "mbsync", near, "--create")
-    fetched = {number_of(each.read_bytes()) for each in near.rglob("[cn][ue][rw]/*")}
-    found, wanted = (
+    fetched = {get_message_number(each.read_bytes()) for each in near.rglob("[cn][ue][rw]/*")}
+    actual, expected = (
         {
-            (name, number_of(it.raw)): Mail(b"", it.received_s, it.flags - {"travel", "junk"})
+            (name, get_message_number(it.raw)): ComparedMessage(
+                b"", it.received_s, it.flags - {"travel", "junk"}
+            )
             for (name, _, _), it in mails.items()
-            if number_of(it.raw) in fetched
+            if get_message_number(it.raw) in fetched
         }
-        for mails in (await store.mails("mbsync"), served)
+        for mails in (await store.fetch_messages("mbsync"), served)
     )
-    compare("one, from mbsync's Maildir", found, wanted)
+    compare("one, from mbsync's Maildir", actual, expected)
 
 
-def through_mutt(folder: Path, format_: str, user: str, stored: Mails) -> None:
+def check_with_mutt(folder: Path, format_: str, user: str, stored: ComparedMessages) -> None:
     """Check that mutt sees the right folder, flags and text of each exported message.
 
     The received year is checked only for mbox, because mutt takes it from the header in a Maildir.
@@ -184,23 +201,31 @@ def through_mutt(folder: Path, format_: str, user: str, stored: Mails) -> None:
     is_mbox = format_ == "mbox"
     years = {str(year): f"~r {year}0101-{year}1231" for year in range(2001, 2021) if is_mbox}
     patterns = MUTT_FLAGS | years
-    found, wanted = {}, {}
+    actual, expected = {}, {}
     for (name, _, _), it in stored.items():
         flags = it.flags | {str(dt.datetime.fromtimestamp(it.received_s, dt.UTC).year)}
-        text = text_of(files.quoted(it.raw) if is_mbox else it.raw)
-        wanted[name, number_of(it.raw)] = Mail(text, 0, flags.intersection(patterns))
-    for name in {name for name, _ in wanted}:
+        text = normalize_text(files.quote_from_lines(it.raw) if is_mbox else it.raw)
+        expected[name, get_message_number(it.raw)] = ComparedMessage(
+            text, 0, flags.intersection(patterns)
+        )
+    for name in {name for name, _ in expected}:
         path = tuple(name.split("/"))
-        file = f"{files.file_name(path)}.mbox" if is_mbox else files.maildir_folder(path)
-        every, *chosen = mutt(folder / format_ / user / file, ["~A", *patterns.values()], folder)
+        file = (
+            f"{files.format_file_name(path)}.mbox"
+            if is_mbox
+            else files.format_maildir_directory(path)
+        )
+        every, *chosen = search_with_mutt(
+            folder / format_ / user / file, ["~A", *patterns.values()], folder
+        )
         having = {flag: set(raws) for flag, raws in zip(patterns, chosen, strict=True)}
         for raw in every:
             flags = frozenset(flag for flag in having if raw in having[flag])
-            found[name, number_of(raw)] = Mail(text_of(raw), 0, flags)
-    compare(f"{user}, exported to mutt as {format_}", found, wanted)
+            actual[name, get_message_number(raw)] = ComparedMessage(normalize_text(raw), 0, flags)
+    compare(f"{user}, exported to mutt as {format_}", actual, expected)
 
 
-def text_of(raw: bytes) -> bytes:
+def normalize_text(raw: bytes) -> bytes:
     """Return a message without its flag fields and without the bytes that mutt may change.
 
     When mutt pipes a malformed header, it adds a line ending and truncates a line at a NUL byte.

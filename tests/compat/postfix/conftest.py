@@ -21,7 +21,7 @@ DOMAINS = ("example.org", "example.net", "xn--bcher-kva.example", "bücher.examp
 DOCUMENTED_PORTS = {"lmtp": 2424, "postfix_maps": 2425, "postfix_sasl": 2426}
 
 
-def documented_settings(addresses: dict[str, str]) -> tuple[dict[str, str], dict[str, str]]:
+def read_documented_settings(addresses: dict[str, str]) -> tuple[dict[str, str], dict[str, str]]:
     """Return the main.cf settings and submission overrides of docs/mail-server.md, except for
     TLS.
     """
@@ -41,10 +41,10 @@ def documented_settings(addresses: dict[str, str]) -> tuple[dict[str, str], dict
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def store(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[AsyncClient]:
     """Yield a client of a single-node cluster, or skip the tests if Postfix cannot run."""
-    if reason := postfix_instance.missing_requirement():
+    if reason := postfix_instance.find_missing_requirement():
         pytest.skip(reason)
     async with (
-        imap_gateway.one_node(tmp_path_factory.mktemp("node")) as address,
+        imap_gateway.run_single_node(tmp_path_factory.mktemp("node")) as address,
         AsyncClient(address, insecure=True) as client,
     ):
         yield client
@@ -63,11 +63,11 @@ async def postfix(store: AsyncClient) -> AsyncIterator[postfix_instance.Postfix]
     )
     gateway = Gateway(store, options)
     try:
-        main, submission = documented_settings(dict(await gateway.start()))
+        main, submission = read_documented_settings(dict(await gateway.start()))
         main["virtual_mailbox_domains"] = " ".join(DOMAINS)
         # One transaction per recipient exposes duplicates that a single transaction would merge.
         main["lmtp_destination_recipient_limit"] = "1"
-        async with postfix_instance.running(main, submission) as instance:
+        async with postfix_instance.run_postfix(main, submission) as instance:
             yield instance
     finally:
         await gateway.stop(0)

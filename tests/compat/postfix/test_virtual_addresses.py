@@ -21,7 +21,7 @@ _serial = itertools.count()
 
 
 @dataclass
-class Site:
+class MailSite:
     """A test mail server (Postfix and the store), with helpers to administer it and to send
     mail.
     """
@@ -37,9 +37,9 @@ class Site:
         for name in mailboxes:
             await self.store.create_mailbox(account, name)
         if password:
-            await self.store.set_password(account, passwords.hashed(PASSWORD))
+            await self.store.set_password(account, passwords.hash_password(PASSWORD))
 
-    async def alias(self, name: str, *targets: str) -> None:
+    async def set_alias(self, name: str, *targets: str) -> None:
         """Set an alias as `mailraft alias set` does."""
         await set_alias(self.store, name, targets)
 
@@ -52,7 +52,7 @@ class Site:
         """
         subject = f"message {next(_serial)}"
         self.postfix.relayed.clear()
-        code = await asyncio.to_thread(self._transaction, recipient, subject)
+        code = await asyncio.to_thread(self._send_smtp, recipient, subject)
         if code != 250:
             return [str(code)]
         await self.postfix.wait_for_empty_queue()
@@ -85,7 +85,7 @@ class Site:
 
         return await asyncio.to_thread(attempt)
 
-    def _transaction(self, recipient: str, subject: str) -> int:
+    def _send_smtp(self, recipient: str, subject: str) -> int:
         with smtplib.SMTP("127.0.0.1", self.postfix.smtp_port, "client", 30) as smtp:
             smtp.ehlo()
             smtp.mail("stranger@example.com", [] if recipient.isascii() else ["SMTPUTF8"])
@@ -94,44 +94,44 @@ class Site:
 
 
 @pytest.fixture
-def site(store: AsyncClient, postfix: Postfix) -> Site:
+def site(store: AsyncClient, postfix: Postfix) -> MailSite:
     """Return the test mail server.
 
     The tests share one store, so each uses its own account names.
     """
-    return Site(store, postfix)
+    return MailSite(store, postfix)
 
 
-async def test_forward_and_keep_a_copy(site: Site) -> None:
+async def test_forward_and_keep_a_copy(site: MailSite) -> None:
     """With "forward and keep a copy", each target gets one copy, and the user can still log in and
     send.
     """
     await site.create("alice", password=True)
     await site.create("bob")
-    await site.alias("alice@example.org", "alice@example.org", "bob", "alice@example.com")
-    await site.alias("team@example.org", "alice", "bob")
+    await site.set_alias("alice@example.org", "alice@example.org", "bob", "alice@example.com")
+    await site.set_alias("team@example.org", "alice", "bob")
     for address in ("alice@example.org", "team@example.org"):
         assert await site.send(address) == ["alice/INBOX", "alice@example.com", "bob/INBOX"]
     assert await site.submit("alice@example.org", "alice@example.org") == 250
 
 
-async def test_forwarding_of_an_account_that_is_named_by_its_address(site: Site) -> None:
+async def test_forwarding_of_an_account_that_is_named_by_its_address(site: MailSite) -> None:
     """Two accounts that keep a copy can forward to each other without creating a loop."""
     dora, emil = "dora@example.org", "emil@example.org"
     await site.create(dora)
     await site.create(emil)
-    await site.alias(dora, dora, emil)
-    await site.alias(emil, emil, dora, "emil@example.com")
+    await site.set_alias(dora, dora, emil)
+    await site.set_alias(emil, emil, dora, "emil@example.com")
     assert await site.send(dora) == [f"{dora}/INBOX", "emil@example.com", f"{emil}/INBOX"]
 
 
-async def test_extensions_survive_an_alias(site: Site) -> None:
+async def test_extensions_survive_an_alias(site: MailSite) -> None:
     """An address extension on an alias selects a mailbox and is passed on to external targets.
 
     An empty extension is ignored.
     """
     await site.create("dave", "lists", "Work")
-    await site.alias("d.smith@example.org", "dave", "dave@example.com")
+    await site.set_alias("d.smith@example.org", "dave", "dave@example.com")
     assert await site.send("d.smith+lists@example.org") == [
         "dave+lists@example.com",
         "dave/lists",
@@ -142,47 +142,47 @@ async def test_extensions_survive_an_alias(site: Site) -> None:
     assert await site.send("d.smith+@example.org") == ["dave/INBOX", "dave@example.com"]
 
 
-async def test_a_stranger_cannot_deliver_to_sent_or_trash(site: Site) -> None:
+async def test_a_stranger_cannot_deliver_to_sent_or_trash(site: MailSite) -> None:
     """Mail for `+sent` or `+trash` goes to the INBOX, even if it arrives through an alias."""
     await site.create("gina")
     await site.store.create_mailbox("gina", "sent", role=MailboxRole.SENT)
     await site.store.create_mailbox("gina", "trash", role=MailboxRole.TRASH)
-    await site.alias("g@example.org", "gina")
+    await site.set_alias("g@example.org", "gina")
     for address in ("gina+sent@example.org", "g+trash@example.org"):
         assert await site.send(address) == ["gina/INBOX"]
 
 
-async def test_letter_case_does_not_matter(site: Site) -> None:
+async def test_letter_case_does_not_matter(site: MailSite) -> None:
     """Addresses match in any letter case, even for accounts and aliases created with capital
     letters.
     """
     assert await site.send("hugo@example.org") == ["550"]
     await site.create("Hugo", password=True)
-    await site.alias("Boss@Example.org", "Hugo")
+    await site.set_alias("Boss@Example.org", "Hugo")
     for address in ("Hugo@example.org", "hugo@example.org", "HUGO@EXAMPLE.ORG", "boss@example.org"):
         assert await site.send(address) == ["Hugo/INBOX"]
     assert await site.submit("hugo@example.org", "BOSS@example.org") == 250
 
 
-async def test_international_domains_match_in_both_forms(site: Site) -> None:
+async def test_international_domains_match_in_both_forms(site: MailSite) -> None:
     """An international domain matches in its Unicode and its ASCII form, whichever form was
     stored.
     """
     await site.create("jörg@xn--bcher-kva.example")
-    await site.alias("shop@bücher.example", "Jörg@bücher.example")
+    await site.set_alias("shop@bücher.example", "Jörg@bücher.example")
     for user, domain in itertools.product(
         ("JÖRG", "shop"), ("bücher.example", "xn--bcher-kva.example")
     ):
         assert await site.send(f"{user}@{domain}") == ["jörg@xn--bcher-kva.example/INBOX"]
 
 
-async def test_quoted_local_parts(site: Site) -> None:
+async def test_quoted_local_parts(site: MailSite) -> None:
     """A name that contains a space or a comma remains a single recipient and a single sender
     owner.
     """
     await site.create("ida", password=True)
     await site.create("ida, jr", password=True)
-    await site.alias("junior@example.org", "ida, jr", '"i d"@example.com')
+    await site.set_alias("junior@example.org", "ida, jr", '"i d"@example.com')
     assert await site.send('"ida"@example.org') == ["ida/INBOX"]
     assert await site.send('"ida, jr"@example.org') == ["ida, jr/INBOX"]
     assert await site.send("junior@example.org") == ['"i d"@example.com', "ida, jr/INBOX"]
@@ -190,25 +190,25 @@ async def test_quoted_local_parts(site: Site) -> None:
     assert await site.submit("ida, jr", "junior@example.org") == 250
 
 
-async def test_members_may_send_as_their_alias(site: Site) -> None:
+async def test_members_may_send_as_their_alias(site: MailSite) -> None:
     """Members of an alias can send as the alias, even if it has external targets.
 
     Other users cannot.
     """
     await site.create("kim", password=True)
     await site.create("leo", password=True)
-    await site.alias("info@example.org", "kim", "agency@example.com")
+    await site.set_alias("info@example.org", "kim", "agency@example.com")
     assert await site.submit("kim", "info@example.org") == 250
     assert await site.submit("leo", "info@example.org") == 553
 
 
-async def test_a_catch_all_affects_delivery_only(site: Site) -> None:
+async def test_a_catch_all_affects_delivery_only(site: MailSite) -> None:
     """A catch-all takes no existing user's mail, and is neither a login name nor a sender
     address.
     """
     await site.create("carl", password=True)
     await site.create("mia")
-    await site.alias("@example.net", "carl")
+    await site.set_alias("@example.net", "carl")
     try:
         assert await site.send("whoever@example.net") == ["carl/INBOX"]
         assert await site.send("mia@example.net") == ["mia/INBOX"]
@@ -218,21 +218,21 @@ async def test_a_catch_all_affects_delivery_only(site: Site) -> None:
         await delete_alias(site.store, "@example.net")
 
 
-async def test_a_bare_target_is_the_account_of_that_name(site: Site) -> None:
+async def test_a_bare_target_is_the_account_of_that_name(site: MailSite) -> None:
     """The alias target `carol` reaches only that account, and not the account
     `carol@example.net`.
     """
     await site.create("carol")
     await site.create("carol@example.net")
-    await site.alias("sales@example.net", "carol")
+    await site.set_alias("sales@example.net", "carol")
     assert await site.send("sales@example.net") == ["carol/INBOX"]
 
 
-async def test_an_alias_without_a_target_is_refused(site: Site) -> None:
+async def test_an_alias_without_a_target_is_refused(site: MailSite) -> None:
     """Postfix rejects mail for an alias whose only target was deleted, instead of bouncing it
     later.
     """
     await site.store.create_account("finn")
-    await site.alias("f@example.org", "finn")
+    await site.set_alias("f@example.org", "finn")
     await site.store.delete_account("finn")
     assert await site.send("f@example.org") == ["550"]

@@ -5,26 +5,26 @@ from __future__ import annotations
 import os
 
 import pytest
-from tests.compat.upgrade.release import Installed, last_release
-from tests.system.faults.rows import ROWS, table
+from tests.compat.upgrade.release import InstalledRelease, install_last_release
+from tests.system.faults.rows import ROWS, format_table
 
 
 @pytest.fixture(scope="session", autouse=True)
-def compiled(tmp_path_factory: pytest.TempPathFactory) -> None:
+def cache_bytecode(tmp_path_factory: pytest.TempPathFactory) -> None:
     """Let nodes cache bytecode, because compiling would otherwise dominate each restart."""
     if os.environ.pop("PYTHONDONTWRITEBYTECODE", None) is not None:
         os.environ["PYTHONPYCACHEPREFIX"] = str(tmp_path_factory.mktemp("compiled"))
 
 
 @pytest.fixture(scope="session")
-def before() -> Installed:
+def before() -> InstalledRelease:
     """Return the release to upgrade from. The first installation takes a few minutes."""
-    return last_release()
+    return install_last_release()
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     """Print the table of all scenarios that ran under load."""
     if ROWS:
         terminalreporter.section("upgrades")
-        for line in table():
+        for line in format_table():
             terminalreporter.line(line)

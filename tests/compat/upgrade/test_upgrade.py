@@ -11,24 +11,24 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from pathlib import Path
 
 import pytest
-from tests.compat.upgrade.release import Installed
+from tests.compat.upgrade.release import InstalledRelease
 from tests.compat.upgrade.versions import (
-    BEFORE,
-    TREE,
+    PREVIOUS_FEATURE_LEVEL,
+    TREE_PYTHON,
     VersionedChild,
     VersionedCluster,
-    lead_from,
-    lead_from_all,
-    until,
+    move_leaders_to,
+    undrain_all,
+    wait_until,
 )
 from tests.system.faults import armed
 from tests.system.faults.history import History
 from tests.system.faults.load import Load
-from tests.system.faults.rows import judge
+from tests.system.faults.rows import verify_run
 from tests.system.faults.test_growing_and_shrinking import p99_ms
 
 from mailraft.cluster.ops.local.cluster import LocalOptions
-from mailraft.cluster.ops.operator import Operator
+from mailraft.cluster.ops.operator import AdminClient
 from mailraft.v1 import cluster_pb2, cluster_pb2_grpc
 from mailraft.wire import errors, feature_levels
 from mailraft.wire.credentials import open_channel
@@ -38,13 +38,13 @@ pytestmark = [pytest.mark.timeout(420, func_only=True), pytest.mark.slow]
 
 OPTIONS = LocalOptions(shards=4)
 OPERATIONS = 150  # operations to acknowledge in each state of the cluster
-REFUSED_DEADLINE_S = 20.0
+REJECTION_DEADLINE_S = 20.0
 COMPLETE_DEADLINE_S = 20.0
-COMPARED_S = 4.5  # replicas compare their state digests every two seconds
+DIGEST_COMPARISON_S = 4.5  # replicas compare their state digests every two seconds
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path, before: Installed) -> AsyncIterator[VersionedCluster]:
+async def cluster(tmp_path: Path, before: InstalledRelease) -> AsyncIterator[VersionedCluster]:
     """Start three nodes and a router of the last release, and wait until they are ready."""
     async with VersionedCluster(tmp_path / "cluster", OPTIONS, before.python) as running:
         await running.wait_ready()
@@ -52,20 +52,20 @@ async def cluster(tmp_path: Path, before: Installed) -> AsyncIterator[VersionedC
 
 
 @pytest.fixture
-async def operator(cluster: VersionedCluster) -> AsyncIterator[Operator]:
+async def operator(cluster: VersionedCluster) -> AsyncIterator[AdminClient]:
     """Connect the operator client that performs the upgrade."""
-    async with Operator(
+    async with AdminClient(
         cluster.router_address, cluster.credentials(), deadline_s=30.0
     ) as connected:
         yield connected
 
 
-def failed(history: History) -> list[str]:
+def list_failures(history: History) -> list[str]:
     """Return a description of every operation for which a client received an error."""
     return [f"{each.kind.value}: {each.error}" for each in history.operations if each.error]
 
 
-async def bring_all(
+async def restart_nodes(
     cluster: VersionedCluster, load: Load, nodes: Iterable[int], python: Path
 ) -> float:
     """Restart the nodes one by one with the given interpreter while the load runs.
@@ -75,62 +75,62 @@ async def bring_all(
     longest_s = 0.0
     for node in nodes:
         with load.history.fault():
-            began_s = time.monotonic()
-            await cluster.bring(node, python)
-            longest_s = max(longest_s, time.monotonic() - began_s)
-            await load.more(OPERATIONS // 2)
+            start_s = time.monotonic()
+            await cluster.restart_with(node, python)
+            longest_s = max(longest_s, time.monotonic() - start_s)
+            await load.wait_for_more(OPERATIONS // 2)
     return longest_s
 
 
-async def nothing_differs(operator: Operator) -> None:
+async def assert_replicas_healthy(operator: AdminClient) -> None:
     """Assert that every shard is fully replicated and no replica has stopped or diverged."""
 
-    async def complete() -> bool:
+    async def is_fully_replicated() -> bool:
         alarms = {each.id for each in (await operator.status()).alarms}
         return not alarms & {"no-leader", "under-replicated"}
 
-    await until(complete, COMPLETE_DEADLINE_S)
-    await asyncio.sleep(COMPARED_S)
+    await wait_until(is_fully_replicated, COMPLETE_DEADLINE_S)
+    await asyncio.sleep(DIGEST_COMPARISON_S)
     alarms = (await operator.status()).alarms
-    wrong = [each for each in alarms if each.id.startswith("replica-")]
-    assert not wrong, wrong
+    replica_alarms = [each for each in alarms if each.id.startswith("replica-")]
+    assert not replica_alarms, replica_alarms
 
 
 async def test_rolling_upgrade_and_rollback(
-    cluster: VersionedCluster, operator: Operator, before: Installed
+    cluster: VersionedCluster, operator: AdminClient, before: InstalledRelease
 ) -> None:
     """Under load, a rolling upgrade, a rollback and a second, finalized upgrade fail no call, lose
     no write and cause no stale read.
     """
     async with Load(cluster, seed=11, pinned=False) as load:
-        began_s = time.monotonic()
-        await load.more(OPERATIONS * 4)
+        start_s = time.monotonic()
+        await load.wait_for_more(OPERATIONS * 4)
         upgrade_s = time.monotonic()
-        away_s = await bring_all(cluster, load, (*cluster.nodes, 0), TREE)
-        before_ms = p99_ms(load.history, began_s, upgrade_s)
+        downtime_s = await restart_nodes(cluster, load, (*cluster.nodes, 0), TREE_PYTHON)
+        before_ms = p99_ms(load.history, start_s, upgrade_s)
         during_ms = p99_ms(load.history, upgrade_s, time.monotonic())
-        assert (await operator.status()).feature_level == BEFORE
-        await nothing_differs(operator)
+        assert (await operator.status()).feature_level == PREVIOUS_FEATURE_LEVEL
+        await assert_replicas_healthy(operator)
         assert before.version not in {each.node.version for each in (await operator.status()).nodes}
-        await bring_all(cluster, load, (0, *cluster.nodes[::-1]), before.python)
-        await nothing_differs(operator)
-        await bring_all(cluster, load, (*cluster.nodes, 0), TREE)
+        await restart_nodes(cluster, load, (0, *cluster.nodes[::-1]), before.python)
+        await assert_replicas_healthy(operator)
+        await restart_nodes(cluster, load, (*cluster.nodes, 0), TREE_PYTHON)
         with load.history.fault():
             assert await operator.finalize() == feature_levels.LEVEL
-            await load.more(OPERATIONS)
+            await load.wait_for_more(OPERATIONS)
         assert (await operator.status()).feature_level == feature_levels.LEVEL
         remark = (
-            f"p99 before {before_ms:.0f} ms, during {during_ms:.0f} ms, ready in {away_s:.1f} s"
+            f"p99 before {before_ms:.0f} ms, during {during_ms:.0f} ms, ready in {downtime_s:.1f} s"
         )
-        await judge(
+        await verify_run(
             f"rolling upgrade from {before.version}, rollback, upgrade", cluster, load, remark
         )
-        assert failed(load.history) == []
-        await nothing_differs(operator)
+        assert list_failures(load.history) == []
+        await assert_replicas_healthy(operator)
 
 
 async def test_mixed_cluster_works_with_leaders_of_either_version(
-    cluster: VersionedCluster, operator: Operator, before: Installed
+    cluster: VersionedCluster, operator: AdminClient, before: InstalledRelease
 ) -> None:
     """A mixed cluster fails no call, loses no write and serves no stale read.
 
@@ -139,37 +139,41 @@ async def test_mixed_cluster_works_with_leaders_of_either_version(
     """
     async with Load(cluster, seed=12, pinned=False) as load:
         for node in cluster.nodes[:2]:
-            await bring_all(cluster, load, [node], TREE)
-            for python in (TREE, before.python):
+            await restart_nodes(cluster, load, [node], TREE_PYTHON)
+            for python in (TREE_PYTHON, before.python):
                 with load.history.fault():
-                    await lead_from(cluster, operator, cluster.running(python))
-                    await load.more(OPERATIONS)
-                    await finalize_is_refused(cluster, operator, python, before)
-            await lead_from_all(cluster, operator)
-            await nothing_differs(operator)
-        await judge(f"{before.version} and this tree, leaders of either version", cluster, load)
-        assert failed(load.history) == []
+                    await move_leaders_to(cluster, operator, cluster.list_nodes_running(python))
+                    await load.wait_for_more(OPERATIONS)
+                    await assert_finalize_rejected(cluster, operator, python, before)
+            await undrain_all(cluster, operator)
+            await assert_replicas_healthy(operator)
+        await verify_run(
+            f"{before.version} and this tree, leaders of either version", cluster, load
+        )
+        assert list_failures(load.history) == []
 
 
-async def finalize_is_refused(
-    cluster: VersionedCluster, operator: Operator, leading: Path, before: Installed
+async def assert_finalize_rejected(
+    cluster: VersionedCluster, operator: AdminClient, leading: Path, before: InstalledRelease
 ) -> None:
     """Assert that finalizing does not raise the feature level.
 
     A leader of this version names the nodes that are too old. A leader of the last release knows no
     higher feature level.
     """
-    if leading == TREE:
-        old = [f"n{node}" for node in cluster.running(before.python)]
-        with pytest.raises(errors.FeatureNotEnabledError) as refused:
+    if leading == TREE_PYTHON:
+        old = [f"n{node}" for node in cluster.list_nodes_running(before.python)]
+        with pytest.raises(errors.FeatureNotEnabledError) as rejection:
             await operator.finalize()
-        named = re.findall(rf"(n\d+) \({re.escape(before.version)}", refused.value.message)
+        named = re.findall(rf"(n\d+) \({re.escape(before.version)}", rejection.value.message)
         assert named == old
     else:
-        assert await operator.finalize() == BEFORE
+        assert await operator.finalize() == PREVIOUS_FEATURE_LEVEL
 
 
-async def test_snapshots_transfer_between_versions(tmp_path: Path, before: Installed) -> None:
+async def test_snapshots_transfer_between_versions(
+    tmp_path: Path, before: InstalledRelease
+) -> None:
     """A node that lost its disk is rebuilt from leaders of the other version, in both directions.
 
     The logs are kept short, so the node must receive snapshots.
@@ -179,35 +183,35 @@ async def test_snapshots_transfer_between_versions(tmp_path: Path, before: Insta
     async with cluster:
         await cluster.wait_ready()
         async with (
-            Operator(cluster.router_address, cluster.credentials(), deadline_s=30.0) as operator,
+            AdminClient(cluster.router_address, cluster.credentials(), deadline_s=30.0) as operator,
             Load(cluster, seed=14) as load,
         ):
-            await bring_all(cluster, load, cluster.nodes[:1], TREE)
-            await load.more(OPERATIONS * 4)
-            for python in (before.python, TREE):
-                leading = cluster.running(python)
-                await lead_from(cluster, operator, leading)
+            await restart_nodes(cluster, load, cluster.nodes[:1], TREE_PYTHON)
+            await load.wait_for_more(OPERATIONS * 4)
+            for python in (before.python, TREE_PYTHON):
+                leading = cluster.list_nodes_running(python)
+                await move_leaders_to(cluster, operator, leading)
                 lost = next(node for node in cluster.nodes if node not in leading)
                 with load.history.fault():
                     cluster.kill(lost)
                     shutil.rmtree(cluster.data_folder(lost))
-                    await load.more(OPERATIONS * 2)
+                    await load.wait_for_more(OPERATIONS * 2)
                     cluster.start(lost)
                     await cluster.wait_ready()
-                    await load.more(OPERATIONS)
-                    await nothing_differs(operator)
-                assert snapshots_taken(cluster.child(lost).log_path)
-            await lead_from_all(cluster, operator)
-            await judge(f"snapshots between {before.version} and this tree", cluster, load)
+                    await load.wait_for_more(OPERATIONS)
+                    await assert_replicas_healthy(operator)
+                assert count_installed_snapshots(cluster.child(lost).log_path)
+            await undrain_all(cluster, operator)
+            await verify_run(f"snapshots between {before.version} and this tree", cluster, load)
 
 
-def snapshots_taken(log: Path) -> int:
+def count_installed_snapshots(log: Path) -> int:
     """Return the number of installed snapshots that a node's log file reports."""
     return log.read_text("utf-8").count(" is live")
 
 
 async def test_node_cannot_be_downgraded_after_finalize(
-    cluster: VersionedCluster, operator: Operator, before: Installed
+    cluster: VersionedCluster, operator: AdminClient, before: InstalledRelease
 ) -> None:
     """After finalizing, the last release starts on neither the existing nor an empty data
     directory.
@@ -215,36 +219,41 @@ async def test_node_cannot_be_downgraded_after_finalize(
     In both cases it reports which version is required, and the node resumes with that version.
     """
     async with Load(cluster, seed=13, pinned=False) as load:
-        await bring_all(cluster, load, cluster.nodes, TREE)
+        await restart_nodes(cluster, load, cluster.nodes, TREE_PYTHON)
         assert await operator.finalize() == feature_levels.LEVEL
         last = cluster.nodes[-1]
         child = cluster.child(last)
-        await marked(cluster, last)
+        await wait_for_feature_level(cluster, last)
         with load.history.fault():
             child.terminate()
-            await child.stopped(10.0)
+            await child.wait_stopped(10.0)
             child.python = before.python
             cluster.start_again(child)
-            await logged(child.log_path, "start the release that wrote this folder, or a newer one")
-            await until(has_ended(child), REFUSED_DEADLINE_S)
+            await wait_for_log_text(
+                child.log_path, "start the release that wrote this folder, or a newer one"
+            )
+            await wait_until(make_exit_predicate(child), REJECTION_DEADLINE_S)
             assert child.exit_status == 1
-            await load.more(OPERATIONS)
+            await load.wait_for_more(OPERATIONS)
         data = cluster.data_folder(last)
         data.rename(data.with_name("kept"))
         cluster.start_again(child)
         with load.history.fault():
-            await logged(child.log_path, f"install the version with feature level {BEFORE + 1}")
-            await until(has_ended(child), REFUSED_DEADLINE_S)
+            await wait_for_log_text(
+                child.log_path,
+                f"install the version with feature level {PREVIOUS_FEATURE_LEVEL + 1}",
+            )
+            await wait_until(make_exit_predicate(child), REJECTION_DEADLINE_S)
             assert child.exit_status == 1
-            await load.more(OPERATIONS)
+            await load.wait_for_more(OPERATIONS)
         shutil.rmtree(data, ignore_errors=True)
         data.with_name("kept").rename(data)
-        await cluster.bring(last, TREE)
-        await judge("no downgrade after finalize", cluster, load, void_below=False)
-        await nothing_differs(operator)
+        await cluster.restart_with(last, TREE_PYTHON)
+        await verify_run("no downgrade after finalize", cluster, load, require_minimum=False)
+        await assert_replicas_healthy(operator)
 
 
-async def marked(cluster: VersionedCluster, node: int) -> None:
+async def wait_for_feature_level(cluster: VersionedCluster, node: int) -> None:
     """Wait until a node uses the new feature level and has recorded it in its data directory.
 
     A node that stops before it learns of the new level still starts with the last release, and is
@@ -253,37 +262,37 @@ async def marked(cluster: VersionedCluster, node: int) -> None:
     async with open_channel(cluster.address_of(node), cluster.credentials()) as channel:
         stub = cluster_pb2_grpc.ClusterServiceStub(channel)
 
-        async def goes_by_it() -> bool:
-            told = await stub.GetClusterMap(cluster_pb2.GetClusterMapRequest(), timeout=5.0)
-            return told.map.feature_level == feature_levels.LEVEL
+        async def has_new_level() -> bool:
+            response = await stub.GetClusterMap(cluster_pb2.GetClusterMapRequest(), timeout=5.0)
+            return response.map.feature_level == feature_levels.LEVEL
 
-        await until(goes_by_it, REFUSED_DEADLINE_S)
+        await wait_until(has_new_level, REJECTION_DEADLINE_S)
 
 
-async def logged(path: Path, text: str) -> None:
+async def wait_for_log_text(path: Path, text: str) -> None:
     """Wait until a log file contains `text`."""
 
-    async def there() -> bool:
+    async def is_logged() -> bool:
         return text in await asyncio.to_thread(path.read_text, "utf-8")
 
-    await until(there, REFUSED_DEADLINE_S)
+    await wait_until(is_logged, REJECTION_DEADLINE_S)
 
 
-def has_ended(child: VersionedChild) -> Callable[[], Awaitable[bool]]:
+def make_exit_predicate(child: VersionedChild) -> Callable[[], Awaitable[bool]]:
     """Return an async predicate that is true once the process has exited."""
 
-    async def ended() -> bool:
+    async def has_exited() -> bool:
         return not child.running
 
-    return ended
+    return has_exited
 
 
 async def test_cli_of_last_release_works_with_upgraded_cluster(
-    cluster: VersionedCluster, operator: Operator, before: Installed, tmp_path: Path
+    cluster: VersionedCluster, operator: AdminClient, before: InstalledRelease, tmp_path: Path
 ) -> None:
     """An old client keeps working after finalizing, since applications are upgraded last."""
     for node in (*cluster.nodes, 0):
-        await cluster.bring(node, TREE)
+        await cluster.restart_with(node, TREE_PYTHON)
     await operator.finalize()
     async with cluster.client() as client:
         await client.create_account("alice")
@@ -298,7 +307,7 @@ async def test_cli_of_last_release_works_with_upgraded_cluster(
         ("cluster", "status", *options),
         ("node", "list", *options),
     ):
-        done = await asyncio.to_thread(
+        result = await asyncio.to_thread(
             subprocess.run,
             (str(before.python), "-m", "mailraft.cluster.cli", *command),
             capture_output=True,
@@ -306,4 +315,4 @@ async def test_cli_of_last_release_works_with_upgraded_cluster(
             timeout=30,
             check=False,
         )
-        assert done.returncode == 0, f"{command}: {done.stdout}{done.stderr}"
+        assert result.returncode == 0, f"{command}: {result.stdout}{result.stderr}"

@@ -10,21 +10,23 @@ from pathlib import Path
 from tests.system.faults import armed
 
 from mailraft.cluster.control.topology import mapfile
-from mailraft.cluster.ops.local.child import Child
+from mailraft.cluster.ops.local.child import ChildProcess
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
-from mailraft.cluster.ops.operator import Operator
+from mailraft.cluster.ops.operator import AdminClient
 from mailraft.node.common.interfaces import META_GROUP
 from mailraft.v1 import job_pb2
 from mailraft.wire import feature_levels
 
-TREE = Path(sys.executable)
-BEFORE = feature_levels.LEVEL - 1  # the last release's feature level; each release adds one
+TREE_PYTHON = Path(sys.executable)
+PREVIOUS_FEATURE_LEVEL = (
+    feature_levels.LEVEL - 1
+)  # the last release's feature level; each release adds one
 JOB_DEADLINE_S = 30.0
 READY_DEADLINE_S = 30.0
 LEADERS_DEADLINE_S = 15.0
 
 
-class VersionedChild(Child):
+class VersionedChild(ChildProcess):
     """A child process that runs under the interpreter `python` from its next start.
 
     If `entries_max` is set, the process limits its Raft logs to that many entries.
@@ -39,11 +41,11 @@ class VersionedChild(Child):
 
     def start(self) -> None:
         # -I isolates the release from this tree's environment.
-        alone = "-P" if self.python == TREE else "-I"
-        how = ["-m", armed.CLI]
+        isolation_flag = "-P" if self.python == TREE_PYTHON else "-I"
+        entry_point = ["-m", armed.CLI]
         if self.entries_max:
-            how = [armed.STARTER, "", "", str(self.entries_max), armed.CLI]
-        self._command = (str(self.python), alone, *how, *self._arguments)
+            entry_point = [armed.STARTER, "", "", str(self.entries_max), armed.CLI]
+        self._command = (str(self.python), isolation_flag, *entry_point, *self._arguments)
         super().start()
 
 
@@ -65,62 +67,66 @@ class VersionedCluster(LocalCluster):
         assert isinstance(child, VersionedChild)
         return child
 
-    async def bring(self, node: int, python: Path) -> None:
+    async def restart_with(self, node: int, python: Path) -> None:
         """Restart a node, or the router (0), with another version, as an operator would."""
         child = self.child(node)
         child.terminate()
-        assert await child.stopped(10.0), f"{child.name} did not stop in time"
+        assert await child.wait_stopped(10.0), f"{child.name} did not stop in time"
         child.python = python
         self.start_again(child)
         await self.wait_ready(READY_DEADLINE_S)
 
-    def running(self, python: Path) -> list[int]:
+    def list_nodes_running(self, python: Path) -> list[int]:
         """Return the nodes that run under the given interpreter."""
         return [node for node in self.nodes if self.child(node).python == python]
 
-    def _settle_map(self) -> int:
-        port = super()._settle_map()
-        self.map.feature_level = BEFORE
+    def _prepare_map(self) -> int:
+        port = super()._prepare_map()
+        self.map.feature_level = PREVIOUS_FEATURE_LEVEL
         mapfile.save(self.folder / "map.json", self.map)
         return port
 
-    def _make_node(self, node: int) -> Child:
+    def _make_node(self, node: int) -> ChildProcess:
         child = self._versioned(super()._make_node(node))
         child.entries_max = self.entries_max
         return child
 
-    def _make_router(self) -> Child:
+    def _make_router(self) -> ChildProcess:
         return self._versioned(super()._make_router())
 
-    def _versioned(self, child: Child) -> VersionedChild:
+    def _versioned(self, child: ChildProcess) -> VersionedChild:
         arguments = child._command[4:-1]
         return VersionedChild(child.name, arguments, child.log_path, self._python)
 
 
-async def until(condition: Callable[[], Awaitable[bool]], deadline_s: float) -> None:
+async def wait_until(condition: Callable[[], Awaitable[bool]], deadline_s: float) -> None:
     """Poll until `condition` is true, for at most `deadline_s` seconds."""
     async with asyncio.timeout(deadline_s):
         while not await condition():  # noqa: ASYNC110
             await asyncio.sleep(0.1)
 
 
-async def lead_from(cluster: VersionedCluster, operator: Operator, nodes: Iterable[int]) -> None:
+async def move_leaders_to(
+    cluster: VersionedCluster, operator: AdminClient, nodes: Iterable[int]
+) -> None:
     """Drain all other nodes, so that `nodes` lead every group, including the meta group."""
     wanted = set(nodes)
     for node in cluster.nodes:
         if node in wanted:
             await operator.undrain(node)
     for node in set(cluster.nodes) - wanted:
-        job = await operator.finished((await operator.drain(node)).id, deadline_s=JOB_DEADLINE_S)
+        job = await operator.wait_for_job(
+            (await operator.drain(node)).id, deadline_s=JOB_DEADLINE_S
+        )
         assert job.state == job_pb2.JOB_STATE_SUCCEEDED, job
 
-    async def led() -> bool:
+    async def leaders_moved() -> bool:
         return await _leaders(cluster) <= wanted
 
-    await until(led, LEADERS_DEADLINE_S)
+    await wait_until(leaders_moved, LEADERS_DEADLINE_S)
 
 
-async def lead_from_all(cluster: VersionedCluster, operator: Operator) -> None:
+async def undrain_all(cluster: VersionedCluster, operator: AdminClient) -> None:
     """Undrain every node."""
     for node in cluster.nodes:
         await operator.undrain(node)

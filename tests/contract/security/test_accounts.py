@@ -13,7 +13,7 @@ import pytest
 import pytest_asyncio
 from google.protobuf import message_factory
 
-from hostile_calls import Filling
+from hostile_calls import MessageFiller
 from mailraft.client import AsyncClient
 from mailraft.client.ids import request_ids
 from mailraft.cluster.errors import CertificateError
@@ -22,7 +22,7 @@ from mailraft.v1 import account_pb2, batch_pb2, change_pb2, delivery_pb2, error_
 from mailraft.wire import errors
 from mailraft.wire.credentials import Credentials, open_channel
 from mailraft.wire.server.access import TABLE, Role
-from two_ports import Ports, answer, methods, serving
+from two_ports import ServingPorts, methods, probe_rpc, serve_node_and_router
 
 pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(180)]
 
@@ -30,10 +30,10 @@ OWN, OTHER = "team-ada", "board-ada"
 BOTH_PORTS = pytest.mark.parametrize("port", ["node", "router"])
 NOT_ALLOWED = error_pb2.ERROR_REASON_ACCOUNT_NOT_ALLOWED
 # The RPCs under these prefixes concern no account, so every caller may use them.
-OPEN = ("/mailraft.v1.ClusterService/", "/grpc.")
-REFUSED = ("does not allow access to this account", "covers all accounts")
+UNRESTRICTED_PREFIXES = ("/mailraft.v1.ClusterService/", "/grpc.")
+DENIAL_TEXTS = ("does not allow access to this account", "covers all accounts")
 # These RPCs return a separate result for each item, and have their own tests.
-IN_PARTS = {
+PER_ITEM_PATHS = {
     "/mailraft.v1.MessageService/DeliverMessages",
     "/mailraft.v1.BatchService/Execute",
     "/mailraft.v1.MessageService/Watch",
@@ -42,65 +42,69 @@ IN_PARTS = {
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def ports(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Ports]:
+async def ports(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[ServingPorts]:
     """Start a node and a router with two accounts, and issue a certificate for only one of them."""
-    async with serving(tmp_path_factory.mktemp("accounts")) as both:
+    async with serve_node_and_router(tmp_path_factory.mktemp("accounts")) as both:
         authority.issue(both.certs, "team", Role.SERVICE, accounts=["team-*", "*@team.example"])
-        async with AsyncClient(both.addresses["router"], certs=both.certs, name="client") as all_:
-            await all_.create_account(OWN)
-            await all_.create_account(OTHER)
+        async with AsyncClient(
+            both.addresses["router"], certs=both.certs, name="client"
+        ) as unrestricted:
+            await unrestricted.create_account(OWN)
+            await unrestricted.create_account(OTHER)
         yield both
 
 
-def filled(kind: Any, account_id: str) -> Iterator[bytes]:
+def generate_requests(kind: Any, account_id: str) -> Iterator[bytes]:
     """Yield serialized requests of a type that have the account ID in every field that can hold
     it.
     """
     known: dict[str, str | bytes] = {"account_id": account_id, "request_id": request_ids.next()}
     for choice in range(3):
-        yield Filling(b"x", account_id, known, choice).message(kind).SerializeToString()
+        yield MessageFiller(b"x", account_id, known, choice).build(kind).SerializeToString()
 
 
-async def told(ports: Ports, port: str, path: str, kind: Any, account_id: str) -> set[str]:
+async def collect_statuses(
+    ports: ServingPorts, port: str, path: str, kind: Any, account_id: str
+) -> set[str]:
     """Call an RPC for an account with the limited certificate, and return the resulting
     statuses.
     """
-    found = set()
-    shown = Credentials(ports.certs, "team")
-    async with open_channel(ports.addresses[port], shown) as channel:
-        for request in filled(kind, account_id):
-            found.add(await answer(channel, path, within_s=20.0, request=request))
-    return found
+    statuses = set()
+    credentials = Credentials(ports.certs, "team")
+    async with open_channel(ports.addresses[port], credentials) as channel:
+        for request in generate_requests(kind, account_id):
+            statuses.add(await probe_rpc(channel, path, within_s=20.0, request=request))
+    return statuses
 
 
 @BOTH_PORTS
-async def test_every_rpc_denies_other_accounts(ports: Ports, port: str) -> None:
+async def test_every_rpc_denies_other_accounts(ports: ServingPorts, port: str) -> None:
     """Every RPC that a service may call denies other accounts and allows the certificate's own."""
-    looked_at = 0
+    checked = 0
     for path, method in methods():
-        if Role.SERVICE not in TABLE.get(path, ()) or path in IN_PARTS:
+        if Role.SERVICE not in TABLE.get(path, ()) or path in PER_ITEM_PATHS:
             continue
         fields = method.input_type.fields_by_name
-        if path.startswith(OPEN) and "account_id" not in fields:
+        if path.startswith(UNRESTRICTED_PREFIXES) and "account_id" not in fields:
             continue
-        looked_at += 1
+        checked += 1
         for account_id in (OTHER, "", "Team-ada", "xteam-ada", "ada@team.example.org"):
-            answers = await told(ports, port, path, method.input_type, account_id)
+            statuses = await collect_statuses(ports, port, path, method.input_type, account_id)
             # An upload that starts with a chunk is simply invalid.
             if path.endswith("/UploadBlob"):
-                answers = {each for each in answers if not each.startswith("INVALID_ARGUMENT")}
-                assert answers
-            for each in answers:
+                statuses = {each for each in statuses if not each.startswith("INVALID_ARGUMENT")}
+                assert statuses
+            for each in statuses:
                 assert each.startswith("PERMISSION_DENIED"), (path, account_id, each)
-                assert any(why in each for why in REFUSED), (path, each)
+                assert any(text in each for text in DENIAL_TEXTS), (path, each)
         all_accounts = path.endswith(("/ListAccounts", "/ListAliases", "/WatchShard"))
         if not all_accounts and not path.endswith("/UploadBlob"):
-            for each in await told(ports, port, path, method.input_type, OWN):
+            for each in await collect_statuses(ports, port, path, method.input_type, OWN):
                 assert not each.startswith("PERMISSION_DENIED"), (path, each)
-    assert looked_at >= 30
+    assert checked >= 30
 
 
-def mail(*accounts: str) -> delivery_pb2.Delivery:
+def build_delivery(*accounts: str) -> delivery_pb2.Delivery:
     """Return a delivery of a small message to the given accounts."""
     return delivery_pb2.Delivery(
         request_id=request_ids.next(),
@@ -109,38 +113,47 @@ def mail(*accounts: str) -> delivery_pb2.Delivery:
     )
 
 
-async def call(ports: Ports, port: str, path: str, request: Any, answered: Any) -> Any:
+async def send_request(
+    ports: ServingPorts, port: str, path: str, request: Any, response_type: Any
+) -> Any:
     """Send a request with the limited certificate, and return the parsed response."""
-    shown = Credentials(ports.certs, "team")
-    async with open_channel(ports.addresses[port], shown) as channel:
+    credentials = Credentials(ports.certs, "team")
+    async with open_channel(ports.addresses[port], credentials) as channel:
         untyped: Any = channel
         raw = await untyped.unary_unary(path)(request.SerializeToString(), timeout=20.0)
-    return answered.FromString(raw)
+    return response_type.FromString(raw)
 
 
 @BOTH_PORTS
-async def test_delivery_checks_each_recipient(ports: Ports, port: str) -> None:
+async def test_delivery_checks_each_recipient(ports: ServingPorts, port: str) -> None:
     """Allowed recipients receive the message, and each other recipient gets an error in its
     position.
     """
     request = delivery_pb2.DeliverMessagesRequest(
-        deliveries=[mail(OTHER), mail(OTHER, OWN, "board-2"), mail(), mail(OWN)]
+        deliveries=[
+            build_delivery(OTHER),
+            build_delivery(OTHER, OWN, "board-2"),
+            build_delivery(),
+            build_delivery(OWN),
+        ]
     )
     path = "/mailraft.v1.MessageService/DeliverMessages"
-    reply = await call(ports, port, path, request, delivery_pb2.DeliverMessagesResponse)
+    reply = await send_request(ports, port, path, request, delivery_pb2.DeliverMessagesResponse)
     reasons = [[each.reason for each in result.recipients] for result in reply.results]
     assert reasons == [[NOT_ALLOWED], [NOT_ALLOWED, 0, NOT_ALLOWED], [], [0]]
     del request.deliveries[1:]
-    reply = await call(ports, port, path, request, delivery_pb2.DeliverMessagesResponse)
+    reply = await send_request(ports, port, path, request, delivery_pb2.DeliverMessagesResponse)
     assert [each.reason for each in reply.results[0].recipients] == [NOT_ALLOWED]
-    async with AsyncClient(ports.addresses["router"], certs=ports.certs, name="client") as all_:
-        assert not (await all_.list_messages(OTHER)).messages
+    async with AsyncClient(
+        ports.addresses["router"], certs=ports.certs, name="client"
+    ) as unrestricted:
+        assert not (await unrestricted.list_messages(OTHER)).messages
     assert "board" not in (ports.folder / f"{port}.audit.jsonl").read_text()
-    assert ports.audited(port)[-1]["caller"] == "service/team"
+    assert ports.read_audit_log(port)[-1]["caller"] == "service/team"
 
 
 @BOTH_PORTS
-async def test_batch_checks_each_item(ports: Ports, port: str) -> None:
+async def test_batch_checks_each_item(ports: ServingPorts, port: str) -> None:
     """A batch item of any type is denied for another account, and the other items still succeed."""
     field = batch_pb2.BatchItem.DESCRIPTOR.oneofs_by_name["request"].fields
     for account_id in (OTHER, OWN):
@@ -148,44 +161,44 @@ async def test_batch_checks_each_item(ports: Ports, port: str) -> None:
         for each in field:
             assert each.message_type is not None
             kind = message_factory.GetMessageClass(each.message_type)
-            inner = kind.FromString(next(filled(each.message_type, account_id)))
+            inner = kind.FromString(next(generate_requests(each.message_type, account_id)))
             getattr(request.items.add(), each.name).CopyFrom(inner)
             own = account_pb2.GetAccountRequest(account_id=OWN)
             request.items.add(get_account=own)
         path = "/mailraft.v1.BatchService/Execute"
-        reply = await call(ports, port, path, request, batch_pb2.ExecuteResponse)
-        found = [errors.from_status(each.error).reason for each in reply.results]
-        assert len(found) == 2 * len(field)
+        reply = await send_request(ports, port, path, request, batch_pb2.ExecuteResponse)
+        reasons = [errors.from_status(each.error).reason for each in reply.results]
+        assert len(reasons) == 2 * len(field)
         if account_id == OTHER:
-            assert set(found[0::2]) == {NOT_ALLOWED}
-            assert not any(found[1::2])
+            assert set(reasons[0::2]) == {NOT_ALLOWED}
+            assert not any(reasons[1::2])
         else:
-            assert NOT_ALLOWED not in found
+            assert NOT_ALLOWED not in reasons
 
 
 @BOTH_PORTS
-async def test_watch_checks_each_account(ports: Ports, port: str) -> None:
+async def test_watch_checks_each_account(ports: ServingPorts, port: str) -> None:
     """A subscription to another account is ended, while the stream continues for allowed
     accounts.
     """
-    shown = Credentials(ports.certs, "team")
-    async with open_channel(ports.addresses[port], shown) as channel:
+    credentials = Credentials(ports.certs, "team")
+    async with open_channel(ports.addresses[port], credentials) as channel:
         untyped: Any = channel
         stream = untyped.stream_stream("/mailraft.v1.MessageService/Watch")(timeout=20.0)
         for account_id in (OTHER, OWN):
             subscribe = change_pb2.WatchSubscribe()
             request = change_pb2.WatchRequest(account_id=account_id, subscribe=subscribe)
             await stream.write(request.SerializeToString())
-        found: dict[str, change_pb2.WatchResponse] = {}
-        while len(found) < 2:
+        responses: dict[str, change_pb2.WatchResponse] = {}
+        while len(responses) < 2:
             response = change_pb2.WatchResponse.FromString(await stream.read())
-            found[response.account_id] = response
+            responses[response.account_id] = response
         stream.cancel()
-    assert found[OTHER].end.reason == NOT_ALLOWED
-    assert found[OWN].change.subscribed
+    assert responses[OTHER].end.reason == NOT_ALLOWED
+    assert responses[OWN].change.subscribed
 
 
-async def test_client_uploads_and_batched_reads_are_checked(ports: Ports) -> None:
+async def test_client_uploads_and_batched_reads_are_checked(ports: ServingPorts) -> None:
     """Uploads are checked, and a denied read does not fail other reads in the same client batch."""
     large = b"Subject: large\r\n\r\n".ljust(2_000_000, b"x")
     for direct in (True, False):
@@ -195,14 +208,14 @@ async def test_client_uploads_and_batched_reads_are_checked(ports: Ports) -> Non
             await team.deliver(large, to=[OWN])
             with pytest.raises(errors.AccountNotAllowedError):
                 await team.append(OTHER, [large])
-            told = await asyncio.gather(
+            results = await asyncio.gather(
                 *(team.get_account(each) for each in (OTHER, OWN) * 8), return_exceptions=True
             )
-            assert all(isinstance(each, errors.AccountNotAllowedError) for each in told[0::2])
-            assert not any(isinstance(each, BaseException) for each in told[1::2])
+            assert all(isinstance(each, errors.AccountNotAllowedError) for each in results[0::2])
+            assert not any(isinstance(each, BaseException) for each in results[1::2])
 
 
-async def test_only_valid_service_certificates_can_be_limited(ports: Ports) -> None:
+async def test_only_valid_service_certificates_can_be_limited(ports: ServingPorts) -> None:
     """No certificate is issued with an invalid account pattern, or with patterns for another
     role.
     """

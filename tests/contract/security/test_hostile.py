@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from hostile_storm import Storm, Targets
+from hostile_storm import FuzzTargets, RpcFuzzer
 from mailraft.client import AsyncClient
 from mailraft.wire.server import interceptor
-from two_ports import Ports, serving
+from two_ports import ServingPorts, serve_node_and_router
 
 pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(120)]
 
@@ -20,50 +20,52 @@ ACCOUNTS = ("ada", "bob")
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def ports(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Ports]:
+async def ports(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[ServingPorts]:
     """Start a node and a router with two accounts."""
-    async with serving(tmp_path_factory.mktemp("hostile")) as both:
-        async with client(both) as everybody:
+    async with serve_node_and_router(tmp_path_factory.mktemp("hostile")) as servers:
+        async with connect(servers) as normal_client:
             for account_id in ACCOUNTS:
-                await everybody.create_account(account_id)
-        yield both
+                await normal_client.create_account(account_id)
+        yield servers
 
 
-def client(ports: Ports) -> AsyncClient:
+def connect(ports: ServingPorts) -> AsyncClient:
     """Return a well-behaved client that connects through the router."""
     return AsyncClient(ports.addresses["router"], certs=ports.certs, name="client")
 
 
-def targets(ports: Ports) -> Targets:
+def build_targets(ports: ServingPorts) -> FuzzTargets:
     """Return the gRPC ports of the node and the router as the targets of the fuzzer."""
-    return Targets(ports.addresses, [], ports.certs, "nobody's", ACCOUNTS)
+    return FuzzTargets(ports.addresses, [], ports.certs, "nobody's", ACCOUNTS)
 
 
 async def test_every_malformed_call_gets_a_clear_error(
-    ports: Ports, caplog: pytest.LogCaptureFixture
+    ports: ServingPorts, caplog: pytest.LogCaptureFixture
 ) -> None:
     """No handler crashes on a malformed call, and a well-behaved client is still served
     afterwards.
     """
-    async with Storm(targets(ports), seed=1) as storm:
-        tally = await storm.run(CALLS)
+    async with RpcFuzzer(build_targets(ports), seed=1) as fuzzer:
+        tally = await fuzzer.run(CALLS)
     print(tally)
-    assert tally.unclear == []
+    assert tally.unexpected == []
     assert [each.message for each in caplog.records if "incident" in each.message] == []
     raw = b"Subject: after the storm\r\n\r\n"
-    async with client(ports) as everybody:
-        await everybody.create_account("calm")
-        receipt = await everybody.deliver(raw, to=["calm"])
-        assert await everybody.fetch_body("calm", receipt.recipients[0].message_id) == raw
+    async with connect(ports) as normal_client:
+        await normal_client.create_account("calm")
+        receipt = await normal_client.deliver(raw, to=["calm"])
+        assert await normal_client.fetch_body("calm", receipt.recipients[0].message_id) == raw
 
 
-async def test_handler_crash_is_detected(ports: Ports, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_handler_crash_is_detected(
+    ports: ServingPorts, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """With the check for unparsable requests removed, the fuzzer reports unexpected errors."""
 
     def unchecked(method: Any, raw: bytes) -> Any:
         return method._deserialize(raw)
 
-    monkeypatch.setattr(interceptor._Method, "_parsed", unchecked)
-    async with Storm(targets(ports), seed=1) as storm:
-        tally = await storm.run(200)
-    assert tally.unclear
+    monkeypatch.setattr(interceptor._InterceptedMethod, "_parse", unchecked)
+    async with RpcFuzzer(build_targets(ports), seed=1) as fuzzer:
+        tally = await fuzzer.run(200)
+    assert tally.unexpected

@@ -18,7 +18,7 @@ import grpc
 import pytest
 import pytest_asyncio
 
-from hostile_ports import HTTP2_PREFACE, tls
+from hostile_ports import HTTP2_PREFACE, create_tls_context
 from mailraft.client import AsyncClient
 from mailraft.client.ids import request_ids
 from mailraft.cluster.control.topology.addresses import split_address
@@ -28,13 +28,13 @@ from mailraft.wire import credentials, errors, limits
 from mailraft.wire.credentials import Credentials, open_channel
 from mailraft.wire.server import incoming
 from mailraft.wire.server.access import Role
-from mailraft.wire.server.callers import Bucket, CallerLimits
-from two_ports import Ports, serving
+from mailraft.wire.server.callers import CallerLimits, TokenBucket
+from two_ports import ServingPorts, serve_node_and_router
 
 pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(180)]
 
 BOTH_PORTS = pytest.mark.parametrize("port", ["node", "router"])
-LOW = CallerLimits(
+LOW_LIMITS = CallerLimits(
     calls_per_s=40, recipients_per_s=200, bytes_per_s=8 * 1024 * 1024, calls_max=8, streams_max=4
 )
 MAP, GET = "/mailraft.v1.ClusterService/GetClusterMap", "/mailraft.v1.AccountService/GetAccount"
@@ -47,15 +47,17 @@ DEADLINE_S = 20.0
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def ports(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Ports]:
+async def ports(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[ServingPorts]:
     """Start a node and a router with low per-caller limits."""
-    async with serving(tmp_path_factory.mktemp("limits"), LOW, connections_max=32) as both:
+    async with serve_node_and_router(
+        tmp_path_factory.mktemp("limits"), LOW_LIMITS, connections_max=32
+    ) as both:
         async with AsyncClient(both.addresses["router"], certs=both.certs, name="admin") as admin:
             await admin.create_account(ACCOUNT)
         yield both
 
 
-def opened(ports: Ports, port: str, name: str = "") -> Any:
+def open_caller_channel(ports: ServingPorts, port: str, name: str = "") -> Any:
     """Open a channel with its own connection and, unless `name` is given, a new caller identity.
 
     The result is untyped because gRPC's type stubs do not allow raw bytes as requests.
@@ -67,20 +69,20 @@ def opened(ports: Ports, port: str, name: str = "") -> Any:
     return open_channel(ports.addresses[port], Credentials(ports.certs, name), own)
 
 
-async def told(call: Any) -> errors.MailraftError:
+async def expect_error(call: Any) -> errors.MailraftError:
     """Await a call that must fail, and return its error."""
-    with pytest.raises(grpc.aio.AioRpcError) as refused:
+    with pytest.raises(grpc.aio.AioRpcError) as rejection:
         await call
-    return errors.from_rpc_error(refused.value)
+    return errors.from_rpc_error(rejection.value)
 
 
-async def others_are_served(ports: Ports, port: str) -> None:
+async def assert_others_are_served(ports: ServingPorts, port: str) -> None:
     """Assert that a caller with a different certificate is still served."""
-    async with opened(ports, port, "admin") as channel:
+    async with open_caller_channel(ports, port, "admin") as channel:
         assert await channel.unary_unary(MAP)(b"", timeout=DEADLINE_S)
 
 
-async def until_refused(call: Any, times: int) -> tuple[int, errors.MailraftError | None]:
+async def repeat_until_rejected(call: Any, times: int) -> tuple[int, errors.MailraftError | None]:
     """Repeat a call until it fails, and return the number of successes and the error, if any."""
     for passed in range(times):
         try:
@@ -94,36 +96,36 @@ async def until_refused(call: Any, times: int) -> tuple[int, errors.MailraftErro
 
 
 @BOTH_PORTS
-async def test_call_rate_is_limited(ports: Ports, port: str) -> None:
+async def test_call_rate_is_limited(ports: ServingPorts, port: str) -> None:
     """After a burst, calls fail with RATE_LIMITED, and succeed again after the retry delay."""
-    async with opened(ports, port) as channel:
-        passed, refused = await until_refused(
+    async with open_caller_channel(ports, port) as channel:
+        passed, rejection = await repeat_until_rejected(
             lambda: channel.unary_unary(MAP)(b"", timeout=DEADLINE_S), 5_000
         )
-        assert isinstance(refused, errors.RateLimitedError)
-        assert passed >= LOW.calls_per_s
-        await others_are_served(ports, port)
-        assert refused.retry_after_ms
-        await asyncio.sleep(refused.retry_after_ms / 1000)
+        assert isinstance(rejection, errors.RateLimitedError)
+        assert passed >= LOW_LIMITS.calls_per_s
+        await assert_others_are_served(ports, port)
+        assert rejection.retry_after_ms
+        await asyncio.sleep(rejection.retry_after_ms / 1000)
         assert await channel.unary_unary(MAP)(b"", timeout=DEADLINE_S)
 
 
 @BOTH_PORTS
-async def test_batch_items_count_as_calls(ports: Ports, port: str) -> None:
+async def test_batch_items_count_as_calls(ports: ServingPorts, port: str) -> None:
     """Each item of a batch counts toward the call rate, so batching does not bypass the limit."""
     item = batch_pb2.BatchItem(get_account=account_pb2.GetAccountRequest(account_id=ACCOUNT))
     batch = batch_pb2.ExecuteRequest(items=[item] * 64).SerializeToString()
-    async with opened(ports, port) as channel:
-        passed, refused = await until_refused(
+    async with open_caller_channel(ports, port) as channel:
+        passed, rejection = await repeat_until_rejected(
             lambda: channel.unary_unary(EXECUTE)(batch, timeout=DEADLINE_S), 50
         )
-        assert isinstance(refused, errors.RateLimitedError)
+        assert isinstance(rejection, errors.RateLimitedError)
         assert 1 <= passed <= 8
-        await others_are_served(ports, port)
+        await assert_others_are_served(ports, port)
 
 
 @BOTH_PORTS
-async def test_recipient_rate_is_limited(ports: Ports, port: str) -> None:
+async def test_recipient_rate_is_limited(ports: ServingPorts, port: str) -> None:
     """The number of recipients per second is limited, even if they arrive in few calls."""
     recipients = [delivery_pb2.Recipient(account_id=f"nobody-{each}") for each in range(300)]
     request = delivery_pb2.DeliverMessagesRequest(
@@ -135,51 +137,56 @@ async def test_recipient_rate_is_limited(ports: Ports, port: str) -> None:
             )
         ]
     ).SerializeToString()
-    async with opened(ports, port) as channel:
-        passed, refused = await until_refused(
+    async with open_caller_channel(ports, port) as channel:
+        passed, rejection = await repeat_until_rejected(
             lambda: channel.unary_unary(DELIVER)(request, timeout=DEADLINE_S), 20
         )
-        assert isinstance(refused, errors.RateLimitedError)
-        assert "recipients" in refused.message
+        assert isinstance(rejection, errors.RateLimitedError)
+        assert "recipients" in rejection.message
         assert 1 <= passed <= 8
-        await others_are_served(ports, port)
+        await assert_others_are_served(ports, port)
 
 
 @BOTH_PORTS
 async def test_byte_rate_is_limited(
-    ports: Ports, port: str, monkeypatch: pytest.MonkeyPatch
+    ports: ServingPorts, port: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Request bytes are counted before parsing, so invalid requests also use up the byte rate."""
-    real, began_s = Bucket.wait_s, time.monotonic()
+    real, started_s = TokenBucket.refill, time.monotonic()
 
-    def within_an_instant(bucket: Bucket, now_s: float) -> float:
-        return real(bucket, began_s if bucket.per_s == LOW.bytes_per_s else now_s)
+    def refill_with_frozen_clock(bucket: TokenBucket, now_s: float) -> float:
+        return real(bucket, started_s if bucket.per_s == LOW_LIMITS.bytes_per_s else now_s)
 
-    monkeypatch.setattr(Bucket, "wait_s", within_an_instant)
+    monkeypatch.setattr(TokenBucket, "refill", refill_with_frozen_clock)
     request = b"\xff" * (3 * 1024 * 1024)
-    async with opened(ports, port) as channel:
-        found = [
-            await told(channel.unary_unary(GET)(request, timeout=DEADLINE_S)) for _ in range(12)
+    async with open_caller_channel(ports, port) as channel:
+        rejections = [
+            await expect_error(channel.unary_unary(GET)(request, timeout=DEADLINE_S))
+            for _ in range(12)
         ]
         # The sixth request empties the bucket, which holds the bytes of two seconds.
-        assert [*map(type, found)] == [errors.BadFieldError] * 6 + [errors.RateLimitedError] * 6
-        await others_are_served(ports, port)
+        assert [*map(type, rejections)] == [errors.BadFieldError] * 6 + [
+            errors.RateLimitedError
+        ] * 6
+        await assert_others_are_served(ports, port)
 
 
 # ---- Concurrency limits --------------------------------------------------------------------------
 
 
 @BOTH_PORTS
-async def test_concurrent_calls_are_limited(ports: Ports, port: str) -> None:
+async def test_concurrent_calls_are_limited(ports: ServingPorts, port: str) -> None:
     """Open calls count toward the concurrency limit even before their request has arrived."""
-    async with opened(ports, port) as channel:
-        silent = [channel.stream_unary(GET)(timeout=DEADLINE_S) for _ in range(LOW.calls_max)]
+    async with open_caller_channel(ports, port) as channel:
+        silent = [
+            channel.stream_unary(GET)(timeout=DEADLINE_S) for _ in range(LOW_LIMITS.calls_max)
+        ]
         await asyncio.gather(*(each.wait_for_connection() for each in silent))
         await asyncio.sleep(0.5)
-        refused = await told(channel.unary_unary(MAP)(b"", timeout=DEADLINE_S))
-        assert isinstance(refused, errors.OverloadedError)
-        assert refused.retry_after_ms
-        await others_are_served(ports, port)
+        rejection = await expect_error(channel.unary_unary(MAP)(b"", timeout=DEADLINE_S))
+        assert isinstance(rejection, errors.OverloadedError)
+        assert rejection.retry_after_ms
+        await assert_others_are_served(ports, port)
         for each in silent:
             each.cancel()
         await asyncio.sleep(0.5)
@@ -187,19 +194,21 @@ async def test_concurrent_calls_are_limited(ports: Ports, port: str) -> None:
 
 
 @BOTH_PORTS
-async def test_concurrent_streams_are_limited(ports: Ports, port: str) -> None:
+async def test_concurrent_streams_are_limited(ports: ServingPorts, port: str) -> None:
     """Open streams have their own limit, and reaching it does not block unary calls."""
     request = change_pb2.WatchRequest(account_id=ACCOUNT, subscribe=change_pb2.WatchSubscribe())
-    async with opened(ports, port) as channel:
-        streams = [channel.stream_stream(WATCH)(timeout=DEADLINE_S) for _ in range(LOW.streams_max)]
+    async with open_caller_channel(ports, port) as channel:
+        streams = [
+            channel.stream_stream(WATCH)(timeout=DEADLINE_S) for _ in range(LOW_LIMITS.streams_max)
+        ]
         for each in streams:
             await each.write(request.SerializeToString())
             assert await each.read()
         one_more = channel.stream_stream(WATCH)(iter([request.SerializeToString()]), timeout=5.0)
-        refused = await told(one_more.read())
-        assert isinstance(refused, errors.OverloadedError)
+        rejection = await expect_error(one_more.read())
+        assert isinstance(rejection, errors.OverloadedError)
         assert await channel.unary_unary(MAP)(b"", timeout=DEADLINE_S)
-        await others_are_served(ports, port)
+        await assert_others_are_served(ports, port)
         for each in streams:
             each.cancel()
 
@@ -208,12 +217,12 @@ async def test_concurrent_streams_are_limited(ports: Ports, port: str) -> None:
 
 
 @BOTH_PORTS
-async def test_message_and_metadata_sizes_are_limited(ports: Ports, port: str) -> None:
+async def test_message_and_metadata_sizes_are_limited(ports: ServingPorts, port: str) -> None:
     """An oversized request or oversized metadata is rejected, and the connection stays usable."""
-    large = b"x" * (limits.RPC_MAX_BYTES + credentials.MESSAGE_ROOM_BYTES + 1)
+    large = b"x" * (limits.RPC_MAX_BYTES + credentials.MESSAGE_OVERHEAD_BYTES + 1)
     own = (("grpc.max_send_message_length", -1), ("grpc.max_metadata_size", 1 << 20))
-    shown = Credentials(ports.certs, "client")
-    async with open_channel(ports.addresses[port], shown, own) as channel:
+    credentials_used = Credentials(ports.certs, "client")
+    async with open_channel(ports.addresses[port], credentials_used, own) as channel:
         untyped: Any = channel
         calls = {
             "message": untyped.unary_unary(GET)(large, timeout=DEADLINE_S),
@@ -221,9 +230,9 @@ async def test_message_and_metadata_sizes_are_limited(ports: Ports, port: str) -
                 b"", metadata=(("x-large", "x" * 20_000),), timeout=DEADLINE_S
             ),
         }
-        for what, call in calls.items():
-            refused = await told(call)
-            assert refused.code is grpc.StatusCode.RESOURCE_EXHAUSTED, (what, refused)
+        for label, call in calls.items():
+            rejection = await expect_error(call)
+            assert rejection.code is grpc.StatusCode.RESOURCE_EXHAUSTED, (label, rejection)
         assert await untyped.unary_unary(MAP)(b"", timeout=DEADLINE_S)
 
 
@@ -232,22 +241,22 @@ async def test_message_and_metadata_sizes_are_limited(ports: Ports, port: str) -
 
 @BOTH_PORTS
 async def test_missing_request_times_out(
-    ports: Ports, port: str, monkeypatch: pytest.MonkeyPatch
+    ports: ServingPorts, port: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The server ends a call whose request does not arrive, regardless of the caller's deadline."""
-    monkeypatch.setattr(incoming, "RECEIVE_S", 0.5)
-    async with opened(ports, port) as channel:
-        refused = await told(channel.stream_unary(GET)(timeout=DEADLINE_S))
-        assert isinstance(refused, errors.DeadlineExceededError)
-        assert "the request was not received" in refused.message
+    monkeypatch.setattr(incoming, "RECEIVE_TIMEOUT_S", 0.5)
+    async with open_caller_channel(ports, port) as channel:
+        rejection = await expect_error(channel.stream_unary(GET)(timeout=DEADLINE_S))
+        assert isinstance(rejection, errors.DeadlineExceededError)
+        assert "the request was not received" in rejection.message
 
 
 @BOTH_PORTS
 async def test_slow_upload_times_out(
-    ports: Ports, port: str, monkeypatch: pytest.MonkeyPatch
+    ports: ServingPorts, port: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A client cannot keep an upload open by sending one byte at a time."""
-    monkeypatch.setattr(incoming, "UPLOAD_SLOW_S", 0.5)
+    monkeypatch.setattr(incoming, "UPLOAD_GRACE_S", 0.5)
     header = blob_pb2.UploadHeader(
         account_id=ACCOUNT,
         request_id=request_ids.next(),
@@ -256,7 +265,7 @@ async def test_slow_upload_times_out(
     )
     byte = blob_pb2.BlobChunk(data=b"x", crc32c=google_crc32c.value(b"x"))
     chunk = blob_pb2.UploadBlobRequest(chunk=byte)
-    async with opened(ports, port) as channel:
+    async with open_caller_channel(ports, port) as channel:
         call = channel.stream_unary(UPLOAD)(timeout=DEADLINE_S)
         await call.write(blob_pb2.UploadBlobRequest(header=header).SerializeToString())
         sent = 0
@@ -267,34 +276,34 @@ async def test_slow_upload_times_out(
                 break
             sent += 1
             await asyncio.sleep(0.1)
-        refused = await told(call)
-        assert isinstance(refused, errors.DeadlineExceededError), refused
+        rejection = await expect_error(call)
+        assert isinstance(rejection, errors.DeadlineExceededError), rejection
         assert 3 <= sent < 60
     async with AsyncClient(ports.addresses[port], certs=ports.certs, name="admin") as admin:
         await admin.append(ACCOUNT, [b"Subject: large\r\n\r\n".ljust(1_500_000, b"x")])
 
 
-async def test_incomplete_handshake_times_out(ports: Ports) -> None:
+async def test_incomplete_handshake_times_out(ports: ServingPorts) -> None:
     """The server closes a connection that completes neither the TLS nor the HTTP/2 handshake."""
 
-    async def silent(address: str, say: bytes, session: ssl.SSLContext | None) -> None:
+    async def silent(address: str, data: bytes, session: ssl.SSLContext | None) -> None:
         host, number = split_address(address)
         name = "mailraft" if session is not None else None
         reader, writer = await asyncio.open_connection(
             host, number, ssl=session, server_hostname=name
         )
-        writer.write(say)
+        writer.write(data)
         async with asyncio.timeout(3 * credentials.HANDSHAKE_MAX_MS / 1000):
             while await reader.read(4096):
                 pass
         writer.transport.abort()
 
-    session = tls(ports.certs, "client")
+    session = create_tls_context(ports.certs, "client")
     await asyncio.gather(
         *(
-            silent(address, say, kind)
+            silent(address, data, kind)
             for address in ports.addresses.values()
-            for say, kind in ((b"", None), (b"\x16\x03\x01", None), (b"PRI", session))
+            for data, kind in ((b"", None), (b"\x16\x03\x01", None), (b"PRI", session))
         ),
     )
 
@@ -303,35 +312,35 @@ async def test_incomplete_handshake_times_out(ports: Ports) -> None:
 
 
 @BOTH_PORTS
-async def test_connections_are_limited(ports: Ports, port: str) -> None:
+async def test_connections_are_limited(ports: ServingPorts, port: str) -> None:
     """Connections beyond the limit are closed, open ones keep working, and closing one frees a
     slot.
     """
-    async with opened(ports, port) as channel:
+    async with open_caller_channel(ports, port) as channel:
         assert await channel.unary_unary(MAP)(b"", timeout=DEADLINE_S)
         host, number = split_address(ports.addresses[port])
         held = [await asyncio.open_connection(host, number) for _ in range(40)]
         try:
             await asyncio.sleep(0.5)
-            refused = None
+            rejection = None
             for _ in range(10):  # Retry until the server has accepted all earlier connections.
-                async with opened(ports, port) as late:
-                    _, refused = await until_refused(
+                async with open_caller_channel(ports, port) as late:
+                    _, rejection = await repeat_until_rejected(
                         lambda late=late: late.unary_unary(MAP)(b"", timeout=1.0), 1
                     )
-                if refused is not None:
+                if rejection is not None:
                     break
-            assert refused is not None
-            assert refused.code.name in {"UNAVAILABLE", "DEADLINE_EXCEEDED"}
+            assert rejection is not None
+            assert rejection.code.name in {"UNAVAILABLE", "DEADLINE_EXCEEDED"}
             assert await channel.unary_unary(MAP)(b"", timeout=DEADLINE_S)
         finally:
             for _, writer in held:
                 writer.transport.abort()
             await asyncio.sleep(0.5)
-        await others_are_served(ports, port)
+        await assert_others_are_served(ports, port)
 
 
-def frames(raw: bytes) -> Iterator[tuple[int, bytes]]:
+def parse_frames(raw: bytes) -> Iterator[tuple[int, bytes]]:
     """Yield the type and payload of each HTTP/2 frame in a byte string (RFC 9113 section 4.1)."""
     while len(raw) >= 9:
         size_bytes = int.from_bytes(raw[:3])
@@ -339,44 +348,44 @@ def frames(raw: bytes) -> Iterator[tuple[int, bytes]]:
         raw = raw[9 + size_bytes :]
 
 
-async def spoken(
-    address: str, folder: Path, say: bytes, within_s: float
+async def exchange_frames(
+    address: str, folder: Path, data: bytes, within_s: float
 ) -> list[tuple[int, bytes]]:
     """Send bytes on a new HTTP/2 connection, and return the frames received until close or
     timeout.
     """
     host, number = split_address(address)
     reader, writer = await asyncio.open_connection(
-        host, number, ssl=tls(folder, "client"), server_hostname="mailraft"
+        host, number, ssl=create_tls_context(folder, "client"), server_hostname="mailraft"
     )
-    writer.write(HTTP2_PREFACE + b"\x00\x00\x00\x04\x00\x00\x00\x00\x00" + say)
-    heard = b""
+    writer.write(HTTP2_PREFACE + b"\x00\x00\x00\x04\x00\x00\x00\x00\x00" + data)
+    received = b""
     try:
         async with asyncio.timeout(within_s):
             while more := await reader.read(65536):
-                heard += more
+                received += more
     except (TimeoutError, OSError):
         pass
     writer.transport.abort()
-    return list(frames(heard))
+    return list(parse_frames(received))
 
 
 @BOTH_PORTS
-async def test_settings_frame_announces_limits(ports: Ports, port: str) -> None:
+async def test_settings_frame_announces_limits(ports: ServingPorts, port: str) -> None:
     """The server's SETTINGS frame announces the stream limit (ID 3) and the header limit (ID 6)."""
-    heard = await spoken(ports.addresses[port], ports.certs, b"", 1.0)
-    settings = next(payload for kind, payload in heard if kind == 4)
-    told_there = {
+    received = await exchange_frames(ports.addresses[port], ports.certs, b"", 1.0)
+    settings = next(payload for kind, payload in received if kind == 4)
+    announced = {
         int.from_bytes(settings[at : at + 2]): int.from_bytes(settings[at + 2 : at + 6])
         for at in range(0, len(settings), 6)
     }
-    assert told_there[3] == credentials.CONCURRENT_STREAMS_MAX
-    assert told_there[6] == credentials.METADATA_MAX_BYTES
+    assert announced[3] == credentials.CONCURRENT_STREAMS_MAX
+    assert announced[6] == credentials.METADATA_MAX_BYTES
 
 
 @BOTH_PORTS
-async def test_ping_flood_is_disconnected(ports: Ports, port: str) -> None:
+async def test_ping_flood_is_disconnected(ports: ServingPorts, port: str) -> None:
     """A client that pings continuously is disconnected with GOAWAY and ENHANCE_YOUR_CALM."""
     ping = b"\x00\x00\x08\x06\x00\x00\x00\x00\x00" + b"abcdefgh"
-    heard = await spoken(ports.addresses[port], ports.certs, ping * 200, 5.0)
-    assert [payload[4:8] for kind, payload in heard if kind == 7] == [b"\x00\x00\x00\x0b"]
+    received = await exchange_frames(ports.addresses[port], ports.certs, ping * 200, 5.0)
+    assert [payload[4:8] for kind, payload in received if kind == 7] == [b"\x00\x00\x00\x0b"]

@@ -21,8 +21,8 @@ from mailraft.router.server import service
 from mailraft.v1 import search_pb2
 from mailraft.wire import errors
 from mailraft.wire.credentials import Insecure
-from mailraft.wire.server.observed import pseudonym
-from three_nodes import Nodes, until
+from mailraft.wire.server.observed import pseudonymize
+from three_nodes import ThreeNodes, wait_until
 
 KEY = b"sixteen bytes or more"
 ACCOUNT, ABSENT, OTHER = "ada.lovelace@example.org", "nobody.here@example.org", "ch.babbage"
@@ -65,10 +65,10 @@ async def test_logs_contain_no_private_data(
 ) -> None:
     """Logs reveal nothing private during slow calls, rejections, internal errors and a failover."""
     monkeypatch.setattr("mailraft.wire.server.slow_log.LINES_PER_S_MAX", 10_000)
-    nodes = Nodes(tmp_path / "nodes", slow_call_ms=1)
+    nodes = ThreeNodes(tmp_path / "nodes", slow_call_ms=1)
     for number in (1, 2, 3):
         await nodes.start(number)
-    await until(lambda: nodes.leader != 0)
+    await wait_until(lambda: nodes.leader != 0)
     address = f"{ports.LOOPBACK}:{ports.choose(1)[0]}"
     router = await service.serve(
         nodes.map, Insecure(), address, registry=CollectorRegistry(), slow_call_ms=1
@@ -76,30 +76,30 @@ async def test_logs_contain_no_private_data(
     try:
         for direct in (False, True):
             async with AsyncClient(address, insecure=True, direct=direct, deadline_s=20.0) as mail:
-                await _use(mail, again=direct)
+                await _exercise_api(mail, accounts_exist=direct)
         async with AsyncClient(address, insecure=True, deadline_s=20.0) as mail:
             with monkeypatch.context() as broken:
-                broken.setattr(blobs, "_find", _bug)
+                broken.setattr(blobs, "_find_blob", _raise_in_node)
                 with pytest.raises(errors.InternalError):
                     await mail.fetch_body(ACCOUNT, "0" * 32)
             with monkeypatch.context() as broken:
-                broken.setattr(service, "check_account", _bug_of_the_router)
+                broken.setattr(service, "check_account", _raise_in_router)
                 async with AsyncClient(address, insecure=True, direct=False) as routed:
                     with pytest.raises(errors.InternalError):
                         await routed.get_account(ACCOUNT)
             await nodes.stop(nodes.leader)
-            await until(lambda: nodes.leader != 0)
+            await wait_until(lambda: nodes.leader != 0)
             await mail.deliver(RAW, to=[ACCOUNT])
     finally:
         await router.stop(drain_s=0, grace_s=0.1)
         for number in list(nodes.running):
             await nodes.stop(number)
-    _judge(log_file.read_text("utf-8"))  # noqa: ASYNC240  # nothing else runs any more
+    _check_log(log_file.read_text("utf-8"))  # noqa: ASYNC240  # nothing else runs any more
 
 
-def _judge(text: str) -> None:
-    for what, secret in {**SECRETS, "account": ACCOUNT, "a": ABSENT, "b": OTHER}.items():
-        assert secret.lower() not in text.lower(), what
+def _check_log(text: str) -> None:
+    for label, secret in {**SECRETS, "account": ACCOUNT, "a": ABSENT, "b": OTHER}.items():
+        assert secret.lower() not in text.lower(), label
     lines: list[dict[str, Any]] = [json.loads(line) for line in text.splitlines()]
     incidents = [str(each["event"]) for each in lines if "incident" in str(each["event"])]
     assert any("AccountService/GetAccount" in each for each in incidents), (
@@ -108,12 +108,12 @@ def _judge(text: str) -> None:
     assert any("BlobService.GetBlob" in each for each in incidents), "no node logged an incident"
     slow = [each for each in lines if each["event"] == "slow call"]
     assert len({each["method"] for each in slow}) >= 5
-    assert pseudonym(ACCOUNT, KEY) in {each.get("account") for each in slow}
+    assert pseudonymize(ACCOUNT, KEY) in {each.get("account") for each in slow}
 
 
-async def _use(mail: AsyncClient, *, again: bool) -> None:
+async def _exercise_api(mail: AsyncClient, *, accounts_exist: bool) -> None:
     """Perform typical operations and typical mistakes, with a secret in every field."""
-    if not again:
+    if not accounts_exist:
         for account in (ACCOUNT, OTHER):
             await mail.create_account(account, attributes={"note": SECRETS["attribute"]})
         await mail.create_mailbox(ACCOUNT, SECRETS["mailbox"])
@@ -135,9 +135,9 @@ async def _use(mail: AsyncClient, *, again: bool) -> None:
         await mail.list_messages(ACCOUNT, page_token=SECRETS["looked for"])
 
 
-def _bug_of_the_router(*_: object) -> None:
+def _raise_in_router(*_: object) -> None:
     raise RuntimeError(f"{ACCOUNT}: {SECRETS['body']}")
 
 
-async def _bug(*_: object) -> None:
+async def _raise_in_node(*_: object) -> None:
     raise RuntimeError(f"{ACCOUNT}: {SECRETS['body']}")

@@ -26,8 +26,8 @@ from mailraft.cluster.ops.certs import authority
 from mailraft.v1 import account_pb2, batch_pb2
 from mailraft.wire import errors
 from mailraft.wire.credentials import Credentials, open_channel
-from mailraft.wire.server.access import PRINCIPAL_KEY, TABLE, Principal, Role, role_of
-from two_ports import ANSWER_S, Ports, answer, methods, serving
+from mailraft.wire.server.access import PRINCIPAL_KEY, TABLE, Principal, Role, parse_role
+from two_ports import RESPONSE_TIMEOUT_S, ServingPorts, methods, probe_rpc, serve_node_and_router
 
 pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(180)]
 
@@ -39,17 +39,17 @@ NAMES = {
     Role.OPERATOR: "admin",
     Role.AUDITOR: "auditor",
 }
-REFUSAL_S = 30.0  # A denial is immediate, but the machine may be busy.
+DENIAL_TIMEOUT_S = 30.0  # A denial is immediate, but the machine may be busy.
 CALLS_AT_ONCE = 16
 MAP = "/mailraft.v1.ClusterService/GetClusterMap"
 SETTINGS = "/mailraft.v1.AdminService/GetSettings"
-NOT_FOR_ROLE = "may not call"
+ROLE_DENIAL_TEXT = "may not call"
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def ports(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Ports]:
+async def ports(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[ServingPorts]:
     """Start a node and a router."""
-    async with serving(tmp_path_factory.mktemp("roles")) as both:
+    async with serve_node_and_router(tmp_path_factory.mktemp("roles")) as both:
         yield both
 
 
@@ -58,7 +58,7 @@ async def test_access_table_matches_the_rpcs() -> None:
     assert sorted(path for path, _ in methods()) == sorted(TABLE)
 
 
-async def test_access_table_is_enforced(ports: Ports) -> None:
+async def test_access_table_is_enforced(ports: ServingPorts) -> None:
     """Both servers allow each role exactly the RPCs in the table.
 
     Run with -s to print the matrix.
@@ -66,55 +66,57 @@ async def test_access_table_is_enforced(ports: Ports) -> None:
     at_once = asyncio.Semaphore(CALLS_AT_ONCE)
     cells: dict[tuple[str, str, Role], str] = {}
 
-    async def ask(port: str, channel: grpc.aio.Channel, path: str, role: Role) -> None:
+    async def record_status(port: str, channel: grpc.aio.Channel, path: str, role: Role) -> None:
         async with at_once:
-            within_s = ANSWER_S if role in TABLE[path] else REFUSAL_S
-            cells[port, path, role] = await answer(channel, path, within_s=within_s)
+            within_s = RESPONSE_TIMEOUT_S if role in TABLE[path] else DENIAL_TIMEOUT_S
+            cells[port, path, role] = await probe_rpc(channel, path, within_s=within_s)
 
     for port, address in ports.addresses.items():
         for role, name in NAMES.items():
             async with open_channel(address, Credentials(ports.certs, name)) as channel:
-                await asyncio.gather(*(ask(port, channel, path, role) for path in TABLE))
+                await asyncio.gather(*(record_status(port, channel, path, role) for path in TABLE))
     print(f"\n{'node / router':<58}", *(f"{role:<8}" for role in Role))
     for path in TABLE:
-        rows = [[_cell(cells[port, path, role]) for role in Role] for port in ports.addresses]
+        rows = [
+            [_format_cell(cells[port, path, role]) for role in Role] for port in ports.addresses
+        ]
         print(f"{path[1:]:<58}", *(f"{'/'.join(both):<8}" for both in zip(*rows, strict=True)))
-    for (port, path, role), told in cells.items():
+    for (port, path, role), status in cells.items():
         if port == "router" and ".internal." in path:
-            assert told.startswith("UNIMPLEMENTED"), path  # A router serves no internal RPCs.
+            assert status.startswith("UNIMPLEMENTED"), path  # A router serves no internal RPCs.
             continue
-        refused = told.startswith("PERMISSION_DENIED") and NOT_FOR_ROLE in told
-        assert refused is (role not in TABLE[path]), (port, path, role, told)
+        denied = status.startswith("PERMISSION_DENIED") and ROLE_DENIAL_TEXT in status
+        assert denied is (role not in TABLE[path]), (port, path, role, status)
 
 
-def _cell(told: str) -> str:
-    if told.startswith("UNIMPLEMENTED"):
+def _format_cell(status: str) -> str:
+    if status.startswith("UNIMPLEMENTED"):
         return "-"
-    return "no" if NOT_FOR_ROLE in told else "yes"
+    return "no" if ROLE_DENIAL_TEXT in status else "yes"
 
 
-async def test_only_a_router_can_forward_a_principal(ports: Ports) -> None:
+async def test_only_a_router_can_forward_a_principal(ports: ServingPorts) -> None:
     """Only a router may call on behalf of another principal, and that principal's role is
     checked.
     """
     operator = (PRINCIPAL_KEY, "operator/admin")
     for role, name in NAMES.items():
         async with open_channel(ports.addresses["node"], Credentials(ports.certs, name)) as channel:
-            told = await answer(channel, SETTINGS, operator, within_s=REFUSAL_S)
-            assert ("may be set only by a router" not in told) is (role is Role.ROUTER), (
+            status = await probe_rpc(channel, SETTINGS, operator, within_s=DENIAL_TIMEOUT_S)
+            assert ("may be set only by a router" not in status) is (role is Role.ROUTER), (
                 role,
-                told,
+                status,
             )
             if role is Role.ROUTER:
-                assert "PERMISSION_DENIED" not in told
+                assert "PERMISSION_DENIED" not in status
                 for other in ("service/client", "nobody/x", ""):
-                    told = await answer(
-                        channel, SETTINGS, (PRINCIPAL_KEY, other), within_s=REFUSAL_S
+                    status = await probe_rpc(
+                        channel, SETTINGS, (PRINCIPAL_KEY, other), within_s=DENIAL_TIMEOUT_S
                     )
-                    assert told.startswith("PERMISSION_DENIED"), other
+                    assert status.startswith("PERMISSION_DENIED"), other
 
 
-async def test_invalid_certificates_cannot_connect(ports: Ports, tmp_path: Path) -> None:
+async def test_invalid_certificates_cannot_connect(ports: ServingPorts, tmp_path: Path) -> None:
     """Missing, expired and foreign certificates, and plaintext, are rejected on every port."""
     foreign = tmp_path / "foreign"
     authority.ensure(foreign, authority.names_of([1]))
@@ -133,23 +135,29 @@ async def test_invalid_certificates_cannot_connect(ports: Ports, tmp_path: Path)
         }
         for kind, channel in channels.items():
             async with channel:
-                told = await answer(channel, MAP)
-                assert told.split()[0] in {"UNAVAILABLE", "DEADLINE_EXCEEDED"}, (port, kind, told)
+                status = await probe_rpc(channel, MAP)
+                assert status.split()[0] in {"UNAVAILABLE", "DEADLINE_EXCEEDED"}, (
+                    port,
+                    kind,
+                    status,
+                )
 
 
-async def test_failed_handshake_is_logged(ports: Ports, capfd: pytest.CaptureFixture[str]) -> None:
+async def test_failed_handshake_is_logged(
+    ports: ServingPorts, capfd: pytest.CaptureFixture[str]
+) -> None:
     """A failed TLS handshake never reaches mailraft, but gRPC logs its cause on standard error."""
     roots = grpc.ssl_channel_credentials((ports.certs / "ca.pem").read_bytes())
     override = (("grpc.ssl_target_name_override", "mailraft"),)
     for address in ports.addresses.values():
         async with grpc.aio.secure_channel(address, roots, override) as channel:
-            await answer(channel, MAP)
-        told = capfd.readouterr().err
-        assert "Handshake failed" in told
-        assert "PEER_DID_NOT_RETURN_A_CERTIFICATE" in told
+            await probe_rpc(channel, MAP)
+        status = capfd.readouterr().err
+        assert "Handshake failed" in status
+        assert "PEER_DID_NOT_RETURN_A_CERTIFICATE" in status
 
 
-async def test_certificate_needs_exactly_one_role(ports: Ports, tmp_path: Path) -> None:
+async def test_certificate_needs_exactly_one_role(ports: ServingPorts, tmp_path: Path) -> None:
     """A signed certificate is rejected unless it has exactly one valid role (OU) and one name."""
     unit, name = NameOID.ORGANIZATIONAL_UNIT_NAME, NameOID.COMMON_NAME
     for subject in (
@@ -161,19 +169,23 @@ async def test_certificate_needs_exactly_one_role(ports: Ports, tmp_path: Path) 
         [(name, "x,OU=operator")],
         [(name, "x\\"), (name, ",OU=operator")],
     ):
-        shown = signed(ports.certs, tmp_path, subject)
+        credentials = sign_certificate(ports.certs, tmp_path, subject)
         for port, address in ports.addresses.items():
-            async with open_channel(address, shown) as channel:
-                told = await answer(channel, MAP, within_s=REFUSAL_S)
-            assert told.startswith("UNAUTHENTICATED"), (port, subject, told)
-            assert "needs one mailraft role" in told
-    shown = signed(ports.certs, tmp_path, [(unit, "service"), (name, "x,OU=operator")])
-    async with open_channel(ports.addresses["node"], shown) as channel:
-        told = await answer(channel, SETTINGS, within_s=REFUSAL_S)
-    assert f"the role service {NOT_FOR_ROLE}" in told
+            async with open_channel(address, credentials) as channel:
+                status = await probe_rpc(channel, MAP, within_s=DENIAL_TIMEOUT_S)
+            assert status.startswith("UNAUTHENTICATED"), (port, subject, status)
+            assert "needs one mailraft role" in status
+    credentials = sign_certificate(
+        ports.certs, tmp_path, [(unit, "service"), (name, "x,OU=operator")]
+    )
+    async with open_channel(ports.addresses["node"], credentials) as channel:
+        status = await probe_rpc(channel, SETTINGS, within_s=DENIAL_TIMEOUT_S)
+    assert f"the role service {ROLE_DENIAL_TEXT}" in status
 
 
-def signed(authority: Path, folder: Path, subject: list[tuple[x509.ObjectIdentifier, str]]) -> Any:
+def sign_certificate(
+    authority: Path, folder: Path, subject: list[tuple[x509.ObjectIdentifier, str]]
+) -> Any:
     """Return credentials with a certificate for an arbitrary subject, signed by the cluster's
     CA.
     """
@@ -192,14 +204,14 @@ def signed(authority: Path, folder: Path, subject: list[tuple[x509.ObjectIdentif
         .add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH]), critical=False)
         .sign(signer, hashes.SHA256())
     )
-    form = (Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+    key_format = (Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
     (folder / "strange.pem").write_bytes(certificate.public_bytes(Encoding.PEM))
-    (folder / "strange.key").write_bytes(key.private_bytes(*form))
+    (folder / "strange.key").write_bytes(key.private_bytes(*key_format))
     (folder / "ca.pem").write_bytes((authority / "ca.pem").read_bytes())
     return Credentials(folder, "strange")
 
 
-async def test_denials_and_operator_actions_are_audited(ports: Ports) -> None:
+async def test_denials_and_operator_actions_are_audited(ports: ServingPorts) -> None:
     """The audit log records the caller, method and reason, but nothing from the request."""
     request = account_pb2.GetAccountRequest(account_id="somebody@example.org").SerializeToString()
     for name, path, body in (
@@ -209,16 +221,16 @@ async def test_denials_and_operator_actions_are_audited(ports: Ports) -> None:
         async with open_channel(ports.addresses["node"], Credentials(ports.certs, name)) as channel:
             untyped: Any = channel
             with pytest.raises(grpc.aio.AioRpcError):
-                await untyped.unary_unary(path)(body, timeout=REFUSAL_S)
-    refused, allowed = ports.audited("node")[-2:]
-    assert (refused["outcome"], refused["caller"]) == ("refused", "auditor/auditor")
-    assert refused["method"] == "mailraft.v1.AccountService/GetAccount"
-    assert NOT_FOR_ROLE in refused["reason"]
+                await untyped.unary_unary(path)(body, timeout=DENIAL_TIMEOUT_S)
+    denied, allowed = ports.read_audit_log("node")[-2:]
+    assert (denied["outcome"], denied["caller"]) == ("refused", "auditor/auditor")
+    assert denied["method"] == "mailraft.v1.AccountService/GetAccount"
+    assert ROLE_DENIAL_TEXT in denied["reason"]
     assert (allowed["outcome"], allowed["caller"]) == ("allowed", "operator/admin")
     assert "somebody" not in (ports.folder / "node.audit.jsonl").read_text()
 
 
-async def test_operator_reads_are_audited(ports: Ports) -> None:
+async def test_operator_reads_are_audited(ports: ServingPorts) -> None:
     """An operator's message reads are audited in unary calls, streams and batches, on both ports.
 
     Reads by a service, and operator calls that return no message content, are not audited.
@@ -235,16 +247,16 @@ async def test_operator_reads_are_audited(ports: Ports) -> None:
         ("/mailraft.v1.BatchService/Execute", batch.SerializeToString()),
     )
     for port, address in ports.addresses.items():
-        before = len(ports.audited(port))
+        before = len(ports.read_audit_log(port))
         for name in ("client", "admin"):
             async with open_channel(address, Credentials(ports.certs, name)) as channel:
                 for path, request in calls:
-                    await answer(channel, path, request=request, within_s=REFUSAL_S)
-        found = ports.audited(port)[before:]
-        assert {(each["outcome"], each["caller"]) for each in found} == {
+                    await probe_rpc(channel, path, request=request, within_s=DENIAL_TIMEOUT_S)
+        entries = ports.read_audit_log(port)[before:]
+        assert {(each["outcome"], each["caller"]) for each in entries} == {
             ("allowed", "operator/admin")
         }
-        assert [each["method"].rpartition("/")[2] for each in found] == [
+        assert [each["method"].rpartition("/")[2] for each in entries] == [
             "GetMessage",
             "ListMessages",
             "SearchMessages",
@@ -265,7 +277,7 @@ ACCOUNT_TAKEOVER_CALLS = (
 
 @pytest.mark.parametrize(("name", "outcome"), [("gateway", "refused"), ("client", "allowed")])
 async def test_account_management_is_denied_or_audited(
-    ports: Ports, name: str, outcome: str
+    ports: ServingPorts, name: str, outcome: str
 ) -> None:
     """Account management is denied to a gateway and audited for a service, also inside a batch."""
     batch = batch_pb2.ExecuteRequest()
@@ -278,17 +290,19 @@ async def test_account_management_is_denied_or_audited(
         (ports.folder / f"{port}.audit.jsonl").touch()
         async with open_channel(address, Credentials(ports.certs, name)) as channel:
             for path, request in calls.items():
-                before = len(ports.audited(port))
-                response = await answer(channel, path, request=request, within_s=REFUSAL_S)
-                assert (NOT_FOR_ROLE in response) is (outcome == "refused"), (port, path)
-                [line] = ports.audited(port)[before:]
+                before = len(ports.read_audit_log(port))
+                response = await probe_rpc(
+                    channel, path, request=request, within_s=DENIAL_TIMEOUT_S
+                )
+                assert (ROLE_DENIAL_TEXT in response) is (outcome == "refused"), (port, path)
+                [line] = ports.read_audit_log(port)[before:]
                 assert (line["outcome"], line["caller"].partition("/")[2]) == (outcome, name)
 
 
 async def test_old_role_names_are_accepted() -> None:
     """Certificates with the old role names "client" and "admin" keep their permissions."""
-    assert role_of("client") is Role.SERVICE
-    assert role_of("admin") is Role.OPERATOR
-    assert role_of("root") is None
+    assert parse_role("client") is Role.SERVICE
+    assert parse_role("admin") is Role.OPERATOR
+    assert parse_role("root") is None
     assert str(Principal(Role.SERVICE, "imap")) == "service/imap"
     assert issubclass(errors.MethodNotAllowedError, errors.PermissionDeniedError)

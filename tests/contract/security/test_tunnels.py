@@ -15,7 +15,7 @@ from mailraft.wire import errors
 from mailraft.wire.credentials import Credentials, open_channel
 from mailraft.wire.server.access import TABLE, Role
 from mailraft.wire.server.callers import CallerLimits
-from two_ports import Ports, methods, serving
+from two_ports import ServingPorts, methods, serve_node_and_router
 
 pytestmark = [
     pytest.mark.asyncio(loop_scope="module"),
@@ -24,20 +24,24 @@ pytestmark = [
 ]
 
 GET = "/mailraft.v1.MessageService/GetMessage"
-OF_ANOTHER = message_service_pb2.GetMessageRequest(account_id="board-ada").SerializeToString()
+OTHER_ACCOUNT_REQUEST = message_service_pb2.GetMessageRequest(
+    account_id="board-ada"
+).SerializeToString()
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def ports(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Ports]:
+async def ports(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[ServingPorts]:
     """Start a node and a router, and issue a certificate that is limited to some accounts."""
-    async with serving(tmp_path_factory.mktemp("tunnel")) as both:
+    async with serve_node_and_router(tmp_path_factory.mktemp("tunnel")) as both:
         authority.issue(both.certs, "team", Role.SERVICE, accounts=["team-*"])
         yield both
 
 
-async def carried(ports: Ports, port: str, name: str, *calls: tuple[str, bytes]) -> list[Any]:
+async def call_through_tunnel(
+    ports: ServingPorts, port: str, name: str, *calls: tuple[str, bytes]
+) -> list[Any]:
     """Send calls one at a time through one tunnel, and return each call's error class or None."""
-    found = []
+    error_classes = []
     async with open_channel(ports.addresses[port], Credentials(ports.certs, name)) as channel:
         stub: Any = tunnel_pb2_grpc.TunnelServiceStub(channel)
         stream = stub.Tunnel()
@@ -45,11 +49,11 @@ async def carried(ports: Ports, port: str, name: str, *calls: tuple[str, bytes])
         for path, request in calls:
             await stream.write(tunnel_pb2.TunnelRequest(method=path, request=request))
             error = (await stream.read()).error
-            found.append(type(errors.from_status(error)) if error.code else None)
-    return found
+            error_classes.append(type(errors.from_status(error)) if error.code else None)
+    return error_classes
 
 
-async def test_tunnel_carries_only_allowed_unary_calls(ports: Ports, port: str) -> None:
+async def test_tunnel_carries_only_allowed_unary_calls(ports: ServingPorts, port: str) -> None:
     """A tunnel accepts only the unary public RPCs of the caller's role, which then fail at
     parsing.
     """
@@ -62,17 +66,25 @@ async def test_tunnel_carries_only_allowed_unary_calls(ports: Ports, port: str) 
         else:
             allowed = Role.SERVICE in TABLE[path]
             expected[path] = errors.BadFieldError if allowed else errors.MethodNotAllowedError
-    found = await carried(ports, port, "client", *((path, b"\xff") for path in expected))
-    assert dict(zip(expected, found, strict=True)) == expected
+    error_classes = await call_through_tunnel(
+        ports, port, "client", *((path, b"\xff") for path in expected)
+    )
+    assert dict(zip(expected, error_classes, strict=True)) == expected
 
 
-async def test_tunneled_calls_are_account_checked_and_audited(ports: Ports, port: str) -> None:
+async def test_tunneled_calls_are_account_checked_and_audited(
+    ports: ServingPorts, port: str
+) -> None:
     """A denial and an operator's read in a tunnel are audited under the name of the inner
     method.
     """
-    assert await carried(ports, port, "team", (GET, OF_ANOTHER)) == [errors.AccountNotAllowedError]
-    await carried(ports, port, "admin", (GET, OF_ANOTHER))
-    lines = [(each["caller"], each["method"], each["outcome"]) for each in ports.audited(port)]
+    assert await call_through_tunnel(ports, port, "team", (GET, OTHER_ACCOUNT_REQUEST)) == [
+        errors.AccountNotAllowedError
+    ]
+    await call_through_tunnel(ports, port, "admin", (GET, OTHER_ACCOUNT_REQUEST))
+    lines = [
+        (each["caller"], each["method"], each["outcome"]) for each in ports.read_audit_log(port)
+    ]
     assert lines[-2:] == [
         ("service/team", GET[1:], "refused"),
         ("operator/admin", GET[1:], "allowed"),
@@ -85,5 +97,8 @@ async def test_tunneled_calls_are_rate_limited(tmp_path: Path, port: str) -> Non
     """
     batch = batch_pb2.ExecuteRequest(items=[batch_pb2.BatchItem()] * 256).SerializeToString()
     call = "/mailraft.v1.BatchService/Execute", batch
-    async with serving(tmp_path, CallerLimits(calls_per_s=2)) as limited:
-        assert await carried(limited, port, "client", call, call) == [None, errors.RateLimitedError]
+    async with serve_node_and_router(tmp_path, CallerLimits(calls_per_s=2)) as limited:
+        assert await call_through_tunnel(limited, port, "client", call, call) == [
+            None,
+            errors.RateLimitedError,
+        ]

@@ -10,30 +10,32 @@ from typing import Any, NoReturn, cast
 import grpc
 from google.protobuf import message_factory
 from google.protobuf.descriptor import MethodDescriptor
-from tests.sim.disasters.cluster import Cluster
-from tests.sim.disasters.nodes import Node
+from tests.sim.disasters.cluster import SimulatedCluster
+from tests.sim.disasters.nodes import SimulatedNode
 
 from mailraft.client import AsyncClient
-from mailraft.cluster.backup.nodes import Nodes
+from mailraft.cluster.backup.nodes import BackupNodeClient
 from mailraft.internal.v1 import backup_service_pb2 as pb
-from mailraft.node.services.base import Call, Handler, to_error
-from mailraft.node.services.register import services_of
+from mailraft.node.services.base import Handler, HandlerCall, to_error
+from mailraft.node.services.register import create_services
 from mailraft.v1 import cluster_pb2, common_pb2, delivery_pb2
 from mailraft.wire import bodies
 from mailraft.wire.credentials import Insecure
 
 _END: Any = object()
-Before = Callable[[], Awaitable[None]]  # a hook that is awaited before each call and may raise
+BeforeCallHook = Callable[
+    [], Awaitable[None]
+]  # a hook that is awaited before each call and may raise
 
 
-async def nothing() -> None:
+async def no_op_hook() -> None:
     """Do nothing. This is the default hook before each call."""
 
 
-class Client(AsyncClient):
+class SimulatedClient(AsyncClient):
     """A client of the simulated cluster, without routing, retries or batching."""
 
-    def __init__(self, cluster: Cluster, before: Before = nothing) -> None:
+    def __init__(self, cluster: SimulatedCluster, before: BeforeCallHook = no_op_hook) -> None:
         super().__init__("127.0.0.1:1", insecure=True)
         self._transport = cast("Any", _Transport(cluster, before))
 
@@ -42,12 +44,12 @@ class _Transport:
     dictionary = bodies.NO_DICTIONARY
     abort_on_close = trace = nullcontext
 
-    def __init__(self, cluster: Cluster, before: Before) -> None:
+    def __init__(self, cluster: SimulatedCluster, before: BeforeCallHook) -> None:
         self.dispatcher = self
         self._shards, self._before = cluster, before
         self._methods: dict[str, tuple[MethodDescriptor, Handler]] = {
             method.input_type.full_name: (method, service.handlers[method.name])
-            for service in services_of(
+            for service in create_services(
                 cast("Any", cluster), cast("Any", None), "simulated", asyncio.Event()
             )
             for method in service.descriptor.methods
@@ -58,7 +60,7 @@ class _Transport:
         await self._before()
         method, handle = self._methods[request.DESCRIPTOR.full_name]
         # The simulation completes all work immediately, so anything still pending has timed out.
-        call = Call(cast("Any", self._shards), self._shards.now_s())
+        call = HandlerCall(cast("Any", self._shards), self._shards.now_s())
         try:
             reply = await handle(request, call)
         except Exception as error:  # noqa: BLE001 - as behind gRPC
@@ -79,48 +81,48 @@ class _Transport:
         return reply.results[0]
 
 
-class BackupNodes(Nodes):
+class BackupNodes(BackupNodeClient):
     """The backup code's access to a simulated cluster: the BackupService of each running node."""
 
-    def __init__(self, cluster: Cluster) -> None:
-        async def look() -> cluster_pb2.ClusterMap:
+    def __init__(self, cluster: SimulatedCluster) -> None:
+        async def fetch_map() -> cluster_pb2.ClusterMap:
             return cluster.map()
 
-        super().__init__(cluster.map(), Insecure(), look)
+        super().__init__(cluster.map(), Insecure(), fetch_map)
         self._cluster = cluster
 
-    def _stub(self, node: int) -> Any:
+    def _get_stub(self, node: int) -> Any:
         return _Stub(self._cluster, node)
 
 
 class _Stub:
     """A BackupService stub that calls a simulated node directly."""
 
-    def __init__(self, cluster: Cluster, number: int) -> None:
+    def __init__(self, cluster: SimulatedCluster, number: int) -> None:
         self._cluster, self._number = cluster, number
 
-    def ReadShard(self, request: pb.ReadShardRequest, timeout: float) -> _Reading:
-        responses = self._node().backup.ReadShard(request, context())
-        return _Reading(cast("AsyncGenerator[Any, None]", responses))
+    def ReadShard(self, request: pb.ReadShardRequest, timeout: float) -> _ResponseStream:
+        responses = self._node().backup.ReadShard(request, make_context())
+        return _ResponseStream(cast("AsyncGenerator[Any, None]", responses))
 
-    def ReadLog(self, request: pb.ReadLogRequest, timeout: float) -> _Reading:
-        responses = self._node().backup.ReadLog(request, context())
-        return _Reading(cast("AsyncGenerator[Any, None]", responses))
+    def ReadLog(self, request: pb.ReadLogRequest, timeout: float) -> _ResponseStream:
+        responses = self._node().backup.ReadLog(request, make_context())
+        return _ResponseStream(cast("AsyncGenerator[Any, None]", responses))
 
     def ReadContents(self, request: pb.ReadContentsRequest, timeout: float) -> AsyncIterator[Any]:
-        return self._node().backup.ReadContents(request, context())
+        return self._node().backup.ReadContents(request, make_context())
 
     async def CreateRestored(self, request: pb.CreateRestoredRequest, timeout: float) -> Any:
-        return await self._node().backup.CreateRestored(request, context())
+        return await self._node().backup.CreateRestored(request, make_context())
 
-    def _node(self) -> Node:
+    def _node(self) -> SimulatedNode:
         node = self._cluster.nodes.get(self._number)
         if node is None or not node.up:
-            raise _failed(grpc.StatusCode.UNAVAILABLE, f"n{self._number} is down")
+            raise _make_rpc_error(grpc.StatusCode.UNAVAILABLE, f"n{self._number} is down")
         return node
 
 
-class _Reading:
+class _ResponseStream:
     """A fake server-streaming call whose responses are read one at a time."""
 
     def __init__(self, responses: AsyncGenerator[Any, None]) -> None:
@@ -137,20 +139,22 @@ class _Reading:
 
     def cancel(self) -> None:
         """Cancel the call. The server side is closed asynchronously, as with gRPC."""
-        self._ending = asyncio.ensure_future(self._responses.aclose())
+        self._close_task = asyncio.ensure_future(self._responses.aclose())
 
 
 class _Context:
     async def abort(self, code: grpc.StatusCode, details: str = "", trailing: Any = ()) -> NoReturn:
-        raise _failed(code, details, trailing)
+        raise _make_rpc_error(code, details, trailing)
 
 
-def context() -> Any:
+def make_context() -> Any:
     """Return a fake gRPC servicer context."""
     return _Context()
 
 
-def _failed(code: grpc.StatusCode, details: str, trailing: Any = ()) -> grpc.aio.AioRpcError:
+def _make_rpc_error(
+    code: grpc.StatusCode, details: str, trailing: Any = ()
+) -> grpc.aio.AioRpcError:
     return grpc.aio.AioRpcError(
         code, grpc.aio.Metadata(), grpc.aio.Metadata(*trailing), details, debug_error_string=""
     )

@@ -12,13 +12,13 @@ from mailraft.client.ids import request_ids
 START_MS = 1_800_000_000_000
 
 
-class Clock:
+class SimulatedWallClock:
     """A wall clock that advances only when the simulation changes it."""
 
     def __init__(self) -> None:
         self.now_ms = START_MS
 
-    def pass_ms(self, for_ms: int) -> None:
+    def advance_ms(self, for_ms: int) -> None:
         self.now_ms += for_ms
 
     def _time_ns(self) -> int:
@@ -28,7 +28,7 @@ class Clock:
         return self.now_ms / 1000
 
     @contextmanager
-    def everywhere(self) -> Iterator[None]:
+    def patch_system_time(self) -> Iterator[None]:
         """Patch the system's wall clock to return this time. Monotonic clocks keep running."""
         with (
             mock.patch.object(time, "time_ns", self._time_ns),

@@ -16,22 +16,22 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from random import Random
 
-from tests.sim.disasters.clock import Clock
-from tests.sim.disasters.nodes import GROUP, Node, View
+from tests.sim.disasters.clock import SimulatedWallClock
+from tests.sim.disasters.nodes import GROUP, FakeClusterView, SimulatedNode
 
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.common.interfaces import (
     AppendEntries,
     CompactLog,
     Configuration,
-    EndAmnesia,
+    EndRejoin,
     Entry,
     EntryKind,
     GroupId,
     InstallSnapshot,
     LogBase,
     TruncateLog,
-    node_of,
+    get_node_number,
     replica_id,
 )
 from mailraft.node.engine.records import encode_configuration
@@ -41,10 +41,10 @@ from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors, feature_levels
 from mailraft.wire.slots import SLOTS
 
-ALL = 1 << 40  # a byte limit that is never reached
+NO_BYTE_LIMIT = 1 << 40  # a byte limit that is never reached
 
 
-class Cluster:
+class SimulatedCluster:
     """One shard on `size` nodes. It implements the services' Shards interface as the leader."""
 
     node_name = "n1"
@@ -54,70 +54,72 @@ class Cluster:
         self,
         name: str,
         folder: Path,
-        clock: Clock,
-        chance: Random,
+        clock: SimulatedWallClock,
+        rng: Random,
         *,
         size: int = 3,
         proposed: Callable[[int, int], None] = lambda *_: None,
-        applied: Callable[[Node, Entry], None] = lambda *_: None,
+        applied: Callable[[SimulatedNode, Entry], None] = lambda *_: None,
     ) -> None:
         """Start the nodes and elect a leader.
 
         `proposed` is called with the index and term of each command, and `applied` with each entry
         that a leader applies.
         """
-        self.id, self.clock, self.chance = name, clock, chance
-        self._folder = folder
-        self._told_proposed, self._told_applied = proposed, applied
+        self.id, self.clock, self.rng = name, clock, rng
+        self._directory = folder
+        self._on_proposed, self._on_applied = proposed, applied
         self.epoch = 1
-        self.leader: Node | None = None
+        self.leader: SimulatedNode | None = None
         self.configuration = Configuration(1, tuple(replica_id(n, 1) for n in range(1, size + 1)))
-        self.nodes: dict[int, Node] = {}
-        self.unreached: set[int] = set()  # members that are currently unreachable
+        self.nodes: dict[int, SimulatedNode] = {}
+        self.unreachable: set[int] = set()  # members that are currently unreachable
         for number in range(1, size + 1):
             self._add(number)
-        self.cluster = View(self.nodes[1])
+        self.cluster = FakeClusterView(self.nodes[1])
         self.elect()
 
     # ---- members
 
-    def members(self) -> list[Node]:
+    def members(self) -> list[SimulatedNode]:
         """Return the nodes of the current configuration that have not been permanently lost."""
-        numbers = [node_of(each) for each in self.configuration.voters]
+        numbers = [get_node_number(each) for each in self.configuration.voters]
         return [self.nodes[number] for number in numbers if number in self.nodes]
 
     @property
     def serves(self) -> bool:
         """Whether the shard has a leader that can reach a majority."""
-        able = [each for each in self.members() if self._takes_part(each)]
-        return self.leader is not None and self._is_majority(able)
+        participants = [each for each in self.members() if self._is_participating(each)]
+        return self.leader is not None and self._is_majority(participants)
 
     def elect(self) -> bool:
         """Elect a node whose log is at least as up to date as a majority's; return success."""
         self.leader = None
-        able = [each for each in self.members() if self._takes_part(each)]
-        if not self._is_majority(able):
+        participants = [each for each in self.members() if self._is_participating(each)]
+        if not self._is_majority(participants):
             return False
-        ends = [each.log_end for each in able]
-        fit = [
-            each for each in able if self._is_majority([end for end in ends if end <= each.log_end])
+        log_ends = [each.log_end for each in participants]
+        candidates = [
+            each
+            for each in participants
+            if self._is_majority([end for end in log_ends if end <= each.log_end])
         ]
-        self.leader = leader = self.chance.choice(fit)
-        term = 1 + max(each.state.hard_state.term for each in able)
-        for each in able:
+        self.leader = leader = self.rng.choice(candidates)
+        term = 1 + max(each.state.hard_state.term for each in participants)
+        for each in participants:
             each.follow(term, leader)
         self._append(EntryKind.NOOP)
-        self.settle_down()
+        self.replicate_to_all()
         return True
 
-    def settle_down(self) -> None:
+    def replicate_to_all(self) -> None:
         """Replicate the committed entries to every reachable member."""
         if self.leader is not None:
             for each in self.members():
-                if each is not self.leader and self._takes_part(each):
-                    self.feed(each)
+                if each is not self.leader and self._is_participating(each):
+                    self.replicate_to(each)
 
-    def feed(self, node: Node, upto: int = 0) -> None:
+    def replicate_to(self, node: SimulatedNode, upto: int = 0) -> None:
         """Send a member its missing entries, up to the index `upto` if that is nonzero."""
         leader = self.leader
         assert leader is not None
@@ -132,12 +134,12 @@ class Cluster:
         if at < end:
             node.store.write([TruncateLog(GROUP, at + 1)])
         if at < (upto or last):
-            entries = leader.store.log(GROUP).entries(at + 1, upto or last, ALL)
+            entries = leader.store.log(GROUP).entries(at + 1, upto or last, NO_BYTE_LIMIT)
             node.store.write([AppendEntries(GROUP, tuple(entries))])
         node.store.flush()
         node.apply(min(leader.commit, node.store.log_range(GROUP)[1]))
 
-    def refill(self, node: Node, share: float) -> None:
+    def refill(self, node: SimulatedNode, share: float) -> None:
         """Send a rejoining member the fraction `share` of its missing entries.
 
         The member becomes a voter again once it has caught up.
@@ -145,12 +147,12 @@ class Cluster:
         assert self.leader is not None
         last = self.leader.commit
         at = node.applied
-        self.feed(node, upto=at + max(1, round((last - at) * share)) if at < last else 0)
-        if node.applied >= last and not node.remembers:
-            node.store.write([EndAmnesia(GROUP)])
+        self.replicate_to(node, upto=at + max(1, round((last - at) * share)) if at < last else 0)
+        if node.applied >= last and not node.is_voting:
+            node.store.write([EndRejoin(GROUP)])
             node.store.flush()
 
-    def lose(self, nodes: Iterable[Node]) -> None:
+    def lose(self, nodes: Iterable[SimulatedNode]) -> None:
         """Destroy the nodes permanently, together with their disks."""
         for each in nodes:
             each.crash()
@@ -159,7 +161,7 @@ class Cluster:
             if each is self.leader:
                 self.leader = None
 
-    def forced(self, node: Node) -> None:
+    def adopt_forced_replica(self, node: SimulatedNode) -> None:
         """Adopt the configuration of a forced replica, update the cluster map and elect it."""
         stored = node.store.load(GROUP)
         known = stored.configurations[-1][1] if stored.configurations else None
@@ -178,7 +180,7 @@ class Cluster:
         self.epoch += 1
         for number in numbers:
             self._add(number)
-            self.feed(self.nodes[number])
+            self.replicate_to(self.nodes[number])
         payload = encode_configuration(self.configuration).SerializeToString()
         self._append(EntryKind.CONFIGURATION, payload)
 
@@ -191,30 +193,34 @@ class Cluster:
                 each.store.write([CompactLog(GROUP, base)])
 
     def _add(self, number: int) -> None:
-        node = self.nodes[number] = Node(self, number, self._folder / f"{self.id}-n{number}")
+        node = self.nodes[number] = SimulatedNode(
+            self, number, self._directory / f"{self.id}-n{number}"
+        )
         node.start()
 
-    def _takes_part(self, node: Node) -> bool:
-        return node.number not in self.unreached and node.remembers
+    def _is_participating(self, node: SimulatedNode) -> bool:
+        return node.number not in self.unreachable and node.is_voting
 
-    def _is_majority(self, some: list[object] | list[Node] | list[tuple[int, int]]) -> bool:
-        return len(some) > len(self.configuration.voters) // 2
+    def _is_majority(
+        self, nodes: list[object] | list[SimulatedNode] | list[tuple[int, int]]
+    ) -> bool:
+        return len(nodes) > len(self.configuration.voters) // 2
 
     # ---- the log
 
-    def take(self, node: Node) -> None:
+    def process_requests(self, node: SimulatedNode) -> None:
         """Process the pending proposals and read requests of a node's replica."""
         replica = node.replica
         while (entry := replica.next_entry()) is not None:
             index, term = self._append(entry.kind, entry.payload, entry.bodies, entry.token)
             assert index, term
         while (token := replica.next_read()) is not None:
-            if self.leader is None or not self.serves or not self._takes_part(node):
-                replica.read_refused(token)
+            if self.leader is None or not self.serves or not self._is_participating(node):
+                replica.on_read_rejected(token)
                 continue
             if node is not self.leader:
-                self.feed(node)
-            replica.read_ready(token, self.leader.commit)
+                self.replicate_to(node)
+            replica.on_read_index(token, self.leader.commit)
 
     def _append(
         self, kind: EntryKind, payload: bytes = b"", bodies: tuple[bytes, ...] = (), token: int = 0
@@ -226,21 +232,21 @@ class Cluster:
         leader.store.write([AppendEntries(GROUP, (entry,))])
         leader.store.flush()
         if kind is EntryKind.COMMAND:
-            self._told_proposed(index, term)
+            self._on_proposed(index, term)
         if token:
-            leader.replica.placed(token, index, term)
+            leader.replica.on_appended(token, index, term)
         holders = [leader]
         for each in self.members():
-            if each is not leader and self._takes_part(each):
-                self.feed(each)
+            if each is not leader and self._is_participating(each):
+                self.replicate_to(each)
                 holders.append(each)
         if self._is_majority(holders):
             leader.apply(index)
         return index, term
 
-    def has_applied(self, node: Node, entry: Entry) -> None:
+    def notify_applied(self, node: SimulatedNode, entry: Entry) -> None:
         if node is self.leader:
-            self._told_applied(node, entry)
+            self._on_applied(node, entry)
 
     # ---- the Shards interface --------------------------------------------------------------------
 
@@ -273,31 +279,31 @@ class Cluster:
 
     def map(self) -> cluster_pb2.ClusterMap:
         """Return the cluster map that the meta group would maintain."""
-        found = cluster_pb2.ClusterMap(
+        cluster_map = cluster_pb2.ClusterMap(
             cluster_id=self.id,
             epoch=self.epoch,
             slot_count=SLOTS,
             slots=[cluster_pb2.SlotRange(first_slot=0, last_slot=SLOTS - 1, shard=GROUP)],
             feature_level=feature_levels.LEVEL,
         )
-        shard = found.shards.add(id=GROUP, configuration_version=self.configuration.version)
+        shard = cluster_map.shards.add(id=GROUP, configuration_version=self.configuration.version)
         for each in self.configuration.voters:
-            found.nodes.add(id=node_of(each), name=f"n{node_of(each)}")
+            cluster_map.nodes.add(id=get_node_number(each), name=f"n{get_node_number(each)}")
             shard.replicas.add(
-                replica_id=each, node_id=node_of(each), role=cluster_pb2.REPLICA_ROLE_VOTER
+                replica_id=each, node_id=get_node_number(each), role=cluster_pb2.REPLICA_ROLE_VOTER
             )
         if self.leader is not None:
             shard.leader.node_id = self.leader.number
             shard.leader.replica_id = self.leader.replica.replica
-        return found
+        return cluster_map
 
 
-def _send_snapshot(leader: Node, node: Node) -> None:
+def _send_snapshot(leader: SimulatedNode, node: SimulatedNode) -> None:
     """Transfer a snapshot atomically. The rest of tests/sim covers interrupted transfers."""
     source = leader.store.snapshot(GROUP)
     packs = list(source.packs())
     assert source.totals is not None
-    generation = node.store.burn_generation(GROUP)
+    generation = node.store.reserve_generation(GROUP)
     node.store.flush()
     sink = node.store.receive(GROUP, generation)
     for pack in packs:
@@ -306,4 +312,4 @@ def _send_snapshot(leader: Node, node: Node) -> None:
     applied = source.applied
     base = LogBase(applied.index, applied.term, leader.cluster.configuration)
     node.store.write([InstallSnapshot(GROUP, generation, base, applied.digest)])
-    node.replica.restored(node.store.view(GROUP), applied.index)
+    node.replica.on_snapshot_installed(node.store.view(GROUP), applied.index)

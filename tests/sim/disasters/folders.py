@@ -26,33 +26,33 @@ _NAME = "rows"
 _rows: dict[str, MemoryBackend] = {}
 
 
-class FolderBackend(MemoryBackend):
+class DirectoryMemoryBackend(MemoryBackend):
     """A replacement for RocksBackend that reopens the rows last flushed at the same path."""
 
     def __init__(self, path: Path, _options: object = None, *, read_only: bool = False) -> None:
         super().__init__()
         name = path / _NAME
         if name.exists():
-            self._take(_rows[name.read_text()].after_crash(0))
+            self._adopt_rows(_rows[name.read_text()].after_crash(0))
         if not read_only:
-            self._keep(path)
+            self._register(path)
 
     def copy_to(self, path: Path) -> None:
-        copy = FolderBackend(path)
-        copy._take(self.after_crash(self.unflushed_bytes))
+        copy = DirectoryMemoryBackend(path)
+        copy._adopt_rows(self.after_crash(self.unflushed_bytes))
 
-    def _take(self, found: MemoryBackend) -> None:
-        self.live, self.durable = found.live, found.durable
-        self._sequence = self._durable_sequence = found._sequence
+    def _adopt_rows(self, source: MemoryBackend) -> None:
+        self.live, self.durable = source.live, source.durable
+        self._sequence = self._durable_sequence = source._sequence
 
-    def _keep(self, path: Path) -> None:
+    def _register(self, path: Path) -> None:
         path.mkdir(parents=True, exist_ok=True)
         number = str(len(_rows))
         _rows[number] = self
         (path / _NAME).write_text(number)
 
 
-async def _read(database: Path, *which: str) -> AsyncGenerator[tuple[int, bytes], None]:
+async def _read(database: Path, *selection: str) -> AsyncGenerator[tuple[int, bytes], None]:
     """Read a quarantined store as the repair code does, but without starting a subprocess."""
     frames: list[tuple[int, bytes]] = []
     kept = KeptStore(database)
@@ -60,8 +60,8 @@ async def _read(database: Path, *which: str) -> AsyncGenerator[tuple[int, bytes]
     def write(kind: int, data: bytes) -> None:
         frames.append((kind, data))
 
-    if which:
-        copy_reader.send(kept, int(which[0]), int(which[1]), write)
+    if selection:
+        copy_reader.send(kept, int(selection[0]), int(selection[1]), write)
     else:
         copy_reader.survey(kept, write)
     for each in frames:
@@ -69,14 +69,14 @@ async def _read(database: Path, *which: str) -> AsyncGenerator[tuple[int, bytes]
 
 
 @contextmanager
-def in_memory() -> Iterator[Path]:
+def use_memory_stores() -> Iterator[Path]:
     """Yield a temporary directory for one history; stores opened meanwhile are held in memory."""
     parent = MEMORY if MEMORY.is_dir() else None
     _rows.clear()
     with (
         tempfile.TemporaryDirectory(prefix="mailraft-disasters-", dir=parent) as name,
-        mock.patch.object(store, "RocksBackend", FolderBackend),
-        mock.patch.object(kept_store, "RocksBackend", FolderBackend),
+        mock.patch.object(store, "RocksBackend", DirectoryMemoryBackend),
+        mock.patch.object(kept_store, "RocksBackend", DirectoryMemoryBackend),
         mock.patch.object(copies, "_read", _read),
     ):
         yield Path(name)

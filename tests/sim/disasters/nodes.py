@@ -19,55 +19,60 @@ from mailraft.node.common.interfaces import (
     Peer,
     ReplicaId,
     SaveHardState,
-    node_of,
+    get_node_number,
 )
 from mailraft.node.consensus.messages import GroupStatus
-from mailraft.node.consensus.quorum_reads import Position
+from mailraft.node.consensus.quorum_reads import ReplicaPosition
 from mailraft.node.engine.files import quarantine
 from mailraft.node.engine.groups import GroupState
 from mailraft.node.engine.options import StoreOptions
 from mailraft.node.recovery.service import RecoveryService
-from mailraft.node.repair.copies import Copies
-from mailraft.node.repair.rebuild import FileDamage, open_store
-from mailraft.node.repair.repairs import WHOLE_LOOKS, Repairs
+from mailraft.node.repair.copies import KeptCopies
+from mailraft.node.repair.rebuild import FileDamageHandler, open_store
+from mailraft.node.repair.repairs import COMPLETE_CHECKS, RepairManager
 from mailraft.node.replica.shard import Leadership, Replica
-from mailraft.node.runtime.hosting import Hosting
+from mailraft.node.runtime.hosting import ReplicaManager
 from mailraft.node.runtime.loop import now_s
 
 if TYPE_CHECKING:
-    from tests.sim.disasters.cluster import Cluster
+    from tests.sim.disasters.cluster import SimulatedCluster
 
 GROUP = 1
 SILENT_S = 3600.0  # the reported time since the last leader contact if there is no leader
 
 
-class Node:
+class SimulatedNode:
     """A simulated node. It serves once started, and its data directory survives crashes."""
 
-    def __init__(self, cluster: Cluster, number: int, folder: Path) -> None:
+    def __init__(self, cluster: SimulatedCluster, number: int, folder: Path) -> None:
         self.cluster, self.number, self.folder = cluster, number, folder
         self.up = False
-        self.set_aside_end = 0, 0  # The last (term, index) of the most recently quarantined log.
+        self.quarantined_log_end = (
+            0,
+            0,
+        )  # The last (term, index) of the most recently quarantined log.
         self.commit = 0  # the highest commit index that this node knows of
         # The replicas in the cluster map that this data directory has already seen.
-        self.adopted: set[ReplicaId] = set()
+        self.adopted_replicas: set[ReplicaId] = set()
         self.replicas: dict[GroupId, Replica] = {}
 
     # ---- lifecycle -------------------------------------------------------------------------------
 
     def start(self) -> None:
         """Open the store and host the replicas in the same way as NodeServer.start."""
-        view: Any = View(self)
+        view: Any = FakeClusterView(self)
         others: Any = self
-        self.copies = Copies(self.folder)
+        self.copies = KeptCopies(self.folder)
         self.store = open_store(self.folder, view, StoreOptions())
-        rebuilds = quarantine.kept(self.folder) is not None
-        runtime: Any = Turns(self)
+        rebuilds = quarantine.read_reason(self.folder) is not None
+        runtime: Any = FakeRuntime(self)
         self.replicas = runtime.replicas
-        self.hosting = Hosting(view, runtime, rebuilds=rebuilds)
+        self.hosting = ReplicaManager(view, runtime, rebuilds=rebuilds)
         self.hosting.start()
-        files = FileDamage(self.folder, view, lambda _: None)
-        self.repairs = Repairs(self.folder, view, runtime, self.hosting, others, self.copies, files)
+        files = FileDamageHandler(self.folder, view, lambda _: None)
+        self.repairs = RepairManager(
+            self.folder, view, runtime, self.hosting, others, self.copies, files
+        )
         self.recovery = RecoveryService(view, runtime, self.hosting, self.copies, "simulated")
         self.backup = BackupService(cast("Any", self.cluster), runtime, lambda: 0.0)
         self.commit = self.applied
@@ -79,10 +84,10 @@ class Node:
         for replica in self.replicas.values():
             replica.stop("the node is down")
 
-    async def look_after_repairs(self) -> None:
+    async def run_repairs(self) -> None:
         """Run enough repair passes for the node to confirm that its replicas are intact."""
-        for _ in range(WHOLE_LOOKS + 1):
-            await self.repairs.turn()
+        for _ in range(COMPLETE_CHECKS + 1):
+            await self.repairs.run_round()
 
     # ---- the node's replica ----------------------------------------------------------------------
 
@@ -106,9 +111,9 @@ class Node:
         return self.up and GROUP in self.replicas and not self.replica.stopped
 
     @property
-    def remembers(self) -> bool:
+    def is_voting(self) -> bool:
         """Whether the replica is running and not rejoining, so it votes and counts for commits."""
-        return self.serves and not self.state.birth.amnesic
+        return self.serves and not self.state.metadata.rejoining
 
     @property
     def state(self) -> GroupState:
@@ -116,34 +121,34 @@ class Node:
         return self.store._state(GROUP)
 
     def term_at(self, index: int) -> int | None:
-        base = self.state.birth.base
+        base = self.state.metadata.base
         return base.term if index == base.index else self.store.log(GROUP).term(index)
 
-    def follow(self, term: int, leader: Node) -> None:
+    def follow(self, term: int, leader: SimulatedNode) -> None:
         """Enter `term` under the given leader."""
         if self.state.hard_state.term < term:
-            vote = leader.replica.replica if self.remembers else 0
+            vote = leader.replica.replica if self.is_voting else 0
             self.store.write([SaveHardState(GROUP, HardState(term, vote))])
         leading = leader is self
-        self.replica.lead(Leadership(leader.replica.replica, term, leading))
+        self.replica.set_leadership(Leadership(leader.replica.replica, term, leading))
 
     def apply(self, upto: int) -> None:
         """Apply the committed entries up to `upto`, as the runtime does."""
         self.commit = max(self.commit, upto)
         while self.applied < upto:
             for entry in self.store.log(GROUP).entries(self.applied + 1, upto, 1 << 20):
-                done = self.replica.machine.apply(self.replica.view, entry)
-                write = ApplyWrite(GROUP, entry.index, entry.term, done.effects)
+                result = self.replica.machine.apply(self.replica.view, entry)
+                write = ApplyWrite(GROUP, entry.index, entry.term, result.effects)
                 self.store.write([write])
-                self.replica.applied(entry, done)
-                self.cluster.has_applied(self, entry)
+                self.replica.on_applied(entry, result)
+                self.cluster.notify_applied(self, entry)
 
     # ---- the DigestExchange interface ------------------------------------------------------------
 
     def is_served(self, _group: GroupId) -> bool:
         return self.cluster.leader is not None
 
-    async def turn(self) -> None:
+    async def run_round(self) -> None:
         """Do nothing, because the simulation queries the other replicas directly."""
 
     def others_serving(self, _group: GroupId) -> frozenset[ReplicaId]:
@@ -154,10 +159,10 @@ class Node:
         )
 
 
-class View:
+class FakeClusterView:
     """A fake ClusterView in which all nodes see each cluster map change at the same time."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: SimulatedNode) -> None:
         self._node = node
         self.cluster_id, self.node = node.cluster.id, node.number
 
@@ -174,8 +179,8 @@ class View:
 
     def groups(self) -> Sequence[tuple[GroupId, Configuration]]:
         configuration = self._node.cluster.configuration
-        here = any(node_of(each) == self.node for each in configuration.voters)
-        return [(GROUP, configuration)] if here else []
+        is_member = any(get_node_number(each) == self.node for each in configuration.voters)
+        return [(GROUP, configuration)] if is_member else []
 
     def configuration_version(self, _group: GroupId) -> int:
         return self._node.cluster.configuration.version
@@ -184,28 +189,28 @@ class View:
         return self._node.cluster.configuration
 
     def is_new(self, replica: ReplicaId) -> bool:
-        return replica not in self._node.adopted
+        return replica not in self._node.adopted_replicas
 
-    def adopted(self) -> None:
+    def mark_adopted(self) -> None:
         for _, configuration in self.groups():
-            self._node.adopted.update(configuration.voters)
+            self._node.adopted_replicas.update(configuration.voters)
 
 
-class Consensus:
+class FakeRaftHost:
     """A fake Raft host that answers from the store and from the simulation's decisions."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: SimulatedNode) -> None:
         self._node = node
-        self._runs: set[GroupId] = set()
+        self._running_groups: set[GroupId] = set()
 
     def add_group(self, _now: float, group: GroupId, *_: object) -> None:
-        self._runs.add(group)
+        self._running_groups.add(group)
 
     def remove_group(self, group: GroupId) -> None:
-        self._runs.discard(group)
+        self._running_groups.discard(group)
 
     def status(self, group: GroupId) -> GroupStatus | None:
-        if group not in self._runs:
+        if group not in self._running_groups:
             return None
         node, stored = self._node, self._node.store.load(group)
         leader = node.cluster.leader
@@ -220,28 +225,28 @@ class Consensus:
         )
 
     def configuration(self, group: GroupId) -> Configuration | None:
-        if group not in self._runs:
+        if group not in self._running_groups:
             return None
         stored = self._node.store.load(group)
         newest = stored.configurations[-1][1] if stored.configurations else None
         return newest or stored.base.configuration
 
-    def position(self, group: GroupId, applied_index: int) -> Position | None:
+    def position(self, group: GroupId, applied_index: int) -> ReplicaPosition | None:
         configuration = self.configuration(group)
         if configuration is None:
             return None
         stored = self._node.store.load(group)
-        return Position(
+        return ReplicaPosition(
             stored.replica,
             applied_index,
             stored.last_index,
             configuration.version,
             configuration.voters,
-            stored.amnesic,
+            stored.rejoining,
         )
 
     def log_end(self, group: GroupId) -> tuple[int, int]:
-        return self._node.log_end if group in self._runs else (0, 0)
+        return self._node.log_end if group in self._running_groups else (0, 0)
 
     def leader_heard_s(self, _group: GroupId) -> float:
         return now_s() - (SILENT_S if self._node.cluster.leader is None else 0.0)
@@ -253,22 +258,22 @@ class Consensus:
         return {}
 
 
-class Turns:
+class FakeRuntime:
     """A fake Runtime that performs all requested work immediately."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: SimulatedNode) -> None:
         self._node = node
-        self.store, self.host = node.store, Consensus(node)
+        self.store, self.host = node.store, FakeRaftHost(node)
         self.replicas: dict[GroupId, Replica] = {}
 
-    def ask(self, _group: GroupId) -> None:
-        self._node.cluster.take(self._node)
+    def notify_pending(self, _group: GroupId) -> None:
+        self._node.cluster.process_requests(self._node)
 
-    def watch_disks(self, _group: GroupId) -> None:
+    def watch_durability(self, _group: GroupId) -> None:
         """Do nothing, because no simulated write waits for more than a majority."""
 
-    async def between_turns(self, work: Any) -> None:
+    async def run_between_steps(self, work: Any) -> None:
         work()
 
-    async def flushed(self) -> None:
+    async def wait_durable(self) -> None:
         self._node.store.flush()

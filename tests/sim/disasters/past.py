@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
-from tests.sim.disasters.pictures import Picture
+from tests.sim.disasters.pictures import AccountModel
 
-Accounts = Mapping[str, Picture]
+Accounts = Mapping[str, AccountModel]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Moment:
+class ShardMoment:
     """The state of a shard after one entry was applied. `clock_ms` is the shard clock."""
 
     index: int
@@ -19,49 +19,49 @@ class Moment:
     accounts: Accounts
 
 
-class Past:
+class ShardTimeline:
     """All states of a shard. A forced recovery may discard a tail and start a new history."""
 
     def __init__(self) -> None:
-        self.histories: list[list[Moment]] = [[Moment(0, 0, {})]]
+        self.histories: list[list[ShardMoment]] = [[ShardMoment(0, 0, {})]]
 
     @property
-    def now(self) -> Moment:
+    def now(self) -> ShardMoment:
         return self.histories[-1][-1]
 
-    def add(self, moment: Moment) -> None:
+    def add(self, moment: ShardMoment) -> None:
         self.histories[-1].append(moment)
 
-    def upto(self, index: int) -> Moment:
+    def get_at_index(self, index: int) -> ShardMoment:
         """Return the state of the newest history at a log index."""
         return [each for each in self.histories[-1] if each.index <= index][-1]
 
-    def give_up_behind(self, moment: Moment) -> None:
+    def branch_after(self, moment: ShardMoment) -> None:
         history = self.histories[-1]
         self.histories.append(history[: history.index(moment) + 1])
 
-    def is_of_newest(self, moment: Moment) -> bool:
+    def is_in_newest_history(self, moment: ShardMoment) -> bool:
         """Return whether a state arose after the last forced recovery, if there was any."""
         forced = len(self.histories[-2]) if len(self.histories) > 1 else 0
         return moment in self.histories[-1] and (not forced or moment not in self.histories[-2])
 
-    def given_up(self, moment: Moment) -> Iterator[Moment]:
+    def iter_previous_history(self, moment: ShardMoment) -> Iterator[ShardMoment]:
         """Yield `moment` and all later states of the history before the last forced recovery."""
         history = self.histories[-2]
         yield from history[history.index(moment) :]
 
-    def ever_had(self, account: str) -> set[int]:
+    def collect_all_messages(self, account: str) -> set[int]:
         """Return the numbers of all messages that the account ever had in the newest history."""
-        pictures = [each.accounts.get(account) for each in self.histories[-1]]
-        return {number for each in pictures if each is not None for number in each.mails}
+        contents = [each.accounts.get(account) for each in self.histories[-1]]
+        return {number for each in contents if each is not None for number in each.messages}
 
-    def since(self, moment: Moment) -> Iterator[Moment]:
+    def since(self, moment: ShardMoment) -> Iterator[ShardMoment]:
         """Yield `moment` and all later states of every history that contains it."""
         for history in self.histories:
             if moment in history:
                 yield from history[history.index(moment) :]
 
-    def at(self, time_ms: int) -> list[Moment]:
+    def at(self, time_ms: int) -> list[ShardMoment]:
         """Return the state of each history at the given time."""
         return [
             [each for each in history if each.clock_ms <= time_ms][-1] for history in self.histories

@@ -10,30 +10,30 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from unittest import mock
 
-from tests.sim.disasters.calls import BackupNodes, Before, Client, context
-from tests.sim.disasters.cluster import Cluster
-from tests.sim.disasters.nodes import GROUP, Node
+from tests.sim.disasters.calls import BackupNodes, BeforeCallHook, SimulatedClient, make_context
+from tests.sim.disasters.cluster import SimulatedCluster
+from tests.sim.disasters.nodes import GROUP, SimulatedNode
 
 from mailraft.cluster.backup import create, nodes
-from mailraft.cluster.backup.format.manifest import Manifest, backups
-from mailraft.cluster.backup.format.store import Folder
+from mailraft.cluster.backup.format.manifest import BackupManifest, list_backups
+from mailraft.cluster.backup.format.store import DirectoryStore
 from mailraft.cluster.backup.restoring.bases import NotArchivedError
-from mailraft.cluster.backup.restoring.replay import ShardAt, shard_at
+from mailraft.cluster.backup.restoring.replay import RestoredShard, reconstruct_shard
 from mailraft.cluster.backup.restoring.restore import (
-    ClusterRestored,
+    ClusterRestoreResult,
     NoAccountThenError,
-    Target,
+    RestoreTarget,
     restore_account,
     restore_cluster,
 )
-from mailraft.cluster.backup.stream import Put, Stream
+from mailraft.cluster.backup.stream import ArchiveProgress, LogArchiver
 from mailraft.cluster.backup.verify import verify
 from mailraft.cluster.ops import recovery
 from mailraft.internal.v1 import recovery_service_pb2 as pb
 from mailraft.node.consensus.forcing import times_forced
 from mailraft.node.engine.files import quarantine
 
-__all__ = ["GROUP", "Manifest", "NoAccountThenError", "NotArchivedError"]
+__all__ = ["GROUP", "BackupManifest", "NoAccountThenError", "NotArchivedError"]
 
 
 @contextmanager
@@ -48,21 +48,21 @@ def without_pauses() -> Iterator[None]:
 # ---- a lost majority
 
 
-async def plan(cluster: Cluster) -> recovery.Lost | None:
+async def plan(cluster: SimulatedCluster) -> recovery.LostGroup | None:
     """Return the plan of `mailraft unsafe recover --dry-run` for the shard.
 
     Return None if the shard can still elect a leader.
     """
-    told = {}
+    surveys = {}
     for number, node in cluster.nodes.items():
         if node.up:
             request = pb.SurveyRequest(cluster_id=cluster.id)
-            told[number] = await node.recovery.Survey(request, context())
-    found = recovery.plan(cluster.map(), told)
-    return next((each for each in found.lost if each.group == GROUP), None)
+            surveys[number] = await node.recovery.Survey(request, make_context())
+    recovery_plan = recovery.plan(cluster.map(), surveys)
+    return next((each for each in recovery_plan.lost if each.group == GROUP), None)
 
 
-async def force(cluster: Cluster, lost: recovery.Lost) -> Node:
+async def force(cluster: SimulatedCluster, lost: recovery.LostGroup) -> SimulatedNode:
     """Force the planned survivor as `mailraft unsafe recover` does, and return its node."""
     survivor = lost.survivor
     assert survivor is not None
@@ -75,18 +75,18 @@ async def force(cluster: Cluster, lost: recovery.Lost) -> Node:
         last_term=survivor.last_term,
         copy=survivor.copy,
     )
-    await node.recovery.Force(request, context())
+    await node.recovery.Force(request, make_context())
     return node
 
 
-def damage_store(node: Node) -> None:
+def damage_store(node: SimulatedNode) -> None:
     """Mark a node's store as damaged, so that the next start quarantines it."""
-    quarantine.mark(node.folder, "a file is damaged")
+    quarantine.mark_damaged(node.folder, "a file is damaged")
 
 
-def keeps_aside(node: Node) -> bool:
+def has_quarantined_copy(node: SimulatedNode) -> bool:
     """Return whether a node's quarantine holds a copy of damaged data."""
-    return quarantine.kept(node.folder) is not None
+    return quarantine.read_reason(node.folder) is not None
 
 
 # ---- backups
@@ -96,47 +96,47 @@ class Backups:
     """A backup store with the operations of `mailraft backup` and `mailraft restore`."""
 
     def __init__(self, folder: Path, scratch: Path) -> None:
-        self.store, self._scratch = Folder(folder, create=True), scratch
+        self.store, self._scratch = DirectoryStore(folder, create=True), scratch
         scratch.mkdir()
 
-    async def create(self, cluster: Cluster, *, full: bool = False) -> Manifest:
+    async def create(self, cluster: SimulatedCluster, *, full: bool = False) -> BackupManifest:
         return await create.create(BackupNodes(cluster), self.store, full=full)
 
     def stream(
         self,
-        cluster: Cluster,
-        told: Callable[[Put], None],
-        took: Callable[[Manifest, str], None],
-    ) -> Stream:
+        cluster: SimulatedCluster,
+        on_segment: Callable[[ArchiveProgress], None],
+        on_backup: Callable[[BackupManifest, str], None],
+    ) -> LogArchiver:
         """Create a `backup stream` that writes a segment after every poll."""
-        return Stream(
+        return LogArchiver(
             BackupNodes(cluster),
             self.store,
             lambda: self.create(cluster),
-            told=told,
-            took=took,
+            on_progress=on_segment,
+            on_backup=on_backup,
             segment_s=0.0,
         )
 
-    def all(self, cluster: Cluster) -> list[Manifest]:
-        return backups(self.store, cluster.id)
+    def all(self, cluster: SimulatedCluster) -> list[BackupManifest]:
+        return list_backups(self.store, cluster.id)
 
-    def problems(self, cluster: Cluster) -> list[str]:
+    def problems(self, cluster: SimulatedCluster) -> list[str]:
         """Return the problems that `backup verify` reports."""
         return verify(self.store, cluster.id, folder=self._scratch).problems
 
     @contextmanager
     def shard_at(
         self,
-        cluster: Cluster,
+        cluster: SimulatedCluster,
         at_ms: int | None,
         backup: str = "",
         *,
         before_recovery: bool = False,
-    ) -> Iterator[ShardAt]:
+    ) -> Iterator[RestoredShard]:
         """Yield the shard state that a restore would read, or raise NotArchivedError."""
         history = times_forced(cluster.configuration.version) if before_recovery else 0
-        with shard_at(
+        with reconstruct_shard(
             self.store,
             cluster.id,
             GROUP,
@@ -149,9 +149,9 @@ class Backups:
 
     async def restore_account(
         self,
-        cluster: Cluster,
+        cluster: SimulatedCluster,
         account: str,
-        before: Before,
+        before: BeforeCallHook,
         *,
         at_ms: int | None,
         into: str,
@@ -172,13 +172,13 @@ class Backups:
         )
 
     async def restore_cluster(
-        self, cluster: Cluster, into: Cluster, before: Before
-    ) -> ClusterRestored:
+        self, cluster: SimulatedCluster, into: SimulatedCluster, before: BeforeCallHook
+    ) -> ClusterRestoreResult:
         """Run `mailraft restore cluster`."""
         return await restore_cluster(
             self.store, cluster.id, _target(into, before), folder=self._scratch
         )
 
 
-def _target(cluster: Cluster, before: Before) -> Target:
-    return Target(Client(cluster, before), BackupNodes(cluster))
+def _target(cluster: SimulatedCluster, before: BeforeCallHook) -> RestoreTarget:
+    return RestoreTarget(SimulatedClient(cluster, before), BackupNodes(cluster))

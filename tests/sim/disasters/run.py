@@ -12,8 +12,8 @@ from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field
 from itertools import combinations
 
-from tests.sim.disasters.histories import Outcome, draw_plan, run
-from tests.sim.disasters.history import Kind
+from tests.sim.disasters.histories import HistoryOutcome, draw_plan, run
+from tests.sim.disasters.history import ViolationKind
 from tests.sim.disasters.shrink import shrink
 from tests.sim.disasters.steps import EVENTS
 from tests.support import both_cores
@@ -22,36 +22,36 @@ CHUNK = 10
 
 
 @dataclass(slots=True)
-class Sums:
+class RunTotals:
     """Statistics accumulated over many histories."""
 
     histories: int = 0
     acknowledged: int = 0
-    given_up: int = 0
+    allowed_losses: int = 0
     missing: int = 0
     pairs: Counter[tuple[str, str]] = field(default_factory=Counter)
     # the failing seeds for each kind of violation
-    faults: dict[Kind, list[int]] = field(default_factory=dict)
+    faults: dict[ViolationKind, list[int]] = field(default_factory=dict)
 
-    def add(self, outcome: Outcome) -> None:
+    def add(self, outcome: HistoryOutcome) -> None:
         counts, fault = outcome.counts, outcome.fault
         self.histories += 1
         self.acknowledged += counts.acknowledged
-        self.given_up += counts.given_up
+        self.allowed_losses += counts.allowed_losses
         self.pairs.update(combinations([name for name in EVENTS if counts.events[name]], 2))
         if fault is not None:
             self.missing += fault.missing
             self.faults.setdefault(fault.kind, []).append(outcome.plan.seed)
 
 
-def outcomes(seeds: Iterable[int]) -> list[Outcome]:
+def run_seeds(seeds: Iterable[int]) -> list[HistoryOutcome]:
     """Run the history of each seed with logging disabled, and return the outcomes."""
     logging.disable(logging.CRITICAL)
-    with both_cores.compared():
+    with both_cores.compare_with_python():
         return [run(draw_plan(seed)) for seed in seeds]
 
 
-def story(outcome: Outcome) -> str:
+def format_failure(outcome: HistoryOutcome) -> str:
     """Format a failed history with its violation, a command to reproduce it, and its log."""
     return "\n".join(
         [
@@ -62,7 +62,7 @@ def story(outcome: Outcome) -> str:
     )
 
 
-def table(pairs: Counter[tuple[str, str]]) -> Iterator[str]:
+def format_pair_table(pairs: Counter[tuple[str, str]]) -> Iterator[str]:
     """Yield the lines of a table that counts the histories containing each pair of events."""
     names = list(EVENTS)
     yield " " * 23 + "".join(f"{number:5}" for number in range(2, len(names) + 1))
@@ -79,28 +79,28 @@ def main(argv: list[str]) -> int:
     parser.add_argument("--seed0", type=int, default=0)
     parser.add_argument("--workers", type=int, default=2)
     options = parser.parse_args(argv)
-    began_s, sums = time.monotonic(), Sums()
+    start_s, totals = time.monotonic(), RunTotals()
     end = options.seed0 + options.seeds
-    first: dict[Kind, Outcome] = {}
+    first: dict[ViolationKind, HistoryOutcome] = {}
     with ProcessPoolExecutor(options.workers) as pool:
         chunks = [range(at, min(at + CHUNK, end)) for at in range(options.seed0, end, CHUNK)]
-        for found in pool.map(outcomes, chunks):
-            for outcome in found:
-                sums.add(outcome)
+        for chunk_outcomes in pool.map(run_seeds, chunks):
+            for outcome in chunk_outcomes:
+                totals.add(outcome)
                 if outcome.fault is not None:
                     first.setdefault(outcome.fault.kind, outcome)
         for failed in pool.map(shrink, first.values()):
-            print(story(failed), end="\n\n")
+            print(format_failure(failed), end="\n\n")
     print("number of histories that contained each pair of events:")
-    print("\n".join(table(sums.pairs)))
-    for kind, seeds in sums.faults.items():
+    print("\n".join(format_pair_table(totals.pairs)))
+    for kind, seeds in totals.faults.items():
         print(f"{len(seeds)} times {kind}: seeds {', '.join(map(str, seeds[:10]))}")
     print(
-        f"{sums.histories:,} histories ({time.monotonic() - began_s:.0f} s), "
-        f"{sums.acknowledged:,} messages acknowledged, {sums.given_up:,} lost as forced "
-        f"recovery permits, {sums.missing:,} lost unexpectedly"
+        f"{totals.histories:,} histories ({time.monotonic() - start_s:.0f} s), "
+        f"{totals.acknowledged:,} messages acknowledged, {totals.allowed_losses:,} lost as forced "
+        f"recovery permits, {totals.missing:,} lost unexpectedly"
     )
-    return 1 if sums.faults else 0
+    return 1 if totals.faults else 0
 
 
 if __name__ == "__main__":

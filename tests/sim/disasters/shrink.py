@@ -5,28 +5,28 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
-from tests.sim.disasters.histories import Outcome, Plan, run
+from tests.sim.disasters.histories import HistoryOutcome, HistoryPlan, run
 
 RUNS_MAX = 100
 
 
-def shrink(failed: Outcome) -> Outcome:
+def shrink(failed: HistoryOutcome) -> HistoryOutcome:
     """Return a history with as few steps as could be found that has the same violation."""
     smallest, runs, progress = failed, 0, True
     while progress and runs < RUNS_MAX:
         progress = False
-        for plan in _smaller(smallest.plan):
+        for plan in _iter_smaller_plans(smallest.plan):
             runs += 1
-            found = run(plan)
-            if _same(found, failed):
-                smallest, progress = found, True
+            candidate = run(plan)
+            if _has_same_violation(candidate, failed):
+                smallest, progress = candidate, True
                 break
             if runs >= RUNS_MAX:
                 break
     return smallest
 
 
-def _smaller(plan: Plan) -> Iterator[Plan]:
+def _iter_smaller_plans(plan: HistoryPlan) -> Iterator[HistoryPlan]:
     """Yield plans with a range of steps removed, starting with the largest ranges."""
     size = (len(plan.steps) + 1) // 2
     while size:
@@ -35,8 +35,8 @@ def _smaller(plan: Plan) -> Iterator[Plan]:
         size //= 2
 
 
-def _same(found: Outcome, failed: Outcome) -> bool:
+def _has_same_violation(candidate: HistoryOutcome, failed: HistoryOutcome) -> bool:
     assert failed.fault is not None
-    if found.fault is None or found.fault.kind is not failed.fault.kind:
+    if candidate.fault is None or candidate.fault.kind is not failed.fault.kind:
         return False
-    return bool(found.fault.missing) == bool(failed.fault.missing)
+    return bool(candidate.fault.missing) == bool(failed.fault.missing)

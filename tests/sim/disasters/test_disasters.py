@@ -11,14 +11,14 @@ import sys
 
 import pytest
 from tests.sim.disasters.histories import draw_plan, run
-from tests.sim.disasters.mutants import MUTANTS, Mutant, find
-from tests.sim.disasters.run import story
+from tests.sim.disasters.mutants import MUTANTS, DisasterMutant, find
+from tests.sim.disasters.run import format_failure
 from tests.sim.disasters.shrink import shrink
 
 SEEDS = int(os.environ.get("MAILRAFT_DISASTERS", "30"))
 MUTANT_SEEDS = 40
 
-TELLS = """
+PRINT_HISTORY_SCRIPT = """
 from tests.sim.disasters.histories import draw_plan, run
 print(*run(draw_plan(7)).story, sep="\\n")
 """
@@ -31,24 +31,24 @@ def test_acknowledged_mail_is_accounted_for() -> None:
     Backups restore the expected state, and no identifier of a message is reused.
     """
     for seed in range(SEEDS):
-        found = run(draw_plan(seed))
-        if found.fault is not None:
-            pytest.fail(story(shrink(found)))
+        outcome = run(draw_plan(seed))
+        if outcome.fault is not None:
+            pytest.fail(format_failure(shrink(outcome)))
 
 
-@pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.what)
-def test_reintroduced_bug_is_found(mutant: Mutant) -> None:
+@pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.description)
+def test_reintroduced_bug_is_found(mutant: DisasterMutant) -> None:
     """Each former bug is exposed within a few histories of the events that trigger it."""
     assert find(mutant, MUTANT_SEEDS) is not None
 
 
 def test_same_seed_gives_same_history_in_another_process() -> None:
     """A history depends only on its seed, so that a failure can be reproduced anywhere."""
-    asked = [sys.executable, "-c", TELLS]
+    command = [sys.executable, "-c", PRINT_HISTORY_SCRIPT]
     paths = os.pathsep.join(filter(None, sys.path))
     stories = [
         subprocess.run(
-            asked,
+            command,
             check=True,
             capture_output=True,
             text=True,

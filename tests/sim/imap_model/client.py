@@ -7,26 +7,26 @@ import re
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from tests.sim.imap_model.model import Flags, Report
+from tests.sim.imap_model.model import Flags, ModelReport
 
 from imap_gateway import PASSWORD
-from imap_talk import Talk
+from imap_talk import ImapTestClient
 
 _NUMBERED = re.compile(r"\* (\d+) (EXISTS|EXPUNGE|FETCH)\b(.*)", re.DOTALL)
 _NO_EXPUNGES = ("FETCH", "STORE", "SEARCH", "SORT")
 _NOTIFY = "NOTIFY SET (selected (MessageNew (UID FLAGS) MessageExpunge FlagChange))"
 
 
-def number_after(name: str, text: str) -> int:
+def find_number(name: str, text: str) -> int:
     """Return the number that follows `name` in an IMAP response, or 0 if there is none."""
-    found = re.search(rf"\b{name} \(?(\d+)", text)
-    return int(found[1]) if found else 0
+    match = re.search(rf"\b{name} \(?(\d+)", text)
+    return int(match[1]) if match else 0
 
 
-def flags_in(text: str) -> Flags | None:
+def parse_flags(text: str) -> Flags | None:
     r"""Return the flags of a FETCH response without \Recent, or None if it has none."""
-    found = re.search(r"\bFLAGS \(([^)]*)\)", text)
-    return frozenset(found[1].lower().split()) - {"\\recent"} if found else None
+    match = re.search(r"\bFLAGS \(([^)]*)\)", text)
+    return frozenset(match[1].lower().split()) - {"\\recent"} if match else None
 
 
 def expand(sequence_set: str) -> list[int]:
@@ -36,7 +36,7 @@ def expand(sequence_set: str) -> list[int]:
 
 
 @dataclass
-class Entry:
+class ViewEntry:
     """The UID and flags that a client knows for one sequence number. A UID of 0 means unknown."""
 
     uid: int = 0
@@ -44,7 +44,7 @@ class Entry:
 
 
 @dataclass
-class Cache:
+class MailboxCache:
     """The state of a mailbox that a client keeps between sessions for resynchronization."""
 
     uid_validity: int
@@ -52,29 +52,29 @@ class Cache:
     flags: dict[int, Flags] = field(default_factory=dict)
 
 
-class Client:
+class ModelClient:
     """A simulated IMAP client that builds its view of a mailbox only from the server's responses.
 
     `extension` is "", "CONDSTORE" or "QRESYNC", and `push` is "", "IDLE" or "NOTIFY".
     """
 
     def __init__(
-        self, name: str, extension: str, push: str, report: Report, log: list[str]
+        self, name: str, extension: str, push: str, report: ModelReport, log: list[str]
     ) -> None:
         self.name, self.extension, self.push = name, extension, push
         self._report, self._log = report, log
-        self.talk: Talk | None = None
+        self.talk: ImapTestClient | None = None
         self.mailbox = ""
-        self.view: list[Entry] = []
+        self.view: list[ViewEntry] = []
         self.idling = False
-        self.caches: dict[str, Cache] = {}
+        self.caches: dict[str, MailboxCache] = {}
         self.modseq = self._uid_validity = 0
         self._fetched_modseq = 0  # The highest MODSEQ since the last tagged response.
 
     async def connect(self, port: int, account: str) -> None:
         """Open a connection and log in."""
-        self.talk = Talk(*await asyncio.open_connection("127.0.0.1", port, limit=2**20))
-        await self.talk.line()
+        self.talk = ImapTestClient(*await asyncio.open_connection("127.0.0.1", port, limit=2**20))
+        await self.talk.read_line()
         await self.ok(f"LOGIN {account} {PASSWORD}")
         if self.extension:
             await self.ok(f"ENABLE {self.extension}")
@@ -92,7 +92,7 @@ class Client:
         yet.
         """
         if self.mailbox:
-            cache = self.caches[self.mailbox] = Cache(self._uid_validity, self.modseq)
+            cache = self.caches[self.mailbox] = MailboxCache(self._uid_validity, self.modseq)
             for entry in self.view:
                 if not entry.uid or entry.flags is None:
                     break
@@ -100,7 +100,7 @@ class Client:
         self.mailbox, self.view, self._fetched_modseq = "", [], 0
 
     async def send(
-        self, command: str, *literals: bytes, first: Callable[[str], None] | None = None
+        self, command: str, *literals: bytes, on_tagged: Callable[[str], None] | None = None
     ) -> list[str]:
         """Run an IMAP command, apply its responses to the client's view, and return them.
 
@@ -110,18 +110,18 @@ class Client:
         assert self.talk is not None
         self._log.append(f"{self.name} C: {command:.200}")
         lines = await self.talk(command, *literals)
-        if first is not None:
-            first(lines[-1])
+        if on_tagged is not None:
+            on_tagged(lines[-1])
         for line in lines:
             self._apply(line, expunges_allowed=not command.startswith(_NO_EXPUNGES))
         self.modseq, self._fetched_modseq = max(self.modseq, self._fetched_modseq), 0
         return lines
 
     async def ok(
-        self, command: str, *literals: bytes, first: Callable[[str], None] | None = None
+        self, command: str, *literals: bytes, on_tagged: Callable[[str], None] | None = None
     ) -> list[str]:
         """Run an IMAP command, check that its result is OK, and return its responses."""
-        lines = await self.send(command, *literals, first=first)
+        lines = await self.send(command, *literals, on_tagged=on_tagged)
         self._report.check(lines[-1].startswith("OK"), f"{self.name}: {command}: {lines[-1]}")
         return lines
 
@@ -130,13 +130,13 @@ class Client:
         if self.push == "NOTIFY":
             await self.ok("NOTIFY NONE")
         self.leave_mailbox()
-        cache = self.caches.get(mailbox, Cache(0, 0))
+        cache = self.caches.get(mailbox, MailboxCache(0, 0))
         known = f" 1:{max(cache.flags)}" if len(cache.flags) % 2 else ""
         resync = self.extension == "QRESYNC" and cache.uid_validity
         options = f" (QRESYNC ({cache.uid_validity} {cache.modseq}{known}))" if resync else ""
         lines = await self.ok(f"SELECT {mailbox}{options}")
         text = "\n".join(lines)
-        self._uid_validity = number_after("UIDVALIDITY", text)
+        self._uid_validity = find_number("UIDVALIDITY", text)
         count = int(re.findall(r"\* (\d+) EXISTS", text)[-1])
         cached = dict(cache.flags) if cache.uid_validity == self._uid_validity else {}
         if not self.extension:
@@ -145,8 +145,8 @@ class Client:
             self._report.check(self.modseq >= cache.modseq, "HIGHESTMODSEQ went back")
             await self._resynchronize(cached, cache.modseq, lines)
         self._report.check(len(cached) <= count, f"{self.name} has cached expunged messages")
-        self.view = [Entry(uid, flags) for uid, flags in cached.items()]
-        self.view += [Entry() for _ in range(count - len(cached))]
+        self.view = [ViewEntry(uid, flags) for uid, flags in cached.items()]
+        self.view += [ViewEntry() for _ in range(count - len(cached))]
         self.mailbox = mailbox
         await self.fetch_unknown()
         if self.push == "NOTIFY":
@@ -155,15 +155,17 @@ class Client:
     async def _resynchronize(self, cached: dict[int, Flags], modseq: int, lines: list[str]) -> None:
         if self.extension == "CONDSTORE":
             lines = await self.ok(f"UID FETCH 1:* (FLAGS) (CHANGEDSINCE {modseq})")
-            found = next(it for it in await self.ok("UID SEARCH ALL") if it.startswith("* SEARCH"))
-            for uid in cached.keys() - set(map(int, found.split()[2:])):
+            search_response = next(
+                it for it in await self.ok("UID SEARCH ALL") if it.startswith("* SEARCH")
+            )
+            for uid in cached.keys() - set(map(int, search_response.split()[2:])):
                 del cached[uid]
         for line in lines:
             if line.startswith("* VANISHED (EARLIER) "):
                 for uid in expand(line.split()[-1]):
                     cached.pop(uid, None)
-            elif (uid := number_after("UID", line)) in cached and " FETCH " in line:
-                cached[uid] = flags_in(line) or frozenset()
+            elif (uid := find_number("UID", line)) in cached and " FETCH " in line:
+                cached[uid] = parse_flags(line) or frozenset()
 
     async def fetch_unknown(self) -> None:
         """Fetch the UID and flags of those messages for which the client does not know them yet."""
@@ -191,7 +193,7 @@ class Client:
     async def receive(self) -> str:
         """Wait for one response from the server, apply it to the client's view, and return it."""
         assert self.talk is not None
-        line = await self.talk.line()
+        line = await self.talk.read_line()
         self._report.check(line, f"{self.name}: the connection ended without BYE")
         self._apply(line, expunges_allowed=True)
         return line
@@ -199,40 +201,42 @@ class Client:
     def _apply(self, line: str, *, expunges_allowed: bool) -> None:
         self._log.append(f"{self.name} S: {line:.200}")
         if "[HIGHESTMODSEQ " in line:
-            self.modseq, self._fetched_modseq = number_after("HIGHESTMODSEQ", line), 0
+            self.modseq, self._fetched_modseq = find_number("HIGHESTMODSEQ", line), 0
         if not self.mailbox:
             return
         if line.startswith("* VANISHED ") and "(EARLIER)" not in line:
             self._report.check(expunges_allowed and self.extension == "QRESYNC", f"illegal {line}")
             self._apply_vanished(expand(line.rsplit(maxsplit=1)[-1]))
-        elif found := _NUMBERED.match(line):
-            number, kind = int(found[1]), found[2]
+        elif match := _NUMBERED.match(line):
+            number, kind = int(match[1]), match[2]
             if kind == "EXISTS":
                 self._report.check(number >= len(self.view), f"{line} lowers the count")
-                self.view += [Entry() for _ in range(number - len(self.view))]
+                self.view += [ViewEntry() for _ in range(number - len(self.view))]
                 return
             self._report.check(1 <= number <= len(self.view), f"{line}: no such sequence number")
             if kind == "FETCH":
-                self._apply_fetch(self.view[number - 1], found[3])
+                self._apply_fetch(self.view[number - 1], match[3])
             else:
                 self._report.check(
                     expunges_allowed and self.extension != "QRESYNC", f"illegal {line}"
                 )
                 del self.view[number - 1]
 
-    def _apply_fetch(self, entry: Entry, data: str) -> None:
-        if uid := number_after("UID", data):
+    def _apply_fetch(self, entry: ViewEntry, data: str) -> None:
+        if uid := find_number("UID", data):
             self._report.check(entry.uid in (0, uid), f"UID {entry.uid} turned into {uid}")
             entry.uid = uid
-        if (flags := flags_in(data)) is not None:
+        if (flags := parse_flags(data)) is not None:
             entry.flags = flags
-        self._fetched_modseq = max(self._fetched_modseq, number_after("MODSEQ", data))
+        self._fetched_modseq = max(self._fetched_modseq, find_number("MODSEQ", data))
 
     def _apply_vanished(self, uids: list[int]) -> None:
         for uid in uids:
             # If the UID is unknown, it belongs to the last entry before the next higher UID.
             end = next((n for n, it in enumerate(self.view) if it.uid > uid), len(self.view))
             known = end and self.view[end - 1].uid in (0, uid)
-            at = next((n for n in range(end) if self.view[n].uid == uid), end - 1 if known else -1)
-            self._report.check(at >= 0, f"VANISHED {uid} is not in the mailbox")
-            del self.view[at]
+            position = next(
+                (n for n in range(end) if self.view[n].uid == uid), end - 1 if known else -1
+            )
+            self._report.check(position >= 0, f"VANISHED {uid} is not in the mailbox")
+            del self.view[position]

@@ -14,27 +14,27 @@ class FaultError(AssertionError):
 
 
 @dataclass
-class Report:
+class ModelReport:
     """The results of a model test run: the numbers of checks and steps, and the faults found."""
 
     checks: int = 0
     steps: int = 0
     faults: list[str] = field(default_factory=list)
 
-    def check(self, holds: object, description: str) -> None:
+    def check(self, condition: object, description: str) -> None:
         """Count one check, and raise FaultError unless the condition holds."""
         self.checks += 1
-        if not holds:
+        if not condition:
             raise FaultError(description)
 
-    def equal(self, actual: object, expected: object, description: str) -> None:
+    def check_equal(self, actual: object, expected: object, description: str) -> None:
         """Count one check, and raise FaultError unless the two values are equal."""
         self.checks += 1
         if actual != expected:
             raise FaultError(f"{description}: got {actual!r:.600}, expected {expected!r:.600}")
 
 
-def stored(flags: Flags, mode: str, argument: Flags) -> Flags:
+def apply_store(flags: Flags, mode: str, argument: Flags) -> Flags:
     """Return the flags that result from a STORE command with the mode "+", "-" or "" (replace)."""
     return {"+": flags | argument, "-": flags - argument, "": argument}[mode]
 
@@ -61,7 +61,7 @@ class Membership:
 
     def store(self, mode: str, argument: Flags) -> None:
         """Change the flags of the message as a STORE command with this mode and argument does."""
-        flags = stored(self.flags, mode, argument)
+        flags = apply_store(self.flags, mode, argument)
         self.message.keywords, self.deleted = flags - {DELETED}, DELETED in flags
 
 
@@ -78,14 +78,14 @@ class Mailbox:
         self.uid_next += 1
         return self.uid_next - 1
 
-    def holds(self, message: Message) -> bool:
+    def contains(self, message: Message) -> bool:
         """Return whether the message is in this mailbox."""
         return any(each.message is message for each in self.messages.values())
 
-    def existing(self, uids: Iterable[int]) -> list[int]:
+    def filter_existing(self, uids: Iterable[int]) -> list[int]:
         """Return the given UIDs that still exist in this mailbox, in ascending order."""
         return sorted(self.messages.keys() & set(uids))
 
-    def flags(self) -> dict[int, Flags]:
+    def flags_by_uid(self) -> dict[int, Flags]:
         """Return the flags of each message in this mailbox, by UID."""
         return {uid: each.flags for uid, each in self.messages.items()}

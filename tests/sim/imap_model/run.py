@@ -15,7 +15,7 @@ import time
 import traceback
 from pathlib import Path
 
-from tests.sim.imap_model.model import Report
+from tests.sim.imap_model.model import ModelReport
 from tests.sim.imap_model.scenario import Scenario
 
 import imap_gateway
@@ -30,7 +30,7 @@ LOG_LINES = 60
 class _LoggedErrors(logging.Handler):
     """A logging handler that records each logged error as a fault of the model test."""
 
-    def __init__(self, report: Report, seed: int) -> None:
+    def __init__(self, report: ModelReport, seed: int) -> None:
         super().__init__(logging.ERROR)
         self._report, self._seed = report, seed
 
@@ -38,7 +38,7 @@ class _LoggedErrors(logging.Handler):
         self._report.faults.append(f"seed {self._seed}: logged {self.format(record)}")
 
 
-async def run_scenario(folder: Path, seed: int, steps: int, report: Report) -> None:
+async def run_scenario(directory: Path, seed: int, steps: int, report: ModelReport) -> None:
     """Run one scenario on a new node, and add its checks and faults to the report."""
     # Some seeds exceed one page of changes and one write batch, and some evict the indexes.
     initial_messages = 1_200 if seed % 16 == 15 else 12
@@ -46,9 +46,9 @@ async def run_scenario(folder: Path, seed: int, steps: int, report: Report) -> N
     settings = ImapSettings(plain_login=True, default_mailboxes=False, cache_bytes=cache_bytes)
     handler = _LoggedErrors(report, seed)
     async with (
-        imap_gateway.one_node(folder) as node,
-        imap_gateway.gateway(node, settings) as first,
-        imap_gateway.gateway(node, ImapSettings(plain_login=True)) as second,
+        imap_gateway.run_single_node(directory) as node,
+        imap_gateway.run_gateway(node, settings) as first,
+        imap_gateway.run_gateway(node, ImapSettings(plain_login=True)) as second,
         AsyncClient(node, insecure=True) as mail,
     ):
         scenario = Scenario(mail, (first, second), seed, report)
@@ -69,12 +69,12 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=secrets.randbelow(10**9))
     parser.add_argument("--steps", type=int, default=STEPS, help="operations per scenario")
     arguments = parser.parse_args()
-    report, seed = Report(), arguments.seed
+    report, seed = ModelReport(), arguments.seed
     end_s = time.monotonic() + 60 * arguments.minutes
     while seed == arguments.seed or time.monotonic() < end_s:
         reported = len(report.faults)
-        with tempfile.TemporaryDirectory(prefix="imap-model-") as folder:
-            asyncio.run(run_scenario(Path(folder), seed, arguments.steps, report))
+        with tempfile.TemporaryDirectory(prefix="imap-model-") as directory:
+            asyncio.run(run_scenario(Path(directory), seed, arguments.steps, report))
         totals = f"{report.steps} steps, {report.checks} checks, {len(report.faults)} faults"
         lines = [*report.faults[reported:], f"seeds {arguments.seed} to {seed}: {totals}"]
         print(*lines, sep="\n", flush=True)

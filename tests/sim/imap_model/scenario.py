@@ -7,7 +7,7 @@ import random
 import re
 from collections.abc import Sequence
 
-from tests.sim.imap_model.client import Client, expand, flags_in, number_after
+from tests.sim.imap_model.client import ModelClient, expand, find_number, parse_flags
 from tests.sim.imap_model.model import (
     DELETED,
     FaultError,
@@ -15,12 +15,12 @@ from tests.sim.imap_model.model import (
     Mailbox,
     Membership,
     Message,
-    Report,
-    stored,
+    ModelReport,
+    apply_store,
 )
 
 from mailraft.client import AsyncClient, Consistency, MailboxRole
-from mailraft.cluster.ops.rename import Renaming
+from mailraft.cluster.ops.rename import AccountRename
 from mailraft.v1 import mailbox_pb2
 from mailraft.v1.common_pb2 import UidSet
 
@@ -52,7 +52,9 @@ class Scenario:
     After the operations, it compares each client's view of its mailbox with the model.
     """
 
-    def __init__(self, mail: AsyncClient, ports: Sequence[int], seed: int, report: Report) -> None:
+    def __init__(
+        self, mail: AsyncClient, ports: Sequence[int], seed: int, report: ModelReport
+    ) -> None:
         self._mail, self._ports, self._report = mail, ports, report
         self._random = random.Random(seed)
         self.log: list[str] = []
@@ -60,7 +62,9 @@ class Scenario:
         self._mailboxes: dict[str, Mailbox] = {}
         self._subjects = 0
         self._clients = [
-            Client(f"{number}:{extension or 'plain'}:{push}", extension, push, report, self.log)
+            ModelClient(
+                f"{number}:{extension or 'plain'}:{push}", extension, push, report, self.log
+            )
             for number, (extension, push) in enumerate(CLIENTS)
         ]
 
@@ -108,7 +112,7 @@ class Scenario:
             for client in self._clients:
                 client.disconnect()
 
-    async def _prepare(self, client: Client) -> Client:
+    async def _prepare(self, client: ModelClient) -> ModelClient:
         """Bring the client into the selected state, and wait for the updates that must be pushed to
         it.
         """
@@ -117,7 +121,7 @@ class Scenario:
         if not client.mailbox:
             await self._select(client)
         elif client.idling or client.push == "NOTIFY":
-            while differences := self._differences(client):
+            while differences := self._find_differences(client):
                 try:
                     await client.receive()
                 except TimeoutError:
@@ -126,8 +130,8 @@ class Scenario:
                 await client.stop_idle()
         return client
 
-    def _differences(self, client: Client) -> list[str]:
-        expected = self._mailboxes[client.mailbox].flags()
+    def _find_differences(self, client: ModelClient) -> list[str]:
+        expected = self._mailboxes[client.mailbox].flags_by_uid()
         if len(client.view) != len(expected):
             return [f"{len(client.view)} messages instead of {len(expected)}"]
         return [
@@ -136,11 +140,11 @@ class Scenario:
             if entry.uid not in (0, uid) or entry.flags not in (None, flags)
         ]
 
-    def _check_view(self, client: Client) -> None:
-        self._report.equal(self._differences(client), [], f"the view of {client.name}")
+    def _check_view(self, client: ModelClient) -> None:
+        self._report.check_equal(self._find_differences(client), [], f"the view of {client.name}")
         self._report.check(all(entry.uid for entry in client.view), "a UID was not sent")
 
-    def _choose(self, client: Client) -> tuple[str, str, list[int]]:
+    def _choose_messages(self, client: ModelClient) -> tuple[str, str, list[int]]:
         """Choose random messages, and return the command prefix, the sequence set and their
         UIDs.
         """
@@ -153,7 +157,7 @@ class Scenario:
             return "UID ", ",".join(map(str, uids)) or "4000000000", uids
         return "", ",".join(str(number) for number, _ in chosen), uids
 
-    def _flags(self) -> tuple[str, Flags]:
+    def _choose_flags(self) -> tuple[str, Flags]:
         text = " ".join(self._random.sample(FLAGS, self._random.randint(0, 2)))
         return text, frozenset(text.lower().split())
 
@@ -162,19 +166,19 @@ class Scenario:
         subject = f"subject-{self._subjects}"
         return Message(subject, keywords), f"Subject: {subject}\r\n\r\ntext\r\n".encode()
 
-    async def _select(self, client: Client) -> None:
+    async def _select(self, client: ModelClient) -> None:
         await client.select(self._random.choices(MAILBOXES, (6, 2, 1))[0])
         self._check_view(client)
 
-    async def _synchronize(self, client: Client) -> None:
+    async def _synchronize(self, client: ModelClient) -> None:
         await client.ok("NOOP")
         await client.fetch_unknown()
         self._check_view(client)
 
-    async def _reconnect(self, client: Client) -> None:
+    async def _reconnect(self, client: ModelClient) -> None:
         client.disconnect()
 
-    async def _resume_after_one_command(self, client: Client) -> None:
+    async def _resume_after_one_command(self, client: ModelClient) -> None:
         """Disconnect after a command that may have had to delay an expunge, and then
         resynchronize.
         """
@@ -189,31 +193,31 @@ class Scenario:
         await client.select(name)
         self._check_view(client)
 
-    async def _append(self, client: Client, name: str = "", count: int = 0) -> None:
+    async def _append(self, client: ModelClient, name: str = "", count: int = 0) -> None:
         name = name or self._random.choice((client.mailbox, *MAILBOXES))
         arguments, literals, expected = [], [], []
         for _ in range(count or self._random.randint(1, 3)):
-            text, flags = self._flags()
+            text, flags = self._choose_flags()
             message, raw = self._new_message(flags - {DELETED})
             arguments.append(f"({text}) {{}}")
             literals.append(raw)
             expected.append(self._mailboxes[name].add(message, DELETED in flags))
         lines = await client.ok(f"APPEND {name} {' '.join(arguments)}", *literals)
-        self._report.equal(expand(lines[-1].split("]")[0].split()[-1]), expected, "APPENDUID")
+        self._report.check_equal(expand(lines[-1].split("]")[0].split()[-1]), expected, "APPENDUID")
 
-    async def _deliver(self, _: Client) -> None:
+    async def _deliver(self, _: ModelClient) -> None:
         message, raw = self._new_message(frozenset())
         self.log.append(f"{message.subject} is delivered")
         await self._mail.deliver(raw, [self._account])
         self._mailboxes["INBOX"].add(message)
 
-    async def _add_label(self, client: Client) -> None:
+    async def _add_label(self, client: ModelClient) -> None:
         """Put a message into a second mailbox through the API, as an import of labels does."""
         source, name = self._mailboxes[client.mailbox], self._random.choice(MAILBOXES)
         if not source.messages:
             return
         uid = self._random.choice(list(source.messages))
-        if self._mailboxes[name].holds(source.messages[uid].message):
+        if self._mailboxes[name].contains(source.messages[uid].message):
             return
         self.log.append(f"UID {uid} of {client.mailbox} is linked into {name}")
         by_name = await self._list_mailboxes()
@@ -222,10 +226,10 @@ class Scenario:
         await self._mail.copy_messages(self._account, uid_set, by_name[name].id)
         self._mailboxes[name].add(source.messages[uid].message)
 
-    async def _store(self, client: Client, keyword: str = "") -> None:
+    async def _store(self, client: ModelClient, keyword: str = "") -> None:
         mailbox = self._mailboxes[client.mailbox]
-        prefix, numbers, uids = self._choose(client)
-        text, flags = (keyword, frozenset([keyword])) if keyword else self._flags()
+        prefix, numbers, uids = self._choose_messages(client)
+        text, flags = (keyword, frozenset([keyword])) if keyword else self._choose_flags()
         mode = self._random.choice(("+", "+", "-") if keyword else ("+", "+", "-", ""))
         silent = client.push != "NOTIFY" and self._random.random() < 0.5
         condition = ""
@@ -242,27 +246,27 @@ class Scenario:
                 else set()
             )
             self._report.check(not failed or (condition and str(2**62) not in condition), tagged)
-            for uid in mailbox.existing(set(uids) - failed):
+            for uid in mailbox.filter_existing(set(uids) - failed):
                 mailbox.messages[uid].store(mode, flags)
                 if silent and (known := entries[uid].flags) is not None:
-                    entries[uid].flags = stored(known, mode, flags)
+                    entries[uid].flags = apply_store(known, mode, flags)
 
         item = f"{mode}FLAGS{'.SILENT' * silent}"
-        await client.ok(f"{prefix}STORE {numbers} {condition}{item} ({text})", first=apply)
+        await client.ok(f"{prefix}STORE {numbers} {condition}{item} ({text})", on_tagged=apply)
 
-    async def _expunge(self, client: Client) -> None:
+    async def _expunge(self, client: ModelClient) -> None:
         mailbox = self._mailboxes[client.mailbox]
-        prefix, numbers, uids = self._choose(client)
+        prefix, numbers, uids = self._choose_messages(client)
         if not prefix:  # EXPUNGE applies to the messages that the client knows.
             await self._synchronize(client)
             uids = list(mailbox.messages)
         await client.ok(f"UID EXPUNGE {numbers}" if prefix else "EXPUNGE")
-        for uid in mailbox.existing(uids):
+        for uid in mailbox.filter_existing(uids):
             if mailbox.messages[uid].deleted:
                 del mailbox.messages[uid]
-        self._report.equal(self._differences(client), [], f"the view of {client.name}")
+        self._report.check_equal(self._find_differences(client), [], f"the view of {client.name}")
 
-    async def _close(self, client: Client) -> None:
+    async def _close(self, client: ModelClient) -> None:
         await self._synchronize(client)
         mailbox, command = (
             self._mailboxes[client.mailbox],
@@ -273,12 +277,12 @@ class Scenario:
         if command == "CLOSE":
             mailbox.messages = {uid: it for uid, it in mailbox.messages.items() if not it.deleted}
 
-    async def _copy_or_move(self, client: Client) -> None:
+    async def _copy_or_move(self, client: ModelClient) -> None:
         name, move = self._random.choice(MAILBOXES), self._random.random() < 0.6
         source, target = self._mailboxes[client.mailbox], self._mailboxes[name]
         move = move or len(target.messages) > 100
-        prefix, numbers, uids = self._choose(client)
-        existing = source.existing(uids)
+        prefix, numbers, uids = self._choose_messages(client)
+        existing = source.filter_existing(uids)
         lines = await client.send(f"{prefix}{'MOVE' if move else 'COPY'} {numbers} {name}")
         if not (move or prefix) and len(existing) < len(uids):
             self._report.check(lines[-1].startswith("NO [EXPUNGEISSUED]"), lines[-1])
@@ -288,18 +292,18 @@ class Scenario:
         expected = []
         for uid in existing:
             message = source.messages[uid].message
-            if not move or target.holds(message):
+            if not move or target.contains(message):
                 message = Message(message.subject, message.keywords)
             expected.append((uid, target.add(message)))
             if move:
                 del source.messages[uid]
         code = re.search(r"\[COPYUID \d+ (\S+) (\S+)\]", "\n".join(lines))
         pairs = list(zip(expand(code[1]), expand(code[2]), strict=True)) if code else []
-        self._report.equal(pairs, expected, "COPYUID")
+        self._report.check_equal(pairs, expected, "COPYUID")
 
-    async def _fetch(self, client: Client, *, racing: bool = False) -> None:
+    async def _fetch(self, client: ModelClient, *, racing: bool = False) -> None:
         mailbox = self._mailboxes[client.mailbox]
-        prefix, numbers, uids = self._choose(client)
+        prefix, numbers, uids = self._choose_messages(client)
         choices = ["FLAGS", "ENVELOPE", "FLAGS BODY.PEEK[]", *([] if racing else ["BODY[]"])]
         items = self._random.choice(choices + ["MODSEQ", "FLAGS MODSEQ"] * bool(client.extension))
         modifier = ""
@@ -310,33 +314,37 @@ class Scenario:
         if racing or modifier:
             return
         responses = [line for line in lines if re.match(r"\* \d+ FETCH", line)]
-        existing = mailbox.existing(uids)
+        existing = mailbox.filter_existing(uids)
         if client.push != "NOTIFY":
-            first = [number_after("UID", line) for line in responses[: len(existing)]]
-            self._report.equal(first, existing, "the first FETCH responses")
+            first = [find_number("UID", line) for line in responses[: len(existing)]]
+            self._report.check_equal(first, existing, "the first FETCH responses")
         for line in responses:
             if subject := re.search(r"subject-\d+", line):
-                expected = mailbox.messages[number_after("UID", line)].message.subject
-                self._report.equal(subject[0], expected, "the subject")
+                expected = mailbox.messages[find_number("UID", line)].message.subject
+                self._report.check_equal(subject[0], expected, "the subject")
         for uid in existing if items == "BODY[]" else ():
             mailbox.messages[uid].store("+", frozenset(["\\seen"]))
 
-    async def _search(self, client: Client, *, racing: bool = False) -> None:
+    async def _search(self, client: ModelClient, *, racing: bool = False) -> None:
         keys = {"ALL": "", "SEEN": "\\seen", "DELETED": DELETED, "KEYWORD toDO": "todo"}
         if client.extension:
             keys["MODSEQ 1"] = ""
         key = self._random.choice(list(keys))
         lines = await client.ok(f"UID SEARCH {key}")
         if not racing:
-            found = next(line for line in lines if line.startswith("* SEARCH")).split("(")[0]
-            flags = self._mailboxes[client.mailbox].flags()
+            search_response = next(line for line in lines if line.startswith("* SEARCH")).split(
+                "("
+            )[0]
+            flags = self._mailboxes[client.mailbox].flags_by_uid()
             expected = [uid for uid in flags if not keys[key] or keys[key] in flags[uid]]
-            self._report.equal([int(it) for it in found.split()[2:]], expected, f"SEARCH {key}")
+            self._report.check_equal(
+                [int(it) for it in search_response.split()[2:]], expected, f"SEARCH {key}"
+            )
 
-    def _active_clients(self) -> list[Client]:
+    def _active_clients(self) -> list[ModelClient]:
         return [client for client in self._clients if client.mailbox and not client.idling]
 
-    async def _race_stores(self, _: Client) -> None:
+    async def _race_stores(self, _: ModelClient) -> None:
         """Let all clients change flags concurrently.
 
         Each client changes its own keyword, so the result does not depend on the order.
@@ -345,10 +353,10 @@ class Scenario:
             for client in self._active_clients():
                 group.create_task(self._store(client, f"client{self._clients.index(client)}"))
 
-    async def _race_readers(self, writer: Client) -> None:
+    async def _race_readers(self, writer: ModelClient) -> None:
         """Let the other clients read while one client writes. Their views are checked later."""
 
-        async def read(client: Client) -> None:
+        async def read(client: ModelClient) -> None:
             for _ in range(3):
                 operation = self._random.choice((self._fetch, self._fetch, self._search))
                 await operation(client, racing=True)
@@ -362,7 +370,7 @@ class Scenario:
 
     async def _read_mailbox(self, port: int, name: str) -> dict[int, tuple[str, Flags | None]]:
         """Return the subject and flags of each message by UID, as a new IMAP client sees them."""
-        client = Client("auditor", "", "", self._report, self.log)
+        client = ModelClient("auditor", "", "", self._report, self.log)
         try:
             await client.connect(port, self._account)
             opened = await client.ok(f"EXAMINE {name}")
@@ -372,19 +380,19 @@ class Scenario:
         lines = [line for line in lines if " FETCH " in line]
         self._report.check(f"* {len(lines)} EXISTS" in opened, "EXISTS differs from FETCH 1:*")
         return {
-            number_after("UID", line): (re.findall(r"subject-\d+", line)[0], flags_in(line))
+            find_number("UID", line): (re.findall(r"subject-\d+", line)[0], parse_flags(line))
             for line in lines
         }
 
-    async def _audit(self, _: Client) -> None:
+    async def _audit(self, _: ModelClient) -> None:
         for port in self._ports:
             for name, mailbox in self._mailboxes.items():
                 expected = {
                     uid: (it.message.subject, it.flags) for uid, it in mailbox.messages.items()
                 }
-                self._report.equal(await self._read_mailbox(port, name), expected, name)
+                self._report.check_equal(await self._read_mailbox(port, name), expected, name)
 
-    async def _recreate_mailbox(self, client: Client) -> None:
+    async def _recreate_mailbox(self, client: ModelClient) -> None:
         name = self._random.choice([it for it in MAILBOXES[1:] if it != client.mailbox])
         await client.ok(f"DELETE {name}")
         await client.ok(f"CREATE {name}")
@@ -396,7 +404,7 @@ class Scenario:
                     other.talk.send("last NOOP\r\n")
                 await self._expect_bye(other)
 
-    async def _expect_bye(self, client: Client) -> None:
+    async def _expect_bye(self, client: ModelClient) -> None:
         while not (await client.receive()).startswith("* BYE"):
             pass
         client.disconnect()
@@ -416,16 +424,16 @@ class Scenario:
             if client.talk is not None:
                 await self._expect_bye(client)
 
-    async def _recreate_account(self, _: Client) -> None:
+    async def _recreate_account(self, _: ModelClient) -> None:
         self.log.append("the account is deleted and created again")
         await self._mail.delete_account(self._account, force=True)
         await self._create_account()
         await self._expect_all_closed()
 
-    async def _rename_account(self, _: Client) -> None:
+    async def _rename_account(self, _: ModelClient) -> None:
         self.log.append("the account is renamed")
         mail = self._mail
-        await Renaming(
+        await AccountRename(
             mail, self._account, self._other_name, _NoProgress(), mail, _no_aliases
         ).run()
         self._account, self._other_name = self._other_name, self._account
@@ -455,16 +463,18 @@ class Scenario:
             self._report.check(unpaired.get(signature), f"the rename created {set(signature)}")
             for name, membership in unpaired[signature].pop().items():
                 self._mailboxes[name].messages[uids[name]] = membership
-        self._report.equal([it for it in unpaired if unpaired[it]], [], "lost in the rename")
+        self._report.check_equal([it for it in unpaired if unpaired[it]], [], "lost in the rename")
         for name, mailbox in self._mailboxes.items():
-            self._report.equal(contents[name], {}, f"messages of {name} that only IMAP shows")
+            self._report.check_equal(contents[name], {}, f"messages of {name} that only IMAP shows")
             mailbox.messages = dict(sorted(mailbox.messages.items()))
-            mailbox.uid_next = await self._uid_next(name)
+            mailbox.uid_next = await self._read_uid_next(name)
 
     async def _list_mailboxes(self) -> dict[str, mailbox_pb2.Mailbox]:
         """Return the mailboxes of the account by IMAP name."""
-        found = await self._mail.list_mailboxes(self._account, consistency=Consistency.LINEARIZABLE)
-        return {"INBOX" if int(it.role) == MailboxRole.INBOX else it.name: it for it in found}
+        mailboxes = await self._mail.list_mailboxes(
+            self._account, consistency=Consistency.LINEARIZABLE
+        )
+        return {"INBOX" if int(it.role) == MailboxRole.INBOX else it.name: it for it in mailboxes}
 
     async def _read_uids_by_message(self) -> list[dict[str, int]]:
         """Return, for each message, its UID in every mailbox that contains it."""
@@ -477,9 +487,9 @@ class Scenario:
         }
         return list(uids_by_id.values())
 
-    async def _uid_next(self, name: str) -> int:
+    async def _read_uid_next(self, name: str) -> int:
         client = self._clients[0]
         await client.connect(self._ports[0], self._account)
         lines = await client.ok(f"STATUS {name} (UIDNEXT)")
         client.disconnect()
-        return number_after("UIDNEXT", lines[0])
+        return find_number("UIDNEXT", lines[0])

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from tests.sim.imap_model.model import Report
+from tests.sim.imap_model.model import ModelReport
 from tests.sim.imap_model.run import run_scenario
 
 
@@ -15,7 +15,7 @@ async def test_every_client_converges_to_the_model(tmp_path: Path, seed: int) ->
     """Plain, CONDSTORE, QRESYNC, IDLE and NOTIFY clients all see the mailboxes that the model
     predicts.
     """
-    report = Report()
+    report = ModelReport()
     await run_scenario(tmp_path, seed, 250, report)
     assert not report.faults, "\n".join(report.faults)
     assert report.steps == 250

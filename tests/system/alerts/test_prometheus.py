@@ -25,13 +25,13 @@ from tests.system.faults.armed import ArmedChild
 import dashboard
 from mailraft.cluster.ops.local import ports
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
-from mailraft.cluster.ops.operator import Operator
+from mailraft.cluster.ops.operator import AdminClient
 from mailraft.wire import errors
 
 RULES = Path(__file__).parents[3] / "deploy/observability/alerts.yml"
 ACCOUNTS = [f"user{number}" for number in range(6)]
 QUIET_S = 40.0
-FIRES_WITHIN_S = 120.0
+ALERT_TIMEOUT_S = 120.0
 
 pytestmark = [
     pytest.mark.slow,
@@ -48,27 +48,27 @@ class Prometheus:
     def __init__(self, address: str) -> None:
         self._address = address
 
-    def ask(self, path: str, **parameters: str) -> Any:
+    def query_api(self, path: str, **parameters: str) -> Any:
         """Call an API endpoint and return its data. Raise OSError if the query is rejected."""
         url = f"http://{self._address}/api/v1/{path}?{urllib.parse.urlencode(parameters)}"
-        with urllib.request.urlopen(url, timeout=10) as answer:
-            told = json.load(answer)
-        assert told["status"] == "success", told
-        return told["data"]
+        with urllib.request.urlopen(url, timeout=10) as response:
+            body = json.load(response)
+        assert body["status"] == "success", body
+        return body["data"]
 
     def firing(self) -> set[tuple[str, str]]:
         """Return the name and the instance, or else the shard, of each firing alert."""
-        alerts = [each for each in self.ask("alerts")["alerts"] if each["state"] == "firing"]
+        alerts = [each for each in self.query_api("alerts")["alerts"] if each["state"] == "firing"]
         labels = [each["labels"] for each in alerts]
         return {
             (each["alertname"], each.get("instance") or each.get("shard", "")) for each in labels
         }
 
-    async def fires(self, *wanted: tuple[str, str]) -> None:
+    async def wait_for_alerts(self, *wanted: tuple[str, str]) -> None:
         """Wait until all the given alerts fire."""
         fired: set[tuple[str, str]] = set()
         with suppress(TimeoutError):
-            async with asyncio.timeout(FIRES_WITHIN_S):
+            async with asyncio.timeout(ALERT_TIMEOUT_S):
                 while not set(wanted) <= fired:
                     await asyncio.sleep(1.0)
                     fired = await asyncio.to_thread(self.firing)
@@ -79,7 +79,7 @@ class Prometheus:
 @pytest.fixture
 async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LocalCluster]:
     """Yield a cluster under continuous delivery load whose three nodes have disk failpoints."""
-    monkeypatch.setattr("mailraft.cluster.ops.local.cluster.Child", ArmedChild)
+    monkeypatch.setattr("mailraft.cluster.ops.local.cluster.ChildProcess", ArmedChild)
     async with LocalCluster(tmp_path / "cluster", LocalOptions(nodes=3, shards=2)) as running:
         await running.wait_ready()
         async with running.client() as mail:
@@ -100,23 +100,23 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
 
 
 @contextmanager
-def prometheus(cluster: LocalCluster, folder: Path) -> Iterator[Prometheus]:
+def prometheus(cluster: LocalCluster, directory: Path) -> Iterator[Prometheus]:
     """Run a Prometheus server that scrapes every process of the cluster."""
-    folder.mkdir()
+    directory.mkdir()
     targets = [cluster.metrics_address(name) for name in ("n1", "n2", "n3", "router")]
     config = {
         "global": {"scrape_interval": "2s", "evaluation_interval": "2s"},
         "rule_files": [str(RULES)],
         "scrape_configs": [{"job_name": "mailraft", "static_configs": [{"targets": targets}]}],
     }
-    (folder / "prometheus.yml").write_text(json.dumps(config), "utf-8")  # JSON is valid YAML.
+    (directory / "prometheus.yml").write_text(json.dumps(config), "utf-8")  # JSON is valid YAML.
     address = f"{ports.LOOPBACK}:{ports.choose(1)[0]}"
-    with (folder / "log").open("wb") as log:
+    with (directory / "log").open("wb") as log:
         process = subprocess.Popen(
             [
                 "prometheus",
-                f"--config.file={folder / 'prometheus.yml'}",
-                f"--storage.tsdb.path={folder / 'data'}",
+                f"--config.file={directory / 'prometheus.yml'}",
+                f"--storage.tsdb.path={directory / 'data'}",
                 f"--web.listen-address={address}",
             ],
             stdout=log,
@@ -132,22 +132,26 @@ def prometheus(cluster: LocalCluster, folder: Path) -> Iterator[Prometheus]:
 async def test_alerts_and_dashboard(cluster: LocalCluster, tmp_path: Path) -> None:
     """A healthy cluster fires no alert, and each injected fault fires its own alert."""
     at = cluster.metrics_address
-    with prometheus(cluster, tmp_path / "prometheus") as told:
+    with prometheus(cluster, tmp_path / "prometheus") as server:
         await asyncio.sleep(QUIET_S)
-        assert await asyncio.to_thread(told.firing) == set()
+        assert await asyncio.to_thread(server.firing) == set()
         empty = [
-            query for query in dashboard.queries() if not told.ask("query", query=query)["result"]
+            query
+            for query in dashboard.list_queries()
+            if not server.query_api("query", query=query)["result"]
         ]
-        print(f"{len(dashboard.queries())} dashboard queries; these return no series: {empty}")
-        assert len(empty) < len(dashboard.queries()) / 4
+        print(f"{len(dashboard.list_queries())} dashboard queries; these return no series: {empty}")
+        assert len(empty) < len(dashboard.list_queries()) / 4
 
         await flap(cluster, 1)
-        await told.fires(("MailraftLeaderFlapping", "1"))
-        assert await asyncio.to_thread(told.firing) == {("MailraftLeaderFlapping", "1")}
+        await server.wait_for_alerts(("MailraftLeaderFlapping", "1"))
+        assert await asyncio.to_thread(server.firing) == {("MailraftLeaderFlapping", "1")}
 
         cluster.kill(3)
-        await told.fires(("MailraftProcessDown", at("n3")), ("MailraftFollowerBehind", "1"))
-        assert ("MailraftFlushSlow", at("n2")) not in await asyncio.to_thread(told.firing)
+        await server.wait_for_alerts(
+            ("MailraftProcessDown", at("n3")), ("MailraftFollowerBehind", "1")
+        )
+        assert ("MailraftFlushSlow", at("n2")) not in await asyncio.to_thread(server.firing)
 
         cluster.start(3)
         await cluster.wait_ready()
@@ -156,14 +160,14 @@ async def test_alerts_and_dashboard(cluster: LocalCluster, tmp_path: Path) -> No
         slow.failpoints = "journal.before_sync=sleep:0.3"
         cluster.kill(2)
         cluster.start(2)
-        await told.fires(("MailraftFlushSlow", at("n2")))
-        fired = await asyncio.to_thread(told.firing)
+        await server.wait_for_alerts(("MailraftFlushSlow", at("n2")))
+        fired = await asyncio.to_thread(server.firing)
         assert not fired & {("MailraftFlushSlow", at("n1")), ("MailraftFlushSlow", at("n3"))}
 
 
 async def flap(cluster: LocalCluster, shard: int) -> None:
     """Transfer the leadership of a shard repeatedly."""
-    async with Operator(cluster.router_address, cluster.credentials()) as operator:
+    async with AdminClient(cluster.router_address, cluster.credentials()) as operator:
         for _ in range(8):
             with suppress(errors.MailraftError):
                 await operator.transfer(shard)

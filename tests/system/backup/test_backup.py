@@ -16,12 +16,12 @@ import pytest
 import commands
 from mailraft.client import AsyncClient
 from mailraft.cluster.backup.format.archive import read_head
-from mailraft.cluster.backup.format.manifest import backups, only_cluster
-from mailraft.cluster.backup.format.store import Folder
-from mailraft.cluster.backup.nodes import Nodes
-from mailraft.cluster.backup.restoring.restore import Target, restore_account
+from mailraft.cluster.backup.format.manifest import find_only_cluster, list_backups
+from mailraft.cluster.backup.format.store import DirectoryStore
+from mailraft.cluster.backup.nodes import BackupNodeClient
+from mailraft.cluster.backup.restoring.restore import RestoreTarget, restore_account
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
-from recorded import Recorded, now_ms, shown
+from recorded import RecordedAccount, now_ms, read_contents
 
 pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(900)]
 
@@ -35,17 +35,19 @@ RECOVERY_POINT_S_MAX = 60.0
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Path:
+def directory(tmp_path: Path) -> Path:
     """Return the directory of the backup store."""
     return tmp_path / "store"
 
 
 @asynccontextmanager
-async def loaded(client: AsyncClient, count: int, pause_s: float) -> AsyncIterator[list[Recorded]]:
+async def run_workload(
+    client: AsyncClient, count: int, pause_s: float
+) -> AsyncIterator[list[RecordedAccount]]:
     """Yield accounts that receive random recorded operations while the block runs."""
-    chance = random.Random(SEED)
+    rng = random.Random(SEED)
     accounts = [
-        Recorded(client, f"user-{number}", random.Random(chance.random()))
+        RecordedAccount(client, f"user-{number}", random.Random(rng.random()))
         for number in range(count)
     ]
     await asyncio.gather(*(each.create() for each in accounts))
@@ -55,38 +57,44 @@ async def loaded(client: AsyncClient, count: int, pause_s: float) -> AsyncIterat
     finally:
         for each in running:
             each.cancel()
-        ends = await asyncio.gather(*running, return_exceptions=True)
-        assert all(isinstance(each, asyncio.CancelledError) for each in ends), ends
+        results = await asyncio.gather(*running, return_exceptions=True)
+        assert all(isinstance(each, asyncio.CancelledError) for each in results), results
 
 
-def reached_ms(folder: Path) -> dict[int, int]:
+def read_archive_times_ms(directory: Path) -> dict[int, int]:
     """Return the time up to which each shard has been archived."""
-    if not folder.is_dir() or not any(folder.glob("clusters/*/head")):
+    if not directory.is_dir() or not any(directory.glob("clusters/*/head")):
         return {}
-    store = Folder(folder)
-    return {group: each.time_ms for group, each in read_head(store, only_cluster(store)).items()}
+    store = DirectoryStore(directory)
+    return {
+        group: each.time_ms for group, each in read_head(store, find_only_cluster(store)).items()
+    }
 
 
-async def until_archived(folder: Path, time_ms: int) -> None:
+async def wait_until_archived(directory: Path, time_ms: int) -> None:
     """Wait until every shard has been archived up to the given time."""
     async with asyncio.timeout(60):
-        while min(reached_ms(folder).values(), default=0) < time_ms:  # noqa: ASYNC110  # no event
+        while min(read_archive_times_ms(directory).values(), default=0) < time_ms:  # noqa: ASYNC110  # no event
             await asyncio.sleep(0.2)
 
 
-async def test_three_nodes_destroyed_and_restored_into_five(tmp_path: Path, folder: Path) -> None:
+async def test_three_nodes_destroyed_and_restored_into_five(
+    tmp_path: Path, directory: Path
+) -> None:
     """A restore into a new cluster contains every write acknowledged before the recovery point."""
     options = LocalOptions(nodes=3, shards=SHARDS)
     async with LocalCluster(tmp_path / "three", options) as three:
         await three.wait_ready()
-        where = (*commands.where(three), "--store", str(folder))
-        stream = commands.Background(tmp_path / "stream.log", "backup", "stream", *where)
+        connection_options = (*commands.build_connection_options(three), "--store", str(directory))
+        stream = commands.BackgroundCommand(
+            tmp_path / "stream.log", "backup", "stream", *connection_options
+        )
         async with (
             three.client(deadline_s=30) as client,
-            loaded(client, ACCOUNTS, PAUSE_S) as accounts,
+            run_workload(client, ACCOUNTS, PAUSE_S) as accounts,
         ):
             await asyncio.sleep(LOAD_S / 2)
-            print("\n" + await commands.run("backup", "create", *where), end="")
+            print("\n" + await commands.run("backup", "create", *connection_options), end="")
             await asyncio.sleep(LOAD_S / 2)
             assert stream.running, stream.log.read_text()
             stream.kill()
@@ -96,18 +104,18 @@ async def test_three_nodes_destroyed_and_restored_into_five(tmp_path: Path, fold
     shutil.rmtree(tmp_path / "three")
     acked = sum(len(each.steps) for each in accounts)
     assert acked >= ACKED_MIN, f"inconclusive: only {acked} steps"
-    point_ms = min(reached_ms(folder).values())
+    point_ms = min(read_archive_times_ms(directory).values())
     behind_s = (destroyed_ms - point_ms) / 1000
-    print(await commands.run("backup", "verify", "--store", str(folder)), end="")
+    print(await commands.run("backup", "verify", "--store", str(directory)), end="")
     async with LocalCluster(tmp_path / "five", LocalOptions(nodes=5, shards=7)) as five:
         await five.wait_ready()
-        where = (*commands.where(five), "--store", str(folder))
-        began_s = time.monotonic()
-        print(await commands.run("restore", "cluster", *where), end="")
-        took_s = time.monotonic() - began_s
+        connection_options = (*commands.build_connection_options(five), "--store", str(directory))
+        started_s = time.monotonic()
+        print(await commands.run("restore", "cluster", *connection_options), end="")
+        took_s = time.monotonic() - started_s
         async with five.client(deadline_s=30) as client:
             for each in accounts:
-                now = await shown(client, each.account)
+                now = await read_contents(client, each.account)
                 assert now in each.since(point_ms), f"{each.account} lost data"
     print(
         f"acknowledged={acked} recovery_point={behind_s:.1f} s recovery_time={took_s:.1f} s "
@@ -116,42 +124,46 @@ async def test_three_nodes_destroyed_and_restored_into_five(tmp_path: Path, fold
     assert behind_s <= RECOVERY_POINT_S_MAX
 
 
-async def test_an_account_at_twenty_random_times(tmp_path: Path, folder: Path) -> None:
+async def test_an_account_at_twenty_random_times(tmp_path: Path, directory: Path) -> None:
     """A point-in-time restore reproduces the account exactly, both into a copy and in place.
 
     The restores into copies run while the workload continues.
     """
     async with LocalCluster(tmp_path / "three", LocalOptions(nodes=3, shards=SHARDS)) as three:
         await three.wait_ready()
-        where = (*commands.where(three), "--store", str(folder))
-        stream = commands.Background(tmp_path / "stream.log", "backup", "stream", *where)
+        connection_options = (*commands.build_connection_options(three), "--store", str(directory))
+        stream = commands.BackgroundCommand(
+            tmp_path / "stream.log", "backup", "stream", *connection_options
+        )
         try:
             async with three.client(deadline_s=30) as client:
-                async with loaded(client, ACCOUNTS // 2, LONG_PAUSE_S) as accounts:
-                    await until_archived(folder, now_ms())
+                async with run_workload(client, ACCOUNTS // 2, LONG_PAUSE_S) as accounts:
+                    await wait_until_archived(directory, now_ms())
                     await asyncio.sleep(LOAD_S / 2)
-                    async with Nodes(three.map, three.credentials("admin")) as nodes:
-                        await into_others(folder, Target(client, nodes), accounts)
-                await until_archived(folder, now_ms())  # The workload has stopped.
-                await in_place(client, accounts[0], where)
+                    async with BackupNodeClient(three.map, three.credentials("admin")) as nodes:
+                        await restore_into_copies(directory, RestoreTarget(client, nodes), accounts)
+                await wait_until_archived(directory, now_ms())  # The workload has stopped.
+                await restore_in_place(client, accounts[0], connection_options)
         finally:
             stream.kill()
 
 
-async def into_others(folder: Path, target: Target, accounts: list[Recorded]) -> None:
+async def restore_into_copies(
+    directory: Path, target: RestoreTarget, accounts: list[RecordedAccount]
+) -> None:
     """Restore random accounts at random times into new accounts and verify each copy."""
-    store, chance = Folder(folder), random.Random(SEED)
-    first_ms = max(shard.clock_ms for shard in backups(store)[0].shards)
+    store, rng = DirectoryStore(directory), random.Random(SEED)
+    first_ms = max(shard.clock_ms for shard in list_backups(store)[0].shards)
     before, exact = sum(len(each.steps) for each in accounts), 0
     for number in range(TIMES):
-        each, into = chance.choice(accounts), f"then-{number}"
+        each, into = rng.choice(accounts), f"then-{number}"
         earliest_ms = max(first_ms, each.steps[0].acked_ms)
-        at_ms = chance.randrange(earliest_ms, min(reached_ms(folder).values()))
+        at_ms = rng.randrange(earliest_ms, min(read_archive_times_ms(directory).values()))
         await restore_account(
             store, target.map.cluster_id, target, each.account, at_ms=at_ms, into=into
         )
         allowed = each.at(at_ms)
-        assert await shown(target.client, into) in allowed, f"{each.account} at {at_ms}"
+        assert await read_contents(target.client, into) in allowed, f"{each.account} at {at_ms}"
         exact += len(allowed) == 1
     meanwhile = sum(len(each.steps) for each in accounts) - before
     print(
@@ -163,18 +175,23 @@ async def into_others(folder: Path, target: Target, accounts: list[Recorded]) ->
     assert before + meanwhile >= ACKED_MIN, f"inconclusive: only {before + meanwhile} steps"
 
 
-async def in_place(client: AsyncClient, it: Recorded, where: tuple[str, ...]) -> None:
+async def restore_in_place(
+    client: AsyncClient, recorded: RecordedAccount, connection_options: tuple[str, ...]
+) -> None:
     """Restore an account in place to the middle of its history and verify the result.
 
     The restore is a new change, so MODSEQ and UIDNEXT do not decrease and UIDVALIDITY is unchanged.
     """
-    at_ms = it.steps[len(it.steps) // 2].acked_ms
-    before = {box.id: box for box in await client.list_mailboxes(it.account)}
-    modseq = (await client.get_account(it.account)).highest_modseq
+    at_ms = recorded.steps[len(recorded.steps) // 2].acked_ms
+    before = {box.id: box for box in await client.list_mailboxes(recorded.account)}
+    modseq = (await client.get_account(recorded.account)).highest_modseq
     at = dt.datetime.fromtimestamp(at_ms / 1000, dt.UTC).isoformat()
-    print(await commands.run("restore", "account", it.account, "--at", at, *where), end="")
-    assert await shown(client, it.account) in it.at(at_ms)
-    assert (await client.get_account(it.account)).highest_modseq > modseq
-    for box in await client.list_mailboxes(it.account):
+    print(
+        await commands.run("restore", "account", recorded.account, "--at", at, *connection_options),
+        end="",
+    )
+    assert await read_contents(client, recorded.account) in recorded.at(at_ms)
+    assert (await client.get_account(recorded.account)).highest_modseq > modseq
+    for box in await client.list_mailboxes(recorded.account):
         assert box.uid_validity == before[box.id].uid_validity
         assert box.uid_next >= before[box.id].uid_next

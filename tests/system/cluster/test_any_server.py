@@ -3,7 +3,7 @@
 import pytest
 
 from mailraft.cluster.ops.local.cluster import LocalCluster
-from mailraft.cluster.ops.operator import Operator
+from mailraft.cluster.ops.operator import AdminClient
 
 pytestmark = pytest.mark.timeout(180)
 
@@ -11,7 +11,7 @@ pytestmark = pytest.mark.timeout(180)
 async def test_status_is_available_through_every_node(cluster: LocalCluster) -> None:
     """Any node can be asked for the cluster status, although only the meta leader knows it."""
     for node in cluster.nodes:
-        async with Operator(
+        async with AdminClient(
             cluster.address_of(node), cluster.credentials(), deadline_s=30
-        ) as asked:
-            assert len((await asked.status()).nodes) == len(cluster.nodes)
+        ) as operator:
+            assert len((await operator.status()).nodes) == len(cluster.nodes)

@@ -17,26 +17,26 @@ async def test_backup_and_restore_by_commands(
     cluster: LocalCluster, client: AsyncClient, tmp_path: Path
 ) -> None:
     """A backup plus the archived log restores an account in place to the end of the archive."""
-    folder = tmp_path / "store"
-    where = (*commands.where(cluster), "--store", str(folder))
+    directory = tmp_path / "store"
+    options = (*commands.build_connection_options(cluster), "--store", str(directory))
     await client.create_account("alice")
     await client.deliver(b"Subject: kept\r\n\r\n", to=["alice"])
-    line = await commands.run("backup", "create", "--dry-run", *where)
+    line = await commands.run("backup", "create", "--dry-run", *options)
     assert line == "dry run: a backup of 4 shards, all bodies\n"
-    assert not folder.exists()
-    line = await commands.run("backup", "create", *where)
+    assert not directory.exists()
+    line = await commands.run("backup", "create", *options)
     assert line.startswith("backup b-")
     assert " shards=4/4 bytes=" in line
     await client.deliver(b"Subject: archived\r\n\r\n", to=["alice"])
-    assert (await commands.run("backup", "stream", "--for", "1", *where)).startswith("archived ")
+    assert (await commands.run("backup", "stream", "--for", "1", *options)).startswith("archived ")
     page = await client.list_messages("alice")
     await client.expunge_messages("alice", [each.id for each in page.messages])
     await client.deliver(b"Subject: later\r\n\r\n", to=["alice"])
 
-    would = await commands.told("restore", "account", "alice", "--dry-run", *where)
-    assert (would["appended"], would["expunged"]) == (2, 1)
-    done = await commands.told("restore", "account", "alice", *where)
-    assert (done["messages"], done["appended"], done["expunged"]) == (2, 2, 1)
+    dry_run = await commands.run_json("restore", "account", "alice", "--dry-run", *options)
+    assert (dry_run["appended"], dry_run["expunged"]) == (2, 1)
+    restored = await commands.run_json("restore", "account", "alice", *options)
+    assert (restored["messages"], restored["appended"], restored["expunged"]) == (2, 2, 1)
     now = await client.list_messages("alice")
     raws = [await client.fetch_body("alice", each.id) for each in now.messages]
     assert raws == [b"Subject: kept\r\n\r\n", b"Subject: archived\r\n\r\n"]

@@ -6,7 +6,14 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from tests.system.faults.damage import ACCOUNTS, ENDS_S, REPAIRED_S, Mail, Watched, flip
+from tests.system.faults.damage import (
+    ACCOUNTS,
+    EXIT_TIMEOUT_S,
+    REPAIR_TIMEOUT_S,
+    MailWorkload,
+    SupervisedNode,
+    flip_bit,
+)
 
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 
@@ -27,15 +34,21 @@ async def test_a_bit_flips_while_a_node_is_down(cluster: LocalCluster) -> None:
     """A node with a corrupt manifest quarantines its store at startup and recovers from its
     peers.
     """
-    watched, mail = Watched(cluster, VICTIM), Mail(cluster, VICTIM)
+    watched, mail = SupervisedNode(cluster, VICTIM), MailWorkload(cluster, VICTIM)
     async with cluster.client() as client:
         for account in ACCOUNTS:
             await client.create_account(account)
         await mail.deliver(client, MESSAGES)
         await watched.stop()
-        flip(max(watched.folder.glob("db/MANIFEST-*")))
+        flip_bit(max(watched.directory.glob("db/MANIFEST-*")))
         cluster.start(VICTIM)
-        await watched.until(watched.keeps, "the store was not quarantined", ENDS_S)
-        await watched.until(lambda: not watched.keeps(), "the store was not repaired", REPAIRED_S)
-        await mail.all_there(client, VICTIM)
+        await watched.wait_until(
+            watched.has_quarantined_data, "the store was not quarantined", EXIT_TIMEOUT_S
+        )
+        await watched.wait_until(
+            lambda: not watched.has_quarantined_data(),
+            "the store was not repaired",
+            REPAIR_TIMEOUT_S,
+        )
+        await mail.assert_all_stored(client, VICTIM)
         await mail.deliver(client, MESSAGES)

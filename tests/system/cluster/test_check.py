@@ -16,11 +16,11 @@ from mailraft.cluster.ops.local.cluster import LocalCluster
 ACCOUNTS = [f"user-{number}" for number in range(8)]
 
 
-async def check(cluster: LocalCluster, what: str) -> tuple[int | None, Any]:
+async def check(cluster: LocalCluster, subcommand: str) -> tuple[int | None, Any]:
     """Run a `mailraft check` subcommand and return its exit status and JSON output."""
     server = ("--server", cluster.router_address, "--certs", str(cluster.certs_folder))
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "mailraft.cluster.cli", "check", what, *server, "-o", "json"),
+        *(sys.executable, "-m", "mailraft.cluster.cli", "check", subcommand, *server, "-o", "json"),
         stdout=asyncio.subprocess.PIPE,
     )
     output, _ = await asyncio.wait_for(process.communicate(), 60.0)
@@ -33,30 +33,30 @@ async def test_checks_hold_under_writes(cluster: LocalCluster, client: AsyncClie
     for account in ACCOUNTS:
         await client.create_account(account)
 
-    async def on_and_on(account: str) -> None:
+    async def deliver_forever(account: str) -> None:
         while True:
             await client.deliver(b"Subject: hello\r\n\r\n" + bytes(3_000), to=[account])
 
-    writers = [asyncio.create_task(on_and_on(account)) for account in ACCOUNTS]
+    writers = [asyncio.create_task(deliver_forever(account)) for account in ACCOUNTS]
     try:
-        status, told = await check(cluster, "hash")
-        assert (status, told["status"]) == (0, "OK")
-        assert [shard["shard"] for shard in told["shards"]] == [
+        status, report = await check(cluster, "hash")
+        assert (status, report["status"]) == (0, "OK")
+        assert [shard["shard"] for shard in report["shards"]] == [
             0,  # This is the meta group.
             *(shard.id for shard in cluster.map.shards),
         ]
-        assert all(len(shard["matching"]) == 3 for shard in told["shards"])
-        status, told = await check(cluster, "blobs")
-        assert (status, told["status"]) == (0, "OK")
-        assert len(told["replicas"]) == 3 * len(cluster.map.shards)
-        assert told["totals"]["referenced"] > 0
+        assert all(len(shard["matching"]) == 3 for shard in report["shards"])
+        status, report = await check(cluster, "blobs")
+        assert (status, report["status"]) == (0, "OK")
+        assert len(report["replicas"]) == 3 * len(cluster.map.shards)
+        assert report["totals"]["referenced"] > 0
     finally:
         for writer in writers:
             writer.cancel()
         with suppress(asyncio.CancelledError):
             await asyncio.gather(*writers)
     cluster.kill(3)
-    status, told = await check(cluster, "hash")
-    assert (status, told["status"]) == (3, "INCOMPLETE")
+    status, report = await check(cluster, "hash")
+    assert (status, report["status"]) == (3, "INCOMPLETE")
     name = next(node.name for node in cluster.map.nodes if node.id == 3)
-    assert all(list(shard["missing"]) == [name] for shard in told["shards"])
+    assert all(list(shard["missing"]) == [name] for shard in report["shards"])

@@ -35,41 +35,41 @@ class Shell:
     def __init__(self, cluster: LocalCluster) -> None:
         self._server = ("--server", cluster.router_address, "--certs", str(cluster.certs_folder))
 
-    async def run(self, *words: str) -> tuple[int | None, str]:
+    async def run(self, *arguments: str) -> tuple[int | None, str]:
         """Run a command and return its exit status and standard output."""
         process = await asyncio.create_subprocess_exec(
-            *COMMAND, *words, *self._server, stdout=asyncio.subprocess.PIPE
+            *COMMAND, *arguments, *self._server, stdout=asyncio.subprocess.PIPE
         )
         output, _ = await asyncio.wait_for(process.communicate(), DEADLINE_S)
         return process.returncode, output.decode()
 
-    async def line(self, *words: str) -> str:
+    async def line(self, *arguments: str) -> str:
         """Run a command that must succeed and return the first line of its output."""
-        status, told = await self.run(*words)
-        assert status == 0, (words, told)
-        return told.partition("\n")[0]
+        status, output = await self.run(*arguments)
+        assert status == 0, (arguments, output)
+        return output.partition("\n")[0]
 
-    async def json(self, *words: str) -> Any:
+    async def json(self, *arguments: str) -> Any:
         """Run a command and return its JSON output after checking it against docs/json.md."""
-        _, told = await self.run(*words, "-o", "json")
-        answer = json.loads(told)
-        command = " ".join(words[:2])
+        _, output = await self.run(*arguments, "-o", "json")
+        parsed = json.loads(output)
+        command = " ".join(arguments[:2])
         if command in DOCUMENTED:
-            compare(DOCUMENTED[command], answer, command)
-        return answer
+            compare(DOCUMENTED[command], parsed, command)
+        return parsed
 
 
-def compare(documented: Any, told: Any, where: str) -> None:
+def compare(documented: Any, actual: Any, path: str) -> None:
     """Assert that a JSON value has the documented fields and types. Empty lists are skipped."""
-    if documented is None or told is None:
+    if documented is None or actual is None:
         return
-    assert type(told) is type(documented), where
-    if isinstance(told, dict):
-        assert list(told) == list(documented), where
-        for name, value in told.items():
-            compare(documented[name], value, f"{where}.{name}")
-    elif isinstance(told, list) and told and documented:
-        compare(documented[0], told[0], f"{where}[0]")
+    assert type(actual) is type(documented), path
+    if isinstance(actual, dict):
+        assert list(actual) == list(documented), path
+        for name, value in actual.items():
+            compare(documented[name], value, f"{path}.{name}")
+    elif isinstance(actual, list) and actual and documented:
+        compare(documented[0], actual[0], f"{path}[0]")
 
 
 @asynccontextmanager
@@ -95,50 +95,61 @@ async def test_node_is_added_drained_and_decommissioned(
     shell = Shell(cluster)
     healthy = r"OK epoch=\d+ nodes={0}/{0} shards=4 under_replicated=0 no_leader=0"
     assert re.fullmatch(healthy.format(3), await shell.line("cluster", "status"))
-    folder = tmp_path / "n4"
+    directory = tmp_path / "n4"
     [port] = ports.choose(1)
     address = f"127.0.0.1:{port}"
     add = ("node", "add", "n4", address)
-    assert await shell.line(*add, "--write-config", str(folder)) == f"n4 is node 4 at {address}"
+    assert await shell.line(*add, "--write-config", str(directory)) == f"n4 is node 4 at {address}"
     assert await shell.line(*add) == f"n4 is node 4 at {address}", "the command must be idempotent"
     assert cluster.certs_folder is not None
     authority.ensure(cluster.certs_folder, authority.names_of([4]))
-    shutil.copytree(cluster.certs_folder, folder / "certs")
-    async with node_process(folder / "node.toml") as process:
+    shutil.copytree(cluster.certs_folder, directory / "certs")
+    async with node_process(directory / "node.toml") as process:
         async with asyncio.timeout(DEADLINE_S):
             while (await shell.run("node", "status", "n4"))[0] != 0:  # noqa: ASYNC110  # is asked
                 await asyncio.sleep(0.5)
         planned = await shell.json("rebalance", "plan")
         assert len(planned["moves"]) == 3
-        told = await shell.line("rebalance", "start")
-        assert re.fullmatch(r"3 shards moved in \d+\.\d s, skew 1\.33→1\.00", told), told
-        told = await shell.line("node", "drain", "n1")
-        assert re.fullmatch(r"n1 leaders \d→0 in \d+\.\d s", told), told
+        output = await shell.line("rebalance", "start")
+        assert re.fullmatch(r"3 shards moved in \d+\.\d s, skew 1\.33→1\.00", output), output
+        output = await shell.line("node", "drain", "n1")
+        assert re.fullmatch(r"n1 leaders \d→0 in \d+\.\d s", output), output
         nodes = {each["name"]: each for each in await shell.json("node", "list")}
         assert (nodes["n1"]["state"], nodes["n1"]["leads"]) == ("drained", 0)
         assert [each["replicas"] for each in nodes.values()] == [3, 3, 3, 3]
         assert await shell.line("node", "undrain", "n1") == "n1 active"
-        await _look_at_all(shell)
-        told = await shell.line("node", "decommission", "n4")
-        assert re.fullmatch(r"n4 replicas 3→0 in \d+\.\d s; the node was removed", told), told
+        await _check_inspection_commands(shell)
+        output = await shell.line("node", "decommission", "n4")
+        assert re.fullmatch(r"n4 replicas 3→0 in \d+\.\d s; the node was removed", output), output
         assert await asyncio.wait_for(process.wait(), DEADLINE_S) == 0
     assert re.fullmatch(healthy.format(3), await shell.line("check", "health"))
 
 
-async def _look_at_all(shell: Shell) -> None:
+async def _check_inspection_commands(shell: Shell) -> None:
     """Assert that the inspection commands print the documented fields with consistent values."""
-    for words in (("cluster", "status"), ("check", "health"), ("alarm", "list"), ("shard", "list")):
-        await shell.json(*words)
+    for arguments in (
+        ("cluster", "status"),
+        ("check", "health"),
+        ("alarm", "list"),
+        ("shard", "list"),
+    ):
+        await shell.json(*arguments)
     jobs = await shell.json("job", "list")
     assert {each["state"] for each in jobs} == {"succeeded"}
     [rebalance] = [each for each in jobs if each["what"] == "rebalance"]
     assert len((await shell.json("job", "show", rebalance["job"]))["jobs"]) == 3
     shard = (await shell.json("node", "status", "n4"))["shards"][-1]["shard"]
-    found = await shell.json("shard", "show", str(shard))
-    assert found["state"] == "ok"
-    heir = next(each for each in found["replicas"] if each["node"] != found["leader"])
-    told = await shell.line("shard", "transfer-leader", str(shard), "--to", heir["name"])
-    assert re.fullmatch(rf"s{shard} leader n\d→{heir['name']} in \d+\.\d s", told), told
+    details = await shell.json("shard", "show", str(shard))
+    assert details["state"] == "ok"
+    transfer_target = next(
+        each for each in details["replicas"] if each["node"] != details["leader"]
+    )
+    output = await shell.line(
+        "shard", "transfer-leader", str(shard), "--to", transfer_target["name"]
+    )
+    assert re.fullmatch(rf"s{shard} leader n\d→{transfer_target['name']} in \d+\.\d s", output), (
+        output
+    )
     assert await shell.line("rebalance", "limit", "3") == "concurrent moves 2→3"
     assert (await shell.json("settings", "get"))["concurrent_moves"] == 3
 
@@ -152,18 +163,18 @@ async def test_status_reports_failed_nodes(cluster: LocalCluster) -> None:
     shell = Shell(cluster)
     await shell.line("cluster", "status")
     cluster.kill(3)
-    told = await _status(shell, "DEGRADED")
-    assert [each["alarm"] for each in told["alarms"]][-1] == "node-silent/3"
+    output = await _wait_for_status(shell, "DEGRADED")
+    assert [each["alarm"] for each in output["alarms"]][-1] == "node-silent/3"
     assert (await shell.run("alarm", "list"))[0] == 1
     cluster.kill(2)
-    told = await _status(shell, "UNAVAILABLE")
-    assert {each["alarm"] for each in told["alarms"]} >= {"no-leader", "node-silent/2"}
+    output = await _wait_for_status(shell, "UNAVAILABLE")
+    assert {each["alarm"] for each in output["alarms"]} >= {"no-leader", "node-silent/2"}
     assert (await shell.run("check", "health"))[0] == 3
 
 
-async def _status(shell: Shell, word: str) -> Any:
+async def _wait_for_status(shell: Shell, status: str) -> Any:
     """Poll `cluster status` until it reports the given status, and return that output."""
     async with asyncio.timeout(DEADLINE_S):
-        while (told := await shell.json("cluster", "status"))["status"] != word:  # noqa: ASYNC110
+        while (output := await shell.json("cluster", "status"))["status"] != status:  # noqa: ASYNC110
             await asyncio.sleep(0.5)
-    return told
+    return output

@@ -61,8 +61,8 @@ def serve(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     """Run three nodes and kill them in rotation for the whole module."""
     seed = random.randrange(1 << 32)
     print(f"kill seed: {seed}")
-    folder = tmp_path_factory.mktemp("contract") / "cluster"
-    ClusterMachine.server = server = KilledCluster(folder, shards=SHARDS, seed=seed)
+    directory = tmp_path_factory.mktemp("contract") / "cluster"
+    ClusterMachine.server = server = KilledCluster(directory, shards=SHARDS, seed=seed)
     try:
         yield
         print(f"{server.kills} nodes were killed")

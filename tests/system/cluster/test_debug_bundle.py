@@ -20,7 +20,7 @@ ACCOUNTS = ("ada.lovelace@example.org", "charles.babbage")
 WORD_CHARS_MIN = 12
 
 
-async def filled(client: AsyncClient) -> set[bytes]:
+async def deliver_corpus(client: AsyncClient) -> set[bytes]:
     """Deliver the corpus and return the account names and long words that must not leak."""
     words = {account.encode() for account in ACCOUNTS}
     for account in ACCOUNTS:
@@ -34,13 +34,13 @@ async def filled(client: AsyncClient) -> set[bytes]:
     return words
 
 
-def known_words() -> bytes:
+def read_source_code() -> bytes:
     """Return the lowercased source code, whose method, header and metric names are not leaks."""
     root = Path(__file__).parents[3]
     code = b"".join(
         path.read_bytes()
-        for room in ("node", "router", "client", "cluster", "proto")
-        for path in (root / room).rglob("*.py")
+        for package in ("node", "router", "client", "cluster", "proto")
+        for path in (root / package).rglob("*.py")
     )
     return code.lower()
 
@@ -49,11 +49,11 @@ async def test_bundle_contains_no_mail_account_names_or_keys(
     cluster: LocalCluster, client: AsyncClient, tmp_path: Path
 ) -> None:
     """The bundle has the diagnostic files but no private data, in plain text or in base64."""
-    program = known_words()
-    words = {word for word in await filled(client) if word.lower() not in program}
+    program = read_source_code()
+    words = {word for word in await deliver_corpus(client) if word.lower() not in program}
     assert len(words) > 100, "inconclusive: too few samples"
     # This writes an audit record.
-    await commands.run("rebalance", "plan", *commands.where(cluster))
+    await commands.run("rebalance", "plan", *commands.build_connection_options(cluster))
     path = tmp_path / "bundle.tar.gz"
     # An operator runs the command in the directory that contains `.mailraft`.
     home = cluster.folder.parent / "home"
@@ -63,24 +63,24 @@ async def test_bundle_contains_no_mail_account_names_or_keys(
         path.unlink(missing_ok=True)
         print(await commands.run("debug", "bundle", str(path), redact, folder=home))
         content = gzip.decompress(path.read_bytes())
-        found = [word for word in words if word in content or base64.b64encode(word) in content]
-        assert not found, found
+        leaked = [word for word in words if word in content or base64.b64encode(word) in content]
+        assert not leaked, leaked
         assert b"PRIVATE KEY" not in content
         assert cluster.certs_folder is not None
         for key in [*cluster.certs_folder.glob("*.key"), *cluster.certs_folder.glob("*.pem")]:
             secret = key.read_text().splitlines()[1].encode()
             assert secret not in content, key
         with tarfile.open(path) as archive:
-            folder = archive.getnames()[0].partition("/")[0]
+            top_directory = archive.getnames()[0].partition("/")[0]
             names = {each.partition("/")[2] for each in archive.getnames()}
-            status = archive.extractfile(f"{folder}/status.json")
+            status = archive.extractfile(f"{top_directory}/status.json")
             assert status is not None
-            told = json.load(status)
+            cluster_status = json.load(status)
         assert {"versions.json", "status.json", "settings.json", "map.json"} <= names
         for process in ("n1", "n2", "n3", "router"):
             assert f"configuration/{process}.json" in names
             assert f"logs/{process}.log" in names
             assert f"metrics/{process}.txt" in names
         assert any(each.startswith("audit/") for each in names)
-        assert len(told["nodes"]) == 3
-        assert told["nodes"][0]["version"]
+        assert len(cluster_status["nodes"]) == 3
+        assert cluster_status["nodes"][0]["version"]

@@ -11,7 +11,7 @@ import pytest
 
 from mailraft.client import Ack, AsyncClient
 from mailraft.cluster.ops.local.cluster import LocalCluster
-from syncs import CannotTraceError, Sync, Trace, parse, synced_logs
+from syncs import CannotTraceError, FileSync, SyncTrace, find_synced_nodes, parse
 
 pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(120)]
 
@@ -25,18 +25,18 @@ DELAY_MS = 200
 
 
 @pytest.fixture
-def trace(cluster: LocalCluster, tmp_path: Path) -> Iterator[Trace]:
+def trace(cluster: LocalCluster, tmp_path: Path) -> Iterator[SyncTrace]:
     """Attach strace to all nodes and delay their syncs. Skip the test if tracing is impossible."""
     running = [child for child in cluster.children() if child.name != "router"]
     try:
         pids = [child.pid for child in running]
-        with Trace(pids, tmp_path / "trace", delay_ms=DELAY_MS) as attached:
+        with SyncTrace(pids, tmp_path / "trace", delay_ms=DELAY_MS) as attached:
             yield attached
     except CannotTraceError as error:
         pytest.skip(str(error))
 
 
-async def until_quiet(trace: Trace) -> None:
+async def wait_until_idle(trace: SyncTrace) -> None:
     """Wait until the nodes have stopped issuing syncs."""
     until_s = time.monotonic() + QUIET_DEADLINE_S
     before = -1
@@ -48,21 +48,21 @@ async def until_quiet(trace: Trace) -> None:
 
 @pytest.mark.slow
 async def test_a_delivery_is_synced_before_it_is_acknowledged(
-    cluster: LocalCluster, client: AsyncClient, trace: Trace
+    cluster: LocalCluster, client: AsyncClient, trace: SyncTrace
 ) -> None:
     """A majority syncs the write-ahead log between a QUORUM delivery and its response.
 
     The cluster is otherwise idle, so no other write can cause the syncs.
     """
-    folders = {node: cluster.data_folder(node).resolve() / "db" for node in cluster.nodes}
+    directories = {node: cluster.data_folder(node).resolve() / "db" for node in cluster.nodes}
     await client.create_account("alice")
     for number in range(DELIVERIES):
-        await until_quiet(trace)
+        await wait_until_idle(trace)
         sent_s = time.time()
         await client.deliver(b"Subject: %d\n\nbody\n" % number, to=["alice"], ack=Ack.QUORUM)
         replied_s = time.time()
-        await until_quiet(trace)  # strace must flush its output first.
-        synced = synced_logs(trace.syncs(), folders, sent_s, replied_s)
+        await wait_until_idle(trace)  # strace must flush its output first.
+        synced = find_synced_nodes(trace.syncs(), directories, sent_s, replied_s)
         assert len(synced) >= MAJORITY, f"synced by {synced or 'nobody'} before the reply"
 
 
@@ -70,13 +70,13 @@ async def test_a_delivery_is_synced_before_it_is_acknowledged(
 
 # In every transcript below, the request is sent at 100.0 and the response arrives at 101.0.
 SENT_S, REPLIED_S = 100.0, 101.0
-FOLDERS = {node: Path(f"/c/n{node}/data/db") for node in (1, 2, 3)}
+DIRECTORIES = {node: Path(f"/c/n{node}/data/db") for node in (1, 2, 3)}
 
-WHOLE = """\
+COMPLETE = """\
 11 100.100000 fdatasync(9</c/n1/data/db/000004.log>) = 0 <0.000500>
 22 100.200000 fsync(7</c/n2/data/db/000012.log>)     = 0 <0.000500>
 """
-CROSSING = """\
+INTERLEAVED = """\
 11 100.100000 fdatasync(9</c/n1/data/db/000004.log> <unfinished ...>
 22 100.100100 fdatasync(9</c/n2/data/db/000004.log> <unfinished ...>
 33 100.100200 fdatasync(8</c/n3/data/watermark>) = 0 <0.000200>
@@ -101,18 +101,18 @@ FOREIGN_END = """\
 """
 
 
-@pytest.mark.parametrize("transcript", [WHOLE, CROSSING, NOISE])
+@pytest.mark.parametrize("transcript", [COMPLETE, INTERLEAVED, NOISE])
 def test_syncs_in_time_are_found(transcript: str) -> None:
     """Syncs are found in complete lines, in interleaved threads and among unrelated output."""
-    assert synced_logs(parse(transcript), FOLDERS, SENT_S, REPLIED_S) == {1, 2}
+    assert find_synced_nodes(parse(transcript), DIRECTORIES, SENT_S, REPLIED_S) == {1, 2}
 
 
 def test_a_sync_that_was_interrupted_ends_where_it_was_resumed() -> None:
     """An unfinished system call is paired with the resumed line of the same thread."""
-    first, second, third = parse(CROSSING)
-    assert first == Sync(Path("/c/n3/data/watermark"), 100.1002, 100.1002 + 0.0002)
-    assert second == Sync(Path("/c/n2/data/db/000004.log"), 100.1001, 100.4)
-    assert third == Sync(Path("/c/n1/data/db/000004.log"), 100.1, 100.5)
+    first, second, third = parse(INTERLEAVED)
+    assert first == FileSync(Path("/c/n3/data/watermark"), 100.1002, 100.1002 + 0.0002)
+    assert second == FileSync(Path("/c/n2/data/db/000004.log"), 100.1001, 100.4)
+    assert third == FileSync(Path("/c/n1/data/db/000004.log"), 100.1, 100.5)
 
 
 @pytest.mark.parametrize(
@@ -137,5 +137,5 @@ def test_a_sync_that_was_interrupted_ends_where_it_was_resumed() -> None:
 )
 def test_other_calls_do_not_count_as_log_syncs(why: str, transcript: str) -> None:
     """Only a successful log sync between the request and the response counts."""
-    synced = synced_logs(parse(transcript), FOLDERS, SENT_S, REPLIED_S)
+    synced = find_synced_nodes(parse(transcript), DIRECTORIES, SENT_S, REPLIED_S)
     assert synced == set(), why

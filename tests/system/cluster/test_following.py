@@ -29,54 +29,56 @@ async def test_watch_continues_when_a_node_is_killed(cluster: LocalCluster, dire
     ) as mail:
         for account in ACCOUNTS:
             await mail.create_account(account)
-        told: dict[str, str] = {}
-        begun = asyncio.Event()
+        states: dict[str, str] = {}
+        started = asyncio.Event()
 
         async def follow() -> None:
             async with aclosing(mail.watch(ACCOUNTS)) as stream:
                 async for event in stream:
                     assert event.WhichOneof("event") == "change", event
-                    told[event.account_id] = event.change.state
-                    if len(told) == len(ACCOUNTS):
-                        begun.set()
+                    states[event.account_id] = event.change.state
+                    if len(states) == len(ACCOUNTS):
+                        started.set()
 
-        following = asyncio.ensure_future(follow())
+        watcher = asyncio.ensure_future(follow())
         async with asyncio.timeout(30):
-            await begun.wait()
+            await started.wait()
         cluster.kill(cluster.nodes[0])
         receipt = await mail.deliver(b"Subject: x\r\n\r\nx", to=ACCOUNTS)
         receipt.raise_for_failures()
         expected = {each.account_id: each.state for each in receipt.recipients}
         async with asyncio.timeout(60):
-            while told != expected:
-                assert not following.done(), following
+            while states != expected:
+                assert not watcher.done(), watcher
                 await asyncio.sleep(0.05)
-        following.cancel()
+        watcher.cancel()
 
 
 async def test_mail_is_imported_and_exported(cluster: LocalCluster, client: AsyncClient) -> None:
     """Import followed by export preserves every byte, and a repeated import adds nothing."""
-    folder = cluster.folder.parent
+    directory = cluster.folder.parent
 
     def run(*arguments: str) -> dict[str, object]:
-        done = mailraft("mail", *arguments, "-o", "json", *_where(cluster), folder=folder)
-        assert done.returncode == 0, done.stderr.decode()
-        answer: dict[str, object] = json.loads(done.stdout)
-        return answer
+        process = mailraft(
+            "mail", *arguments, "-o", "json", *_connection_options(cluster), directory=directory
+        )
+        assert process.returncode == 0, process.stderr.decode()
+        output: dict[str, object] = json.loads(process.stdout)
+        return output
 
     raws = sorted(path.read_bytes() for path in default_path().glob("*.eml"))
     source = str(default_path())
-    state = ("--state", str(folder / "state"))
+    state = ("--state", str(directory / "state"))
     first = await asyncio.to_thread(run, "import", "alice", source, "--create", *state)
     again = await asyncio.to_thread(run, "import", "alice", source, *state)
     count = len([raw for raw in raws if raw])
     assert (first["imported"], again["imported"], again["before"]) == (count, 0, count)
-    out = folder / "out"
-    told = await asyncio.to_thread(run, "export", "alice", str(out), "--format", "eml")
-    assert told["exported"] == count
+    out = directory / "out"
+    report = await asyncio.to_thread(run, "export", "alice", str(out), "--format", "eml")
+    assert report["exported"] == count
     assert sorted(path.read_bytes() for path in out.rglob("*.eml")) == [raw for raw in raws if raw]
     assert (await client.get_account("alice")).usage.messages == count
 
 
-def _where(cluster: LocalCluster) -> tuple[str, ...]:
+def _connection_options(cluster: LocalCluster) -> tuple[str, ...]:
     return ("--server", cluster.router_address, "--certs", str(cluster.certs_folder))

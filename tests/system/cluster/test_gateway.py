@@ -14,29 +14,29 @@ import pytest
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 from mailraft.wire import passwords
 
-MAILS = 60
+MESSAGES = 60
 DEADLINE_S = 30
 
 
-def _bring(address: str, cluster: LocalCluster) -> None:
+def _deliver(address: str, cluster: LocalCluster) -> None:
     host, _, port = address.rpartition(":")
-    for number in range(MAILS):
-        if number == MAILS // 3:
+    for number in range(MESSAGES):
+        if number == MESSAGES // 3:
             cluster.kill(2)
         with smtplib.LMTP(host, int(port), timeout=DEADLINE_S) as server:
-            mail = f"Subject: mail {number}\r\n\r\nhello\r\n"
-            assert server.sendmail("bob@example.com", ["alice@example.org"], mail) == {}
+            message = f"Subject: mail {number}\r\n\r\nhello\r\n"
+            assert server.sendmail("bob@example.com", ["alice@example.org"], message) == {}
 
 
 def _read(address: str, certs: Path) -> list[bytes]:
     host, _, port = address.rpartition(":")
     session = ssl.create_default_context(cafile=certs / "ca.pem")
-    with imaplib.IMAP4(host, int(port), timeout=DEADLINE_S) as program:
-        program.starttls(session)
-        program.login("alice", "geheim")
-        program.select("INBOX")
-        _, found = program.fetch("1:*", "(BODY.PEEK[HEADER.FIELDS (SUBJECT)])")
-        return [each[1].split()[-1] for each in found if isinstance(each, tuple)]
+    with imaplib.IMAP4(host, int(port), timeout=DEADLINE_S) as imap:
+        imap.starttls(session)
+        imap.login("alice", "geheim")
+        imap.select("INBOX")
+        _, responses = imap.fetch("1:*", "(BODY.PEEK[HEADER.FIELDS (SUBJECT)])")
+        return [each[1].split()[-1] for each in responses if isinstance(each, tuple)]
 
 
 @pytest.mark.timeout(180)
@@ -47,11 +47,11 @@ async def test_lmtp_deliveries_are_readable_over_imap(tmp_path: Path) -> None:
         await cluster.wait_ready()
         async with cluster.client() as mail:
             await mail.create_account("alice")
-            await mail.set_password("alice", passwords.hashed("geheim"))
-        await asyncio.to_thread(_bring, cluster.lmtp_address, cluster)
+            await mail.set_password("alice", passwords.hash_password("geheim"))
+        await asyncio.to_thread(_deliver, cluster.lmtp_address, cluster)
         assert cluster.certs_folder is not None
-        found = await asyncio.to_thread(_read, cluster.imap_address, cluster.certs_folder)
-        assert found == [b"%d" % number for number in range(MAILS)]
+        numbers = await asyncio.to_thread(_read, cluster.imap_address, cluster.certs_folder)
+        assert numbers == [b"%d" % number for number in range(MESSAGES)]
         login = json.loads((cluster.folder / "gateway/audit.jsonl").read_text("utf-8"))
         assert (login["outcome"], login["caller"], login["peer"]) == (
             "allowed",

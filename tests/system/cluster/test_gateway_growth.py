@@ -11,7 +11,7 @@ import pytest
 from bench.imap import growth
 from bench.imap.growth import Comparison, Measurement
 from bench.imap.probe import Usage
-from bench.imap.workloads import Session
+from bench.imap.workloads import WorkloadSession
 
 from mailraft.gateway.imap.grammar import parser
 
@@ -31,13 +31,13 @@ async def test_commands_grow_linearly_and_yield(dimension: str) -> None:
 
 def test_every_command_is_measured() -> None:
     """A new command fails this test until a workload contains it."""
-    connection = mock.Mock(**{"ask.return_value": b"[UIDVALIDITY 1]"})
-    session = Session("alice", connection, "", "", mock.Mock())
-    with mock.patch("bench.imap.workloads.Program", return_value=connection):
+    connection = mock.Mock(**{"run_command.return_value": b"[UIDVALIDITY 1]"})
+    session = WorkloadSession("alice", connection, "", "", mock.Mock())
+    with mock.patch("bench.imap.workloads.RawImapClient", return_value=connection):
         names = [
             step.name for each in growth.DIMENSIONS.values() for step in each.workload(session, 100)
         ]
-    for command in (*parser._ALONE, *parser._PARSERS):
+    for command in (*parser._COMMANDS_WITHOUT_ARGUMENTS, *parser._PARSERS):
         assert any(f"{name} ".startswith(f"{command} ") for name in names), command
 
 

@@ -18,21 +18,21 @@ LARGE = b"Subject: large\r\n\r\n" + hashlib.shake_128(b"large").digest(SIZE_BYTE
 DEADLINE_S = 120.0
 
 
-class Watched(io.BytesIO):
+class ObservedFile(io.BytesIO):
     """A file that records its seek offsets and runs a callback once half of it has been sent."""
 
     def __init__(self, raw: bytes, half_sent: Callable[[], None]) -> None:
         super().__init__(raw)
-        self.begun: list[int] = []
+        self.seek_offsets: list[int] = []
         self._half_sent = half_sent
         self._called = False
 
     def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
-        self.begun.append(offset)
+        self.seek_offsets.append(offset)
         return super().seek(offset, whence)
 
     def read(self, size_bytes: int | None = -1) -> bytes:
-        sending = len(self.begun) > 1  # The first pass only measures the file.
+        sending = len(self.seek_offsets) > 1  # The first pass only measures the file.
         if sending and self.tell() > SIZE_BYTES // 2 and not self._called:
             self._called = True
             self._half_sent()
@@ -49,9 +49,9 @@ async def test_upload_resumes_after_the_leader_is_killed(
     await client.create_account("alice")
     shard = (await client.locate("alice")).shard.id
     leader = (await cluster.leaders())[shard]
-    file = Watched(LARGE, lambda: cluster.kill(leader))
+    file = ObservedFile(LARGE, lambda: cluster.kill(leader))
     blob_id = await client.upload("alice", file, deadline_s=DEADLINE_S)
-    measured, first, *later = file.begun
+    measured, first, *later = file.seek_offsets
     assert (measured, first) == (0, 0)
     assert later, "the upload was not interrupted"
     assert 0 < later[-1] < SIZE_BYTES, "the upload restarted from the beginning"

@@ -34,7 +34,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[LocalCluster]:
         yield running
 
 
-async def leaders_spread(cluster: LocalCluster) -> Counter[int]:
+async def wait_for_balanced_leaders(cluster: LocalCluster) -> Counter[int]:
     """Wait until the leaders are balanced, and return the number of shards that each node leads."""
     async with asyncio.timeout(SPREAD_DEADLINE_S):
         while True:
@@ -47,35 +47,35 @@ async def leaders_spread(cluster: LocalCluster) -> Counter[int]:
 
 async def test_leaders_are_spread(cluster: LocalCluster) -> None:
     """Each of three nodes leads two or three of eight shards, also after a node restarts."""
-    began_s = time.monotonic()
-    await leaders_spread(cluster)
-    print(f"spread {time.monotonic() - began_s:.1f} s after the cluster was ready")
+    started_s = time.monotonic()
+    await wait_for_balanced_leaders(cluster)
+    print(f"spread {time.monotonic() - started_s:.1f} s after the cluster was ready")
     cluster.kill(1)
     await asyncio.sleep(2.0)  # The other nodes take over in this time.
     cluster.start(1)
-    began_s = time.monotonic()
-    await leaders_spread(cluster)
-    print(f"spread {time.monotonic() - began_s:.1f} s after a node came back")
+    started_s = time.monotonic()
+    await wait_for_balanced_leaders(cluster)
+    print(f"spread {time.monotonic() - started_s:.1f} s after a node came back")
 
 
-class Load:
+class Writers:
     """A workload with one writer per account, each delivering messages sequentially."""
 
     def __init__(self, client: AsyncClient) -> None:
         self._client = client
-        self._going = True
+        self._running = True
         self.written: dict[str, list[tuple[float, str]]] = {name: [] for name in ACCOUNTS}
         self._tasks = [asyncio.create_task(self._write(name)) for name in ACCOUNTS]
 
     async def _write(self, account: str) -> None:
-        while self._going:
+        while self._running:
             receipt = await self._client.deliver(b"Subject: load\n\nbody", to=[account])
             message_id = receipt.recipients[0].message_id
             self.written[account].append((time.monotonic(), message_id))
 
     async def end(self) -> None:
         """Stop the writers and raise any exception that one of them encountered."""
-        self._going = False
+        self._running = False
         await asyncio.gather(*self._tasks)
 
     def longest_gap_s(self) -> float:
@@ -86,37 +86,37 @@ class Load:
 
 async def test_stopping_node_transfers_leadership(cluster: LocalCluster) -> None:
     """After SIGTERM under load, a leader exits with status 0 and no request fails or is lost."""
-    await leaders_spread(cluster)
+    await wait_for_balanced_leaders(cluster)
     async with cluster.client(deadline_s=STOP_DEADLINE_S) as client:
         for account in ACCOUNTS:
             await client.create_account(account)
         stopped = await cluster.leader_of(1)
         assert stopped is not None
-        load = Load(client)
+        load = Writers(client)
         await asyncio.sleep(LOAD_S)
-        began_s = time.monotonic()
+        started_s = time.monotonic()
         process = psutil.Process(cluster.pid_of(stopped))
         process.terminate()
         status = await asyncio.to_thread(process.wait, STOP_DEADLINE_S)
-        took_s = time.monotonic() - began_s
+        took_s = time.monotonic() - started_s
         await asyncio.sleep(LOAD_S)
         await load.end()
         print(f"stopped in {took_s:.2f} s, longest wait of a writer {load.longest_gap_s():.3f} s")
         assert status == 0, "the node must exit cleanly"
         for account, written in load.written.items():
-            there = await all_messages(client, account)
-            assert sorted(there) == sorted(message_id for _, message_id in written), account
+            stored = await list_message_ids(client, account)
+            assert sorted(stored) == sorted(message_id for _, message_id in written), account
 
 
-async def all_messages(client: AsyncClient, account: str) -> list[str]:
+async def list_message_ids(client: AsyncClient, account: str) -> list[str]:
     """Return the IDs of all messages in INBOX, using linearizable reads."""
-    found: list[str] = []
+    message_ids: list[str] = []
     token = ""
     while True:
         page = await client.list_messages(
             account, page_token=token, consistency=Consistency.LINEARIZABLE
         )
-        found.extend(message.id for message in page.messages)
+        message_ids.extend(message.id for message in page.messages)
         token = page.next_page_token
         if not token:
-            return found
+            return message_ids

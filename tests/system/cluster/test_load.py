@@ -16,17 +16,17 @@ KINDS = ("deliver", "list", "fetch", "flag", "search", "watch")
 @pytest.mark.timeout(180)
 def test_users_of_all_kinds_load_a_cluster() -> None:
     """No request fails, and the report covers each request type, retries and the message count."""
-    asked = ["--requests", "400", "--users", "8", "--workers", "1"]
-    done = subprocess.run(
-        [sys.executable, "-m", "bench", "load", *asked],
+    arguments = ["--requests", "400", "--users", "8", "--workers", "1"]
+    process = subprocess.run(
+        [sys.executable, "-m", "bench", "load", *arguments],
         cwd=ROOT,
         capture_output=True,
         text=True,
         timeout=170,
         check=False,
     )
-    assert done.returncode == 0, done.stderr[-2_000:]
-    text = done.stdout
+    assert process.returncode == 0, process.stderr[-2_000:]
+    text = process.stdout
     assert all(f"| {kind} |" in text for kind in KINDS)
     assert "Failed after all retries: 0." in text
     assert "each is there once" in text

@@ -30,36 +30,36 @@ OPTIONS = LocalOptions(shards=SHARDS)
 ACCOUNTS = [f"account-{number}" for number in range(12)]
 
 
-async def inbox(client: AsyncClient, account: str) -> dict[str, bytes]:
+async def read_inbox(client: AsyncClient, account: str) -> dict[str, bytes]:
     """Return the bytes of every INBOX message by message ID, using linearizable listings."""
-    found: dict[str, bytes] = {}
+    messages: dict[str, bytes] = {}
     token = ""
     while True:
         page = await client.list_messages(
             account, page_token=token, consistency=Consistency.LINEARIZABLE
         )
         for message in page.messages:
-            found[message.id] = await client.fetch_body(account, message.id)
+            messages[message.id] = await client.fetch_body(account, message.id)
         token = page.next_page_token
         if not token:
-            return found
+            return messages
 
 
 def mailraft(
-    *arguments: str, folder: Path, stdin: bytes = b""
+    *arguments: str, directory: Path, stdin: bytes = b""
 ) -> subprocess.CompletedProcess[bytes]:
     """Run the `mailraft` command as a subprocess in the given directory."""
     command = [sys.executable, "-m", "mailraft.cluster.cli", *arguments]
     return subprocess.run(
-        command, cwd=folder, input=stdin, capture_output=True, timeout=60, check=False
+        command, cwd=directory, input=stdin, capture_output=True, timeout=60, check=False
     )
 
 
 async def test_a_restart_keeps_the_data(tmp_path: Path) -> None:
     """All messages survive a cluster restart, even if another process has taken a node's port."""
-    folder = tmp_path / "cluster"
+    directory = tmp_path / "cluster"
     sent: dict[str, dict[str, bytes]] = {}
-    async with LocalCluster(folder, OPTIONS) as cluster:
+    async with LocalCluster(directory, OPTIONS) as cluster:
         await cluster.wait_ready()
         addresses = [node.address for node in cluster.map.nodes]
         async with cluster.client(deadline_s=30.0) as client:
@@ -68,9 +68,9 @@ async def test_a_restart_keeps_the_data(tmp_path: Path) -> None:
                 raw = f"To: {account}\n\nbody\n".encode()
                 receipt = await client.deliver(raw, to=[account])
                 sent[account] = {receipt.recipients[0].message_id: raw}
-    assert runfile.read(folder) is None
+    assert runfile.read(directory) is None
     with closing(socket.create_server(("127.0.0.1", int(addresses[0].rpartition(":")[2])))):
-        async with LocalCluster(folder) as cluster:
+        async with LocalCluster(directory) as cluster:
             await cluster.wait_ready()
             moved = [node.address for node in cluster.map.nodes]
             assert moved[0] != addresses[0]
@@ -78,7 +78,7 @@ async def test_a_restart_keeps_the_data(tmp_path: Path) -> None:
             assert len(cluster.map.shards) == SHARDS
             async with cluster.client(deadline_s=30.0) as client:
                 for account, messages in sent.items():
-                    assert await inbox(client, account) == messages
+                    assert await read_inbox(client, account) == messages
 
 
 async def test_different_shard_count_is_rejected(tmp_path: Path) -> None:
@@ -99,7 +99,7 @@ async def test_fewer_nodes(tmp_path: Path, count: int) -> None:
         async with cluster.client(deadline_s=30.0) as client:
             await client.create_account("a")
             receipt = await client.deliver(b"x", to=["a"])
-            assert await inbox(client, "a") == {receipt.recipients[0].message_id: b"x"}
+            assert await read_inbox(client, "a") == {receipt.recipients[0].message_id: b"x"}
 
 
 async def test_node_startup_failure_is_reported(tmp_path: Path) -> None:
@@ -138,7 +138,7 @@ async def test_node_without_data_directory_is_skipped(tmp_path: Path) -> None:
         await cluster.wait_ready()
         assert not cluster.left_out
         async with cluster.client(deadline_s=30.0) as client:
-            assert await inbox(client, "a") == {receipt.recipients[0].message_id: b"x"}
+            assert await read_inbox(client, "a") == {receipt.recipients[0].message_id: b"x"}
     copy = tmp_path / "copy"
     copy.mkdir()
     shutil.copy(tmp_path / "map.json", copy)
@@ -154,7 +154,7 @@ class Writer:
     def __init__(self, client: AsyncClient) -> None:
         self.client = client
         self.acknowledged: dict[tuple[str, str], bytes] = {}
-        self.failed = self.under_way = 0
+        self.failed = self.in_flight = 0
         self._stop = False
 
     async def run(self, number: int) -> None:
@@ -164,7 +164,7 @@ class Writer:
                 return
             account = ACCOUNTS[(number + step) % len(ACCOUNTS)]
             raw = f"Subject: {number}/{step}\n\n".encode() + os.urandom(number * 40)
-            self.under_way += 1
+            self.in_flight += 1
             try:
                 receipt = await self.client.deliver(raw, to=[account], deadline_s=60.0)
             except MailraftError:
@@ -172,13 +172,13 @@ class Writer:
             else:
                 self.acknowledged[account, receipt.recipients[0].message_id] = raw
             finally:
-                self.under_way -= 1
+                self.in_flight -= 1
 
     def stop(self) -> None:
         """Make each worker exit after its current delivery."""
         self._stop = True
 
-    async def reach(self, count: int) -> None:
+    async def wait_for(self, count: int) -> None:
         """Wait until `count` deliveries have been acknowledged."""
         until_s = time.monotonic() + 60
         while len(self.acknowledged) < count:
@@ -188,15 +188,15 @@ class Writer:
 
 async def check_all(client: AsyncClient, writer: Writer) -> None:
     """Assert that every acknowledged message is stored exactly once with the right bytes."""
-    found: dict[tuple[str, str], bytes] = {}
+    messages: dict[tuple[str, str], bytes] = {}
     for account in ACCOUNTS:
-        for message_id, raw in (await inbox(client, account)).items():
-            found[account, message_id] = raw
-    lost = writer.acknowledged.keys() - found.keys()
+        for message_id, raw in (await read_inbox(client, account)).items():
+            messages[account, message_id] = raw
+    lost = writer.acknowledged.keys() - messages.keys()
     assert not lost, f"{len(lost)} of {len(writer.acknowledged)} acknowledged messages are lost"
-    assert all(found[key] == raw for key, raw in writer.acknowledged.items())
-    assert len(set(found.values())) == len(found), "a message was stored twice"
-    assert len(found) <= len(writer.acknowledged) + writer.failed
+    assert all(messages[key] == raw for key, raw in writer.acknowledged.items())
+    assert len(set(messages.values())) == len(messages), "a message was stored twice"
+    assert len(messages) <= len(writer.acknowledged) + writer.failed
 
 
 @pytest.mark.slow
@@ -211,15 +211,15 @@ async def test_kill_all_nodes_at_once(cluster: LocalCluster, client: AsyncClient
     async with asyncio.TaskGroup() as group:
         for number in range(32):
             group.create_task(writer.run(number))
-        await writer.reach(1_000)
+        await writer.wait_for(1_000)
         cluster.kill_all_nodes()
         before = len(writer.acknowledged)
         assert len(cluster.ended()) == 3
-        assert writer.under_way == 32, "no delivery was interrupted"
+        assert writer.in_flight == 32, "no delivery was interrupted"
         for node in cluster.nodes:
             cluster.start(node)
         await cluster.wait_ready()
-        await writer.reach(before + 500)
+        await writer.wait_for(before + 500)
         writer.stop()
     await check_all(client, writer)
 
@@ -233,15 +233,15 @@ async def test_kill_a_leader(cluster: LocalCluster, client: AsyncClient) -> None
     async with asyncio.TaskGroup() as group:
         for number in range(16):
             group.create_task(writer.run(number))
-        await writer.reach(200)
+        await writer.wait_for(200)
         victim = await cluster.leader_of(1)
         assert victim is not None
         cluster.kill(victim)
         before, killed_s = len(writer.acknowledged), time.monotonic()
-        await writer.reach(before + 200)
+        await writer.wait_for(before + 200)
         print(f"200 deliveries took {time.monotonic() - killed_s:.1f} s after the kill")
         cluster.start(victim)
-        await writer.reach(before + 400)
+        await writer.wait_for(before + 400)
         writer.stop()
     await cluster.wait_ready()
     assert await cluster.leader_of(1) is not None
@@ -258,29 +258,29 @@ def test_up_as_a_user_runs_it(tmp_path: Path) -> None:
         stderr=subprocess.PIPE,
     )
     try:
-        assert len(_ready(up)["nodes"]) == 3
-        status = mailraft("cluster", "status", folder=tmp_path)
+        assert len(_wait_ready(up)["nodes"]) == 3
+        status = mailraft("cluster", "status", directory=tmp_path)
         first, _, _ = status.stdout.partition(b"\n")
         counts = rb"nodes=3/3 shards=8 under_replicated=0 no_leader=0"
         assert re.fullmatch(rb"OK epoch=\d+ " + counts, first), first
         assert status.returncode == ExitCode.OK
-        assert mailraft("account", "create", "alice", folder=tmp_path).returncode == ExitCode.OK
+        assert mailraft("account", "create", "alice", directory=tmp_path).returncode == ExitCode.OK
         raw = b"From: b@example.org\r\nSubject: =?utf-8?q?h=C3=A9?= \x1b[31m\r\n\r\nbody\x00\xff\n"
         delivered = mailraft(
-            "mail", "deliver", "--to", "alice", "-o", "json", folder=tmp_path, stdin=raw
+            "mail", "deliver", "--to", "alice", "-o", "json", directory=tmp_path, stdin=raw
         )
         (outcome,) = json.loads(delivered.stdout)
         assert outcome["uid"] == 1
-        listed = mailraft("mail", "list", "alice", folder=tmp_path).stdout
+        listed = mailraft("mail", "list", "alice", directory=tmp_path).stdout
         assert b"\x1b" not in listed
         assert "hé".encode() in listed
-        fetched = mailraft("mail", "fetch", "alice", outcome["message_id"], folder=tmp_path)
+        fetched = mailraft("mail", "fetch", "alice", outcome["message_id"], directory=tmp_path)
         assert fetched.stdout == raw
-        missing = mailraft("mail", "list", "bob", folder=tmp_path)
+        missing = mailraft("mail", "list", "bob", directory=tmp_path)
         assert missing.returncode == ExitCode.NOT_FOUND
         assert b"(ACCOUNT_NOT_FOUND)" in missing.stderr
         assert missing.stderr.count(b"\n") == 1
-        second = mailraft("up", "--port", "0", folder=tmp_path)
+        second = mailraft("up", "--port", "0", directory=tmp_path)
         assert second.returncode == ExitCode.FAILED
         assert b"(FOLDER_IN_USE)" in second.stderr
         run = runfile.read(tmp_path / ".mailraft")
@@ -291,22 +291,22 @@ def test_up_as_a_user_runs_it(tmp_path: Path) -> None:
     assert up.returncode == ExitCode.OK, errors
     assert runfile.read(tmp_path / ".mailraft") is None
     for process in (run.router, *run.nodes):
-        assert _gone(process.pid)
+        assert _has_exited(process.pid)
 
 
-def _ready(up: subprocess.Popen[bytes]) -> dict[str, Any]:
+def _wait_ready(up: subprocess.Popen[bytes]) -> dict[str, Any]:
     """Wait until `mailraft up -o json` is ready and return its parsed output."""
     assert up.stdout is not None
     lines = []
     for line in up.stdout:
         lines.append(line)
         if line == b"}\n":
-            told: dict[str, Any] = json.loads(b"".join(lines))
-            return told
+            output: dict[str, Any] = json.loads(b"".join(lines))
+            return output
     pytest.fail("`mailraft up` ended before it was ready")
 
 
-def _gone(pid: int) -> bool:
+def _has_exited(pid: int) -> bool:
     try:
         os.kill(pid, 0)
     except ProcessLookupError:
@@ -320,17 +320,17 @@ def test_children_end_with_their_parent(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "mailraft.cluster.cli", "up", "--port", "0"]
     command += ["--nodes", "1", "--shards", "1", "-o", "json"]
     with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE) as up:
-        _ready(up)
+        _wait_ready(up)
         run = runfile.read(tmp_path / ".mailraft")
         assert run is not None
         up.kill()
     until_s = time.monotonic() + 20
     pids = {run.router.pid, *(node.pid for node in run.nodes)}
     while pids and time.monotonic() < until_s:
-        pids = {pid for pid in pids if not _gone(pid)}
+        pids = {pid for pid in pids if not _has_exited(pid)}
         time.sleep(0.05)
     assert not pids
     with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE) as again:
-        _ready(again)
+        _wait_ready(again)
         again.send_signal(signal.SIGTERM)
     assert again.returncode == ExitCode.OK

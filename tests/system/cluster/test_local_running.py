@@ -27,8 +27,8 @@ SHARDS = 4
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def running(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[LocalCluster]:
     """Yield a ready cluster of three nodes and a router that uses TLS."""
-    folder = tmp_path_factory.mktemp("running") / "cluster"
-    async with LocalCluster(folder, LocalOptions(shards=SHARDS)) as cluster:
+    directory = tmp_path_factory.mktemp("running") / "cluster"
+    async with LocalCluster(directory, LocalOptions(shards=SHARDS)) as cluster:
         await cluster.wait_ready()
         yield cluster
 
@@ -50,7 +50,7 @@ async def test_delivered_message_is_readable_on_every_replica(mail: AsyncClient)
     located = await mail.locate("alice")
     assert len(located.shard.replicas) == 3
     for replica in located.shard.replicas:
-        await _until_there(mail, "alice", message_id, replica.replica_id)
+        await _wait_for_message(mail, "alice", message_id, replica.replica_id)
         page = await mail.list_messages(
             "alice", consistency=Consistency.LOCAL, replica=replica.replica_id
         )
@@ -61,7 +61,7 @@ async def test_delivered_message_is_readable_on_every_replica(mail: AsyncClient)
         assert body == raw
 
 
-async def _until_there(mail: AsyncClient, account: str, message_id: str, replica: int) -> None:
+async def _wait_for_message(mail: AsyncClient, account: str, message_id: str, replica: int) -> None:
     async with asyncio.timeout(10):
         while True:
             try:
@@ -84,13 +84,13 @@ async def test_every_shard_has_a_leader(running: LocalCluster) -> None:
 
 async def test_run_file_lists_the_processes(running: LocalCluster) -> None:
     """run.json lists live processes, and each of them has a log file."""
-    told = runfile.read(running.folder)
-    assert told is not None
-    assert told.router.address == running.router_address
-    for process in (told.router, *told.nodes):
+    run = runfile.read(running.folder)
+    assert run is not None
+    assert run.router.address == running.router_address
+    for process in (run.router, *run.nodes):
         os.kill(process.pid, 0)
         assert (running.logs_folder / f"{process.name}.log").exists()
-    assert [node.node for node in told.nodes] == running.nodes
+    assert [node.node for node in run.nodes] == running.nodes
 
 
 async def test_logs_are_json(running: LocalCluster) -> None:
@@ -103,12 +103,16 @@ async def test_logs_are_json(running: LocalCluster) -> None:
 
 async def test_files_are_private_to_their_owner(running: LocalCluster) -> None:
     """Only the owner can access the logs, audit logs, run.json and the cluster's directories."""
-    folder = running.folder
-    files = [*folder.glob("logs/*.log"), *folder.glob("*/audit.jsonl"), folder / "run.json"]
-    folders = [each for each in folder.iterdir() if each.is_dir()]
+    directory = running.folder
+    files = [
+        *directory.glob("logs/*.log"),
+        *directory.glob("*/audit.jsonl"),
+        directory / "run.json",
+    ]
+    directories = [each for each in directory.iterdir() if each.is_dir()]
     assert len(files) >= 5
-    assert len(folders) >= 6
-    assert [each for each in (*files, *folders) if each.stat().st_mode & 0o077] == []
+    assert len(directories) >= 6
+    assert [each for each in (*files, *directories) if each.stat().st_mode & 0o077] == []
 
 
 async def test_second_start_is_rejected(running: LocalCluster) -> None:

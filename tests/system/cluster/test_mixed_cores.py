@@ -15,13 +15,13 @@ pytestmark = [needs_core, pytest.mark.xdist_group("processes"), pytest.mark.time
 ACCOUNTS = [f"user{number}" for number in range(8)]
 
 
-def metrics(cluster, node):
+def read_metrics(cluster, node):
     """Return a node's metric values, keyed by metric name and labels."""
     with urlopen(f"http://{cluster.metrics_address(f'n{node}')}/metrics", timeout=30) as page:
         return dict(line.rsplit(" ", 1) for line in page.read().decode().splitlines())
 
 
-def applied(cluster, node):
+def read_applied(cluster, node):
     """Return the applied index, term and digest of each shard on a stopped node."""
     store = Store.open(cluster.data_folder(node), cluster_id=cluster.map.cluster_id, node=node)
     try:
@@ -37,15 +37,15 @@ async def test_python_and_native_digests_are_equal(cluster, client):
     settings.write_text("native_core = false\n" + settings.read_text())
     cluster.start(1)
     await cluster.wait_ready()
-    cores = [metrics(cluster, node)["mailraft_native_core"] for node in cluster.nodes]
+    cores = [read_metrics(cluster, node)["mailraft_native_core"] for node in cluster.nodes]
     assert cores == ["0.0", "1.0", "1.0"]
     assert "native_core is off" in (cluster.logs_folder / "n1.log").read_text()
 
-    mails = [each.raw for each in Corpus(default_path())]
+    messages = [each.raw for each in Corpus(default_path())]
     await asyncio.gather(*map(client.create_account, ACCOUNTS))
-    await asyncio.gather(*(client.deliver(raw, to=ACCOUNTS) for raw in mails))
+    await asyncio.gather(*(client.deliver(raw, to=ACCOUNTS) for raw in messages))
     for name in ACCOUNTS:
-        await client.append(name, mails[:5])
+        await client.append(name, messages[:5])
         ids = [each.id for each in (await client.list_messages(name)).messages]
         await client.modify_keywords(name, ids[::2], add=["$seen"])
         kept = await client.create_mailbox(name, "Kept")
@@ -54,7 +54,7 @@ async def test_python_and_native_digests_are_equal(cluster, client):
     while True:  # Retry if the kill interrupted a maintenance entry.
         await asyncio.sleep(1)
         cluster.kill_all_nodes()
-        python, *native = (applied(cluster, node) for node in cluster.nodes)
+        python, *native = (read_applied(cluster, node) for node in cluster.nodes)
         if len({tuple(index for index, *_ in each) for each in (python, *native)}) == 1:
             break
         for node in cluster.nodes:

@@ -27,23 +27,23 @@ async def test_only_a_node_speaks_as_that_node(cluster: LocalCluster) -> None:
     for name in ("client", "router", "admin", "node-3"):
         async with open_channel(cluster.address_of(1), cluster.credentials(name)) as channel:
             stub = peer_service_pb2_grpc.PeerServiceStub(channel)
-            with pytest.raises(grpc.aio.AioRpcError) as refused:
+            with pytest.raises(grpc.aio.AioRpcError) as rejected:
                 await stub.Exchange(_hello(cluster), timeout=DEADLINE_S)
-            assert refused.value.code() == grpc.StatusCode.PERMISSION_DENIED, name
-            why = "not that of node 2" if name == "node-3" else "may not call"
-            assert why in (refused.value.details() or "")
-            with pytest.raises(grpc.aio.AioRpcError) as refused:
+            assert rejected.value.code() == grpc.StatusCode.PERMISSION_DENIED, name
+            expected = "not that of node 2" if name == "node-3" else "may not call"
+            assert expected in (rejected.value.details() or "")
+            with pytest.raises(grpc.aio.AioRpcError) as rejected:
                 await anext(aiter(stub.InstallSnapshot(_offer(cluster), timeout=DEADLINE_S)))
-            assert refused.value.code() == grpc.StatusCode.PERMISSION_DENIED, name
-            with pytest.raises(grpc.aio.AioRpcError) as refused:
-                await stub.GetDigests(_question(cluster), timeout=DEADLINE_S)
-            assert refused.value.code() == grpc.StatusCode.PERMISSION_DENIED, name
+            assert rejected.value.code() == grpc.StatusCode.PERMISSION_DENIED, name
+            with pytest.raises(grpc.aio.AioRpcError) as rejected:
+                await stub.GetDigests(_digest_request(cluster), timeout=DEADLINE_S)
+            assert rejected.value.code() == grpc.StatusCode.PERMISSION_DENIED, name
     async with open_channel(cluster.address_of(1), cluster.credentials("node-2")) as channel:
-        told = await peer_service_pb2_grpc.PeerServiceStub(channel).GetDigests(
-            _question(cluster), timeout=DEADLINE_S
+        response = await peer_service_pb2_grpc.PeerServiceStub(channel).GetDigests(
+            _digest_request(cluster), timeout=DEADLINE_S
         )
-        assert [each.group for each in told.replicas] == [1]
-        assert told.replicas[0].digests
+        assert [each.group for each in response.replicas] == [1]
+        assert response.replicas[0].digests
 
 
 @pytest.mark.timeout(120)
@@ -53,20 +53,20 @@ async def test_only_an_administrator_audits(cluster: LocalCluster) -> None:
     for name in ("client", "router", "node-1", "node-2"):
         async with open_channel(cluster.address_of(1), cluster.credentials(name)) as channel:
             stub = audit_service_pb2_grpc.AuditServiceStub(channel)
-            with pytest.raises(grpc.aio.AioRpcError) as refused:
+            with pytest.raises(grpc.aio.AioRpcError) as rejected:
                 await anext(aiter(stub.AuditBodies(request, timeout=DEADLINE_S)))
-            assert refused.value.code() == grpc.StatusCode.PERMISSION_DENIED, name
+            assert rejected.value.code() == grpc.StatusCode.PERMISSION_DENIED, name
     async with open_channel(cluster.address_of(1), cluster.credentials("admin")) as channel:
         stub = audit_service_pb2_grpc.AuditServiceStub(channel)
-        told = [page async for page in stub.AuditBodies(request, timeout=DEADLINE_S)]
-        assert told[-1].complete
+        response = [page async for page in stub.AuditBodies(request, timeout=DEADLINE_S)]
+        assert response[-1].complete
         absent = audit_service_pb2.AuditBodiesRequest(group=999)
-        with pytest.raises(grpc.aio.AioRpcError) as refused:
+        with pytest.raises(grpc.aio.AioRpcError) as rejected:
             await anext(aiter(stub.AuditBodies(absent, timeout=DEADLINE_S)))
-        assert refused.value.code() == grpc.StatusCode.NOT_FOUND
+        assert rejected.value.code() == grpc.StatusCode.NOT_FOUND
 
 
-def _question(cluster: LocalCluster) -> peer_service_pb2.GetDigestsRequest:
+def _digest_request(cluster: LocalCluster) -> peer_service_pb2.GetDigestsRequest:
     return peer_service_pb2.GetDigestsRequest(
         cluster_id=cluster.map.cluster_id, from_node=2, to_node=1, groups=[1]
     )

@@ -6,7 +6,7 @@ import random
 from pathlib import Path
 
 import pytest
-from tests.system.readers.report import Report
+from tests.system.readers.report import ReaderReport
 from tests.system.readers.run import run
 
 pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(240)]
@@ -16,9 +16,9 @@ SECONDS = 15.0
 
 async def test_readers_agree_with_the_model(tmp_path: Path) -> None:
     """A reader that follows an account misses no change while processes are killed."""
-    report = Report(random.randrange(1 << 32))
+    report = ReaderReport(random.randrange(1 << 32))
     try:
         await run(tmp_path / "cluster", report, SECONDS)
     finally:
         print(report)
-    assert not report.faults
+    assert not report.violations

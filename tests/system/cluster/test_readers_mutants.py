@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from tests.system.quorum.mutant_node import MutantChild
-from tests.system.readers.report import Report
+from tests.system.readers.report import ReaderReport
 from tests.system.readers.run import run
 
 from mailraft.client import Session, noting
@@ -17,20 +17,20 @@ pytestmark = [pytest.mark.timeout(400), pytest.mark.slow]
 SECONDS = 180.0
 
 
-async def check_found(folder: Path, kind: str) -> None:
+async def assert_detected(directory: Path, kind: str) -> None:
     """Assert that random calls detect a violation of this kind and of no other kind."""
-    report = Report(seed=1)
-    await run(folder / "cluster", report, SECONDS, enough=lambda: report.faults.total() > 0)
+    report = ReaderReport(seed=1)
+    await run(directory / "cluster", report, SECONDS, enough=lambda: report.violations.total() > 0)
     print(report)
-    assert set(report.faults) == {kind}
+    assert set(report.violations) == {kind}
 
 
 async def test_session_that_ignores_watches_is_detected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The checks detect a session that does not record the states reported by a watch."""
-    monkeypatch.setattr(noting, "watched", lambda *_: None)
-    await check_found(tmp_path, "SESSION reflects the state reported by a watch")
+    monkeypatch.setattr(noting, "record_watch_event", lambda *_: None)
+    await assert_detected(tmp_path, "SESSION reflects the state reported by a watch")
 
 
 async def test_token_that_omits_deletions_is_detected(
@@ -38,16 +38,16 @@ async def test_token_that_omits_deletions_is_detected(
 ) -> None:
     """The checks detect a session token that lets its recipient read a deleted account."""
 
-    def without_the_gone(session: Session) -> str:
+    def token_without_deletions(session: Session) -> str:
         kept = Session()
         for account_id in list(session._states):
             # It is "" for a deleted account.
             kept.observe(account_id, session.state_of(account_id))
-        return str(honest(kept))
+        return str(original(kept))
 
-    honest = Session.token.fget  # type: ignore[attr-defined]  # a property
-    monkeypatch.setattr(Session, "token", property(without_the_gone))
-    await check_found(tmp_path, "SESSION reflects the state in its token")
+    original = Session.token.fget  # type: ignore[attr-defined]  # a property
+    monkeypatch.setattr(Session, "token", property(token_without_deletions))
+    await assert_detected(tmp_path, "SESSION reflects the state in its token")
 
 
 @pytest.mark.parametrize(
@@ -62,5 +62,7 @@ async def test_mutant_nodes_are_detected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mutant: str, kind: str
 ) -> None:
     """Each mutant node violates exactly the expected guarantee."""
-    monkeypatch.setattr("mailraft.cluster.ops.local.cluster.Child", partial(MutantChild, mutant))
-    await check_found(tmp_path, kind)
+    monkeypatch.setattr(
+        "mailraft.cluster.ops.local.cluster.ChildProcess", partial(MutantChild, mutant)
+    )
+    await assert_detected(tmp_path, kind)

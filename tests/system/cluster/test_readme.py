@@ -15,7 +15,7 @@ ROOT = Path(__file__).parents[3]
 PRINTED_ADDRESS, PRINTED_CERTS = "127.0.0.1:7400", ".mailraft/certs"
 
 
-def examples(page: str) -> list[str]:
+def read_examples(page: str) -> list[str]:
     """Return the Python code blocks of a Markdown page."""
     text = (ROOT / page).read_text(encoding="utf-8")
     return re.findall(r"^```python\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
@@ -23,7 +23,7 @@ def examples(page: str) -> list[str]:
 
 def test_the_client_example_is_short() -> None:
     """The first README example stays at about ten lines, so that a newcomer can read it quickly."""
-    lines = [line for line in examples("README.md")[0].splitlines() if line.strip()]
+    lines = [line for line in read_examples("README.md")[0].splitlines() if line.strip()]
     assert len(lines) <= 11
 
 
@@ -34,7 +34,7 @@ def test_examples_run_as_printed(page: str, cluster: LocalCluster) -> None:
 
     Only the address and the certificate directory are replaced with those of the test cluster.
     """
-    code = "\n".join(examples(page))
+    code = "\n".join(read_examples(page))
     assert PRINTED_ADDRESS in code
     assert PRINTED_CERTS in code
     printed = re.findall(r"^ *print\(.*\)  # (.+)$", code, re.MULTILINE)
@@ -42,12 +42,12 @@ def test_examples_run_as_printed(page: str, cluster: LocalCluster) -> None:
     code = code.replace(PRINTED_ADDRESS, cluster.router_address)
     code = code.replace(PRINTED_CERTS, str(cluster.certs_folder))
     for _ in range(2):
-        done = subprocess.run(
+        process = subprocess.run(
             [sys.executable, "-W", "error", "-c", code],
             capture_output=True,
             text=True,
             timeout=60,
             check=False,
         )
-        assert done.returncode == 0, done.stderr
-        assert done.stdout.splitlines() == printed
+        assert process.returncode == 0, process.stderr
+        assert process.stdout.splitlines() == printed

@@ -21,12 +21,12 @@ async def test_no_call_fails_while_certificates_rotate(cluster: LocalCluster) ->
     """Calls succeed during certificate and three-step CA rotation, and the old CA is then
     rejected.
     """
-    folder = cluster.certs_folder
-    assert folder is not None
-    old = folder.parent / "old-certs"
+    directory = cluster.certs_folder
+    assert directory is not None
+    old = directory.parent / "old-certs"
     old.mkdir()
     for file in ("ca.pem", "client.pem", "client.key"):
-        (old / file).write_bytes((folder / file).read_bytes())
+        (old / file).write_bytes((directory / file).read_bytes())
     calls, before, ended = 0, 0, False
 
     async def call(client: AsyncClient) -> None:
@@ -38,24 +38,26 @@ async def test_no_call_fails_while_certificates_rotate(cluster: LocalCluster) ->
 
     target = cluster.router_address
     async with (
-        AsyncClient(target, certs=folder, deadline_s=DEADLINE_S, direct=False) as through_router,
-        AsyncClient(target, certs=folder, deadline_s=DEADLINE_S, direct=True) as direct,
+        AsyncClient(target, certs=directory, deadline_s=DEADLINE_S, direct=False) as through_router,
+        AsyncClient(target, certs=directory, deadline_s=DEADLINE_S, direct=True) as direct,
         asyncio.TaskGroup() as group,
     ):
         await direct.create_account(ACCOUNT)
         group.create_task(call(through_router))
         group.create_task(call(direct))
         await asyncio.sleep(BETWEEN_S)
-        assert "node-1" in authority.rotate(folder)
+        assert "node-1" in authority.rotate(directory)
         for step in (Step.TRUST, Step.SIGN, Step.FORGET):
             await asyncio.sleep(BETWEEN_S)
             before = calls
-            authority.roll(folder, step)
+            authority.roll(directory, step)
         await asyncio.sleep(BETWEEN_S)
         assert calls > before  # The calls continued during the last step.
         ended = True
     print(f"{calls} calls, none failed")
-    async with AsyncClient(target, certs=old, deadline_s=2.0, direct=False) as stranger:
-        with pytest.raises(Exception, match=r".") as refused:
-            await stranger.get_account(ACCOUNT)
-        assert "UNAVAILABLE" in repr(refused.value) or "Unavailable" in type(refused.value).__name__
+    async with AsyncClient(target, certs=old, deadline_s=2.0, direct=False) as outdated_client:
+        with pytest.raises(Exception, match=r".") as rejected:
+            await outdated_client.get_account(ACCOUNT)
+        assert (
+            "UNAVAILABLE" in repr(rejected.value) or "Unavailable" in type(rejected.value).__name__
+        )

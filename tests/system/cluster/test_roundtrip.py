@@ -19,9 +19,9 @@ import pytest
 from mailraft.client import AsyncClient
 from mailraft.cluster.errors import CorpusError
 from mailraft.cluster.migrate.corpus import default_path
-from mailraft.cluster.migrate.imports.importer import checked
-from mailraft.cluster.migrate.sources.reading import Files
-from mailraft.cluster.migrate.sources.source import LeftOut, Message
+from mailraft.cluster.migrate.imports.importer import check_size
+from mailraft.cluster.migrate.sources.reading import FileSource
+from mailraft.cluster.migrate.sources.source import SkippedItem, SourceMessage
 from mailraft.cluster.ops.local.cluster import LocalCluster
 from mailraft.wire.limits import UPLOAD_MAX_BYTES
 
@@ -34,43 +34,48 @@ FETCHES = 16  # This many fetches run concurrently.
 SKIPPED = 1
 
 
-class Commands:
+class MailCommands:
     """A helper that runs `mailraft mail` commands against a cluster."""
 
     def __init__(self, cluster: LocalCluster) -> None:
-        self._where = ("--server", cluster.router_address, "--certs", str(cluster.certs_folder))
+        self._connection_options = (
+            "--server",
+            cluster.router_address,
+            "--certs",
+            str(cluster.certs_folder),
+        )
 
     async def run(self, *arguments: str, may_skip: bool = False) -> dict[str, object]:
         """Run a `mailraft mail` subcommand and return its parsed JSON output."""
         return await asyncio.to_thread(self._run, arguments, may_skip)
 
     def _run(self, arguments: tuple[str, ...], may_skip: bool) -> dict[str, object]:
-        done = subprocess.run(
+        process = subprocess.run(
             (
                 *(sys.executable, "-P", "-m", "mailraft.cluster.cli", "mail"),
-                *(*arguments, "-o", "json", *self._where),
+                *(*arguments, "-o", "json", *self._connection_options),
             ),
             check=False,
             capture_output=True,
             timeout=COMMAND_DEADLINE_S,
         )
         allowed = (0, SKIPPED) if may_skip else (0,)
-        assert done.returncode in allowed, done.stderr.decode()
+        assert process.returncode in allowed, process.stderr.decode()
         # If a message was skipped, an error object follows the result.
-        answer: dict[str, object]
-        answer, _ = json.JSONDecoder().raw_decode(done.stdout.decode())
-        return answer
+        output: dict[str, object]
+        output, _ = json.JSONDecoder().raw_decode(process.stdout.decode())
+        return output
 
 
-async def digests(client: AsyncClient, account: str) -> list[str]:
+async def fetch_digests(client: AsyncClient, account: str) -> list[str]:
     """Return the SHA-256 digest of each of the account's messages, in UID order."""
     ids = [each.id async for each in client.iter_messages(account, page_size=500)]
-    found: list[str] = []
+    hashes: list[str] = []
     for start in range(0, len(ids), FETCHES):
         group = ids[start : start + FETCHES]
         raws = await asyncio.gather(*(client.fetch_body(account, one) for one in group))
-        found += [hashlib.sha256(raw).hexdigest() for raw in raws]
-    return found
+        hashes += [hashlib.sha256(raw).hexdigest() for raw in raws]
+    return hashes
 
 
 async def test_export_and_reimport_preserve_messages(
@@ -81,36 +86,38 @@ async def test_export_and_reimport_preserve_messages(
     The import reports every message that it skips.
     """
     expected, problems = [], 0
-    for each in Files(CORPUS, UPLOAD_MAX_BYTES):
+    for each in FileSource(CORPUS, UPLOAD_MAX_BYTES):
         try:
-            if isinstance(each, Message):
-                raw = checked(each.read() or b"", UPLOAD_MAX_BYTES)
+            if isinstance(each, SourceMessage):
+                raw = check_size(each.read() or b"", UPLOAD_MAX_BYTES)
                 expected.append(hashlib.sha256(raw).hexdigest())
         except CorpusError:
             problems += 1
-        problems += isinstance(each, LeftOut) and each.lost
-    mail = Commands(cluster)
-    began_s = time.monotonic()
+        problems += isinstance(each, SkippedItem) and each.lost
+    mail = MailCommands(cluster)
+    started_s = time.monotonic()
     state = ("--state", str(tmp_path / "first.state"))
-    told = await mail.run("import", "first", str(CORPUS), "--create", *state, may_skip=True)
-    skipped = told["skipped"]
+    report = await mail.run("import", "first", str(CORPUS), "--create", *state, may_skip=True)
+    skipped = report["skipped"]
     assert isinstance(skipped, list)
-    assert (told["imported"], len(skipped)) == (len(expected), problems)
-    assert await digests(client, "first") == expected
-    print(f"\n{told['imported']} imported, {len(skipped)} skipped: {_since(began_s)}")
+    assert (report["imported"], len(skipped)) == (len(expected), problems)
+    assert await fetch_digests(client, "first") == expected
+    print(f"\n{report['imported']} imported, {len(skipped)} skipped: {_format_elapsed(started_s)}")
     for format_ in ("mbox", "maildir"):
-        began_s = time.monotonic()
+        started_s = time.monotonic()
         out = str(tmp_path / format_)
-        told = await mail.run("export", "first", out, "--format", format_)
-        assert (told["exported"], told["skipped"]) == (len(expected), [])
-        print(f"{told['exported']} exported as {format_}: {_since(began_s)}")
-        began_s = time.monotonic()
+        report = await mail.run("export", "first", out, "--format", format_)
+        assert (report["exported"], report["skipped"]) == (len(expected), [])
+        print(f"{report['exported']} exported as {format_}: {_format_elapsed(started_s)}")
+        started_s = time.monotonic()
         state = ("--state", str(tmp_path / f"{format_}.state"))
-        told = await mail.run("import", f"from-{format_}", out, "--create", *state)
-        assert (told["imported"], told["skipped"]) == (len(expected), [])
-        assert await digests(client, f"from-{format_}") == expected
-        print(f"{told['imported']} imported from {format_}, bytes equal: {_since(began_s)}")
+        report = await mail.run("import", f"from-{format_}", out, "--create", *state)
+        assert (report["imported"], report["skipped"]) == (len(expected), [])
+        assert await fetch_digests(client, f"from-{format_}") == expected
+        print(
+            f"{report['imported']} imported from {format_}, bytes equal: {_format_elapsed(started_s)}"
+        )
 
 
-def _since(began_s: float) -> str:
-    return f"{time.monotonic() - began_s:.1f} s"
+def _format_elapsed(started_s: float) -> str:
+    return f"{time.monotonic() - started_s:.1f} s"

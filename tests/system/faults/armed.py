@@ -8,7 +8,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from mailraft.cluster.ops.local.child import Child
+from mailraft.cluster.ops.local.child import ChildProcess
 
 CLI = "mailraft.cluster.cli"
 STARTER = str(Path(__file__).with_name("start_armed.py"))
@@ -16,7 +16,7 @@ STARTER = str(Path(__file__).with_name("start_armed.py"))
 ENTRIES_MAX = 60
 
 
-class ArmedChild(Child):
+class ArmedChild(ChildProcess):
     """A child process with failpoints.
 
     `failpoints` takes effect at the next start, and `later` takes effect when `arm` is called.

@@ -14,12 +14,19 @@ from dataclasses import dataclass
 from enum import Enum
 from itertools import accumulate, pairwise
 
-from tests.system.faults.history import NEVER, History, Kind, Operation, Outcome, by_account
+from tests.system.faults.history import (
+    NEVER,
+    History,
+    Operation,
+    OperationKind,
+    OperationOutcome,
+    by_account,
+)
 
 from mailraft.client import Consistency
 
 
-class Broken(Enum):
+class ViolationKind(Enum):
     LOST = "lost"
     DOUBLED = "doubled"
     INVENTED = "invented"
@@ -34,12 +41,12 @@ class Broken(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Violation:
-    what: Broken
+    kind: ViolationKind
     text: str
 
 
 @dataclass(frozen=True, slots=True)
-class Stored:
+class FinalMessage:
     """A message in the final state. `number` identifies the delivery that created it."""
 
     number: int
@@ -48,162 +55,179 @@ class Stored:
     message_id: str
 
 
-def check(history: History, final: Mapping[str, Sequence[Stored]]) -> list[Violation]:
+def check(history: History, final: Mapping[str, Sequence[FinalMessage]]) -> list[Violation]:
     """Return all consistency violations in the history.
 
     `final` holds each account's messages, read after the load has stopped.
     """
-    found: list[Violation] = []
+    violations: list[Violation] = []
     for account, operations in by_account(history.operations).items():
         messages = sorted(final.get(account, ()), key=lambda message: message.uid)
-        found += _check_order(account, messages)
-        found += _check_writes(operations, messages)
-        found += _check_reads(operations, messages)
-        found += _check_real_time(_placed(operations, messages))
-    return found
+        violations += _check_order(account, messages)
+        violations += _check_writes(operations, messages)
+        violations += _check_reads(operations, messages)
+        violations += _check_real_time(_assign_positions(operations, messages))
+    return violations
 
 
-def _check_order(account: str, messages: Sequence[Stored]) -> list[Violation]:
+def _check_order(account: str, messages: Sequence[FinalMessage]) -> list[Violation]:
     return [
         Violation(
-            Broken.REORDERED, f"{account}: UID {b.uid} > {a.uid}, but the MODSEQ is not: {a} {b}"
+            ViolationKind.REORDERED,
+            f"{account}: UID {b.uid} > {a.uid}, but the MODSEQ is not: {a} {b}",
         )
         for a, b in pairwise(messages)
         if a.uid == b.uid or a.modseq >= b.modseq
     ]
 
 
-def _check_writes(operations: Sequence[Operation], messages: Sequence[Stored]) -> list[Violation]:
-    found: list[Violation] = []
-    sent = {each.number: each for each in operations if each.kind is Kind.DELIVER}
-    there: dict[int, Stored] = {}
+def _check_writes(
+    operations: Sequence[Operation], messages: Sequence[FinalMessage]
+) -> list[Violation]:
+    violations: list[Violation] = []
+    sent = {each.number: each for each in operations if each.kind is OperationKind.DELIVER}
+    stored_by_number: dict[int, FinalMessage] = {}
     for message in messages:
         if message.number not in sent:
-            found.append(Violation(Broken.INVENTED, f"{message} was never delivered"))
-        elif message.number in there:
-            text = f"{sent[message.number]} is stored as {there[message.number]} and {message}"
-            found.append(Violation(Broken.DOUBLED, text))
-        there.setdefault(message.number, message)
+            violations.append(Violation(ViolationKind.INVENTED, f"{message} was never delivered"))
+        elif message.number in stored_by_number:
+            text = f"{sent[message.number]} is stored as {stored_by_number[message.number]} and {message}"
+            violations.append(Violation(ViolationKind.DOUBLED, text))
+        stored_by_number.setdefault(message.number, message)
     for operation in sent.values():  # tidy: a plain dict
         if not operation.acknowledged:
             continue
-        stored = there.get(operation.number)
+        stored = stored_by_number.get(operation.number)
         if stored is None:
-            found.append(Violation(Broken.LOST, f"{operation} is not stored"))
+            violations.append(Violation(ViolationKind.LOST, f"{operation} is not stored"))
         elif (stored.uid, stored.modseq, stored.message_id) != (
             operation.uid,
             operation.modseq,
             operation.message_id,
         ):
-            found.append(Violation(Broken.CHANGED, f"{operation} is stored as {stored}"))
-    return found
+            violations.append(
+                Violation(ViolationKind.CHANGED, f"{operation} is stored as {stored}")
+            )
+    return violations
 
 
-def _check_reads(operations: Sequence[Operation], messages: Sequence[Stored]) -> list[Violation]:
+def _check_reads(
+    operations: Sequence[Operation], messages: Sequence[FinalMessage]
+) -> list[Violation]:
     """Check that each listing saw exactly the writes up to its state and each fetch succeeded."""
-    found: list[Violation] = []
+    violations: list[Violation] = []
     modseqs = [message.modseq for message in messages]
     incarnations = {each.incarnation for each in operations if any(each.incarnation)}
     if len(incarnations) > 1:
-        found.append(Violation(Broken.WRONG_CONTENT, f"the account was recreated: {incarnations}"))
+        violations.append(
+            Violation(ViolationKind.WRONG_CONTENT, f"the account was recreated: {incarnations}")
+        )
     for operation in operations:
-        if operation.outcome is Outcome.MISSING:
-            found.append(Violation(Broken.STALE, f"{operation} missed an acknowledged write"))
-        elif operation.outcome is Outcome.WRONG:
-            found.append(Violation(Broken.WRONG_CONTENT, f"{operation} returned the wrong bytes"))
-        elif operation.kind is Kind.LIST and operation.acknowledged:
+        if operation.outcome is OperationOutcome.MISSING:
+            violations.append(
+                Violation(ViolationKind.STALE, f"{operation} missed an acknowledged write")
+            )
+        elif operation.outcome is OperationOutcome.WRONG:
+            violations.append(
+                Violation(ViolationKind.WRONG_CONTENT, f"{operation} returned the wrong bytes")
+            )
+        elif operation.kind is OperationKind.LIST and operation.acknowledged:
             count = bisect_right(modseqs, operation.modseq)
             newest = [each.uid for each in messages[:count][::-1][: len(operation.newest_uids)]]
             if operation.total != count or list(operation.newest_uids) != newest:
                 text = f"{operation} should have seen {count} messages, the newest {newest}"
-                found.append(Violation(Broken.WRONG_CONTENT, text))
-    return found
+                violations.append(Violation(ViolationKind.WRONG_CONTENT, text))
+    return violations
 
 
 @dataclass(frozen=True, slots=True)
-class _Placed:
+class _Positioned:
     """An operation and its position in the total order. A read follows the last write it saw."""
 
     operation: Operation
-    place: int
+    position: int
 
 
-def _placed(operations: Sequence[Operation], messages: Sequence[Stored]) -> list[_Placed]:
+def _assign_positions(
+    operations: Sequence[Operation], messages: Sequence[FinalMessage]
+) -> list[_Positioned]:
     modseqs = {message.number: message.modseq for message in messages}
-    found: list[_Placed] = []
+    positioned: list[_Positioned] = []
     for each in operations:
-        if each.kind is Kind.DELIVER:
+        if each.kind is OperationKind.DELIVER:
             modseq = modseqs.get(each.number, each.modseq)
             if modseq:
-                found.append(_Placed(each, 2 * modseq))
-        elif each.kind is Kind.LIST and each.acknowledged:
-            found.append(_Placed(each, 2 * each.modseq + 1))
-    return found
+                positioned.append(_Positioned(each, 2 * modseq))
+        elif each.kind is OperationKind.LIST and each.acknowledged:
+            positioned.append(_Positioned(each, 2 * each.modseq + 1))
+    return positioned
 
 
 class _Floor:
     """An index of the highest position among the operations that completed before a given time."""
 
-    def __init__(self, placed: Iterable[_Placed]) -> None:
-        ordered = sorted(placed, key=lambda each: each.operation.end_s)
+    def __init__(self, positioned: Iterable[_Positioned]) -> None:
+        ordered = sorted(positioned, key=lambda each: each.operation.end_s)
         self._ends_s = [each.operation.end_s for each in ordered]
-        self._places = list(accumulate((each.place for each in ordered), max))
+        self._positions = list(accumulate((each.position for each in ordered), max))
 
     def before(self, moment_s: float) -> int:
         count = bisect_left(self._ends_s, moment_s)
-        return self._places[count - 1] if count else 0
+        return self._positions[count - 1] if count else 0
 
 
 class _SessionFloor:
     """The highest positions that one session had written and read before a given time."""
 
-    def __init__(self, placed: Sequence[_Placed]) -> None:
-        self.written = _Floor(each for each in placed if each.operation.kind is Kind.DELIVER)
-        self.read = _Floor(each for each in placed if each.operation.kind is Kind.LIST)
+    def __init__(self, positioned: Sequence[_Positioned]) -> None:
+        self.written = _Floor(
+            each for each in positioned if each.operation.kind is OperationKind.DELIVER
+        )
+        self.read = _Floor(each for each in positioned if each.operation.kind is OperationKind.LIST)
 
 
-def _check_real_time(placed: Sequence[_Placed]) -> list[Violation]:
+def _check_real_time(positioned: Sequence[_Positioned]) -> list[Violation]:
     """Check that the order of the operations agrees with real time.
 
     A write must follow every operation that completed before it began. A read must do so as far as
     its consistency level and its reported staleness promise.
     """
-    complete = _Floor(placed)
-    of_session: dict[int, list[_Placed]] = {}
-    for each in placed:
-        of_session.setdefault(each.operation.session, []).append(each)
-    found: list[Violation] = []
-    for session in of_session.values():  # tidy: a plain dict
+    complete = _Floor(positioned)
+    by_session: dict[int, list[_Positioned]] = {}
+    for each in positioned:
+        by_session.setdefault(each.operation.session, []).append(each)
+    violations: list[Violation] = []
+    for session in by_session.values():  # tidy: a plain dict
         own = _SessionFloor(session)
         for each in session:
-            check = _check_write if each.operation.kind is Kind.DELIVER else _check_read
-            found += check(each, complete, own)
-    return found
+            check = _check_write if each.operation.kind is OperationKind.DELIVER else _check_read
+            violations += check(each, complete, own)
+    return violations
 
 
-def _check_write(write: _Placed, complete: _Floor, own: _SessionFloor) -> Iterator[Violation]:
+def _check_write(write: _Positioned, complete: _Floor, own: _SessionFloor) -> Iterator[Violation]:
     """Yield violations unless the write is strictly after all previously completed operations."""
     start_s = write.operation.start_s
-    if write.place <= (highest := own.read.before(start_s)):
+    if write.position <= (highest := own.read.before(start_s)):
         text = f"{write.operation} precedes {highest // 2}, which its session had read"
-        yield Violation(Broken.WRITES_FOLLOW_READS, text)
-    if write.place <= (highest := complete.before(start_s)):
+        yield Violation(ViolationKind.WRITES_FOLLOW_READS, text)
+    if write.position <= (highest := complete.before(start_s)):
         text = f"{write.operation} precedes the completed operation at {highest // 2}"
-        yield Violation(Broken.REORDERED, text)
+        yield Violation(ViolationKind.REORDERED, text)
 
 
-def _check_read(read: _Placed, complete: _Floor, own: _SessionFloor) -> Iterator[Violation]:
+def _check_read(read: _Positioned, complete: _Floor, own: _SessionFloor) -> Iterator[Violation]:
     operation = read.operation
     if operation.bound_s < operation.age_s < NEVER:
-        yield Violation(Broken.STALE, f"{operation} reports an age above its bound")
-    if read.place < (highest := complete.before(operation.shows_s)):
-        text = f"{operation} did not see {highest // 2}, complete before {operation.shows_s:.3f}"
-        yield Violation(Broken.STALE, text)
+        yield Violation(ViolationKind.STALE, f"{operation} reports an age above its bound")
+    if read.position < (highest := complete.before(operation.visible_before_s)):
+        text = f"{operation} did not see {highest // 2}, complete before {operation.visible_before_s:.3f}"
+        yield Violation(ViolationKind.STALE, text)
     if operation.level is not Consistency.SESSION:
         return
-    if read.place < (highest := own.written.before(operation.start_s)):
+    if read.position < (highest := own.written.before(operation.start_s)):
         text = f"{operation} is behind {highest // 2}, which its session wrote"
-        yield Violation(Broken.READ_YOUR_WRITES, text)
-    if read.place < (highest := own.read.before(operation.start_s)):
+        yield Violation(ViolationKind.READ_YOUR_WRITES, text)
+    if read.position < (highest := own.read.before(operation.start_s)):
         text = f"{operation} is behind {highest // 2}, which its session had read"
-        yield Violation(Broken.MONOTONIC_READS, text)
+        yield Violation(ViolationKind.MONOTONIC_READS, text)

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from mailraft.cluster.ops.local.child import Child
+from mailraft.cluster.ops.local.child import ChildProcess
 
 # A process sees a clock jump after at most this many seconds.
-SEEN_S = 1
+CLOCK_CACHE_S = 1
 
 
 def faketime_library() -> Path | None:
@@ -16,7 +16,7 @@ def faketime_library() -> Path | None:
     return next(iter(sorted(Path("/usr/lib").glob("**/faketime/libfaketimeMT.so.1"))), None)
 
 
-class JumpingChild(Child):
+class JumpingChild(ChildProcess):
     """A child process whose wall clock can be shifted with `jump`."""
 
     def __init__(self, name: str, arguments: Sequence[str], log_path: Path) -> None:
@@ -27,7 +27,7 @@ class JumpingChild(Child):
             "env",
             f"LD_PRELOAD={faketime_library()}",
             f"FAKETIME_TIMESTAMP_FILE={self._offset}",
-            f"FAKETIME_CACHE_DURATION={SEEN_S}",
+            f"FAKETIME_CACHE_DURATION={CLOCK_CACHE_S}",
             "FAKETIME_DONT_FAKE_MONOTONIC=1",
             # This workaround is meant for old C libraries, and it makes timed waits spin.
             "FAKETIME_FORCE_MONOTONIC_FIX=0",

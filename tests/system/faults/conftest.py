@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from tests.system.faults.armed import ArmedChild
 from tests.system.faults.network import ProxiedCluster
-from tests.system.faults.rows import ROWS, table
+from tests.system.faults.rows import ROWS, format_table
 
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 
@@ -17,7 +17,7 @@ OPTIONS = LocalOptions(shards=4)
 
 
 @pytest.fixture(scope="session", autouse=True)
-def compiled(tmp_path_factory: pytest.TempPathFactory) -> None:
+def cache_bytecode(tmp_path_factory: pytest.TempPathFactory) -> None:
     """Let nodes cache their bytecode, because compiling would otherwise dominate recovery times."""
     if os.environ.pop("PYTHONDONTWRITEBYTECODE", None) is not None:
         os.environ["PYTHONPYCACHEPREFIX"] = str(tmp_path_factory.mktemp("compiled"))
@@ -27,7 +27,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     """Print the table of all fault scenarios that ran."""
     if ROWS:
         terminalreporter.section("faults")
-        for line in table():
+        for line in format_table():
             terminalreporter.line(line)
 
 
@@ -50,7 +50,7 @@ async def proxied(tmp_path: Path) -> AsyncIterator[ProxiedCluster]:
 @pytest.fixture
 async def armed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LocalCluster]:
     """Yield a ready cluster whose nodes have failpoints, with two shards and short Raft logs."""
-    monkeypatch.setattr("mailraft.cluster.ops.local.cluster.Child", ArmedChild)
+    monkeypatch.setattr("mailraft.cluster.ops.local.cluster.ChildProcess", ArmedChild)
     async with LocalCluster(tmp_path / "cluster", LocalOptions(shards=2)) as running:
         await running.wait_ready()
         yield running

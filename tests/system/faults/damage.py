@@ -13,8 +13,8 @@ from pathlib import Path
 from mailraft.client import AsyncClient, Consistency, MailraftError
 from mailraft.client.options import ReadArgs
 from mailraft.cluster.errors import ExitCode
-from mailraft.cluster.ops.checks import Checks, NodeScrubbed
-from mailraft.cluster.ops.local.child import Child
+from mailraft.cluster.ops.checks import IntegrityChecker, NodeScrubResult
+from mailraft.cluster.ops.local.child import ChildProcess
 from mailraft.cluster.ops.local.cluster import LocalCluster
 from mailraft.node.common.interfaces import replica_id
 from mailraft.node.engine.files import quarantine
@@ -23,12 +23,12 @@ from mailraft.wire import errors
 
 ACCOUNTS = tuple(f"account-{number}" for number in range(4))
 MEMTABLES_MIB = 4
-REPAIRED_S = 120.0
-ENDS_S = 60.0
+REPAIR_TIMEOUT_S = 120.0
+EXIT_TIMEOUT_S = 60.0
 PAUSE_S = 0.02
 
 
-class SmallMemoryChild(Child):
+class SmallMemoryChild(ChildProcess):
     """A child process with small memtables, so that the node writes SST files early."""
 
     def __init__(self, name: str, arguments: Sequence[str], log_path: Path) -> None:
@@ -37,7 +37,7 @@ class SmallMemoryChild(Child):
         self._command = ("env", memtables, *self._command)
 
 
-def flip(path: Path, at: float = 0.5, bit: int = 3) -> None:
+def flip_bit(path: Path, at: float = 0.5, bit: int = 3) -> None:
     """Flip one bit of a file in place. `at` is the position as a fraction of the file size."""
     with path.open("r+b") as file:
         byte = min(int(path.stat().st_size * at), path.stat().st_size - 1)
@@ -48,18 +48,18 @@ def flip(path: Path, at: float = 0.5, bit: int = 3) -> None:
         os.fsync(file.fileno())
 
 
-class Mail:
+class MailWorkload:
     """A workload that delivers and reads messages continuously and records incorrect reads."""
 
     def __init__(self, cluster: LocalCluster, victim: int) -> None:
         self._cluster, self._victim = cluster, victim
-        self.kept: dict[tuple[str, str], bytes] = {}
+        self.acknowledged: dict[tuple[str, str], bytes] = {}
         self.wrong: list[str] = []
         self.served_by_victim = 0
         self._number = 0
 
     @asynccontextmanager
-    async def going_on(self) -> AsyncIterator[None]:
+    async def running(self) -> AsyncIterator[None]:
         """Run a writer and a reader in the background for the duration of the block."""
         async with self._cluster.client(deadline_s=5.0) as client:
             tasks = [asyncio.create_task(work(client)) for work in (self._write, self._read)]
@@ -77,7 +77,7 @@ class Mail:
             account = ACCOUNTS[self._number % len(ACCOUNTS)]
             raw = b"Subject: %d\r\n\r\n" % self._number + os.urandom(2_000)
             receipt = await client.deliver(raw, to=[account])
-            self.kept[account, receipt.recipients[0].message_id] = raw
+            self.acknowledged[account, receipt.recipients[0].message_id] = raw
 
     async def _write(self, client: AsyncClient) -> None:
         while True:
@@ -92,37 +92,37 @@ class Mail:
         )
         newest = ReadArgs(consistency=Consistency.LINEARIZABLE)
         while True:
-            (account, message_id), raw = random.choice(list(self.kept.items()))
-            for where in (local, newest):
+            (account, message_id), raw = random.choice(list(self.acknowledged.items()))
+            for read_args in (local, newest):
                 try:
-                    body = await client.fetch_body(account, message_id, **where)
+                    body = await client.fetch_body(account, message_id, **read_args)
                 except errors.MessageNotFoundError:
-                    if where is newest:
+                    if read_args is newest:
                         self.wrong.append(f"{account} {message_id} is missing")
                 except MailraftError:
                     continue
                 else:
-                    self.served_by_victim += where is local
+                    self.served_by_victim += read_args is local
                     if body != raw:
                         self.wrong.append(f"{account} {message_id} was served with the wrong bytes")
             await asyncio.sleep(PAUSE_S)
 
-    async def all_there(self, client: AsyncClient, node: int) -> None:
+    async def assert_all_stored(self, client: AsyncClient, node: int) -> None:
         """Assert that the node's own replicas serve every acknowledged message unchanged."""
-        where = ReadArgs(consistency=Consistency.LINEARIZABLE, replica=replica_id(node, 1))
-        for (account, message_id), raw in self.kept.items():
-            assert await client.fetch_body(account, message_id, **where) == raw
+        read_args = ReadArgs(consistency=Consistency.LINEARIZABLE, replica=replica_id(node, 1))
+        for (account, message_id), raw in self.acknowledged.items():
+            assert await client.fetch_body(account, message_id, **read_args) == raw
 
 
-class Watched:
+class SupervisedNode:
     """The node under test, with a supervisor that restarts it after a failure as systemd does."""
 
     def __init__(self, cluster: LocalCluster, node: int) -> None:
         self.cluster, self.node = cluster, node
         self.child = next(each for each in cluster.children() if each.name == f"n{node}")
-        self.folder = cluster.data_folder(node)
+        self.directory = cluster.data_folder(node)
         self.led_while_fetching: list[str] = []
-        self.ended = 0
+        self.exit_count = 0
 
     @asynccontextmanager
     async def supervised(self) -> AsyncIterator[None]:
@@ -141,8 +141,8 @@ class Watched:
     async def _supervise(self) -> None:
         while True:
             if not self.child.running:
-                assert self.child.exit_status == ExitCode.FAILED, self.child.log_tail()
-                self.ended += 1
+                assert self.child.exit_status == ExitCode.FAILED, self.child.read_log_tail()
+                self.exit_count += 1
                 self.cluster.start(self.node)
             await asyncio.sleep(0.1)
 
@@ -156,37 +156,39 @@ class Watched:
                 self.led_while_fetching += [f"shard {group}" for group in both & led]
                 await asyncio.sleep(0.05)
 
-    async def _fetching(self, checks: Checks) -> set[int]:
-        told = await self.told(checks)
-        return set(told.scrub.fetching) if told.scrub is not None else set()
+    async def _fetching(self, checks: IntegrityChecker) -> set[int]:
+        status = await self.scrub_status(checks)
+        return set(status.scrub.fetching) if status.scrub is not None else set()
 
-    def checks(self) -> Checks:
+    def checks(self) -> IntegrityChecker:
         """Return a client for running checks on the nodes."""
-        return Checks(self.cluster.map, self.cluster.credentials())
+        return IntegrityChecker(self.cluster.map, self.cluster.credentials())
 
-    async def told(self, checks: Checks) -> NodeScrubbed:
+    async def scrub_status(self, checks: IntegrityChecker) -> NodeScrubResult:
         """Return the scrub status of this node."""
-        return next(each for each in await checks.scrub_states() if each.node == f"n{self.node}")
+        return next(
+            each for each in await checks.fetch_scrub_states() if each.node == f"n{self.node}"
+        )
 
-    async def scrubbed(self) -> None:
+    async def scrub(self) -> None:
         """Scrub all data and wait for any repair, as `mailraft check repair` does."""
         async with self.checks() as checks:
-            found = await checks.scrub(timeout_s=REPAIRED_S)
-        undone = [f"{each.node} {each.state}" for each in found if not each.done]
-        assert not undone, undone
+            results = await checks.scrub(timeout_s=REPAIR_TIMEOUT_S)
+        unfinished = [f"{each.node} {each.state}" for each in results if not each.done]
+        assert not unfinished, unfinished
 
-    async def settled(self, pattern: str) -> Path:
+    async def wait_for_stable_file(self, pattern: str) -> Path:
         """Return the largest matching file once it is old enough for the scrubber to record it.
 
         Logs and manifests change constantly and have their own checksums, so they only need to be
         nonempty.
         """
         while True:
-            found = [path for path in self.folder.glob(pattern) if path.stat().st_size]
-            if not found:
+            paths = [path for path in self.directory.glob(pattern) if path.stat().st_size]
+            if not paths:
                 await asyncio.sleep(0.1)
                 continue
-            path = max(found, key=lambda each: each.stat().st_size)
+            path = max(paths, key=lambda each: each.stat().st_size)
             if path.suffix == ".log" or path.name.startswith("MANIFEST-"):
                 return path
             age_s = time.time() - path.stat().st_ctime
@@ -196,24 +198,30 @@ class Watched:
 
     def largest(self, pattern: str) -> tuple[Path, int]:
         """Return the largest file that matches the pattern and its size in bytes."""
-        return max(((each, each.stat().st_size) for each in self.folder.glob(pattern)), key=_bytes)
+        return max(
+            ((each, each.stat().st_size) for each in self.directory.glob(pattern)), key=_bytes
+        )
 
     async def stop(self) -> None:
         """Shut the node down cleanly, which flushes its memtables."""
         self.cluster.terminate(self.node)
         assert await self.cluster.stopped(self.node)
 
-    async def until(self, reached: Callable[[], bool], what: str, within_s: float) -> float:
+    async def wait_until(
+        self, reached: Callable[[], bool], failure: str, timeout_s: float
+    ) -> float:
         """Wait until `reached` returns true and return the elapsed seconds."""
-        began_s = time.monotonic()
+        started_s = time.monotonic()
         while not reached():
-            assert time.monotonic() - began_s < within_s, f"{what}: {self.child.log_tail()}"
+            assert time.monotonic() - started_s < timeout_s, (
+                f"{failure}: {self.child.read_log_tail()}"
+            )
             await asyncio.sleep(0.05)
-        return time.monotonic() - began_s
+        return time.monotonic() - started_s
 
-    def keeps(self) -> bool:
+    def has_quarantined_data(self) -> bool:
         """Return whether the node holds quarantined data."""
-        return quarantine.kept(self.folder) is not None
+        return quarantine.read_reason(self.directory) is not None
 
     def log_since(self, position: int) -> str:
         """Return the node's log output from the given byte offset onward."""

@@ -70,11 +70,11 @@ class PowerCut:
     pass the strace transcript to `follow` and call `cut`.
     """
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder.resolve()
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory.resolve()
         self._files = {
             path: TracedFile(size, size, named=True)
-            for path in _files_in(self._folder)
+            for path in _files_in(self._directory)
             for size in [path.stat().st_size]
         }
         self._unfinished: dict[str, tuple[str, Callable[[], None]]] = {}  # keyed by thread
@@ -82,19 +82,19 @@ class PowerCut:
     def follow(self, lines: Iterable[str]) -> None:
         """Process the lines of an strace transcript in order."""
         for line in lines:
-            seen = _LINE.fullmatch(line.rstrip("\n"))
-            if seen is None:
+            matched = _LINE.fullmatch(line.rstrip("\n"))
+            if matched is None:
                 continue
-            thread, text = seen["thread"], seen["text"]
+            thread, text = matched["thread"], matched["text"]
             resumed = _RESUMED.fullmatch(text)
             if resumed is not None:
-                begun, certain = self._unfinished.pop(thread, ("", _nothing))
-                self._ended(begun + resumed["rest"], certain)
+                first_part, mark_durable = self._unfinished.pop(thread, ("", _nothing))
+                self._handle_call(first_part + resumed["rest"], mark_durable)
             elif text.endswith(_UNFINISHED):
-                begun = text.removesuffix(_UNFINISHED)
-                self._unfinished[thread] = begun, self._sync_begins(begun)
+                first_part = text.removesuffix(_UNFINISHED)
+                self._unfinished[thread] = first_part, self._sync_begins(first_part)
             else:
-                self._ended(text, self._sync_begins(text))
+                self._handle_call(text, self._sync_begins(text))
 
     def cut(self) -> Dropped:
         """Discard all data that was not durable from the directory.
@@ -102,7 +102,7 @@ class PowerCut:
         The node must not be running.
         """
         dropped = Dropped()
-        for path in _files_in(self._folder):
+        for path in _files_in(self._directory):
             file = self._files.get(path)
             assert file is not None, f"the creation of {path} was not traced"
             size = path.stat().st_size
@@ -124,48 +124,48 @@ class PowerCut:
 
     def _sync_begins(self, text: str) -> Callable[[], None]:
         """Return a callback that marks as durable what the sync starting on this line covers."""
-        seen = _BEGUN.match(text)
-        if seen is None:
+        matched = _BEGUN.match(text)
+        if matched is None:
             return _nothing
-        path = Path(seen["path"])
+        path = Path(matched["path"])
         inside = [file for name, file in self._files.items() if name.parent == path]
         file = self._files.get(path)
         if file is None:
-            return partial(_name, inside)
+            return partial(_mark_named, inside)
         written, torn = file.written, list(file.torn)
 
-        def certain() -> None:
+        def mark_durable() -> None:
             file.synced = max(file.synced, min(written, file.written))
-            file.torn = [place for place in file.torn if place not in torn]
+            file.torn = [span for span in file.torn if span not in torn]
 
-        return certain
+        return mark_durable
 
-    def _ended(self, text: str, certain: Callable[[], None]) -> None:
+    def _handle_call(self, text: str, mark_durable: Callable[[], None]) -> None:
         call = _CALL.match(text)
         if call is None:  # The call failed or was interrupted by the kill.
             return
         name, arguments, result = call["name"], call["arguments"], int(call["result"])
         if name in {"fsync", "fdatasync"}:
-            certain()
+            mark_durable()
         elif name == "openat":
             if "O_CREAT" in arguments and call["opened"]:
-                self._opened(Path(call["opened"]), truncated="O_TRUNC" in arguments)
+                self._handle_open(Path(call["opened"]), truncated="O_TRUNC" in arguments)
         elif name.startswith(("rename", "unlink", "link")):
-            self._names(name, [Path(each) for each in _PATH.findall(arguments)])
+            self._handle_name_change(name, [Path(each) for each in _PATH.findall(arguments)])
         else:
-            self._wrote(name, arguments, result)
+            self._handle_write(name, arguments, result)
 
-    def _opened(self, path: Path, *, truncated: bool) -> None:
-        if not path.is_relative_to(self._folder):
+    def _handle_open(self, path: Path, *, truncated: bool) -> None:
+        if not path.is_relative_to(self._directory):
             return
         file = self._files.setdefault(path, TracedFile())
         if truncated:
             file.written = file.synced = 0
             file.torn.clear()
 
-    def _names(self, call: str, paths: list[Path]) -> None:
+    def _handle_name_change(self, call: str, paths: list[Path]) -> None:
         source = paths[0]
-        if not source.is_absolute() or not source.is_relative_to(self._folder):
+        if not source.is_absolute() or not source.is_relative_to(self._directory):
             return
         if call.startswith("link"):
             # A hard link shares the data, but the new name is not durable yet.
@@ -178,28 +178,28 @@ class PowerCut:
             file.named |= paths[1] in self._files
             self._files[paths[1]] = file
 
-    def _wrote(self, call: str, arguments: str, count: int) -> None:
-        seen = _FD.match(arguments)
-        file = self._files.get(Path(seen["path"])) if seen is not None else None
-        if file is None or seen is None:
+    def _handle_write(self, call: str, arguments: str, count: int) -> None:
+        matched = _FD.match(arguments)
+        file = self._files.get(Path(matched["path"])) if matched is not None else None
+        if file is None or matched is None:
             return
         if call == "ftruncate":
-            file.written = int(seen["rest"])
+            file.written = int(matched["rest"])
             file.synced = min(file.synced, file.written)
             return
         start = file.written
         if call.startswith("pwrite"):
-            start = int(seen["rest"].rpartition(", ")[2])
+            start = int(matched["rest"].rpartition(", ")[2])
         if start < file.synced:
             file.torn.append((start, min(start + count, file.synced)))
         file.written = max(file.written, start + count)
 
 
-def _files_in(folder: Path) -> list[Path]:
-    return sorted(path for path in folder.rglob("*") if path.is_file())
+def _files_in(directory: Path) -> list[Path]:
+    return sorted(path for path in directory.rglob("*") if path.is_file())
 
 
-def _name(files: list[TracedFile]) -> None:
+def _mark_named(files: list[TracedFile]) -> None:
     for file in files:
         file.named = True
 

@@ -18,13 +18,13 @@ from mailraft.client import Consistency
 NEVER = math.inf
 
 
-class Kind(Enum):
+class OperationKind(Enum):
     DELIVER = "deliver"
     LIST = "list"
     FETCH = "fetch"
 
 
-class Outcome(Enum):
+class OperationOutcome(Enum):
     UNKNOWN = "unknown"  # There was no response. A delivery may have taken effect.
     DONE = "done"
     MISSING = "missing"  # A fetch did not find the message.
@@ -45,7 +45,7 @@ class Operation:
     """
 
     number: int
-    kind: Kind
+    kind: OperationKind
     account: str
     session: int
     start_s: float
@@ -53,7 +53,7 @@ class Operation:
     bound_s: float = NEVER
     age_s: float = NEVER
     end_s: float = NEVER
-    outcome: Outcome = Outcome.UNKNOWN
+    outcome: OperationOutcome = OperationOutcome.UNKNOWN
     incarnation: tuple[int, int] = (0, 0)
     modseq: int = 0
     uid: int = 0
@@ -69,7 +69,7 @@ class Operation:
         return self.level is Consistency.LINEARIZABLE
 
     @property
-    def shows_s(self) -> float:
+    def visible_before_s(self) -> float:
         """The time before which every completed operation must be visible to this read.
 
         It follows from the consistency level and from the staleness that the response reported.
@@ -77,13 +77,13 @@ class Operation:
         return self.start_s if self.linearizable else self.start_s - min(self.age_s, self.bound_s)
 
     @property
-    def over_s(self) -> float:
+    def finished_s(self) -> float:
         """The time at which the client got a response or an error."""
         return min(self.end_s, self.gave_up_s)
 
     @property
     def acknowledged(self) -> bool:
-        return self.outcome is Outcome.DONE
+        return self.outcome is OperationOutcome.DONE
 
 
 @dataclass(slots=True)
@@ -95,7 +95,7 @@ class History:
 
     def begin(
         self,
-        kind: Kind,
+        kind: OperationKind,
         account: str,
         session: int,
         *,
@@ -119,11 +119,11 @@ class History:
     @contextmanager
     def fault(self) -> Iterator[None]:
         """Record the duration of the block as a fault interval."""
-        began_s = time.monotonic()
+        started_s = time.monotonic()
         try:
             yield
         finally:
-            self.faults.append((began_s, time.monotonic()))
+            self.faults.append((started_s, time.monotonic()))
 
     def acknowledged(self) -> list[Operation]:
         return [operation for operation in self.operations if operation.acknowledged]
@@ -136,28 +136,28 @@ class History:
             if any(each.start_s <= end and each.end_s >= start for start, end in self.faults)
         ]
 
-    def longest_silence_s(self) -> float:
+    def longest_outage_s(self) -> float:
         """Return the longest write outage of any account that overlaps a fault, in seconds.
 
         An outage is an interval in which writes were pending and none was acknowledged.
         """
-        return self.longest_silence()[0]
+        return self.longest_outage()[0]
 
-    def longest_silence(self) -> tuple[float, float]:
+    def longest_outage(self) -> tuple[float, float]:
         """Return the longest write outage and its start relative to its fault, both in seconds."""
-        writes = by_account(each for each in self.operations if each.kind is Kind.DELIVER)
+        writes = by_account(each for each in self.operations if each.kind is OperationKind.DELIVER)
         return max(
-            (silence for each in writes.values() for silence in self._silences(each)),
+            (outage for each in writes.values() for outage in self._find_outages(each)),
             default=(0.0, 0.0),
         )
 
-    def _silences(self, writes: Sequence[Operation]) -> Iterator[tuple[float, float]]:
+    def _find_outages(self, writes: Sequence[Operation]) -> Iterator[tuple[float, float]]:
         """Yield one account's write outages. Time without a pending write does not count."""
-        ends = sorted(each.end_s for each in writes if each.acknowledged)
-        if not ends:
+        end_times = sorted(each.end_s for each in writes if each.acknowledged)
+        if not end_times:
             yield NEVER, 0.0
-        for before, after in pairwise(ends):
-            since = max(before, min(each.start_s for each in writes if each.over_s > before))
+        for before, after in pairwise(end_times):
+            since = max(before, min(each.start_s for each in writes if each.finished_s > before))
             for start, end in self.faults:
                 if since <= end and after >= start:
                     yield after - since, since - start
@@ -165,7 +165,7 @@ class History:
 
 def by_account(operations: Iterable[Operation]) -> dict[str, list[Operation]]:
     """Group operations by account, preserving their order."""
-    found: dict[str, list[Operation]] = {}
+    groups: dict[str, list[Operation]] = {}
     for operation in operations:
-        found.setdefault(operation.account, []).append(operation)
-    return found
+        groups.setdefault(operation.account, []).append(operation)
+    return groups

@@ -9,8 +9,8 @@ from random import Random
 from types import TracebackType
 from typing import Self
 
-from tests.system.faults.checker import Stored
-from tests.system.faults.history import History, Kind, Operation, Outcome
+from tests.system.faults.checker import FinalMessage
+from tests.system.faults.history import History, Operation, OperationKind, OperationOutcome
 
 from mailraft.client import AsyncClient, Consistency, MailraftError
 from mailraft.client.options import MessageOrder, ReadArgs
@@ -33,10 +33,10 @@ REACH_DEADLINE_S = 90.0
 EPOCH = datetime(2001, 1, 1, tzinfo=UTC)
 EPOCH_MS = int(EPOCH.timestamp() * 1000)
 PAGE = 8
-WHOLE_PAGE = 1_000
+LARGE_PAGE = 1_000
 
 
-def raw_of(number: int) -> bytes:
+def build_message(number: int) -> bytes:
     """Return the message bytes for the delivery with this operation number."""
     return f"Subject: {number}\r\n\r\n".encode() + b"%d," % number * (number % 97)
 
@@ -86,7 +86,7 @@ class Load:
     def acknowledged(self) -> int:
         return len(self.history.acknowledged())
 
-    async def more(self, count: int) -> None:
+    async def wait_for_more(self, count: int) -> None:
         """Wait until `count` more operations have been acknowledged."""
         target, until_s = self.acknowledged + count, time.monotonic() + REACH_DEADLINE_S
         while self.acknowledged < target:
@@ -101,9 +101,9 @@ class Load:
         self._stop = True
         await asyncio.gather(*self._tasks)
 
-    async def final(self) -> dict[str, list[Stored]]:
+    async def read_final_state(self) -> dict[str, list[FinalMessage]]:
         """Return all messages of every account, using linearizable reads."""
-        return {account: await self._all_of(account) for account in ACCOUNTS}
+        return {account: await self._read_account(account) for account in ACCOUNTS}
 
     async def check_bodies(self, count: int) -> None:
         """Assert that a sample of the acknowledged messages has the bytes that were sent."""
@@ -114,14 +114,14 @@ class Load:
             body = await self._clients[0].fetch_body(
                 each.account, each.message_id, consistency=Consistency.LINEARIZABLE
             )
-            assert body == raw_of(each.number), f"{each} has the wrong bytes"
+            assert body == build_message(each.number), f"{each} has the wrong bytes"
 
-    async def _all_of(self, account: str) -> list[Stored]:
+    async def _read_account(self, account: str) -> list[FinalMessage]:
         messages = self._clients[0].iter_messages(
-            account, page_size=WHOLE_PAGE, consistency=Consistency.LINEARIZABLE, deadline_s=30.0
+            account, page_size=LARGE_PAGE, consistency=Consistency.LINEARIZABLE, deadline_s=30.0
         )
         return [
-            Stored(
+            FinalMessage(
                 message.internal_time_ms - EPOCH_MS,
                 message.memberships[0].uid,
                 message.created_modseq,
@@ -133,39 +133,41 @@ class Load:
     # ---- one worker ------------------------------------------------------------------------------
 
     async def _work(self, number: int) -> None:
-        chance = Random(self._seed * 1_000 + number)
+        rng = Random(self._seed * 1_000 + number)
         account, session = ACCOUNTS[number % len(ACCOUNTS)], number % CLIENTS
         while not self._stop:
-            drawn = chance.random()
+            drawn = rng.random()
             if drawn < 0.55:
                 await self._deliver(account, session)
             elif drawn < 0.90:
-                await self._list(account, session, chance)
+                await self._list(account, session, rng)
             else:
-                await self._fetch(account, session, chance)
-            await asyncio.sleep(PAUSE_S * chance.random() * 2)
+                await self._fetch(account, session, rng)
+            await asyncio.sleep(PAUSE_S * rng.random() * 2)
 
     async def _deliver(self, account: str, session: int) -> None:
-        operation = self.history.begin(Kind.DELIVER, account, session)
+        operation = self.history.begin(OperationKind.DELIVER, account, session)
         received = EPOCH + timedelta(milliseconds=operation.number)
         try:
             receipt = await self._clients[session].deliver(
-                raw_of(operation.number), to=[account], internal_time=received
+                build_message(operation.number), to=[account], internal_time=received
             )
         except MailraftError as error:
             operation.error, operation.gave_up_s = repr(error), time.monotonic()
             return
-        answer = receipt.recipients[0]
-        seen(operation, answer.state)
-        operation.uid, operation.message_id = answer.memberships[0].uid, answer.message_id
+        result = receipt.recipients[0]
+        record_response(operation, result.state)
+        operation.uid, operation.message_id = result.memberships[0].uid, result.message_id
         self._delivered.setdefault((account, session), []).append(operation)
 
-    async def _list(self, account: str, session: int, chance: Random) -> None:
-        level = _level(chance, 0.6)
+    async def _list(self, account: str, session: int, rng: Random) -> None:
+        level = _choose_level(rng, 0.6)
         pinned = 0
-        if self._pinned and chance.random() < 0.4:
-            pinned = chance.choice(self._cluster.nodes)
-        operation = self.history.begin(Kind.LIST, account, session, level=level, replica=pinned)
+        if self._pinned and rng.random() < 0.4:
+            pinned = rng.choice(self._cluster.nodes)
+        operation = self.history.begin(
+            OperationKind.LIST, account, session, level=level, replica=pinned
+        )
         try:
             page = await self._clients[session].list_messages(
                 account,
@@ -178,33 +180,33 @@ class Load:
             return
         operation.newest_uids = [message.memberships[0].uid for message in page.messages]
         operation.total, operation.age_s = page.total_messages, page.served.age_ms / 1000
-        seen(operation, page.state)
+        record_response(operation, page.state)
 
-    async def _fetch(self, account: str, session: int, chance: Random) -> None:
+    async def _fetch(self, account: str, session: int, rng: Random) -> None:
         """Fetch a message whose delivery was acknowledged in this session."""
         delivered = self._delivered.get((account, session))
         if not delivered:
             return
-        wanted = delivered[-1] if chance.random() < 0.5 else chance.choice(delivered)
-        level = _level(chance, 0.5)
-        operation = self.history.begin(Kind.FETCH, account, session, level=level)
+        wanted = delivered[-1] if rng.random() < 0.5 else rng.choice(delivered)
+        level = _choose_level(rng, 0.5)
+        operation = self.history.begin(OperationKind.FETCH, account, session, level=level)
         try:
             body = await self._clients[session].fetch_body(
                 account, wanted.message_id, **_read_args(level, node=0)
             )
         except errors.NotFoundError as error:
-            operation.outcome, operation.error = Outcome.MISSING, repr(error)
+            operation.outcome, operation.error = OperationOutcome.MISSING, repr(error)
         except MailraftError as error:
             operation.error = repr(error)
             return
         else:
-            right = body == raw_of(wanted.number)
-            operation.outcome = Outcome.DONE if right else Outcome.WRONG
+            right = body == build_message(wanted.number)
+            operation.outcome = OperationOutcome.DONE if right else OperationOutcome.WRONG
         operation.end_s = time.monotonic()
 
 
-def _level(chance: Random, linearizable: float) -> Consistency:
-    return Consistency.LINEARIZABLE if chance.random() < linearizable else Consistency.SESSION
+def _choose_level(rng: Random, linearizable: float) -> Consistency:
+    return Consistency.LINEARIZABLE if rng.random() < linearizable else Consistency.SESSION
 
 
 def _read_args(level: Consistency, node: int) -> ReadArgs:
@@ -214,19 +216,19 @@ def _read_args(level: Consistency, node: int) -> ReadArgs:
     return args
 
 
-def seen(operation: Operation, state: str) -> None:
+def record_response(operation: Operation, state: str) -> None:
     """Record that the operation succeeded and returned this account state."""
     operation.end_s = time.monotonic()
     decoded = tokens.decode_state(state)
     operation.incarnation, operation.modseq = decoded.incarnation, decoded.modseq
-    operation.outcome = Outcome.DONE
+    operation.outcome = OperationOutcome.DONE
 
 
-async def serves(cluster: LocalCluster, node: int, deadline_s: float) -> float:
+async def wait_until_serving(cluster: LocalCluster, node: int, deadline_s: float) -> float:
     """Wait until the node's own replicas serve linearizable reads, and return the elapsed
     seconds.
     """
-    began_s = time.monotonic()
+    started_s = time.monotonic()
     args = _read_args(Consistency.LINEARIZABLE, node)
     args["deadline_s"] = PROBE_DEADLINE_S
     async with cluster.client() as client:
@@ -236,8 +238,8 @@ async def serves(cluster: LocalCluster, node: int, deadline_s: float) -> float:
                     await client.list_messages(account, page_size=1, **args)
                     break
                 except MailraftError as error:
-                    if time.monotonic() - began_s > deadline_s:
+                    if time.monotonic() - started_s > deadline_s:
                         text = f"node {node} does not serve after {deadline_s} s: {error!r}"
                         raise AssertionError(text) from error
                     await asyncio.sleep(0.02)
-    return time.monotonic() - began_s
+    return time.monotonic() - started_s

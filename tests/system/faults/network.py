@@ -16,7 +16,7 @@ from random import Random
 
 from mailraft.cluster.control.topology.addresses import split_address
 from mailraft.cluster.ops.local import ports
-from mailraft.cluster.ops.local.child import Child
+from mailraft.cluster.ops.local.child import ChildProcess
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 
 CHUNK_BYTES = 64 * 1024
@@ -26,13 +26,13 @@ Direction = tuple[int, int]
 """A direction of traffic, as a source node and a destination node."""
 
 
-class Network:
+class ProxyNetwork:
     """The proxies between nodes, with the current set of cut directions and the delay."""
 
     def __init__(self, seed: int = 1) -> None:
         self._cut: set[Direction] = set()
         self._changed = asyncio.Condition()
-        self._chance = Random(seed)
+        self._rng = Random(seed)
         self._delay_max_s = 0.0
         self._tasks: set[asyncio.Task[None]] = set()
         self._sockets: list[socket.socket] = []
@@ -69,22 +69,22 @@ class Network:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _serve(self, listening: socket.socket, way: Direction, address: str) -> None:
+    async def _serve(self, listening: socket.socket, direction: Direction, address: str) -> None:
         listening.setblocking(False)
         loop = asyncio.get_running_loop()
         while True:
             incoming, _ = await loop.sock_accept(listening)
-            self._begin(self._join(incoming, way, address))
+            self._begin(self._join(incoming, direction, address))
 
-    async def _join(self, incoming: socket.socket, way: Direction, address: str) -> None:
+    async def _join(self, incoming: socket.socket, direction: Direction, address: str) -> None:
         reader, writer = await asyncio.open_connection(sock=incoming)
         writers = [writer]
         try:
             onward_reader, onward = await asyncio.open_connection(*split_address(address))
             writers.append(onward)
             pumps = {
-                asyncio.ensure_future(self._pump(reader, onward, way)),
-                asyncio.ensure_future(self._pump(onward_reader, writer, way[::-1])),
+                asyncio.ensure_future(self._pump(reader, onward, direction)),
+                asyncio.ensure_future(self._pump(onward_reader, writer, direction[::-1])),
             }
             try:
                 await asyncio.wait(pumps, return_when=asyncio.FIRST_COMPLETED)
@@ -99,17 +99,17 @@ class Network:
                 each.transport.abort()
 
     async def _pump(
-        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, way: Direction
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, direction: Direction
     ) -> None:
         loop = asyncio.get_running_loop()
         waiting: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(CHUNKS_MAX)
 
         async def send() -> None:
             while True:
-                due_s, data = await waiting.get()
-                await asyncio.sleep(due_s - loop.time())
+                send_at_s, data = await waiting.get()
+                await asyncio.sleep(send_at_s - loop.time())
                 async with self._changed:
-                    await self._changed.wait_for(lambda: way not in self._cut)
+                    await self._changed.wait_for(lambda: direction not in self._cut)
                 writer.write(data)
                 await writer.drain()
                 if not data:
@@ -121,8 +121,8 @@ class Network:
                 data = b"-"
                 while data and not sending.done():
                     data = await reader.read(CHUNK_BYTES)
-                    due_s = loop.time() + self._chance.random() * self._delay_max_s
-                    await waiting.put((due_s, data))
+                    send_at_s = loop.time() + self._rng.random() * self._delay_max_s
+                    await waiting.put((send_at_s, data))
             with contextlib.suppress(OSError):
                 await sending
         finally:
@@ -134,20 +134,20 @@ class ProxiedCluster(LocalCluster):
 
     def __init__(self, folder: Path, options: LocalOptions) -> None:
         super().__init__(folder, options)
-        self.network = Network()
+        self.network = ProxyNetwork()
 
     async def stop(self) -> None:
         await super().stop()
         await self.network.close()
 
-    def _make_node(self, node: int) -> Child:
+    def _make_node(self, node: int) -> ChildProcess:
         child = super()._make_node(node)
         reach = ", ".join(
             f'{peer.id} = "{self.network.listen(node, peer.id, peer.address)}"'
             for peer in self.map.nodes
             if peer.id != node
         )
-        config = self._home(node) / "node.toml"
+        config = self._get_node_directory(node) / "node.toml"
         config.write_text(f"{config.read_text('utf-8')}reach = {{ {reach} }}\n", "utf-8")
         return child
 

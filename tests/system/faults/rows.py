@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass
 
-from tests.system.faults.checker import Broken, check
+from tests.system.faults.checker import ViolationKind, check
 from tests.system.faults.load import Load
 
 from mailraft.cluster.ops.local.cluster import LocalCluster
@@ -18,64 +18,64 @@ HEADER = ("fault", "operations", "acknowledged", "overlapping", "lost", "stale",
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
+class SummaryRow:
     fault: str
     operations: int
     acknowledged: int
     overlapping: int
     lost: int
     stale: int
-    silence_s: float
+    outage_s: float
     remark: str = ""
 
     def cells(self) -> tuple[str, ...]:
         counts = (self.operations, self.acknowledged, self.overlapping, self.lost, self.stale)
-        return (self.fault, *map(str, counts), f"{self.silence_s:.2f}", self.remark)
+        return (self.fault, *map(str, counts), f"{self.outage_s:.2f}", self.remark)
 
 
 ROWS: list[tuple[str, ...]] = []
 
 
-def note(fault: str, remark: str) -> None:
+def add_row(fault: str, remark: str) -> None:
     """Add a summary row for a scenario that is not checked through a history."""
     ROWS.append((fault, *("-",) * (len(HEADER) - 2), remark))
 
 
-def table() -> list[str]:
+def format_table() -> list[str]:
     """Return the summary rows as aligned lines of text."""
     lines = [HEADER, *ROWS]
     widths = [max(len(line[column]) for line in lines) for column in range(len(HEADER))]
     return ["  ".join(map(str.ljust, line, widths)).rstrip() for line in lines]
 
 
-async def judge(
-    fault: str, cluster: LocalCluster, load: Load, remark: str = "", *, void_below: bool = True
-) -> Row:
+async def verify_run(
+    fault: str, cluster: LocalCluster, load: Load, remark: str = "", *, require_minimum: bool = True
+) -> SummaryRow:
     """Wait for the cluster to recover, stop the load, check the history and add a summary row.
 
     If `void_below` is set, a run with too few operations fails as inconclusive.
     """
     await cluster.wait_ready()
-    await load.more(50)
+    await load.wait_for_more(50)
     await load.stop()
     history = load.history
-    final = await load.final()
+    final = await load.read_final_state()
     violations = check(history, final)
-    kinds = Counter(each.what for each in violations)
-    row = Row(
+    kinds = Counter(each.kind for each in violations)
+    row = SummaryRow(
         fault,
         len(history.operations),
         len(history.acknowledged()),
         len(history.overlapping()),
-        kinds[Broken.LOST],
-        kinds[Broken.STALE],
-        history.longest_silence_s(),
+        kinds[ViolationKind.LOST],
+        kinds[ViolationKind.STALE],
+        history.longest_outage_s(),
         remark,
     )
     ROWS.append(row.cells())
     assert not violations, f"{fault}: {dict(kinds)}; first: {violations[0].text}"
     await load.check_bodies(BODIES)
-    if void_below:
+    if require_minimum:
         assert row.acknowledged >= ACKNOWLEDGED_MIN, f"too few acknowledged operations: {row}"
         assert row.overlapping >= OVERLAPPING_MIN, f"too few operations during the fault: {row}"
     return row

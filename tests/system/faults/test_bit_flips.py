@@ -15,14 +15,14 @@ from pathlib import Path
 import pytest
 from tests.system.faults.damage import (
     ACCOUNTS,
-    ENDS_S,
-    REPAIRED_S,
-    Mail,
+    EXIT_TIMEOUT_S,
+    REPAIR_TIMEOUT_S,
+    MailWorkload,
     SmallMemoryChild,
-    Watched,
-    flip,
+    SupervisedNode,
+    flip_bit,
 )
-from tests.system.faults.rows import note
+from tests.system.faults.rows import add_row
 
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
@@ -37,7 +37,7 @@ LOG, LOG_BYTES = "write-ahead log", 128 * 1024
 
 
 @dataclass(frozen=True, slots=True)
-class Kind:
+class FileCase:
     """A file type to corrupt, and whether the node is running when the bit flips."""
 
     name: str
@@ -50,82 +50,92 @@ class Kind:
 
 
 REBUILT = (
-    Kind("table (SST)", "db/*.sst", running=True),
-    Kind("blob file", "db/*.blob", running=True),
-    Kind(LOG, "db/*.log", running=True),
-    Kind("MANIFEST", "db/MANIFEST-*", running=True),
-    Kind("CURRENT", "db/CURRENT", running=True),
-    Kind(LOG, "db/*.log", running=False, at=0.2),
-    Kind("MANIFEST", "db/MANIFEST-*", running=False),
-    Kind("CURRENT", "db/CURRENT", running=False, at=0.9),
+    FileCase("table (SST)", "db/*.sst", running=True),
+    FileCase("blob file", "db/*.blob", running=True),
+    FileCase(LOG, "db/*.log", running=True),
+    FileCase("MANIFEST", "db/MANIFEST-*", running=True),
+    FileCase("CURRENT", "db/CURRENT", running=True),
+    FileCase(LOG, "db/*.log", running=False, at=0.2),
+    FileCase("MANIFEST", "db/MANIFEST-*", running=False),
+    FileCase("CURRENT", "db/CURRENT", running=False, at=0.9),
 )
 # No data is served from these files, so the node logs the corruption and keeps running.
-TOLD = ("OPTIONS-*", "IDENTITY", "rocksdict-config.json")
+LOGGED_ONLY = ("OPTIONS-*", "IDENTITY", "rocksdict-config.json")
 
 
 @pytest.fixture
 async def flipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LocalCluster]:
     """Yield a ready cluster of three nodes with small memtables."""
-    monkeypatch.setattr("mailraft.cluster.ops.local.cluster.Child", SmallMemoryChild)
+    monkeypatch.setattr("mailraft.cluster.ops.local.cluster.ChildProcess", SmallMemoryChild)
     async with LocalCluster(tmp_path / "cluster", LocalOptions(shards=SHARDS)) as running:
         await running.wait_ready()
         yield running
 
 
 @pytest.mark.parametrize("kind", REBUILT, ids=str)
-async def test_corrupt_data_file_is_repaired_from_peers(flipped: LocalCluster, kind: Kind) -> None:
+async def test_corrupt_data_file_is_repaired_from_peers(
+    flipped: LocalCluster, kind: FileCase
+) -> None:
     """A node detects a corrupt data file in a scrub or at startup and recovers from its peers."""
-    watched, mail = Watched(flipped, VICTIM), Mail(flipped, VICTIM)
+    victim, mail = SupervisedNode(flipped, VICTIM), MailWorkload(flipped, VICTIM)
     async with flipped.client() as client:
         for account in ACCOUNTS:
             await client.create_account(account)
         await mail.deliver(client, MESSAGES)
-        await watched.stop()  # A clean shutdown flushes the data to SST and blob files.
+        await victim.stop()  # A clean shutdown flushes the data to SST and blob files.
         flipped.start(VICTIM)
         await flipped.wait_ready()
-        async with mail.going_on():
-            await damaged(watched, mail, kind)
-        await mail.all_there(client, VICTIM)
+        async with mail.running():
+            await corrupt_and_repair(victim, mail, kind)
+        await mail.assert_all_stored(client, VICTIM)
     assert not mail.wrong
-    assert not watched.led_while_fetching
+    assert not victim.led_while_fetching
     assert mail.served_by_victim > 0, "inconclusive: the victim served no reads"
 
 
-async def damaged(watched: Watched, mail: Mail, kind: Kind) -> None:
+async def corrupt_and_repair(victim: SupervisedNode, mail: MailWorkload, kind: FileCase) -> None:
     """Flip a bit, wait for detection and repair, and add a summary row."""
-    ended, kept = watched.ended, len(mail.kept)
-    log = watched.log_position()
+    ended, kept = victim.exit_count, len(mail.acknowledged)
+    log = victim.log_position()
     if kind.running:
-        path = await watched.settled(kind.pattern)
-        async with watched.supervised():
-            await watched.scrubbed()
-            assert watched.ended == ended, "the scrub reported corruption in intact files"
-            flip(path, kind.at)
-            began_s = time.monotonic()
-            await watched.scrubbed()
-            repaired_s = time.monotonic() - began_s
-        assert watched.ended == ended + 1
-        by = "scrub"
+        path = await victim.wait_for_stable_file(kind.pattern)
+        async with victim.supervised():
+            await victim.scrub()
+            assert victim.exit_count == ended, "the scrub reported corruption in intact files"
+            flip_bit(path, kind.at)
+            started_s = time.monotonic()
+            await victim.scrub()
+            repaired_s = time.monotonic() - started_s
+        assert victim.exit_count == ended + 1
+        detected_by = "scrub"
     else:
         if kind.name == LOG:
-            await watched.until(lambda: watched.largest(kind.pattern)[1] > LOG_BYTES, LOG, ENDS_S)
-        watched.cluster.kill(watched.node)  # A clean shutdown would leave an empty log.
-        flip(watched.largest(kind.pattern)[0], kind.at)
-        began_s = time.monotonic()
-        watched.cluster.start(watched.node)
-        async with watched.supervised():
-            await watched.until(watched.keeps, "the store was not quarantined", ENDS_S)
-            await watched.until(
-                lambda: REPAIRED in watched.log_since(log), "the store was not repaired", REPAIRED_S
+            await victim.wait_until(
+                lambda: victim.largest(kind.pattern)[1] > LOG_BYTES, LOG, EXIT_TIMEOUT_S
             )
-        repaired_s = time.monotonic() - began_s
-        assert watched.ended == ended
-        by = "start"
-    assert REPAIRED in watched.log_since(log)
-    assert not watched.keeps()
-    await watched.cluster.wait_ready()
-    assert len(mail.kept) > kept, "no message was accepted during the repair"
-    note(f"bit flip: {kind.name}", f"found by {by}; repaired in {repaired_s:.1f} s; 0 lost")
+        victim.cluster.kill(victim.node)  # A clean shutdown would leave an empty log.
+        flip_bit(victim.largest(kind.pattern)[0], kind.at)
+        started_s = time.monotonic()
+        victim.cluster.start(victim.node)
+        async with victim.supervised():
+            await victim.wait_until(
+                victim.has_quarantined_data, "the store was not quarantined", EXIT_TIMEOUT_S
+            )
+            await victim.wait_until(
+                lambda: REPAIRED in victim.log_since(log),
+                "the store was not repaired",
+                REPAIR_TIMEOUT_S,
+            )
+        repaired_s = time.monotonic() - started_s
+        assert victim.exit_count == ended
+        detected_by = "start"
+    assert REPAIRED in victim.log_since(log)
+    assert not victim.has_quarantined_data()
+    await victim.cluster.wait_ready()
+    assert len(mail.acknowledged) > kept, "no message was accepted during the repair"
+    add_row(
+        f"bit flip: {kind.name}", f"found by {detected_by}; repaired in {repaired_s:.1f} s; 0 lost"
+    )
 
 
 async def test_corrupt_auxiliary_file_needs_no_rebuild(flipped: LocalCluster) -> None:
@@ -134,40 +144,40 @@ async def test_corrupt_auxiliary_file_needs_no_rebuild(flipped: LocalCluster) ->
     Corrupt RocksDB metadata files are only logged. The copy of the cluster map is rewritten, or
     ignored at startup. If one watermark slot is corrupt, the node uses the other.
     """
-    watched, mail = Watched(flipped, VICTIM), Mail(flipped, VICTIM)
+    victim, mail = SupervisedNode(flipped, VICTIM), MailWorkload(flipped, VICTIM)
     async with flipped.client() as client:
         for account in ACCOUNTS:
             await client.create_account(account)
         await mail.deliver(client, 40)
-        async with mail.going_on(), watched.supervised():
-            for name in TOLD:
-                path = await watched.settled(f"db/{name}")
-                await watched.scrubbed()
-                log = watched.log_position()
-                flip(path)
-                await watched.scrubbed()
-                assert "The file is never read" in watched.log_since(log)
-                note(f"bit flip: {name}", "found by scrub; harmless: nothing reads it")
+        async with mail.running(), victim.supervised():
+            for name in LOGGED_ONLY:
+                path = await victim.wait_for_stable_file(f"db/{name}")
+                await victim.scrub()
+                log = victim.log_position()
+                flip_bit(path)
+                await victim.scrub()
+                assert "The file is never read" in victim.log_since(log)
+                add_row(f"bit flip: {name}", "found by scrub; harmless: nothing reads it")
 
-            path = await watched.settled(MAP_FILE)
-            await watched.scrubbed()
-            flip(path)
-            began_s = time.monotonic()
-            await watched.scrubbed()
+            path = await victim.wait_for_stable_file(MAP_FILE)
+            await victim.scrub()
+            flip_bit(path)
+            started_s = time.monotonic()
+            await victim.scrub()
             mapfile.load(path, sealed=True)
-            repaired_s = time.monotonic() - began_s
-            note("bit flip: cluster map copy", f"found by scrub; repaired in {repaired_s:.1f} s")
-        assert not watched.ended
+            repaired_s = time.monotonic() - started_s
+            add_row("bit flip: cluster map copy", f"found by scrub; repaired in {repaired_s:.1f} s")
+        assert not victim.exit_count
 
-        await watched.stop()
-        flip(path)
-        flip(watched.folder / "watermark", at=0.0)  # This is the first of its two slots.
-        log = watched.log_position()
+        await victim.stop()
+        flip_bit(path)
+        flip_bit(victim.directory / "watermark", at=0.0)  # This is the first of its two slots.
+        log = victim.log_position()
         flipped.start(VICTIM)
         await flipped.wait_ready()
-        assert "is damaged and is ignored" in watched.log_since(log)
+        assert "is damaged and is ignored" in victim.log_since(log)
         mapfile.load(path, sealed=True)
-        assert not watched.keeps()
-        await mail.all_there(client, VICTIM)
-        note("bit flip: cluster map copy, watermark", "found and repaired at startup")
+        assert not victim.has_quarantined_data()
+        await mail.assert_all_stored(client, VICTIM)
+        add_row("bit flip: cluster map copy, watermark", "found and repaired at startup")
     assert not mail.wrong

@@ -9,15 +9,15 @@ from itertools import pairwise
 from pathlib import Path
 
 import pytest
-from tests.system.faults.clocks import SEEN_S, JumpingChild, faketime_library
+from tests.system.faults.clocks import CLOCK_CACHE_S, JumpingChild, faketime_library
 from tests.system.faults.conftest import OPTIONS
-from tests.system.faults.load import ACCOUNTS, WHOLE_PAGE, Load, serves
-from tests.system.faults.rows import judge, note
+from tests.system.faults.load import ACCOUNTS, LARGE_PAGE, Load, wait_until_serving
+from tests.system.faults.rows import add_row, verify_run
 
 from mailraft.client import Consistency
 from mailraft.client.options import MessageOrder
 from mailraft.cluster.ops.local.cluster import LocalCluster
-from mailraft.node.peers.clocks import HEARD_S_MAX
+from mailraft.node.peers.clocks import SILENCE_S_MAX
 from mailraft.v1 import mailbox_pb2
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.slow]
@@ -25,7 +25,7 @@ pytestmark = [pytest.mark.timeout(300), pytest.mark.slow]
 HOUR_S = 3_600
 YEAR_S = 365 * 24 * HOUR_S
 SERVES_LIMIT_S = 30.0
-HANDS_OVER_S = 60.0
+TRANSFER_TIMEOUT_S = 60.0
 # Every timestamp in this test must be within this distance of the real time.
 STAMP_OFF_MS = 10 * 60 * 1000
 
@@ -34,15 +34,15 @@ STAMP_OFF_MS = 10 * 60 * 1000
 async def jumping(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LocalCluster]:
     """Yield a ready cluster whose nodes have adjustable clocks. Skip without libfaketime."""
     if faketime_library() is None:
-        note("clock jumps", "skipped: libfaketime is not installed (apt: faketime)")
+        add_row("clock jumps", "skipped: libfaketime is not installed (apt: faketime)")
         pytest.skip("libfaketime is not installed")
-    monkeypatch.setattr("mailraft.cluster.ops.local.cluster.Child", JumpingChild)
+    monkeypatch.setattr("mailraft.cluster.ops.local.cluster.ChildProcess", JumpingChild)
     async with LocalCluster(tmp_path / "cluster", OPTIONS) as running:
         await running.wait_ready()
         yield running
 
 
-def clock_of(cluster: LocalCluster, node: int) -> JumpingChild:
+def get_clock(cluster: LocalCluster, node: int) -> JumpingChild:
     """Return the node's child process, which controls its clock."""
     child = next(each for each in cluster.children() if each.name == f"n{node}")
     assert isinstance(child, JumpingChild)
@@ -55,26 +55,28 @@ async def test_a_clock_that_jumps(jumping: LocalCluster) -> None:
     Reads stay correct, and message timestamps stay accurate and monotonic. The node rejoins even if
     it restarts with the wrong clock.
     """
-    again_s = 0.0
+    recovery_s = 0.0
     async with Load(jumping, seed=9) as load:
-        await load.more(300)
+        await load.wait_for_more(300)
         for offset_s in (HOUR_S, -HOUR_S):
             leader = await jumping.leader_of(1)
             assert leader is not None
             with load.history.fault():
-                clock_of(jumping, leader).jump(offset_s)
-                await asyncio.sleep(SEEN_S)
-                await another_leads(jumping, leader)
-                await load.more(300)
+                get_clock(jumping, leader).jump(offset_s)
+                await asyncio.sleep(CLOCK_CACHE_S)
+                await wait_for_other_leader(jumping, leader)
+                await load.wait_for_more(300)
             if offset_s < 0:
                 jumping.kill(leader)
                 jumping.start(leader)
-                again_s = await serves(jumping, leader, SERVES_LIMIT_S)
-                await load.more(100)
-            clock_of(jumping, leader).jump(0)
-            await asyncio.sleep(SEEN_S)
-            await load.more(100)
-        await judge("clock jumps", jumping, load, f"+1 h, -1 h; serves again {again_s:.1f} s")
+                recovery_s = await wait_until_serving(jumping, leader, SERVES_LIMIT_S)
+                await load.wait_for_more(100)
+            get_clock(jumping, leader).jump(0)
+            await asyncio.sleep(CLOCK_CACHE_S)
+            await load.wait_for_more(100)
+        await verify_run(
+            "clock jumps", jumping, load, f"+1 h, -1 h; serves again {recovery_s:.1f} s"
+        )
         await check_stamps(jumping)
 
 
@@ -94,12 +96,12 @@ async def test_a_clock_that_jumps_while_a_node_is_down(jumping: LocalCluster, ju
         leaders = await jumping.leaders()
         down = next(node for node in jumping.nodes if node != leaders[1])
         jumping.kill(down)
-        await asyncio.sleep(HEARD_S_MAX + 1)  # The dead node's clock sample expires.
+        await asyncio.sleep(SILENCE_S_MAX + 1)  # The dead node's clock sample expires.
         leader = await jumping.leader_of(1)
         assert leader is not None
-        clock_of(jumping, leader).jump(jump_s)
-        await asyncio.sleep(SEEN_S)
-        await another_leads(jumping, leader)
+        get_clock(jumping, leader).jump(jump_s)
+        await asyncio.sleep(CLOCK_CACHE_S)
+        await wait_for_other_leader(jumping, leader)
         for _ in range(20):
             receipt = await client.deliver(b"Subject: after\r\n\r\n", to=ACCOUNTS)
             receipt.raise_for_failures()
@@ -107,12 +109,12 @@ async def test_a_clock_that_jumps_while_a_node_is_down(jumping: LocalCluster, ju
         for account in ACCOUNTS:
             assert (await client.get_mailbox(account, "INBOX")).total_messages == 21
     await check_stamps(jumping)
-    note("clock jumps", f"{jump_s:+d} s with a node down: nothing expunged")
+    add_row("clock jumps", f"{jump_s:+d} s with a node down: nothing expunged")
 
 
-async def another_leads(cluster: LocalCluster, wrong: int) -> None:
+async def wait_for_other_leader(cluster: LocalCluster, wrong: int) -> None:
     """Wait until shard 1 is led by a node other than `wrong`."""
-    until_s = time.monotonic() + HANDS_OVER_S
+    until_s = time.monotonic() + TRANSFER_TIMEOUT_S
     while await cluster.leader_of(1) in (None, wrong):
         assert time.monotonic() < until_s, f"node {wrong} leads with a wrong clock"
         await asyncio.sleep(0.1)
@@ -126,7 +128,7 @@ async def check_stamps(cluster: LocalCluster) -> None:
             messages = client.iter_messages(
                 account,
                 order=MessageOrder.UID_ASC,
-                page_size=WHOLE_PAGE,
+                page_size=LARGE_PAGE,
                 consistency=Consistency.LINEARIZABLE,
             )
             stamps = [message.memberships[0].saved_time_ms async for message in messages]

@@ -12,12 +12,12 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from tests.system.faults.rows import note
+from tests.system.faults.rows import add_row
 
 from mailraft.client import AsyncClient, Consistency
 from mailraft.client.options import ReadArgs
 from mailraft.cluster.errors import ExitCode
-from mailraft.cluster.ops.local.child import Child
+from mailraft.cluster.ops.local.child import ChildProcess
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 from mailraft.node.common.interfaces import replica_id
 from mailraft.wire import errors
@@ -32,13 +32,13 @@ FOR_MAIL_BYTES = 2 * RESERVE_BYTES
 ACCOUNTS = tuple(f"account-{number}" for number in range(4))
 MESSAGE_BYTES, SMALL_BYTES, PAUSE_S = 128 * 1024, 1024, 0.1
 MESSAGES_MAX = 400  # This is more than the disks can hold.
-HANDS_OVER_S, ROOM_SEEN_S, ENDS_S = 60.0, 60.0, 60.0
+TRANSFER_TIMEOUT_S, RESUME_TIMEOUT_S, EXIT_TIMEOUT_S = 60.0, 60.0, 60.0
 BALLAST = "ballast"
 # The bytes of the acknowledged messages, keyed by account and message ID.
-Kept = dict[tuple[str, str], bytes]
+AcknowledgedMessages = dict[tuple[str, str], bytes]
 
 
-class SmallDiskChild(Child):
+class SmallDiskChild(ChildProcess):
     """A child process whose data directory is a small tmpfs in a private mount namespace."""
 
     def __init__(self, name: str, arguments: Sequence[str], log_path: Path) -> None:
@@ -88,30 +88,30 @@ class SmallDiskChild(Child):
         (self.disk / BALLAST).unlink()
 
 
-def why_not() -> str:
+def mount_error() -> str:
     """Return why a tmpfs cannot be mounted here, or an empty string if it can."""
     mount = ("unshare", "-Urm", "mount", "-t", "tmpfs", "disk", "/mnt")
     try:
-        tried = subprocess.run(mount, capture_output=True, text=True, timeout=10, check=False)
+        process = subprocess.run(mount, capture_output=True, text=True, timeout=10, check=False)
     except OSError as error:
         return str(error)
-    return tried.stderr.strip()
+    return process.stderr.strip()
 
 
 @pytest.fixture
 async def small(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LocalCluster]:
     """Yield a ready cluster of three nodes with small disks. Skip if mounting is not allowed."""
-    reason = why_not()
+    reason = mount_error()
     if reason:
-        note("disk full", f"skipped: {reason}")
+        add_row("disk full", f"skipped: {reason}")
         pytest.skip(f"cannot mount a private file system for a node: {reason}")
-    monkeypatch.setattr("mailraft.cluster.ops.local.cluster.Child", SmallDiskChild)
+    monkeypatch.setattr("mailraft.cluster.ops.local.cluster.ChildProcess", SmallDiskChild)
     async with LocalCluster(tmp_path / "cluster", LocalOptions(shards=SHARDS)) as running:
         await running.wait_ready()
         yield running
 
 
-def child_of(cluster: LocalCluster, node: int) -> SmallDiskChild:
+def get_child(cluster: LocalCluster, node: int) -> SmallDiskChild:
     """Return the child process of a node."""
     child = next(each for each in cluster.children() if each.name == f"n{node}")
     assert isinstance(child, SmallDiskChild)
@@ -126,21 +126,21 @@ async def test_disks_that_fill_up(small: LocalCluster) -> None:
     that also exhausts its reserve exits cleanly while the others continue, and it restarts with all
     of its data.
     """
-    disks = {node: child_of(small, node) for node in small.nodes}
+    disks = {node: get_child(small, node) for node in small.nodes}
     async with small.client() as client:
         for account in ACCOUNTS:
             await client.create_account(account)
         full = await small.leader_of(1)
         assert full is not None
         disks[full].fill(left_bytes=RESERVE_BYTES - 1)
-        moved_s = await others_lead(small, full)
-        kept = await fill_by_mail(client, 8, SMALL_BYTES)
+        moved_s = await wait_for_other_leaders(small, full)
+        kept = await deliver_until_full(client, 8, SMALL_BYTES)
         assert len(kept) == 8
         disks[full].clear()
 
         for disk in disks.values():
             disk.fill(left_bytes=FOR_MAIL_BYTES)
-        kept |= await fill_by_mail(client, MESSAGES_MAX, MESSAGE_BYTES)
+        kept |= await deliver_until_full(client, MESSAGES_MAX, MESSAGE_BYTES)
         acknowledged = len(kept)
         assert acknowledged < MESSAGES_MAX, "no disk was full"
         await check(client, kept)
@@ -150,24 +150,26 @@ async def test_disks_that_fill_up(small: LocalCluster) -> None:
         await check(client, kept)
         for disk in disks.values():
             disk.clear()
-        again_s = await takes_mail_again(client, kept)
+        again_s = await wait_until_writable(client, kept)
 
-        dies = await small.leader_of(1)
-        assert dies is not None
-        await ends_without_room(client, disks[dies], kept)
-        small.start(dies)
+        victim = await small.leader_of(1)
+        assert victim is not None
+        await assert_exits_when_full(client, disks[victim], kept)
+        small.start(victim)
         await small.wait_ready()
-        await check(client, kept, node=dies)
-    note(
+        await check(client, kept, node=victim)
+    add_row(
         "disk full",
         f"leadership moved after {moved_s:.1f} s; {acknowledged} acknowledged until all were "
         f"full, 0 lost; deliveries resumed {again_s:.1f} s after space was freed",
     )
 
 
-async def fill_by_mail(client: AsyncClient, count: int, size_bytes: int) -> Kept:
+async def deliver_until_full(
+    client: AsyncClient, count: int, size_bytes: int
+) -> AcknowledgedMessages:
     """Deliver `count` messages, stopping early on a full disk, and return those acknowledged."""
-    kept: Kept = {}
+    kept: AcknowledgedMessages = {}
     for number in range(count):
         account = ACCOUNTS[number % len(ACCOUNTS)]
         raw = b"Subject: %d\r\n\r\n" % number + os.urandom(size_bytes)
@@ -180,58 +182,64 @@ async def fill_by_mail(client: AsyncClient, count: int, size_bytes: int) -> Kept
     return kept
 
 
-async def others_lead(cluster: LocalCluster, full: int) -> float:
+async def wait_for_other_leaders(cluster: LocalCluster, full: int) -> float:
     """Wait until other nodes lead every shard, and return the elapsed seconds."""
-    began_s = time.monotonic()
+    started_s = time.monotonic()
     while full in (leaders := await cluster.leaders()).values() or len(leaders) < SHARDS:
-        assert time.monotonic() - began_s < HANDS_OVER_S, f"node {full} leads with a full disk"
+        assert time.monotonic() - started_s < TRANSFER_TIMEOUT_S, (
+            f"node {full} leads with a full disk"
+        )
         await asyncio.sleep(0.05)
-    return time.monotonic() - began_s
+    return time.monotonic() - started_s
 
 
-async def check(client: AsyncClient, kept: Kept, node: int = 0) -> None:
+async def check(client: AsyncClient, kept: AcknowledgedMessages, node: int = 0) -> None:
     """Assert that exactly the acknowledged messages are stored. Node 0 means any replica."""
-    where = ReadArgs(consistency=Consistency.LINEARIZABLE)
+    read_args = ReadArgs(consistency=Consistency.LINEARIZABLE)
     if node:
-        where["replica"] = replica_id(node, 1)
+        read_args["replica"] = replica_id(node, 1)
     for account in ACCOUNTS:
-        listed = client.iter_messages(account, **where)
-        found = {(account, message.id) async for message in listed}
-        assert found == {each for each in kept if each[0] == account}
+        listed = client.iter_messages(account, **read_args)
+        stored = {(account, message.id) async for message in listed}
+        assert stored == {each for each in kept if each[0] == account}
     for (account, message_id), raw in kept.items():
-        assert await client.fetch_body(account, message_id, **where) == raw
+        assert await client.fetch_body(account, message_id, **read_args) == raw
 
 
-async def takes_mail_again(client: AsyncClient, kept: Kept) -> float:
+async def wait_until_writable(client: AsyncClient, kept: AcknowledgedMessages) -> float:
     """Wait until every account accepts deliveries again, and return the elapsed seconds."""
-    began_s = time.monotonic()
-    while len(told := await fill_by_mail(client, len(ACCOUNTS), SMALL_BYTES)) < len(ACCOUNTS):
-        kept |= told
-        assert time.monotonic() - began_s < ROOM_SEEN_S, (
+    started_s = time.monotonic()
+    while len(delivered := await deliver_until_full(client, len(ACCOUNTS), SMALL_BYTES)) < len(
+        ACCOUNTS
+    ):
+        kept |= delivered
+        assert time.monotonic() - started_s < RESUME_TIMEOUT_S, (
             "deliveries are rejected although space is free"
         )
         await asyncio.sleep(0.1)
-    kept |= told
-    return time.monotonic() - began_s
+    kept |= delivered
+    return time.monotonic() - started_s
 
 
-async def ends_without_room(client: AsyncClient, disk: SmallDiskChild, kept: Kept) -> None:
+async def assert_exits_when_full(
+    client: AsyncClient, disk: SmallDiskChild, kept: AcknowledgedMessages
+) -> None:
     """Fill the disk completely and assert that the node exits with an error while writes
     continue.
     """
     with disk.keep():
         disk.fill(left_bytes=0)
-        began_s = time.monotonic()
+        started_s = time.monotonic()
         while disk.running:
-            assert time.monotonic() - began_s < ENDS_S, (
+            assert time.monotonic() - started_s < EXIT_TIMEOUT_S, (
                 f"{disk.name} keeps running without free space"
             )
-            kept |= await fill_by_mail(client, len(ACCOUNTS), SMALL_BYTES)
+            kept |= await deliver_until_full(client, len(ACCOUNTS), SMALL_BYTES)
             await asyncio.sleep(0.1)
     assert disk.exit_status == ExitCode.FAILED
-    told = disk.log_path.read_text("utf-8")
-    assert "No space left on device" in told
-    assert "Traceback" not in told
-    after = await fill_by_mail(client, len(ACCOUNTS), SMALL_BYTES)
+    log = disk.log_path.read_text("utf-8")
+    assert "No space left on device" in log
+    assert "Traceback" not in log
+    after = await deliver_until_full(client, len(ACCOUNTS), SMALL_BYTES)
     assert len(after) == len(ACCOUNTS)
     kept |= after

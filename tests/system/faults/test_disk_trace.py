@@ -13,12 +13,14 @@ TEN = '7 write(9<{f}>, ""..., 10) = 10\n'
 SYNC = "8 fdatasync(9<{f}>) = 0\n"
 
 
-def left_of(folder: Path, transcript: str, name: str = "000004.log", size: int = 20) -> int | None:
+def surviving_size(
+    directory: Path, transcript: str, name: str = "000004.log", size: int = 20
+) -> int | None:
     """Return the size of a new file after a simulated power failure, or None if it is deleted."""
-    cut = PowerCut(folder)
-    path = folder / name
+    cut = PowerCut(directory)
+    path = directory / name
     path.write_bytes(b"x" * size)
-    cut.follow(transcript.format(f=path, d=folder).splitlines())
+    cut.follow(transcript.format(f=path, d=directory).splitlines())
     cut.cut()
     return path.stat().st_size if path.exists() else None
 
@@ -64,7 +66,7 @@ def test_only_synced_data_survives(
     tmp_path: Path, why: str, transcript: str, left: int | None
 ) -> None:
     """Data survives only if a successful sync began after the write and the name is durable."""
-    assert left_of(tmp_path, transcript) == left, why
+    assert surviving_size(tmp_path, transcript) == left, why
 
 
 def test_unsynced_overwrite_is_torn(tmp_path: Path) -> None:
@@ -93,4 +95,4 @@ def test_rename_preserves_synced_data(tmp_path: Path) -> None:
 def test_untraced_file_fails_the_simulation(tmp_path: Path) -> None:
     """An incomplete transcript is rejected because it would prove nothing."""
     with pytest.raises(AssertionError, match="was not traced"):
-        left_of(tmp_path, "")
+        surviving_size(tmp_path, "")

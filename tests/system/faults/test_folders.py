@@ -7,9 +7,9 @@ import shutil
 from pathlib import Path
 
 import pytest
-from tests.system.faults.foreign import foreign_folder_refused
-from tests.system.faults.load import Load, serves
-from tests.system.faults.rows import judge, note
+from tests.system.faults.foreign import assert_foreign_directory_rejected
+from tests.system.faults.load import Load, wait_until_serving
+from tests.system.faults.rows import add_row, verify_run
 
 from mailraft.client import MailraftError
 from mailraft.cluster.ops.local.cluster import LocalCluster
@@ -27,33 +27,33 @@ async def test_node_with_empty_directory_does_not_vote(cluster: LocalCluster) ->
     has those writes, so nodes 2 and 3 must not elect a leader or serve requests without it.
     """
     async with Load(cluster, seed=17) as load:
-        await load.more(300)
+        await load.wait_for_more(300)
         with load.history.fault():
             cluster.kill(2)
-            await load.more(500)
+            await load.wait_for_more(500)
             cluster.kill(1)
             cluster.kill(3)
             shutil.rmtree(cluster.data_folder(3))
             cluster.start(2)
             cluster.start(3)
-            await _nobody_leads(cluster)
+            await _assert_no_leader(cluster)
             cluster.start(1)
             await cluster.wait_ready()
-            again_s = await serves(cluster, 3, SERVES_LIMIT_S)
-        await load.more(200)
-        await judge("empty data directory", cluster, load, f"rebuilt after {again_s:.1f} s")
+            again_s = await wait_until_serving(cluster, 3, SERVES_LIMIT_S)
+        await load.wait_for_more(200)
+        await verify_run("empty data directory", cluster, load, f"rebuilt after {again_s:.1f} s")
 
 
-async def _nobody_leads(cluster: LocalCluster) -> None:
+async def _assert_no_leader(cluster: LocalCluster) -> None:
     loop = asyncio.get_running_loop()
-    answered = False
+    responded = False
     until_s = loop.time() + EMPTY_MAJORITY_S
-    while loop.time() < until_s or not answered:
+    while loop.time() < until_s or not responded:
         assert loop.time() < until_s + 30, "nodes 2 and 3 do not respond"
-        missing = await cluster._not_ready()  # This returns the reason.
+        missing = await cluster._explain_not_ready()  # This returns the reason.
         assert missing, "a node with an empty directory voted for a leader"
-        answered = answered or missing.startswith("no leader")
-        if not answered:
+        responded = responded or missing.startswith("no leader")
+        if not responded:
             until_s = loop.time() + EMPTY_MAJORITY_S
         await asyncio.sleep(0.1)
     assert not await cluster.leaders()
@@ -64,4 +64,7 @@ async def _nobody_leads(cluster: LocalCluster) -> None:
 
 async def test_data_directory_of_another_cluster_is_rejected(tmp_path: Path) -> None:
     """A node rejects another cluster's data directory with an error that gives the reason."""
-    note("data directory of another cluster", f"rejected: {await foreign_folder_refused(tmp_path)}")
+    add_row(
+        "data directory of another cluster",
+        f"rejected: {await assert_foreign_directory_rejected(tmp_path)}",
+    )

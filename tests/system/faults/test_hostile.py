@@ -14,14 +14,14 @@ from typing import Any
 
 import grpc
 import pytest
-from tests.system.faults.rows import note
+from tests.system.faults.rows import add_row
 
 import fuzzing
 import hostile_ports
-from hostile_storm import DELIVER, Storm, Targets
+from hostile_storm import DELIVER, FuzzTargets, RpcFuzzer
 from mailraft.cluster.control.topology.addresses import split_address
 from mailraft.cluster.ops.certs import authority
-from mailraft.cluster.ops.checks import Checks
+from mailraft.cluster.ops.checks import IntegrityChecker
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 from mailraft.wire import limits
 from mailraft.wire.credentials import Credentials, open_channel
@@ -45,17 +45,17 @@ def resident_mib(pid: int) -> float:
     raise AssertionError(f"process {pid} has exited")
 
 
-def metrics_ports(folder: Path) -> list[str]:
+def metrics_ports(directory: Path) -> list[str]:
     """Return the metrics address of every process."""
-    files = [*folder.glob("n*/node.toml"), folder / "router" / "router.toml"]
+    files = [*directory.glob("n*/node.toml"), directory / "router" / "router.toml"]
     return [str(tomllib.loads(file.read_text("utf-8"))["metrics_address"]) for file in files]
 
 
-def targets(cluster: LocalCluster) -> Targets:
+def targets(cluster: LocalCluster) -> FuzzTargets:
     """Return the gRPC and HTTP addresses of the local cluster as fuzzing targets."""
     nodes = {node.name: node.address for node in cluster.map.nodes}
     assert cluster.certs_folder is not None
-    return Targets(
+    return FuzzTargets(
         grpc={**nodes, "router": cluster.router_address},
         http=metrics_ports(cluster.folder),
         certs=cluster.certs_folder,
@@ -74,12 +74,12 @@ async def test_hostile_input_at_every_port(cluster: LocalCluster) -> None:
     async with cluster.client() as client:
         for account_id in ACCOUNTS:
             await client.create_account(account_id)
-    async with Storm(targets(cluster), seed=fuzzing.seed()) as storm:
+    async with RpcFuzzer(targets(cluster), seed=fuzzing.get_seed()) as storm:
         await storm.run(calls // WARM_SHARE)
         before = {name: resident_mib(pid) for name, pid in pids.items()}
         tally = await storm.run(calls - calls // WARM_SHARE)
     after = {name: resident_mib(pid) for name, pid in pids.items()}
-    print(f"\n{tally}\nseed {fuzzing.seed()}")
+    print(f"\n{tally}\nseed {fuzzing.get_seed()}")
     for name in pids:
         print(f"{name}: {before[name]:.0f} MiB before, {after[name]:.0f} MiB after")
     assert {child.name: child.pid for child in cluster.children()} == pids
@@ -88,11 +88,11 @@ async def test_hostile_input_at_every_port(cluster: LocalCluster) -> None:
         log = child.log_path.read_text("utf-8", "replace")
         assert "incident" not in log, child.name
         assert "Traceback" not in log, child.name
-    assert tally.unclear == [], f"{len(tally.unclear)}, the first: {tally.unclear[:5]}"
+    assert tally.unexpected == [], f"{len(tally.unexpected)}, the first: {tally.unexpected[:5]}"
     assert {name for name in pids if after[name] - before[name] > GROWTH_MAX_MIB} == set()
-    await calm(cluster)
+    await assert_healthy(cluster)
     grown = max(after[name] - before[name] for name in pids)
-    note("hostile input", f"{tally.sent.total():,} calls, memory +{grown:.0f} MiB at most")
+    add_row("hostile input", f"{tally.sent.total():,} calls, memory +{grown:.0f} MiB at most")
 
 
 async def test_incomplete_and_large_requests_use_bounded_memory(tmp_path: Path) -> None:
@@ -107,19 +107,19 @@ async def test_incomplete_and_large_requests_use_bounded_memory(tmp_path: Path) 
         ports = [cluster.router_address, cluster.map.nodes[0].address]
         async with cluster.client() as client:
             await client.create_account("calm")
-            for what in (silent, halves, large):
+            for scenario in (open_idle_connections, send_partial_requests, send_large_requests):
                 before = {name: resident_mib(pid) for name, pid in pids.items()}
-                told = await asyncio.gather(*(what(cluster, address) for address in ports))
+                summaries = await asyncio.gather(*(scenario(cluster, address) for address in ports))
                 grown = {name: resident_mib(pid) - before[name] for name, pid in pids.items()}
                 growth = ", ".join(f"{name} +{mib:.0f} MiB" for name, mib in grown.items())
-                print(f"{what.__name__}: {told} {growth}")
+                print(f"{scenario.__name__}: {summaries} {growth}")
                 assert max(grown.values()) < GROWTH_MAX_MIB
                 await client.get_account("calm")
         for child in cluster.children():
             child.check_running()
 
 
-async def silent(_: LocalCluster, address: str) -> str:
+async def open_idle_connections(_: LocalCluster, address: str) -> str:
     """Open many connections that send nothing, and return a summary."""
     host, port = split_address(address)
     held = [await asyncio.open_connection(host, port) for _ in range(500)]
@@ -129,18 +129,18 @@ async def silent(_: LocalCluster, address: str) -> str:
     return f"{len(held)} connections"
 
 
-async def halves(cluster: LocalCluster, address: str) -> str:
+async def send_partial_requests(cluster: LocalCluster, address: str) -> str:
     """Start many calls that send only the beginning of a 4 MiB message, and return a summary."""
     assert cluster.certs_folder is not None
-    session = hostile_ports.tls(cluster.certs_folder, "greedy")
-    said = hostile_ports.half_sent(DELIVER, 500, limits.RPC_MAX_BYTES, 100)
+    session = hostile_ports.create_tls_context(cluster.certs_folder, "greedy")
+    payload = hostile_ports.build_incomplete_calls(DELIVER, 500, limits.RPC_MAX_BYTES, 100)
     host, port = split_address(address)
     held = []
     for _ in range(10):
         _, writer = await asyncio.open_connection(
             host, port, ssl=session, server_hostname="mailraft"
         )
-        writer.write(said)
+        writer.write(payload)
         held.append(writer)
     await asyncio.sleep(2.0)
     for writer in held:
@@ -148,12 +148,12 @@ async def halves(cluster: LocalCluster, address: str) -> str:
     return f"{500 * len(held)} calls"
 
 
-async def large(cluster: LocalCluster, address: str) -> str:
+async def send_large_requests(cluster: LocalCluster, address: str) -> str:
     """Send many invalid messages of nearly 4 MiB concurrently, and return a summary."""
     assert cluster.certs_folder is not None
-    shown = Credentials(cluster.certs_folder, "greedy")
+    credentials = Credentials(cluster.certs_folder, "greedy")
     request = b"\xff" * (limits.RPC_MAX_BYTES - 1)
-    async with open_channel(address, shown) as channel:
+    async with open_channel(address, credentials) as channel:
         untyped: Any = channel
         calls = [untyped.unary_unary(DELIVER)(request, timeout=30.0) for _ in range(200)]
         failed = await asyncio.gather(*calls, return_exceptions=True)
@@ -162,14 +162,14 @@ async def large(cluster: LocalCluster, address: str) -> str:
     return f"{len(calls)} calls {dict(codes)}"
 
 
-async def calm(cluster: LocalCluster) -> None:
+async def assert_healthy(cluster: LocalCluster) -> None:
     """Assert that the cluster serves messages and that the replicas of every shard agree."""
     raw = b"Subject: after the storm\r\n\r\n"
     async with cluster.client() as client:
         await client.create_account("calm")
         receipt = await client.deliver(raw, to=["calm"])
         assert await client.fetch_body("calm", receipt.recipients[0].message_id) == raw
-    async with Checks(cluster.map, cluster.credentials("admin")) as checks:
-        found = await checks.compare()
-    print(*found, sep="\n")
-    assert all(len(each.matching) == each.replicas for each in found)
+    async with IntegrityChecker(cluster.map, cluster.credentials("admin")) as checks:
+        comparisons = await checks.compare()
+    print(*comparisons, sep="\n")
+    assert all(len(each.matching) == each.replicas for each in comparisons)

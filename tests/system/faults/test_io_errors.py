@@ -9,30 +9,30 @@ from pathlib import Path
 
 import pytest
 from tests.system.faults.armed import ArmedChild
-from tests.system.faults.load import Load, serves
-from tests.system.faults.rows import judge
+from tests.system.faults.load import Load, wait_until_serving
+from tests.system.faults.rows import verify_run
 
 from mailraft.cluster.errors import ExitCode
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
-from mailraft.cluster.ops.nodes import leaders
+from mailraft.cluster.ops.nodes import find_leaders
 from mailraft.node.engine.files import quarantine
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.slow]
 
 SHARDS = 2
-MOVES_S, ENDS_S, SERVES_S, REPAIRED_S = 60.0, 60.0, 60.0, 120.0
+TRANSFER_TIMEOUT_S, EXIT_TIMEOUT_S, RECOVERY_TIMEOUT_S, REPAIR_TIMEOUT_S = 60.0, 60.0, 60.0, 120.0
 HANGS_S = 12.0
 
 
-def armed_cluster(folder: Path, monkeypatch: pytest.MonkeyPatch, later: str) -> LocalCluster:
+def armed_cluster(directory: Path, monkeypatch: pytest.MonkeyPatch, later: str) -> LocalCluster:
     """Return a cluster whose nodes activate the failpoints in `later` when they are armed."""
 
     class FailingChild(ArmedChild):
         pass
 
     FailingChild.later = later
-    monkeypatch.setattr("mailraft.cluster.ops.local.cluster.Child", FailingChild)
-    return LocalCluster(folder / "cluster", LocalOptions(shards=SHARDS))
+    monkeypatch.setattr("mailraft.cluster.ops.local.cluster.ChildProcess", FailingChild)
+    return LocalCluster(directory / "cluster", LocalOptions(shards=SHARDS))
 
 
 @pytest.fixture
@@ -54,25 +54,29 @@ async def arm_leader(cluster: LocalCluster) -> ArmedChild:
     return child
 
 
-async def moves(cluster: LocalCluster, child: ArmedChild) -> float:
+async def wait_for_other_leaders(cluster: LocalCluster, child: ArmedChild) -> float:
     """Wait until the other nodes report that they lead every shard, and return the elapsed
     seconds.
     """
-    began_s, node = time.monotonic(), int(child.name[1:])
+    started_s, node = time.monotonic(), int(child.name[1:])
     others = [each for each in cluster.nodes if each != node]
     while True:
-        hints = leaders(await cluster.maps(others))
+        hints = find_leaders(await cluster.maps(others))
         if len(hints) == SHARDS and node not in {each.node_id for each in hints.values()}:
-            return time.monotonic() - began_s
-        assert time.monotonic() - began_s < MOVES_S, f"{child.name} leads with a failing disk"
+            return time.monotonic() - started_s
+        assert time.monotonic() - started_s < TRANSFER_TIMEOUT_S, (
+            f"{child.name} leads with a failing disk"
+        )
         await asyncio.sleep(0.05)
 
 
-async def ends(child: ArmedChild) -> None:
+async def wait_for_failure(child: ArmedChild) -> None:
     """Wait until the process exits, and assert that its status indicates a failure."""
-    began_s = time.monotonic()
+    started_s = time.monotonic()
     while child.running:
-        assert time.monotonic() - began_s < ENDS_S, f"{child.name} keeps running after an I/O error"
+        assert time.monotonic() - started_s < EXIT_TIMEOUT_S, (
+            f"{child.name} keeps running after an I/O error"
+        )
         await asyncio.sleep(0.05)
     assert child.exit_status == ExitCode.FAILED
 
@@ -84,18 +88,18 @@ async def test_a_sync_that_fails(failing: LocalCluster) -> None:
     Other nodes take over, the node restarts with its data, and no acknowledged write is lost.
     """
     async with Load(failing, seed=81) as load:
-        await load.more(300)
+        await load.wait_for_more(300)
         with load.history.fault():
             child = await arm_leader(failing)
-            moved_s = await moves(failing, child)
-            await ends(child)
-            await load.more(400)
+            moved_s = await wait_for_other_leaders(failing, child)
+            await wait_for_failure(child)
+            await load.wait_for_more(400)
             failing.start_again(child)
-            await serves(failing, int(child.name[1:]), SERVES_S)
+            await wait_until_serving(failing, int(child.name[1:]), RECOVERY_TIMEOUT_S)
         assert "Input/output error" in child.log_path.read_text("utf-8")
-        assert quarantine.kept(failing.data_folder(int(child.name[1:]))) is None
-        await load.more(300)
-        await judge(
+        assert quarantine.read_reason(failing.data_folder(int(child.name[1:]))) is None
+        await load.wait_for_more(300)
+        await verify_run(
             "sync fails on a leader", failing, load, f"leadership moved after {moved_s:.1f} s"
         )
 
@@ -104,14 +108,14 @@ async def test_a_sync_that_fails(failing: LocalCluster) -> None:
 async def test_a_sync_that_hangs(failing: LocalCluster) -> None:
     """Other nodes take over while a leader's sync hangs, and the node serves again afterwards."""
     async with Load(failing, seed=82) as load:
-        await load.more(300)
+        await load.wait_for_more(300)
         with load.history.fault():
             child = await arm_leader(failing)
             hung_s = time.monotonic()
-            moved_s = await moves(failing, child)
+            moved_s = await wait_for_other_leaders(failing, child)
             resumed_s = hung_s + HANGS_S
             assert time.monotonic() < resumed_s, "leadership moved only after the sync returned"
-            await load.more(400)
+            await load.wait_for_more(400)
             while time.monotonic() < resumed_s - 1.0:
                 leaders = await failing.leaders()
                 assert int(child.name[1:]) not in leaders.values(), (
@@ -119,9 +123,9 @@ async def test_a_sync_that_hangs(failing: LocalCluster) -> None:
                 )
                 await asyncio.sleep(0.1)
             assert child.running
-            await serves(failing, int(child.name[1:]), HANGS_S + SERVES_S)
-        await load.more(300)
-        await judge(
+            await wait_until_serving(failing, int(child.name[1:]), HANGS_S + RECOVERY_TIMEOUT_S)
+        await load.wait_for_more(300)
+        await verify_run(
             "sync hangs on a leader", failing, load, f"leadership moved after {moved_s:.1f} s"
         )
 
@@ -130,19 +134,22 @@ async def test_a_sync_that_hangs(failing: LocalCluster) -> None:
 async def test_a_read_that_fails(failing: LocalCluster) -> None:
     """A read error counts as corruption, so the node exits and is rebuilt from its peers."""
     async with Load(failing, seed=83) as load:
-        await load.more(300)
+        await load.wait_for_more(300)
         with load.history.fault():
             child = await arm_leader(failing)
-            began_s = time.monotonic()
-            moved_s = await moves(failing, child)
-            await ends(child)
-            await load.more(400)
+            started_s = time.monotonic()
+            moved_s = await wait_for_other_leaders(failing, child)
+            await wait_for_failure(child)
+            await load.wait_for_more(400)
             failing.start_again(child)
-            folder = failing.data_folder(int(child.name[1:]))
-            while quarantine.marked(folder) is not None or quarantine.kept(folder) is not None:
-                assert time.monotonic() - began_s < REPAIRED_S, child.log_tail()
+            directory = failing.data_folder(int(child.name[1:]))
+            while (
+                quarantine.read_damage_marker(directory) is not None
+                or quarantine.read_reason(directory) is not None
+            ):
+                assert time.monotonic() - started_s < REPAIR_TIMEOUT_S, child.read_log_tail()
                 await asyncio.sleep(0.1)
-            repaired_s = time.monotonic() - began_s
-        await load.more(300)
+            repaired_s = time.monotonic() - started_s
+        await load.wait_for_more(300)
         remark = f"leadership moved after {moved_s:.1f} s, repaired after {repaired_s:.1f} s"
-        await judge("read fails on a leader", failing, load, remark)
+        await verify_run("read fails on a leader", failing, load, remark)

@@ -11,8 +11,8 @@ from contextlib import contextmanager
 
 import pytest
 from tests.system.faults.armed import ArmedChild
-from tests.system.faults.load import Load, serves
-from tests.system.faults.rows import judge
+from tests.system.faults.load import Load, wait_until_serving
+from tests.system.faults.rows import verify_run
 
 from mailraft.cluster.ops.local.cluster import LocalCluster
 from mailraft.node.common import failpoints
@@ -30,19 +30,19 @@ async def test_kill_each_node_in_turn(cluster: LocalCluster) -> None:
     """SIGKILL of each node in sequence loses no write, and each node serves again."""
     served_s: list[float] = []
     async with Load(cluster, seed=1) as load:
-        await load.more(300)
+        await load.wait_for_more(300)
         for node in cluster.nodes:
             with load.history.fault():
                 cluster.kill(node)
                 await asyncio.sleep(DEAD_S)
                 cluster.start(node)
-                served_s.append(await serves(cluster, node, SERVES_LIMIT_S))
-            await load.more(200)
+                served_s.append(await wait_until_serving(cluster, node, SERVES_LIMIT_S))
+            await load.wait_for_more(200)
         remark = f"serves again after {max(served_s):.1f} s"
-        await judge("kill -9 of each node", cluster, load, remark)
+        await verify_run("kill -9 of each node", cluster, load, remark)
 
 
-def on_hit(point: str) -> int:
+def choose_hit(point: str) -> int:
     """Return the hit at which to kill, which is later for failpoints that every entry passes."""
     return 30 if point.startswith(("send.", "journal.", "apply.")) else 1
 
@@ -52,7 +52,7 @@ async def test_kill_at_failpoints(armed: LocalCluster) -> None:
     missed: list[str] = []
     served_s: list[float] = []
     async with Load(armed, seed=2) as load:
-        await load.more(200)
+        await load.wait_for_more(200)
         for position, point in enumerate(failpoints.NAMES):
             node = armed.nodes[position % len(armed.nodes)]
             child = next(each for each in armed.children() if each.name == f"n{node}")
@@ -60,28 +60,28 @@ async def test_kill_at_failpoints(armed: LocalCluster) -> None:
             with load.history.fault():
                 armed.kill(node)
                 if point.startswith("snapshot."):
-                    await load.more(500)  # This exceeds the log retention.
-                child.failpoints = f"{point}=kill@{on_hit(point)}"
+                    await load.wait_for_more(500)  # This exceeds the log retention.
+                child.failpoints = f"{point}=kill@{choose_hit(point)}"
                 armed.start(node)
-                if not await _dies(child, 30.0):
+                if not await _wait_for_kill(child, 30.0):
                     missed.append(point)
                     armed.kill(node)
                 child.failpoints = ""
                 armed.start(node)
-                served_s.append(await serves(armed, node, SERVES_LIMIT_S))
+                served_s.append(await wait_until_serving(armed, node, SERVES_LIMIT_S))
         hit = len(failpoints.NAMES) - len(missed)
         remark = f"{hit} of {len(failpoints.NAMES)} points; serves again <= {max(served_s):.1f} s"
-        await judge("kill -9 at failpoints", armed, load, remark)
+        await verify_run("kill -9 at failpoints", armed, load, remark)
     assert not missed, f"never reached: {missed}"
 
 
-async def _dies(child: ArmedChild, deadline_s: float) -> bool:
+async def _wait_for_kill(child: ArmedChild, deadline_s: float) -> bool:
     until_s = time.monotonic() + deadline_s
     while child.running:
         if time.monotonic() > until_s:
             return False
         await asyncio.sleep(0.02)
-    assert child.exit_status == -signal.SIGKILL, child.log_tail()
+    assert child.exit_status == -signal.SIGKILL, child.read_log_tail()
     return True
 
 
@@ -92,20 +92,20 @@ async def test_all_nodes_restarted_together(cluster: LocalCluster) -> None:
     """Repeatedly killing all nodes loses no write, lowers no term and leaves equal digests."""
     terms: dict[int, int] = {}
     async with Load(cluster, seed=3) as load:
-        await load.more(300)
+        await load.wait_for_more(300)
         for _ in range(ROUNDS):
             with load.history.fault():
                 cluster.kill_all_nodes()
                 for node in cluster.nodes:
                     cluster.start(node)
                 await cluster.wait_ready()
-                await load.more(30)
+                await load.wait_for_more(30)
             for shard, hint in (await cluster.hints()).items():  # tidy: a plain dict
                 assert hint.term >= terms.get(shard, 0), f"the term of shard {shard} decreased"
                 terms[shard] = hint.term
-            await load.more(150)
+            await load.wait_for_more(150)
         remark = f"{ROUNDS} rounds, highest term {max(terms.values())}"  # tidy: a plain dict
-        await judge("all nodes restarted", cluster, load, remark)
+        await verify_run("all nodes restarted", cluster, load, remark)
     await _check_digests(cluster)
 
 
@@ -142,7 +142,7 @@ def frozen(pid: int) -> Iterator[None]:
 async def test_a_frozen_leader(cluster: LocalCluster) -> None:
     """No linearizable read is stale when a leader is frozen for 5 s, even at that leader."""
     async with Load(cluster, seed=5) as load:
-        await load.more(300)
+        await load.wait_for_more(300)
         for _ in range(2):
             leader = await cluster.leader_of(1)
             child = next(each for each in cluster.children() if each.name == f"n{leader}")
@@ -150,8 +150,8 @@ async def test_a_frozen_leader(cluster: LocalCluster) -> None:
                 with frozen(child.pid):
                     await asyncio.sleep(FROZEN_S)
                 await asyncio.sleep(1.0)
-            await load.more(150)
+            await load.wait_for_more(150)
         reads = [each for each in load.history.overlapping() if each.linearizable]
         pinned = sum(bool(each.replica) for each in reads)
         remark = f"twice; {len(reads)} linearizable reads during the fault, {pinned} pinned"
-        await judge("SIGSTOP of a leader, 5 s", cluster, load, remark)
+        await verify_run("SIGSTOP of a leader, 5 s", cluster, load, remark)

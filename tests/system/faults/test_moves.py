@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 from tests.system.faults.load import Load
-from tests.system.faults.rows import judge
+from tests.system.faults.rows import verify_run
 
 from mailraft.client import MailraftError
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
-from mailraft.cluster.ops.operator import Operator
+from mailraft.cluster.ops.operator import AdminClient
 from mailraft.node.engine.store import Store
 from mailraft.v1 import admin_pb2, cluster_pb2, job_pb2
 
@@ -36,9 +36,9 @@ async def four(tmp_path: Path) -> AsyncIterator[LocalCluster]:
         yield running
 
 
-def operating(cluster: LocalCluster) -> Operator:
+def connect_operator(cluster: LocalCluster) -> AdminClient:
     """Return an operator client whose deadline outlasts a meta group election."""
-    return Operator(cluster.router_address, cluster.credentials(), deadline_s=60.0)
+    return AdminClient(cluster.router_address, cluster.credentials(), deadline_s=60.0)
 
 
 def holders(shard: cluster_pb2.Shard) -> list[int]:
@@ -46,21 +46,23 @@ def holders(shard: cluster_pb2.Shard) -> list[int]:
     return [each.node_id for each in shard.replicas]
 
 
-async def until(holds: Callable[[], Awaitable[bool]], deadline_s: float = JOB_DEADLINE_S) -> None:
+async def wait_until(
+    holds: Callable[[], Awaitable[bool]], deadline_s: float = JOB_DEADLINE_S
+) -> None:
     """Poll until the condition holds."""
     async with asyncio.timeout(deadline_s):
         while not await holds():  # noqa: ASYNC110 - what other processes do sets no event here
             await asyncio.sleep(0.2)
 
 
-async def controller_of(cluster: LocalCluster) -> int:
+async def find_controller(cluster: LocalCluster) -> int:
     """Return the meta group leader, which is the only node that serves the settings."""
     while True:
         for node in cluster.nodes:
             address, credentials = cluster.address_of(node), cluster.credentials()
-            async with Operator(address, credentials, deadline_s=0.5) as asked:
+            async with AdminClient(address, credentials, deadline_s=0.5) as operator:
                 with contextlib.suppress(MailraftError):
-                    await asked.settings()
+                    await operator.settings()
                     return node
 
 
@@ -69,30 +71,30 @@ async def leads(cluster: LocalCluster, node: int) -> bool:
     return node in (await cluster.leaders()).values()
 
 
-async def holds_nothing(operator: Operator, node: int) -> bool:
+async def holds_nothing(operator: AdminClient, node: int) -> bool:
     """Return whether the cluster map assigns no replica to the node."""
-    told = await operator.newest_map()
-    return not any(node in holders(each) for each in (told.meta, *told.shards))
+    cluster_map = await operator.newest_map()
+    return not any(node in holders(each) for each in (cluster_map.meta, *cluster_map.shards))
 
 
-async def idle(operator: Operator) -> bool:
+async def is_idle(operator: AdminClient) -> bool:
     """Return whether the cluster has no open job."""
     return not await operator.jobs(open_only=True)
 
 
-async def ended_well(cluster: LocalCluster, node: int) -> bool:
+async def has_exited(cluster: LocalCluster, node: int) -> bool:
     """Return whether the node's process has exited on its own."""
     return f"n{node}" not in {child.name for child in cluster.children()}
 
 
-async def nothing_left_over(cluster: LocalCluster, operator: Operator) -> None:
+async def assert_no_orphaned_replicas(cluster: LocalCluster, operator: AdminClient) -> None:
     """Assert that each shard has three voters, then stop the nodes and check their stores.
 
     Each store must contain exactly the replicas that the cluster map assigns to it.
     """
     assert await operator.jobs(open_only=True) == []
-    told = await operator.newest_map()
-    for shard in told.shards:
+    cluster_map = await operator.newest_map()
+    for shard in cluster_map.shards:
         roles = {each.role for each in shard.replicas}
         assert len(shard.replicas) == 3, shard
         assert roles == {cluster_pb2.REPLICA_ROLE_VOTER}, shard
@@ -102,11 +104,11 @@ async def nothing_left_over(cluster: LocalCluster, operator: Operator) -> None:
         await cluster.stopped(node)
         placed = {
             shard.id: each.replica_id
-            for shard in (told.meta, *told.shards)
+            for shard in (cluster_map.meta, *cluster_map.shards)
             for each in shard.replicas
             if each.node_id == node
         }
-        store = Store.open(cluster.data_folder(node), cluster_id=told.cluster_id, node=node)
+        store = Store.open(cluster.data_folder(node), cluster_id=cluster_map.cluster_id, node=node)
         held = dict(store.groups())
         store.close()
         assert held == placed, node
@@ -114,8 +116,8 @@ async def nothing_left_over(cluster: LocalCluster, operator: Operator) -> None:
 
 async def test_kill_the_controller_in_a_move(four: LocalCluster) -> None:
     """A move completes without orphaned replicas whenever the meta group leader is killed."""
-    async with operating(four) as operator, Load(four, seed=21, workers=8) as load:
-        await load.more(50)
+    async with connect_operator(four) as operator, Load(four, seed=21, workers=8) as load:
+        await load.wait_for_more(50)
         for moment_s in MOMENTS_S:
             [shard, *_] = (await operator.newest_map()).shards
             source = holders(shard)[0]
@@ -123,18 +125,18 @@ async def test_kill_the_controller_in_a_move(four: LocalCluster) -> None:
             job = await operator.move(shard.id, source, target)
             with load.history.fault():
                 await asyncio.sleep(moment_s)
-                killed = await controller_of(four)
+                killed = await find_controller(four)
                 four.kill(killed)
                 await asyncio.sleep(1.5)
                 four.start(killed)
-            ended = await operator.finished(job.id, deadline_s=JOB_DEADLINE_S)
+            ended = await operator.wait_for_job(job.id, deadline_s=JOB_DEADLINE_S)
             assert ended.state == job_pb2.JOB_STATE_SUCCEEDED, ended
             [shard, *_] = (await operator.newest_map()).shards
             assert target in holders(shard)
             assert source not in holders(shard)
             await four.wait_ready(SERVES_LIMIT_S)
-        await judge("kill -9 of the controller in a move", four, load, void_below=False)
-        await nothing_left_over(four, operator)
+        await verify_run("kill -9 of the controller in a move", four, load, require_minimum=False)
+        await assert_no_orphaned_replicas(four, operator)
 
 
 async def test_drain_and_undrain_fail_no_calls(tmp_path: Path) -> None:
@@ -142,18 +144,18 @@ async def test_drain_and_undrain_fail_no_calls(tmp_path: Path) -> None:
     options = LocalOptions(nodes=3, shards=6)
     async with LocalCluster(tmp_path / "cluster", options) as three:
         await three.wait_ready()
-        async with operating(three) as operator, Load(three, seed=22, workers=8) as load:
-            await load.more(300)
+        async with connect_operator(three) as operator, Load(three, seed=22, workers=8) as load:
+            await load.wait_for_more(300)
             node = (await three.leaders())[1]
             with load.history.fault():
                 job = await operator.drain(node)
-                ended = await operator.finished(job.id, deadline_s=JOB_DEADLINE_S)
+                ended = await operator.wait_for_job(job.id, deadline_s=JOB_DEADLINE_S)
                 assert ended.state == job_pb2.JOB_STATE_SUCCEEDED, ended
                 assert node not in (await three.leaders()).values()
-                await load.more(700)
+                await load.wait_for_more(700)
                 await operator.undrain(node)
-                await until(lambda: leads(three, node))
-            await judge("drain and undrain", three, load)
+                await wait_until(lambda: leads(three, node))
+            await verify_run("drain and undrain", three, load)
             failed = [each for each in load.history.operations if each.error and not each.replica]
             assert not failed, failed[:3]
 
@@ -163,23 +165,23 @@ async def test_a_dead_node_is_replaced_and_a_removed_one_stays_out(four: LocalCl
 
     If the node is removed and then restarted, its peers reject it and it exits.
     """
-    async with operating(four) as operator, Load(four, seed=23, workers=8) as load:
-        await load.more(50)
+    async with connect_operator(four) as operator, Load(four, seed=23, workers=8) as load:
+        await load.wait_for_more(50)
         await operator.change_settings(
             admin_pb2.Settings(replace_after_ms=REPLACE_AFTER_S * 1000), ["replace_after_ms"]
         )
         dead = holders((await operator.newest_map()).shards[0])[0]
         with load.history.fault():
             four.kill(dead)
-            await until(lambda: holds_nothing(operator, dead))
+            await wait_until(lambda: holds_nothing(operator, dead))
         await operator.remove(dead)
-        await until(lambda: idle(operator))
-        told = await operator.newest_map()
-        [left] = [each for each in told.nodes if each.id == dead]
+        await wait_until(lambda: is_idle(operator))
+        cluster_map = await operator.newest_map()
+        [left] = [each for each in cluster_map.nodes if each.id == dead]
         assert left.state == cluster_pb2.NODE_STATE_REMOVED
         four.start(dead)
-        await until(lambda: ended_well(four, dead), SERVES_LIMIT_S)
-        await load.more(50)
+        await wait_until(lambda: has_exited(four, dead), SERVES_LIMIT_S)
+        await load.wait_for_more(50)
         assert dead not in (await four.leaders()).values()
         assert {len(shard.replicas) for shard in (await operator.newest_map()).shards} == {3}
         await load.stop()

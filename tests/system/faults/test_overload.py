@@ -15,7 +15,7 @@ import pytest
 from tests.system.faults.rows import ROWS
 
 from mailraft.client.ids import request_ids
-from mailraft.cluster.ops.local.child import Child
+from mailraft.cluster.ops.local.child import ChildProcess
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 from mailraft.router.core.methods import METHODS
 from mailraft.v1 import delivery_pb2
@@ -34,10 +34,10 @@ GROWTH_MAX_MIB = 64.0
 _DELIVER = METHODS["/mailraft.v1.MessageService/DeliverMessages"]
 
 
-class Small(LocalCluster):
+class LimitedCluster(LocalCluster):
     """A cluster whose router admits only a few concurrent calls."""
 
-    def _make_router(self) -> Child:
+    def _make_router(self) -> ChildProcess:
         child = super()._make_router()
         with (self.folder / "router" / "router.toml").open("a", encoding="utf-8") as settings:
             settings.write(f"calls_max = {CALLS_MAX}\n")
@@ -47,7 +47,7 @@ class Small(LocalCluster):
 @pytest.fixture
 async def small(tmp_path: Path) -> AsyncIterator[LocalCluster]:
     """Yield a ready cluster of three nodes and a router with a low admission limit."""
-    async with Small(tmp_path / "cluster", LocalOptions(shards=4)) as running:
+    async with LimitedCluster(tmp_path / "cluster", LocalOptions(shards=4)) as running:
         await running.wait_ready()
         yield running
 
@@ -59,9 +59,9 @@ class Callers:
     deliver: Any
     begun: count[int] = field(default_factory=count)
     done: int = 0
-    refused: int = 0
+    rejected: int = 0
     slowest_s: float = 0.0
-    other: list[str] = field(default_factory=list)
+    unexpected_errors: list[str] = field(default_factory=list)
 
     async def call(self) -> None:
         while True:
@@ -72,31 +72,31 @@ class Callers:
                 recipients=[delivery_pb2.Recipient(account_id=account)],
             )
             request = delivery_pb2.DeliverMessagesRequest(deliveries=[delivery])
-            began_s = time.monotonic()
+            started_s = time.monotonic()
             try:
                 reply = await self.deliver(request, timeout=10.0)
             except grpc.aio.AioRpcError as failed:
                 error = errors.from_rpc_error(failed)
                 if isinstance(error, errors.OverloadedError) and error.retry_after_ms:
-                    self.refused += 1
+                    self.rejected += 1
                     await asyncio.sleep(error.retry_after_ms / 1000)
                 else:
-                    self.other.append(repr(error))
+                    self.unexpected_errors.append(repr(error))
                 continue
             if code := reply.results[0].recipients[0].code:
-                self.other.append(f"{code} {reply.results[0].recipients[0].message}")
+                self.unexpected_errors.append(f"{code} {reply.results[0].recipients[0].message}")
             else:
                 self.done += 1
-                self.slowest_s = max(self.slowest_s, time.monotonic() - began_s)
+                self.slowest_s = max(self.slowest_s, time.monotonic() - started_s)
 
-    async def measured(self, callers: int) -> float:
+    async def measure_rate(self, callers: int) -> float:
         """Run this many callers and return the deliveries per second after a warm-up."""
         tasks = [asyncio.create_task(self.call()) for _ in range(callers)]
         await asyncio.sleep(WARM_S)
-        self.done, self.refused, self.slowest_s = 0, 0, 0.0
-        began_s = time.monotonic()
+        self.done, self.rejected, self.slowest_s = 0, 0, 0.0
+        started_s = time.monotonic()
         await asyncio.sleep(MEASURED_S)
-        rate = self.done / (time.monotonic() - began_s)
+        rate = self.done / (time.monotonic() - started_s)
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -129,23 +129,23 @@ async def test_ten_times_as_many_callers(small: LocalCluster) -> None:
         )
         callers = Callers(deliver)
         # The peak is measured before and after, because other load on the machine varies.
-        peaks = [await callers.measured(CALLS_MAX)]
-        assert not callers.refused
+        peaks = [await callers.measure_rate(CALLS_MAX)]
+        assert not callers.rejected
         before_mib = resident_mib(small)
-        goodput = await callers.measured(TIMES * CALLS_MAX)
-        done, refused, slowest_s = callers.done, callers.refused, callers.slowest_s
+        goodput = await callers.measure_rate(TIMES * CALLS_MAX)
+        done, rejected, slowest_s = callers.done, callers.rejected, callers.slowest_s
         grown_mib = resident_mib(small) - before_mib
-        peaks.append(await callers.measured(CALLS_MAX))
+        peaks.append(await callers.measure_rate(CALLS_MAX))
         peak = sum(peaks) / len(peaks)
     remark = (
         f"peak {peak:.0f}/s, at {TIMES} times the callers {goodput:.0f}/s "
-        f"({goodput / peak:.0%}), {refused / MEASURED_S:.0f}/s rejected, slowest "
+        f"({goodput / peak:.0%}), {rejected / MEASURED_S:.0f}/s rejected, slowest "
         f"{slowest_s:.2f} s, {grown_mib:+.0f} MiB"
     )
-    counts = (done + refused, done, done, 0, 0, "-", remark)
+    counts = (done + rejected, done, done, 0, 0, "-", remark)
     ROWS.append(("ten times the callers", *map(str, counts)))
-    assert not callers.other, callers.other[:3]
+    assert not callers.unexpected_errors, callers.unexpected_errors[:3]
     assert done >= 1_000, "inconclusive: too few samples"
-    assert refused > 100, "inconclusive: too few calls were rejected"
+    assert rejected > 100, "inconclusive: too few calls were rejected"
     assert goodput >= GOODPUT_MIN * peak, remark
     assert grown_mib < GROWTH_MAX_MIB, remark

@@ -6,19 +6,19 @@ import asyncio
 from random import Random
 
 import pytest
-from tests.system.faults.history import Kind
+from tests.system.faults.history import OperationKind
 from tests.system.faults.load import ACCOUNTS, Load
 from tests.system.faults.network import Direction, ProxiedCluster, both_ways
-from tests.system.faults.rows import judge
+from tests.system.faults.rows import verify_run
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.slow]
 
 CUT_S = 6.0
 
 
-def directions(how: str, leader: int, others: list[int]) -> set[Direction]:
+def directions(partition: str, leader: int, others: list[int]) -> set[Direction]:
     """Return the directions to cut for a partition type, relative to the leader of shard 1."""
-    match how:
+    match partition:
         case "halves":
             return both_ways(others[:1], [leader, *others[1:]])
         case "isolated leader":
@@ -31,17 +31,17 @@ def directions(how: str, leader: int, others: list[int]) -> set[Direction]:
             return both_ways([leader], others[:1])
 
 
-HOW = ("halves", "isolated leader", "leader cannot send", "leader cannot receive", "bridge")
+PARTITIONS = ("halves", "isolated leader", "leader cannot send", "leader cannot receive", "bridge")
 
 
-@pytest.mark.parametrize("how", HOW)
+@pytest.mark.parametrize("how", PARTITIONS)
 async def test_partition(proxied: ProxiedCluster, how: str) -> None:
     """During two partitions, the majority keeps accepting writes and the history is linearizable.
 
     Clients can reach every node throughout.
     """
-    async with Load(proxied, seed=40 + HOW.index(how)) as load:
-        await load.more(200)
+    async with Load(proxied, seed=40 + PARTITIONS.index(how)) as load:
+        await load.wait_for_more(200)
         for _ in range(2):
             leader = await proxied.leader_of(1)
             assert leader is not None
@@ -50,15 +50,15 @@ async def test_partition(proxied: ProxiedCluster, how: str) -> None:
                 await proxied.network.cut(directions(how, leader, others))
                 await asyncio.sleep(CUT_S)
                 await proxied.network.heal()
-            await load.more(200)
-        _, after_s = load.history.longest_silence()
+            await load.wait_for_more(200)
+        _, after_s = load.history.longest_outage()
         remark = f"twice {CUT_S:.0f} s; outage began at {after_s:+.1f} s"
-        await judge(f"partition: {how}", proxied, load, remark)
+        await verify_run(f"partition: {how}", proxied, load, remark)
     for cut_s, healed_s in load.history.faults:
         written = {
             each.account
             for each in load.history.acknowledged()
-            if each.kind is Kind.DELIVER and cut_s < each.start_s and each.end_s < healed_s
+            if each.kind is OperationKind.DELIVER and cut_s < each.start_s and each.end_s < healed_s
         }
         assert written == set(ACCOUNTS), "an account accepted no write during the partition"
 
@@ -69,17 +69,17 @@ ROUNDS = 8
 
 async def test_delays_and_cuts(proxied: ProxiedCluster) -> None:
     """Random link cuts and delays of up to 0.3 s cause no stale read, loss or duplicate."""
-    chance = Random(6)
+    rng = Random(6)
     every = sorted(both_ways(proxied.nodes, proxied.nodes))
     async with Load(proxied, seed=6) as load:
-        await load.more(200)
+        await load.wait_for_more(200)
         with load.history.fault():
             proxied.network.delay(DELAY_S)
             for _ in range(ROUNDS):
-                await proxied.network.cut(chance.sample(every, chance.randint(0, 3)))
-                await asyncio.sleep(chance.uniform(0.3, 2.0))
+                await proxied.network.cut(rng.sample(every, rng.randint(0, 3)))
+                await asyncio.sleep(rng.uniform(0.3, 2.0))
                 await proxied.network.heal()
-                await asyncio.sleep(chance.uniform(0.3, 2.0))
+                await asyncio.sleep(rng.uniform(0.3, 2.0))
             proxied.network.delay(0.0)
-        await load.more(400)
-        await judge("delays and cuts", proxied, load, f"{ROUNDS} rounds")
+        await load.wait_for_more(400)
+        await verify_run("delays and cuts", proxied, load, f"{ROUNDS} rounds")

@@ -6,12 +6,12 @@ from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
 
 import pytest
-from tests.system.faults.checker import Broken, check
+from tests.system.faults.checker import ViolationKind, check
 from tests.system.faults.conftest import OPTIONS
 from tests.system.faults.disk_trace import Dropped
 from tests.system.faults.load import Load
-from tests.system.faults.rows import judge, note
-from tests.system.faults.traced import TracedChild, why_no_trace
+from tests.system.faults.rows import add_row, verify_run
+from tests.system.faults.traced import TracedChild, tracing_error
 
 from mailraft.cluster.ops.local.cluster import LocalCluster
 
@@ -23,11 +23,11 @@ ROUNDS = ((1,), (2, 3), (1, 2, 3), (3,), (1, 2), (1, 2, 3))
 @pytest.fixture
 async def traced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LocalCluster]:
     """Yield a ready cluster of three nodes under strace. Skip if tracing is impossible."""
-    why = why_no_trace()
-    if why:
-        note("power loss", f"skipped: {why}")
-        pytest.skip(why)
-    monkeypatch.setattr("mailraft.cluster.ops.local.cluster.Child", TracedChild)
+    reason = tracing_error()
+    if reason:
+        add_row("power loss", f"skipped: {reason}")
+        pytest.skip(reason)
+    monkeypatch.setattr("mailraft.cluster.ops.local.cluster.ChildProcess", TracedChild)
     async with LocalCluster(tmp_path / "cluster", OPTIONS) as running:
         await running.wait_ready()
         yield running
@@ -52,24 +52,24 @@ async def test_power_loss(traced: LocalCluster) -> None:
     """
     dropped = Dropped()
     async with Load(traced, seed=20) as load:
-        await load.more(300)
+        await load.wait_for_more(300)
         for nodes in ROUNDS:
             with load.history.fault():
                 dropped += power_cut(traced, nodes)
                 for node in nodes:
                     traced.start(node)
                 await traced.wait_ready()
-                await load.more(50)
-            await load.more(100)
+                await load.wait_for_more(50)
+            await load.wait_for_more(100)
         remark = f"of 1, 2 and 3 nodes; unsynced bytes discarded: {dropped.bytes:,}"
-        await judge("power loss", traced, load, remark)
+        await verify_run("power loss", traced, load, remark)
     assert dropped.bytes > 0, "inconclusive: no unsynced data was discarded"
 
 
 async def test_power_loss_of_nodes_that_do_not_sync(traced: LocalCluster) -> None:
     """The simulation detects lost writes when the nodes only pretend to sync."""
     async with Load(traced, seed=21) as load:
-        await load.more(100)
+        await load.wait_for_more(100)
         power_cut(traced, traced.nodes)
         for child in traced.children():
             assert isinstance(child, TracedChild)
@@ -77,7 +77,7 @@ async def test_power_loss_of_nodes_that_do_not_sync(traced: LocalCluster) -> Non
         for node in traced.nodes:
             traced.start(node)
         await traced.wait_ready()
-        await load.more(200)
+        await load.wait_for_more(200)
         await load.stop()
         power_cut(traced, traced.nodes)
         for child in traced.children():
@@ -86,7 +86,7 @@ async def test_power_loss_of_nodes_that_do_not_sync(traced: LocalCluster) -> Non
         for node in traced.nodes:
             traced.start(node)
         await traced.wait_ready()
-        final = await load.final()
-    lost = sum(each.what is Broken.LOST for each in check(load.history, final))
-    note("power loss without syncs", f"detected as expected: {lost} acknowledged writes lost")
+        final = await load.read_final_state()
+    lost = sum(each.kind is ViolationKind.LOST for each in check(load.history, final))
+    add_row("power loss without syncs", f"detected as expected: {lost} acknowledged writes lost")
     assert lost

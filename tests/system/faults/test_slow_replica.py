@@ -18,7 +18,7 @@ from tests.system.faults.rows import ROWS
 
 from mailraft.client import AsyncClient, Consistency
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
-from mailraft.cluster.ops.operator import Operator
+from mailraft.cluster.ops.operator import AdminClient
 from mailraft.node.consensus.compaction import CompactionLimits
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.slow]
@@ -30,7 +30,7 @@ HEALTHY_S, SLOW_S = 6.0, 10.0
 STOPPED_S, RUNNING_S = 0.2, 0.1
 SHARE_MAX = 0.15
 # FLUSH_S is added to every flush, which normally takes a few milliseconds.
-FLUSH_S, SEEN_S = 0.4, 20.0
+FLUSH_S, ALARM_TIMEOUT_S = 0.4, 20.0
 
 
 class SlowDiskChild(ArmedChild):
@@ -43,7 +43,7 @@ class SlowDiskChild(ArmedChild):
 @pytest.fixture
 async def one_shard(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LocalCluster]:
     """Yield a ready cluster with three nodes and a single shard."""
-    monkeypatch.setattr("mailraft.cluster.ops.local.cluster.Child", SlowDiskChild)
+    monkeypatch.setattr("mailraft.cluster.ops.local.cluster.ChildProcess", SlowDiskChild)
     async with LocalCluster(tmp_path / "cluster", LocalOptions(shards=1)) as running:
         await running.wait_ready()
         yield running
@@ -69,34 +69,34 @@ async def slowed(pid: int) -> AsyncIterator[None]:
         os.kill(pid, signal.SIGCONT)
 
 
-class Watched:
+class TimedWorkload:
     """A continuous workload that records its latencies and which node served each read."""
 
     def __init__(self, client: AsyncClient) -> None:
         self.client = client
-        self.forget()
+        self.reset()
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         self.reads_s: list[float] = []
         self.writes_s: list[float] = []
         self.by_node: Counter[int] = Counter()
 
     async def read(self, level: Consistency) -> None:
         while True:
-            began_s = time.monotonic()
+            started_s = time.monotonic()
             page = await self.client.list_messages(ACCOUNT, page_size=5, consistency=level)
-            self.reads_s.append(time.monotonic() - began_s)
+            self.reads_s.append(time.monotonic() - started_s)
             self.by_node[page.served.replica_id >> 32] += 1
 
     async def write(self) -> None:
         while True:
-            began_s = time.monotonic()
+            started_s = time.monotonic()
             await self.client.deliver(b"Subject: hello\r\n\r\nbody", to=[ACCOUNT])
-            self.writes_s.append(time.monotonic() - began_s)
+            self.writes_s.append(time.monotonic() - started_s)
             await asyncio.sleep(0.02)
 
 
-async def known_everywhere(cluster: LocalCluster, client: AsyncClient) -> None:
+async def wait_for_account(cluster: LocalCluster, client: AsyncClient) -> None:
     """Wait until every replica knows the account, because a LOCAL read does not wait for that."""
     for replica in cluster.map.shards[0].replicas:
         await client.list_messages(
@@ -116,22 +116,22 @@ async def test_reads_avoid_a_slow_follower(one_shard: LocalCluster) -> None:
     term = (await one_shard.hints())[1].term
     async with one_shard.client() as client:
         await client.create_account(ACCOUNT)
-        await known_everywhere(one_shard, client)
-        watched = Watched(client)
+        await wait_for_account(one_shard, client)
+        workload = TimedWorkload(client)
         levels = (Consistency.LOCAL, Consistency.SESSION)
         tasks = [
-            *(asyncio.create_task(watched.read(levels[n % 2])) for n in range(READERS)),
-            *(asyncio.create_task(watched.write()) for _ in range(WRITERS)),
+            *(asyncio.create_task(workload.read(levels[n % 2])) for n in range(READERS)),
+            *(asyncio.create_task(workload.write()) for _ in range(WRITERS)),
         ]
         await asyncio.sleep(HEALTHY_S)
-        healthy_s, healthy = p99_s(watched.reads_s), watched.by_node
-        healthy_writes_s = p99_s(watched.writes_s)
-        watched.forget()
+        healthy_s, healthy = p99_s(workload.reads_s), workload.by_node
+        healthy_writes_s = p99_s(workload.writes_s)
+        workload.reset()
         async with slowed(one_shard.pid_of(slow)):
             await asyncio.sleep(SLOW_S)
-        reads, writes = len(watched.reads_s), len(watched.writes_s)
-        share = watched.by_node[slow] / reads
-        reads_p99_s, writes_p99_s = p99_s(watched.reads_s), p99_s(watched.writes_s)
+        reads, writes = len(workload.reads_s), len(workload.writes_s)
+        share = workload.by_node[slow] / reads
+        reads_p99_s, writes_p99_s = p99_s(workload.reads_s), p99_s(workload.writes_s)
         for task in tasks:
             assert not task.done(), task
             task.cancel()
@@ -150,16 +150,16 @@ async def test_reads_avoid_a_slow_follower(one_shard: LocalCluster) -> None:
     assert share < SHARE_MAX, remark
 
 
-async def alarmed(operator: Operator, alarm: str) -> float:
+async def wait_for_alarm(operator: AdminClient, alarm: str) -> float:
     """Wait until the cluster status shows the alarm, and return the elapsed seconds."""
-    began_s = time.monotonic()
-    async with asyncio.timeout(SEEN_S):
+    started_s = time.monotonic()
+    async with asyncio.timeout(ALARM_TIMEOUT_S):
         while True:
-            told = await operator.status()
-            if alarm in {each.id for each in told.alarms}:
+            status = await operator.status()
+            if alarm in {each.id for each in status.alarms}:
                 break
             await asyncio.sleep(0.2)
-    return time.monotonic() - began_s
+    return time.monotonic() - started_s
 
 
 @pytest.mark.parametrize("role", ["follower", "leader"])
@@ -171,24 +171,24 @@ async def test_slow_disk_raises_an_alarm_and_does_not_delay_writes(
     slow = next(node for node in one_shard.nodes if (node == leader) == (role == "leader"))
     async with (
         one_shard.client() as client,
-        Operator(one_shard.router_address, one_shard.credentials()) as operator,
+        AdminClient(one_shard.router_address, one_shard.credentials()) as operator,
     ):
         await client.create_account(ACCOUNT)
-        watched = Watched(client)
+        workload = TimedWorkload(client)
         tasks = [
-            *(asyncio.create_task(watched.read(Consistency.LINEARIZABLE)) for _ in range(READERS)),
-            *(asyncio.create_task(watched.write()) for _ in range(WRITERS)),
+            *(asyncio.create_task(workload.read(Consistency.LINEARIZABLE)) for _ in range(READERS)),
+            *(asyncio.create_task(workload.write()) for _ in range(WRITERS)),
         ]
         await asyncio.sleep(HEALTHY_S)
-        healthy_s, healthy_writes_s = p99_s(watched.reads_s), p99_s(watched.writes_s)
+        healthy_s, healthy_writes_s = p99_s(workload.reads_s), p99_s(workload.writes_s)
         [child] = [each for each in one_shard.children() if each.name == f"n{slow}"]
         assert isinstance(child, SlowDiskChild)
         child.arm()
-        seen_s = await alarmed(operator, f"disk-slow/{slow}")
-        watched.forget()
+        seen_s = await wait_for_alarm(operator, f"disk-slow/{slow}")
+        workload.reset()
         await asyncio.sleep(SLOW_S)
-        reads, writes = len(watched.reads_s), len(watched.writes_s)
-        reads_p99_s, writes_p99_s = p99_s(watched.reads_s), p99_s(watched.writes_s)
+        reads, writes = len(workload.reads_s), len(workload.writes_s)
+        reads_p99_s, writes_p99_s = p99_s(workload.reads_s), p99_s(workload.writes_s)
         for task in tasks:
             assert not task.done(), task
             task.cancel()

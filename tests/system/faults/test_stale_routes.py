@@ -12,9 +12,9 @@ from tests.system.faults.rows import ROWS
 
 from mailraft.client import AsyncClient
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
-from mailraft.cluster.ops.operator import Operator
+from mailraft.cluster.ops.operator import AdminClient
 from mailraft.router.aio.dispatch import Dispatcher
-from mailraft.router.core.methods import method_of
+from mailraft.router.core.methods import get_method
 from mailraft.v1 import common_pb2, message_service_pb2
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.slow]
@@ -38,7 +38,7 @@ async def test_stale_map_costs_at_most_one_extra_hop(four: LocalCluster) -> None
         for account in ACCOUNTS:
             await client.create_account(account)
             await client.deliver(b"Subject: hello\r\n\r\nbody", to=[account])
-    operator = Operator(four.router_address, four.credentials(), deadline_s=60.0)
+    operator = AdminClient(four.router_address, four.credentials(), deadline_s=60.0)
     async with operator, asyncio.timeout(MOVE_DEADLINE_S):
         old = await operator.newest_map()
         for shard in old.shards:
@@ -60,7 +60,7 @@ async def test_stale_map_costs_at_most_one_extra_hop(four: LocalCluster) -> None
                         read_options=common_pb2.ReadOptions(consistency=level),
                     )
                     before = sum(dispatcher.nodes.balancer.retries.reasons.values())
-                    page = await dispatcher.unary(method_of(request), request)
+                    page = await dispatcher.unary(get_method(request), request)
                     assert isinstance(page, message_service_pb2.ListMessagesResponse)
                     assert page.total_messages == 1
                     hops = sum(dispatcher.nodes.balancer.retries.reasons.values()) - before
@@ -94,16 +94,16 @@ async def test_all_routers_restarted(cluster: LocalCluster) -> None:
             asyncio.create_task(work(client, ACCOUNTS[number % len(ACCOUNTS)]))
             for number in range(WORKERS)
         ]
-        overlapping, silence_s = 0, 0.0
+        overlapping, outage_s = 0, 0.0
         for _ in range(RESTARTS):
             await asyncio.sleep(2.0)
-            before, began_s = sum(acknowledged.values()), time.monotonic()
+            before, started_s = sum(acknowledged.values()), time.monotonic()
             await cluster.restart_router()
             while sum(acknowledged.values()) < before + 50:
-                assert time.monotonic() - began_s < 60, "deliveries did not resume"
+                assert time.monotonic() - started_s < 60, "deliveries did not resume"
                 await asyncio.sleep(0.05)
             overlapping += sum(acknowledged.values()) - before
-            silence_s = max(silence_s, time.monotonic() - began_s)
+            outage_s = max(outage_s, time.monotonic() - started_s)
         until_s = time.monotonic() + 60
         while sum(acknowledged.values()) < ACKNOWLEDGED_MIN:
             assert time.monotonic() < until_s, "inconclusive: too few samples"
@@ -114,6 +114,6 @@ async def test_all_routers_restarted(cluster: LocalCluster) -> None:
             page = await client.list_messages(account, page_size=1)
             assert page.total_messages == acknowledged[account], account
     total = sum(acknowledged.values())
-    counts = (2 * total, total, overlapping, 0, 0, f"{silence_s:.2f}", f"{RESTARTS} times")
+    counts = (2 * total, total, overlapping, 0, 0, f"{outage_s:.2f}", f"{RESTARTS} times")
     ROWS.append(("routers restarted", *map(str, counts)))
     assert overlapping >= 100, "inconclusive: too few samples"

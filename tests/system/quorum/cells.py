@@ -12,16 +12,16 @@ import pytest
 from mailraft.client import Ack, AsyncClient, Consistency, LevelNotMetError, errors
 from mailraft.client.results import RecipientReceipt
 from mailraft.cluster.ops.local.cluster import LocalCluster
-from mailraft.cluster.ops.operator import Operator
+from mailraft.cluster.ops.operator import AdminClient
 from mailraft.node.common.interfaces import replica_id
 from mailraft.v1 import admin_pb2, common_pb2
 
 SHARD = 1
 ALICE = "alice"
-MAIL = b"Subject: hello\r\n\r\nHello\r\n"
+MESSAGE = b"Subject: hello\r\n\r\nHello\r\n"
 DEADLINE_S = 5.0  # This applies to calls that should succeed.
-REFUSED_WITHIN_S = 2.0
-LED_WITHIN_S = 10.0
+SHORT_DEADLINE_S = 2.0
+ELECTION_TIMEOUT_S = 10.0
 BOUND_MS = 3_000
 
 STRONGER: tuple[Any, ...] = (
@@ -47,16 +47,16 @@ NO_COMMIT = (*NO_QUORUM, errors.CommitUnknownError)
 @asynccontextmanager
 async def connected(cluster: LocalCluster) -> AsyncIterator[AsyncClient]:
     """Enable ACCEPTED writes and yield a client whose account contains one message."""
-    async with Operator(cluster.router_address, cluster.credentials()) as operator:
+    async with AdminClient(cluster.router_address, cluster.credentials()) as operator:
         wanted = admin_pb2.Settings(allow_accepted=True)
         await operator.change_settings(wanted, ["allow_accepted"])
     async with cluster.client(deadline_s=DEADLINE_S) as client:
         await client.create_account(ALICE)
-        await _until_accepted(client)
+        await _wait_for_accepted(client)
         yield client
 
 
-async def _until_accepted(mail: AsyncClient) -> None:
+async def _wait_for_accepted(mail: AsyncClient) -> None:
     """Retry an ACCEPTED write until the setting that allows it has reached the leader."""
     async with asyncio.timeout(DEADLINE_S):
         while True:
@@ -68,22 +68,22 @@ async def _until_accepted(mail: AsyncClient) -> None:
                 return
 
 
-def only_at(cluster: LocalCluster, node: int) -> AsyncClient:
+def connect_to_node(cluster: LocalCluster, node: int) -> AsyncClient:
     """Return a client that connects only to the given node."""
     return AsyncClient(
         cluster.address_of(node),
         certs=cluster.certs_folder,
         direct=False,
-        deadline_s=REFUSED_WITHIN_S,
+        deadline_s=SHORT_DEADLINE_S,
     )
 
 
 async def write(mail: AsyncClient, **args: Any) -> RecipientReceipt:
     """Deliver one message and return its receipt."""
-    return (await mail.deliver(MAIL, to=[ALICE], **args)).recipients[0]
+    return (await mail.deliver(MESSAGE, to=[ALICE], **args)).recipients[0]
 
 
-async def committed(mail: AsyncClient, args: Any) -> common_pb2.Served:
+async def assert_committed(mail: AsyncClient, args: Any) -> common_pb2.Served:
     """Deliver one message and assert that it is committed at the requested acknowledgement
     level.
     """
@@ -93,12 +93,12 @@ async def committed(mail: AsyncClient, args: Any) -> common_pb2.Served:
     return served
 
 
-async def until_met(mail: AsyncClient, args: Any) -> None:
+async def wait_until_level_met(mail: AsyncClient, args: Any) -> None:
     """Retry a delivery until enough replicas are reachable to meet its acknowledgement level."""
     async with asyncio.timeout(10):
         while True:
             try:
-                await committed(mail, args)
+                await assert_committed(mail, args)
             except (errors.QuorumUnavailableError, LevelNotMetError):
                 await asyncio.sleep(0.1)
             else:
@@ -117,7 +117,7 @@ async def count(mail: AsyncClient, args: Any) -> int:
     return (await mail.list_messages(ALICE, "INBOX", page_size=1, **args)).total_messages
 
 
-async def refused(
+async def assert_rejected(
     call: Awaitable[object], *reasons: type[errors.MailraftError]
 ) -> errors.MailraftError:
     """Assert that the call fails with one of the given error types, and return the error."""
@@ -126,19 +126,19 @@ async def refused(
     return error.value
 
 
-def short(args: Any) -> Any:
+def with_short_deadline(args: Any) -> Any:
     """Add the short deadline used for calls that should be rejected."""
-    return {**args, "deadline_s": REFUSED_WITHIN_S}
+    return {**args, "deadline_s": SHORT_DEADLINE_S}
 
 
-def at(node: int, args: Any) -> Any:
+def pin_to(node: int, args: Any) -> Any:
     """Pin a read to the replica on the given node, with a short deadline."""
-    return {**short(args), "replica": replica_id(node, 1)}
+    return {**with_short_deadline(args), "replica": replica_id(node, 1)}
 
 
 async def leader_and_others(cluster: LocalCluster) -> tuple[int, list[int]]:
     """Wait for the shard to have a leader, and return the leader and the followers."""
-    async with asyncio.timeout(LED_WITHIN_S):
+    async with asyncio.timeout(ELECTION_TIMEOUT_S):
         while (leader := await cluster.leader_of(SHARD)) is None:  # noqa: ASYNC110  # nobody tells
             await asyncio.sleep(0.05)
     return leader, [node for node in cluster.nodes if node != leader]

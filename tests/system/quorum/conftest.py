@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from tests.system.faults.network import ProxiedCluster
 from tests.system.quorum.cells import connected
-from tests.system.quorum.rows import ROWS, table
+from tests.system.quorum.rows import ROWS, format_table
 
 from mailraft.client import AsyncClient
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
@@ -18,7 +18,7 @@ OPTIONS = LocalOptions(shards=1)
 
 
 @pytest.fixture(scope="session", autouse=True)
-def compiled(tmp_path_factory: pytest.TempPathFactory) -> None:
+def cache_bytecode(tmp_path_factory: pytest.TempPathFactory) -> None:
     """Let nodes cache their bytecode, because compiling would otherwise dominate restart times."""
     if os.environ.pop("PYTHONDONTWRITEBYTECODE", None) is not None:
         os.environ["PYTHONPYCACHEPREFIX"] = str(tmp_path_factory.mktemp("compiled"))
@@ -28,7 +28,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     """Print the table of all scenarios that ran under load."""
     if ROWS:
         terminalreporter.section("reads under faults: served (- rejected)")
-        for line in table():
+        for line in format_table():
             terminalreporter.line(line)
 
 

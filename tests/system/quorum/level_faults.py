@@ -46,13 +46,13 @@ async def leader_frozen(cluster: ProxiedCluster) -> None:
 async def leader_killed(cluster: ProxiedCluster) -> None:
     """Kill the leader and restart it."""
     leader, _ = await leader_and_others(cluster)
-    await _killed(cluster, leader)
+    await _kill_and_restart(cluster, leader)
 
 
 async def follower_killed(cluster: ProxiedCluster) -> None:
     """Kill a follower and restart it."""
     _, others = await leader_and_others(cluster)
-    await _killed(cluster, others[0])
+    await _kill_and_restart(cluster, others[0])
 
 
 async def leader_cut_off(cluster: ProxiedCluster) -> None:
@@ -79,7 +79,7 @@ FAULTS = (leader_frozen, leader_killed, follower_killed, leader_cut_off, followe
 Fault = Callable[[ProxiedCluster], Awaitable[None]]
 
 
-async def _killed(cluster: ProxiedCluster, node: int) -> None:
+async def _kill_and_restart(cluster: ProxiedCluster, node: int) -> None:
     cluster.kill(node)
     await asyncio.sleep(FAULT_S)
     cluster.start(node)
@@ -92,12 +92,14 @@ async def _cut(cluster: ProxiedCluster, node: int, others: list[int]) -> None:
 
 
 @asynccontextmanager
-async def mutated(
-    mutant: str, folder: Path, monkeypatch: pytest.MonkeyPatch
+async def mutant_cluster(
+    mutant: str, directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[ProxiedCluster]:
     """Yield a cluster whose nodes run a mutant from tests/system/quorum/mutant_node.py."""
-    monkeypatch.setattr("mailraft.cluster.ops.local.cluster.Child", partial(MutantChild, mutant))
-    async with ProxiedCluster(folder, LocalOptions(shards=1)) as cluster:
+    monkeypatch.setattr(
+        "mailraft.cluster.ops.local.cluster.ChildProcess", partial(MutantChild, mutant)
+    )
+    async with ProxiedCluster(directory, LocalOptions(shards=1)) as cluster:
         await cluster.wait_ready()
         yield cluster
 

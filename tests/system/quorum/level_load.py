@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from random import Random
 
 from tests.system.faults.checker import Violation, check
-from tests.system.faults.history import History, Kind, Outcome
-from tests.system.faults.load import ACCOUNTS, CLIENTS, Load, seen
+from tests.system.faults.history import History, OperationKind, OperationOutcome
+from tests.system.faults.load import ACCOUNTS, CLIENTS, Load, record_response
 
 from mailraft.client import Consistency, MailraftError
 from mailraft.client.options import MessageOrder, ReadArgs
@@ -34,8 +34,8 @@ class Verdict:
     """The history, read counts and violations of one run."""
 
     history: History
-    answered: Counter[Consistency]  # Only reads since the first fault count.
-    refused: Counter[Consistency]
+    served: Counter[Consistency]  # Only reads since the first fault count.
+    rejected: Counter[Consistency]
     violations: list[Violation]
 
 
@@ -44,47 +44,49 @@ class LevelLoad(Load):
 
     def __init__(self, cluster: LocalCluster, *, seed: int = 1) -> None:
         super().__init__(cluster, seed=seed, workers=len(ROLES) * len(ACCOUNTS))
-        self._answered: Counter[Consistency] = Counter()
-        self._refused: Counter[Consistency] = Counter()
+        self._served: Counter[Consistency] = Counter()
+        self._rejected: Counter[Consistency] = Counter()
 
     @property
-    def fewest(self) -> int:
+    def min_served(self) -> int:
         """The lowest number of successful reads of any level since the first fault."""
-        return min(self._answered[level] for level in LEVELS)
+        return min(self._served[level] for level in LEVELS)
 
-    def count_from_here(self) -> None:
+    def reset_counters(self) -> None:
         """Reset the read counters. Call this just before the first fault."""
-        self._answered.clear()
-        self._refused.clear()
+        self._served.clear()
+        self._rejected.clear()
 
     async def verdict(self) -> Verdict:
         """Stop the workload, read the final state and check every operation."""
         await self._cluster.wait_ready()
         await self.stop()
-        violations = check(self.history, await self.final())
-        return Verdict(self.history, self._answered, self._refused, violations)
+        violations = check(self.history, await self.read_final_state())
+        return Verdict(self.history, self._served, self._rejected, violations)
 
     # ---- one worker ------------------------------------------------------------------------------
 
     async def _work(self, number: int) -> None:
-        chance = Random(self._seed * 1_000 + number)
+        rng = Random(self._seed * 1_000 + number)
         account, role = ACCOUNTS[number % len(ACCOUNTS)], ROLES[number // len(ACCOUNTS)]
         while not self._stop:
-            session = chance.randrange(CLIENTS)
+            session = rng.randrange(CLIENTS)
             if role is None:
                 await self._deliver(account, session)
             else:
-                await self._read(role, account, session, chance)
-            await asyncio.sleep(PAUSE_S * chance.random() * 2)
+                await self._read(role, account, session, rng)
+            await asyncio.sleep(PAUSE_S * rng.random() * 2)
 
-    async def _read(self, level: Consistency, account: str, session: int, chance: Random) -> None:
-        node = chance.choice(self._cluster.nodes) if chance.random() < PINNED else 0
+    async def _read(self, level: Consistency, account: str, session: int, rng: Random) -> None:
+        node = rng.choice(self._cluster.nodes) if rng.random() < PINNED else 0
         args = ReadArgs(consistency=level, deadline_s=PINNED_DEADLINE_S if node else DEADLINE_S)
-        operation = self.history.begin(Kind.LIST, account, session, level=level, replica=node)
+        operation = self.history.begin(
+            OperationKind.LIST, account, session, level=level, replica=node
+        )
         if node:
             args["replica"] = replica_id(node, 1)
         if level is Consistency.QUORUM:
-            args["replicas"] = chance.randrange(3)  # 0 means a majority.
+            args["replicas"] = rng.randrange(3)  # 0 means a majority.
         elif level is Consistency.BOUNDED:
             args["max_staleness_ms"] = BOUND_MS
             operation.bound_s = BOUND_MS / 1000
@@ -94,20 +96,22 @@ class LevelLoad(Load):
             )
         except MailraftError as error:
             operation.error, operation.gave_up_s = repr(error), time.monotonic()
-            self._refused[level] += 1
+            self._rejected[level] += 1
             return
         operation.newest_uids = [message.memberships[0].uid for message in page.messages]
         operation.total, operation.age_s = page.total_messages, page.served.age_ms / 1000
         if level is Consistency.QUORUM and page.served.complete:
             operation.age_s = 0.0
-        seen(operation, page.state)
-        self._answered[level] += 1
+        record_response(operation, page.state)
+        self._served[level] += 1
 
 
-def refusals(history: History, level: Consistency) -> Counter[str]:
+def count_rejections(history: History, level: Consistency) -> Counter[str]:
     """Count the failed reads of a consistency level by error type."""
     return Counter(
         each.error.partition("(")[0]
         for each in history.operations
-        if each.kind is Kind.LIST and each.level is level and each.outcome is Outcome.UNKNOWN
+        if each.kind is OperationKind.LIST
+        and each.level is level
+        and each.outcome is OperationOutcome.UNKNOWN
     )

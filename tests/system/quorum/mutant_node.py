@@ -12,13 +12,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from mailraft.cluster.ops.local.child import Child
+from mailraft.cluster.ops.local.child import ChildProcess
 from mailraft.node.consensus import quorum_reads
 from mailraft.node.mailstore.queries import queries, search
 from mailraft.node.replica.shard import ReadPoint, Replica
 from mailraft.node.services import read_levels
 from mailraft.node.services.accounts import clearing
-from mailraft.node.services.accounts.usage import Usage
+from mailraft.node.services.accounts.usage import UsageCalculator
 from mailraft.v1 import common_pb2
 
 CLI = "mailraft.cluster.cli"
@@ -26,14 +26,14 @@ CLI = "mailraft.cluster.cli"
 
 def _served_as_local(level: common_pb2.Consistency.ValueType) -> None:
     """Make reads of this level return the local state and report it as fresh."""
-    honest = Replica.read
+    original = Replica.read
 
     async def read(
         self: Replica, consistency: common_pb2.Consistency.ValueType, **args: Any
     ) -> ReadPoint:
         if consistency != level:
-            return await honest(self, consistency, **args)
-        point = await honest(self, common_pb2.CONSISTENCY_LOCAL, deadline_s=args["deadline_s"])
+            return await original(self, consistency, **args)
+        point = await original(self, common_pb2.CONSISTENCY_LOCAL, deadline_s=args["deadline_s"])
         return replace(point, consistency_met=level, age_ms=0)
 
     Replica.read = read
@@ -51,7 +51,7 @@ def bounded_as_local() -> None:
 
 def session_without_token() -> None:
     """Make SESSION reads ignore min_state."""
-    read_levels._reached = lambda *_: True
+    read_levels._has_reached = lambda *_: True
 
 
 def always_complete() -> None:
@@ -65,23 +65,25 @@ def levels_met_at_once() -> None:
     async def met(*_: Any, **__: Any) -> common_pb2.LevelMet.ValueType:
         return common_pb2.LEVEL_MET_YES
 
-    Replica.wait_on_disks = met
+    Replica.wait_durable = met
     Replica.check_contact = lambda *_: None
 
 
 def search_by_mailbox() -> None:
     """Make a search of all mailboxes order each message by its lowest mailbox, which can change."""
-    honest = search._walk_for
-    search._walk_for = lambda query, position: honest(replace(query, by_number=False), position)
+    original = search._choose_scan
+    search._choose_scan = lambda query, position: original(
+        replace(query, by_number=False), position
+    )
 
 
 def usage_as_it_is_stored() -> None:
     """Make an account's usage include the messages of a deleted mailbox that await cleanup."""
 
     async def stored(_: object, replica: Replica, account_id: str, __: object) -> Any:
-        return queries.account(replica.view, account_id)
+        return queries.get_account(replica.view, account_id)
 
-    Usage.account = stored
+    UsageCalculator.read_account = stored
 
 
 def undelete_what_is_cleared() -> None:
@@ -108,7 +110,7 @@ MUTANTS: Mapping[str, Callable[[], None]] = {
 }
 
 
-class MutantChild(Child):
+class MutantChild(ChildProcess):
     """A child process that runs with the named mutant applied."""
 
     def __init__(self, mutant: str, name: str, arguments: Sequence[str], log_path: Path) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.system.faults.history import Kind
+from tests.system.faults.history import OperationKind
 from tests.system.quorum.level_load import LEVELS, Verdict
 
 HEADER = ("under load", "writes", *(level.name for level in LEVELS), "violations")
@@ -10,18 +10,20 @@ ROWS: list[tuple[str, ...]] = []
 _totals = dict.fromkeys(LEVELS, 0)
 
 
-def note(fault: str, verdict: Verdict) -> None:
+def add_row(fault: str, verdict: Verdict) -> None:
     """Add a summary row with the served and rejected reads of each consistency level."""
     writes = sum(
-        each.acknowledged for each in verdict.history.operations if each.kind is Kind.DELIVER
+        each.acknowledged
+        for each in verdict.history.operations
+        if each.kind is OperationKind.DELIVER
     )
-    counts = (f"{verdict.answered[level]} (-{verdict.refused[level]})" for level in LEVELS)
+    counts = (f"{verdict.served[level]} (-{verdict.rejected[level]})" for level in LEVELS)
     ROWS.append((fault, str(writes), *counts, str(len(verdict.violations))))
     for level in LEVELS:
-        _totals[level] += verdict.answered[level]
+        _totals[level] += verdict.served[level]
 
 
-def table() -> list[str]:
+def format_table() -> list[str]:
     """Return the summary rows and the totals of served reads as aligned lines of text."""
     totals = ("all", "", *(str(_totals[level]) for level in LEVELS), "")
     lines = [HEADER, *ROWS, totals]

@@ -16,7 +16,7 @@ from tests.system.quorum.cells import (
     BOUNDED,
     LINEARIZABLE,
     LOCAL,
-    MAIL,
+    MESSAGE,
     NO_COMMIT,
     NO_QUORUM,
     OF_ALL,
@@ -25,15 +25,15 @@ from tests.system.quorum.cells import (
     QUORUM,
     SESSION,
     STRONGER,
-    at,
-    committed,
+    assert_committed,
+    assert_rejected,
+    connect_to_node,
     connected,
     count,
     leader_and_others,
-    only_at,
+    pin_to,
     read,
-    refused,
-    short,
+    with_short_deadline,
     write,
 )
 
@@ -52,18 +52,20 @@ async def mail(proxied: ProxiedCluster) -> AsyncIterator[AsyncClient]:
         yield client
 
 
-async def not_met(mail: AsyncClient, args: Any) -> None:
+async def assert_level_not_met(mail: AsyncClient, args: Any) -> None:
     """Assert that a write does not report its level as met, whether or not it is committed."""
-    await refused(write(mail, **short(args)), errors.QuorumUnavailableError, LevelNotMetError)
+    await assert_rejected(
+        write(mail, **with_short_deadline(args)), errors.QuorumUnavailableError, LevelNotMetError
+    )
 
 
-async def caught_up(mail: AsyncClient, node: int) -> None:
+async def wait_until_caught_up(mail: AsyncClient, node: int) -> None:
     """Wait until the node's replica serves linearizable reads."""
     newest = await count(mail, LINEARIZABLE)
     async with asyncio.timeout(10):
         while True:
             try:
-                assert await count(mail, at(node, LINEARIZABLE)) >= newest
+                assert await count(mail, pin_to(node, LINEARIZABLE)) >= newest
             except (*NO_QUORUM, errors.NotLeaderError, errors.DeadlineExceededError):
                 await asyncio.sleep(0.1)
             else:
@@ -76,37 +78,37 @@ async def test_a_leader_that_is_cut_off(proxied: ProxiedCluster, mail: AsyncClie
     The majority side serves every level that does not need all three replicas.
     """
     leader, others = await leader_and_others(proxied)
-    seen = (await mail.list_messages(ALICE, "INBOX", **at(leader, BOUNDED))).state
-    async with only_at(proxied, leader) as isolated:
+    seen = (await mail.list_messages(ALICE, "INBOX", **pin_to(leader, BOUNDED))).state
+    async with connect_to_node(proxied, leader) as isolated:
         await isolated.list_messages(ALICE, "INBOX", **LOCAL)  # Connect before the partition.
         await proxied.network.cut(both_ways([leader], others))
         cut_s = time.monotonic()
         for args in QUORUM:
-            await committed(mail, args)
+            await assert_committed(mail, args)
         for args in STRONGER:
-            await not_met(mail, args)
+            await assert_level_not_met(mail, args)
         for args in (LINEARIZABLE, OF_ONE, OF_MAJORITY, SESSION, BOUNDED, LOCAL):
             await read(mail, args)
 
         for args in (*QUORUM, *STRONGER, ACCEPTED):
-            await refused(write(isolated, **short(args)), *NO_COMMIT)
-        await refused(read(mail, at(leader, LINEARIZABLE)), *NO_QUORUM)
+            await assert_rejected(write(isolated, **with_short_deadline(args)), *NO_COMMIT)
+        await assert_rejected(read(mail, pin_to(leader, LINEARIZABLE)), *NO_QUORUM)
         for args in (OF_MAJORITY, OF_ALL):
-            await refused(read(mail, at(leader, args)), errors.QuorumUnavailableError)
+            await assert_rejected(read(mail, pin_to(leader, args)), errors.QuorumUnavailableError)
         newest = mail.session.state_of(ALICE)
-        await refused(
-            read(mail, {**at(leader, SESSION), "min_state": newest}), errors.ReplicaLaggingError
+        await assert_rejected(
+            read(mail, {**pin_to(leader, SESSION), "min_state": newest}), errors.ReplicaLaggingError
         )
-        await read(mail, {**at(leader, SESSION), "min_state": seen})
-        assert not (await read(mail, at(leader, OF_ONE))).complete
+        await read(mail, {**pin_to(leader, SESSION), "min_state": seen})
+        assert not (await read(mail, pin_to(leader, OF_ONE))).complete
         await asyncio.sleep(max(0.0, cut_s + BOUND_MS / 1000 - time.monotonic()))
-        await refused(read(mail, at(leader, BOUNDED)), errors.ReplicaLaggingError)
+        await assert_rejected(read(mail, pin_to(leader, BOUNDED)), errors.ReplicaLaggingError)
         cut_ms = (time.monotonic() - cut_s) * 1000
-        assert (await read(mail, at(leader, LOCAL))).age_ms >= cut_ms - TIGHT_MS
+        assert (await read(mail, pin_to(leader, LOCAL))).age_ms >= cut_ms - TIGHT_MS
     await proxied.network.heal()
-    await caught_up(mail, leader)
+    await wait_until_caught_up(mail, leader)
     for args in STRONGER:
-        await committed(mail, args)
+        await assert_committed(mail, args)
 
 
 async def test_an_accepted_write_that_is_lost(proxied: ProxiedCluster, mail: AsyncClient) -> None:
@@ -115,15 +117,17 @@ async def test_an_accepted_write_that_is_lost(proxied: ProxiedCluster, mail: Asy
     Once the leader notices the loss of its quorum, it accepts no more writes.
     """
     leader, others = await leader_and_others(proxied)
-    async with only_at(proxied, leader) as isolated:
+    async with connect_to_node(proxied, leader) as isolated:
         await isolated.list_messages(ALICE, "INBOX", **LOCAL)  # Connect before the partition.
         before = await count(mail, LINEARIZABLE)
         await proxied.network.cut(both_ways([leader], others))
-        receipt = await isolated.deliver(MAIL, to=[ALICE], **ACCEPTED)
+        receipt = await isolated.deliver(MESSAGE, to=[ALICE], **ACCEPTED)
         assert not receipt.recipients[0].served.committed
-        await refused(write(isolated, ack=QUORUM[0]["ack"]), *NO_COMMIT)  # The leader steps down.
-        await refused(write(isolated, **ACCEPTED), *NO_COMMIT)
-        await committed(mail, QUORUM[0])
+        await assert_rejected(
+            write(isolated, ack=QUORUM[0]["ack"]), *NO_COMMIT
+        )  # The leader steps down.
+        await assert_rejected(write(isolated, **ACCEPTED), *NO_COMMIT)
+        await assert_committed(mail, QUORUM[0])
         await proxied.network.heal()
         assert not await mail.wait_committed(ALICE, receipt.request_id)
         assert await count(mail, LINEARIZABLE) == before + 1
@@ -135,31 +139,31 @@ async def test_a_follower_that_lags(proxied: ProxiedCluster, mail: AsyncClient) 
     A QUORUM read detects that the other follower is ahead.
     """
     leader, (lagging, other) = await leader_and_others(proxied)
-    await caught_up(mail, lagging)
+    await wait_until_caught_up(mail, lagging)
     before = await count(mail, LINEARIZABLE)
     await proxied.network.cut(both_ways([leader], [lagging]))
     cut_s = time.monotonic()
     for args in QUORUM:
-        await committed(mail, args)
+        await assert_committed(mail, args)
     for args in STRONGER:
-        await not_met(mail, args)
+        await assert_level_not_met(mail, args)
     for args in (LINEARIZABLE, OF_ONE, OF_MAJORITY, SESSION, BOUNDED, LOCAL):
         await read(mail, args)
-        await read(mail, at(other, args))
+        await read(mail, pin_to(other, args))
 
-    assert await count(mail, at(lagging, LOCAL)) == before
-    assert await count(mail, at(lagging, OF_ONE)) == before
-    await refused(read(mail, at(lagging, SESSION)), errors.ReplicaLaggingError)
-    await refused(read(mail, at(lagging, LINEARIZABLE)), *NO_QUORUM)
-    await refused(read(mail, at(lagging, OF_MAJORITY)), errors.ReplicaLaggingError)
-    await refused(read(mail, at(lagging, OF_ALL)), errors.QuorumUnavailableError)
+    assert await count(mail, pin_to(lagging, LOCAL)) == before
+    assert await count(mail, pin_to(lagging, OF_ONE)) == before
+    await assert_rejected(read(mail, pin_to(lagging, SESSION)), errors.ReplicaLaggingError)
+    await assert_rejected(read(mail, pin_to(lagging, LINEARIZABLE)), *NO_QUORUM)
+    await assert_rejected(read(mail, pin_to(lagging, OF_MAJORITY)), errors.ReplicaLaggingError)
+    await assert_rejected(read(mail, pin_to(lagging, OF_ALL)), errors.QuorumUnavailableError)
     await asyncio.sleep(max(0.0, cut_s + BOUND_MS / 1000 - time.monotonic()))
-    await refused(read(mail, at(lagging, BOUNDED)), errors.ReplicaLaggingError)
-    assert (await read(mail, at(lagging, LOCAL))).age_ms >= BOUND_MS
+    await assert_rejected(read(mail, pin_to(lagging, BOUNDED)), errors.ReplicaLaggingError)
+    assert (await read(mail, pin_to(lagging, LOCAL))).age_ms >= BOUND_MS
     await proxied.network.heal()
-    await caught_up(mail, lagging)
+    await wait_until_caught_up(mail, lagging)
     for args in (SESSION, OF_MAJORITY, OF_ALL, BOUNDED):
-        await read(mail, at(lagging, args))
+        await read(mail, pin_to(lagging, args))
 
 
 async def test_bounded_while_a_follower_is_cut_off(
@@ -179,39 +183,45 @@ async def test_bounded_while_a_follower_is_cut_off(
             acknowledged.append((time.monotonic(), len(acknowledged) + 1))
 
     before = await count(mail, LINEARIZABLE)
-    answered: list[float] = []
-    refusals: list[float] = []
+    served: list[float] = []
+    rejections: list[float] = []
 
     async def read_for(duration_s: float) -> None:
         end_s = time.monotonic() + duration_s
-        while (began_s := time.monotonic()) < end_s:
+        while (started_s := time.monotonic()) < end_s:
             try:
-                page = await mail.list_messages(ALICE, "INBOX", page_size=1, **at(cut_off, TIGHT))
+                page = await mail.list_messages(
+                    ALICE, "INBOX", page_size=1, **pin_to(cut_off, TIGHT)
+                )
             except errors.ReplicaLaggingError:
-                refusals.append(time.monotonic())
+                rejections.append(time.monotonic())
                 continue
-            answered.append(began_s)
+            served.append(started_s)
             assert page.served.age_ms <= TIGHT_MS
-            due_s = began_s - TIGHT_MS / 1000
-            due = max((total for at_s, total in acknowledged if at_s < due_s), default=0)
-            assert page.total_messages >= before + due, "the read exceeded its staleness bound"
+            visible_before_s = started_s - TIGHT_MS / 1000
+            required = max(
+                (total for at_s, total in acknowledged if at_s < visible_before_s), default=0
+            )
+            assert page.total_messages >= before + required, "the read exceeded its staleness bound"
 
     writing = asyncio.create_task(keep_writing())
     try:
         await read_for(1.5)
-        assert answered
-        assert not refusals
+        assert served
+        assert not rejections
         await proxied.network.cut(both_ways([cut_off], [leader, other]))
         cut_s = time.monotonic()
         await read_for(4.0)
-        assert max(answered) < cut_s + TIGHT_MS / 1000 + 0.1, "served beyond the staleness bound"
-        assert refusals, "no read was rejected during the partition"
-        print(f"the first read was rejected {refusals[0] - cut_s:.2f} s after the partition began")
+        assert max(served) < cut_s + TIGHT_MS / 1000 + 0.1, "served beyond the staleness bound"
+        assert rejections, "no read was rejected during the partition"
+        print(
+            f"the first read was rejected {rejections[0] - cut_s:.2f} s after the partition began"
+        )
         await proxied.network.heal()
-        await caught_up(mail, cut_off)
+        await wait_until_caught_up(mail, cut_off)
         healed_s = time.monotonic()
         await read_for(1.0)
-        assert max(answered) > healed_s
+        assert max(served) > healed_s
     finally:
         writing.cancel()
         await asyncio.wait([writing])

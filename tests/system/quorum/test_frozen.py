@@ -24,15 +24,15 @@ from tests.system.quorum.cells import (
     SESSION,
     SHARD,
     STRONGER,
-    at,
-    committed,
+    assert_committed,
+    assert_rejected,
+    connect_to_node,
     count,
     leader_and_others,
-    only_at,
+    pin_to,
     read,
-    refused,
-    short,
-    until_met,
+    wait_until_level_met,
+    with_short_deadline,
     write,
 )
 from tests.system.quorum.level_faults import frozen
@@ -57,48 +57,50 @@ async def test_a_leader_that_is_stopped_and_continued(
     """
     for _ in range(ROUNDS):
         leader, _ = await leader_and_others(cluster)
-        async with only_at(cluster, leader) as awakened:
-            await read(awakened, LOCAL)  # Connect before the freeze.
+        async with connect_to_node(cluster, leader) as resumed:
+            await read(resumed, LOCAL)  # Connect before the freeze.
             with frozen(cluster.pid_of(leader)):
                 for args in QUORUM:
-                    await committed(mail, args)
+                    await assert_committed(mail, args)
                 for args in STRONGER:
-                    await refused(write(mail, **short(args)), *NO_COMMIT, LevelNotMetError)
+                    await assert_rejected(
+                        write(mail, **with_short_deadline(args)), *NO_COMMIT, LevelNotMetError
+                    )
                 for args in (LINEARIZABLE, OF_ONE, OF_MAJORITY, SESSION, BOUNDED, LOCAL):
                     await read(mail, args)
                 newest = await count(mail, LINEARIZABLE)
                 await asyncio.sleep(TIGHT["max_staleness_ms"] / 1000)
-            await awakened_shows(mail, leader, newest)
-            stale = [awakened_takes(awakened, args) for args in (*QUORUM, ACCEPTED)]
+            await assert_no_stale_reads(mail, leader, newest)
+            stale = [assert_no_stale_write(resumed, args) for args in (*QUORUM, ACCEPTED)]
             await asyncio.gather(*stale)
         await cluster.wait_ready()
         for args in STRONGER:
-            await until_met(mail, args)
+            await wait_until_level_met(mail, args)
 
 
-async def awakened_shows(mail: AsyncClient, node: int, newest: int) -> None:
+async def assert_no_stale_reads(mail: AsyncClient, node: int, newest: int) -> None:
     """Assert that the node serves LINEARIZABLE, SESSION and BOUNDED reads up to date or not at
     all.
     """
 
-    async def shows(args: Any) -> None:
+    async def check_level(args: Any) -> None:
         for _ in range(READS):
             try:
-                shown = await count(mail, at(node, args))
+                total = await count(mail, pin_to(node, args))
             except (*NO_QUORUM, errors.NotLeaderError, errors.ReplicaLaggingError):
                 continue
-            assert shown >= newest, f"{args} returned {shown} of {newest} messages"
+            assert total >= newest, f"{args} returned {total} of {newest} messages"
 
-    await asyncio.gather(*(shows(args) for args in (LINEARIZABLE, SESSION, TIGHT)))
+    await asyncio.gather(*(check_level(args) for args in (LINEARIZABLE, SESSION, TIGHT)))
 
 
-async def awakened_takes(awakened: AsyncClient, args: Any) -> None:
+async def assert_no_stale_write(resumed: AsyncClient, args: Any) -> None:
     """Assert that the former leader forwards a write to the new leader or rejects it."""
     try:
-        receipt = await awakened.deliver(b"late", to=[ALICE], **short(args))
+        receipt = await resumed.deliver(b"late", to=[ALICE], **with_short_deadline(args))
     except (*NO_COMMIT, errors.NotLeaderError):
         return
-    assert await awakened.wait_committed(ALICE, receipt.request_id) or args is ACCEPTED
+    assert await resumed.wait_committed(ALICE, receipt.request_id) or args is ACCEPTED
 
 
 async def test_reads_through_an_election(cluster: LocalCluster, mail: AsyncClient) -> None:
@@ -126,7 +128,7 @@ async def test_reads_with_a_majority_down(cluster: LocalCluster, mail: AsyncClie
     """The last running replica keeps serving LOCAL and SESSION reads with its latest data."""
     leader, others = await leader_and_others(cluster)
     newest = (await write(mail)).served.index
-    await read(mail, at(others[1], SESSION))  # This replica now has the write.
+    await read(mail, pin_to(others[1], SESSION))  # This replica now has the write.
     cluster.kill(leader)
     cluster.kill(others[0])
     end_s, reads = time.monotonic() + 4.0, 0

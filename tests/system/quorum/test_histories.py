@@ -8,7 +8,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from tests.system.faults.checker import Broken
+from tests.system.faults.checker import ViolationKind
 from tests.system.faults.network import ProxiedCluster
 from tests.system.quorum import level_faults, rows
 from tests.system.quorum.level_faults import FAULTS, Fault
@@ -19,21 +19,23 @@ from mailraft.client import Consistency
 pytestmark = [pytest.mark.timeout(400), pytest.mark.slow]
 
 # This minimum is per level and run, so the five runs check 20,000 reads of each level.
-ANSWERED_MIN = 4_000
+READS_MIN = 4_000
 RUN_DEADLINE_S = 270.0
 
 
-async def under(cluster: ProxiedCluster, fault: Fault, answered: int, seed: int) -> Verdict:
+async def run_under_fault(
+    cluster: ProxiedCluster, fault: Fault, min_reads: int, seed: int
+) -> Verdict:
     """Run the workload and repeat the fault until every level has served enough reads."""
     async with LevelLoad(cluster, seed=seed) as load:
-        await load.more(500)
-        load.count_from_here()
+        await load.wait_for_more(500)
+        load.reset_counters()
         with load.history.fault():
             times = await level_faults.repeat(
-                fault, cluster, lambda: load.fewest >= answered, RUN_DEADLINE_S
+                fault, cluster, lambda: load.min_served >= min_reads, RUN_DEADLINE_S
             )
         verdict = await load.verdict()
-    rows.note(f"{fault.__name__.replace('_', ' ')}, {times} times", verdict)
+    rows.add_row(f"{fault.__name__.replace('_', ' ')}, {times} times", verdict)
     return verdict
 
 
@@ -45,20 +47,20 @@ async def test_every_level_keeps_its_promise(proxied: ProxiedCluster, fault: Fau
     after what it has read. BOUNDED reads stay within the bound, and LOCAL reads return a prefix.
     Reported ages and completeness flags are true.
     """
-    verdict = await under(proxied, fault, ANSWERED_MIN, seed=10 + FAULTS.index(fault))
+    verdict = await run_under_fault(proxied, fault, READS_MIN, seed=10 + FAULTS.index(fault))
     assert not verdict.violations, verdict.violations[:3]
 
 
 @pytest.mark.parametrize(
     ("mutant", "level", "broken"),
     [
-        ("linearizable_as_local", Consistency.LINEARIZABLE, {Broken.STALE}),
-        ("bounded_as_local", Consistency.BOUNDED, {Broken.STALE}),
-        ("always_complete", Consistency.QUORUM, {Broken.STALE}),
+        ("linearizable_as_local", Consistency.LINEARIZABLE, {ViolationKind.STALE}),
+        ("bounded_as_local", Consistency.BOUNDED, {ViolationKind.STALE}),
+        ("always_complete", Consistency.QUORUM, {ViolationKind.STALE}),
         (
             "session_without_token",
             Consistency.SESSION,
-            {Broken.READ_YOUR_WRITES, Broken.MONOTONIC_READS},
+            {ViolationKind.READ_YOUR_WRITES, ViolationKind.MONOTONIC_READS},
         ),
     ],
 )
@@ -67,16 +69,16 @@ async def test_a_level_that_is_served_as_a_weaker_one(
     monkeypatch: pytest.MonkeyPatch,
     mutant: str,
     level: Consistency,
-    broken: set[Broken],
+    broken: set[ViolationKind],
 ) -> None:
     """The checker reports violations for the weakened consistency level and for no other."""
-    folder = tmp_path / "cluster"
+    directory = tmp_path / "cluster"
     async with (
-        level_faults.mutated(mutant, folder, monkeypatch) as cluster,
+        level_faults.mutant_cluster(mutant, directory, monkeypatch) as cluster,
         LevelLoad(cluster) as load,
     ):
-        await load.more(300)
+        await load.wait_for_more(300)
         await level_faults.follower_cut_off(cluster)
         verdict = await load.verdict()
-    assert {each.what for each in verdict.violations} == broken
+    assert {each.kind for each in verdict.violations} == broken
     assert all(f"{level!r}" in each.text for each in verdict.violations)

@@ -15,7 +15,7 @@ from tests.system.quorum.cells import (
     BOUNDED,
     LINEARIZABLE,
     LOCAL,
-    MAIL,
+    MESSAGE,
     NO_COMMIT,
     NO_QUORUM,
     OF_ALL,
@@ -25,12 +25,12 @@ from tests.system.quorum.cells import (
     SESSION,
     SHARD,
     STRONGER,
-    at,
-    committed,
+    assert_committed,
+    assert_rejected,
     count,
+    pin_to,
     read,
-    refused,
-    short,
+    with_short_deadline,
     write,
 )
 
@@ -54,9 +54,9 @@ async def kill(cluster: LocalCluster, *, followers: int) -> None:
 async def test_every_level_is_met_when_all_are_up(cluster: LocalCluster, mail: AsyncClient) -> None:
     """With all nodes up, every level is met and each response reports that."""
     for args in (*QUORUM, *STRONGER):
-        served = await committed(mail, args)
+        served = await assert_committed(mail, args)
         assert served.replicas == 3 or args in QUORUM
-    receipt = await mail.deliver(MAIL, to=[ALICE], **ACCEPTED)
+    receipt = await mail.deliver(MESSAGE, to=[ALICE], **ACCEPTED)
     served = receipt.recipients[0].served
     assert served.ack_met == Ack.ACCEPTED.value
     assert not served.committed
@@ -69,10 +69,10 @@ async def test_every_level_is_met_when_all_are_up(cluster: LocalCluster, mail: A
     assert (await read(mail, OF_MAJORITY)).complete
     await read(mail, SESSION)
     assert (await read(mail, BOUNDED)).age_ms <= BOUND_MS
-    there = at(cluster.nodes[0], LOCAL)
-    await read(mail, there)
+    pinned = pin_to(cluster.nodes[0], LOCAL)
+    await read(mail, pinned)
     await asyncio.sleep(0.2)
-    assert (await read(mail, there)).age_ms < 2_000, "the replica did not refresh its age"
+    assert (await read(mail, pinned)).age_ms < 2_000, "the replica did not refresh its age"
 
 
 @pytest.mark.usefixtures("mail")
@@ -98,16 +98,18 @@ async def test_with_one_down(cluster: LocalCluster, mail: AsyncClient) -> None:
     """With one node down, only levels that need all replicas are rejected, without any effect."""
     await kill(cluster, followers=1)
     for args in QUORUM:
-        await committed(mail, args)
-    receipt = await mail.deliver(MAIL, to=[ALICE], **ACCEPTED)
+        await assert_committed(mail, args)
+    receipt = await mail.deliver(MESSAGE, to=[ALICE], **ACCEPTED)
     assert await mail.wait_committed(ALICE, receipt.request_id)
     before = await count(mail, LINEARIZABLE)
     for args in STRONGER:
-        await refused(write(mail, **short(args)), errors.QuorumUnavailableError)
+        await assert_rejected(
+            write(mail, **with_short_deadline(args)), errors.QuorumUnavailableError
+        )
     assert await count(mail, LINEARIZABLE) == before
     for args in (OF_ONE, OF_MAJORITY, SESSION, BOUNDED, LOCAL):
         await read(mail, args)
-    await refused(read(mail, short(OF_ALL)), errors.QuorumUnavailableError)
+    await assert_rejected(read(mail, with_short_deadline(OF_ALL)), errors.QuorumUnavailableError)
 
 
 async def test_with_the_leader_down(cluster: LocalCluster, mail: AsyncClient) -> None:
@@ -165,10 +167,12 @@ async def test_with_two_down(cluster: LocalCluster, mail: AsyncClient) -> None:
     assert not (await read(mail, OF_ONE)).complete
     assert (await read(mail, BOUNDED)).age_ms <= BOUND_MS
     for args in (*QUORUM, *STRONGER, ACCEPTED):
-        await refused(write(mail, **short(args)), *NO_COMMIT)
+        await assert_rejected(write(mail, **with_short_deadline(args)), *NO_COMMIT)
     for level in (LINEARIZABLE, OF_MAJORITY, OF_ALL):
-        await refused(read(mail, short(level)), *NO_QUORUM)
+        await assert_rejected(read(mail, with_short_deadline(level)), *NO_QUORUM)
     await asyncio.sleep(max(0.0, bounded_since_s + BOUND_MS / 1000 + 0.5 - time.monotonic()))
-    await refused(read(mail, short(BOUNDED)), *NO_QUORUM, errors.ReplicaLaggingError)
+    await assert_rejected(
+        read(mail, with_short_deadline(BOUNDED)), *NO_QUORUM, errors.ReplicaLaggingError
+    )
     served = await read(mail, LOCAL)
     assert served.age_ms >= BOUND_MS

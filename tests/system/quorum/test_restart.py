@@ -16,17 +16,17 @@ from tests.system.quorum.cells import (
     ACCEPTED,
     ALICE,
     LOCAL,
-    MAIL,
+    MESSAGE,
     QUORUM,
     SESSION,
     SHARD,
     STRONGER,
-    at,
     connected,
     leader_and_others,
+    pin_to,
     write,
 )
-from tests.system.quorum.level_faults import mutated
+from tests.system.quorum.level_faults import mutant_cluster
 
 from mailraft.client import AsyncClient, LevelNotMetError, errors
 from mailraft.client.session import Session
@@ -40,17 +40,17 @@ VOTERS = 3
 CUT_OFF_S = 2.0
 
 
-def on_disk(cluster: LocalCluster) -> dict[int, int]:
+def read_last_indexes(cluster: LocalCluster) -> dict[int, int]:
     """Return the last log index on each node's disk. The nodes must not be running."""
-    found: dict[int, int] = {}
+    last_indexes: dict[int, int] = {}
     for node in cluster.nodes:
-        folder = cluster.data_folder(node)
-        store = Store.open(folder, cluster_id=cluster.map.cluster_id, node=node)
+        directory = cluster.data_folder(node)
+        store = Store.open(directory, cluster_id=cluster.map.cluster_id, node=node)
         try:
-            found[node] = store.load(SHARD).last_index
+            last_indexes[node] = store.load(SHARD).last_index
         finally:
             store.close()
-    return found
+    return last_indexes
 
 
 async def highest_met(cluster: ProxiedCluster) -> Mapping[int, int]:
@@ -67,8 +67,8 @@ async def highest_met(cluster: ProxiedCluster) -> Mapping[int, int]:
             except (errors.QuorumUnavailableError, LevelNotMetError):
                 continue
             assert served.level_met == common_pb2.LEVEL_MET_YES
-            named = VOTERS if args in STRONGER else 2
-            highest[named] = max(highest[named], served.index)
+            required = VOTERS if args in STRONGER else 2
+            highest[required] = max(highest[required], served.index)
 
     async with connected(cluster) as mail:
         leader, others = await leader_and_others(cluster)
@@ -81,14 +81,15 @@ async def highest_met(cluster: ProxiedCluster) -> Mapping[int, int]:
     return highest
 
 
-def lacking(cluster: LocalCluster, highest: Mapping[int, int]) -> list[str]:
+def find_missing_copies(cluster: LocalCluster, highest: Mapping[int, int]) -> list[str]:
     """Kill all nodes and describe each acknowledged index that is on too few disks."""
     cluster.kill_all_nodes()
-    disks = on_disk(cluster)
+    disks = read_last_indexes(cluster)
     return [
-        f"{index} is on {there} disks, not {named}: {disks}"
-        for named, index in highest.items()  # tidy: a plain dict
-        if (there := sum(last >= index for last in disks.values())) < named  # tidy: a plain dict
+        f"{index} is on {copies} disks, not {required}: {disks}"
+        for required, index in highest.items()  # tidy: a plain dict
+        if (copies := sum(last >= index for last in disks.values()))
+        < required  # tidy: a plain dict
     ]
 
 
@@ -96,16 +97,16 @@ async def test_writes_are_on_as_many_disks_as_their_level_requires(proxied: Prox
     """QUORUM writes are on two disks, and REPLICAS(3), EACH_ZONE and ALL writes are on all
     three.
     """
-    assert not lacking(proxied, await highest_met(proxied))
+    assert not find_missing_copies(proxied, await highest_met(proxied))
 
 
 async def test_level_that_does_not_wait_is_detected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The disk check detects a mutant that acknowledges writes without waiting for replicas."""
-    folder = tmp_path / "cluster"
-    async with mutated("levels_met_at_once", folder, monkeypatch) as cluster:
-        assert lacking(cluster, await highest_met(cluster))
+    directory = tmp_path / "cluster"
+    async with mutant_cluster("levels_met_at_once", directory, monkeypatch) as cluster:
+        assert find_missing_copies(cluster, await highest_met(cluster))
 
 
 async def test_a_session_and_its_writes_after_a_restart_of_all(
@@ -116,8 +117,8 @@ async def test_a_session_and_its_writes_after_a_restart_of_all(
     Another client with the token reads the session's writes at every replica, and each retried
     write returns its original result.
     """
-    written = [await mail.deliver(MAIL, to=[ALICE], **args) for args in (*QUORUM, *STRONGER)]
-    accepted = await mail.deliver(MAIL, to=[ALICE], **ACCEPTED)
+    written = [await mail.deliver(MESSAGE, to=[ALICE], **args) for args in (*QUORUM, *STRONGER)]
+    accepted = await mail.deliver(MESSAGE, to=[ALICE], **ACCEPTED)
     assert await mail.wait_committed(ALICE, accepted.request_id)
     token, total = mail.session.token, len(written) + 2
     cluster.kill_all_nodes()
@@ -129,16 +130,16 @@ async def test_a_session_and_its_writes_after_a_restart_of_all(
         cluster.router_address, certs=cluster.certs_folder, session=session
     ) as other:
         for node in cluster.nodes:
-            assert await shown(other, at(node, SESSION)) == total
-            assert await shown(other, at(node, LOCAL)) == total
+            assert await count_messages(other, pin_to(node, SESSION)) == total
+            assert await count_messages(other, pin_to(node, LOCAL)) == total
         for receipt, args in zip(written, (*QUORUM, *STRONGER), strict=True):
-            again = await other.deliver(MAIL, to=[ALICE], request_id=receipt.request_id, **args)
+            again = await other.deliver(MESSAGE, to=[ALICE], request_id=receipt.request_id, **args)
             assert again.recipients[0].message_id == receipt.recipients[0].message_id
             assert again.recipients[0].served.level_met == common_pb2.LEVEL_MET_YES
-        assert await shown(other, SESSION) == total
+        assert await count_messages(other, SESSION) == total
 
 
-async def shown(mail: AsyncClient, args: Any) -> int:
+async def count_messages(mail: AsyncClient, args: Any) -> int:
     """Return the number of messages in INBOX, retrying while the replica lags."""
     async with asyncio.timeout(10):
         while True:

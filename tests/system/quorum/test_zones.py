@@ -13,13 +13,13 @@ from tests.system.quorum.cells import (
     LOCAL,
     OF_MAJORITY,
     SESSION,
-    committed,
+    assert_committed,
+    assert_rejected,
     connected,
     leader_and_others,
     read,
-    refused,
-    short,
-    until_met,
+    wait_until_level_met,
+    with_short_deadline,
     write,
 )
 
@@ -61,25 +61,25 @@ def zoned_map() -> cluster_pb2.ClusterMap:
         )
         for number, port in zip(ZONES, ports.choose(len(ZONES)), strict=True)
     ]
-    made = mapfile.make(nodes, 1)
-    del made.shards[0].replicas[:]
+    cluster_map = mapfile.make(nodes, 1)
+    del cluster_map.shards[0].replicas[:]
     for number in ZONES:
-        made.shards[0].replicas.add(
+        cluster_map.shards[0].replicas.add(
             replica_id=replica_id(number, mapfile.FIRST_INCARNATION),
             node_id=number,
             role=cluster_pb2.REPLICA_ROLE_VOTER,
         )
-    return made
+    return cluster_map
 
 
 @pytest.fixture
 async def zoned(tmp_path: Path) -> AsyncIterator[LocalCluster]:
     """Yield a ready cluster of five nodes and a router."""
-    folder = tmp_path / "cluster"
+    directory = tmp_path / "cluster"
     for number in ZONES:  # A node without a data directory would not be started.
-        (folder / f"n{number}" / "data").mkdir(parents=True)
-    mapfile.save(folder / "map.json", zoned_map())
-    async with LocalCluster(folder, LocalOptions()) as running:
+        (directory / f"n{number}" / "data").mkdir(parents=True)
+    mapfile.save(directory / "map.json", zoned_map())
+    async with LocalCluster(directory, LocalOptions()) as running:
         await running.wait_ready()
         yield running
 
@@ -97,8 +97,10 @@ async def missing_zones(mail: AsyncClient) -> list[str]:
     A delivery result has no error details, so it names the zones in its message.
     """
     unavailable = errors.QuorumUnavailableError
-    delivery = await refused(write(mail, **short(EACH_ZONE)), unavailable)
-    other = await refused(mail.create_mailbox(ALICE, "Sent", **short(EACH_ZONE)), unavailable)
+    delivery = await assert_rejected(write(mail, **with_short_deadline(EACH_ZONE)), unavailable)
+    other = await assert_rejected(
+        mail.create_mailbox(ALICE, "Sent", **with_short_deadline(EACH_ZONE)), unavailable
+    )
     assert isinstance(other.detail, error_pb2.QuorumUnavailable)
     zones = list(other.detail.missing_zones)
     assert f"no replica is reachable in zone {', '.join(zones)}" in delivery.message
@@ -114,29 +116,33 @@ async def test_each_zone_is_rejected_when_a_zone_is_down(
     """
     _, others = await leader_and_others(zoned)
     for args in (EACH_ZONE, ALL, replicas(4), replicas(5)):
-        await committed(mail, args)
+        await assert_committed(mail, args)
 
     shared = next(node for node in others if ZONES[node] != "west")
     zoned.kill(shared)
-    assert (await committed(mail, EACH_ZONE)).replicas >= 3
-    await committed(mail, replicas(4))
+    assert (await assert_committed(mail, EACH_ZONE)).replicas >= 3
+    await assert_committed(mail, replicas(4))
     for args in (ALL, replicas(5)):
-        await refused(write(mail, **short(args)), errors.QuorumUnavailableError)
+        await assert_rejected(
+            write(mail, **with_short_deadline(args)), errors.QuorumUnavailableError
+        )
     await read(mail, quorum(4))
-    await refused(read(mail, short(quorum(5))), errors.QuorumUnavailableError)
+    await assert_rejected(read(mail, with_short_deadline(quorum(5))), errors.QuorumUnavailableError)
 
     neighbour = next(node for node in ZONES if ZONES[node] == ZONES[shared] and node != shared)
     zoned.kill(neighbour)  # Now a whole zone is down, possibly with the leader.
-    await committed(mail, replicas(3))
+    await assert_committed(mail, replicas(3))
     assert await missing_zones(mail) == [ZONES[shared]]
     for args in (LINEARIZABLE, OF_MAJORITY, SESSION, LOCAL):
         await read(mail, args)
-    await refused(write(mail, **short(replicas(4))), errors.QuorumUnavailableError)
+    await assert_rejected(
+        write(mail, **with_short_deadline(replicas(4))), errors.QuorumUnavailableError
+    )
 
     zoned.start(shared)
-    await until_met(mail, EACH_ZONE)
+    await wait_until_level_met(mail, EACH_ZONE)
     zoned.start(neighbour)
-    await until_met(mail, ALL)
+    await wait_until_level_met(mail, ALL)
 
 
 async def test_each_zone_is_rejected_when_a_single_node_zone_is_down(
@@ -147,7 +153,7 @@ async def test_each_zone_is_rejected_when_a_single_node_zone_is_down(
     """
     [alone] = [node for node in ZONES if ZONES[node] == "west"]
     zoned.kill(alone)
-    await committed(mail, replicas(4))
+    await assert_committed(mail, replicas(4))
     assert await missing_zones(mail) == ["west"]
     zoned.start(alone)
-    await until_met(mail, EACH_ZONE)
+    await wait_until_level_met(mail, EACH_ZONE)

@@ -17,13 +17,13 @@ from mailraft.client import NewMessage, Receipt, Recipient
 from mailraft.v1 import common_pb2, delivery_pb2, mailbox_pb2, message_service_pb2
 from mailraft.wire import tokens
 
-SHOWN, CHARS = 6, 60  # Transcripts truncate lists and values to these lengths.
+LIST_ITEMS_MAX, CHARS = 6, 60  # Transcripts truncate lists and values to these lengths.
 # Most client methods do not return the account state, which is recorded in the session.
 _STATELESS = d.State((0, 0), 0)
-_NO_STATE = tokens.encode_state(tokens.State(0, 0, 0))
+_NO_STATE = tokens.encode_state(tokens.StateToken(0, 0, 0))
 
 
-class Asked(NamedTuple):
+class ClientCall(NamedTuple):
     """A method name and its arguments, valid for both AsyncClient and Client."""
 
     method: str
@@ -31,38 +31,38 @@ class Asked(NamedTuple):
     options: Mapping[str, Any]
 
     def __str__(self) -> str:
-        told = [_short(each) for each in self.arguments]
+        parts = [_abbreviate(each) for each in self.arguments]
         options = self.options.items()
-        told += [f"{name}={_short(each)}" for name, each in options if each not in ("", None)]
-        return f"{self.method}({', '.join(told)})"
+        parts += [f"{name}={_abbreviate(each)}" for name, each in options if each not in ("", None)]
+        return f"{self.method}({', '.join(parts)})"
 
 
-def asked(call: d.Call) -> Asked:
+def to_client_call(call: d.Call) -> ClientCall:
     """Return the client call that corresponds to a model call."""
     match call:
         case d.CreateAccount():
-            return Asked("create_account", (call.account,), {"max_bytes": call.quota_bytes})
+            return ClientCall("create_account", (call.account,), {"max_bytes": call.quota_bytes})
         case d.SetQuota():
-            return Asked("update_account", (call.account,), {"max_bytes": call.quota_bytes})
+            return ClientCall("update_account", (call.account,), {"max_bytes": call.quota_bytes})
         case d.DeleteAccount():
-            return Asked("delete_account", (call.account,), {"force": call.force})
+            return ClientCall("delete_account", (call.account,), {"force": call.force})
         case d.CreateMailbox() | d.UpdateMailbox() | d.DeleteMailbox():
-            return _of_mailbox(call)
+            return _mailbox_call(call)
         case d.Deliver() | d.Append():
-            return _incoming(call)
+            return _delivery_call(call)
         case d.Undelete():
             return _undelete(call)
         case _:
             return _change(call)
 
 
-def answer(result: Any) -> d.Done | d.Refusal:
+def to_outcome(result: Any) -> d.Done | d.Refusal:
     """Convert the return value of a client method into a model outcome."""
     match result:
         case d.Refusal():
             return result
         case Receipt():
-            done = grpc_outcomes.delivered(result.recipients)
+            done = grpc_outcomes.to_delivery_outcome(result.recipients)
             assert isinstance(done, d.Delivered)
             (one,) = done.each
             assert isinstance(one, d.Done)
@@ -71,67 +71,67 @@ def answer(result: Any) -> d.Done | d.Refusal:
             return d.Done(_STATELESS, mailbox=grpc_outcomes.mailbox_number(result.id))
         case Sequence():
             reply = delivery_pb2.AppendMessagesResponse(state=_NO_STATE, messages=result)
-            return grpc_outcomes.outcome(reply)
+            return grpc_outcomes.to_outcome(reply)
         case _ if hasattr(result, "served"):
-            done = grpc_outcomes.outcome(result)
+            done = grpc_outcomes.to_outcome(result)
             return replace(done, rest=1) if getattr(result, "more", False) else done
         case _:
             return d.Done(_STATELESS)
 
 
-def _of_mailbox(call: d.CreateMailbox | d.UpdateMailbox | d.DeleteMailbox) -> Asked:
+def _mailbox_call(call: d.CreateMailbox | d.UpdateMailbox | d.DeleteMailbox) -> ClientCall:
     match call:
         case d.CreateMailbox():
             options: dict[str, Any] = {"parent_id": mailbox_id(call.parent)}
-            return Asked("create_mailbox", (call.account, call.name), options)
+            return ClientCall("create_mailbox", (call.account, call.name), options)
         case d.DeleteMailbox():
             options = {"force": call.force}
-            return Asked("delete_mailbox", (call.account, mailbox_id(call.mailbox)), options)
+            return ClientCall("delete_mailbox", (call.account, mailbox_id(call.mailbox)), options)
         case d.UpdateMailbox():
             options = {} if call.name is None else {"name": call.name}
             if call.parent is not None:
                 options["parent_id"] = mailbox_id(call.parent)
-            return Asked("update_mailbox", (call.account, mailbox_id(call.mailbox)), options)
+            return ClientCall("update_mailbox", (call.account, mailbox_id(call.mailbox)), options)
 
 
-def _incoming(call: d.Deliver | d.Append) -> Asked:
+def _delivery_call(call: d.Deliver | d.Append) -> ClientCall:
     if isinstance(call, d.Deliver):
         (to,) = call.to
         boxes = [mailbox_id(box) for box in to.mailboxes]
         recipient = Recipient(to.account, boxes, to.keywords)
         when = _time(call.received_ms)
-        return Asked("deliver", (call.raw, [recipient]), {"internal_time": when})
+        return ClientCall("deliver", (call.raw, [recipient]), {"internal_time": when})
     messages = [
         NewMessage(item.raw, item.keywords, _time(item.received_ms), item.deleted)
         for item in call.items
     ]
     (boxes_of_all,) = {item.mailboxes for item in call.items}
     (box,) = boxes_of_all
-    return Asked("append", (call.account, messages, mailbox_id(box)), {})
+    return ClientCall("append", (call.account, messages, mailbox_id(box)), {})
 
 
-def _undelete(call: d.Undelete) -> Asked:
+def _undelete(call: d.Undelete) -> ClientCall:
     chosen: Any = message_ids(call.ids)
     if not call.ids:
         chosen = message_service_pb2.ExpungedSince(
             mailbox_id=mailbox_id(call.mailbox), from_ms=call.since_ms
         )
     to = mailbox_id(call.target) if call.target else None
-    return Asked("undelete_messages", (call.account, chosen), {"to": to})
+    return ClientCall("undelete_messages", (call.account, chosen), {"to": to})
 
 
-def _change(call: d.Call) -> Asked:
+def _change(call: d.Call) -> ClientCall:
     assert isinstance(call, d.ModifyKeywords | d.UpdateMemberships | d.Move | d.Copy | d.Expunge), (
         call
     )
-    which: Any = message_ids(call.which.ids)
+    selector: Any = message_ids(call.which.ids)
     if call.which.mailbox:
-        which = common_pb2.UidSet(
+        selector = common_pb2.UidSet(
             mailbox_id=mailbox_id(call.which.mailbox),
             uid_validity=call.which.uid_validity,
             ranges=[uid for pair in call.which.uids for uid in pair],
         )
-    chosen = (call.account, which)
+    chosen = (call.account, selector)
     match call:
         case d.ModifyKeywords():
             options: dict[str, Any] = {
@@ -141,7 +141,7 @@ def _change(call: d.Call) -> Asked:
                 "unchanged_since": call.unchanged_since,
                 "deleted": call.deleted,
             }
-            return Asked("modify_keywords", chosen, _given(options))
+            return ClientCall("modify_keywords", chosen, _drop_defaults(options))
         case d.UpdateMemberships():
             options = {
                 "add": [mailbox_id(box) for box in call.add],
@@ -149,18 +149,24 @@ def _change(call: d.Call) -> Asked:
                 "deleted": {mailbox_id(box): flag for box, flag in call.deleted},
                 "unchanged_since": call.unchanged_since,
             }
-            return Asked("update_memberships", chosen, _given(options))
+            return ClientCall("update_memberships", chosen, _drop_defaults(options))
         case d.Move():
             options = {"source": mailbox_id(call.source)}
-            return Asked("move_messages", (*chosen, mailbox_id(call.target)), _given(options))
+            return ClientCall(
+                "move_messages", (*chosen, mailbox_id(call.target)), _drop_defaults(options)
+            )
         case d.Copy():
             options = {"duplicate": call.duplicate}
-            return Asked("copy_messages", (*chosen, mailbox_id(call.target)), _given(options))
+            return ClientCall(
+                "copy_messages", (*chosen, mailbox_id(call.target)), _drop_defaults(options)
+            )
         case d.Expunge():
-            return Asked("expunge_messages", chosen, _given({"only_deleted": call.only_deleted}))
+            return ClientCall(
+                "expunge_messages", chosen, _drop_defaults({"only_deleted": call.only_deleted})
+            )
 
 
-def _given(options: dict[str, Any]) -> dict[str, Any]:
+def _drop_defaults(options: dict[str, Any]) -> dict[str, Any]:
     """Drop the options that have no effect. An empty `replace` stays, as it clears all keywords."""
     return {
         name: value
@@ -173,19 +179,19 @@ def _time(received_ms: int) -> datetime | None:
     return datetime.fromtimestamp(received_ms / 1000, UTC) if received_ms else None
 
 
-def _short(value: object) -> str:
+def _abbreviate(value: object) -> str:
     match value:
         case IntEnum():
             return value.name
         case datetime():
             return f"{value:%H:%M:%S}"
         case Recipient():
-            return f"{value.account_id}: {_short(value.mailboxes)}"
+            return f"{value.account_id}: {_abbreviate(value.mailboxes)}"
         case Message():
             return "{" + " ".join(str(value).split()) + "}"
         case list() | tuple():
-            more = f", ... {len(value)} in total" if len(value) > SHOWN else ""
-            return f"[{', '.join(map(_short, value[:SHOWN]))}{more}]"
+            more = f", ... {len(value)} in total" if len(value) > LIST_ITEMS_MAX else ""
+            return f"[{', '.join(map(_abbreviate, value[:LIST_ITEMS_MAX]))}{more}]"
         case _:
             text = repr(value)
             return text if len(text) < CHARS else text[: CHARS - 3] + "..."

@@ -7,7 +7,7 @@ from random import Random
 
 import mailbox_driver as d
 from grpc_requests import mailbox_id
-from mail_model import INBOX, Account, Mail
+from mail_model import INBOX, ModelAccount, ModelMessage
 
 WORDS = ("$seen", "$flagged", "work", "later")
 NAMES = ("Archive", "Lists", "Trash", "Work")
@@ -36,79 +36,79 @@ _WEIGHTS = {
 }
 
 
-class Chooser:
+class CallGenerator:
     """A generator of random calls for one account.
 
     `uid_validity` maps mailbox IDs to the values that the server reported, which the model cannot
     predict.
     """
 
-    def __init__(self, account: str, chance: Random, uid_validity: Mapping[str, int]) -> None:
-        self.account, self.chance, self._uid_validity = account, chance, uid_validity
+    def __init__(self, account: str, rng: Random, uid_validity: Mapping[str, int]) -> None:
+        self.account, self.rng, self._uid_validity = account, rng, uid_validity
         self._number = 0
 
-    def next(self, there: Account) -> d.Call:
+    def next(self, model: ModelAccount) -> d.Call:
         """Return a random call that usually has an effect."""
-        if len(there.mails) < 3:
+        if len(model.messages) < 3:
             kinds = ["deliver"]
         else:
-            kinds = self.chance.choices(list(_WEIGHTS), list(_WEIGHTS.values()))
-        if kinds[0] in {"deliver", "append", "copy"} and len(there.mails) > MAILS_MAX:
+            kinds = self.rng.choices(list(_WEIGHTS), list(_WEIGHTS.values()))
+        if kinds[0] in {"deliver", "append", "copy"} and len(model.messages) > MAILS_MAX:
             kinds = ["expunge"]
-        call: d.Call = getattr(self, kinds[0])(there)
+        call: d.Call = getattr(self, kinds[0])(model)
         return call
 
-    def fill(self, there: Account) -> list[d.Call]:
+    def fill(self, model: ModelAccount) -> list[d.Call]:
         """Return calls that build a mailbox too large to delete in one step, by repeated
         copying.
         """
-        box = str(there.next_box)
+        box = str(model.next_box)
         items = tuple(d.Item(self.raw(), mailboxes=(box,)) for _ in range(BATCH))
         calls: list[d.Call] = [
             d.CreateMailbox(self.account, "Large"),
             d.Append(self.account, items),
         ]
-        first, count = there.next_mail, BATCH
+        first, count = model.next_message, BATCH
         while count < LARGE:
             more = min(count, LARGE - count, BY_IDS_MAX)
             ids = tuple(str(first + number) for number in range(more))
             calls.append(d.Copy(self.account, d.Which(ids), box, duplicate=True))
             count += more
         last = first + count
-        linked = tuple(str(last - 1 - number) for number in range(self.chance.randrange(1, 300)))
+        linked = tuple(str(last - 1 - number) for number in range(self.rng.randrange(1, 300)))
         calls.append(d.Copy(self.account, d.Which(linked), INBOX))
         return calls
 
     def raw(self) -> bytes:
         """Return a small message that is unique within this account."""
         self._number += 1
-        who = self.chance.choice(("ann", "bob", "cy"))
-        day = self.chance.randrange(1, 5)
+        who = self.rng.choice(("ann", "bob", "cy"))
+        day = self.rng.randrange(1, 5)
         return (
-            f"Subject: {self.chance.choice(('Re: ', ''))}topic {self.chance.randrange(5)}\r\n"
-            f"From: {who}@example.org\r\nTo: {self.chance.choice(NAMES)} <x@example.org>\r\n"
+            f"Subject: {self.rng.choice(('Re: ', ''))}topic {self.rng.randrange(5)}\r\n"
+            f"From: {who}@example.org\r\nTo: {self.rng.choice(NAMES)} <x@example.org>\r\n"
             f"Date: {day} Jan 2024 10:00:00 +0000\r\n\r\n{self._number} of {self.account}\r\n"
         ).encode()
 
     # ---- call types ------------------------------------------------------------------------------
 
-    def deliver(self, there: Account) -> d.Call:
-        boxes = tuple(self.some(list(there.boxes), 2)) if self.chance.random() < 0.3 else ()
-        to = d.To(self.account, boxes, self._words() if self.chance.random() < 0.3 else ())
-        return d.Deliver(self.raw(), (to,), received_ms=self.chance.choice(TIMES_MS))
+    def deliver(self, model: ModelAccount) -> d.Call:
+        boxes = tuple(self.sample(list(model.boxes), 2)) if self.rng.random() < 0.3 else ()
+        to = d.To(self.account, boxes, self._words() if self.rng.random() < 0.3 else ())
+        return d.Deliver(self.raw(), (to,), received_ms=self.rng.choice(TIMES_MS))
 
-    def append(self, there: Account) -> d.Call:
-        boxes = (self.box(there),)
+    def append(self, model: ModelAccount) -> d.Call:
+        boxes = (self.box(model),)
         items = [
-            d.Item(self.raw(), "", boxes, self._words(), self.chance.choice(TIMES_MS))
-            for _ in range(self.chance.randrange(1, 5))
+            d.Item(self.raw(), "", boxes, self._words(), self.rng.choice(TIMES_MS))
+            for _ in range(self.rng.randrange(1, 5))
         ]
         return d.Append(self.account, tuple(items))
 
-    def modify(self, there: Account) -> d.Call:
-        which, words = self.which(there), self._words()
-        deleted = self.chance.choice((None, True, False)) if which.mailbox else None
-        match self.chance.randrange(3):
+    def modify(self, model: ModelAccount) -> d.Call:
+        which, words = self.which(model), self._words()
+        deleted = self.rng.choice((None, True, False)) if which.mailbox else None
+        match self.rng.randrange(3):
             case 0:
                 return d.ModifyKeywords(self.account, which, add=words, deleted=deleted)
             case 1:
@@ -116,85 +116,85 @@ class Chooser:
             case _:
                 return d.ModifyKeywords(self.account, which, replace=words, deleted=deleted)
 
-    def move(self, there: Account) -> d.Call:
-        which = self.which(there)
-        source = "" if which.mailbox else self._home(there, which)
-        others = [box for box in there.boxes if box != (which.mailbox or source)]
-        target = self.chance.choice(others) if others else self.box(there)
+    def move(self, model: ModelAccount) -> d.Call:
+        which = self.which(model)
+        source = "" if which.mailbox else self._choose_source(model, which)
+        others = [box for box in model.boxes if box != (which.mailbox or source)]
+        target = self.rng.choice(others) if others else self.box(model)
         return d.Move(self.account, which, target, source)
 
-    def copy(self, there: Account) -> d.Call:
-        which, to = self.which(there), self.box(there)
-        return d.Copy(self.account, which, to, duplicate=self.chance.random() < 0.2)
+    def copy(self, model: ModelAccount) -> d.Call:
+        which, to = self.which(model), self.box(model)
+        return d.Copy(self.account, which, to, duplicate=self.rng.random() < 0.2)
 
-    def place(self, there: Account) -> d.Call:
-        boxes = self.some(list(there.boxes), 3)
+    def place(self, model: ModelAccount) -> d.Call:
+        boxes = self.sample(list(model.boxes), 3)
         add, remove, marked = tuple(boxes[:1]), tuple(boxes[1:2]), tuple(boxes[2:])
-        marks = tuple((box, self.chance.random() < 0.5) for box in (*marked, *add))
-        return d.UpdateMemberships(self.account, self.which(there), add, remove, marks)
+        marks = tuple((box, self.rng.random() < 0.5) for box in (*marked, *add))
+        return d.UpdateMemberships(self.account, self.which(model), add, remove, marks)
 
-    def expunge(self, there: Account) -> d.Call:
-        which = self.which(there)
-        only_deleted = bool(which.mailbox) and self.chance.random() < 0.5
+    def expunge(self, model: ModelAccount) -> d.Call:
+        which = self.which(model)
+        only_deleted = bool(which.mailbox) and self.rng.random() < 0.5
         return d.Expunge(self.account, which, only_deleted=only_deleted)
 
-    def undelete(self, there: Account) -> d.Call:
-        kept = list(there.kept)
-        to = self.box(there) if self.chance.random() < 0.3 else ""
-        if self.chance.random() < 0.5 or not kept:
+    def undelete(self, model: ModelAccount) -> d.Call:
+        kept = list(model.kept)
+        to = self.box(model) if self.rng.random() < 0.3 else ""
+        if self.rng.random() < 0.5 or not kept:
             return d.Undelete(self.account, target=to)
-        if self.chance.random() < 0.5:
+        if self.rng.random() < 0.5:
             return d.Undelete(self.account, tuple(kept[-500:]), target=to)
-        return d.Undelete(self.account, tuple(self.some(kept, SOME)), target=to)
+        return d.Undelete(self.account, tuple(self.sample(kept, SOME)), target=to)
 
-    def make_box(self, there: Account) -> d.Call:
-        if len(there.boxes) >= BOXES_MAX:
-            return self.drop_box(there)
-        parent = self.chance.choice(("", "", *there.boxes))
-        return d.CreateMailbox(self.account, self.chance.choice(NAMES), parent)
+    def make_box(self, model: ModelAccount) -> d.Call:
+        if len(model.boxes) >= BOXES_MAX:
+            return self.drop_box(model)
+        parent = self.rng.choice(("", "", *model.boxes))
+        return d.CreateMailbox(self.account, self.rng.choice(NAMES), parent)
 
-    def change_box(self, there: Account) -> d.Call:
-        parent = self.chance.choice((None, "", *there.boxes))
-        return d.UpdateMailbox(self.account, self.box(there), self.chance.choice(NAMES), parent)
+    def change_box(self, model: ModelAccount) -> d.Call:
+        parent = self.rng.choice((None, "", *model.boxes))
+        return d.UpdateMailbox(self.account, self.box(model), self.rng.choice(NAMES), parent)
 
-    def drop_box(self, there: Account) -> d.Call:
-        large = max(there.boxes, key=lambda box: len(there.listed(box)) * (box != INBOX))
-        box = large if self.chance.random() < 0.5 else self.box(there)
-        return d.DeleteMailbox(self.account, box, force=self.chance.random() < 0.8)
+    def drop_box(self, model: ModelAccount) -> d.Call:
+        large = max(model.boxes, key=lambda box: len(model.listed(box)) * (box != INBOX))
+        box = large if self.rng.random() < 0.5 else self.box(model)
+        return d.DeleteMailbox(self.account, box, force=self.rng.random() < 0.8)
 
-    def set_quota(self, there: Account) -> d.Call:
-        room = there.used_bytes() + 200 * self.chance.randrange(10)
-        return d.SetQuota(self.account, self.chance.choice((0, 0, room)))
+    def set_quota(self, model: ModelAccount) -> d.Call:
+        quota_bytes = model.used_bytes() + 200 * self.rng.randrange(10)
+        return d.SetQuota(self.account, self.rng.choice((0, 0, quota_bytes)))
 
     # ---- call arguments --------------------------------------------------------------------------
 
-    def some(self, among: list[str], count: int) -> list[str]:
+    def sample(self, among: list[str], count: int) -> list[str]:
         """Return between one and `count` distinct random items."""
-        return self.chance.sample(among, min(len(among), self.chance.randrange(1, count + 1)))
+        return self.rng.sample(among, min(len(among), self.rng.randrange(1, count + 1)))
 
-    def box(self, there: Account) -> str:
+    def box(self, model: ModelAccount) -> str:
         """Return a random mailbox ID, which occasionally does not exist."""
-        if self.chance.random() < 0.02:
-            return str(there.next_box + 7)
-        return self.chance.choice(list(there.boxes))
+        if self.rng.random() < 0.02:
+            return str(model.next_box + 7)
+        return self.rng.choice(list(model.boxes))
 
-    def which(self, there: Account) -> d.Which:
+    def which(self, model: ModelAccount) -> d.Which:
         """Return a random message selector, either by IDs or by UIDs in a nonempty mailbox."""
-        mails: list[Mail] = list(there.mails.values())
-        chosen = self.chance.choice(mails)
-        box = self.chance.choice(list(chosen.places))
-        if self.chance.random() < 0.6:
-            ids = self.some([mail.id for mail in mails], SOME)
-            if self.chance.random() < 0.05:
-                ids.append(str(there.next_mail + 7))
+        mails: list[ModelMessage] = list(model.messages.values())
+        chosen = self.rng.choice(mails)
+        box = self.rng.choice(list(chosen.memberships))
+        if self.rng.random() < 0.6:
+            ids = self.sample([mail.id for mail in mails], SOME)
+            if self.rng.random() < 0.05:
+                ids.append(str(model.next_message + 7))
             return d.Which(ids=tuple(ids))
-        first = chosen.places[box].uid
-        pair = (first, first + self.chance.randrange(SOME))
+        first = chosen.memberships[box].uid
+        pair = (first, first + self.rng.randrange(SOME))
         return d.Which(mailbox=box, uids=(pair,), uid_validity=self._uid_validity[mailbox_id(box)])
 
-    def _home(self, there: Account, which: d.Which) -> str:
-        found = [there.mails[number] for number in which.ids if number in there.mails]
-        return self.chance.choice(list(found[0].places)) if found else INBOX
+    def _choose_source(self, model: ModelAccount, which: d.Which) -> str:
+        messages = [model.messages[number] for number in which.ids if number in model.messages]
+        return self.rng.choice(list(messages[0].memberships)) if messages else INBOX
 
     def _words(self) -> tuple[str, ...]:
-        return tuple(sorted(self.some(list(WORDS), 2)))
+        return tuple(sorted(self.sample(list(WORDS), 2)))

@@ -20,26 +20,26 @@ ACCOUNTS_MAX = 200  # A session remembers this many accounts, far more than are 
 
 
 # The latest state that a session has observed per account, and how. Its reads must not be older.
-Known = dict[str, tuple[int, str]]
+ObservedStates = dict[str, tuple[int, str]]
 
 
-class Door:
+class TrackedClient:
     """A named client together with the account states that its session has observed."""
 
-    def __init__(self, name: str, client: AsyncClient | Client, known: Known) -> None:
+    def __init__(self, name: str, client: AsyncClient | Client, known: ObservedStates) -> None:
         self.name, self.client, self.known = name, client, known
 
     async def call(self, method: str, *arguments: Any, **options: Any) -> Any:
         """Call a client method, in a thread if the client is synchronous."""
-        asked = getattr(self.client, method)
+        function = getattr(self.client, method)
         if isinstance(self.client, AsyncClient):
-            return await asked(*arguments, **options)
-        return await asyncio.to_thread(asked, *arguments, **options)
+            return await function(*arguments, **options)
+        return await asyncio.to_thread(function, *arguments, **options)
 
-    def learn(self, account: str, point: int, how: str) -> None:
+    def observe(self, account: str, point: int, source: str) -> None:
         """Record that a response or a watch event reported this account state."""
         if point > self.known.get(account, (0, ""))[0]:
-            self.known[account] = point, how
+            self.known[account] = point, source
 
     def forget(self, account: str) -> None:
         """Forget an account that is no longer used."""
@@ -47,9 +47,12 @@ class Door:
 
 
 @asynccontextmanager
-async def opened(
-    cluster: LocalCluster, name: str, session: Session | None = None, known: Known | None = None
-) -> AsyncIterator[list[Door]]:
+async def open_clients(
+    cluster: LocalCluster,
+    name: str,
+    session: Session | None = None,
+    known: ObservedStates | None = None,
+) -> AsyncIterator[list[TrackedClient]]:
     """Yield the three kinds of client, which share a new or the given session."""
     targets = [cluster.router_address, *map(cluster.address_of, cluster.nodes)]
     options: dict[str, Any] = {"certs": cluster.certs_folder, "deadline_s": DEADLINE_S}
@@ -60,9 +63,9 @@ async def opened(
     routed = AsyncClient(cluster.router_address, direct=False, **options)
     try:
         yield [
-            Door(f"{name} (direct)", direct, known),
-            Door(f"{name} (routed)", routed, known),
-            Door(f"{name} (Client)", plain, known),
+            TrackedClient(f"{name} (direct)", direct, known),
+            TrackedClient(f"{name} (routed)", routed, known),
+            TrackedClient(f"{name} (Client)", plain, known),
         ]
     finally:
         await direct.close()

@@ -6,16 +6,16 @@ import asyncio
 from contextlib import aclosing
 
 from tests.system.readers.doors import now_s
-from tests.system.readers.reading import Reader, Shown
+from tests.system.readers.reading import CheckedRead, CheckedReader
 from tests.system.readers.versions import (
-    EVER,
-    LIFE,
-    Box,
-    Mail,
-    Version,
+    POINT_MAX,
+    POINTS_PER_INCARNATION,
+    AccountVersion,
+    MailboxSnapshot,
+    MessageSnapshot,
     differences,
-    life_of,
-    plain,
+    incarnation_number,
+    strip_modseqs,
 )
 
 from mailraft.client import AsyncClient, ObjectType
@@ -23,74 +23,76 @@ from mailraft.v1 import change_pb2
 
 # A watch that has not reported the last change after this long is considered stuck.
 CAUGHT_UP_S = 60.0
-TRIES = 6
-ANOTHER = 0.05  # This is the probability of reopening a watch after an event.
+ATTEMPTS_MAX = 6
+REOPEN_PROBABILITY = 0.05  # This is the probability of reopening a watch after an event.
 
 
-class Follower:
+class AccountFollower:
     """A copy of an account that one client keeps current with list_changes."""
 
-    def __init__(self, reader: Reader) -> None:
+    def __init__(self, reader: CheckedReader) -> None:
         self.reader = reader
         self._state = ""
-        self._mails: dict[str, Mail] = {}
-        self._boxes: dict[str, Box] = {}
+        self._mails: dict[str, MessageSnapshot] = {}
+        self._boxes: dict[str, MailboxSnapshot] = {}
 
     async def follow(self) -> None:
         """Apply all changes up to the latest state and compare the copy with the model."""
-        life = self.reader.life
+        history = self.reader.history
         if not self._state:
             await self._begin()
             return
         touched: dict[tuple[int, str], bool] = {}  # The value says whether the object exists.
-        tries = 0
+        attempts = 0
         while True:
-            shown = await self._page()
-            if shown is None:
-                tries += 1
-                if life_of(life.point(self._state)) < life_of(life.versions.last.point):
+            result = await self._page()
+            if result is None:
+                attempts += 1
+                if incarnation_number(history.point(self._state)) < incarnation_number(
+                    history.versions.last.point
+                ):
                     self._state = ""  # The state belongs to an earlier incarnation.
-                if tries == TRIES or not self._state:
+                if attempts == ATTEMPTS_MAX or not self._state:
                     return
                 continue
-            reply, version = shown
+            reply, version = result
             for each in reply.changes:
-                told = [(number, True) for number in (*each.created, *each.updated)]
-                told += [(number, False) for number in each.destroyed]
-                touched.update({(each.type, number): there for number, there in told})
+                updates = [(number, True) for number in (*each.created, *each.updated)]
+                updates += [(number, False) for number in each.destroyed]
+                touched.update({(each.type, number): exists for number, exists in updates})
             self._state = reply.new_state
-            self._take(touched, version)
+            self._apply(touched, version)
             touched.clear()
             if not reply.more:
                 self._compare(version)
                 return
 
     async def _begin(self) -> None:
-        shown = await self.reader.read("list_messages", there=lambda _: True, page_size=1)
-        if shown is not None:
-            self._state = shown.reply.state
-            self._mails, self._boxes = dict(shown.version.mails), dict(shown.version.boxes)
+        result = await self.reader.read("list_messages", exists=lambda _: True, page_size=1)
+        if result is not None:
+            self._state = result.reply.state
+            self._mails, self._boxes = dict(result.version.mails), dict(result.version.boxes)
 
-    async def _page(self) -> Shown | None:
-        size = self.reader.chance.choice((1, 3, 10, 1000))
+    async def _page(self) -> CheckedRead | None:
+        size = self.reader.rng.choice((1, 3, 10, 1000))
         return await self.reader.read(
-            "list_changes", self._state, there=lambda _: True, page_size=size
+            "list_changes", self._state, exists=lambda _: True, page_size=size
         )
 
-    def _take(self, touched: dict[tuple[int, str], bool], version: Version) -> None:
+    def _apply(self, touched: dict[tuple[int, str], bool], version: AccountVersion) -> None:
         """Update the copy as a client would by fetching the changed objects at the response's
         state.
         """
-        for (kind, number), there in touched.items():
+        for (kind, number), exists in touched.items():
             if kind == ObjectType.MESSAGE:
                 self._mails.pop(number, None)
-                if there and number in version.mails:
+                if exists and number in version.mails:
                     self._mails[number] = version.mails[number]
             elif kind == ObjectType.MAILBOX:
                 self._boxes.pop(number, None)
-                if there and number in version.boxes:
+                if exists and number in version.boxes:
                     self._boxes[number] = version.boxes[number]
-                elif not there:
+                elif not exists:
                     self._drop(number)
 
     def _drop(self, box: str) -> None:
@@ -103,11 +105,11 @@ class Follower:
                 else:
                     del self._mails[number]
 
-    def _compare(self, version: Version) -> None:
-        mails, there = self._mails, version.mails
+    def _compare(self, version: AccountVersion) -> None:
+        mails, expected = self._mails, version.mails
         if not version.exact:
-            mails, there = plain(mails), plain(there)
-        wrong = list(differences(mails, there))
+            mails, expected = strip_modseqs(mails), strip_modseqs(expected)
+        wrong = list(differences(mails, expected))
         text = f"followed to {version.point}: {wrong}"
         self.reader.check("list_changes is complete (messages)", not wrong, text)
         boxes = self._boxes if version.exact else _counts(self._boxes)
@@ -117,14 +119,14 @@ class Follower:
         self._mails, self._boxes = dict(version.mails), dict(version.boxes)
 
 
-def _counts(boxes: dict[str, Box]) -> dict[str, Box]:
+def _counts(boxes: dict[str, MailboxSnapshot]) -> dict[str, MailboxSnapshot]:
     return {number: box._replace(highest_modseq=0) for number, box in boxes.items()}
 
 
-class BoxFollower:
+class MailboxFollower:
     """A copy of one mailbox's UIDs and flags that is kept current with list_mailbox_changes."""
 
-    def __init__(self, reader: Reader) -> None:
+    def __init__(self, reader: CheckedReader) -> None:
         self.reader = reader
         self._box = ""
         self._validity = 0
@@ -135,43 +137,43 @@ class BoxFollower:
         """Resynchronize the copy as an IMAP client does with QRESYNC, and compare it with the
         model.
         """
-        life, chance = self.reader.life, self.reader.chance
-        if not self._is_there(life.versions.last):
+        history, rng = self.reader.history, self.reader.rng
+        if not self._mailbox_exists(history.versions.last):
             self._begin()
-        tries = 0
+        attempts = 0
         while self._box:
-            shown = await self.reader.read(
+            result = await self.reader.read(
                 "list_mailbox_changes",
                 self._box,
                 self._validity,
                 self._modseq,
-                there=self._is_there,
-                page_size=chance.choice((1, 5, 1000)),
+                exists=self._mailbox_exists,
+                page_size=rng.choice((1, 5, 1000)),
             )
-            if shown is None:
-                tries += 1
-                if tries == TRIES or not self._is_there(life.versions.last):
+            if result is None:
+                attempts += 1
+                if attempts == ATTEMPTS_MAX or not self._mailbox_exists(history.versions.last):
                     self._box = ""
                 continue
-            reply, version = shown
-            self._take(reply)
+            reply, version = result
+            self._apply(reply)
             self._modseq = reply.new_modseq
             if not reply.more:
                 self._compare(reply, version)
                 return
 
-    def _is_there(self, version: Version) -> bool:
+    def _mailbox_exists(self, version: AccountVersion) -> bool:
         box = version.boxes.get(self._box)
         return box is not None and box.uid_validity == self._validity
 
     def _begin(self) -> None:
         """Choose a random mailbox and start with an empty copy."""
-        boxes = self.reader.life.versions.last.boxes
-        self._box = self.reader.chance.choice([*boxes]) if boxes else ""
+        boxes = self.reader.history.versions.last.boxes
+        self._box = self.reader.rng.choice([*boxes]) if boxes else ""
         self._validity = boxes[self._box].uid_validity if boxes else 0
         self._modseq, self._copy = 0, {}
 
-    def _take(self, reply: change_pb2.ListMailboxChangesResponse) -> None:
+    def _apply(self, reply: change_pb2.ListMailboxChangesResponse) -> None:
         for each in reply.changed:
             self._copy[str(each.uid)] = each.message_id, tuple(each.keywords), each.deleted
         ranges = reply.vanished_ranges
@@ -179,8 +181,10 @@ class BoxFollower:
             for uid in [uid for uid in self._copy if first <= int(uid) <= last]:
                 del self._copy[uid]
 
-    def _compare(self, reply: change_pb2.ListMailboxChangesResponse, version: Version) -> None:
-        there = {
+    def _compare(
+        self, reply: change_pb2.ListMailboxChangesResponse, version: AccountVersion
+    ) -> None:
+        expected = {
             str(mail.places[self._box].uid): (
                 number,
                 mail.keywords,
@@ -188,7 +192,7 @@ class BoxFollower:
             )
             for number, mail in version.listed(self._box).items()
         }
-        wrong = list(differences(self._copy, there))
+        wrong = list(differences(self._copy, expected))
         text = f"{self._box} followed to {version.point}: {wrong}"
         self.reader.check("list_mailbox_changes is complete", not wrong, text)
         uid_next = version.boxes[self._box].uid_next
@@ -196,65 +200,73 @@ class BoxFollower:
         self.reader.check("uid_next is exact", reply.uid_next == uid_next, text)
 
 
-class Watcher:
+class AccountWatcher:
     """A watch on one account that checks that a read after each event is at least as recent."""
 
-    def __init__(self, reader: Reader) -> None:
+    def __init__(self, reader: CheckedReader) -> None:
         self.reader = reader
-        self.told = 0  # This is the last state that the watch reported.
+        self.last_point = 0  # This is the last state that the watch reported.
         self._since = ""
 
     async def run(self) -> None:
         """Watch until cancelled or until the account is deleted, occasionally reopening the
         watch.
         """
-        client = self.reader.door.client
+        client = self.reader.client.client
         assert isinstance(client, AsyncClient)
-        going = True
-        while going:
-            accounts = {self.reader.life.account: self._since}
+        running = True
+        while running:
+            accounts = {self.reader.history.account: self._since}
             async with aclosing(client.watch(accounts)) as events:
                 async for event in events:
-                    going = await self._take(event)
-                    if not going or self.reader.chance.random() < ANOTHER:
+                    running = await self._apply(event)
+                    if not running or self.reader.rng.random() < REOPEN_PROBABILITY:
                         break
 
-    async def _take(self, event: change_pb2.WatchResponse) -> bool:
+    async def _apply(self, event: change_pb2.WatchResponse) -> bool:
         """Check one watch event and return whether more events will follow."""
-        life, door = self.reader.life, self.reader.door
-        life.steps.note(door.name, f"watch event {' '.join(str(event).split())}")
+        history, tracked = self.reader.history, self.reader.client
+        history.steps.note(tracked.name, f"watch event {' '.join(str(event).split())}")
         if event.WhichOneof("event") != "change":
-            await life.settled()
-            gone = not all(each.there for each in life.versions.between(self.told, EVER))
+            await history.wait_until_idle()
+            gone = not all(
+                each.exists for each in history.versions.between(self.last_point, POINT_MAX)
+            )
             self.reader.check("a watch ends only on deletion", gone, str(event))
             return False
-        point = life.point(event.change.state)
+        point = history.point(event.change.state)
         self.reader.check(
-            "watch states never decrease", point >= self.told, f"{point} < {self.told}"
+            "watch states never decrease", point >= self.last_point, f"{point} < {self.last_point}"
         )
-        if life_of(self.told) == life_of(point):
+        if incarnation_number(self.last_point) == incarnation_number(point):
             await self._check_event(event.change, point)
-        self.told, self._since = point, event.change.state
-        door.learn(life.account, point, "the state reported by a watch")
-        await self.reader.read("list_messages", there=lambda _: True, page_size=1)
+        self.last_point, self._since = point, event.change.state
+        tracked.observe(history.account, point, "the state reported by a watch")
+        await self.reader.read("list_messages", exists=lambda _: True, page_size=1)
         return True
 
-    async def tells(self, point: int) -> None:
+    async def wait_for_point(self, point: int) -> None:
         """Check that the watch eventually reports the final state after writes have stopped."""
         until_s = now_s() + CAUGHT_UP_S
-        while self.told < point and now_s() < until_s:  # noqa: ASYNC110  # the watch waits too
+        while self.last_point < point and now_s() < until_s:  # noqa: ASYNC110  # the watch waits too
             await asyncio.sleep(0.02)
-        text = f"reported {self.told} after {CAUGHT_UP_S:.0f} s, but the last state is {point}"
-        self.reader.check("a watch reports the last change", self.told >= point, text)
+        text = (
+            f"reported {self.last_point} after {CAUGHT_UP_S:.0f} s, but the last state is {point}"
+        )
+        self.reader.check("a watch reports the last change", self.last_point >= point, text)
 
     async def _check_event(self, change: change_pb2.WatchChange, state: int) -> None:
         """Check that an event names every mailbox that changed since the previous event."""
-        life = self.reader.life
-        version = await life.version(state)
+        history = self.reader.history
+        version = await history.version(state)
         if not version.exact or not change.mailboxes:
             return
         named = {each.mailbox_id for each in change.mailboxes}
         boxes = version.boxes.items()
-        changed = {number for number, box in boxes if self.told % LIFE < box.highest_modseq}
-        text = f"from {self.told} to {state}: {changed - named} are not among {named}"
+        changed = {
+            number
+            for number, box in boxes
+            if self.last_point % POINTS_PER_INCARNATION < box.highest_modseq
+        }
+        text = f"from {self.last_point} to {state}: {changed - named} are not among {named}"
         self.reader.check("a watch reports every changed mailbox", changed <= named, text)

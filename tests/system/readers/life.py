@@ -13,55 +13,57 @@ from dataclasses import fields, replace
 from random import Random
 from typing import Any
 
-from tests.system.readers.asking import Asked, answer, asked
-from tests.system.readers.choosing import Chooser
-from tests.system.readers.doors import Door, now_s
-from tests.system.readers.report import Report, Steps
+from tests.system.readers.asking import ClientCall, to_client_call, to_outcome
+from tests.system.readers.choosing import CallGenerator
+from tests.system.readers.doors import TrackedClient, now_s
+from tests.system.readers.report import ReaderReport, Transcript
 from tests.system.readers.versions import (
-    LIFE,
+    POINTS_PER_INCARNATION,
+    AccountVersion,
     Points,
-    Version,
     Versions,
-    gone_after,
-    life_of,
-    version_of,
+    deletion_point,
+    incarnation_number,
+    take_snapshot,
 )
 
 import mailbox_driver as d
-from mail_model import Account, MailModel
+from mail_model import MailModel, ModelAccount
 from mailraft.client import LevelNotMetError, MailraftError, errors
 from mailraft.client.ids import request_ids
 from mailraft.v1 import mailbox_pb2
 from mailraft.wire import tokens
 
 # Any call may fail with these temporary errors and is then retried with the same request_id.
-PASSING = (
+TEMPORARY_ERRORS = (
     errors.UnavailableError,
     errors.DeadlineExceededError,
     errors.OverloadedError,
     errors.RateLimitedError,
 )
 WRITER = "writer"
-SETTLED_S = 120.0  # A call that still fails after this long is reported as a violation.
-TOLD = 300  # A transcript truncates each value to this many characters.
-ANOTHER_S = 0.5  # Readers wait at most this long for the next write.
+RETRY_TIMEOUT_S = 120.0  # A call that still fails after this long is reported as a violation.
+VALUE_CHARS_MAX = 300  # A transcript truncates each value to this many characters.
+NEXT_WRITE_WAIT_S = 0.5  # Readers wait at most this long for the next write.
 STEP_MAX = 1_000  # The store removes this many messages in one cleanup step.
 
 
-class EndedError(Exception):
+class ModelDivergedError(Exception):
     """The model has diverged from the store, so the account's run ends with a reported
     violation.
     """
 
 
-class Life:
+class AccountHistory:
     """The writer, model and recorded versions of one account from its creation to its deletion."""
 
-    def __init__(self, account: str, pens: list[Door], report: Report, chance: Random) -> None:
-        self.account, self.pens, self.report, self.chance = account, pens, report, chance
-        self.steps = Steps(report)
+    def __init__(
+        self, account: str, writers: list[TrackedClient], report: ReaderReport, rng: Random
+    ) -> None:
+        self.account, self.writers, self.report, self.rng = account, writers, report, rng
+        self.steps = Transcript(report)
         self.uid_validity: dict[str, int] = {}  # as reported by the server, by mailbox ID
-        self.chooser = Chooser(account, chance, self.uid_validity)
+        self.chooser = CallGenerator(account, rng, self.uid_validity)
         self.versions = Versions()
         self._points = Points()
         self.exact = True  # It becomes false once background cleanup may raise MODSEQs.
@@ -71,144 +73,153 @@ class Life:
         self._acks: list[tuple[float, int]] = []
         self._writing = False
         self._settled = asyncio.Event()
-        self._done: list[tuple[bytes, Asked, d.Done]] = []
+        self._done: list[tuple[bytes, ClientCall, d.Done]] = []
 
     @property
-    def there(self) -> Account:
+    def model_account(self) -> ModelAccount:
         """The model's current state of the account."""
         return self._model.accounts[self.account]
 
-    def fault(self, kind: str, text: str, who: str = WRITER) -> None:
+    def report_violation(self, kind: str, text: str, who: str = WRITER) -> None:
         """Report a violation with the recent steps of the writer and of the client that saw it."""
-        steps = self.steps.of(WRITER, who)
-        self.report.fault(kind, f"{self.account}, {who}: {text}", steps)
+        steps = self.steps.merge_steps(WRITER, who)
+        self.report.add_violation(kind, f"{self.account}, {who}: {text}", steps)
 
-    def check(self, kind: str, right: object, text: str, who: str = WRITER) -> None:
+    def check(self, kind: str, ok: object, text: str, who: str = WRITER) -> None:
         """Count one check of a guarantee and report a violation if `right` is false."""
         self.report.checks[kind] += 1
-        if not right:
-            self.fault(kind, text, who)
+        if not ok:
+            self.report_violation(kind, text, who)
 
     # ---- writing
 
     async def write(self, call: d.Call) -> None:
         """Execute a call exactly once despite failures and compare its outcome with the model."""
-        wanted, request = asked(call), request_ids.next()
+        client_call, request = to_client_call(call), request_ids.next()
         self._writing = True
         try:
-            result = await self._settle(wanted, request)
-            outcome = answer(result)
+            result = await self._call_with_retries(client_call, request)
+            outcome = to_outcome(result)
             if isinstance(call, d.CreateAccount):
                 self.exact = True
-                result = await self._settle(Asked("get_mailbox", (self.account, "INBOX"), {}), b"")
+                result = await self._call_with_retries(
+                    ClientCall("get_mailbox", (self.account, "INBOX"), {}), b""
+                )
             if isinstance(result, mailbox_pb2.Mailbox):
                 self.uid_validity[result.id] = result.uid_validity
-            self._compare(call, wanted, outcome)
+            self._compare(call, client_call, outcome)
         finally:
             self._writing = False
             self._settled.set()
             self._settled = asyncio.Event()
         if isinstance(outcome, d.Done):
-            self._done.append((request, wanted, outcome))
+            self._done.append((request, client_call, outcome))
 
-    async def write_again(self) -> None:
+    async def retry_write(self) -> None:
         """Retry a completed call with its request_id and check that it returns the same result."""
         if not self._done:
             return
-        request, wanted, first = self.chance.choice(self._done[-20:])
-        outcome = answer(await self._settle(wanted, request))
-        kind = f"{wanted.method} is idempotent"
-        self.check(kind, outcome == first, f"{wanted}: {_told(first)}, then {_told(outcome)}")
+        request, client_call, first = self.rng.choice(self._done[-20:])
+        outcome = to_outcome(await self._call_with_retries(client_call, request))
+        kind = f"{client_call.method} is idempotent"
+        self.check(
+            kind, outcome == first, f"{client_call}: {_describe(first)}, then {_describe(outcome)}"
+        )
 
-    async def _settle(self, wanted: Asked, request: bytes) -> Any:
+    async def _call_with_retries(self, client_call: ClientCall, request: bytes) -> Any:
         """Retry a call through temporary errors and return its final result or rejection."""
-        began_s = now_s()
+        started_s = now_s()
         while True:
-            pen = self.chance.choice(self.pens)
-            options = {**wanted.options, **({"request_id": request} if request else {})}
-            options["deadline_s"] = self.chance.choice((0.3, 2.0, 8.0))
-            self.report.calls[wanted.method] += 1
-            self.steps.note(pen.name, str(wanted))
+            writer = self.rng.choice(self.writers)
+            options = {**client_call.options, **({"request_id": request} if request else {})}
+            options["deadline_s"] = self.rng.choice((0.3, 2.0, 8.0))
+            self.report.calls[client_call.method] += 1
+            self.steps.note(writer.name, str(client_call))
             try:
-                result = await pen.call(wanted.method, *wanted.arguments, **options)
+                result = await writer.call(client_call.method, *client_call.arguments, **options)
             except LevelNotMetError as error:
                 result = error.result
-            except PASSING as error:
-                self.report.passing[type(error).__name__] += 1
-                self.steps.note(pen.name, f"{error!r}: retrying with the same request_id")
-                if now_s() - began_s > SETTLED_S:
-                    self.fault(
-                        "calls eventually complete", f"{wanted}: {error!r} for {SETTLED_S:.0f} s"
+            except TEMPORARY_ERRORS as error:
+                self.report.temporary_errors[type(error).__name__] += 1
+                self.steps.note(writer.name, f"{error!r}: retrying with the same request_id")
+                if now_s() - started_s > RETRY_TIMEOUT_S:
+                    self.report_violation(
+                        "calls eventually complete",
+                        f"{client_call}: {error!r} for {RETRY_TIMEOUT_S:.0f} s",
                     )
-                    raise EndedError from None
+                    raise ModelDivergedError from None
                 await asyncio.sleep(0.05)
                 continue
             except MailraftError as error:
-                self.steps.note(pen.name, f"rejected: {error!r}")
+                self.steps.note(writer.name, f"rejected: {error!r}")
                 return d.Refusal(error.name)
             return result
 
-    def _compare(self, call: d.Call, wanted: Asked, outcome: d.Done | d.Refusal) -> None:
+    def _compare(self, call: d.Call, client_call: ClientCall, outcome: d.Done | d.Refusal) -> None:
         """Run the call on the model and report any difference in the outcome as a violation."""
-        kind = f"{wanted.method} matches the model"
+        kind = f"{client_call.method} matches the model"
         self.report.checks[kind] += 1
         before = self._model.accounts.get(self.account)
         if isinstance(outcome, d.Done) and _is_large(before, call):
             self.exact, self.clearing = False, True
-        said = self._run(call, outcome)
-        if isinstance(said, str) or isinstance(outcome, d.Refusal):
-            if outcome != d.Refusal(str(said)):
-                self.fault(kind, f"{wanted}: {_told(outcome)}, expected {said}")
-                raise EndedError
+        predicted = self._run(call, outcome)
+        if isinstance(predicted, str) or isinstance(outcome, d.Refusal):
+            if outcome != d.Refusal(str(predicted)):
+                self.report_violation(
+                    kind, f"{client_call}: {_describe(outcome)}, expected {predicted}"
+                )
+                raise ModelDivergedError
             return
-        for name, value in said.items():
-            found = self._comparable(name, getattr(outcome, name))
+        for name, value in predicted.items():
+            actual = self._comparable(name, getattr(outcome, name))
             expected = self._comparable(name, value)
-            if found != expected:
-                text = f"{wanted}: {name} is {found!s:.{TOLD}}, expected {expected!s:.{TOLD}}"
-                self.fault(kind, text)
-                raise EndedError
+            if actual != expected:
+                text = f"{client_call}: {name} is {actual!s:.{VALUE_CHARS_MAX}}, expected {expected!s:.{VALUE_CHARS_MAX}}"
+                self.report_violation(kind, text)
+                raise ModelDivergedError
         if isinstance(call, d.DeleteAccount):
-            gone = gone_after(self.versions.last.point)
-            self._acknowledged(Version(gone, there=False))
+            gone = deletion_point(self.versions.last.point)
+            self._acknowledged(AccountVersion(gone, exists=False))
             return
-        after, point = self.there, self._point_of_session()
-        modseq = point % LIFE
+        after, point = self.model_account, self._point_of_session()
+        modseq = point % POINTS_PER_INCARNATION
         if after.modseq < modseq and not self.exact and before is not None:
             before.modseq += modseq - after.modseq  # Background cleanup has raised the MODSEQ.
             self._model.accounts[self.account] = before
             self._run(call, outcome)
-            after = self.there
+            after = self.model_account
         if after.modseq != modseq:
-            self.fault("states match the model", f"{wanted}: {modseq}, expected {after.modseq}")
-            raise EndedError
+            self.report_violation(
+                "states match the model", f"{client_call}: {modseq}, expected {after.modseq}"
+            )
+            raise ModelDivergedError
         last = self.versions.last
-        version = version_of(after, point, last, self.uid_validity, exact=self.exact)
+        version = take_snapshot(after, point, last, self.uid_validity, exact=self.exact)
         self._acknowledged(version)
 
     def _point_of_session(self) -> int:
         """Return the account's state from the writer's session, since most results do not include
         it.
         """
-        return self.point(self.pens[0].client.session.state_of(self.account))
+        return self.point(self.writers[0].client.session.state_of(self.account))
 
-    def _acknowledged(self, version: Version) -> None:
+    def _acknowledged(self, version: AccountVersion) -> None:
         self.versions.add(version)
         self._acks.append((now_s(), version.point))
-        self.pens[0].learn(self.account, version.point, "its own write")
+        self.writers[0].observe(self.account, version.point, "its own write")
 
     def _run(self, call: d.Call, outcome: d.Done | d.Refusal) -> dict[str, object] | str:
         self._model.begin()
         if isinstance(call, d.Undelete) and not call.ids and not self.exact:
-            call = self._found(call, outcome)
+            call = self._resolve_undelete(call, outcome)
         return self._model.run(call, call.to[0] if isinstance(call, d.Deliver) else None)
 
-    def _found(self, call: d.Undelete, outcome: d.Done | d.Refusal) -> d.Undelete:
+    def _resolve_undelete(self, call: d.Undelete, outcome: d.Done | d.Refusal) -> d.Undelete:
         """Rewrite an undelete by time as one by IDs, because cleanup makes its order unpredictable.
 
         Also check that the undelete restored every message or reported that more remain.
         """
-        kept = [row.mail.id for row in self.there.kept.values()]
+        kept = [row.mail.id for row in self.model_account.kept.values()]
         if isinstance(outcome, d.Refusal):
             return d.Undelete(call.account, tuple(kept), target=call.target)
         text = (
@@ -237,55 +248,58 @@ class Life:
         unknown.
         """
         number = str(tokens.parse_message_id(message))
-        there = self._model.accounts.get(self.account)
-        if there is None:
+        account = self._model.accounts.get(self.account)
+        if account is None:
             return None
-        if number in there.mails:
-            return there.mails[number].raw
-        return there.kept[number].mail.raw if number in there.kept else None
+        if number in account.messages:
+            return account.messages[number].raw
+        return account.kept[number].mail.raw if number in account.kept else None
 
     def point(self, state: str) -> int:
         """Return the position of a state token in the account's history."""
-        return self._points.of(tokens.decode_state(state))
+        return self._points.locate(tokens.decode_state(state))
 
     def acked(self, at_s: float) -> int:
         """Return the position of the last state that had been acknowledged at the given time."""
         return max((point for when_s, point in self._acks if when_s <= at_s), default=0)
 
-    async def version(self, point: int) -> Version:
+    async def version(self, point: int) -> AccountVersion:
         """Return the expected contents at a position, waiting for a write that may have created
         it.
         """
         while self._writing and point > self.versions.last.point:
             await self._settled.wait()
         last = self.versions.last.point
-        if point > last and (self.exact or life_of(point) > life_of(last)):
-            self.fault(
+        if point > last and (self.exact or incarnation_number(point) > incarnation_number(last)):
+            self.report_violation(
                 "states match the model", f"{point} was reported, but the last state is {last}"
             )
         return self.versions.at(point)
 
-    async def another_write(self) -> None:
+    async def wait_for_next_write(self) -> None:
         """Wait briefly for the next write, so that a reader encounters concurrent changes."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(ANOTHER_S):
+            async with asyncio.timeout(NEXT_WRITE_WAIT_S):
                 await self._settled.wait()
 
-    async def settled(self) -> None:
+    async def wait_until_idle(self) -> None:
         """Wait until no write is in flight whose effect could already be visible."""
         while self._writing:
             await self._settled.wait()
 
 
-def _is_large(before: Account | None, call: d.Call) -> bool:
+def _is_large(before: ModelAccount | None, call: d.Call) -> bool:
     if not isinstance(call, d.DeleteMailbox) or before is None:
         return False
     return call.mailbox in before.boxes and len(before.listed(call.mailbox)) > STEP_MAX
 
 
-def _told(outcome: d.Done | d.Refusal) -> str:
+def _describe(outcome: d.Done | d.Refusal) -> str:
     """Return a short description of an outcome for a transcript."""
     if isinstance(outcome, d.Refusal):
         return outcome.reason
-    told = [f"{each.name}={getattr(outcome, each.name)}" for each in fields(outcome)[1:]]
-    return ", ".join(each[:TOLD] for each in told if each[-2:] not in {"''", "()", "=0"}) or "done"
+    parts = [f"{each.name}={getattr(outcome, each.name)}" for each in fields(outcome)[1:]]
+    return (
+        ", ".join(each[:VALUE_CHARS_MAX] for each in parts if each[-2:] not in {"''", "()", "=0"})
+        or "done"
+    )

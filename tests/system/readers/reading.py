@@ -10,10 +10,15 @@ from collections.abc import Callable
 from random import Random
 from typing import Any, NamedTuple
 
-from tests.system.readers.asking import Asked
-from tests.system.readers.doors import Door, now_s
-from tests.system.readers.life import PASSING, Life
-from tests.system.readers.versions import EVER, Version, gone_after, life_of
+from tests.system.readers.asking import ClientCall
+from tests.system.readers.doors import TrackedClient, now_s
+from tests.system.readers.life import TEMPORARY_ERRORS, AccountHistory
+from tests.system.readers.versions import (
+    POINT_MAX,
+    AccountVersion,
+    deletion_point,
+    incarnation_number,
+)
 
 from mailraft.client import Consistency, MailraftError, errors
 from mailraft.node.common.interfaces import replica_id
@@ -24,156 +29,164 @@ NODES = (1, 2, 3)
 PINNED_DEADLINE_S = 3.0
 REST_S = 0.1
 
-There = Callable[[Version], bool]  # This predicate says whether the target of a call exists.
+ExistsPredicate = Callable[
+    [AccountVersion], bool
+]  # This predicate says whether the target of a call exists.
 _MISSING = (
     errors.MailboxNotFoundError | errors.MessageNotFoundError | errors.UidValidityMismatchError
 )
 
 
-class Shown(NamedTuple):
+class CheckedRead(NamedTuple):
     """A response and the account version that it must match."""
 
     reply: Any
-    version: Version
+    version: AccountVersion
 
 
-class Reader:
+class CheckedReader:
     """A reader that checks its reads of one account through one client."""
 
-    def __init__(self, life: Life, door: Door, chance: Random) -> None:
-        self.life, self.door, self.chance = life, door, chance
+    def __init__(self, history: AccountHistory, client: TrackedClient, rng: Random) -> None:
+        self.history, self.client, self.rng = history, client, rng
 
-    def level(self) -> dict[str, Any]:
+    def choose_options(self) -> dict[str, Any]:
         """Return random read options, most often the default of SESSION consistency."""
-        drawn = self.chance.random()
+        drawn = self.rng.random()
         if drawn < 0.6:
             return {}
         if drawn < 0.7:
-            node = self.chance.choice(NODES)
+            node = self.rng.choice(NODES)
             return {"replica": replica_id(node, 1), "deadline_s": PINNED_DEADLINE_S}
         if drawn < 0.8:
             return {"consistency": Consistency.LINEARIZABLE}
         if drawn < 0.87:
-            return {"consistency": Consistency.QUORUM, "replicas": self.chance.randrange(4)}
+            return {"consistency": Consistency.QUORUM, "replicas": self.rng.randrange(4)}
         if drawn < 0.94:
-            bound_ms = self.chance.choice((50, 500, 2_000))
+            bound_ms = self.rng.choice((50, 500, 2_000))
             return {"consistency": Consistency.BOUNDED, "max_staleness_ms": bound_ms}
         return {"consistency": Consistency.LOCAL}
 
-    def check(self, kind: str, right: object, text: str) -> None:
+    def check(self, kind: str, ok: object, text: str) -> None:
         """Count one check of a guarantee and report a violation if it does not hold."""
-        self.life.check(kind, right, text, self.door.name)
+        self.history.check(kind, ok, text, self.client.name)
 
     async def rest(self) -> None:
         """Sleep for a short random time so that other tasks make progress."""
-        await asyncio.sleep(self.chance.random() * REST_S)
+        await asyncio.sleep(self.rng.random() * REST_S)
 
     async def read(
-        self, method: str, *arguments: Any, there: There, **options: Any
-    ) -> Shown | None:
+        self, method: str, *arguments: Any, exists: ExistsPredicate, **options: Any
+    ) -> CheckedRead | None:
         """Perform a read and check its freshness.
 
         Return None if the read fails temporarily or its target does not exist.
         """
-        life, door = self.life, self.door
-        known, how = door.known.get(life.account, (0, ""))
-        began_s = now_s()
-        reply = await self.ask(method, *arguments, there=there, **options)
+        history, client = self.history, self.client
+        known, source = client.known.get(history.account, (0, ""))
+        started_s = now_s()
+        reply = await self.call(method, *arguments, exists=exists, **options)
         if reply is None:
             return None
-        state, served = self._state_of(reply)
-        wanted = Asked(method, arguments, options)
-        life.steps.note(door.name, f"{wanted}: state {state}")
-        least, why = self._least(options, served, began_s, known, how)
-        kind = f"{_level_name(options)} reflects {why}"
-        self.check(kind, state >= least, f"{wanted}: state {state}, expected at least {least}")
-        door.learn(life.account, state, "its earlier read")
-        return Shown(reply, await life.version(state))
+        state, served = self._extract_state(reply)
+        client_call = ClientCall(method, arguments, options)
+        history.steps.note(client.name, f"{client_call}: state {state}")
+        least, reason = self._minimum_state(options, served, started_s, known, source)
+        kind = f"{_level_name(options)} reflects {reason}"
+        self.check(kind, state >= least, f"{client_call}: state {state}, expected at least {least}")
+        client.observe(history.account, state, "its earlier read")
+        return CheckedRead(reply, await history.version(state))
 
-    async def ask(self, method: str, *arguments: Any, there: There, **options: Any) -> Any:
+    async def call(
+        self, method: str, *arguments: Any, exists: ExistsPredicate, **options: Any
+    ) -> Any:
         """Call a read method and return its result, or check its error and return None."""
-        life, door = self.life, self.door
-        known, how = door.known.get(life.account, (0, ""))
-        began_s = now_s()
-        life.report.calls[method] += 1
+        history, client = self.history, self.client
+        known, source = client.known.get(history.account, (0, ""))
+        started_s = now_s()
+        history.report.calls[method] += 1
         try:
-            return await door.call(method, life.account, *arguments, **options)
-        except PASSING as error:
-            life.report.passing[type(error).__name__] += 1
+            return await client.call(method, history.account, *arguments, **options)
+        except TEMPORARY_ERRORS as error:
+            history.report.temporary_errors[type(error).__name__] += 1
         except MailraftError as error:
-            wanted = Asked(method, arguments, options)
-            life.steps.note(door.name, f"{wanted}: {error!r}")
-            least, why = self._least(options, None, began_s, known, how)
+            client_call = ClientCall(method, arguments, options)
+            history.steps.note(client.name, f"{client_call}: {error!r}")
+            least, reason = self._minimum_state(options, None, started_s, known, source)
             named = known
             if method == "list_changes":
-                named = min(named, life.point(arguments[0]))
-            await self._refused(wanted, error, (least, why), named, there)
+                named = min(named, history.point(arguments[0]))
+            await self._check_rejection(client_call, error, (least, reason), named, exists)
         return None
 
-    def _least(
+    def _minimum_state(
         self,
         options: dict[str, Any],
         served: common_pb2.Served | None,
-        began_s: float,
+        started_s: float,
         known: int,
-        how: str,
+        source: str,
     ) -> tuple[int, str]:
         """Return the oldest state that the read is allowed to report, and the reason."""
-        level = options.get("consistency", Consistency.SESSION)
-        complete = level == Consistency.QUORUM and served is not None and served.complete
-        found = [(0, "any state")]
-        if level == Consistency.SESSION:
-            found.append((known, how))
-        if level == Consistency.LINEARIZABLE or complete:
-            found.append((self.life.acked(began_s), "all acknowledged writes"))
-        if level == Consistency.BOUNDED:
+        choose_options = options.get("consistency", Consistency.SESSION)
+        complete = choose_options == Consistency.QUORUM and served is not None and served.complete
+        candidates = [(0, "any state")]
+        if choose_options == Consistency.SESSION:
+            candidates.append((known, source))
+        if choose_options == Consistency.LINEARIZABLE or complete:
+            candidates.append((self.history.acked(started_s), "all acknowledged writes"))
+        if choose_options == Consistency.BOUNDED:
             bound_s = options["max_staleness_ms"] / 1000
-            found.append((self.life.acked(began_s - bound_s), "all writes older than the bound"))
+            candidates.append(
+                (self.history.acked(started_s - bound_s), "all writes older than the bound")
+            )
         if served is not None and served.consistency_met:
             age_s = served.age_ms / 1000
-            found.append(
-                (self.life.acked(began_s - age_s), "all writes older than its reported age")
+            candidates.append(
+                (self.history.acked(started_s - age_s), "all writes older than its reported age")
             )
-        return max(found, key=lambda each: each[0])
+        return max(candidates, key=lambda each: each[0])
 
-    async def _refused(
+    async def _check_rejection(
         self,
-        wanted: Asked,
+        client_call: ClientCall,
         error: MailraftError,
         must: tuple[int, str],
         known: int,
-        there: There,
+        exists: ExistsPredicate,
     ) -> None:
         """Check that the read's target was missing in at least one state that the read may report.
 
         `known` is the state that the request referred to.
         """
-        life, (least, why) = self.life, must
-        await life.settled()
-        versions = list(life.versions.between(least, EVER))
+        history, (least, reason) = self.history, must
+        await history.wait_until_idle()
+        versions = list(history.versions.between(least, POINT_MAX))
         match error:
             case errors.AccountNotFoundError():
-                right = not all(version.there for version in versions)
-                if known and "consistency" not in wanted.options:
-                    self.door.learn(life.account, gone_after(known), "the account's deletion")
+                ok = not all(version.exists for version in versions)
+                if known and "consistency" not in client_call.options:
+                    self.client.observe(
+                        history.account, deletion_point(known), "the account's deletion"
+                    )
             case errors.StateTooOldError():
-                right = life_of(versions[-1].point) > life_of(known)
+                ok = incarnation_number(versions[-1].point) > incarnation_number(known)
             case _:
                 named = isinstance(error, _MISSING)
-                right = named and any(each.there and not there(each) for each in versions)
+                ok = named and any(each.exists and not exists(each) for each in versions)
         kind = f"{type(error).__name__} is justified"
-        self.check(kind, right, f"{wanted}: {error!r}; {why} requires at least state {least}")
+        self.check(kind, ok, f"{client_call}: {error!r}; {reason} requires at least state {least}")
 
-    def _state_of(self, reply: Any) -> tuple[int, common_pb2.Served | None]:
+    def _extract_state(self, reply: Any) -> tuple[int, common_pb2.Served | None]:
         """Return the position and serving details of a response.
 
         An Account uses its highest MODSEQ.
         """
         if not isinstance(reply, account_pb2.Account):
-            return self.life.point(reply.state), reply.served
-        made = tokens.decode_state(reply.etag.removeprefix("E"))
-        last = made._replace(modseq=reply.highest_modseq, position=0)
-        return self.life.point(tokens.encode_state(last)), None
+            return self.history.point(reply.state), reply.served
+        state = tokens.decode_state(reply.etag.removeprefix("E"))
+        last = state._replace(modseq=reply.highest_modseq, position=0)
+        return self.history.point(tokens.encode_state(last)), None
 
 
 def _level_name(options: Any) -> str:

@@ -8,52 +8,54 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from heapq import merge
 
-TOLD_OF_A_KIND = 3
+TRANSCRIPTS_PER_KIND = 3
 STEPS_KEPT = 15
 
 
 @dataclass
-class Report:
+class ReaderReport:
     """The counters of one run. Transcript timestamps are relative to the start of the run."""
 
     seed: int
-    began_s: float = field(default_factory=time.monotonic)
+    started_s: float = field(default_factory=time.monotonic)
     calls: Counter[str] = field(default_factory=Counter)
     checks: Counter[str] = field(default_factory=Counter)
-    passing: Counter[str] = field(default_factory=Counter)  # temporary errors, by type name
-    storms: Counter[str] = field(default_factory=Counter)
-    faults: Counter[str] = field(default_factory=Counter)
+    temporary_errors: Counter[str] = field(
+        default_factory=Counter
+    )  # temporary errors, by type name
+    injected_faults: Counter[str] = field(default_factory=Counter)
+    violations: Counter[str] = field(default_factory=Counter)
 
-    def fault(self, kind: str, text: str, steps: Iterable[str]) -> None:
+    def add_violation(self, kind: str, text: str, steps: Iterable[str]) -> None:
         """Count a violation and print its transcript if it is among the first of its kind."""
-        self.faults[kind] += 1
-        if self.faults[kind] <= TOLD_OF_A_KIND:
+        self.violations[kind] += 1
+        if self.violations[kind] <= TRANSCRIPTS_PER_KIND:
             lines = "\n".join(f"    {step}" for step in steps)
             print(f"VIOLATION {kind} (seed {self.seed}): {text}\n{lines}", flush=True)
 
     def now(self) -> str:
         """Return the elapsed time, formatted for a transcript."""
-        return f"{time.monotonic() - self.began_s:8.3f}"
+        return f"{time.monotonic() - self.started_s:8.3f}"
 
     def __str__(self) -> str:
         counts = {
             "calls": self.calls,
             "checks": self.checks,
-            "temporary errors": self.passing,
-            "injected faults": self.storms,
-            "violations": self.faults,
+            "temporary errors": self.temporary_errors,
+            "injected faults": self.injected_faults,
+            "violations": self.violations,
         }
-        lines = [f"seed {self.seed}, {time.monotonic() - self.began_s:.0f} s"]
-        for name, found in counts.items():
-            each = ", ".join(f"{count:,} {kind}" for kind, count in sorted(found.items()))
-            lines.append(f"{name}: {found.total():,}{f' ({each})' if each else ''}")
+        lines = [f"seed {self.seed}, {time.monotonic() - self.started_s:.0f} s"]
+        for name, counter in counts.items():
+            each = ", ".join(f"{count:,} {kind}" for kind, count in sorted(counter.items()))
+            lines.append(f"{name}: {counter.total():,}{f' ({each})' if each else ''}")
         return "\n".join(lines)
 
 
-class Steps:
+class Transcript:
     """A transcript of the most recent steps on one account, kept per client."""
 
-    def __init__(self, report: Report) -> None:
+    def __init__(self, report: ReaderReport) -> None:
         self._report = report
         self._steps: dict[str, deque[str]] = {}
 
@@ -62,7 +64,7 @@ class Steps:
         steps = self._steps.setdefault(who.partition(" (")[0], deque(maxlen=STEPS_KEPT))
         steps.append(f"{self._report.now()} {who}: {text}")
 
-    def of(self, *names: str) -> list[str]:
+    def merge_steps(self, *names: str) -> list[str]:
         """Return the recorded steps of the named clients in chronological order."""
         who = dict.fromkeys(name.partition(" (")[0] for name in names)
         each = [self._steps.get(name, ()) for name in who]

@@ -15,8 +15,8 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 
 from tests.system.readers import doors, storm
-from tests.system.readers.report import Report
-from tests.system.readers.story import Story
+from tests.system.readers.report import ReaderReport
+from tests.system.readers.story import AccountWorkload
 from tests.system.readers.whole import count_accounts
 
 from mailraft.client import AsyncClient
@@ -27,11 +27,11 @@ SHARDS = 2
 
 
 async def run(
-    folder: Path,
-    report: Report,
+    directory: Path,
+    report: ReaderReport,
     seconds: float,
     *,
-    stormy: bool = True,
+    inject_faults: bool = True,
     enough: Callable[[], bool] = lambda: False,
 ) -> None:
     """Run the workload on a new cluster in the given directory for the given time.
@@ -40,33 +40,39 @@ async def run(
     returns true.
     """
     async with AsyncExitStack() as stack:
-        cluster = await stack.enter_async_context(LocalCluster(folder, LocalOptions(shards=SHARDS)))
+        cluster = await stack.enter_async_context(
+            LocalCluster(directory, LocalOptions(shards=SHARDS))
+        )
         await cluster.wait_ready()
-        pens = await stack.enter_async_context(doors.opened(cluster, "writer"))
+        writers = await stack.enter_async_context(doors.open_clients(cluster, "writer"))
         readers = [
-            door
+            reader
             for name in ("reader", "other reader")
-            for door in await stack.enter_async_context(doors.opened(cluster, name))
+            for reader in await stack.enter_async_context(doors.open_clients(cluster, name))
         ]
         direct = readers[0]
         assert isinstance(direct.client, AsyncClient)
         until_s = doors.now_s() + seconds
-        story = Story(cluster, pens, readers, lambda: doors.now_s() > until_s or enough())
-        living = asyncio.gather(*(story.go_on(report, number) for number in range(ACCOUNTS)))
-        beside = asyncio.gather(
-            storm.rage(cluster, report, calm=not stormy),
-            count_accounts(direct.client, story.lives),
-            *(story.index.watch(direct.client, shard.id) for shard in cluster.map.shards),
+        workload = AccountWorkload(
+            cluster, writers, readers, lambda: doors.now_s() > until_s or enough()
+        )
+        account_tasks = asyncio.gather(
+            *(workload.run_accounts(report, number) for number in range(ACCOUNTS))
+        )
+        background = asyncio.gather(
+            storm.inject_random_faults(cluster, report, calm=not inject_faults),
+            count_accounts(direct.client, workload.histories),
+            *(workload.index.watch(direct.client, shard.id) for shard in cluster.map.shards),
         )
         try:
-            await asyncio.wait([living, beside], return_when=asyncio.FIRST_COMPLETED)
-            if beside.done():
-                beside.result()
-            await living
+            await asyncio.wait([account_tasks, background], return_when=asyncio.FIRST_COMPLETED)
+            if background.done():
+                background.result()
+            await account_tasks
         finally:
-            living.cancel()
-            beside.cancel()
-            await asyncio.gather(living, beside, return_exceptions=True)
+            account_tasks.cancel()
+            background.cancel()
+            await asyncio.gather(account_tasks, background, return_exceptions=True)
 
 
 def main(argv: list[str]) -> int:
@@ -76,14 +82,14 @@ def main(argv: list[str]) -> int:
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 32))
     parser.add_argument("--calm", action="store_true", help="do not kill or freeze any process")
     options = parser.parse_args(argv)
-    report = Report(options.seed)
-    with tempfile.TemporaryDirectory(prefix="mailraft-readers-") as folder:
+    report = ReaderReport(options.seed)
+    with tempfile.TemporaryDirectory(prefix="mailraft-readers-") as directory:
         try:
-            stormy, seconds = not options.calm, options.minutes * 60
-            asyncio.run(run(Path(folder), report, seconds, stormy=stormy))
+            inject_faults, seconds = not options.calm, options.minutes * 60
+            asyncio.run(run(Path(directory), report, seconds, inject_faults=inject_faults))
         finally:
             print(report, flush=True)
-    return 1 if report.faults else 0
+    return 1 if report.violations else 0
 
 
 if __name__ == "__main__":

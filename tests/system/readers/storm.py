@@ -7,10 +7,10 @@ import os
 import signal
 from random import Random
 
-from tests.system.readers.report import Report
+from tests.system.readers.report import ReaderReport
 
 from mailraft.cluster.errors import NotReadyError
-from mailraft.cluster.ops.local.child import Child
+from mailraft.cluster.ops.local.child import ChildProcess
 from mailraft.cluster.ops.local.cluster import LocalCluster
 
 QUIET_S = (0.5, 4.0)
@@ -18,38 +18,38 @@ DOWN_S = (0.1, 2.0)
 FROZEN_S = (0.1, 3.0)
 
 
-async def rage(cluster: LocalCluster, report: Report, *, calm: bool) -> None:
+async def inject_random_faults(cluster: LocalCluster, report: ReaderReport, *, calm: bool) -> None:
     """Inject faults until cancelled, leaving every process running afterwards.
 
     If `calm` is set, only check that the cluster stays ready.
     """
-    chance = Random(report.seed)
+    rng = Random(report.seed)
     while True:
-        await asyncio.sleep(chance.uniform(*QUIET_S))
+        await asyncio.sleep(rng.uniform(*QUIET_S))
         if not calm:
-            child = await _victim(cluster, chance)
-            if chance.random() < 0.5:
-                await _kill(cluster, child, chance.uniform(*DOWN_S))
-                report.storms[f"{_kind(child)} killed"] += 1
+            child = await _choose_victim(cluster, rng)
+            if rng.random() < 0.5:
+                await _kill(cluster, child, rng.uniform(*DOWN_S))
+                report.injected_faults[f"{_kind(child)} killed"] += 1
             else:
-                await _freeze(child, chance.uniform(*FROZEN_S))
-                report.storms[f"{_kind(child)} frozen"] += 1
+                await _freeze(child, rng.uniform(*FROZEN_S))
+                report.injected_faults[f"{_kind(child)} frozen"] += 1
         try:
             await cluster.wait_ready()
         except NotReadyError as error:
-            report.fault("the cluster recovers", str(error), ())
+            report.add_violation("the cluster recovers", str(error), ())
             for child in cluster.ended():
                 cluster.start_again(child)
 
 
-async def _victim(cluster: LocalCluster, chance: Random) -> Child:
+async def _choose_victim(cluster: LocalCluster, rng: Random) -> ChildProcess:
     """Choose a random process, with a higher probability for leaders."""
     children = {child.name: child for child in cluster.children()}
     leaders = [f"n{node}" for node in (await cluster.leaders()).values()]
-    return children[chance.choice([*children, *leaders])]
+    return children[rng.choice([*children, *leaders])]
 
 
-async def _kill(cluster: LocalCluster, child: Child, down_s: float) -> None:
+async def _kill(cluster: LocalCluster, child: ChildProcess, down_s: float) -> None:
     await asyncio.to_thread(child.kill)
     try:
         await asyncio.sleep(down_s)
@@ -57,7 +57,7 @@ async def _kill(cluster: LocalCluster, child: Child, down_s: float) -> None:
         cluster.start_again(child)
 
 
-async def _freeze(child: Child, frozen_s: float) -> None:
+async def _freeze(child: ChildProcess, frozen_s: float) -> None:
     os.kill(child.pid, signal.SIGSTOP)
     try:
         await asyncio.sleep(frozen_s)
@@ -65,5 +65,5 @@ async def _freeze(child: Child, frozen_s: float) -> None:
         os.kill(child.pid, signal.SIGCONT)
 
 
-def _kind(child: Child) -> str:
+def _kind(child: ChildProcess) -> str:
     return "router" if child.name == "router" else "node"

@@ -12,12 +12,17 @@ from contextlib import suppress
 from random import Random
 
 from tests.system.readers import pages
-from tests.system.readers.doors import DEADLINE_S, Door
-from tests.system.readers.following import CAUGHT_UP_S, BoxFollower, Follower, Watcher
-from tests.system.readers.life import EndedError, Life
-from tests.system.readers.reading import NODES, PINNED_DEADLINE_S, Reader
-from tests.system.readers.report import Report
-from tests.system.readers.whole import Index
+from tests.system.readers.doors import DEADLINE_S, TrackedClient
+from tests.system.readers.following import (
+    CAUGHT_UP_S,
+    AccountFollower,
+    AccountWatcher,
+    MailboxFollower,
+)
+from tests.system.readers.life import AccountHistory, ModelDivergedError
+from tests.system.readers.reading import NODES, PINNED_DEADLINE_S, CheckedReader
+from tests.system.readers.report import ReaderReport
+from tests.system.readers.whole import ShardIndex
 
 import mailbox_driver as d
 from mail_model import INBOX
@@ -27,27 +32,27 @@ from mailraft.node.common.interfaces import replica_id
 
 CALLS = (20, 80)
 LARGE_CALLS = (6, 20)  # This many calls precede and follow the deletion of a large mailbox.
-READING = 2  # Each account has this many reader tasks.
+READER_TASKS = 2  # Each account has this many reader tasks.
 BOXES = 4  # An account starts with at most this many mailboxes.
 LARGE = 4  # One in this many accounts has a large mailbox.
 PAUSE_S = 0.05
-AGAIN = 0.3  # This is the probability that a deleted account is created again.
+RECREATE_PROBABILITY = 0.3  # This is the probability that a deleted account is created again.
 AFTERWARDS_S = 0.2  # Readers keep querying a deleted account for this long.
 
-_LOOKS: tuple[Callable[[Reader], Awaitable[None]], ...] = (
+_READ_CHECKS: tuple[Callable[[CheckedReader], Awaitable[None]], ...] = (
     pages.list_pages,
     pages.list_pages,
     pages.search_pages,
     pages.search_pages,
     pages.search_pages,
-    pages.look_at_messages,
-    pages.look_at_usage,
-    pages.look_at_boxes,
-    pages.look_at_body,
+    pages.check_get_messages,
+    pages.check_usage,
+    pages.check_mailboxes,
+    pages.check_body,
 )
 
 
-class Story:
+class AccountWorkload:
     """The account workload, with one set of clients for writing and one for reading.
 
     Once `over` returns true, the remaining accounts skip ahead to their deletion.
@@ -56,153 +61,160 @@ class Story:
     def __init__(
         self,
         cluster: LocalCluster,
-        pens: list[Door],
-        doors: Sequence[Door],
+        writers: list[TrackedClient],
+        readers: Sequence[TrackedClient],
         over: Callable[[], bool],
     ) -> None:
-        self._cluster, self._pens, self._doors, self._over = cluster, pens, doors, over
-        self.lives: dict[str, Life] = {}
-        self.index = Index(self.lives, len(cluster.map.shards))
+        self._cluster, self._writers, self._readers, self._over = cluster, writers, readers, over
+        self.histories: dict[str, AccountHistory] = {}
+        self.index = ShardIndex(self.histories, len(cluster.map.shards))
 
-    async def go_on(self, report: Report, first: int) -> None:
+    async def run_accounts(self, report: ReaderReport, first: int) -> None:
         """Run one account after another, each with its own random seed."""
         for number in itertools.count():
             if self._over():
                 return
             account = f"{report.seed}-{first}-{number}"
             large = (number + first) % LARGE == 0
-            await self.tell(account, report, large=large)
+            await self.run_account(account, report, large=large)
             report.checks["accounts"] += 1
 
-    async def tell(self, account: str, report: Report, *, large: bool) -> None:
+    async def run_account(self, account: str, report: ReaderReport, *, large: bool) -> None:
         """Run one account from creation to deletion and record any violation in the report."""
-        chance = Random(account)
-        life = Life(account, self._pens, report, chance)
+        rng = Random(account)
+        history = AccountHistory(account, self._writers, report, rng)
         tasks: list[asyncio.Task[None]] = []
-        self.lives[account] = life
+        self.histories[account] = history
         try:
-            for number in range(READING):
-                reading = self._read(life, Random(f"{account} reader {number}"))
+            for number in range(READER_TASKS):
+                reading = self._read(history, Random(f"{account} reader {number}"))
                 tasks.append(asyncio.create_task(reading))
             while True:
-                tasks.append(await self._live(life, large=large))
-                if chance.random() > AGAIN or self._over():
+                tasks.append(await self._run_incarnation(history, large=large))
+                if rng.random() > RECREATE_PROBABILITY or self._over():
                     break
                 large = False  # The account is created again under the same name.
             await asyncio.sleep(AFTERWARDS_S)
-            life.over = True
+            history.over = True
             _, waiting = await asyncio.wait(tasks, timeout=CAUGHT_UP_S)
-            life.check("readers stop when the account is deleted", not waiting, f"{waiting}")
-        except EndedError:
+            history.check("readers stop when the account is deleted", not waiting, f"{waiting}")
+        except ModelDivergedError:
             pass
         finally:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
-            for door in (*self._pens, *self._doors):
-                door.forget(account)
-            del self.lives[account]
+            for client in (*self._writers, *self._readers):
+                client.forget(account)
+            del self.histories[account]
             self.index.forget(account)
         for task in tasks:
             with suppress(asyncio.CancelledError):
                 task.result()
 
-    async def _live(self, life: Life, *, large: bool) -> asyncio.Task[None]:
+    async def _run_incarnation(self, history: AccountHistory, *, large: bool) -> asyncio.Task[None]:
         """Run one incarnation of the account and return the task that watches it."""
         indexed = self.index.complete
-        await life.write(d.CreateAccount(life.account))
-        doors = [door for door in self._doors if isinstance(door.client, AsyncClient)]
-        watcher = Watcher(Reader(life, life.chance.choice(doors), Random(life.chance.random())))
+        await history.write(d.CreateAccount(history.account))
+        readers = [client for client in self._readers if isinstance(client.client, AsyncClient)]
+        watcher = AccountWatcher(
+            CheckedReader(history, history.rng.choice(readers), Random(history.rng.random()))
+        )
         watching = asyncio.create_task(watcher.run())
         try:
-            await self._write(life, large=large)
-            await watcher.tells(life.versions.last.point)
+            await self._write(history, large=large)
+            await watcher.wait_for_point(history.versions.last.point)
             if indexed:
-                await self.index.check(life)
-            await life.write(d.DeleteAccount(life.account, force=True))
-            await self._hand_over(life)
+                await self.index.check(history)
+            await history.write(d.DeleteAccount(history.account, force=True))
+            await self._check_session_transfer(history)
         except BaseException:
             watching.cancel()
             raise
         return watching
 
-    async def _write(self, life: Life, *, large: bool) -> None:
-        chance = life.chance
-        for _ in range(chance.randrange(1, BOXES)):
-            await life.write(life.chooser.make_box(life.there))
+    async def _write(self, history: AccountHistory, *, large: bool) -> None:
+        rng = history.rng
+        for _ in range(rng.randrange(1, BOXES)):
+            await history.write(history.chooser.make_box(history.model_account))
         if large:
-            for call in life.chooser.fill(life.there):
-                await life.write(call)
-            await self._some_calls(life, chance.randrange(*LARGE_CALLS))
-            box = max(life.there.boxes, key=lambda each: len(life.there.listed(each)))
+            for call in history.chooser.fill(history.model_account):
+                await history.write(call)
+            await self._some_calls(history, rng.randrange(*LARGE_CALLS))
+            box = max(
+                history.model_account.boxes,
+                key=lambda each: len(history.model_account.listed(each)),
+            )
             if box != INBOX:
-                await self._call(life, d.DeleteMailbox(life.account, box, force=True))
-            await self._some_calls(life, chance.randrange(*LARGE_CALLS))
+                await self._call(history, d.DeleteMailbox(history.account, box, force=True))
+            await self._some_calls(history, rng.randrange(*LARGE_CALLS))
         else:
-            await self._some_calls(life, chance.randrange(*CALLS))
+            await self._some_calls(history, rng.randrange(*CALLS))
 
-    async def _call(self, life: Life, call: d.Call) -> None:
+    async def _call(self, history: AccountHistory, call: d.Call) -> None:
         """Execute a write.
 
         If it starts a mailbox cleanup, test usage and undelete during the cleanup.
         """
-        await life.write(call)
-        if not life.clearing:
+        await history.write(call)
+        if not history.clearing:
             return
-        life.clearing = False
-        await pages.look_at_usage(Reader(life, life.chance.choice(self._pens), life.chance))
-        for _ in range(life.chance.randrange(3)):
-            if life.there.kept:
-                await life.write(life.chooser.undelete(life.there))
+        history.clearing = False
+        await pages.check_usage(
+            CheckedReader(history, history.rng.choice(self._writers), history.rng)
+        )
+        for _ in range(history.rng.randrange(3)):
+            if history.model_account.kept:
+                await history.write(history.chooser.undelete(history.model_account))
 
-    async def _some_calls(self, life: Life, count: int) -> None:
-        chance = life.chance
+    async def _some_calls(self, history: AccountHistory, count: int) -> None:
+        rng = history.rng
         for _ in range(count):
             if self._over():
                 return
-            await self._call(life, life.chooser.next(life.there))
-            drawn = chance.random()
+            await self._call(history, history.chooser.next(history.model_account))
+            drawn = rng.random()
             if drawn < 0.05:
-                await life.write_again()
+                await history.retry_write()
             elif drawn < 0.08:
-                await self._hand_over(life)
+                await self._check_session_transfer(history)
             elif drawn < 0.6:
-                await asyncio.sleep(chance.random() * PAUSE_S)
+                await asyncio.sleep(rng.random() * PAUSE_S)
 
-    async def _read(self, life: Life, chance: Random) -> None:
+    async def _read(self, history: AccountHistory, rng: Random) -> None:
         """Run random reads until shortly after the account has been deleted."""
-        follower = Follower(Reader(life, chance.choice(self._doors), chance))
-        of_box = BoxFollower(Reader(life, chance.choice(self._doors), chance))
-        while not life.over:
-            reader = Reader(life, chance.choice(self._doors), chance)
-            drawn = chance.random()
+        follower = AccountFollower(CheckedReader(history, rng.choice(self._readers), rng))
+        of_box = MailboxFollower(CheckedReader(history, rng.choice(self._readers), rng))
+        while not history.over:
+            reader = CheckedReader(history, rng.choice(self._readers), rng)
+            drawn = rng.random()
             if drawn < 0.2:
                 await follower.follow()
             elif drawn < 0.35:
                 await of_box.follow()
             else:
-                await chance.choice(_LOOKS)(reader)
+                await rng.choice(_READ_CHECKS)(reader)
             await reader.rest()
 
-    async def _hand_over(self, life: Life) -> None:
+    async def _check_session_transfer(self, history: AccountHistory) -> None:
         """Check that a new client with the writer's session token sees all writes at every
         replica.
         """
-        token = self._pens[0].client.session.token
-        point = life.versions.last.point
-        known = {life.account: (point, "the state in its token")}
+        token = self._writers[0].client.session.token
+        point = history.versions.last.point
+        known = {history.account: (point, "the state in its token")}
         targets = [self._cluster.address_of(node) for node in self._cluster.nodes]
         session = Session.from_token(token)
         certs = self._cluster.certs_folder
         async with AsyncClient(
             targets, certs=certs, session=session, deadline_s=DEADLINE_S
         ) as mail:
-            reader = Reader(life, Door("successor", mail, known), life.chance)
+            reader = CheckedReader(history, TrackedClient("successor", mail, known), history.rng)
 
-            async def look(node: int) -> None:
+            async def read_at(node: int) -> None:
                 options = {"replica": replica_id(node, 1), "deadline_s": PINNED_DEADLINE_S}
                 await reader.read(
-                    "list_messages", there=lambda _: True, page_size=1, **(options if node else {})
+                    "list_messages", exists=lambda _: True, page_size=1, **(options if node else {})
                 )
 
-            await asyncio.gather(*map(look, (0, *NODES)))
+            await asyncio.gather(*map(read_at, (0, *NODES)))

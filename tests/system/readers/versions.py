@@ -14,12 +14,12 @@ import mail_model
 from mailraft.v1 import mailbox_pb2, message_pb2
 from mailraft.wire import tokens
 
-TOLD_MAX = 4  # A report lists at most this many differences.
-EVER = 1 << 62  # This position is greater than that of any state.
-LIFE = 1_000_000  # No incarnation in these tests has this many states.
+DIFFERENCES_MAX = 4  # A report lists at most this many differences.
+POINT_MAX = 1 << 62  # This position is greater than that of any state.
+POINTS_PER_INCARNATION = 1_000_000  # No incarnation in these tests has this many states.
 
 
-class Place(NamedTuple):
+class MembershipSnapshot(NamedTuple):
     """A message's membership in a mailbox. Its MODSEQ is 0 if background cleanup may change it."""
 
     uid: int
@@ -27,14 +27,14 @@ class Place(NamedTuple):
     modseq: int
 
 
-class Mail(NamedTuple):
+class MessageSnapshot(NamedTuple):
     size_bytes: int
     keywords: tuple[str, ...]
-    places: Mapping[str, Place]  # keyed by mailbox ID
+    places: Mapping[str, MembershipSnapshot]  # keyed by mailbox ID
     modseq: int
 
 
-class Box(NamedTuple):
+class MailboxSnapshot(NamedTuple):
     name: str
     parent: str
     uid_next: int
@@ -47,7 +47,7 @@ class Box(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Version:
+class AccountVersion:
     """The contents of an account at one state, keyed by the IDs that the API uses.
 
     `point` is the position of the state in the account's history. `exact` is true if the model
@@ -55,16 +55,16 @@ class Version:
     """
 
     point: int
-    there: bool = True
+    exists: bool = True
     exact: bool = True
-    mails: Mapping[str, Mail] = field(default_factory=dict)
-    boxes: Mapping[str, Box] = field(default_factory=dict)
+    mails: Mapping[str, MessageSnapshot] = field(default_factory=dict)
+    boxes: Mapping[str, MailboxSnapshot] = field(default_factory=dict)
 
     @property
     def used_bytes(self) -> int:
         return sum(mail.size_bytes for mail in self.mails.values())
 
-    def listed(self, box: str) -> dict[str, Mail]:
+    def listed(self, box: str) -> dict[str, MessageSnapshot]:
         """Return the messages of a mailbox, or of the whole account if `box` is empty."""
         if not box:
             return dict(self.mails)
@@ -72,19 +72,19 @@ class Version:
         return {number: mail for number, mail in mails if box in mail.places}
 
 
-def mail_told(message: message_pb2.Message, *, exact: bool) -> Mail:
+def to_message_snapshot(message: message_pb2.Message, *, exact: bool) -> MessageSnapshot:
     """Convert a message in a response into the form that is compared with the model."""
     places = {
-        each.mailbox_id: Place(each.uid, each.deleted, each.modseq if exact else 0)
+        each.mailbox_id: MembershipSnapshot(each.uid, each.deleted, each.modseq if exact else 0)
         for each in message.memberships
     }
     modseq = message.modseq if exact else 0
-    return Mail(message.size_bytes, tuple(message.keywords), places, modseq)
+    return MessageSnapshot(message.size_bytes, tuple(message.keywords), places, modseq)
 
 
-def box_told(box: mailbox_pb2.Mailbox, *, exact: bool) -> Box:
+def to_mailbox_snapshot(box: mailbox_pb2.Mailbox, *, exact: bool) -> MailboxSnapshot:
     """Convert a mailbox in a response into the form that is compared with the model."""
-    return Box(
+    return MailboxSnapshot(
         box.name,
         box.parent_id,
         box.uid_next,
@@ -97,7 +97,7 @@ def box_told(box: mailbox_pb2.Mailbox, *, exact: bool) -> Box:
     )
 
 
-def plain(mails: Mapping[str, Mail]) -> dict[str, Mail]:
+def strip_modseqs(mails: Mapping[str, MessageSnapshot]) -> dict[str, MessageSnapshot]:
     """Return the messages with zeroed MODSEQs, so that exact and inexact versions can be
     compared.
     """
@@ -118,72 +118,76 @@ class Points:
     """
 
     def __init__(self) -> None:
-        self._lives: list[tuple[int, int]] = []
+        self._incarnations: list[tuple[int, int]] = []
 
-    def of(self, state: tokens.State) -> int:
+    def locate(self, state: tokens.StateToken) -> int:
         """Return the position of a state. Incarnations are numbered in the order first seen."""
-        if state.incarnation not in self._lives:
-            self._lives.append(state.incarnation)
-        life = self._lives.index(state.incarnation) + 1
-        return life * LIFE + state.modseq + (1 if state.position else 0)
+        if state.incarnation not in self._incarnations:
+            self._incarnations.append(state.incarnation)
+        incarnation = self._incarnations.index(state.incarnation) + 1
+        return incarnation * POINTS_PER_INCARNATION + state.modseq + (1 if state.position else 0)
 
 
-def gone_after(point: int) -> int:
+def deletion_point(point: int) -> int:
     """Return the position that represents the deletion of the incarnation that contains `point`."""
-    return (life_of(point) + 1) * LIFE - 1
+    return (incarnation_number(point) + 1) * POINTS_PER_INCARNATION - 1
 
 
-def life_of(point: int) -> int:
+def incarnation_number(point: int) -> int:
     """Return the incarnation number of a position, starting at 1.
 
     It is 0 before the first creation.
     """
-    return point // LIFE
+    return point // POINTS_PER_INCARNATION
 
 
-def version_of(
-    account: mail_model.Account,
+def take_snapshot(
+    account: mail_model.ModelAccount,
     point: int,
-    before: Version,
+    before: AccountVersion,
     validity: Mapping[str, int],
     *,
     exact: bool,
-) -> Version:
+) -> AccountVersion:
     """Return a snapshot of the model account, sharing unchanged messages with the previous one."""
     mails = {}
-    for mail in account.mails.values():
+    for mail in account.messages.values():
         places = {
-            tokens.mailbox_id(int(box)): Place(
+            tokens.format_mailbox_id(int(box)): MembershipSnapshot(
                 place.uid, place.deleted, place.modseq if exact else 0
             )
-            for box, place in mail.places.items()
+            for box, place in mail.memberships.items()
         }
         modseq = mail.modseq if exact else 0
-        made = Mail(len(mail.raw), tuple(sorted(mail.words)), places, modseq)
-        number = tokens.message_id(int(mail.id))
+        snapshot = MessageSnapshot(len(mail.raw), tuple(sorted(mail.keywords)), places, modseq)
+        number = tokens.format_message_id(int(mail.id))
         known = before.mails.get(number)
-        mails[number] = known if known == made else made
+        mails[number] = known if known == snapshot else snapshot
     boxes = {
-        tokens.mailbox_id(int(box.id)): _box(account, box, validity, exact=exact)
+        tokens.format_mailbox_id(int(box.id)): _box(account, box, validity, exact=exact)
         for box in account.boxes.values()
     }
-    return Version(point, True, exact, mails, boxes)
+    return AccountVersion(point, True, exact, mails, boxes)
 
 
 def _box(
-    account: mail_model.Account, box: mail_model.Box, validity: Mapping[str, int], *, exact: bool
-) -> Box:
-    there = [mail for mail in account.mails.values() if box.id in mail.places]
-    return Box(
+    account: mail_model.ModelAccount,
+    box: mail_model.ModelMailbox,
+    validity: Mapping[str, int],
+    *,
+    exact: bool,
+) -> MailboxSnapshot:
+    messages = [mail for mail in account.messages.values() if box.id in mail.memberships]
+    return MailboxSnapshot(
         box.name,
-        tokens.mailbox_id(int(box.parent)) if box.parent else "",
+        tokens.format_mailbox_id(int(box.parent)) if box.parent else "",
         box.uid_next,
-        len(there),
-        sum(mail_model.SEEN not in mail.words for mail in there),
-        sum(mail.places[box.id].deleted for mail in there),
-        sum(len(mail.raw) for mail in there),
+        len(messages),
+        sum(mail_model.SEEN not in mail.keywords for mail in messages),
+        sum(mail.memberships[box.id].deleted for mail in messages),
+        sum(len(mail.raw) for mail in messages),
         box.highest_modseq if exact else 0,
-        validity[tokens.mailbox_id(int(box.id))],
+        validity[tokens.format_mailbox_id(int(box.id))],
     )
 
 
@@ -191,14 +195,14 @@ class Versions:
     """The snapshots of an account in state order, starting with one in which it does not exist."""
 
     def __init__(self) -> None:
-        self._all = [Version(0, there=False)]
+        self._all = [AccountVersion(0, exists=False)]
         self._points = [0]
 
     @property
-    def last(self) -> Version:
+    def last(self) -> AccountVersion:
         return self._all[-1]
 
-    def add(self, version: Version) -> None:
+    def add(self, version: AccountVersion) -> None:
         """Append a snapshot, or replace the last one if the call did not change the state."""
         if version.point == self._points[-1]:
             self._all[-1] = version
@@ -206,19 +210,26 @@ class Versions:
         self._all.append(version)
         self._points.append(version.point)
 
-    def at(self, point: int) -> Version:
+    def at(self, point: int) -> AccountVersion:
         """Return the snapshot that is in effect at the given position."""
         return self._all[bisect_right(self._points, point) - 1]
 
-    def between(self, low: int, high: int) -> Iterator[Version]:
+    def between(self, low: int, high: int) -> Iterator[AccountVersion]:
         """Yield every snapshot in effect from position `low` to position `high`, inclusive."""
         first = bisect_right(self._points, low) - 1
         yield from self._all[first : bisect_right(self._points, high)]
 
 
-def differences(told: Mapping[str, object], there: Mapping[str, object]) -> list[str]:
+def differences(actual: Mapping[str, object], expected: Mapping[str, object]) -> list[str]:
     """Describe the first few keys whose reported value differs from the expected one."""
-    keys = [*there, *(key for key in told if key not in there)]
-    wrong = [key for key in keys if told.get(key) != there.get(key)]
-    found = [f"{key}: got {told.get(key)}, expected {there.get(key)}" for key in wrong[:TOLD_MAX]]
-    return [*found, f"and {len(wrong) - TOLD_MAX} more"] if len(wrong) > TOLD_MAX else found
+    keys = [*expected, *(key for key in actual if key not in expected)]
+    wrong = [key for key in keys if actual.get(key) != expected.get(key)]
+    lines = [
+        f"{key}: got {actual.get(key)}, expected {expected.get(key)}"
+        for key in wrong[:DIFFERENCES_MAX]
+    ]
+    return (
+        [*lines, f"and {len(wrong) - DIFFERENCES_MAX} more"]
+        if len(wrong) > DIFFERENCES_MAX
+        else lines
+    )

@@ -16,11 +16,11 @@ from recorded import now_ms
 
 SENDERS, PAUSE_S = 4, 0.05
 # After this timeout, a sender retries with the same request ID, as an SMTP queue would.
-TRY_S = 5.0
+ATTEMPT_TIMEOUT_S = 5.0
 
 
 @dataclass(slots=True)
-class Mail:
+class SentMessage:
     """A message that the workload sent to an account."""
 
     account: str
@@ -29,11 +29,11 @@ class Mail:
 
 
 @dataclass(slots=True)
-class Account:
+class DeliveryTally:
     """The result of comparing the sent messages with the stored ones."""
 
     acknowledged: int = 0
-    lost: list[Mail] = field(default_factory=list)
+    lost: list[SentMessage] = field(default_factory=list)
     doubled: int = 0
     altered: int = 0  # These have different bytes or were never sent.
     unknown: int = 0  # These are stored, but were still unacknowledged when the workload ended.
@@ -45,18 +45,18 @@ class Account:
         )
 
 
-class Arriving:
+class DeliveryLoad:
     """An async context manager that delivers messages continuously and can be paused."""
 
     def __init__(
         self, client: Callable[[], AsyncClient], accounts: Sequence[str], seed: int = 11
     ) -> None:
         self._client, self._accounts = client, accounts
-        self._chance = random.Random(seed)
-        self.mails: list[Mail] = []
+        self._rng = random.Random(seed)
+        self.messages: list[SentMessage] = []
         self._running: list[asyncio.Task[None]] = []
 
-    async def __aenter__(self) -> Arriving:
+    async def __aenter__(self) -> DeliveryLoad:
         self.resume()
         return self
 
@@ -74,9 +74,9 @@ class Arriving:
 
     @property
     def acknowledged(self) -> int:
-        return sum(each.acked_ms > 0 for each in self.mails)
+        return sum(each.acked_ms > 0 for each in self.messages)
 
-    async def more(self, count: int) -> None:
+    async def wait_for_more(self, count: int) -> None:
         """Wait until `count` more deliveries have been acknowledged."""
         wanted = self.acknowledged + count
         async with asyncio.timeout(120):
@@ -86,38 +86,40 @@ class Arriving:
     async def _send(self) -> None:
         async with self._client() as client:
             while True:
-                account = self._chance.choice(self._accounts)
-                body = self._chance.randbytes(400).hex().encode()
-                mail = Mail(account, b"Subject: %d\r\n\r\n%s\r\n" % (len(self.mails), body))
-                self.mails.append(mail)
+                account = self._rng.choice(self._accounts)
+                body = self._rng.randbytes(400).hex().encode()
+                mail = SentMessage(
+                    account, b"Subject: %d\r\n\r\n%s\r\n" % (len(self.messages), body)
+                )
+                self.messages.append(mail)
                 request_id = request_ids.next()
                 while not mail.acked_ms:
                     with suppress(errors.MailraftError):
                         await client.deliver(
-                            mail.raw, [account], request_id=request_id, deadline_s=TRY_S
+                            mail.raw, [account], request_id=request_id, deadline_s=ATTEMPT_TIMEOUT_S
                         )
                         mail.acked_ms = now_ms()
                 await asyncio.sleep(PAUSE_S)
 
 
-async def account_for(
-    client: AsyncClient, mails: Sequence[Mail], but: Collection[bytes] = ()
-) -> Account:
+async def tally_messages(
+    client: AsyncClient, messages: Sequence[SentMessage], but: Collection[bytes] = ()
+) -> DeliveryTally:
     """Compare the sent messages with the stored ones by content, ignoring those in `but`."""
-    found = Account(acknowledged=sum(each.acked_ms > 0 for each in mails))
-    for account in sorted({each.account for each in mails}):
-        there: Counter[bytes] = Counter()
+    tally = DeliveryTally(acknowledged=sum(each.acked_ms > 0 for each in messages))
+    for account in sorted({each.account for each in messages}):
+        stored: Counter[bytes] = Counter()
         async for message in client.iter_messages(account, consistency=Consistency.LINEARIZABLE):
-            there[await client.fetch_body(account, message.id)] += 1
+            stored[await client.fetch_body(account, message.id)] += 1
         for each in but:
-            there.pop(each, None)
-        for mail in mails:
+            stored.pop(each, None)
+        for mail in messages:
             if mail.account != account:
                 continue
-            copies = there.pop(mail.raw, 0)
-            found.doubled += max(0, copies - 1)
+            copies = stored.pop(mail.raw, 0)
+            tally.doubled += max(0, copies - 1)
             if mail.acked_ms and not copies:
-                found.lost.append(mail)
-            found.unknown += bool(copies and not mail.acked_ms)
-        found.altered += there.total()
-    return found
+                tally.lost.append(mail)
+            tally.unknown += bool(copies and not mail.acked_ms)
+        tally.altered += stored.total()
+    return tally

@@ -6,9 +6,9 @@ import asyncio
 import datetime as dt
 
 import pytest
-from tests.system.backup.test_backup import until_archived
-from tests.system.runbooks.arriving import Arriving, account_for
-from tests.system.runbooks.conftest import Site
+from tests.system.backup.test_backup import wait_until_archived
+from tests.system.runbooks.arriving import DeliveryLoad, tally_messages
+from tests.system.runbooks.conftest import RunbookSite
 
 import commands
 from mailraft.client import AsyncClient, MessageView
@@ -20,7 +20,7 @@ PAUSE_S = 1.5  # The runbook's timestamps have a resolution of one second.
 MAILS, KEPT = {f"mail {each}" for each in range(5)}, {f"kept {each}" for each in range(2)}
 
 
-async def used(client: AsyncClient, account: str) -> None:
+async def create_sample_account(client: AsyncClient, account: str) -> None:
     """Create an account with five INBOX messages, two of them seen, and two in another mailbox."""
     await client.create_account(account)
     kept = await client.create_mailbox(account, "Kept")
@@ -33,7 +33,7 @@ async def used(client: AsyncClient, account: str) -> None:
         await client.append(account, [b"Subject: kept %d\r\n\r\n" % number], kept.id)
 
 
-async def deleted(client: AsyncClient, account: str) -> None:
+async def delete_everything(client: AsyncClient, account: str) -> None:
     """Simulate the accident by expunging all messages and deleting the second mailbox."""
     for mailbox in await client.list_mailboxes(account):
         page = await client.list_messages(account, mailbox.id, page_size=50)
@@ -49,25 +49,25 @@ def utc(time_ms: int) -> str:
     return at.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
-async def test_runbook(site: Site) -> None:
+async def test_runbook(site: RunbookSite) -> None:
     """Undelete, restore into a copy, restore in place and restore of a deleted account all work."""
-    where = (*commands.where(site.cluster), "--store", str(site.store))
-    stream = commands.Background(site.folder / "stream.log", "backup", "stream", *where)
+    options = (*commands.build_connection_options(site.cluster), "--store", str(site.store))
+    stream = commands.BackgroundCommand(site.directory / "stream.log", "backup", "stream", *options)
     try:
         async with (
             site.cluster.client(deadline_s=30) as client,
-            Arriving(lambda: site.cluster.client(deadline_s=30), ("alice",)) as arriving,
+            DeliveryLoad(lambda: site.cluster.client(deadline_s=30), ("alice",)) as arriving,
         ):
             for account in ("alice", "bob"):
-                await used(client, account)
-            await until_archived(site.store, now_ms())
+                await create_sample_account(client, account)
+            await wait_until_archived(site.store, now_ms())
             await asyncio.sleep(PAUSE_S)
             before_ms = now_ms()
             await asyncio.sleep(PAUSE_S)
             accident_ms = now_ms()
-            await deleted(client, "alice")
+            await delete_everything(client, "alice")
             await client.delete_account("bob", force=True)
-            await until_archived(site.store, now_ms())
+            await wait_until_archived(site.store, now_ms())
             names = {
                 "2026-11-24T12:00:00Z": utc(accident_ms),
                 "2026-11-24T11:59:59Z": utc(before_ms),
@@ -76,33 +76,33 @@ async def test_runbook(site: Site) -> None:
                 if step.command.startswith("mailraft mail undelete") and "dry" not in step.command:
                     assert await subjects(client, "alice") == {"INBOX": {*MAILS, *KEPT}}
                 if step.command == "mailraft mail list alice-then":
-                    await check_as_it_was(client, "alice-then")
-            await check_as_it_was(client, "alice")
-            await check_as_it_was(client, "bob")
+                    await assert_restored(client, "alice-then")
+            await assert_restored(client, "alice")
+            await assert_restored(client, "bob")
             await arriving.pause()
             own = [b"Subject: %s\r\n\r\n" % each.encode() for each in (*MAILS, *KEPT)]
-            found = await account_for(client, arriving.mails, own)
-            print(f"\n{found}")
-            assert not found.lost
-            assert not found.doubled
-            assert not found.altered
+            tally = await tally_messages(client, arriving.messages, own)
+            print(f"\n{tally}")
+            assert not tally.lost
+            assert not tally.doubled
+            assert not tally.altered
     finally:
         stream.kill()
 
 
 async def subjects(client: AsyncClient, account: str) -> dict[str, set[str]]:
     """Return the subjects of the sample messages in each mailbox."""
-    found = {}
+    by_mailbox = {}
     for mailbox in await client.list_mailboxes(account):
         mails = client.iter_messages(account, mailbox.id, view=MessageView.ENVELOPE)
-        there = [each async for each in mails]
-        told = {each.derived.envelope.subject for each in there}
-        found[mailbox.name] = told & {*MAILS, *KEPT}
-    return found
+        messages = [each async for each in mails]
+        all_subjects = {each.derived.envelope.subject for each in messages}
+        by_mailbox[mailbox.name] = all_subjects & {*MAILS, *KEPT}
+    return by_mailbox
 
 
-async def check_as_it_was(client: AsyncClient, account: str) -> None:
+async def assert_restored(client: AsyncClient, account: str) -> None:
     """Assert that the account has the sample mailboxes, messages and flags."""
     assert await subjects(client, account) == {"INBOX": MAILS, "Kept": KEPT}
-    there = [each async for each in client.iter_messages(account)]
-    assert sum("$seen" in each.keywords for each in there) == 2
+    messages = [each async for each in client.iter_messages(account)]
+    assert sum("$seen" in each.keywords for each in messages) == 2

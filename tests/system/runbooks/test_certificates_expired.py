@@ -6,37 +6,37 @@ import asyncio
 import datetime as dt
 
 import pytest
-from tests.system.runbooks.conftest import Site
-from tests.system.runbooks.mailing import check, delivered, more
+from tests.system.runbooks.conftest import RunbookSite
+from tests.system.runbooks.mailing import assert_stored, create_sample_accounts, deliver_one_more
 
 from mailraft.cluster.ops.certs import authority
-from mailraft.wire.server.access import role_of
+from mailraft.wire.server.access import parse_role
 
 pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(300)]
 
 LAST_S = 6.0
 
 
-async def expired(site: Site) -> None:
+async def expire_certificates(site: RunbookSite) -> None:
     """Replace every certificate with an expired one, for the operator and on all hosts."""
-    folder = site.desk / "certs"
-    for each in authority.inspect(folder):
-        role = role_of(each.role)
+    directory = site.operator_directory / "certs"
+    for each in authority.inspect(directory):
+        role = parse_role(each.role)
         if role is not None:
-            authority.issue(folder, each.name, role, lasts=dt.timedelta(seconds=LAST_S))
+            authority.issue(directory, each.name, role, lasts=dt.timedelta(seconds=LAST_S))
     await asyncio.sleep(LAST_S)
-    site.hand_out()
+    site.distribute_certificates()
 
 
-async def test_runbook(site: Site) -> None:
+async def test_runbook(site: RunbookSite) -> None:
     """The runbook recovers from expired certificates without losing a message.
 
     Commands fail at first. New certificates need no restart, whereas a new CA restarts every node.
     """
     cluster = site.cluster
     async with cluster.client(deadline_s=30) as client:
-        kept = await delivered(client, accounts=3)
-    await expired(site)
+        kept = await create_sample_accounts(client, accounts=3)
+    await expire_certificates(site)
     cluster.kill(2)
     cluster.start(2)
     pids = [cluster.pid_of(node) for node in cluster.nodes]
@@ -46,11 +46,11 @@ async def test_runbook(site: Site) -> None:
             assert pids == [cluster.pid_of(node) for node in cluster.nodes], "no node may restart"
             pids = []
             async with site.client() as client:
-                await check(client, kept)
-                await more(client, kept)
-            await expired(site)
-            (site.desk / "certs" / "ca.key").unlink()
+                await assert_stored(client, kept)
+                await deliver_one_more(client, kept)
+            await expire_certificates(site)
+            (site.operator_directory / "certs" / "ca.key").unlink()
             await site.mailraft("check", "health", expect=3)
     async with site.client() as client:
-        await check(client, kept)
-        await more(client, kept)
+        await assert_stored(client, kept)
+        await deliver_one_more(client, kept)

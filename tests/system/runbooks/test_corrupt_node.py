@@ -6,8 +6,14 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from tests.system.faults.damage import ACCOUNTS, Mail, SmallMemoryChild, Watched, flip
-from tests.system.runbooks.conftest import Site, site_of
+from tests.system.faults.damage import (
+    ACCOUNTS,
+    MailWorkload,
+    SmallMemoryChild,
+    SupervisedNode,
+    flip_bit,
+)
+from tests.system.runbooks.conftest import RunbookSite, start_site
 
 from mailraft.cluster.ops.local.cluster import LocalOptions
 
@@ -17,33 +23,35 @@ VICTIM, MESSAGES = 3, 300
 
 
 @pytest.fixture
-async def small_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
+async def small_memory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[RunbookSite]:
     """Yield the rehearsal environment for three nodes with small memtables."""
-    monkeypatch.setattr("mailraft.cluster.ops.local.cluster.Child", SmallMemoryChild)
-    async with site_of(tmp_path, LocalOptions(nodes=3, shards=2)) as made:
-        yield made
+    monkeypatch.setattr("mailraft.cluster.ops.local.cluster.ChildProcess", SmallMemoryChild)
+    async with start_site(tmp_path, LocalOptions(nodes=3, shards=2)) as site:
+        yield site
 
 
-async def test_runbook(small_memory: Site) -> None:
+async def test_runbook(small_memory: RunbookSite) -> None:
     """The corruption is detected and repaired from the peers, and corrupt data is never served."""
     cluster = small_memory.cluster
-    watched, mail = Watched(cluster, VICTIM), Mail(cluster, VICTIM)
+    victim, mail = SupervisedNode(cluster, VICTIM), MailWorkload(cluster, VICTIM)
     async with cluster.client() as client:
         for account in ACCOUNTS:
             await client.create_account(account)
         await mail.deliver(client, MESSAGES)
-        await watched.stop()  # A clean shutdown flushes the data to SST files.
+        await victim.stop()  # A clean shutdown flushes the data to SST files.
         cluster.start(VICTIM)
         await cluster.wait_ready()
-        flip(await watched.settled("db/*.sst"))
-        log = watched.log_position()
+        flip_bit(await victim.wait_for_stable_file("db/*.sst"))
+        log = victim.log_position()
         # The corrupt block has not been read yet, so there may be no alarm.
-        loose = {"mailraft alarm list": None}
-        async with watched.supervised(), mail.going_on():
-            async for _ in small_memory.rehearsal().run("corrupt-node", expect=loose):
+        expected_statuses = {"mailraft alarm list": None}
+        async with victim.supervised(), mail.running():
+            async for _ in small_memory.rehearsal().run("corrupt-node", expect=expected_statuses):
                 pass
-        assert "has been restored from its peers" in watched.log_since(log)
-        assert watched.ended == 1
-        await mail.all_there(client, VICTIM)
+        assert "has been restored from its peers" in victim.log_since(log)
+        assert victim.exit_count == 1
+        await mail.assert_all_stored(client, VICTIM)
     assert not mail.wrong
-    assert not watched.led_while_fetching
+    assert not victim.led_while_fetching

@@ -11,12 +11,12 @@ from tests.system.faults.test_disk_full import (
     MESSAGE_BYTES,
     MESSAGES_MAX,
     check,
-    child_of,
-    fill_by_mail,
+    deliver_until_full,
+    get_child,
     small,
-    takes_mail_again,
+    wait_until_writable,
 )
-from tests.system.runbooks.conftest import Site
+from tests.system.runbooks.conftest import RunbookSite
 
 from mailraft.cluster.ops.local.cluster import LocalCluster
 
@@ -27,21 +27,21 @@ pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(300)]
 
 async def test_runbook(small: LocalCluster, tmp_path: Path) -> None:
     """Deliveries resume after space is freed, and no message is lost."""
-    site = Site(small, tmp_path)
+    site = RunbookSite(small, tmp_path)
     names = {
-        f"/var/lib/mailraft/node-{node}": str(child_of(small, node).disk) for node in small.nodes
+        f"/var/lib/mailraft/node-{node}": str(get_child(small, node).disk) for node in small.nodes
     }
     async with small.client() as client:
         for account in ACCOUNTS:
             await client.create_account(account)
         for node in small.nodes:
-            child_of(small, node).fill(left_bytes=FOR_MAIL_BYTES)
-        kept = await fill_by_mail(client, MESSAGES_MAX, MESSAGE_BYTES)
+            get_child(small, node).fill(left_bytes=FOR_MAIL_BYTES)
+        kept = await deliver_until_full(client, MESSAGES_MAX, MESSAGE_BYTES)
         assert len(kept) < MESSAGES_MAX, "no disk was full"
-        await site.until_alarm("disk-full")
-        told = ""
+        await site.wait_for_alarm("disk-full")
+        output = ""
         async for step in site.rehearsal(names).run("disk-full", expect={"mailraft alarm list": 1}):
-            told += step.output
-        assert "disk-full" in told
-        await takes_mail_again(client, kept)
+            output += step.output
+        assert "disk-full" in output
+        await wait_until_writable(client, kept)
         await check(client, kept)

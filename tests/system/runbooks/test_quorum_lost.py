@@ -6,13 +6,18 @@ import asyncio
 import shutil
 
 import pytest
-from tests.system.backup.test_backup import reached_ms, until_archived
-from tests.system.runbooks.arriving import Arriving, account_for
-from tests.system.runbooks.conftest import Site
-from tests.system.runbooks.mailing import check, delivered, listed, more
+from tests.system.backup.test_backup import read_archive_times_ms, wait_until_archived
+from tests.system.runbooks.arriving import DeliveryLoad, tally_messages
+from tests.system.runbooks.conftest import RunbookSite
+from tests.system.runbooks.mailing import (
+    assert_stored,
+    create_sample_accounts,
+    deliver_one_more,
+    list_message_ids,
+)
 
 import commands
-from mailraft.cluster.backup.when import when
+from mailraft.cluster.backup.when import format_time
 from mailraft.node.common.interfaces import replica_id
 from mailraft.node.engine.files import quarantine
 from mailraft.v1 import cluster_pb2
@@ -24,7 +29,7 @@ LOST = (2, 3)
 ACCOUNTS = ("alice", "bob", "carol", "dave")
 
 
-async def test_runbook(site: Site) -> None:
+async def test_runbook(site: RunbookSite) -> None:
     """Recovery from a lagging survivor and the archive loses only unarchived messages.
 
     Deliveries continue throughout. At the end, every shard has three replicas again and the lost
@@ -34,16 +39,16 @@ async def test_runbook(site: Site) -> None:
     async with cluster.client(deadline_s=30) as client:
         for account in ACCOUNTS:
             await client.create_account(account)
-    where = (*commands.where(cluster), "--store", str(site.store))
-    stream = commands.Background(site.folder / "stream.log", "backup", "stream", *where)
+    options = (*commands.build_connection_options(cluster), "--store", str(site.store))
+    stream = commands.BackgroundCommand(site.directory / "stream.log", "backup", "stream", *options)
     try:
-        async with Arriving(lambda: cluster.client(deadline_s=30), ACCOUNTS) as arriving:
-            await arriving.more(100)
+        async with DeliveryLoad(lambda: cluster.client(deadline_s=30), ACCOUNTS) as arriving:
+            await arriving.wait_for_more(100)
             cluster.terminate(1)
             assert await cluster.stopped(1)
-            await arriving.more(100)  # Only n2 and n3 store these messages.
-            await until_archived(site.store, now_ms())
-            await arriving.more(20)
+            await arriving.wait_for_more(100)  # Only n2 and n3 store these messages.
+            await wait_until_archived(site.store, now_ms())
+            await arriving.wait_for_more(20)
             for node in LOST:
                 cluster.kill_soon(node)
             for node in LOST:
@@ -53,123 +58,127 @@ async def test_runbook(site: Site) -> None:
             await asyncio.sleep(1)  # The senders record the responses in flight.
             lost_ms = now_ms()
             cluster.start(1)
-            await site.until_lost(1)
-            archived_ms = min(reached_ms(site.store).values())
-            await by_the_book(site, arriving)
-            await check_at(site, arriving, archived_ms)
-            await arriving.more(20)
+            await site.wait_for_quorum_loss(1)
+            archived_ms = min(read_archive_times_ms(site.store).values())
+            await run_runbook(site, arriving)
+            await assert_point_in_time_restore(site, arriving, archived_ms)
+            await arriving.wait_for_more(20)
     finally:
         stream.kill()
     assert "nothing to recover" in await site.mailraft("unsafe", "recover")
-    told = await site.map()
-    for shard in (told.meta, *told.shards):
+    cluster_map = await site.map()
+    for shard in (cluster_map.meta, *cluster_map.shards):
         assert len(shard.replicas) == 3, shard
         assert not {each.node_id for each in shard.replicas} & set(LOST)
-    states = {node.id: node.state for node in told.nodes}
+    states = {node.id: node.state for node in cluster_map.nodes}
     assert all(states[node] == cluster_pb2.NODE_STATE_REMOVED for node in LOST)
     async with cluster.client(deadline_s=30) as client:
-        found = await account_for(client, arriving.mails)
-    print(f"\n{found}; archived until {lost_ms - archived_ms} ms before the nodes were lost")
+        tally = await tally_messages(client, arriving.messages)
+    print(f"\n{tally}; archived until {lost_ms - archived_ms} ms before the nodes were lost")
     print(
         "lost, in ms after the recovery point:",
-        [each.acked_ms - archived_ms for each in found.lost],
+        [each.acked_ms - archived_ms for each in tally.lost],
     )
-    assert not found.doubled
-    assert not found.altered
-    assert all(archived_ms < each.acked_ms <= lost_ms for each in found.lost)
+    assert not tally.doubled
+    assert not tally.altered
+    assert all(archived_ms < each.acked_ms <= lost_ms for each in tally.lost)
 
 
-async def check_at(site: Site, arriving: Arriving, at_ms: int) -> None:
+async def assert_point_in_time_restore(
+    site: RunbookSite, arriving: DeliveryLoad, at_ms: int
+) -> None:
     """Assert that a point-in-time restore into another account works for the lost history."""
-    at, store = when(at_ms), str(site.store)
+    at, store = format_time(at_ms), str(site.store)
     await site.mailraft("restore", "account", "bob", "--at", at, "--into", "then", "--store", store)
     async with site.client() as client:
-        there = {await client.fetch_body("then", each) for each in await listed(client, "then")}
+        bodies = {
+            await client.fetch_body("then", each) for each in await list_message_ids(client, "then")
+        }
     before = [
-        each for each in arriving.mails if each.account == "bob" and 0 < each.acked_ms < at_ms
+        each for each in arriving.messages if each.account == "bob" and 0 < each.acked_ms < at_ms
     ]
-    assert not [each.acked_ms - at_ms for each in before if each.raw not in there]
+    assert not [each.acked_ms - at_ms for each in before if each.raw not in bodies]
 
 
-async def by_the_book(site: Site, arriving: Arriving) -> None:
+async def run_runbook(site: RunbookSite, arriving: DeliveryLoad) -> None:
     """Run every command of the runbook, and repeat its restore command for each account."""
     async for step in site.rehearsal().run("quorum-lost"):
         if step.typed:
             assert "recovered meta s1 s2" in step.output
-            await arriving.more(20)
+            await arriving.wait_for_more(20)
         if step.command.startswith("mailraft restore account alice"):
             for account in set(ACCOUNTS) - {"alice"}:
-                told = ("--before-recovery", "--store", str(site.store))
-                print(await site.mailraft("restore", "account", account, *told))
+                arguments = ("--before-recovery", "--store", str(site.store))
+                print(await site.mailraft("restore", "account", account, *arguments))
 
 
-async def test_recovery_requires_the_exact_confirmation(site: Site) -> None:
+async def test_recovery_requires_the_exact_confirmation(site: RunbookSite) -> None:
     """Recovery changes nothing if the confirmation is wrong or if every shard has a leader."""
     cluster = site.cluster
     assert "nothing to recover" in await site.mailraft("unsafe", "recover")
     for node in LOST:
         cluster.kill(node)
-    await site.until_lost(1)
-    refused = await site.mailraft("unsafe", "recover", typed="give up n2\n", expect=2)
-    assert "dry run" not in refused
+    await site.wait_for_quorum_loss(1)
+    output = await site.mailraft("unsafe", "recover", typed="give up n2\n", expect=2)
+    assert "dry run" not in output
     for node in LOST:
         cluster.start(node)
     await cluster.wait_ready()
-    told = await site.map()
-    assert all(each.configuration_version == 1 for each in (told.meta, *told.shards))
+    cluster_map = await site.map()
+    assert all(each.configuration_version == 1 for each in (cluster_map.meta, *cluster_map.shards))
 
 
-async def test_returning_lost_nodes_cannot_rejoin_with_old_replicas(site: Site) -> None:
+async def test_returning_lost_nodes_cannot_rejoin_with_old_replicas(site: RunbookSite) -> None:
     """Two lost nodes that return with their old data cannot form their former majority.
 
     Their old replicas never lead or vote again, and the writes accepted without them are preserved.
     """
     cluster = site.cluster
     async with cluster.client(deadline_s=30) as client:
-        kept = await delivered(client, accounts=2)
+        kept = await create_sample_accounts(client, accounts=2)
     for node in LOST:
         cluster.kill(node)
-    await site.until_lost(1)
+    await site.wait_for_quorum_loss(1)
     print(await site.mailraft("unsafe", "recover", typed="give up n2 n3\n"))
     async with cluster.client(deadline_s=30) as client:
-        await more(client, kept)
+        await deliver_one_more(client, kept)
     before = {replica_id(node, 1) for node in cluster.nodes}
     for node in LOST:
         cluster.start(node)
     async with cluster.client(deadline_s=30) as client:
         for _ in range(20):
-            await more(client, kept)
+            await deliver_one_more(client, kept)
             leaders = {each.replica_id for each in (await cluster.hints()).values()}
             assert not leaders & before, "an old replica leads"
             await asyncio.sleep(0.1)
-        await check(client, kept)
-    told = await site.map()
-    for shard in (told.meta, *told.shards):
+        await assert_stored(client, kept)
+    cluster_map = await site.map()
+    for shard in (cluster_map.meta, *cluster_map.shards):
         assert not {each.replica_id for each in shard.replicas} & before, (
             "an old replica is back in the map"
         )
 
 
-async def test_recovery_uses_quarantined_data(site: Site) -> None:
+async def test_recovery_uses_quarantined_data(site: RunbookSite) -> None:
     """Recovery restores all messages from the quarantined store of the only surviving node.
 
     The quarantined copy is deleted only after the exact confirmation is typed.
     """
     cluster = site.cluster
     async with cluster.client(deadline_s=30) as client:
-        kept = await delivered(client)
+        kept = await create_sample_accounts(client)
     await site.mailraft("check", "hash")  # Every replica now has all messages.
     for node in cluster.nodes:
         cluster.kill(node)
-    quarantine.mark(cluster.data_folder(1), "for a test")
+    quarantine.mark_damaged(cluster.data_folder(1), "for a test")
     cluster.start(1)
-    await site.until_lost(1)
+    await site.wait_for_quorum_loss(1)
     print(await site.mailraft("unsafe", "recover", typed="give up n2 n3\n"))
     async with cluster.client(deadline_s=30) as client:
-        await check(client, kept)
-        await more(client, kept)
-    await site.until_alarm("copies-kept/1")
-    copies = cluster.data_folder(1) / quarantine.KEPT_FOLDER
+        await assert_stored(client, kept)
+        await deliver_one_more(client, kept)
+    await site.wait_for_alarm("copies-kept/1")
+    copies = cluster.data_folder(1) / quarantine.KEPT_DIRECTORY
     await site.mailraft("unsafe", "drop-copies", typed="drop\n", expect=2)
     assert list(copies.iterdir())
     await site.mailraft("unsafe", "drop-copies", typed="drop copies of n1\n")

@@ -8,19 +8,19 @@ from typing import Any
 import pytest
 
 from mailraft.client import AsyncClient, Client, MailboxRole, Recipient, errors
-from mailraft.client.failures import of_call
+from mailraft.client.failures import to_call_error
 from mailraft.v1 import mailbox_pb2, message_service_pb2
 
-KINDS = [AsyncClient, Client]
+CLIENT_CLASSES = [AsyncClient, Client]
 WITH_OPTIONS = [
-    (kind, name)
-    for kind in KINDS
-    for name, method in inspect.getmembers(kind, inspect.isfunction)
+    (client_class, name)
+    for client_class in CLIENT_CLASSES
+    for name, method in inspect.getmembers(client_class, inspect.isfunction)
     if name[0] != "_" and "args" in inspect.signature(method).parameters
 ]
 
 
-async def _outcome(called: Any) -> Any:
+async def _resolve(called: Any) -> Any:
     return await called if inspect.isawaitable(called) else called
 
 
@@ -33,10 +33,10 @@ async def test_an_unknown_option_is_rejected(kind: type, name: str) -> None:
     with pytest.raises(
         TypeError, match=rf"{name}\(\) got .*'deadlines': did you mean 'deadline_s'"
     ):
-        await _outcome(method(deadlines=1))
+        await _resolve(method(deadlines=1))
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", CLIENT_CLASSES)
 @pytest.mark.parametrize(
     ("name", "wrong", "right"),
     [
@@ -56,10 +56,10 @@ async def test_the_closest_keyword_is_suggested(
     """
     method = getattr(kind("127.0.0.1:1", insecure=True), name)
     with pytest.raises(TypeError, match=f"'{wrong}': did you mean '{right}'"):
-        await _outcome(method(**{wrong: 1}))
+        await _resolve(method(**{wrong: 1}))
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", CLIENT_CLASSES)
 def test_the_default_levels_of_a_client_are_validated(kind: type) -> None:
     """Unknown keys in the `reads` and `writes` arguments of a client are rejected with a
     suggestion.
@@ -95,10 +95,10 @@ def test_a_role_is_accepted_wherever_a_mailbox_is_named(monkeypatch: pytest.Monk
     """If a request field needs a mailbox id, a role is looked up, except INBOX, whose id is
     fixed.
     """
-    asked: list[Any] = []
+    requests: list[Any] = []
 
     def unary(request: Any, _deadline_s: float) -> Any:
-        asked.append(request)
+        requests.append(request)
         if isinstance(request, mailbox_pb2.GetMailboxRequest):
             return mailbox_pb2.GetMailboxResponse(mailbox=mailbox_pb2.Mailbox(id="F7"))
         return message_service_pb2.MoveMessagesResponse()
@@ -107,7 +107,7 @@ def test_a_role_is_accepted_wherever_a_mailbox_is_named(monkeypatch: pytest.Monk
     monkeypatch.setattr(mail, "_send", unary)
     mail.move_messages("alice", ["M1"], MailboxRole.ARCHIVE, source="INBOX")
     mail.move_messages("alice", ["M1"], "INBOX", source=MailboxRole.ARCHIVE)
-    first, _, second = asked
+    first, _, second = requests
     assert (first.source_mailbox_id, second.source_mailbox_id) == ("F1", "F7")
 
 
@@ -122,7 +122,9 @@ def test_a_role_is_accepted_wherever_a_mailbox_is_named(monkeypatch: pytest.Monk
 )
 def test_errors_name_the_parameter(field: str, parameter: str) -> None:
     """A BadFieldError message names the method's parameter, while `fields` names the API field."""
-    error = of_call(errors.BadFieldError(f"{field}: is wrong", fields={field: "is wrong"}), b"")
+    error = to_call_error(
+        errors.BadFieldError(f"{field}: is wrong", fields={field: "is wrong"}), b""
+    )
     assert str(error) == error.message == f"{parameter}: is wrong"
     assert error.fields == {field: "is wrong"}
 

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from datetime import UTC, datetime
 
 import pytest
-from tests.unit.client.test_calls import CHUNK, INBOX_ID, MAIL, NOISE, FakeStore, serving
+from tests.unit.client.test_calls import CHUNK, INBOX_ID, MESSAGE, NOISE, FakeStore, serve_store
 
 from mailraft.client import (
     Ack,
@@ -27,7 +27,7 @@ from mailraft.wire import limits, slots
 @pytest.fixture
 async def store() -> AsyncIterator[FakeStore]:
     """Yield a running fake store."""
-    async with serving(FakeStore()) as running:
+    async with serve_store(FakeStore()) as running:
         yield running
 
 
@@ -43,10 +43,10 @@ async def test_the_ten_line_example(store: FakeStore) -> None:
     """The example in the README creates an account, delivers a message, and reads it back."""
     async with AsyncClient(store.address, insecure=True) as mail:
         await mail.create_account("alice")
-        receipt = await mail.deliver(MAIL, to=["alice"])
+        receipt = await mail.deliver(MESSAGE, to=["alice"])
         page = await mail.list_messages("alice", "INBOX", page_size=50)
         body = await mail.fetch_body("alice", page.messages[0].id)
-    assert body == MAIL
+    assert body == MESSAGE
     assert receipt.recipients[0].message_id == page.messages[0].id
 
 
@@ -54,12 +54,16 @@ async def test_an_account_is_created_read_and_changed(mail: AsyncClient) -> None
     """An account has the requested quota and attributes, and an update changes only named
     fields.
     """
-    made = await mail.create_account("bob", max_bytes=1000, attributes={"plan": "free"})
-    assert (made.account_id, made.quota.max_bytes, made.attributes["plan"]) == ("bob", 1000, "free")
+    created = await mail.create_account("bob", max_bytes=1000, attributes={"plan": "free"})
+    assert (created.account_id, created.quota.max_bytes, created.attributes["plan"]) == (
+        "bob",
+        1000,
+        "free",
+    )
     await mail.update_account("bob", max_messages=7, undelete_window_ms=5)
-    found = await mail.get_account("bob")
-    assert (found.quota.max_bytes, found.quota.max_messages) == (1000, 7)
-    assert (found.undelete_window_ms, dict(found.attributes)) == (5, {"plan": "free"})
+    result = await mail.get_account("bob")
+    assert (result.quota.max_bytes, result.quota.max_messages) == (1000, 7)
+    assert (result.undelete_window_ms, dict(result.attributes)) == (5, {"plan": "free"})
 
 
 async def test_errors_are_exceptions_by_reason(mail: AsyncClient) -> None:
@@ -80,46 +84,46 @@ async def test_accounts_are_listed_over_pages(mail: AsyncClient) -> None:
     """list_accounts fetches all pages automatically."""
     for name in ("bob", "carol"):
         await mail.create_account(name)
-    found = [account.account_id async for account in mail.list_accounts(page_size=2)]
-    assert found == ["alice", "bob", "carol"]
+    result = [account.account_id async for account in mail.list_accounts(page_size=2)]
+    assert result == ["alice", "bob", "carol"]
 
 
 async def test_mailboxes_are_named_by_id_or_role(mail: AsyncClient) -> None:
     """A mailbox argument is the INBOX role (case-insensitive) or an id, but never a name."""
-    made = await mail.create_mailbox("alice", "Work", subscribed=True)
+    created = await mail.create_mailbox("alice", "Work", subscribed=True)
     assert [each.name for each in await mail.list_mailboxes("alice")] == ["INBOX", "Work"]
-    assert (await mail.get_mailbox("alice", made.id)).subscribed
+    assert (await mail.get_mailbox("alice", created.id)).subscribed
     assert (await mail.get_mailbox("alice", "inbox")).id == INBOX_ID
     with pytest.raises(errors.MailboxNotFoundError):
         await mail.get_mailbox("alice", "Work")
-    await mail.deliver(MAIL, to=[Recipient("alice", mailboxes=[made.id], keywords=["$seen"])])
+    await mail.deliver(MESSAGE, to=[Recipient("alice", mailboxes=[created.id], keywords=["$seen"])])
     assert (await mail.list_messages("alice")).messages == []
-    (message,) = (await mail.list_messages("alice", made.id)).messages
+    (message,) = (await mail.list_messages("alice", created.id)).messages
     assert message.keywords == ["$seen"]
 
 
 async def test_each_recipient_has_its_own_outcome(mail: AsyncClient) -> None:
     """With several recipients, a failure is reported in the receipt. With one, it is raised."""
-    receipt = await mail.deliver(MAIL, to=["alice", "nobody"], keywords=["$todo"])
+    receipt = await mail.deliver(MESSAGE, to=["alice", "nobody"], keywords=["$todo"])
     assert receipt.recipients[0].message_id
     assert isinstance(receipt.failed["nobody"], errors.AccountNotFoundError)
     with pytest.raises(errors.AccountNotFoundError):
         receipt.raise_for_failures()
     with pytest.raises(errors.AccountNotFoundError):
-        await mail.deliver(MAIL, to=["nobody"])
+        await mail.deliver(MESSAGE, to=["nobody"])
     with pytest.raises(TypeError, match="list of recipients"):
-        await mail.deliver(MAIL, to="alice")
+        await mail.deliver(MESSAGE, to="alice")
 
 
 async def test_concurrent_calls_are_batched(mail: AsyncClient, store: FakeStore) -> None:
     """300 concurrent deliveries, or reads, take fewer than 30 gRPC calls."""
     store.calls.clear()
-    await asyncio.gather(*(mail.deliver(MAIL, to=["alice"]) for _ in range(300)))
+    await asyncio.gather(*(mail.deliver(MESSAGE, to=["alice"]) for _ in range(300)))
     await asyncio.gather(*(mail.get_account("alice") for _ in range(300)))
     counts = Counter(method for method, _ in store.calls)
     assert counts["DeliverMessages"] < 30
     assert counts["Execute"] < 30
-    assert len(store.accounts["alice"].messages) == len(store.asked("deliver")) == 300
+    assert len(store.accounts["alice"].messages) == len(store.get_requests("deliver")) == 300
 
 
 async def test_an_unknown_commit_is_retried_under_its_request_id(
@@ -129,13 +133,13 @@ async def test_an_unknown_commit_is_retried_under_its_request_id(
     once.
     """
     store.failures["deliver"] = [errors.CommitUnknownError(), errors.NoLeaderError()]
-    receipt = await mail.deliver(MAIL, to=["alice"])
-    assert {each.request_id for each in store.asked("deliver")} == {receipt.request_id}
-    assert len(store.asked("deliver")) == 3
+    receipt = await mail.deliver(MESSAGE, to=["alice"])
+    assert {each.request_id for each in store.get_requests("deliver")} == {receipt.request_id}
+    assert len(store.get_requests("deliver")) == 3
     assert list(store.accounts["alice"].messages) == [receipt.recipients[0].message_id]
     store.failures["CreateMailbox"] = [errors.CommitUnknownError()]
     await mail.create_mailbox("alice", "Work")
-    first, second = store.asked("CreateMailbox")
+    first, second = store.get_requests("CreateMailbox")
     assert first.request_id == second.request_id
 
 
@@ -145,12 +149,12 @@ async def test_a_level_that_is_not_met_is_raised_with_the_result(
     """LevelNotMetError carries the result of the write, which has been applied."""
     store.level_met = common_pb2.LEVEL_MET_NO
     with pytest.raises(LevelNotMetError) as raised:
-        await mail.deliver(MAIL, to=["alice"], ack=Ack.ALL)
+        await mail.deliver(MESSAGE, to=["alice"], ack=Ack.ALL)
     assert raised.value.result.recipients[0].message_id in store.accounts["alice"].messages
     with pytest.raises(LevelNotMetError) as raised:
         await mail.create_mailbox("alice", "Work", ack=Ack.REPLICAS, replicas=3)
     assert raised.value.result.name == "Work"
-    request = store.asked("CreateMailbox")[0]
+    request = store.get_requests("CreateMailbox")[0]
     assert request.write_options.ack == common_pb2.ACK_LEVEL_REPLICAS
     assert request.write_options.replicas == 3
     with pytest.raises(LevelNotMetError):
@@ -162,19 +166,21 @@ async def test_reads_show_what_the_session_wrote(mail: AsyncClient, store: FakeS
     """A read requests at least the session's last state, unless the caller chooses another
     level.
     """
-    receipt = await mail.deliver(MAIL, to=["alice"])
+    receipt = await mail.deliver(MESSAGE, to=["alice"])
     await mail.get_account("alice")
-    asked = store.asked("GetAccount")[-1].read_options
-    assert asked.consistency == common_pb2.CONSISTENCY_SESSION
-    assert asked.min_state == receipt.recipients[0].state == mail.session.state_of("alice")
+    sent = store.get_requests("GetAccount")[-1].read_options
+    assert sent.consistency == common_pb2.CONSISTENCY_SESSION
+    assert sent.min_state == receipt.recipients[0].state == mail.session.state_of("alice")
     await mail.get_account("alice", consistency=Consistency.LINEARIZABLE, replica=1)
-    asked = store.asked("GetAccount")[-1].read_options
-    assert (asked.consistency, asked.min_state) == (common_pb2.CONSISTENCY_LINEARIZABLE, "")
-    assert asked.require_replica == 1
+    sent = store.get_requests("GetAccount")[-1].read_options
+    assert (sent.consistency, sent.min_state) == (common_pb2.CONSISTENCY_LINEARIZABLE, "")
+    assert sent.require_replica == 1
     other = Session.from_token(mail.session.token)
     async with AsyncClient(store.address, insecure=True, session=other) as second:
         await second.get_account("alice")
-    assert store.asked("GetAccount")[-1].read_options.min_state == receipt.recipients[0].state
+    assert (
+        store.get_requests("GetAccount")[-1].read_options.min_state == receipt.recipients[0].state
+    )
 
 
 async def test_a_lost_session_state_fails_only_one_read(
@@ -183,19 +189,19 @@ async def test_a_lost_session_state_fails_only_one_read(
     """If the session's state no longer exists, one read fails and later reads no longer require
     it.
     """
-    store.refusals["GetAccount"] = [errors.StateTooOldError()]
+    store.rejections["GetAccount"] = [errors.StateTooOldError()]
     with pytest.raises(errors.StateTooOldError):
         await mail.get_account("alice")
     await mail.get_account("alice")
-    assert store.asked("GetAccount")[-1].read_options.min_state == ""
+    assert store.get_requests("GetAccount")[-1].read_options.min_state == ""
 
 
 async def test_messages_are_appended_listed_and_fetched(mail: AsyncClient) -> None:
     """Appended messages can be listed in either order, across pages, and fetched by id."""
     when = datetime(2024, 5, 1, tzinfo=UTC)
-    made = await mail.append("alice", [MAIL, NewMessage(b"x", ["$draft"], when)], "INBOX")
-    made = [*made, *await mail.append("alice", [b"y"])]
-    ids = [each.message_id for each in made]
+    created = await mail.append("alice", [MESSAGE, NewMessage(b"x", ["$draft"], when)], "INBOX")
+    created = [*created, *await mail.append("alice", [b"y"])]
+    ids = [each.message_id for each in created]
     assert [each.id async for each in mail.iter_messages("alice", page_size=2)] == ids
     newest = await mail.list_messages("alice", order=MessageOrder.UID_DESC, page_size=1)
     assert [each.id for each in newest.messages] == ids[-1:]
@@ -209,17 +215,17 @@ async def test_bodies_are_compressed_if_that_helps(store: FakeStore) -> None:
     """With compress=True, a body is sent as a zstd frame unless the frame would be larger."""
     async with AsyncClient(store.address, insecure=True) as mail:
         await mail.create_account("alice")
-        await mail.deliver(MAIL, to=["alice"])
+        await mail.deliver(MESSAGE, to=["alice"])
         await mail.deliver(NOISE[:1000], to=["alice"])
     async with AsyncClient(store.address, insecure=True, compress=False) as mail:
-        await mail.deliver(MAIL, to=["alice"])
-    sent = [each.content.WhichOneof("encoding") for each in store.asked("deliver")]
+        await mail.deliver(MESSAGE, to=["alice"])
+    sent = [each.content.WhichOneof("encoding") for each in store.get_requests("deliver")]
     assert sent == ["zstd", "raw", "raw"]
 
 
 async def test_bodies_are_returned_complete_or_by_range(mail: AsyncClient) -> None:
     """Fetching a body of any size, or any range of it, returns the delivered bytes."""
-    for raw in (MAIL, NOISE):
+    for raw in (MESSAGE, NOISE):
         message_id = (await mail.deliver(raw, to=["alice"])).recipients[0].message_id
         assert await mail.fetch_body("alice", message_id) == raw
         assert await mail.fetch_body("alice", message_id, offset=10, length=20) == raw[10:30]
@@ -238,15 +244,15 @@ async def test_an_interrupted_download_resumes(mail: AsyncClient, store: FakeSto
     mail.session.forget("alice")
     store.break_after_chunks = [2, 1]
     assert b"".join([part async for part in mail.download("alice", message_id)]) == NOISE
-    asked = store.asked("DownloadBlob")
-    assert [each.offset_bytes for each in asked] == [0, 2 * CHUNK, 3 * CHUNK]
-    assert [each.read_options.min_state for each in asked] == ["", state, state]
+    sent = store.get_requests("DownloadBlob")
+    assert [each.offset_bytes for each in sent] == [0, 2 * CHUNK, 3 * CHUNK]
+    assert [each.read_options.min_state for each in sent] == ["", state, state]
 
 
 async def test_corrupted_bytes_are_never_returned(mail: AsyncClient, store: FakeStore) -> None:
     """A corrupted body raises IntegrityError, whether it came in one response or as a stream."""
     ids = [
-        (await mail.deliver(raw, to=["alice"])).recipients[0].message_id for raw in (MAIL, NOISE)
+        (await mail.deliver(raw, to=["alice"])).recipients[0].message_id for raw in (MESSAGE, NOISE)
     ]
     store.damage = lambda data: data[:-1] + b"?"
     for message_id in ids:
@@ -260,9 +266,9 @@ async def test_a_call_ends_with_its_deadline(mail: AsyncClient, store: FakeStore
     with pytest.raises(errors.MailraftError):
         await mail.get_account("alice", deadline_s=0.3)
     with pytest.raises(errors.MailraftError):
-        await mail.deliver(MAIL, to=["alice"], deadline_s=0.3)
-    assert not store.asked("GetAccount")  # The server has not finished either call.
-    assert not store.asked("deliver")
+        await mail.deliver(MESSAGE, to=["alice"], deadline_s=0.3)
+    assert not store.get_requests("GetAccount")  # The server has not finished either call.
+    assert not store.get_requests("deliver")
 
 
 async def test_a_cancelled_call_leaves_nothing_running(mail: AsyncClient, store: FakeStore) -> None:
@@ -292,9 +298,9 @@ async def test_another_target_is_tried_when_one_is_down(store: FakeStore) -> Non
 
 async def test_locate_finds_the_shard_of_an_account(mail: AsyncClient) -> None:
     """The locate method returns the account's slot and the same shard that cluster_map lists."""
-    found = await mail.locate("alice")
-    assert found.slot == slots.slot_of("alice")
-    assert found.shard.id == (await mail.cluster_map()).shards[0].id
+    result = await mail.locate("alice")
+    assert result.slot == slots.compute_slot("alice")
+    assert result.shard.id == (await mail.cluster_map()).shards[0].id
 
 
 @pytest.mark.parametrize("direct", [True, False])
@@ -302,10 +308,10 @@ async def test_first_calls_share_a_connection(store: FakeStore, direct: bool) ->
     """A second call shares the connection, in whichever loop iteration of the first call it
     starts.
     """
-    for turns in range(8):
+    for iterations in range(8):
         async with AsyncClient(store.address, insecure=True, direct=direct) as client:
             first = asyncio.create_task(client.capabilities())
-            for _ in range(turns):
+            for _ in range(iterations):
                 await asyncio.sleep(0)
             assert await client.capabilities() == await first
 
@@ -328,7 +334,7 @@ async def test_close_cancels_running_calls(store: FakeStore) -> None:
         running = [
             asyncio.create_task(client.get_account("alice")),
             asyncio.create_task(client.create_account("alice")),
-            asyncio.create_task(client.deliver(MAIL, to=["alice"])),
+            asyncio.create_task(client.deliver(MESSAGE, to=["alice"])),
         ]
         await asyncio.sleep(0.1)
         async with asyncio.timeout(1):

@@ -31,9 +31,9 @@ from mailraft.v1 import (
 from mailraft.wire import credentials, errors, slots, tokens
 
 SERVICES = (account_pb2, batch_pb2, blob_pb2, cluster_pb2, mailbox_pb2, message_service_pb2)
-MAIL = b"From: bob@example.org\r\nSubject: hello\r\n\r\n" + b"All is well.\r\n" * 50
+MESSAGE = b"From: bob@example.org\r\nSubject: hello\r\n\r\n" + b"All is well.\r\n" * 50
 NOISE = hashlib.shake_128(b"mail").digest(2_500_000)  # These bytes are incompressible.
-INBOX_ID = tokens.mailbox_id(1)
+INBOX_ID = tokens.format_mailbox_id(1)
 CHUNK = 256 * 1024
 
 
@@ -47,7 +47,7 @@ class FakeAccount:
 
     @property
     def state(self) -> str:
-        return tokens.encode_state(tokens.State(1, 1, self.modseq))
+        return tokens.encode_state(tokens.StateToken(1, 1, self.modseq))
 
 
 class FakeStore:
@@ -59,7 +59,7 @@ class FakeStore:
         self.calls: list[tuple[str, Any]] = []  # This lists the gRPC calls.
         self.requests: list[tuple[str, Any]] = []  # Here, batches are listed by their items.
         self.failures: dict[str, list[errors.MailraftError]] = {}  # Raised after execution.
-        self.refusals: dict[str, list[errors.MailraftError]] = {}  # Raised before execution.
+        self.rejections: dict[str, list[errors.MailraftError]] = {}  # Raised before execution.
         self.level_met: common_pb2.LevelMet.ValueType = common_pb2.LEVEL_MET_YES
         self.delay_s = 0.0
         self.break_after_chunks: list[int] = []
@@ -70,7 +70,7 @@ class FakeStore:
         self.address = ""
         self.leader_address = ""
 
-    def asked(self, method: str) -> list[Any]:
+    def get_requests(self, method: str) -> list[Any]:
         return [request for name, request in self.requests if name == method]
 
     # ---- request handling ------------------------------------------------------------------------
@@ -80,29 +80,29 @@ class FakeStore:
         self.running += 1
         try:
             await asyncio.sleep(self.delay_s)
-            return self.answer(method, request)
+            return self.respond(method, request)
         except errors.MailraftError as error:
             await errors.abort(context, error)
         finally:
             self.running -= 1
 
-    def answer(self, method: str, request: Any) -> Any:
+    def respond(self, method: str, request: Any) -> Any:
         if method != "Execute":
             self.requests.append((method, request))
         if self.leader_address and method not in ("Execute", "GetClusterMap", "DeliverMessages"):
-            raise self.not_leader()
-        if refusals := self.refusals.get(method):
-            raise refusals.pop(0)
+            raise self.make_not_leader_error()
+        if rejections := self.rejections.get(method):
+            raise rejections.pop(0)
         key = (getattr(request, "account_id", ""), getattr(request, "request_id", b""))
-        reply = self.remembered.get(key) if key[1] else None
-        if reply is None:
-            reply = getattr(self, method)(request)
-            self.remembered[key] = reply
+        response = self.remembered.get(key) if key[1] else None
+        if response is None:
+            response = getattr(self, method)(request)
+            self.remembered[key] = response
         if failures := self.failures.get(method):
             raise failures.pop(0)
-        return reply
+        return response
 
-    def not_leader(self) -> errors.MailraftError:
+    def make_not_leader_error(self) -> errors.MailraftError:
         detail = errors.NotLeaderError.detail_type(
             shard=1,
             term=9,
@@ -112,7 +112,7 @@ class FakeStore:
         )
         return errors.NotLeaderError(detail=detail)
 
-    def served(self) -> common_pb2.Served:
+    def make_served(self) -> common_pb2.Served:
         return common_pb2.Served(
             level_met=self.level_met, committed=True, complete=True, shard=1, map_epoch=1
         )
@@ -123,17 +123,17 @@ class FakeStore:
         return self.accounts[account_id]
 
     def Execute(self, request: batch_pb2.ExecuteRequest) -> batch_pb2.ExecuteResponse:
-        reply = batch_pb2.ExecuteResponse()
+        response = batch_pb2.ExecuteResponse()
         for item in request.items:
             kind = item.WhichOneof("request")
             assert kind is not None
-            result = reply.results.add()
+            result = response.results.add()
             method = "".join(word.capitalize() for word in kind.split("_"))
             try:
-                getattr(result, kind).CopyFrom(self.answer(method, getattr(item, kind)))
+                getattr(result, kind).CopyFrom(self.respond(method, getattr(item, kind)))
             except errors.MailraftError as error:
                 result.error.CopyFrom(error.to_status())
-        return reply
+        return response
 
     # --- accounts and mailboxes
 
@@ -142,16 +142,19 @@ class FakeStore:
             raise errors.AccountExistsError
         request.account.account_id = request.account_id
         inbox = mailbox_pb2.Mailbox(id=INBOX_ID, name="INBOX", role=common_pb2.MAILBOX_ROLE_INBOX)
-        made = FakeAccount(request.account, mailboxes={INBOX_ID: inbox})
-        self.accounts[request.account_id] = made
+        created = FakeAccount(request.account, mailboxes={INBOX_ID: inbox})
+        self.accounts[request.account_id] = created
         return account_pb2.CreateAccountResponse(
-            state=made.state, served=self.served(), account=made.account, inbox_id=INBOX_ID
+            state=created.state,
+            served=self.make_served(),
+            account=created.account,
+            inbox_id=INBOX_ID,
         )
 
     def GetAccount(self, request: Any) -> account_pb2.GetAccountResponse:
-        found = self.account(request.account_id)
+        stored_account = self.account(request.account_id)
         return account_pb2.GetAccountResponse(
-            state=found.state, served=self.served(), account=found.account
+            state=stored_account.state, served=self.make_served(), account=stored_account.account
         )
 
     def ListAccounts(self, request: Any) -> account_pb2.ListAccountsResponse:
@@ -164,99 +167,103 @@ class FakeStore:
         )
 
     def UpdateAccount(self, request: Any) -> account_pb2.UpdateAccountResponse:
-        found = self.account(request.account_id)
-        request.update_mask.MergeMessage(request.account, found.account, True, True)
-        found.modseq += 1
+        stored_account = self.account(request.account_id)
+        request.update_mask.MergeMessage(request.account, stored_account.account, True, True)
+        stored_account.modseq += 1
         return account_pb2.UpdateAccountResponse(
-            state=found.state, served=self.served(), account=found.account
+            state=stored_account.state, served=self.make_served(), account=stored_account.account
         )
 
     def DeleteAccount(self, request: Any) -> account_pb2.DeleteAccountResponse:
-        found = self.account(request.account_id)
+        stored_account = self.account(request.account_id)
         del self.accounts[request.account_id]
-        return account_pb2.DeleteAccountResponse(state=found.state, served=self.served())
+        return account_pb2.DeleteAccountResponse(
+            state=stored_account.state, served=self.make_served()
+        )
 
     def CreateMailbox(self, request: Any) -> mailbox_pb2.CreateMailboxResponse:
-        found = self.account(request.account_id)
-        if any(request.mailbox.name == each.name for each in found.mailboxes.values()):
+        stored_account = self.account(request.account_id)
+        if any(request.mailbox.name == each.name for each in stored_account.mailboxes.values()):
             raise errors.MailboxExistsError
-        request.mailbox.id = tokens.mailbox_id(len(found.mailboxes) + 1)
-        found.mailboxes[request.mailbox.id] = request.mailbox
-        found.modseq += 1
+        request.mailbox.id = tokens.format_mailbox_id(len(stored_account.mailboxes) + 1)
+        stored_account.mailboxes[request.mailbox.id] = request.mailbox
+        stored_account.modseq += 1
         return mailbox_pb2.CreateMailboxResponse(
-            state=found.state, served=self.served(), mailbox=request.mailbox
+            state=stored_account.state, served=self.make_served(), mailbox=request.mailbox
         )
 
     def GetMailbox(self, request: Any) -> mailbox_pb2.GetMailboxResponse:
-        found = self.account(request.account_id)
-        mailbox = found.mailboxes[self.mailbox_id(found, request)]
+        stored_account = self.account(request.account_id)
+        mailbox = stored_account.mailboxes[self.resolve_mailbox_id(stored_account, request)]
         return mailbox_pb2.GetMailboxResponse(
-            state=found.state, served=self.served(), mailbox=mailbox
+            state=stored_account.state, served=self.make_served(), mailbox=mailbox
         )
 
     def ListMailboxes(self, request: Any) -> mailbox_pb2.ListMailboxesResponse:
-        found = self.account(request.account_id)
+        stored_account = self.account(request.account_id)
         return mailbox_pb2.ListMailboxesResponse(
-            state=found.state, served=self.served(), mailboxes=found.mailboxes.values()
+            state=stored_account.state,
+            served=self.make_served(),
+            mailboxes=stored_account.mailboxes.values(),
         )
 
-    def mailbox_id(self, found: FakeAccount, request: Any) -> str:
+    def resolve_mailbox_id(self, stored_account: FakeAccount, request: Any) -> str:
         wanted = request.mailbox_id
         if request.WhichOneof("mailbox") == "mailbox_role":
-            roles = {each.role: each.id for each in found.mailboxes.values()}
+            roles = {each.role: each.id for each in stored_account.mailboxes.values()}
             wanted = roles.get(request.mailbox_role)
-        if wanted not in found.mailboxes:
+        if wanted not in stored_account.mailboxes:
             raise errors.MailboxNotFoundError
         return str(wanted)
 
     # --- messages
 
-    def add(self, found: FakeAccount, content: Any, targets: Any, keywords: Any) -> Any:
-        number = len(found.messages) + 1
+    def add(self, stored_account: FakeAccount, content: Any, targets: Any, keywords: Any) -> Any:
+        number = len(stored_account.messages) + 1
         raw = content.raw
         if content.HasField("zstd"):
             raw = zstandard.ZstdDecompressor().decompress(content.zstd.data)
             assert hashlib.sha256(raw).digest() == content.zstd.sha256
-        found.modseq += 1
+        stored_account.modseq += 1
         ids = [target.mailbox_id or INBOX_ID for target in targets] or [INBOX_ID]
         message = message_pb2.Message(
-            id=tokens.message_id(number),
-            blob_id=tokens.blob_id(number, 0),
+            id=tokens.format_message_id(number),
+            blob_id=tokens.format_blob_id(number, 0),
             size_bytes=len(raw),
             keywords=keywords,
-            modseq=found.modseq,
+            modseq=stored_account.modseq,
             memberships=[message_pb2.Membership(mailbox_id=each, uid=number) for each in ids],
         )
-        found.messages[message.id] = message
-        found.bodies[message.id] = raw
+        stored_account.messages[message.id] = message
+        stored_account.bodies[message.id] = raw
         return message
 
     def DeliverMessages(self, request: Any) -> delivery_pb2.DeliverMessagesResponse:
-        reply = delivery_pb2.DeliverMessagesResponse()
+        response = delivery_pb2.DeliverMessagesResponse()
         for delivery in request.deliveries:
-            result = reply.results.add()
+            result = response.results.add()
             for recipient in delivery.recipients:
                 self.requests.append(("deliver", delivery))
                 result.recipients.append(self.deliver(delivery, recipient))
-        return reply
+        return response
 
     def deliver(self, delivery: Any, recipient: Any) -> delivery_pb2.RecipientResult:
         key = (recipient.account_id, delivery.request_id)
         try:
             if self.leader_address:
-                raise self.not_leader()
+                raise self.make_not_leader_error()
             if key not in self.remembered:
-                found = self.account(recipient.account_id)
+                stored_account = self.account(recipient.account_id)
                 content = delivery.content
                 if recipient.blob_id:
                     raw = self.blobs[recipient.account_id, recipient.blob_id]
                     content = delivery_pb2.Content(raw=raw)
-                message = self.add(found, content, recipient.targets, recipient.keywords)
+                message = self.add(stored_account, content, recipient.targets, recipient.keywords)
                 self.remembered[key] = delivery_pb2.RecipientResult(
                     message_id=message.id,
                     memberships=message.memberships,
-                    state=found.state,
-                    served=self.served(),
+                    state=stored_account.state,
+                    served=self.make_served(),
                 )
             if failures := self.failures.get("deliver"):
                 raise failures.pop(0)
@@ -271,83 +278,87 @@ class FakeStore:
         return result
 
     def AppendMessages(self, request: Any) -> delivery_pb2.AppendMessagesResponse:
-        found = self.account(request.account_id)
-        made = []
+        stored_account = self.account(request.account_id)
+        created = []
         for item in request.messages:
             content = item.content
             if item.blob_id:
                 content = delivery_pb2.Content(raw=self.blobs[request.account_id, item.blob_id])
-            made.append(self.add(found, content, item.targets, item.keywords))
+            created.append(self.add(stored_account, content, item.targets, item.keywords))
         return delivery_pb2.AppendMessagesResponse(
-            state=found.state,
-            served=self.served(),
+            state=stored_account.state,
+            served=self.make_served(),
             messages=[
                 delivery_pb2.AppendedMessage(message_id=each.id, memberships=each.memberships)
-                for each in made
+                for each in created
             ],
         )
 
     def GetMessage(self, request: Any) -> message_service_pb2.GetMessageResponse:
-        found = self.account(request.account_id)
-        if request.message_id not in found.messages:
+        stored_account = self.account(request.account_id)
+        if request.message_id not in stored_account.messages:
             raise errors.MessageNotFoundError
         return message_service_pb2.GetMessageResponse(
-            state=found.state, served=self.served(), message=found.messages[request.message_id]
+            state=stored_account.state,
+            served=self.make_served(),
+            message=stored_account.messages[request.message_id],
         )
 
     def BatchGetMessages(self, request: Any) -> message_service_pb2.BatchGetMessagesResponse:
-        found = self.account(request.account_id)
+        stored_account = self.account(request.account_id)
         ids = request.messages.ids.ids
         return message_service_pb2.BatchGetMessagesResponse(
-            state=found.state,
-            served=self.served(),
-            messages=[found.messages[each] for each in ids if each in found.messages],
-            not_found_ids=[each for each in ids if each not in found.messages],
+            state=stored_account.state,
+            served=self.make_served(),
+            messages=[
+                stored_account.messages[each] for each in ids if each in stored_account.messages
+            ],
+            not_found_ids=[each for each in ids if each not in stored_account.messages],
         )
 
     def ListMessages(self, request: Any) -> message_service_pb2.ListMessagesResponse:
-        found = self.account(request.account_id)
-        mailbox_id = self.mailbox_id(found, request)
+        stored_account = self.account(request.account_id)
+        resolve_mailbox_id = self.resolve_mailbox_id(stored_account, request)
         listed = [
             message
-            for message in found.messages.values()
-            if any(each.mailbox_id == mailbox_id for each in message.memberships)
+            for message in stored_account.messages.values()
+            if any(each.mailbox_id == resolve_mailbox_id for each in message.memberships)
         ]
         if request.order == message_pb2.MESSAGE_ORDER_UID_DESC:
             listed.reverse()
         first = int(request.page_token or 0)
         last = first + (request.page_size or 100)
         return message_service_pb2.ListMessagesResponse(
-            state=found.state,
-            served=self.served(),
+            state=stored_account.state,
+            served=self.make_served(),
             messages=listed[first:last],
             next_page_token=str(last) if last < len(listed) else "",
-            mailbox_id=mailbox_id,
+            mailbox_id=resolve_mailbox_id,
             total_messages=len(listed),
         )
 
     # --- bytes
 
     def GetBlob(self, request: Any) -> blob_pb2.GetBlobResponse:
-        found = self.account(request.account_id)
-        raw = found.bodies[request.message_id]
+        stored_account = self.account(request.account_id)
+        raw = stored_account.bodies[request.message_id]
         length = min(request.length_bytes or len(raw), 1024 * 1024)
         part = raw[request.offset_bytes : request.offset_bytes + length]
-        reply = blob_pb2.GetBlobResponse(
-            state=found.state,
-            served=self.served(),
-            blob_id=found.messages[request.message_id].blob_id,
+        response = blob_pb2.GetBlobResponse(
+            state=stored_account.state,
+            served=self.make_served(),
+            blob_id=stored_account.messages[request.message_id].blob_id,
             size_bytes=len(raw),
             offset_bytes=request.offset_bytes,
             sha256=hashlib.sha256(raw).digest(),
         )
         if request.accept_zstd and part == raw:
-            reply.content.zstd.data = zstandard.ZstdCompressor().compress(self.damage(raw))
-            reply.content.zstd.size_bytes = len(raw)
-            reply.content.zstd.sha256 = hashlib.sha256(raw).digest()
+            response.content.zstd.data = zstandard.ZstdCompressor().compress(self.damage(raw))
+            response.content.zstd.size_bytes = len(raw)
+            response.content.zstd.sha256 = hashlib.sha256(raw).digest()
         else:
-            reply.content.raw = part
-        return reply
+            response.content.raw = part
+        return response
 
     async def stream(self, method: str, request: Any, context: Any) -> AsyncIterator[Any]:
         self.calls.append((method, request))
@@ -360,10 +371,10 @@ class FakeStore:
             self.running -= 1
 
     async def DownloadBlob(self, request: Any, context: Any) -> AsyncIterator[Any]:
-        found = self.account(request.account_id)
-        raw = found.bodies[request.message_id]
+        stored_account = self.account(request.account_id)
+        raw = stored_account.bodies[request.message_id]
         header = blob_pb2.DownloadHeader(
-            state=found.state,
+            state=stored_account.state,
             blob_id="B1-0",
             size_bytes=len(raw),
             sha256=hashlib.sha256(raw).digest(),
@@ -386,25 +397,28 @@ class FakeStore:
         """
         header = (await anext(requests)).header
         self.requests.append(("UploadBlob", header))
-        found = self.account(header.account_id)
+        stored_account = self.account(header.account_id)
         key = header.account_id, header.request_id
-        kept = self.uploads.setdefault(key, bytearray())
-        if header.offset_bytes != len(kept):
-            detail = errors.UploadOffsetMismatchError.detail_type(offset_bytes=len(kept))
+        received = self.uploads.setdefault(key, bytearray())
+        if header.offset_bytes != len(received):
+            detail = errors.UploadOffsetMismatchError.detail_type(offset_bytes=len(received))
             await errors.abort(context, errors.UploadOffsetMismatchError(detail=detail))
         breaks_after = self.break_after_chunks.pop(0) if self.break_after_chunks else -1
-        while len(kept) < header.size_bytes:
+        while len(received) < header.size_bytes:
             if not breaks_after:
                 await errors.abort(context, errors.ShuttingDownError())
             breaks_after -= 1
             chunk = (await anext(requests)).chunk
             assert google_crc32c.value(chunk.data) == chunk.crc32c
-            kept += chunk.data
-        assert hashlib.sha256(kept).digest() == header.sha256
-        blob_id = tokens.blob_id(1_000 + len(self.blobs), 0)
-        self.blobs[header.account_id, blob_id] = bytes(kept)
+            received += chunk.data
+        assert hashlib.sha256(received).digest() == header.sha256
+        blob_id = tokens.format_blob_id(1_000 + len(self.blobs), 0)
+        self.blobs[header.account_id, blob_id] = bytes(received)
         return blob_pb2.UploadBlobResponse(
-            state=found.state, served=self.served(), blob_id=blob_id, size_bytes=len(kept)
+            state=stored_account.state,
+            served=self.make_served(),
+            blob_id=blob_id,
+            size_bytes=len(received),
         )
 
     # --- the cluster
@@ -438,22 +452,22 @@ class FakeStore:
 
     def Locate(self, request: Any) -> cluster_pb2.LocateResponse:
         return cluster_pb2.LocateResponse(
-            slot=slots.slot_of(request.account_id), shard=self.map().shards[0], epoch=1
+            slot=slots.compute_slot(request.account_id), shard=self.map().shards[0], epoch=1
         )
 
     def GetCapabilities(self, request: Any) -> cluster_pb2.GetCapabilitiesResponse:
         return cluster_pb2.GetCapabilitiesResponse(cluster_id="test", version="0.1.0")
 
 
-def handlers_of(store: FakeStore) -> Iterator[Any]:
+def make_handlers(store: FakeStore) -> Iterator[Any]:
     """Yield gRPC handlers for all methods of the services that the fake store implements."""
     for module in SERVICES:
         for service in module.DESCRIPTOR.services_by_name.values():
-            handlers = {m.name: handler_of(store, m) for m in service.methods}
+            handlers = {m.name: make_handler(store, m) for m in service.methods}
             yield grpc.method_handlers_generic_handler(service.full_name, handlers)
 
 
-def handler_of(store: FakeStore, method: Any) -> grpc.RpcMethodHandler[Any, Any]:
+def make_handler(store: FakeStore, method: Any) -> grpc.RpcMethodHandler[Any, Any]:
     """Return the gRPC handler that passes the calls of one method to the fake store."""
 
     async def unary(request: Any, context: Any) -> Any:
@@ -492,12 +506,12 @@ INSECURE = credentials.Insecure()
 
 
 @asynccontextmanager
-async def serving(
+async def serve_store(
     store: FakeStore, identity: credentials.AnyCredentials = INSECURE
 ) -> AsyncIterator[FakeStore]:
     """Serve a fake store on a free loopback port, and set the store's `address` to that port."""
     server = grpc.aio.server(options=credentials.SERVER_OPTIONS)
-    server.add_generic_rpc_handlers(tuple(handlers_of(store)))
+    server.add_generic_rpc_handlers(tuple(make_handlers(store)))
     port = credentials.add_port(server, "127.0.0.1:0", identity)
     store.address = f"127.0.0.1:{port}"
     await server.start()

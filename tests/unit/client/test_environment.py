@@ -8,12 +8,12 @@ import sys
 from asyncio.subprocess import PIPE, Process
 
 import pytest
-from tests.unit.client.test_calls import FakeStore, serving
-from tests.unit.client.test_routed import addresses
+from tests.unit.client.test_calls import FakeStore, serve_store
+from tests.unit.client.test_routed import list_addresses
 from tests.unit.router.aio.test_hedging import delay
 from tests.unit.router.fakes import fake_cluster
 
-ENDS_S = 30
+LINE_TIMEOUT_S = 30
 
 GEVENT = """
 import gevent.monkey
@@ -78,17 +78,17 @@ async def start(program: str, *addresses: str) -> Process:
     )
 
 
-async def line(process: Process) -> str:
+async def read_line(process: Process) -> str:
     """Return the next output line of a process, or fail with its stderr if it has ended."""
     assert process.stdout is not None
     assert process.stderr is not None
-    async with asyncio.timeout(ENDS_S):
-        said = (await process.stdout.readline()).decode().strip()
-        assert said, (await process.stderr.read()).decode()
-    return said
+    async with asyncio.timeout(LINE_TIMEOUT_S):
+        output = (await process.stdout.readline()).decode().strip()
+        assert output, (await process.stderr.read()).decode()
+    return output
 
 
-async def go_on(process: Process) -> None:
+async def resume(process: Process) -> None:
     """Let a process continue after it has reported that it is ready."""
     assert process.stdin is not None
     process.stdin.write(b"\n")
@@ -98,24 +98,24 @@ async def go_on(process: Process) -> None:
 async def test_greenlets_wait_concurrently() -> None:
     """Under gevent, calls wait concurrently, even for a slow leader or a hanging replica."""
     async with fake_cluster(shards=1) as cluster:
-        process = await start(GEVENT, *addresses(cluster))
-        assert await line(process) == "ready"
+        process = await start(GEVENT, *list_addresses(cluster))
+        assert await read_line(process) == "ready"
         for name, delay_s in (("GetMessage", 0.6), ("DeliverMessages", 0.6)):
             delay(cluster.nodes[1], name, delay_s)
         delay(cluster.nodes[2], "GetMessage", 30)
         cluster.nodes[1].most_in_flight = 0
-        await go_on(process)
-        assert await line(process) == "done"
+        await resume(process)
+        assert await read_line(process) == "done"
         assert await process.wait() == 0
         assert cluster.nodes[1].most_in_flight > 1
-        assert cluster.total("GetClusterMap") > 1, "the slow leader was not probed"
+        assert cluster.count_calls("GetClusterMap") > 1, "the slow leader was not probed"
 
 
 async def test_a_client_created_before_a_fork_works_in_each_worker() -> None:
     """A client that is created before a fork connects separately in each worker process."""
-    async with serving(FakeStore()) as store:
+    async with serve_store(FakeStore()) as store:
         process = await start(FORK, store.address)
-        assert await line(process) == "[0, 0, 0]"
+        assert await read_line(process) == "[0, 0, 0]"
         assert await process.wait() == 0
         assert len(store.accounts) == 3
 
@@ -131,13 +131,13 @@ async def test_a_client_created_before_a_fork_works_in_each_worker() -> None:
 async def test_ctrl_c_ends_a_call(call: str) -> None:
     """SIGINT interrupts a call long before its deadline, and the process can then exit."""
     async with fake_cluster(shards=1) as cluster:
-        process = await start(CTRL_C.format(call=call), *addresses(cluster))
-        assert await line(process) == "ready"
+        process = await start(CTRL_C.format(call=call), *list_addresses(cluster))
+        assert await read_line(process) == "ready"
         for node in cluster.nodes.values():
             for name in ("GetMessage", "DeliverMessages"):
-                delay(node, name, 2 * ENDS_S)  # Only the signal can end the call in time.
-        await go_on(process)
+                delay(node, name, 2 * LINE_TIMEOUT_S)  # Only the signal can end the call in time.
+        await resume(process)
         await asyncio.sleep(0.7)
         process.send_signal(signal.SIGINT)
-        assert await line(process) == "stopped"
+        assert await read_line(process) == "stopped"
         assert await process.wait() == 0

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from imap_gateway import one_node
+from imap_gateway import run_single_node
 from mailraft.client import Ack, AsyncClient, Client, Consistency, errors, incarnation_of
 from mailraft.client.aio.transport import Transport
 from mailraft.client.ids import request_ids
@@ -17,10 +17,10 @@ from mailraft.node.server import NodeServer
 from mailraft.node.services.writing import incarnations as leader_checks
 from mailraft.v1 import cluster_pb2, error_pb2
 from mailraft.wire import feature_levels
-from three_nodes import all_up
+from three_nodes import run_three_nodes
 
-MAIL = b"Subject: hello\r\n\r\nbody\r\n"
-LARGE = MAIL + b"0123456789abcde\n" * 70_000
+MESSAGE = b"Subject: hello\r\n\r\nbody\r\n"
+LARGE = MESSAGE + b"0123456789abcde\n" * 70_000
 
 
 @pytest.fixture(params=[3, 4])
@@ -28,8 +28,8 @@ async def address(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterat
     """Yield the address of a node below, or at, the feature level with atomic incarnation
     checks.
     """
-    async with one_node(tmp_path, request.param) as found:
-        yield found
+    async with run_single_node(tmp_path, request.param) as node_address:
+        yield node_address
 
 
 @pytest.fixture
@@ -47,17 +47,17 @@ async def recreate(mail: AsyncClient) -> str:
     return (await mail.create_account("alice")).incarnation
 
 
-async def bound(mail: AsyncClient) -> AsyncClient:
+async def make_view(mail: AsyncClient) -> AsyncClient:
     """Return a client view that is bound to the current incarnation of alice."""
     return mail.for_incarnation("alice", (await mail.get_account("alice")).incarnation)
 
 
-async def count(mail: AsyncClient, account_id: str = "alice") -> int:
+async def count_messages(mail: AsyncClient, account_id: str = "alice") -> int:
     """Return the number of messages in an account."""
     return (await mail.get_account(account_id)).usage.messages
 
 
-def calls_of(view: AsyncClient, message_id: str) -> list[Callable[[], Awaitable[object]]]:
+def list_calls(view: AsyncClient, message_id: str) -> list[Callable[[], Awaitable[object]]]:
     """Return one client call of each kind. The last call deletes the account."""
 
     async def download() -> list[bytes]:
@@ -70,10 +70,10 @@ def calls_of(view: AsyncClient, message_id: str) -> list[Callable[[], Awaitable[
         download,
         lambda: view.search_messages("alice"),
         lambda: view.wait_committed("alice", request_ids.next()),
-        lambda: view.append("alice", [MAIL]),
+        lambda: view.append("alice", [MESSAGE]),
         lambda: view.append("alice", [LARGE]),
-        lambda: view.upload("alice", MAIL),
-        lambda: view.deliver(MAIL, ["alice"]),
+        lambda: view.upload("alice", MESSAGE),
+        lambda: view.deliver(MESSAGE, ["alice"]),
         lambda: view.create_mailbox("alice", "Work"),
         lambda: view.expunge_messages("alice", [message_id]),
         lambda: view.delete_account("alice", force=True),
@@ -82,10 +82,10 @@ def calls_of(view: AsyncClient, message_id: str) -> list[Callable[[], Awaitable[
 
 async def test_a_view_serves_its_own_incarnation(mail: AsyncClient) -> None:
     """A view's incarnation precondition rejects no call while the account is unchanged."""
-    receipt = await mail.deliver(MAIL, ["alice"])
+    receipt = await mail.deliver(MESSAGE, ["alice"])
     account = await mail.get_account("alice")
     assert incarnation_of(receipt.recipients[0].state) == account.incarnation
-    for call in calls_of(await bound(mail), receipt.recipients[0].message_id):
+    for call in list_calls(await make_view(mail), receipt.recipients[0].message_id):
         await call()
 
 
@@ -99,13 +99,13 @@ async def test_a_view_cannot_reach_a_later_incarnation(
     # This disables the client's check.
     monkeypatch.setattr(Transport, "feature_level", feature_levels.LEVEL)
     async with AsyncClient(address, insecure=True) as other:
-        view = await bound(mail if same_session else other)
+        view = await make_view(mail if same_session else other)
         await recreate(mail)
-        receipt = (await mail.deliver(MAIL, ["alice"])).recipients[0]
-        for call in calls_of(view, receipt.message_id):
+        receipt = (await mail.deliver(MESSAGE, ["alice"])).recipients[0]
+        for call in list_calls(view, receipt.message_id):
             with pytest.raises(errors.AccountNotFoundError, match="no such account"):
                 await call()
-        both = await view.deliver(MAIL, ["alice", "bob"])
+        both = await view.deliver(MESSAGE, ["alice", "bob"])
     assert list(both.failed) == ["alice"]
     assert (await mail.list_messages("alice")).state == receipt.state
     assert not mail.session.is_gone("alice")
@@ -122,16 +122,16 @@ async def test_the_client_checks_for_a_node_that_ignores_the_precondition(
 
     monkeypatch.setattr(leader_checks, "require", ignore)
     monkeypatch.setattr(Transport, "feature_level", 3)
-    view = await bound(mail)
+    view = await make_view(mail)
     await recreate(mail)
     with pytest.raises(errors.AccountNotFoundError):
-        await view.append("alice", [MAIL])
-    assert await count(mail) == 0
+        await view.append("alice", [MESSAGE])
+    assert await count_messages(mail) == 0
 
 
 async def test_a_watch_of_a_view_ends_at_a_later_incarnation(mail: AsyncClient) -> None:
     """A watch on a stale view ends with ACCOUNT_NOT_FOUND and gets no event of the new account."""
-    view = await bound(mail)
+    view = await make_view(mail)
     await recreate(mail)
     async with aclosing(view.watch(["alice"])) as events:
         reasons = [event.end.reason async for event in events]
@@ -147,14 +147,14 @@ async def test_the_blocking_client_has_views(mail: AsyncClient, address: str) ->
         with Client(address, insecure=True) as client:
             view = client.for_incarnation("alice", old)
             with view, pytest.raises(errors.AccountNotFoundError):
-                view.append("alice", [MAIL])
-            client.for_incarnation("alice", new).append("alice", [MAIL])
+                view.append("alice", [MESSAGE])
+            client.for_incarnation("alice", new).append("alice", [MESSAGE])
 
     await asyncio.to_thread(check)
-    assert await count(mail) == 1
+    assert await count_messages(mail) == 1
 
 
-@pytest.mark.parametrize("raw", [MAIL, LARGE], ids=["small", "large"])
+@pytest.mark.parametrize("raw", [MESSAGE, LARGE], ids=["small", "large"])
 async def test_request_ids_are_not_inherited(mail: AsyncClient, raw: bytes) -> None:
     """A repeated request id delivers once to each incarnation, without duplicates for other
     accounts.
@@ -165,7 +165,7 @@ async def test_request_ids_are_not_inherited(mail: AsyncClient, raw: bytes) -> N
             receipt = await mail.deliver(raw, ["bob", "alice"], request_id=delivery)
             receipt.raise_for_failures()
             await mail.create_mailbox("alice", "Work", request_id=creation)
-        assert (await count(mail), await count(mail, "bob")) == (1, 1)
+        assert (await count_messages(mail), await count_messages(mail, "bob")) == (1, 1)
         assert len(await mail.list_mailboxes("alice")) == 2
         assert await mail.wait_committed("alice", delivery)
         await recreate(mail)
@@ -175,11 +175,11 @@ async def test_request_ids_are_not_inherited(mail: AsyncClient, raw: bytes) -> N
 async def test_an_inherited_request_id_may_have_other_content(mail: AsyncClient) -> None:
     """A new account does not report REQUEST_ID_REUSED for an id that its predecessor used."""
     request_id = request_ids.next()
-    await mail.append("alice", [MAIL], request_id=request_id)
+    await mail.append("alice", [MESSAGE], request_id=request_id)
     await recreate(mail)
-    await mail.append("alice", [MAIL + b"more"], request_id=request_id)
+    await mail.append("alice", [MESSAGE + b"more"], request_id=request_id)
     with pytest.raises(errors.RequestIdReusedError):
-        await mail.append("alice", [MAIL], request_id=request_id)
+        await mail.append("alice", [MESSAGE], request_id=request_id)
 
 
 async def test_a_late_retry_of_a_deletion_spares_the_successor(mail: AsyncClient) -> None:
@@ -188,7 +188,7 @@ async def test_a_late_retry_of_a_deletion_spares_the_successor(mail: AsyncClient
     await mail.delete_account("alice", request_id=request_id)
     await mail.create_account("alice")
     await mail.delete_account("alice", request_id=request_id)
-    assert await count(mail) == 0
+    assert await count_messages(mail) == 0
 
 
 async def test_an_accepted_delivery_does_not_inherit_its_request_id(
@@ -200,16 +200,16 @@ async def test_an_accepted_delivery_does_not_inherit_its_request_id(
     policy = cluster_pb2.LevelPolicy(allow_accepted=True)
     monkeypatch.setattr(NodeServer, "policy", lambda _: policy)
     request_id = request_ids.next()
-    await mail.deliver(MAIL, ["alice"], request_id=request_id)
+    await mail.deliver(MESSAGE, ["alice"], request_id=request_id)
     await recreate(mail)
-    await mail.deliver(MAIL, ["alice"], request_id=request_id, ack=Ack.ACCEPTED)
+    await mail.deliver(MESSAGE, ["alice"], request_id=request_id, ack=Ack.ACCEPTED)
     assert await mail.wait_committed("alice", request_id)
-    assert await count(mail) == 1
+    assert await count_messages(mail) == 1
 
 
 async def test_every_replica_serves_a_new_incarnation(tmp_path: Path) -> None:
     """A follower that has not applied an account's creation catches up instead of denying it."""
-    async with all_up(tmp_path) as nodes, nodes.client() as mail, nodes.client() as reader:
+    async with run_three_nodes(tmp_path) as nodes, nodes.client() as mail, nodes.client() as reader:
         await mail.create_account("alice")
         for replica in (await mail.locate("alice")).shard.replicas:
             incarnation = await recreate(mail)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from mailraft.client import MailboxRole, errors
-from mailraft.client.paths import find, paths
+from mailraft.client.paths import build_paths, find
 from mailraft.v1 import mailbox_pb2
 
 Mailbox = mailbox_pb2.Mailbox
@@ -25,15 +25,15 @@ ALL = [
 
 def test_a_path_joins_the_names_from_the_top_level() -> None:
     """A path joins the names from the top level with slashes, in whatever order they are listed."""
-    assert paths(ALL[::-1])["F3"] == "Archive/2026"
-    assert paths(ALL)["F9"] == "INBOX/inbox"
+    assert build_paths(ALL[::-1])["F3"] == "Archive/2026"
+    assert build_paths(ALL)["F9"] == "INBOX/inbox"
 
 
 def test_a_cycle_of_parents_yields_a_finite_path() -> None:
     """A mailbox that appears to be its own parent after a concurrent move still gets a finite
     path.
     """
-    assert paths([Mailbox(id="F2", name="a", parent_id="F2")])["F2"].startswith("a/a/a")
+    assert build_paths([Mailbox(id="F2", name="a", parent_id="F2")])["F2"].startswith("a/a/a")
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from tests.unit.node.services.test_node import ALICE, BOB, running
+from tests.unit.node.services.test_node import ALICE, BOB, start_fake_node
 
 from mailraft.client import Client, errors
 from mailraft.client.ids import request_ids
@@ -27,10 +27,10 @@ STEPS = {
     **dict.fromkeys(("flags", "links", "moves", "copies", "expunges", "appends"), 3),
     "large deliveries": 3,
 }
-MAILS = [b"Subject: %d\r\n\r\n" % number for number in range(6)]
+MESSAGES = [b"Subject: %d\r\n\r\n" % number for number in range(6)]
 
 
-class Box:
+class MailboxFixture:
     """The accounts, mailboxes and messages that a test starts with."""
 
     def __init__(self, mail: Client) -> None:
@@ -38,7 +38,7 @@ class Box:
         mail.create_account(BOB)
         inbox = mail.get_mailbox(ALICE, "INBOX")
         self.box = mail.create_mailbox(ALICE, "Box").id
-        mail.append(ALICE, MAILS)
+        mail.append(ALICE, MESSAGES)
         [gone] = mail.append(ALICE, [b"gone"], self.box)
         mail.expunge_messages(ALICE, [gone.message_id])
         self.uids = common_pb2.UidSet(
@@ -47,88 +47,102 @@ class Box:
 
 
 Args = Any
-CALLS: dict[str, Callable[[Client, Box, Args], object]] = {
-    "flags": lambda mail, at, args: mail.modify_keywords(ALICE, at.uids, add=["a"], **args),
-    "links": lambda mail, at, args: mail.update_memberships(ALICE, at.uids, add=[at.box], **args),
-    "moves": lambda mail, at, args: mail.move_messages(ALICE, at.uids, at.box, **args),
-    "copies": lambda mail, at, args: mail.copy_messages(
-        ALICE, at.uids, at.box, duplicate=True, **args
+CALLS: dict[str, Callable[[Client, MailboxFixture, Args], object]] = {
+    "flags": lambda mail, fixture, args: mail.modify_keywords(
+        ALICE, fixture.uids, add=["a"], **args
     ),
-    "expunges": lambda mail, at, args: mail.expunge_messages(ALICE, at.uids, **args),
+    "links": lambda mail, fixture, args: mail.update_memberships(
+        ALICE, fixture.uids, add=[fixture.box], **args
+    ),
+    "moves": lambda mail, fixture, args: mail.move_messages(
+        ALICE, fixture.uids, fixture.box, **args
+    ),
+    "copies": lambda mail, fixture, args: mail.copy_messages(
+        ALICE, fixture.uids, fixture.box, duplicate=True, **args
+    ),
+    "expunges": lambda mail, fixture, args: mail.expunge_messages(ALICE, fixture.uids, **args),
     "undeletes": lambda mail, _, args: mail.undelete_messages(ALICE, ExpungedSince(), **args),
     "appends": lambda mail, _, args: mail.append(ALICE, [LARGE, b"small", LARGE], **args),
-    "deliveries": lambda mail, _, args: _delivered(mail, b"small", args),
-    "large deliveries": lambda mail, _, args: _delivered(mail, LARGE, args),
-    "deletions": lambda mail, at, args: mail.delete_mailbox(ALICE, at.box, force=True, **args),
+    "deliveries": lambda mail, _, args: _deliver(mail, b"small", args),
+    "large deliveries": lambda mail, _, args: _deliver(mail, LARGE, args),
+    "deletions": lambda mail, fixture, args: mail.delete_mailbox(
+        ALICE, fixture.box, force=True, **args
+    ),
 }
 
 
-def _delivered(mail: Client, raw: bytes, args: Any) -> object:
+def _deliver(mail: Client, raw: bytes, args: Any) -> object:
     receipt = mail.deliver(raw, to=[ALICE, BOB], **args)
     receipt.raise_for_failures()
     return receipt
 
 
-class Losing:
+class ResponseDropper:
     """A fault injector that drops the response to the n-th write request of a client."""
 
     def __init__(self, mail: Client) -> None:
         self.commands = 0
         self.lose: int | None = None
-        self.refused = False  # If set, the request is rejected instead.
+        self.reject = False  # If set, the request is rejected instead.
         transport = mail._transport
         for owner, attribute, name in (
             (mail, "_send", "unary"),
             (transport.dispatcher, "deliver", "deliver"),
             (transport, "upload", "upload"),
         ):
-            setattr(owner, attribute, self._losing(getattr(owner, attribute), name))
+            setattr(owner, attribute, self._wrap(getattr(owner, attribute), name))
 
-    def _losing(self, call: Callable[..., Any], name: str) -> Callable[..., Any]:
-        def answer(request: Any, *args: Any) -> Any:
+    def _wrap(self, call: Callable[..., Any], name: str) -> Callable[..., Any]:
+        def intercept(request: Any, *args: Any) -> Any:
             if name == "unary" and not hasattr(request, "request_id"):
                 return call(request, *args)
             self.commands += 1
             lost = self.commands - 1 == self.lose
-            if lost and self.refused:
+            if lost and self.reject:
                 raise errors.NoLeaderError
-            reply = call(request, *args)
+            response = call(request, *args)
             if not lost:
-                return reply
+                return response
             if name == "deliver":
                 reason = error_pb2.ERROR_REASON_COMMIT_UNKNOWN
-                reply.recipients[0].CopyFrom(delivery_pb2.RecipientResult(code=14, reason=reason))
-                return reply
+                response.recipients[0].CopyFrom(
+                    delivery_pb2.RecipientResult(code=14, reason=reason)
+                )
+                return response
             detail = error_pb2.CommitUnknown(shard=1, request_id=request.request_id)
             raise errors.CommitUnknownError(detail=detail)
 
-        return answer
+        return intercept
 
 
-def _shown(mail: Client) -> list[object]:
+def _describe_contents(mail: Client) -> list[object]:
     """Return a description of all mailboxes and messages of the test accounts."""
-    found: list[object] = []
+    contents: list[object] = []
     for account in (ALICE, BOB):
         for mailbox in mail.list_mailboxes(account):
-            found.append((account, mailbox.name))
+            contents.append((account, mailbox.name))
             for each in mail.iter_messages(account, mailbox.id):
-                places = sorted((place.mailbox_id, place.uid) for place in each.memberships)
-                found.append((each.size_bytes, *each.keywords, *places))
-    return found
+                memberships = sorted(
+                    (membership.mailbox_id, membership.uid) for membership in each.memberships
+                )
+                contents.append((each.size_bytes, *each.keywords, *memberships))
+    return contents
 
 
-async def tried(work: Callable[[Client, Box, Losing], object]) -> tuple[list[object], int]:
+async def run_on_new_store(
+    work: Callable[[Client, MailboxFixture, ResponseDropper], object],
+) -> tuple[list[object], int]:
     """Run `work` on a new store, and return the resulting contents and the number of write
     requests.
     """
-    async with running() as (node, _):
+    async with start_fake_node() as (node, _):
         node.time_ms = time.time_ns() // 1_000_000
 
         def scenario() -> tuple[list[object], int]:
             with Client(f"127.0.0.1:{node.port}", insecure=True, direct=False) as mail:
-                at, losing = Box(mail), Losing(mail)
-                work(mail, at, losing)
-                return _shown(mail), losing.commands
+                fixture, dropper = MailboxFixture(mail), ResponseDropper(mail)
+                work(mail, fixture, dropper)
+                return _describe_contents(mail), dropper.commands
 
         return await asyncio.to_thread(scenario)
 
@@ -141,20 +155,20 @@ async def test_a_call_is_repeated_by_the_id_that_its_error_names(
     monkeypatch.setattr(selection, "PAIRS_MAX", 1)  # Each UID range becomes one step.
     monkeypatch.setattr(bodies, "_PAUSE_S", 1e9)  # This keeps uploads from resuming.
     call = CALLS[name]
-    wanted, commands = await tried(lambda mail, at, _: call(mail, at, {}))
+    expected, commands = await run_on_new_store(lambda mail, fixture, _: call(mail, fixture, {}))
     assert commands == STEPS.get(name, 1)
 
-    def repeated(mail: Client, at: Box, losing: Losing) -> None:
-        losing.lose = lose
+    def repeated(mail: Client, fixture: MailboxFixture, dropper: ResponseDropper) -> None:
+        dropper.lose = lose
         with pytest.raises(errors.CommitUnknownError) as raised:
-            call(mail, at, {})
-        losing.lose = None
+            call(mail, fixture, {})
+        dropper.lose = None
         assert isinstance(raised.value.detail, error_pb2.CommitUnknown)
-        call(mail, at, {"request_id": raised.value.detail.request_id})
+        call(mail, fixture, {"request_id": raised.value.detail.request_id})
 
     for lose in range(commands):
-        found, _ = await tried(repeated)
-        assert found == wanted, f"the response to request {lose} was lost"
+        contents, _ = await run_on_new_store(repeated)
+        assert contents == expected, f"the response to request {lose} was lost"
 
 
 async def test_a_partly_applied_call_is_reported_as_commit_unknown(
@@ -166,14 +180,14 @@ async def test_a_partly_applied_call_is_reported_as_commit_unknown(
     monkeypatch.setattr(selection, "PAIRS_MAX", 1)
     request_id = request_ids.next()
 
-    def half(mail: Client, at: Box, losing: Losing) -> None:
-        losing.refused, losing.lose = True, 0
+    def half(mail: Client, fixture: MailboxFixture, dropper: ResponseDropper) -> None:
+        dropper.reject, dropper.lose = True, 0
         with pytest.raises(errors.NoLeaderError):
-            mail.move_messages(ALICE, at.uids, at.box, request_id=request_id)
-        losing.lose, losing.commands = 2, 0
+            mail.move_messages(ALICE, fixture.uids, fixture.box, request_id=request_id)
+        dropper.lose, dropper.commands = 2, 0
         with pytest.raises(errors.CommitUnknownError) as raised:
-            mail.move_messages(ALICE, at.uids, at.box, request_id=request_id)
+            mail.move_messages(ALICE, fixture.uids, fixture.box, request_id=request_id)
         assert isinstance(raised.value.detail, error_pb2.CommitUnknown)
         assert raised.value.detail.request_id == request_id
 
-    await tried(half)
+    await run_on_new_store(half)

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from imap_gateway import one_node
+from imap_gateway import run_single_node
 from mailraft.client import AsyncClient, errors
 from mailraft.client.ids import request_ids
 
@@ -16,7 +16,7 @@ async def test_a_retry_into_a_full_account(tmp_path: Path, level: int, lines: in
     rejected.
     """
     raw = b"Subject: hello\r\n\r\n" + b"0123456789abcde\n" * lines
-    async with one_node(tmp_path, level) as node, AsyncClient(node, insecure=True) as mail:
+    async with run_single_node(tmp_path, level) as node, AsyncClient(node, insecure=True) as mail:
         for name in ("alice", "bob", "carol"):
             await mail.create_account(name, max_bytes=len(raw) * 3 // 2)
         delivery, append = request_ids.next(), request_ids.next()

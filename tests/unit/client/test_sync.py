@@ -5,7 +5,7 @@ import inspect
 from collections.abc import AsyncIterator
 
 import pytest
-from tests.unit.client.test_calls import MAIL, NOISE, FakeStore, serving
+from tests.unit.client.test_calls import MESSAGE, NOISE, FakeStore, serve_store
 
 import gen_sync_client
 from mailraft.client import AsyncClient, Client, errors
@@ -14,7 +14,7 @@ from mailraft.client import AsyncClient, Client, errors
 @pytest.fixture
 async def store() -> AsyncIterator[FakeStore]:
     """Yield a running fake store."""
-    async with serving(FakeStore()) as running:
+    async with serve_store(FakeStore()) as running:
         yield running
 
 
@@ -28,11 +28,11 @@ async def test_the_blocking_client_behaves_like_the_async_client(
         with Client(["127.0.0.1:1", store.address], insecure=True, direct=direct) as mail:
             mail.create_account("alice")
             store.failures["deliver"] = [errors.CommitUnknownError()]
-            receipt = mail.deliver(MAIL, to=["alice", "nobody"])
+            receipt = mail.deliver(MESSAGE, to=["alice", "nobody"])
             assert list(receipt.failed) == ["nobody"]
             message_id = receipt.recipients[0].message_id
             assert [each.id for each in mail.iter_messages("alice")] == [message_id]
-            assert mail.fetch_body("alice", message_id) == MAIL
+            assert mail.fetch_body("alice", message_id) == MESSAGE
             large = mail.append("alice", [NOISE])[0].message_id
             store.break_after_chunks = [2]
             assert b"".join(mail.download("alice", large)) == NOISE
@@ -46,20 +46,20 @@ async def test_the_blocking_client_behaves_like_the_async_client(
             mail.get_account("alice")
 
     await asyncio.to_thread(scenario)
-    deliveries = store.asked("deliver")
+    deliveries = store.get_requests("deliver")
     assert len({each.request_id for each in deliveries}) == 1
     assert len(store.accounts["alice"].messages) == 2
 
 
 async def test_the_blocking_client_finds_a_new_leader(store: FakeStore) -> None:
     """The blocking client follows the leader address in a NOT_LEADER error."""
-    async with serving(FakeStore()) as follower:
+    async with serve_store(FakeStore()) as follower:
         follower.leader_address = store.address
 
         def scenario() -> str:
             with Client(follower.address, insecure=True) as mail:
                 mail.create_account("alice")
-                return mail.deliver(MAIL, to=["alice"]).recipients[0].message_id
+                return mail.deliver(MESSAGE, to=["alice"]).recipients[0].message_id
 
         assert await asyncio.to_thread(scenario) in store.accounts["alice"].messages
 
@@ -79,16 +79,18 @@ async def test_close_ends_the_calls_of_other_threads(store: FakeStore) -> None:
 def test_both_clients_have_the_same_interface() -> None:
     """Both clients have the same public methods and signatures, apart from async types."""
 
-    def face(kind: type) -> dict[str, str]:
-        members = inspect.getmembers(kind, inspect.isfunction)
-        public = {name: str(inspect.signature(what)) for name, what in members if name[0] != "_"}
-        public["__init__"] = str(inspect.signature(kind))
+    def describe_interface(client_class: type) -> dict[str, str]:
+        members = inspect.getmembers(client_class, inspect.isfunction)
+        public = {
+            name: str(inspect.signature(function)) for name, function in members if name[0] != "_"
+        }
+        public["__init__"] = str(inspect.signature(client_class))
         return {
             name: text.replace("AsyncGenerator", "Generator").replace(", None, None]", ", None]")
             for name, text in public.items()
         }
 
-    assert face(AsyncClient) == face(Client)
+    assert describe_interface(AsyncClient) == describe_interface(Client)
 
 
 def test_the_generated_client_is_up_to_date() -> None:

@@ -8,7 +8,7 @@ import io
 from collections.abc import AsyncIterator
 
 import pytest
-from tests.unit.client.test_calls import FakeStore, serving
+from tests.unit.client.test_calls import FakeStore, serve_store
 
 from mailraft.client import AsyncClient, Client, NewMessage
 from mailraft.wire import errors, limits
@@ -20,11 +20,11 @@ CHUNKS = len(LARGE) // limits.CHUNK_BYTES
 @pytest.fixture
 async def store() -> AsyncIterator[FakeStore]:
     """Yield a running fake store with the accounts alice and bob."""
-    async with serving(FakeStore()) as found:
-        async with AsyncClient(found.address, insecure=True) as mail:
+    async with serve_store(FakeStore()) as running:
+        async with AsyncClient(running.address, insecure=True) as mail:
             await mail.create_account("alice")
             await mail.create_account("bob")
-        yield found
+        yield running
 
 
 async def test_a_large_message_is_uploaded_to_each_recipient(store: FakeStore) -> None:
@@ -37,7 +37,7 @@ async def test_a_large_message_is_uploaded_to_each_recipient(store: FakeStore) -
         assert [each.account_id for each in receipt.recipients] == ["alice", "nobody", "bob"]
         for one in (receipt.recipients[0], receipt.recipients[2]):
             assert await mail.fetch_body(one.account_id, one.message_id) == LARGE
-        delivery = store.asked("deliver")[0]
+        delivery = store.get_requests("deliver")[0]
         assert not delivery.HasField("content")
         again = await mail.deliver(LARGE, to=["alice"], request_id=receipt.request_id)
         assert again.recipients[0].message_id == receipt.recipients[0].message_id
@@ -51,9 +51,9 @@ async def test_an_interrupted_upload_resumes(store: FakeStore) -> None:
         file.seek(7)
         blob_id = await mail.upload("alice", file)
     assert store.blobs["alice", blob_id] == LARGE
-    asked = store.asked("UploadBlob")
-    assert len({each.request_id for each in asked}) == 1
-    offsets = [each.offset_bytes // limits.CHUNK_BYTES for each in asked]
+    headers = store.get_requests("UploadBlob")
+    assert len({each.request_id for each in headers}) == 1
+    offsets = [each.offset_bytes // limits.CHUNK_BYTES for each in headers]
     assert offsets[-1] == 8
     assert set(offsets) == {0, 5, 8}
 
@@ -74,7 +74,7 @@ async def test_a_small_message_is_not_uploaded(store: FakeStore) -> None:
     """A message of up to 1 MiB is sent inside the delivery request."""
     async with AsyncClient(store.address, insecure=True) as mail:
         await mail.deliver(LARGE[: limits.UPLOAD_ABOVE_BYTES], to=["alice"])
-        assert not store.asked("UploadBlob")
+        assert not store.get_requests("UploadBlob")
 
 
 async def test_an_upload_has_a_limit(store: FakeStore) -> None:
@@ -84,7 +84,7 @@ async def test_an_upload_has_a_limit(store: FakeStore) -> None:
     async with AsyncClient(store.address, insecure=True) as mail:
         with pytest.raises(errors.MessageTooLargeError) as raised:
             await mail.append("alice", [NewMessage(bytes(limits.UPLOAD_MAX_BYTES + 1))])
-        assert not store.asked("UploadBlob")
+        assert not store.get_requests("UploadBlob")
     detail = raised.value.detail
     assert isinstance(detail, errors.MessageTooLargeError.detail_type)
     assert detail.upload_max_bytes == limits.UPLOAD_MAX_BYTES

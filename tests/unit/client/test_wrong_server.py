@@ -10,7 +10,7 @@ from threading import Thread
 from typing import Any
 
 import pytest
-from tests.unit.client.test_calls import FakeStore, serving
+from tests.unit.client.test_calls import FakeStore, serve_store
 
 from mailraft.client import AsyncClient, Client, errors
 from mailraft.cluster.ops.certs import authority
@@ -27,16 +27,16 @@ def certs(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return a directory with the cluster's certificates, and those of another cluster in
     others/.
     """
-    folder = tmp_path_factory.mktemp("certs")
-    authority.ensure(folder, authority.names_of([1]))
-    authority.ensure(folder / "others", authority.names_of([1]))
-    return folder
+    directory = tmp_path_factory.mktemp("certs")
+    authority.ensure(directory, authority.names_of([1]))
+    authority.ensure(directory / "others", authority.names_of([1]))
+    return directory
 
 
 @pytest.fixture
 async def secure(certs: Path) -> AsyncIterator[str]:
     """Yield the address of a server that uses TLS."""
-    async with serving(FakeStore(), Credentials(certs, "node-1")) as store:
+    async with serve_store(FakeStore(), Credentials(certs, "node-1")) as store:
         yield store.address
 
 
@@ -49,52 +49,54 @@ def metrics() -> Any:
         server.shutdown()
 
 
-async def refusals(target: str, **options: Any) -> list[str]:
+async def collect_errors(target: str, **options: Any) -> list[str]:
     """Make a call with each client, direct and routed, and return the error messages."""
 
     def blocking() -> None:
         with Client(target, deadline_s=DEADLINE_S, **options) as mail:
             mail.get_account("alice")
 
-    told = []
+    messages = []
     for direct in (True, False):
         options["direct"] = direct
         async with AsyncClient(target, deadline_s=DEADLINE_S, **options) as mail:
-            with pytest.raises(errors.UnavailableError) as refused:
+            with pytest.raises(errors.UnavailableError) as raised:
                 await mail.get_account("alice")
-        told.append(refused.value.message)
-        with pytest.raises(errors.UnavailableError) as refused:
+        messages.append(raised.value.message)
+        with pytest.raises(errors.UnavailableError) as raised:
             await asyncio.to_thread(blocking)
-        told.append(refused.value.message)
-    return told
+        messages.append(raised.value.message)
+    return messages
 
 
 async def test_certificates_of_another_cluster(certs: Path, secure: str) -> None:
     """The error says that the server belongs to a different cluster than the certificates."""
-    for told in await refusals(secure, certs=certs / "others"):
-        assert told == f"{secure} belongs to a different cluster than your certificates"
+    for message in await collect_errors(secure, certs=certs / "others"):
+        assert message == f"{secure} belongs to a different cluster than your certificates"
 
 
 async def test_the_port_of_another_program(certs: Path, metrics: str) -> None:
     """The error says that another program is listening, even if that program never responds."""
-    for told in await refusals(metrics, certs=certs):
-        assert told == f"no mailraft server responds with TLS at {metrics}: {OTHER_PROGRAM}"
-    for told in await refusals(metrics, insecure=True):
-        assert told.endswith(f"without TLS at {metrics}: {OTHER_PROGRAM}")
+    for message in await collect_errors(metrics, certs=certs):
+        assert message == f"no mailraft server responds with TLS at {metrics}: {OTHER_PROGRAM}"
+    for message in await collect_errors(metrics, insecure=True):
+        assert message.endswith(f"without TLS at {metrics}: {OTHER_PROGRAM}")
 
 
 async def test_a_tls_mismatch_is_reported(certs: Path, secure: str) -> None:
     """If only one side uses TLS, the error says whether the server requires TLS or lacks it."""
-    for told in await refusals(secure, insecure=True):
-        assert told.endswith(f"without TLS at {secure}: the server there requires TLS")
-    async with serving(FakeStore()) as plain:
-        for told in await refusals(plain.address, certs=certs):
-            assert told.endswith(f"with TLS at {plain.address}: the server there does not use TLS")
+    for message in await collect_errors(secure, insecure=True):
+        assert message.endswith(f"without TLS at {secure}: the server there requires TLS")
+    async with serve_store(FakeStore()) as plain:
+        for message in await collect_errors(plain.address, certs=certs):
+            assert message.endswith(
+                f"with TLS at {plain.address}: the server there does not use TLS"
+            )
 
 
 async def test_a_starting_server_is_waited_for() -> None:
     """A refused connection is retried, because the server may still be starting."""
-    async with serving(FakeStore()) as before:
+    async with serve_store(FakeStore()) as before:
         address = before.address
     async with AsyncClient(address, insecure=True, deadline_s=DEADLINE_S) as mail:
         calling = asyncio.create_task(mail.create_account("alice"))

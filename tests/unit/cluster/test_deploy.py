@@ -20,7 +20,7 @@ from mailraft.cluster.process import probes
 from mailraft.cluster.process.compose import STOP_MARGIN_S
 from mailraft.cluster.process.settings import GatewaySettings, NodeSettings, RouterSettings, load
 from mailraft.wire.credentials import Credentials
-from tidy import ROOMS, ROOT
+from tidy import PACKAGES, ROOT
 
 COMPOSE = (ROOT / "deploy/container/compose.yaml").read_text("utf-8")
 SYSTEMD = ROOT / "deploy/systemd"
@@ -34,17 +34,17 @@ needs_systemd_analyze = pytest.mark.skipif(
 )
 
 
-def _service(unit: Path) -> configparser.SectionProxy:
+def _read_service_section(unit: Path) -> configparser.SectionProxy:
     parser = configparser.ConfigParser(strict=False, interpolation=None)
     parser.optionxform = str  # type: ignore[assignment,method-assign]  # keeps capitals
     parser.read_string(unit.read_text("utf-8"))
     return parser["Service"]
 
 
-def _copied(unit: Path, folder: Path, text: str = "") -> Path:
+def _copy_unit(unit: Path, folder: Path, text: str = "") -> Path:
     """Copy a unit as an instance whose ExecStart program exists, as systemd-analyze requires."""
     copy = folder / unit.name.replace("@", "@3")
-    program = _service(unit)["ExecStart"].split()[0]
+    program = _read_service_section(unit)["ExecStart"].split()[0]
     copy.write_text((text or unit.read_text("utf-8")).replace(program, shutil.which("true") or ""))
     return copy
 
@@ -59,36 +59,36 @@ def _analyze(*arguments: str) -> subprocess.CompletedProcess[str]:
 @UNITS
 def test_systemd_accepts_the_unit(unit: Path, tmp_path: Path) -> None:
     """systemd-analyze reports no warning, since systemd would silently ignore an unknown key."""
-    copy = _copied(unit, tmp_path)
-    told = _analyze("verify", str(copy))
-    about = [line for line in told.stderr.splitlines() if unit.stem.split("@")[0] in line]
-    assert (told.returncode, about) == (0, []), told.stderr
+    copy = _copy_unit(unit, tmp_path)
+    result = _analyze("verify", str(copy))
+    warnings = [line for line in result.stderr.splitlines() if unit.stem.split("@")[0] in line]
+    assert (result.returncode, warnings) == (0, []), result.stderr
 
 
 @needs_systemd_analyze
 def test_a_bad_unit_is_found(tmp_path: Path) -> None:
     """systemd-analyze reports a misspelled key, which shows that its silence is meaningful."""
     bad = NODE.read_text("utf-8").replace("LimitNOFILE", "LimitNOFILES")
-    told = _analyze("verify", str(_copied(NODE, tmp_path, bad)))
-    assert "LimitNOFILES" in told.stderr
+    result = _analyze("verify", str(_copy_unit(NODE, tmp_path, bad)))
+    assert "LimitNOFILES" in result.stderr
 
 
 @needs_systemd_analyze
 @UNITS
 def test_the_unit_is_hardened(unit: Path, tmp_path: Path) -> None:
     """Each unit's exposure score stays within the range that systemd rates as OK."""
-    copy = _copied(unit, tmp_path)
-    told = _analyze("security", "--offline=yes", f"--threshold={EXPOSURE_MAX}", str(copy))
-    if "unrecognized option" in told.stderr:
+    copy = _copy_unit(unit, tmp_path)
+    result = _analyze("security", "--offline=yes", f"--threshold={EXPOSURE_MAX}", str(copy))
+    if "unrecognized option" in result.stderr:
         pytest.skip("this systemd-analyze (before 250) cannot judge units offline")
-    assert told.returncode == 0, told.stdout + told.stderr
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
 @UNITS
 def test_the_unit_runs_our_command(unit: Path) -> None:
     """Each unit runs a valid mailraft command with the paths that operations.md documents."""
-    program, name, *arguments = shlex.split(_service(unit)["ExecStart"])
-    (command,) = (each for path, each, _ in gen_docs.commands() if path == f"mailraft {name}")
+    program, name, *arguments = shlex.split(_read_service_section(unit)["ExecStart"])
+    (command,) = (each for path, each, _ in gen_docs.list_commands() if path == f"mailraft {name}")
     config = command.make_context(name, arguments).params["config"]
     operations = (ROOT / "docs/operations.md").read_text("utf-8")
     assert str(config).replace("%i", "1") in operations
@@ -104,7 +104,7 @@ def test_the_unit_waits_for_a_clean_stop(unit: Path) -> None:
         kind.model_fields[name].default
         for kind, name in ((NodeSettings, "stop_grace_s"), (RouterSettings, "drain_s"))
     )
-    service = _service(unit)
+    service = _read_service_section(unit)
     assert float(service["TimeoutStopSec"]) > grace + drain + STOP_MARGIN_S
     assert service["KillSignal"] == "SIGTERM"
     assert service["Restart"] == "on-failure"
@@ -138,16 +138,16 @@ def test_each_container_has_its_own_key_only(tmp_path: Path) -> None:
     assert mounted == [f"certs/{name}" for name in services]
     assert len(services) == 5
     for name in services:
-        found = sorted(each.name for each in (tmp_path / "certs" / name).iterdir())
-        assert found == ["ca.pem", f"{name}.key", f"{name}.pem"]
+        files = sorted(each.name for each in (tmp_path / "certs" / name).iterdir())
+        assert files == ["ca.pem", f"{name}.key", f"{name}.pem"]
     others = re.findall(r"- (\./\S+?):", COMPOSE)
     assert {each for each in others if not each.startswith("./certs/")} == {"./map.json", "./tls"}
 
 
 def test_the_image_includes_every_package() -> None:
     """The container build context includes every top-level package, which the wheel needs."""
-    taken = (ROOT / "deploy/container/Containerfile.dockerignore").read_text("utf-8").split()
-    assert {f"!{folder.split('/')[0]}" for folder in ROOMS.values()} <= set(taken)
+    included = (ROOT / "deploy/container/Containerfile.dockerignore").read_text("utf-8").split()
+    assert {f"!{folder.split('/')[0]}" for folder in PACKAGES.values()} <= set(included)
 
 
 def test_the_gateway_accepts_its_environment(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -164,13 +164,13 @@ async def test_the_health_check_passes(
     """The container health check uses the process's own certificate and passes only once it is
     ready.
     """
-    made = authority.ensure(tmp_path, authority.names_of([1]))
-    for other in made:
+    created = authority.ensure(tmp_path, authority.names_of([1]))
+    for other in created:
         if other != name:
             (tmp_path / f"{other}.key").unlink()
     monkeypatch.setattr(probes, "is_loopback", lambda _: False)
     checks = {"serving": "starting"}
-    port = probes.Probes(lambda: checks)
+    port = probes.ProbeServer(lambda: checks)
     await port.start("127.0.0.1:0", Credentials(tmp_path, name))
     script = textwrap.dedent(COMPOSE.partition("    - |\n")[2].partition("  interval:")[0])
     assert "/etc/mailraft/certs" in script
@@ -180,12 +180,12 @@ async def test_the_health_check_passes(
         process = await asyncio.create_subprocess_exec(
             sys.executable, "-c", script, stderr=asyncio.subprocess.PIPE
         )
-        _, told = await process.communicate()
-        return process.returncode, told
+        _, stderr = await process.communicate()
+        return process.returncode, stderr
 
     try:
-        code, told = await status()
-        assert (code, b"503" in told) == (1, True), told
+        code, result = await status()
+        assert (code, b"503" in result) == (1, True), result
         checks["serving"] = ""
         assert await status() == (0, b"")
     finally:

@@ -8,15 +8,15 @@ from pathlib import Path
 import pytest
 
 import imap_gateway
-from imap_talk import Talk, connected
+from imap_talk import ImapTestClient, connect_client
 from mailraft.client import AsyncClient
-from three_nodes import all_up
+from three_nodes import run_three_nodes
 
 
 @pytest.fixture
 async def mail(tmp_path: Path) -> AsyncIterator[AsyncClient]:
     """Yield a client of a three-node cluster in which alice and bob have accounts."""
-    async with all_up(tmp_path) as nodes, nodes.client() as client:
+    async with run_three_nodes(tmp_path) as nodes, nodes.client() as client:
         for account in ("alice", "bob"):
             await client.create_account(account)
         yield client
@@ -25,7 +25,7 @@ async def mail(tmp_path: Path) -> AsyncIterator[AsyncClient]:
 @pytest.fixture
 async def node(tmp_path: Path) -> AsyncIterator[str]:
     """Yield the address of a single-node cluster in which alice has an account."""
-    async with imap_gateway.one_node(tmp_path) as address:
+    async with imap_gateway.run_single_node(tmp_path) as address:
         async with AsyncClient(address, insecure=True) as client:
             await client.create_account("alice")
         yield address
@@ -34,12 +34,12 @@ async def node(tmp_path: Path) -> AsyncIterator[str]:
 @pytest.fixture
 async def port(node: str) -> AsyncIterator[int]:
     """Yield the port of an IMAP gateway for the single-node cluster."""
-    async with imap_gateway.gateway(node) as found:
-        yield found
+    async with imap_gateway.run_gateway(node) as gateway_port:
+        yield gateway_port
 
 
 @pytest.fixture
-async def talk(port: int) -> AsyncIterator[Talk]:
+async def talk(port: int) -> AsyncIterator[ImapTestClient]:
     """Yield an IMAP test client that is logged in as alice."""
-    async with connected(port) as found:
-        yield found
+    async with connect_client(port) as client:
+        yield client

@@ -7,13 +7,13 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from doors import open_door
+from doors import run_listener
 from mailraft.client import AsyncClient, errors
 from mailraft.cluster.ops import alias_table
 from mailraft.gateway.common import name_index
-from mailraft.gateway.common.address_syntax import Address, fold
-from mailraft.gateway.common.addresses import Addresses, AliasLoopError, LeadsElsewhereError
-from mailraft.gateway.postfix.maps import Maps
+from mailraft.gateway.common.address_syntax import MailAddress, fold
+from mailraft.gateway.common.addresses import AddressResolver, AliasLoopError, ExternalTargetError
+from mailraft.gateway.postfix.maps import SocketmapServer
 
 DOMAINS = ["example.org", "example.net", "bücher.example"]
 
@@ -26,9 +26,9 @@ async def store(node: str) -> AsyncIterator[AsyncClient]:
         yield client
 
 
-async def query(addresses: Addresses, request: bytes) -> str:
+async def query(addresses: AddressResolver, request: bytes) -> str:
     """Send one socketmap request and return the reply."""
-    async with open_door(Maps(addresses).serve) as port:
+    async with run_listener(SocketmapServer(addresses).serve) as port:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(b"%d:%s," % (len(request), request))
         length = int((await reader.readuntil(b":"))[:-1])
@@ -61,12 +61,12 @@ async def test_a_failed_listing_defers_unknown_recipients(
     def fail(**_: object) -> None:
         raise errors.UnavailableError("a shard has no leader")
 
-    addresses = Addresses(store, DOMAINS)
+    addresses = AddressResolver(store, DOMAINS)
     assert not await addresses.is_known("hugo@example.org")
     await store.create_account("Hugo")
     with monkeypatch.context() as patch:
         patch.setattr(store, "list_accounts", fail)
-        for lookup in (addresses.places, addresses.is_known):
+        for lookup in (addresses.find_destinations, addresses.is_known):
             with pytest.raises(errors.UnavailableError):
                 await lookup("hugo@example.org")
     assert await addresses.is_known("hugo@example.org")
@@ -75,9 +75,9 @@ async def test_a_failed_listing_defers_unknown_recipients(
 @pytest.mark.parametrize("local_part", ["a b", "a,b", 'a"b', "a\\b", "a@b", "a..b", "<a>", '"a"'])
 def test_quoting_is_reversible(local_part: str) -> None:
     """A local part with special characters is quoted, and parses back to the same address."""
-    address = Address(local_part, "example.org")
-    assert address.quoted().startswith('"')
-    assert Address.parse(address.quoted()) == address
+    address = MailAddress(local_part, "example.org")
+    assert address.to_quoted().startswith('"')
+    assert MailAddress.parse(address.to_quoted()) == address
 
 
 async def test_a_certificate_that_is_limited_to_one_domain(
@@ -90,18 +90,18 @@ async def test_a_certificate_that_is_limited_to_one_domain(
     carol, get_account = "carol@example.org", store.get_account
     await store.create_account(carol)
 
-    async def limited(name: str, **options: object) -> object:
+    async def limited_get_account(name: str, **options: object) -> object:
         if not name.endswith("@example.org"):
             raise errors.AccountNotAllowedError("the certificate is limited to other accounts")
         return await get_account(name, **options)
 
-    monkeypatch.setattr(store, "get_account", limited)
+    monkeypatch.setattr(store, "get_account", limited_get_account)
     await alias_table.set_alias(store, "info@example.org", [carol])
     await alias_table.set_alias(store, carol, [carol, "c@example.com"])
-    addresses = Addresses(store, ["example.org"])
-    assert await addresses.targets_of(carol) == [carol, "c@example.com"]
-    assert await addresses.login_account(carol) == carol
-    assert await addresses.senders("info@example.org") == [carol]
+    addresses = AddressResolver(store, ["example.org"])
+    assert await addresses.expand_alias(carol) == [carol, "c@example.com"]
+    assert await addresses.find_login_account(carol) == carol
+    assert await addresses.find_senders("info@example.org") == [carol]
 
 
 async def test_forward_and_keep_a_copy(store: AsyncClient) -> None:
@@ -110,41 +110,41 @@ async def test_forward_and_keep_a_copy(store: AsyncClient) -> None:
 
     The user can still log in and send mail with the address.
     """
-    addresses = Addresses(store, DOMAINS)
+    addresses = AddressResolver(store, DOMAINS)
     for own in ("alice", "Alice@example.org"):
         await store.set_alias("alice@example.org", [own, "bob", "a@example.com"])
         tagged = "alice+x@example.org"
-        assert await addresses.targets_of(tagged) == [tagged, "a+x@example.com"]
-        assert await addresses.places(tagged) == (("alice", "x"), ("bob", "x"))
-        assert await addresses.login_account("alice@example.org") == "alice"
+        assert await addresses.expand_alias(tagged) == [tagged, "a+x@example.com"]
+        assert await addresses.find_destinations(tagged) == (("alice", "x"), ("bob", "x"))
+        assert await addresses.find_login_account("alice@example.org") == "alice"
     await store.set_alias("bob@example.org", ["bob", "alice@example.org"])
-    assert set(await addresses.places("bob@example.org")) == {("alice", ""), ("bob", "")}
+    assert set(await addresses.find_destinations("bob@example.org")) == {("alice", ""), ("bob", "")}
     await store.set_alias("alice@example.org", ["a@example.com"])
-    with pytest.raises(LeadsElsewhereError):
-        await addresses.places("alice@example.org")
-    assert await addresses.login_account("alice@example.org") == "alice"
-    assert await addresses.senders("alice@example.org") == ["alice"]
+    with pytest.raises(ExternalTargetError):
+        await addresses.find_destinations("alice@example.org")
+    assert await addresses.find_login_account("alice@example.org") == "alice"
+    assert await addresses.find_senders("alice@example.org") == ["alice"]
 
 
 async def test_an_account_named_by_its_address_can_forward(store: AsyncClient) -> None:
     """An account's forwarding is listed and deleted like an alias, and is deleted with the
     account.
     """
-    addresses, dora = Addresses(store, DOMAINS), "dora@example.org"
+    addresses, dora = AddressResolver(store, DOMAINS), "dora@example.org"
     targets = [dora, "d@example.com"]
     await store.create_account(dora, attributes={"team": "sales"})
     with pytest.raises(errors.AccountExistsError):
         await alias_table.set_alias(store, dora, targets[1:])
     await alias_table.set_alias(store, dora, targets)
-    assert await addresses.targets_of(dora) == targets
-    assert await addresses.places(dora) == ((dora, ""),)
+    assert await addresses.expand_alias(dora) == targets
+    assert await addresses.find_destinations(dora) == ((dora, ""),)
     assert await alias_table.list_aliases(store) == [(dora, targets)]
     assert await alias_table.delete_alias(store, dora) == (dora, targets)
     assert dict((await store.get_account(dora)).attributes) == {"team": "sales"}
     await alias_table.set_alias(store, dora, targets)
     await store.delete_account(dora)
     await store.create_account(dora)
-    assert await addresses.targets_of(dora) == []
+    assert await addresses.expand_alias(dora) == []
 
 
 async def test_a_bare_target_never_reaches_another_account(store: AsyncClient) -> None:
@@ -153,11 +153,14 @@ async def test_a_bare_target_never_reaches_another_account(store: AsyncClient) -
     """
     await store.create_account("bob@example.net")
     await store.set_alias("sales@example.net", ["bob", "s@example.com"])
-    found = await Addresses(store, DOMAINS).targets_of("sales@example.net")
-    assert found == ["bob@example.org", "s@example.com"]
-    addresses = Addresses(store, ["example.net"])
-    assert await addresses.targets_of("sales@example.net") == ["sales@example.net", "s@example.com"]
-    assert await addresses.places("sales@example.net") == (("bob", ""),)
+    targets = await AddressResolver(store, DOMAINS).expand_alias("sales@example.net")
+    assert targets == ["bob@example.org", "s@example.com"]
+    addresses = AddressResolver(store, ["example.net"])
+    assert await addresses.expand_alias("sales@example.net") == [
+        "sales@example.net",
+        "s@example.com",
+    ]
+    assert await addresses.find_destinations("sales@example.net") == (("bob", ""),)
 
 
 async def test_names_match_in_any_spelling(store: AsyncClient) -> None:
@@ -166,17 +169,17 @@ async def test_names_match_in_any_spelling(store: AsyncClient) -> None:
     A new name is found immediately, a deleted name is not found, and the oldest spelling has
     priority.
     """
-    addresses = Addresses(store, DOMAINS)
-    assert await addresses.places("hugo@example.org") == ()
+    addresses = AddressResolver(store, DOMAINS)
+    assert await addresses.find_destinations("hugo@example.org") == ()
     await store.create_account("Hugo")
     await store.set_alias("Info@Bücher.example", ["hugo"])
     await store.create_account("HUGO")
     for each in ("hugo@example.org", "hUGO+@xn--bcher-kva.example", "info@xn--bcher-kva.example"):
-        assert await addresses.places(each) == (("Hugo", ""),)
-    assert await addresses.login_account("HUGO") == "HUGO"
+        assert await addresses.find_destinations(each) == (("Hugo", ""),)
+    assert await addresses.find_login_account("HUGO") == "HUGO"
     await store.delete_account("Hugo")
     await store.delete_account("HUGO")
-    assert await addresses.places("hugo@example.org") == ()
+    assert await addresses.find_destinations("hugo@example.org") == ()
 
 
 async def test_unknown_addresses_cannot_force_unlimited_listings(
@@ -190,10 +193,10 @@ async def test_unknown_addresses_cannot_force_unlimited_listings(
         await index.refresh()
     await store.create_account("Hugo")
     await index.refresh()
-    assert index.spellings("hugo") == []
+    assert index.get_spellings("hugo") == []
     now_s += 1
     await index.refresh()
-    assert index.spellings("hugo") == ["Hugo"]
+    assert index.get_spellings("hugo") == ["Hugo"]
 
 
 async def test_a_catch_all_affects_delivery_only(store: AsyncClient) -> None:
@@ -201,13 +204,13 @@ async def test_a_catch_all_affects_delivery_only(store: AsyncClient) -> None:
     await store.set_alias("@example.org", ["bob"])
     await store.set_alias("@example.net", ["@example.com"])
     await store.set_alias("old@example.org", ["gone@example.org"])
-    addresses = Addresses(store, DOMAINS)
+    addresses = AddressResolver(store, DOMAINS)
     for each in ("whoever+x@example.org", "old@example.org"):
-        assert await addresses.places(each) == (("bob", ""),)
-        assert await addresses.login_account(each) == ""
-        assert await addresses.senders(each) == []
-    assert await addresses.login_account("@example.org") == ""
-    assert await addresses.targets_of("x+y@example.net") == ["x+y@example.com"]
+        assert await addresses.find_destinations(each) == (("bob", ""),)
+        assert await addresses.find_login_account(each) == ""
+        assert await addresses.find_senders(each) == []
+    assert await addresses.find_login_account("@example.org") == ""
+    assert await addresses.expand_alias("x+y@example.net") == ["x+y@example.com"]
 
 
 async def test_broken_aliases(store: AsyncClient) -> None:
@@ -215,12 +218,12 @@ async def test_broken_aliases(store: AsyncClient) -> None:
     await store.set_alias("a", ["b"])
     await store.set_alias("b", ["a+x", "bob"])
     await store.set_alias("typo@example.org", ["alcie"])
-    addresses = Addresses(store, DOMAINS)
+    addresses = AddressResolver(store, DOMAINS)
     with pytest.raises(AliasLoopError):
-        await addresses.places("a@example.org")
-    assert await addresses.login_account("a") == ""
+        await addresses.find_destinations("a@example.org")
+    assert await addresses.find_login_account("a") == ""
     assert not await addresses.is_known("typo@example.org")
-    assert await addresses.targets_of("typo@example.org") == []
+    assert await addresses.expand_alias("typo@example.org") == []
 
 
 async def test_names_remain_single_values_in_socketmap_replies(store: AsyncClient) -> None:
@@ -232,7 +235,7 @@ async def test_names_remain_single_values_in_socketmap_replies(store: AsyncClien
     await store.set_alias("odd", ["x, bob"])
     await store.set_alias("line", ["a\nb@example.com"])
     await store.set_alias("domain", ["a@example.com, bob"])
-    addresses = Addresses(store, DOMAINS)
+    addresses = AddressResolver(store, DOMAINS)
     assert await query(addresses, b"aliases odd@example.org") == 'OK "x, bob"@example.org'
     assert await query(addresses, b"senders odd@example.org") == "OK x%2C%20bob"
     for name in (b"line", b"domain"):
@@ -274,10 +277,10 @@ async def test_a_long_list_is_returned_without_looking_up_its_members(
     members, get_account, names = [f"u{n}@example.com" for n in range(100)], store.get_account, []
     await store.set_alias("all@example.org", members)
 
-    async def counted(name: str, **options: object) -> object:
+    async def counting_get_account(name: str, **options: object) -> object:
         names.append(name)
         return await get_account(name, **options)
 
-    monkeypatch.setattr(store, "get_account", counted)
-    assert await Addresses(store, DOMAINS).targets_of("all@example.org") == members
+    monkeypatch.setattr(store, "get_account", counting_get_account)
+    assert await AddressResolver(store, DOMAINS).expand_alias("all@example.org") == members
     assert names == ["all@example.org"]

@@ -12,7 +12,7 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 import imap_gateway
-from imap_talk import connected
+from imap_talk import connect_client
 from mailraft.client import AsyncClient
 from mailraft.gateway import server
 from mailraft.gateway.imap import ImapSettings
@@ -20,10 +20,10 @@ from mailraft.gateway.lmtp import server as lmtp
 from mailraft.gateway.server import Gateway, GatewayOptions
 
 
-async def last_line(address: str, said: bytes = b"") -> bytes:
+async def read_last_line(address: str, data: bytes = b"") -> bytes:
     """Send data on a new connection, and return the last line before the gateway closes it."""
     reader, writer = await asyncio.open_connection(*address.split(":"))
-    writer.write(said)
+    writer.write(data)
     try:
         return (await reader.read()).splitlines()[-1]
     finally:
@@ -37,26 +37,29 @@ async def test_the_imap_connection_limit_does_not_block_lmtp(
 
     An idle LMTP client gets a timeout reply, and open IMAP connections get BYE at shutdown.
     """
-    monkeypatch.setattr(lmtp, "IDLE_S", 0.05)
-    registry, anywhere = CollectorRegistry(), "127.0.0.1:0"
+    monkeypatch.setattr(lmtp, "IDLE_TIMEOUT_S", 0.05)
+    registry, any_port = CollectorRegistry(), "127.0.0.1:0"
     options = GatewayOptions(
         "mx",
-        imap=anywhere,
-        lmtp=anywhere,
+        imap=any_port,
+        lmtp=any_port,
         imap_connections_max=1,
         connections_max=1,
         registry=registry,
     )
     async with AsyncClient(node, insecure=True) as mail:
         gateway = Gateway(mail, options)
-        doors = await gateway.start()
-        async with connected(int(doors["imap"].partition(":")[2]), "") as talk:
-            assert await last_line(doors["imap"]) == b"* BYE [UNAVAILABLE] Too many connections"
-            assert await last_line(doors["lmtp"]) == b"421 4.4.2 timeout exceeded"
+        addresses = await gateway.start()
+        async with connect_client(int(addresses["imap"].partition(":")[2]), "") as talk:
+            assert (
+                await read_last_line(addresses["imap"])
+                == b"* BYE [UNAVAILABLE] Too many connections"
+            )
+            assert await read_last_line(addresses["lmtp"]) == b"421 4.4.2 timeout exceeded"
             await gateway.stop(0)
-            assert await talk.line() == "* BYE Server shutting down"
-    refused = "mailraft_gateway_connections_refused_total"
-    assert registry.get_sample_value(refused, {"door": "imap"}) == 1
+            assert await talk.read_line() == "* BYE Server shutting down"
+    metric_name = "mailraft_gateway_connections_refused_total"
+    assert registry.get_sample_value(metric_name, {"door": "imap"}) == 1
 
 
 async def test_invalid_commands_huge_literals_and_login_timeouts_end_the_connection(
@@ -64,12 +67,16 @@ async def test_invalid_commands_huge_literals_and_login_timeouts_end_the_connect
 ) -> None:
     """Repeated invalid commands, an oversized literal and a login timeout each end with BYE."""
     address = f"127.0.0.1:{port}"
-    assert (await last_line(address, b"\xff\0?\r\n" * 30)).startswith(
+    assert (await read_last_line(address, b"\xff\0?\r\n" * 30)).startswith(
         b"* BYE Too many invalid commands"
     )
-    assert (await last_line(address, b"a LOGIN {10000000000+}\r\n")).startswith(b"* BYE [TOOBIG]")
-    async with imap_gateway.gateway(node, ImapSettings(login_timeout_s=0.05)) as impatient:
-        assert await last_line(f"127.0.0.1:{impatient}") == b"* BYE Login timed out"
+    assert (await read_last_line(address, b"a LOGIN {10000000000+}\r\n")).startswith(
+        b"* BYE [TOOBIG]"
+    )
+    async with imap_gateway.run_gateway(
+        node, ImapSettings(login_timeout_s=0.05)
+    ) as short_timeout_port:
+        assert await read_last_line(f"127.0.0.1:{short_timeout_port}") == b"* BYE Login timed out"
 
 
 async def test_a_gateway_without_nodes_is_not_ready(
@@ -78,17 +85,17 @@ async def test_a_gateway_without_nodes_is_not_ready(
     """A gateway stops being ready when its nodes are gone, although it still has the cluster
     map.
     """
-    monkeypatch.setattr(server, "LOOK_S", 0.3)
+    monkeypatch.setattr(server, "PROBE_INTERVAL_S", 0.3)
 
-    async def until(ready: bool) -> None:
+    async def wait_for_readiness(ready: bool) -> None:
         while bool(gateway.checks()["cluster"]) == ready:  # noqa: ASYNC110  # as a probe asks
             await asyncio.sleep(0.02)
 
     async with AsyncExitStack() as stack, asyncio.timeout(50):
-        async with imap_gateway.one_node(tmp_path) as node:
+        async with imap_gateway.run_single_node(tmp_path) as node:
             mail = await stack.enter_async_context(AsyncClient(node, insecure=True))
             gateway = Gateway(mail, GatewayOptions("mx", registry=CollectorRegistry()))
             await gateway.start()
             stack.push_async_callback(gateway.stop, 0)
-            await until(ready=True)
-        await until(ready=False)
+            await wait_for_readiness(ready=True)
+        await wait_for_readiness(ready=False)

@@ -11,36 +11,41 @@ from tests.unit.node.services.test_node import ALICE
 
 from mailraft.client import AsyncClient
 from mailraft.cluster.migrate.exports.exporter import Exporter, open_target
-from mailraft.cluster.migrate.files import Format
+from mailraft.cluster.migrate.files import ExportFormat
 from mailraft.gateway.common.keywords import ATTRIBUTE_PREFIX, ATTRIBUTES_MAX, KeywordSpellings
 
 
 @pytest.fixture
 async def client(node):
     """Yield a client of a node on which alice has an account."""
-    async with AsyncClient(node, insecure=True) as found:
-        yield found
+    async with AsyncClient(node, insecure=True) as node_client:
+        yield node_client
 
 
-async def spell(client, *flags, account="alice"):
+async def restore_case(client, *flags, account="alice"):
     """Return the flags in the letter case in which a new IMAP connection would report them."""
     spellings = KeywordSpellings(client, account)
     await spellings.load(flags)
-    return spellings.spell(flags)
+    return spellings.restore_case(flags)
 
 
 async def test_the_first_spelling_is_kept(client):
     """A keyword keeps the letter case of its first use, and system flags are not changed."""
     await KeywordSpellings(client, "alice").register(["ToDo", "\\Seen", "plain", "toDO"])
     await KeywordSpellings(client, "alice").register(["toDO", "Plain"])
-    assert await spell(client, "todo", "plain", "\\Seen", "x") == ["ToDo", "plain", "\\Seen", "x"]
+    assert await restore_case(client, "todo", "plain", "\\Seen", "x") == [
+        "ToDo",
+        "plain",
+        "\\Seen",
+        "x",
+    ]
 
 
 async def test_concurrent_writers_lose_no_spelling(client):
     """When several gateways register keywords concurrently, the letter case of each is stored."""
     words = [f"Tag{number}" for number in range(4)]
     await asyncio.gather(*(KeywordSpellings(client, "alice").register([each]) for each in words))
-    assert await spell(client, *map(str.lower, words)) == words
+    assert await restore_case(client, *map(str.lower, words)) == words
 
 
 async def test_keywords_beyond_the_limit_work_in_lower_case(client, caplog):
@@ -49,7 +54,10 @@ async def test_keywords_beyond_the_limit_work_in_lower_case(client, caplog):
     """
     words = [f"Keyword{number:04}" for number in range(1_000)]
     await KeywordSpellings(client, "alice").register(words)
-    assert await spell(client, "keyword0000", "keyword0999") == ["Keyword0000", "keyword0999"]
+    assert await restore_case(client, "keyword0000", "keyword0999") == [
+        "Keyword0000",
+        "keyword0999",
+    ]
     assert len((await client.find_mailbox("alice", "INBOX")).attributes) == ATTRIBUTES_MAX
     assert "could not be stored" in caplog.text
 
@@ -62,7 +70,7 @@ async def test_an_attribute_cannot_put_syntax_into_a_response(client):
     inbox = await client.find_mailbox("alice", "INBOX")
     attributes = {f"{ATTRIBUTE_PREFIX}0": "\u212aey Good"}
     await client.update_mailbox("alice", inbox.id, attributes=attributes)
-    assert await spell(client, "key", "good") == ["key", "Good"]
+    assert await restore_case(client, "key", "good") == ["key", "Good"]
 
 
 async def test_spellings_survive_import_and_export(client, tmp_path):
@@ -72,7 +80,7 @@ async def test_spellings_survive_import_and_export(client, tmp_path):
     deliver(source / "cur", f"{NAME.format(1, 1)}:2,a", "1")
     write(source / "dovecot-keywords", "0 $MailFlagBit0\n")
     await run(client, source)
-    assert await spell(client, "$mailflagbit0", account=ALICE) == ["$MailFlagBit0"]
+    assert await restore_case(client, "$mailflagbit0", account=ALICE) == ["$MailFlagBit0"]
     for _ in range(2):
-        await Exporter(client, ALICE, open_target(target, Format.MAILDIR)).run()
+        await Exporter(client, ALICE, open_target(target, ExportFormat.MAILDIR)).run()
         assert (target / "dovecot-keywords").read_text() == "0 $MailFlagBit0\n"

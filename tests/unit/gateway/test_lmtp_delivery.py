@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from doors import open_door
-from imap_gateway import one_node
+from doors import run_listener
+from imap_gateway import run_single_node
 from mailraft.client import AsyncClient, Consistency, MailboxRole, errors, id_of_mail
-from mailraft.gateway.common.addresses import Addresses
+from mailraft.gateway.common.addresses import AddressResolver
 from mailraft.gateway.common.spool import MIB, SpoolBudget
-from mailraft.gateway.common.stream import Stream
+from mailraft.gateway.common.stream import ProtocolStream
 from mailraft.gateway.lmtp.server import Lmtp
 
 TEXT = b"Subject: hello\r\n\r\ntext\r\n"
@@ -37,8 +37,8 @@ async def connect(
     store: AsyncClient, budget: SpoolBudget | None = None
 ) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
     """Connect to a new LMTP server, which shares only the store with earlier servers."""
-    async with open_door(
-        Lmtp(store, Addresses(store), "mx", budget or SpoolBudget(4)).serve
+    async with run_listener(
+        Lmtp(store, AddressResolver(store), "mx", budget or SpoolBudget(4)).serve
     ) as port:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(b"LHLO client\r\n")
@@ -66,13 +66,15 @@ async def send(
         return (await reader.read()).splitlines()[-len(to) :]
 
 
-async def stored(store: AsyncClient, account: str = "alice", mailbox: str = "INBOX") -> list[bytes]:
+async def fetch_messages(
+    store: AsyncClient, account: str = "alice", mailbox: str = "INBOX"
+) -> list[bytes]:
     """Return the content of every message in a mailbox."""
     messages = store.iter_messages(account, mailbox, consistency=Consistency.LINEARIZABLE)
     return [await store.fetch_body(account, each.id) async for each in messages]
 
 
-def received() -> bytes:
+def make_received_field() -> bytes:
     """Return a Received header field with the current time, as an MTA prepends it."""
     return b"Received: by mx id 1;\r\n\t%b\r\n" % formatdate(localtime=True).encode()
 
@@ -86,9 +88,14 @@ async def test_the_envelope_is_prepended(store: AsyncClient) -> None:
     await send(store, forged, [b"alice+shop@example.org"])
     await send(store, forged, [b"nobody", b"bob"])
     path = b"Return-Path: <carol@example.org>\r\n"
-    assert await stored(store) == [path + b"Delivered-To: alice+shop@example.org\r\n" + forged]
+    assert await fetch_messages(store) == [
+        path + b"Delivered-To: alice+shop@example.org\r\n" + forged
+    ]
     await send(store, TEXT, [b"alice", b"bob"])
-    assert {*await stored(store, "bob")} == {path + b"Delivered-To: bob\r\n" + forged, path + TEXT}
+    assert {*await fetch_messages(store, "bob")} == {
+        path + b"Delivered-To: bob\r\n" + forged,
+        path + TEXT,
+    }
 
 
 async def test_every_sender_is_accepted(store: AsyncClient) -> None:
@@ -99,7 +106,7 @@ async def test_every_sender_is_accepted(store: AsyncClient) -> None:
     for sender in senders:
         assert await send(store, TEXT, sender=sender) == [DELIVERED], sender
     template = b"Return-Path: <%b>\r\nDelivered-To: alice\r\n"
-    assert {*await stored(store)} == {template % each + TEXT for each in senders.values()}
+    assert {*await fetch_messages(store)} == {template % each + TEXT for each in senders.values()}
 
 
 async def test_a_recipient_cannot_break_a_header_or_a_reply(store: AsyncClient) -> None:
@@ -110,7 +117,7 @@ async def test_a_recipient_cannot_break_a_header_or_a_reply(store: AsyncClient) 
     await store.set_alias("@example.org", ["alice"])
     await store.set_alias("@example.net", ["someone@example.com"])
     await send(store, TEXT, [b'"a\rX: forged"@example.org'])
-    assert all(b"\rX" not in each for each in await stored(store))
+    assert all(b"\rX" not in each for each in await fetch_messages(store))
     async with connect(store) as (reader, writer):
         writer.write(b'MAIL FROM:<>\r\nRCPT TO:<"a\r250 ok\x1b"@example.net>\r\n')
         await reader.readline()
@@ -120,12 +127,12 @@ async def test_a_recipient_cannot_break_a_header_or_a_reply(store: AsyncClient) 
 @pytest.mark.parametrize("text", [TEXT, LARGE], ids=["small", "large"])
 async def test_a_retry_with_fewer_recipients(store: AsyncClient, text: bytes) -> None:
     """Another gateway recognizes a retry with fewer recipients, even if the account is now full."""
-    data = received() + text
+    data = make_received_field() + text
     await store.update_account("alice", max_bytes=len(data) + 100)
     assert await send(store, data, [b"alice", b"bob"]) == [DELIVERED] * 2
     assert await send(store, data, [b"alice"]) == [DELIVERED]
     assert await send(store, data, [b"bob"]) == [DELIVERED]
-    assert (len(await stored(store)), len(await stored(store, "bob"))) == (1, 1)
+    assert (len(await fetch_messages(store)), len(await fetch_messages(store, "bob"))) == (1, 1)
 
 
 async def test_an_upload_is_not_taken_for_a_delivery(
@@ -138,22 +145,22 @@ async def test_an_upload_is_not_taken_for_a_delivery(
     async def fail(*_: object, **__: object) -> None:
         raise errors.UnavailableError("down")
 
-    data = received() + LARGE
+    data = make_received_field() + LARGE
     with monkeypatch.context() as patch:
         patch.setattr(store, "deliver", fail)
         assert [each[:3] for each in await send(store, data, [b"alice", b"bob"])] == [b"451"] * 2
     assert await send(store, data) == [DELIVERED]
-    [message] = await stored(store)
+    [message] = await fetch_messages(store)
     assert message.endswith(b"Delivered-To: alice\r\n" + data)
 
 
 async def test_a_retry_across_an_upgrade(store: AsyncClient) -> None:
     """A message that version 0.4.0 delivered is recognized when it is retried after an upgrade."""
-    data = received() + TEXT
+    data = make_received_field() + TEXT
     raw = b"Return-Path: <carol@example.org>\r\n" + data
     await store.deliver(raw, ["alice"], request_id=id_of_mail(raw, ""))
     assert await send(store, data) == [DELIVERED]
-    assert await stored(store) == [raw]
+    assert await fetch_messages(store) == [raw]
 
 
 async def test_a_retry_is_recognized_only_by_received_or_by_date_and_message_id(
@@ -169,11 +176,11 @@ async def test_a_retry_is_recognized_only_by_received_or_by_date_and_message_id(
         (date + TEXT, 2),
         (message_id + TEXT, 2),
         (b"Date: 1 Jan 2001 00:00:00 +0000\r\n" + message_id + TEXT, 2),
-        (TEXT + received(), 2),
+        (TEXT + make_received_field(), 2),
     ):
-        before = len(await stored(store))
+        before = len(await fetch_messages(store))
         assert [await send(store, data) for _ in range(2)] == [[DELIVERED]] * 2
-        assert len(await stored(store)) - before == copies, data
+        assert len(await fetch_messages(store)) - before == copies, data
 
 
 async def test_different_senders_are_different_messages(store: AsyncClient) -> None:
@@ -181,10 +188,10 @@ async def test_different_senders_are_different_messages(store: AsyncClient) -> N
 
     That holds even if the data has a Return-Path, or if the senders look alike in the header.
     """
-    data = b"Return-Path: <list@x>\r\n" + received() + TEXT
+    data = b"Return-Path: <list@x>\r\n" + make_received_field() + TEXT
     for sender in (b"a\1@x", b"a\2@x"):
         await send(store, data, sender=sender)
-    assert len(await stored(store)) == 2
+    assert len(await fetch_messages(store)) == 2
 
 
 async def test_an_extension_cannot_reach_a_misleading_mailbox(store: AsyncClient) -> None:
@@ -197,11 +204,11 @@ async def test_an_extension_cannot_reach_a_misleading_mailbox(store: AsyncClient
     junk = await store.create_mailbox("alice", "Spam", role=MailboxRole.JUNK)
     await store.create_mailbox("alice", "Old", parent_id=trash.id)
     await store.create_mailbox("alice", "Drafts")
-    closed = [b"sent", b"OUT", sent.id.encode(), b"trash", b"Trash/Old", b"drafts"]
-    for extension in (*closed, b"spam"):
+    protected_extensions = [b"sent", b"OUT", sent.id.encode(), b"trash", b"Trash/Old", b"drafts"]
+    for extension in (*protected_extensions, b"spam"):
         assert await send(store, TEXT, [b"alice+" + extension]) == [DELIVERED]
-    assert len(await stored(store)) == len(closed)
-    assert len(await stored(store, mailbox=junk.id)) == 1
+    assert len(await fetch_messages(store)) == len(protected_extensions)
+    assert len(await fetch_messages(store, mailbox=junk.id)) == 1
 
 
 async def test_a_silent_sender_delays_nobody(store: AsyncClient) -> None:
@@ -219,7 +226,7 @@ async def test_a_silent_sender_delays_nobody(store: AsyncClient) -> None:
         writer.write_eof()
         await reader.read()
     assert (budget.memory_bytes, budget.total_bytes) == (0, 0)
-    assert sorted(each.partition(b"alice\r\n")[2] for each in await stored(store)) == [
+    assert sorted(each.partition(b"alice\r\n")[2] for each in await fetch_messages(store)) == [
         TEXT,
         LARGE,
         LARGE,
@@ -236,7 +243,10 @@ async def test_an_account_that_is_replaced_after_rcpt_defers_the_message(
 
     The message neither bounces nor reaches the later account of the same name.
     """
-    async with one_node(tmp_path, feature_level) as node, AsyncClient(node, insecure=True) as store:
+    async with (
+        run_single_node(tmp_path, feature_level) as node,
+        AsyncClient(node, insecure=True) as store,
+    ):
         for account in ("alice", "bob", "carol"):
             await store.create_account(account)
         await store.set_alias("info", ["alice"])
@@ -251,8 +261,8 @@ async def test_an_account_that_is_replaced_after_rcpt_defers_the_message(
             writer.write(data + b".\r\n")
             assert [(await reader.readline())[:3] for _ in range(2)] == [b"451", b"250"]
         assert await send(store, data, [b"info"]) == [DELIVERED]
-        assert len(await stored(store, "bob")) == 1
-        assert not recreated or not await stored(store, "alice")
+        assert len(await fetch_messages(store, "bob")) == 1
+        assert not recreated or not await fetch_messages(store, "alice")
 
 
 async def test_a_full_spool_defers_the_message(store: AsyncClient) -> None:
@@ -261,7 +271,7 @@ async def test_a_full_spool_defers_the_message(store: AsyncClient) -> None:
     """
     replies = await send(store, LARGE, [b"alice", b"bob"], budget=SpoolBudget(total_max_bytes=MIB))
     assert [each[:9] for each in replies] == [b"452 4.3.1"] * 2
-    assert await stored(store) == []
+    assert await fetch_messages(store) == []
 
 
 async def test_the_end_of_a_long_line_is_not_a_command(store: AsyncClient) -> None:
@@ -292,6 +302,6 @@ async def test_dot_stuffing_is_removed_wherever_the_data_is_split() -> None:
         atoms = rng.choices([b"\r\n", b".", b"\r", b"\n", b"a"], k=rng.randrange(20))
         data = b"".join(atoms) + b"\r\n" * bool(atoms)
         stuffed = (b"\r\n" + data).replace(b"\r\n.", b"\r\n..")[2:]
-        stream = Stream(Reader(stuffed + b".\r\nQUIT\r\n"), None, 60)
-        assert b"".join([each async for each in stream.dot_terminated()]) == data
-        assert await stream.line(100) == b"QUIT"
+        stream = ProtocolStream(Reader(stuffed + b".\r\nQUIT\r\n"), None, 60)
+        assert b"".join([each async for each in stream.read_dot_terminated()]) == data
+        assert await stream.read_line(100) == b"QUIT"

@@ -8,94 +8,110 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from doors import open_door
+from doors import run_listener
 from mailraft.client import AsyncClient, errors
 from mailraft.gateway.auth import logins
-from mailraft.gateway.auth.logins import Login, LoginFailedError, Logins, LoginThrottledError
-from mailraft.gateway.common.addresses import Addresses
-from mailraft.gateway.postfix.sasl import Sasl
+from mailraft.gateway.auth.logins import (
+    AuthenticatedUser,
+    AuthenticationError,
+    LoginThrottledError,
+    PasswordAuthenticator,
+)
+from mailraft.gateway.common.addresses import AddressResolver
+from mailraft.gateway.postfix.sasl import SaslServer
 from mailraft.v1 import login_pb2
 from mailraft.wire import passwords
 
 HOME, STRANGER = "192.0.2.1", "198.51.100.7"
-HASH = passwords.hashed("secret")
+HASH = passwords.hash_password("secret")
 
 
 @pytest.fixture
 async def mail(node: str, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[AsyncClient]:
     """Yield a client on which alice has a password. Two failed logins throttle an account."""
-    monkeypatch.setattr(logins, "SLOW_FIRST_S", 0.0)
-    monkeypatch.setattr(logins, "FOR_ACCOUNT_MAX", 2)
+    monkeypatch.setattr(logins, "FAILURE_DELAY_MIN_S", 0.0)
+    monkeypatch.setattr(logins, "FAILURES_PER_ACCOUNT_MAX", 2)
     async with AsyncClient(node, insecure=True) as client:
         await client.set_password("alice", HASH)
         yield client
 
 
 @pytest.fixture
-def gate(mail: AsyncClient) -> Logins:
+def authenticator(mail: AsyncClient) -> PasswordAuthenticator:
     """Return an authenticator whose clock does not advance, so that failures are never
     forgotten.
     """
-    return Logins(mail, Addresses(mail), now=lambda: 0.0)
+    return PasswordAuthenticator(mail, AddressResolver(mail), now=lambda: 0.0)
 
 
-async def recreate(mail: AsyncClient) -> Login:
+async def recreate(mail: AsyncClient) -> AuthenticatedUser:
     """Replace alice with a new account that has the same password, and return its identity."""
     await mail.delete_account("alice")
     account = await mail.create_account("alice")
     await mail.set_password("alice", HASH)
-    return Login("alice", account.incarnation)
+    return AuthenticatedUser("alice", account.incarnation)
 
 
-async def guess(gate: Logins, *names: str) -> None:
+async def guess_wrong_password(authenticator: PasswordAuthenticator, *names: str) -> None:
     """Log in with a wrong password for each name, and assert that no attempt is throttled."""
     for name in names:
-        with pytest.raises(LoginFailedError) as refused:
-            await gate.authenticate(name, "wrong", STRANGER)
-        assert not isinstance(refused.value, LoginThrottledError)
+        with pytest.raises(AuthenticationError) as failure:
+            await authenticator.authenticate(name, "wrong", STRANGER)
+        assert not isinstance(failure.value, LoginThrottledError)
 
 
-async def test_a_new_account_is_not_throttled(mail: AsyncClient, gate: Logins) -> None:
+async def test_a_new_account_is_not_throttled(
+    mail: AsyncClient, authenticator: PasswordAuthenticator
+) -> None:
     """Failed logins for a deleted account do not throttle a new account with the same name."""
-    await guess(gate, "alice", "Alice@example.org")
+    await guess_wrong_password(authenticator, "alice", "Alice@example.org")
     with pytest.raises(LoginThrottledError):
-        await gate.authenticate("alice", "secret", HOME)
+        await authenticator.authenticate("alice", "secret", HOME)
     successor = await recreate(mail)
-    assert await gate.authenticate("alice", "secret", HOME) == successor
+    assert await authenticator.authenticate("alice", "secret", HOME) == successor
 
 
-async def test_a_former_owners_address_is_not_exempt(mail: AsyncClient, gate: Logins) -> None:
+async def test_a_former_owners_address_is_not_exempt(
+    mail: AsyncClient, authenticator: PasswordAuthenticator
+) -> None:
     """An IP address that the previous account's owner used does not bypass the new account's
     throttle.
     """
-    await gate.authenticate("alice", "secret", HOME)
+    await authenticator.authenticate("alice", "secret", HOME)
     await recreate(mail)
-    await guess(gate, "alice", "alice")
+    await guess_wrong_password(authenticator, "alice", "alice")
     with pytest.raises(LoginThrottledError):
-        await gate.authenticate("alice", "secret", HOME)
+        await authenticator.authenticate("alice", "secret", HOME)
 
 
-async def test_an_unknown_name_is_throttled_like_an_account(gate: Logins) -> None:
+async def test_an_unknown_name_is_throttled_like_an_account(
+    authenticator: PasswordAuthenticator,
+) -> None:
     """An unknown login name is throttled too, so that responses do not reveal which accounts
     exist.
     """
-    await guess(gate, "nobody", "NOBODY")
+    await guess_wrong_password(authenticator, "nobody", "NOBODY")
     with pytest.raises(LoginThrottledError):
-        await gate.authenticate("Nobody", "wrong", STRANGER)
+        await authenticator.authenticate("Nobody", "wrong", STRANGER)
 
 
-async def test_a_catch_all_is_no_login_name(mail: AsyncClient, gate: Logins) -> None:
+async def test_a_catch_all_is_no_login_name(
+    mail: AsyncClient, authenticator: PasswordAuthenticator
+) -> None:
     """An address that only a catch-all matches cannot log in, and does not throttle the target."""
     await mail.set_alias("@example.org", ["alice"])
-    with pytest.raises(LoginFailedError):
-        await gate.authenticate("anybody@example.org", "secret", HOME)
-    await guess(gate, "a@example.org", "b@example.org")
-    await gate.authenticate("alice", "secret", HOME)
+    with pytest.raises(AuthenticationError):
+        await authenticator.authenticate("anybody@example.org", "secret", HOME)
+    await guess_wrong_password(authenticator, "a@example.org", "b@example.org")
+    await authenticator.authenticate("alice", "secret", HOME)
 
 
 @pytest.mark.parametrize("old_node", [False, True])
 async def test_a_login_never_yields_a_later_account(
-    mail: AsyncClient, gate: Logins, monkeypatch: pytest.MonkeyPatch, old_node: bool
+    mail: AsyncClient,
+    authenticator: PasswordAuthenticator,
+    monkeypatch: pytest.MonkeyPatch,
+    old_node: bool,
 ) -> None:
     """If an account is recreated just after its password is checked, the login is not for the new
     one.
@@ -114,14 +130,17 @@ async def test_a_login_never_yields_a_later_account(
     monkeypatch.setattr(mail, "verify_login", verify_and_replace)
     if old_node:
         with pytest.raises(errors.UnavailableError):
-            await gate.authenticate("alice", "secret", HOME)
+            await authenticator.authenticate("alice", "secret", HOME)
     else:
-        assert await gate.authenticate("alice", "secret", HOME) == ("alice", first.incarnation)
+        assert await authenticator.authenticate("alice", "secret", HOME) == (
+            "alice",
+            first.incarnation,
+        )
 
 
-async def ask_sasl(gate: Logins, message: str) -> list[str]:
+async def authenticate_with_sasl(authenticator: PasswordAuthenticator, message: str) -> list[str]:
     """Authenticate with PLAIN as Postfix does, and return the fields of the reply."""
-    async with open_door(Sasl(gate).serve) as port:
+    async with run_listener(SaslServer(authenticator).serve) as port:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         await reader.readuntil(b"DONE\n")
         writer.write(b"AUTH\t1\tPLAIN\tservice=smtp\tresp=%b\n" % b64encode(message.encode()))
@@ -130,27 +149,39 @@ async def ask_sasl(gate: Logins, message: str) -> list[str]:
     return line.decode().removesuffix("\n").split("\t")
 
 
-async def test_sasl_reports_a_throttle_as_temporary(gate: Logins) -> None:
+async def test_sasl_reports_a_throttle_as_temporary(authenticator: PasswordAuthenticator) -> None:
     """SASL reports a throttled login as a temporary failure, so Postfix replies 454 instead of
     535.
     """
-    await guess(gate, "alice", "alice")
-    reply = await ask_sasl(gate, "\0alice\0secret")
+    await guess_wrong_password(authenticator, "alice", "alice")
+    reply = await authenticate_with_sasl(authenticator, "\0alice\0secret")
     assert reply[0] == "FAIL"
     assert {"temp", "code=temp_fail"} <= set(reply)
 
 
-async def test_sasl_names_stay_in_their_field(mail: AsyncClient, gate: Logins) -> None:
+async def test_sasl_names_stay_in_their_field(
+    mail: AsyncClient, authenticator: PasswordAuthenticator
+) -> None:
     """SASL replies percent-encode separators in user names, so a name cannot add fields or
     lines.
     """
-    assert (await ask_sasl(gate, "\0a\tb\nc\0wrong"))[:3] == ["FAIL", "1", "user=a%09b%0Ac"]
+    assert (await authenticate_with_sasl(authenticator, "\0a\tb\nc\0wrong"))[:3] == [
+        "FAIL",
+        "1",
+        "user=a%09b%0Ac",
+    ]
     await mail.create_account("al ice")
     await mail.set_password("al ice", HASH)
-    assert await ask_sasl(gate, "\0al ice\0secret") == ["OK", "1", "user=al%20ice"]
+    assert await authenticate_with_sasl(authenticator, "\0al ice\0secret") == [
+        "OK",
+        "1",
+        "user=al%20ice",
+    ]
 
 
 @pytest.mark.parametrize("message", ["bob\0alice\0secret", "alice\0secret", "\0alice\0secret\0"])
-async def test_sasl_refuses_other_identities_and_bad_messages(gate: Logins, message: str) -> None:
+async def test_sasl_refuses_other_identities_and_bad_messages(
+    authenticator: PasswordAuthenticator, message: str
+) -> None:
     """SASL PLAIN rejects a different authorization identity and malformed messages (RFC 4616)."""
-    assert (await ask_sasl(gate, message))[0] == "FAIL"
+    assert (await authenticate_with_sasl(authenticator, message))[0] == "FAIL"

@@ -16,10 +16,10 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 import imap_gateway
 from mailraft.client import AsyncClient
 from mailraft.gateway.common.tls import ServerTls
-from mailraft.gateway.readiness import Readiness
+from mailraft.gateway.readiness import ReadinessProbe
 
 
-def write_certificate(folder: Path, key_type: str) -> bytes:
+def write_certificate(directory: Path, key_type: str) -> bytes:
     """Write a self-signed certificate and its key, and return the certificate as DER."""
     key = (
         rsa.generate_private_key(65537, 2048)
@@ -30,12 +30,12 @@ def write_certificate(folder: Path, key_type: str) -> bytes:
     builder = x509.CertificateBuilder(name, name, key.public_key(), 1, now, now + dt.timedelta(1))
     certificate = builder.sign(key, hashes.SHA256())
     pem, pkcs8 = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
-    (folder / "cert.pem").write_bytes(certificate.public_bytes(pem))
-    (folder / "key.pem").write_bytes(key.private_bytes(pem, pkcs8, serialization.NoEncryption()))
+    (directory / "cert.pem").write_bytes(certificate.public_bytes(pem))
+    (directory / "key.pem").write_bytes(key.private_bytes(pem, pkcs8, serialization.NoEncryption()))
     return certificate.public_bytes(serialization.Encoding.DER)
 
 
-def presented_certificate(
+def fetch_server_certificate(
     tls: ServerTls, host: str | None, version: ssl.TLSVersion
 ) -> bytes | None:
     """Perform a TLS handshake in memory, and return the certificate that the server sent."""
@@ -60,12 +60,12 @@ def test_a_renewed_certificate_replaces_the_old_one(tmp_path: Path, old: str, ne
     write_certificate(tmp_path, old)
     tls = ServerTls(tmp_path / "cert.pem", tmp_path / "key.pem")
     renewed = write_certificate(tmp_path, new)
-    tls.renew()
+    tls.reload_if_changed()
     (tmp_path / "key.pem").write_text("half written")
-    tls.renew()
+    tls.reload_if_changed()
     for host in (None, "mx"):
         for version in (ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3):
-            assert presented_certificate(tls, host, version) == renewed
+            assert fetch_server_certificate(tls, host, version) == renewed
 
 
 async def test_the_log_says_why_the_gateway_is_not_ready(
@@ -73,8 +73,10 @@ async def test_the_log_says_why_the_gateway_is_not_ready(
 ) -> None:
     """When the store stops responding, the reason that /readyz reports is also logged."""
     async with AsyncExitStack() as stack:
-        async with imap_gateway.one_node(tmp_path) as node:
-            readiness = Readiness(await stack.enter_async_context(AsyncClient(node, insecure=True)))
+        async with imap_gateway.run_single_node(tmp_path) as node:
+            readiness = ReadinessProbe(
+                await stack.enter_async_context(AsyncClient(node, insecure=True))
+            )
             assert readiness.failure
             await readiness.probe(20.0)
             assert not readiness.failure

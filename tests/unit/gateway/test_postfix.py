@@ -7,40 +7,40 @@ from base64 import b64encode
 
 import pytest
 
-from doors import open_door
+from doors import run_listener
 from mailraft.client import AsyncClient, errors
 from mailraft.gateway.auth import logins
-from mailraft.gateway.auth.logins import LoginFailedError, Logins
-from mailraft.gateway.common.addresses import Addresses
-from mailraft.gateway.postfix.maps import Maps
-from mailraft.gateway.postfix.sasl import Sasl
+from mailraft.gateway.auth.logins import AuthenticationError, PasswordAuthenticator
+from mailraft.gateway.common.addresses import AddressResolver
+from mailraft.gateway.postfix.maps import SocketmapServer
+from mailraft.gateway.postfix.sasl import SaslServer
 from mailraft.wire import passwords
 
 
 @pytest.fixture(autouse=True)
-def quick(monkeypatch: pytest.MonkeyPatch) -> None:
+def short_failure_delay(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the delay after a failed login, so that the tests run quickly."""
-    monkeypatch.setattr(logins, "SLOW_FIRST_S", 0.001)
+    monkeypatch.setattr(logins, "FAILURE_DELAY_MIN_S", 0.001)
 
 
 @pytest.fixture
-async def asked(mail: AsyncClient) -> Logins:
+async def authenticator(mail: AsyncClient) -> PasswordAuthenticator:
     """Return an authenticator. The account alice has the password `geheim` and the alias `info`."""
-    await mail.set_password("alice", passwords.hashed("geheim"))
+    await mail.set_password("alice", passwords.hash_password("geheim"))
     await mail.set_alias("info@example.org", ["alice"])
-    return Logins(mail, Addresses(mail, ["example.org"]))
+    return PasswordAuthenticator(mail, AddressResolver(mail, ["example.org"]))
 
 
-async def look_up(port: int, *questions: str) -> list[str]:
+async def look_up(port: int, *requests: str) -> list[str]:
     """Send socketmap requests over one connection, as `postmap -q` does, and return the replies."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
-    found = []
-    for question in questions:
-        writer.write(f"{len(question.encode())}:{question},".encode())
+    replies = []
+    for request in requests:
+        writer.write(f"{len(request.encode())}:{request},".encode())
         length = int((await reader.readuntil(b":"))[:-1])
-        found.append((await reader.readexactly(length + 1))[:-1].decode())
+        replies.append((await reader.readexactly(length + 1))[:-1].decode())
     writer.close()
-    return found
+    return replies
 
 
 async def test_socketmap_lookups(mail: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -48,7 +48,7 @@ async def test_socketmap_lookups(mail: AsyncClient, monkeypatch: pytest.MonkeyPa
     down.
     """
     await mail.set_alias("info@example.org", ["alice", "x@example.com"])
-    async with open_door(Maps(Addresses(mail, ["example.org"])).serve) as port:
+    async with run_listener(SocketmapServer(AddressResolver(mail, ["example.org"])).serve) as port:
         assert await look_up(
             port,
             "mailboxes alice@example.org",
@@ -80,97 +80,101 @@ async def test_socketmap_lookups(mail: AsyncClient, monkeypatch: pytest.MonkeyPa
 
 async def test_a_malformed_netstring_ends_the_connection(mail: AsyncClient) -> None:
     """The socketmap server closes the connection after a request that is not a valid netstring."""
-    async with open_door(Maps(Addresses(mail)).serve) as port:
-        for wrong in (b"hello", b"99999999999:x,", b":,", b"3:abcd"):
+    async with run_listener(SocketmapServer(AddressResolver(mail)).serve) as port:
+        for malformed in (b"hello", b"99999999999:x,", b":,", b"3:abcd"):
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
-            writer.write(wrong)
+            writer.write(malformed)
             async with asyncio.timeout(10):
                 assert await reader.read() == b""
             writer.close()
 
 
-async def test_sasl_plain_and_login(asked: Logins) -> None:
+async def test_sasl_plain_and_login(authenticator: PasswordAuthenticator) -> None:
     """The SASL server supports PLAIN and LOGIN, and handles several requests concurrently."""
 
-    def encoded(text: str) -> str:
+    def encode_base64(text: str) -> str:
         return b64encode(text.encode()).decode()
 
-    async with open_door(Sasl(asked).serve) as port:
+    async with run_listener(SaslServer(authenticator).serve) as port:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         assert (await reader.readuntil(b"DONE\n")).startswith(b"VERSION\t1\t2\n")
-        plain = encoded("\0info@example.org\0geheim")
-        wrong = encoded("\0alice\0falsch")
+        plain = encode_base64("\0info@example.org\0geheim")
+        wrong = encode_base64("\0alice\0falsch")
         writer.write(
             f"VERSION\t1\t1\nCPID\t7\nAUTH\t1\tPLAIN\tservice=smtp\trip=192.0.2.1\tresp={plain}\n"
             f"AUTH\t2\tPLAIN\tservice=smtp\tresp={wrong}\nAUTH\t3\tLOGIN\tservice=smtp\n"
-            f"AUTH\t4\tCRAM-MD5\tservice=smtp\nAUTH\t5\tLOGIN\tresp={encoded('alice')}\n".encode()
+            f"AUTH\t4\tCRAM-MD5\tservice=smtp\nAUTH\t5\tLOGIN\tresp={encode_base64('alice')}\n".encode()
         )
-        found = set()
+        replies = set()
         async with asyncio.timeout(20):
-            while len(found) < 8:
+            while len(replies) < 8:
                 line = (await reader.readline()).decode().rstrip("\n")
-                found.add(line)
+                replies.add(line)
                 if line.startswith("CONT\t3"):
-                    said = "alice" if line.endswith(encoded("Username:")) else "geheim"
-                    writer.write(f"CONT\t3\t{encoded(said)}\n".encode())
+                    response = "alice" if line.endswith(encode_base64("Username:")) else "geheim"
+                    writer.write(f"CONT\t3\t{encode_base64(response)}\n".encode())
                 if line.startswith("CONT\t5"):
-                    writer.write(f"CONT\t5\t{encoded('falsch')}\n".encode())
+                    writer.write(f"CONT\t5\t{encode_base64('falsch')}\n".encode())
         writer.close()
-        assert found == {
+        assert replies == {
             "OK\t1\tuser=alice",
             "FAIL\t2\tuser=alice\treason=Wrong name or password",
-            f"CONT\t3\t{encoded('Username:')}",
-            f"CONT\t3\t{encoded('Password:')}",
+            f"CONT\t3\t{encode_base64('Username:')}",
+            f"CONT\t3\t{encode_base64('Password:')}",
             "OK\t3\tuser=alice",
             "FAIL\t4\treason=Unsupported mechanism",
-            f"CONT\t5\t{encoded('Password:')}",
+            f"CONT\t5\t{encode_base64('Password:')}",
             "FAIL\t5\tuser=alice\treason=Wrong name or password",
         }
 
 
 async def test_repeated_failures_throttle_an_account(
-    asked: Logins, monkeypatch: pytest.MonkeyPatch
+    authenticator: PasswordAuthenticator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After repeated wrong passwords, an account accepts logins only from addresses it has used
     before.
     """
-    monkeypatch.setattr(logins, "FOR_ACCOUNT_MAX", 3)
-    assert (await asked.authenticate("alice", "geheim", "192.0.2.1")).account_id == "alice"
+    monkeypatch.setattr(logins, "FAILURES_PER_ACCOUNT_MAX", 3)
+    assert (await authenticator.authenticate("alice", "geheim", "192.0.2.1")).account_id == "alice"
     for _ in range(3):
-        with pytest.raises(LoginFailedError):
-            await asked.authenticate("alice@example.org", "falsch", "198.51.100.7")
-    with pytest.raises(LoginFailedError):
-        await asked.authenticate("alice", "geheim", "198.51.100.8")
-    assert (await asked.authenticate("alice", "geheim", "192.0.2.1")).account_id == "alice"
+        with pytest.raises(AuthenticationError):
+            await authenticator.authenticate("alice@example.org", "falsch", "198.51.100.7")
+    with pytest.raises(AuthenticationError):
+        await authenticator.authenticate("alice", "geheim", "198.51.100.8")
+    assert (await authenticator.authenticate("alice", "geheim", "192.0.2.1")).account_id == "alice"
 
 
 async def test_repeated_failures_throttle_an_ip_address(
-    asked: Logins, monkeypatch: pytest.MonkeyPatch
+    authenticator: PasswordAuthenticator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Failed logins throttle their IP address, whichever accounts they were for, until they
     decay.
     """
-    monkeypatch.setattr(logins, "FROM_ADDRESS_MAX", 3)
+    monkeypatch.setattr(logins, "FAILURES_PER_NETWORK_MAX", 3)
     for name in ("a", "b", "c"):
-        with pytest.raises(LoginFailedError):
-            await asked.authenticate(name, "geheim", "198.51.100.7")
-    with pytest.raises(LoginFailedError):
-        await asked.authenticate("alice", "geheim", "198.51.100.7")
-    monkeypatch.setattr(logins, "FORGET_S", 1e-6)
-    assert (await asked.authenticate("alice", "geheim", "198.51.100.7")).account_id == "alice"
+        with pytest.raises(AuthenticationError):
+            await authenticator.authenticate(name, "geheim", "198.51.100.7")
+    with pytest.raises(AuthenticationError):
+        await authenticator.authenticate("alice", "geheim", "198.51.100.7")
+    monkeypatch.setattr(logins, "FAILURE_DECAY_S", 1e-6)
+    assert (
+        await authenticator.authenticate("alice", "geheim", "198.51.100.7")
+    ).account_id == "alice"
 
 
 async def test_concurrent_guesses_are_throttled(
     mail: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Concurrent wrong passwords from different addresses in one IPv6 /64 share a single limit."""
-    monkeypatch.setattr(logins, "FROM_ADDRESS_MAX", 2)
-    monkeypatch.setattr(logins, "CHECKS_AT_ONCE", 2)
-    seen: list[logins.Attempt] = []
-    asked = Logins(mail, Addresses(mail), seen.append, now=lambda: 0.0)
-    guesses = (asked.authenticate("alice", "falsch", f"2001:db8::{n}") for n in range(20))
+    monkeypatch.setattr(logins, "FAILURES_PER_NETWORK_MAX", 2)
+    monkeypatch.setattr(logins, "CONCURRENT_CHECKS_MAX", 2)
+    attempts: list[logins.LoginAttempt] = []
+    authenticator = PasswordAuthenticator(
+        mail, AddressResolver(mail), attempts.append, now=lambda: 0.0
+    )
+    guesses = (authenticator.authenticate("alice", "falsch", f"2001:db8::{n}") for n in range(20))
     await asyncio.gather(*guesses, return_exceptions=True)
-    assert [each.outcome for each in seen].count("limited") >= 17
+    assert [each.outcome for each in attempts].count("limited") >= 17
 
 
 async def test_a_catch_all_matches_only_unknown_addresses(mail: AsyncClient) -> None:
@@ -179,16 +183,16 @@ async def test_a_catch_all_matches_only_unknown_addresses(mail: AsyncClient) -> 
     """
     for domain in ("example.org", "example.net"):
         await mail.set_alias(f"@{domain}", ["bob"])
-    async with open_door(Maps(Addresses(mail, ["example.org"])).serve) as port:
+    async with run_listener(SocketmapServer(AddressResolver(mail, ["example.org"])).serve) as port:
         names = ("alice@example.org", "x@example.org", "alice@example.net")
-        found = await look_up(port, *(f"aliases {each}" for each in names))
-    assert found == ["NOTFOUND ", "OK bob@example.org", "OK bob@example.org"]
+        replies = await look_up(port, *(f"aliases {each}" for each in names))
+    assert replies == ["NOTFOUND ", "OK bob@example.org", "OK bob@example.org"]
 
 
 async def test_address_lookups_are_not_cached(mail: AsyncClient) -> None:
     """An alias that replaces a deleted account takes effect in the very next lookup."""
-    addresses = Addresses(mail)
-    assert await addresses.places("alice@example.org") == (("alice", ""),)
+    addresses = AddressResolver(mail)
+    assert await addresses.find_destinations("alice@example.org") == (("alice", ""),)
     await mail.delete_account("alice", force=True)
     await mail.set_alias("alice@example.org", ["bob"])
-    assert await addresses.places("alice@example.org") == (("bob", ""),)
+    assert await addresses.find_destinations("alice@example.org") == (("bob", ""),)

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from imap_gateway import one_node
+from imap_gateway import run_single_node
 from mailraft.client import AsyncClient
 from mailraft.cluster.ops import alias_table
 from mailraft.cluster.ops.alias_references import AliasReferences
-from mailraft.gateway.common.addresses import Addresses
+from mailraft.gateway.common.addresses import AddressResolver
 
 DOMAINS = ["example.org"]
 INFO = "info@example.org"
@@ -21,7 +21,7 @@ INFO = "info@example.org"
 async def store(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[AsyncClient]:
     """Yield a client of a node with the accounts alice and bob, at feature levels 3 and 4."""
     async with (
-        one_node(tmp_path, request.param) as node,
+        run_single_node(tmp_path, request.param) as node,
         AsyncClient(node, insecure=True) as client,
     ):
         for account in ("alice", "bob"):
@@ -42,16 +42,16 @@ async def test_an_alias_of_a_deleted_account_is_unknown(store: AsyncClient, targ
 
     The alias gives it no mail, no login name and no sender address.
     """
-    addresses = Addresses(store, DOMAINS)
+    addresses = AddressResolver(store, DOMAINS)
     await store.set_alias(INFO, [target])
     await recreate(store)
     assert not await addresses.is_known(INFO)
     assert not await addresses.resolve(INFO)
-    assert not await addresses.targets_of(INFO)
-    assert not await addresses.login_account(INFO)
-    assert not await addresses.senders(INFO)
+    assert not await addresses.expand_alias(INFO)
+    assert not await addresses.find_login_account(INFO)
+    assert not await addresses.find_senders(INFO)
     await store.set_alias(INFO, [target])
-    assert await addresses.login_account(INFO) == "alice"
+    assert await addresses.find_login_account(INFO) == "alice"
 
 
 @pytest.mark.parametrize("external_count", [0, 100])
@@ -62,38 +62,38 @@ async def test_the_other_targets_remain(store: AsyncClient, external_count: int)
     others = ["bob@example.org", *(f"u{n}@example.com" for n in range(external_count))]
     await store.set_alias(INFO, ["alice@example.org", *others])
     await recreate(store)
-    assert await Addresses(store, DOMAINS).targets_of(INFO) == others
+    assert await AddressResolver(store, DOMAINS).expand_alias(INFO) == others
 
 
 async def test_a_stale_alias_hides_no_other_name(store: AsyncClient) -> None:
     """A recreated account receives mail for its own address, but not through the old catch-all."""
-    addresses = Addresses(store, DOMAINS)
+    addresses = AddressResolver(store, DOMAINS)
     await store.set_alias("alice@example.org", ["alice"])
     await store.set_alias("@example.org", ["alice"])
     await recreate(store)
-    assert await addresses.places("alice@example.org") == (("alice", ""),)
+    assert await addresses.find_destinations("alice@example.org") == (("alice", ""),)
     assert not await addresses.is_known("anybody@example.org")
 
 
 async def test_an_alias_that_is_set_in_advance_serves_one_account(store: AsyncClient) -> None:
     """An alias target that does not exist yet refers only to the next account of that name."""
-    addresses = Addresses(store, DOMAINS)
+    addresses = AddressResolver(store, DOMAINS)
     await store.delete_account("alice")
     await alias_table.set_alias(store, INFO, ["alice"], force=True)
     await store.create_account("alice")
-    assert await addresses.places(INFO) == (("alice", ""),)
+    assert await addresses.find_destinations(INFO) == (("alice", ""),)
     await recreate(store)
-    assert await addresses.places(INFO) == ()
+    assert await addresses.find_destinations(INFO) == ()
 
 
 async def test_forwarding_does_not_reach_a_later_account(store: AsyncClient) -> None:
     """An account's forwarding address does not reach a later account with the target's name."""
-    addresses, dora = Addresses(store, DOMAINS), "dora@example.org"
+    addresses, dora = AddressResolver(store, DOMAINS), "dora@example.org"
     await store.create_account(dora)
     await alias_table.set_alias(store, dora, [dora, "alice"])
-    assert await addresses.places(dora) == ((dora, ""), ("alice", ""))
+    assert await addresses.find_destinations(dora) == ((dora, ""), ("alice", ""))
     await recreate(store)
-    assert await addresses.places(dora) == ((dora, ""),)
+    assert await addresses.find_destinations(dora) == ((dora, ""),)
 
 
 async def test_rewriting_an_alias_does_not_revive_a_stale_target(store: AsyncClient) -> None:

@@ -4,7 +4,7 @@ import unicodedata
 
 import pytest
 
-from mailraft.mime.folding import FOLDED_MAX_CHARS, folded, folded_pieces
+from mailraft.mime.folding import FOLDED_MAX_CHARS, fold_in_pieces, fold_text
 
 
 @pytest.mark.parametrize(
@@ -32,7 +32,7 @@ from mailraft.mime.folding import FOLDED_MAX_CHARS, folded, folded_pieces
 def test_equivalent_spellings_fold_alike(text: str, plain: str) -> None:
     """Case, accents and variant characters are normalized, in composed and in decomposed text."""
     for form in ("NFC", "NFD"):
-        assert folded(unicodedata.normalize(form, text)) == plain
+        assert fold_text(unicodedata.normalize(form, text)) == plain
 
 
 @pytest.mark.parametrize("text", ["がぎ ｶﾞ", "हिन्दी की", "ภาษาไทย ที่นี่"])
@@ -41,7 +41,7 @@ def test_significant_marks_are_kept(text: str) -> None:
     word.
     """
     composed = unicodedata.normalize("NFKC", text).replace(" ", "")
-    assert folded(text).replace(" ", "") == composed
+    assert fold_text(text).replace(" ", "") == composed
 
 
 @pytest.mark.parametrize(
@@ -50,4 +50,4 @@ def test_significant_marks_are_kept(text: str) -> None:
 def test_a_long_text_is_folded_in_pieces(text: str, plain: str) -> None:
     """Folding a long text in pieces loses nothing and still collapses each run of whitespace."""
     times = 3 * FOLDED_MAX_CHARS // len(text)
-    assert "".join(folded_pieces(text * times)) == plain * times
+    assert "".join(fold_in_pieces(text * times)) == plain * times

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from tests.unit.node.services.test_node import ALICE, item, running
+from tests.unit.node.services.test_node import ALICE, item, start_fake_node
 
-from mailraft.mime.message_ids import answered, ids_of
+from mailraft.mime.message_ids import parse_ids, parse_in_reply_to
 from mailraft.node.services.mime.derive import derive
 
 DATE = '"Fri, 5 Jun 2009 09:30:00 +0200"'
@@ -41,15 +41,15 @@ DATE = '"Fri, 5 Jun 2009 09:30:00 +0200"'
 )
 def test_in_reply_to_formats(value: str, ids: str) -> None:
     """Parsing In-Reply-To yields its message IDs, but not the address of a person."""
-    assert answered(value) == ids.split()
+    assert parse_in_reply_to(value) == ids.split()
 
 
 def test_ids_of_other_fields() -> None:
     """Parsing References or Message-ID yields all IDs, but not a phrase in angle brackets."""
-    assert ids_of("<a@x.org> <b@x.org>") == ["a@x.org", "b@x.org"]
-    assert ids_of("<your mail> <odd>") == ["odd"]
-    assert ids_of("a@x.org") == ["a@x.org"]
-    assert ids_of("of yesterday") == []
+    assert parse_ids("<a@x.org> <b@x.org>") == ["a@x.org", "b@x.org"]
+    assert parse_ids("<your mail> <odd>") == ["odd"]
+    assert parse_ids("a@x.org") == ["a@x.org"]
+    assert parse_ids("of yesterday") == []
 
 
 def test_recipient_address_is_not_a_message_id() -> None:
@@ -63,16 +63,16 @@ def test_recipient_address_is_not_a_message_id() -> None:
 
 async def test_replies_to_one_person_stay_in_separate_threads() -> None:
     """Each reply joins the thread of its parent message, however the parent's ID is encoded."""
-    answers = (
+    in_reply_to_values = (
         f"Message from Eve Dow <eve@x.org> of {DATE}. <{{}}@x.org>",
         "=?utf-8?q?=3C{}=40x=2Eorg=3E?=",
         "<{}@x.org> from Eve Dow <eve@x.org> at Jun 5, 9 09:30:00 am",
     )
-    async with running() as (_, calls):
+    async with start_fake_node() as (_, calls):
         await calls.create(ALICE)
         raws = [f"Subject: a\nMessage-ID: <{n}@x.org>\n\nx".encode() for n in range(3)]
         first = await calls.append(ALICE, *map(item, raws))
-        for each in answers:
+        for each in in_reply_to_values:
             raws = [f"Subject: b\nIn-Reply-To: {each.format(n)}\n\nx".encode() for n in range(3)]
-            told = await calls.append(ALICE, *map(item, raws))
-            assert [m.thread_id for m in told.messages] == [m.thread_id for m in first.messages]
+            response = await calls.append(ALICE, *map(item, raws))
+            assert [m.thread_id for m in response.messages] == [m.thread_id for m in first.messages]

@@ -23,19 +23,19 @@ SUBJECT, TO, BODY, WHOLE = (
 MIB = 1024 * 1024
 
 
-def matches(raw: bytes, asked: Filter) -> bool:
+def matches(raw: bytes, message_filter: Filter) -> bool:
     """Return whether a message matches a filter, reading its text only if that is necessary."""
-    compiler = filters.Compiler(0, lambda *_: None, lambda _: None)
-    test = compiler.compile(asked)
+    compiler = filters.FilterCompiler(0, lambda *_: None, lambda _: None)
+    test = compiler.compile(message_filter)
     record = record_pb2.MessageRecord(derived=derive(raw).SerializeToString())
-    known = test(filters.Candidate(record))
-    if known is None:
-        known = test(filters.Candidate(record, message_text.text_of(raw)))
-    assert known is not None
-    return known
+    result = test(filters.SearchCandidate(record))
+    if result is None:
+        result = test(filters.SearchCandidate(record, message_text.extract_searchable_text(raw)))
+    assert result is not None
+    return result
 
 
-def mail(kind: str, body: str | bytes, encoding: str = "8bit") -> bytes:
+def make_message(kind: str, body: str | bytes, encoding: str = "8bit") -> bytes:
     """Return a single-part message with the given Content-Type, body and transfer encoding."""
     content = body if isinstance(body, bytes) else body.encode()
     return f"Content-Type: {kind}\nContent-Transfer-Encoding: {encoding}\n\n".encode() + content
@@ -47,11 +47,19 @@ def mail(kind: str, body: str | bytes, encoding: str = "8bit") -> bytes:
 @pytest.mark.parametrize(
     ("raw", "found", "missed"),
     [
-        (mail("text/plain", "Body 770 and Body 78"), ["body 770", "body 78 "], ["Body 77 "]),
-        (mail("text/plain", "at the sea\r\nside"), [" sea side", "side ", " at the"], ["easide"]),
-        (mail("text/plain", "明日の会\r\n議です"), ["会議", "会 議"], ["会社"]),
         (
-            mail(
+            make_message("text/plain", "Body 770 and Body 78"),
+            ["body 770", "body 78 "],
+            ["Body 77 "],
+        ),
+        (
+            make_message("text/plain", "at the sea\r\nside"),
+            [" sea side", "side ", " at the"],
+            ["easide"],
+        ),
+        (make_message("text/plain", "明日の会\r\n議です"), ["会議", "会 議"], ["会社"]),
+        (
+            make_message(
                 "text/plain",
                 "a long wo=\r\nrd, a pad=  \r\nded one, M=C3=\n=BCll",
                 "quoted-printable",
@@ -60,18 +68,18 @@ def mail(kind: str, body: str | bytes, encoding: str = "8bit") -> bytes:
             ["wo rd"],
         ),
         (
-            mail("text/plain; format=flowed", "> so it goes \r\n> on \r\n> and ends"),
+            make_message("text/plain; format=flowed", "> so it goes \r\n> on \r\n> and ends"),
             ["it goes on and ends"],
             [],
         ),
         (
-            mail("text/plain; format=Flowed; delsp=YES", "a long wo \r\nrd and  \r\nmore"),
+            make_message("text/plain; format=Flowed; delsp=YES", "a long wo \r\nrd and  \r\nmore"),
             ["long word and more"],
             [],
         ),
-        (mail("text/plain", "Grüße".encode("latin-1")), ["grüße", "grusse"], ["\ufffd"]),
+        (make_message("text/plain", "Grüße".encode("latin-1")), ["grüße", "grusse"], ["\ufffd"]),
         (
-            mail("message/delivery-status", "\nFinal-Recipient: rfc822; bob@example.org"),
+            make_message("message/delivery-status", "\nFinal-Recipient: rfc822; bob@example.org"),
             ["bob@"],
             [],
         ),
@@ -109,7 +117,7 @@ FOOTER = b"_______________\nchess club mailing list\nclub@example.org\n"
 )
 def test_base64_surrounded_by_plain_text(body: bytes, found: str) -> None:
     """A base64 body and the plain footer or banner that was added to it are both searchable."""
-    raw = mail("text/plain; charset=utf-8", body, "base64")
+    raw = make_message("text/plain; charset=utf-8", body, "base64")
     assert [e for e in found.split(", ") if e and not matches(raw, text(BODY, e))] == []
 
 
@@ -135,24 +143,24 @@ def test_base64_surrounded_by_plain_text(body: bytes, found: str) -> None:
 )
 def test_html_text_matches_rendered_text(source: str, read: str) -> None:
     """Inline HTML tags do not split words, and block tags do."""
-    assert html_text.text_of(source).split() == read.split()
+    assert html_text.extract_text(source).split() == read.split()
 
 
 def test_huge_numeric_character_reference() -> None:
     """A character reference with more digits than Python will parse does not break the search."""
-    assert matches(mail("text/html", f"&#{'9' * 5_000};hello"), text(BODY, "hello"))
+    assert matches(make_message("text/html", f"&#{'9' * 5_000};hello"), text(BODY, "hello"))
 
 
 def test_charset_from_html_meta_tag() -> None:
     """HTML is decoded in the charset of its meta tag if the header declares none."""
     raw = b"<meta content='text/html; charset=windows-1251'><p>" + "Привет".encode("cp1251")
-    assert matches(mail("text/html", raw), text(BODY, "привет"))
+    assert matches(make_message("text/html", raw), text(BODY, "привет"))
 
 
 def test_text_beyond_the_tag_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     """HTML text after the limit on the number of tags is still extracted."""
     monkeypatch.setattr(html_text, "TAGS_MAX", 3)
-    assert html_text.text_of("<b>a</b>b<i>c</i>d<p>e").split() == ["ab", "c", "d", "e"]
+    assert html_text.extract_text("<b>a</b>b<i>c</i>d<p>e").split() == ["ab", "c", "d", "e"]
 
 
 # ---- MIME parts ----------------------------------------------------------------------------------
@@ -160,10 +168,12 @@ def test_text_beyond_the_tag_limit(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_text_in_deeply_nested_parts() -> None:
     """The innermost text of a message that was forwarded forty times, once in base64, is found."""
-    raw = mail("text/plain", "the core").replace(b"Content-Type", b"Subject: seed\nContent-Type", 1)
+    raw = make_message("text/plain", "the core").replace(
+        b"Content-Type", b"Subject: seed\nContent-Type", 1
+    )
     for number in range(40):
         if number == 20:
-            raw = mail("message/rfc822", base64.encodebytes(raw), "base64")
+            raw = make_message("message/rfc822", base64.encodebytes(raw), "base64")
         outer = f"Subject: fwd{number}\nContent-Type: multipart/mixed; boundary=b{number}\n\n"
         part = b"--b%d\nContent-Type: message/rfc822\n\n%s" % (number, raw)
         raw = outer.encode() + part + b"\n--b%d--\n" % number
@@ -190,12 +200,12 @@ def test_all_recipients_are_found() -> None:
     people = ",\r\n ".join(f'"Bee, Ann {n}" <ann{n}@example.org>' for n in range(250))
     raw = f"Subject: many\r\nTo: {people}\r\nCc: last@example.org\r\n\r\nx".encode()
     for who in ("ann0@", "ann99@", "ann100@", "ann249@example.org", "Bee, Ann 249 <ann249@"):
-        for asked in (
+        for message_filter in (
             text(TO, who),
             header("to", who),
             text(TO, who.replace("Bee, Ann", '"Bee')[:4]),
         ):
-            assert matches(raw, asked), who
+            assert matches(raw, message_filter), who
     assert not matches(raw, text(TO, "last@"))
     assert not matches(raw, text(TO, "ann250@"))
     assert matches(raw, text(search_pb2.TEXT_FIELD_CC, "last@"))
@@ -224,15 +234,15 @@ def test_a_folded_subject(subject: str) -> None:
 @pytest.mark.parametrize(
     "raw",
     [
-        mail("text/html", b"<" * 4 * MIB),
-        mail("text/html", b"<p>a" * MIB),
-        mail("text/html", b'<a x="' * (MIB // 2)),
-        mail("text/html", b'<img alt="' * (MIB // 3)),
-        mail("text/html", b"&ab" * MIB),
-        mail("text/plain", b"A" * (4 * MIB - 100) + b"!", "base64"),
-        mail("text/plain", b"= " * 2 * MIB, "quoted-printable"),
-        mail("text/plain; format=flowed", b" \n>>>>" * (MIB // 2)),
-        mail("text/plain", "\ufdfa".encode() * MIB),
+        make_message("text/html", b"<" * 4 * MIB),
+        make_message("text/html", b"<p>a" * MIB),
+        make_message("text/html", b'<a x="' * (MIB // 2)),
+        make_message("text/html", b'<img alt="' * (MIB // 3)),
+        make_message("text/html", b"&ab" * MIB),
+        make_message("text/plain", b"A" * (4 * MIB - 100) + b"!", "base64"),
+        make_message("text/plain", b"= " * 2 * MIB, "quoted-printable"),
+        make_message("text/plain; format=flowed", b" \n>>>>" * (MIB // 2)),
+        make_message("text/plain", "\ufdfa".encode() * MIB),
         b"Content-Type: message/rfc822\n\n" * (4 * MIB // 30),
         b"".join(
             b"Content-Type: multipart/mixed; boundary=b%d\n\n--b%d\n" % (n, n)
@@ -245,7 +255,7 @@ def test_worst_case_messages_take_bounded_cpu_time(raw: bytes) -> None:
     """Extracting text from a worst-case message of the maximum size takes bounded CPU and
     memory.
     """
-    began_s = time.thread_time()
-    read = message_text.text_of(raw)
-    assert time.thread_time() - began_s < 8
+    start_s = time.thread_time()
+    read = message_text.extract_searchable_text(raw)
+    assert time.thread_time() - start_s < 8
     assert len(read.body) < 4 * message_text.TEXT_MAX_CHARS

@@ -11,7 +11,7 @@ from mailraft.node.services.mime.derive import derive
 from mailraft.v1 import message_pb2
 
 
-def envelope(*lines: str | bytes, end: bytes = b"\r\n") -> message_pb2.Envelope:
+def parse_envelope(*lines: str | bytes, end: bytes = b"\r\n") -> message_pb2.Envelope:
     """Return the envelope of a message with the given header lines."""
     parts = [each.encode() if isinstance(each, str) else each for each in lines]
     return derive(end.join([*parts, b"", b"text"])).envelope
@@ -53,24 +53,24 @@ def envelope(*lines: str | bytes, end: bytes = b"\r\n") -> message_pb2.Envelope:
 )
 def test_charset_aliases(charset: str, codec: str, text: str) -> None:
     """WHATWG labels, Windows code pages and legacy charset names are recognized, even if quoted."""
-    assert charsets.text_of(text.encode(codec), charset) == text
+    assert charsets.decode_text(text.encode(codec), charset) == text
     named = charset.strip(" '")
     word = f"=?{named}?B?{base64.b64encode(text.encode(codec)).decode()}?="
-    assert encoded_words.decoded(word) == text
+    assert encoded_words.decode_words(word) == text
 
 
 def test_unknown_charset() -> None:
     """Text in an unknown charset is read as UTF-8 or else Latin-1, and an encoded word is kept."""
-    assert charsets.text_of("Grüße".encode(), "x-nobody") == "Grüße"
-    assert charsets.text_of("Grüße".encode("latin-1"), "x-nobody") == "Grüße"
-    assert charsets.codec_of("x" * 10_000) == charsets.codec_of("rot13") == ""
-    assert encoded_words.decoded("=?x-nobody?Q?a=FC?=") == "=?x-nobody?Q?a=FC?="
+    assert charsets.decode_text("Grüße".encode(), "x-nobody") == "Grüße"
+    assert charsets.decode_text("Grüße".encode("latin-1"), "x-nobody") == "Grüße"
+    assert charsets.find_codec("x" * 10_000) == charsets.find_codec("rot13") == ""
+    assert encoded_words.decode_words("=?x-nobody?Q?a=FC?=") == "=?x-nobody?Q?a=FC?="
 
 
 def test_unpaired_surrogate_is_replaced() -> None:
     """An unpaired surrogate in UTF-7 is replaced, because a protobuf string cannot contain it."""
-    assert charsets.text_of(b"+2AA-x", "utf-7") == "?x"
-    assert envelope("Subject: =?utf-7?Q?+2AA-x?=").subject == "?x"
+    assert charsets.decode_text(b"+2AA-x", "utf-7") == "?x"
+    assert parse_envelope("Subject: =?utf-7?Q?+2AA-x?=").subject == "?x"
 
 
 # ---- Encoded words -------------------------------------------------------------------------------
@@ -97,7 +97,7 @@ def test_malformed_encoded_words(text: str, expected: str) -> None:
     """Encoded words are decoded even if they contain "?" or spaces or are split inside a
     character.
     """
-    assert encoded_words.decoded(text) == expected
+    assert encoded_words.decode_words(text) == expected
 
 
 # ---- Addresses -----------------------------------------------------------------------------------
@@ -128,13 +128,13 @@ def test_odd_addresses(text: str, expected: list[tuple[str, str, str | None]]) -
     """Addresses without a domain, with a trailing name or with specials in encoded words are
     parsed.
     """
-    assert addresses.parse(text)[0][: len(expected)] == expected
+    assert addresses.parse_addresses(text)[0][: len(expected)] == expected
 
 
 def test_an_address_without_a_domain_starts_no_group() -> None:
     """The field `without_host` distinguishes an address without a domain from a group marker."""
-    found = envelope("To: root, Staff: a@b.c;").to_addrs
-    assert [each.without_host for each in found] == [True, False, False, False]
+    recipients = parse_envelope("To: root, Staff: a@b.c;").to_addrs
+    assert [each.without_host for each in recipients] == [True, False, False, False]
 
 
 # ---- Dates ---------------------------------------------------------------------------------------
@@ -172,9 +172,9 @@ def test_an_address_without_a_domain_starts_no_group() -> None:
 )
 def test_odd_dates(text: str, expected: str | None) -> None:
     """Dates with nonstandard zones, years and field orders are parsed to the correct time."""
-    time_ms = dates.time_ms(text)
-    shown = time_ms and f"{datetime.fromtimestamp(time_ms // 1000, UTC):%Y-%m-%d %H:%M}"
-    assert shown == expected
+    time_ms = dates.parse_time_ms(text)
+    formatted = time_ms and f"{datetime.fromtimestamp(time_ms // 1000, UTC):%Y-%m-%d %H:%M}"
+    assert formatted == expected
 
 
 # ---- Header structure ----------------------------------------------------------------------------
@@ -189,18 +189,21 @@ def test_8bit_header_text_uses_the_body_charset(charset: str, codec: str) -> Non
     """
     text = {"latin-1": "Grüße", "koi8-r": "Привет", "big5": "早安"}[codec]
     lines = [b"Subject: " + text.encode(codec), "To: Ö <o@b.c>".encode()]
-    read = envelope(*lines, f"Content-Type: text/plain; charset={charset}")
+    read = parse_envelope(*lines, f"Content-Type: text/plain; charset={charset}")
     assert (read.subject, read.to_addrs[0].name) == (text, "Ö")
     part = ["Content-Type: multipart/mixed; boundary=x", "", "--x"]
-    assert envelope(*lines, *part, f'Content-Type: text/html; charset="{charset}"').subject == text
-    assert "\ufffd" in envelope(*lines, "Content-Type: text/plain").subject
+    assert (
+        parse_envelope(*lines, *part, f'Content-Type: text/html; charset="{charset}"').subject
+        == text
+    )
+    assert "\ufffd" in parse_envelope(*lines, "Content-Type: text/plain").subject
 
 
 def test_raw_japanese_is_read() -> None:
     """Unencoded ISO-2022-JP in a header is recognized by its escape sequences and decoded."""
     subject = b"Subject: " + "おはよう".encode("iso2022_jp")
     kind = "Content-Type: text/plain; charset=iso-2022-jp"
-    assert envelope(subject, kind).subject == "おはよう"
+    assert parse_envelope(subject, kind).subject == "おはよう"
 
 
 @pytest.mark.parametrize("end", [b"\r\n", b"\n", b"\r"])
@@ -266,12 +269,12 @@ def test_a_header_with_thousands_of_recipients() -> None:
 )
 def test_worst_case_values_take_bounded_cpu_time(value: str) -> None:
     """No parser of header values rescans its input, so worst-case values take little CPU time."""
-    began = time.thread_time()
-    encoded_words.decoded(value)
-    addresses.parse(value)
-    dates.time_ms(value[:256])
-    fields.parameters(*fields.split_value(value)[1:])
-    assert time.thread_time() - began < 0.1
+    start_s = time.thread_time()
+    encoded_words.decode_words(value)
+    addresses.parse_addresses(value)
+    dates.parse_time_ms(value[:256])
+    fields.parse_parameters(*fields.split_value(value)[1:])
+    assert time.thread_time() - start_s < 0.1
 
 
 @pytest.mark.parametrize(
@@ -288,6 +291,6 @@ def test_worst_case_values_take_bounded_cpu_time(value: str) -> None:
 )
 def test_worst_case_headers_take_bounded_cpu_time(raw: bytes) -> None:
     """The limits on header size and line count bound the CPU time for a worst-case header."""
-    began = time.thread_time()
+    start_s = time.thread_time()
     derive(raw)
-    assert time.thread_time() - began < 0.25
+    assert time.thread_time() - start_s < 0.25

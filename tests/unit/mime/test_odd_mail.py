@@ -6,8 +6,8 @@ import datetime as dt
 import pytest
 
 from mailraft.mime import addresses, dates, fields, message_ids
-from mailraft.mime.folding import folded
-from mailraft.mime.message_text import text_of
+from mailraft.mime.folding import fold_text
+from mailraft.mime.message_text import extract_searchable_text
 from mailraft.node.services.mime.derive import derive
 
 HTML = b"Content-Type: text/html\n\n"
@@ -29,7 +29,7 @@ HELLO = "Привет".encode("koi8-r")
 )
 def test_texts(raw: bytes, text: str) -> None:
     """The preview and the searchable text of a malformed body agree."""
-    assert (derive(raw).preview, text_of(raw).body) == (text, folded(text))
+    assert (derive(raw).preview, extract_searchable_text(raw).body) == (text, fold_text(text))
 
 
 @pytest.mark.parametrize(
@@ -46,7 +46,7 @@ def test_subjects(header: bytes, subject: str) -> None:
     """The envelope and the searchable fields agree on a malformed subject."""
     raw = header + b"\nContent-Type: text/plain; charset=koi8-r\n\nText"
     assert derive(raw).envelope.subject == subject
-    assert ("subject", folded(subject)) in text_of(raw).fields
+    assert ("subject", fold_text(subject)) in extract_searchable_text(raw).fields
 
 
 @pytest.mark.parametrize(
@@ -68,23 +68,23 @@ def test_subjects(header: bytes, subject: str) -> None:
 def test_one_time_in_many_forms(text: str) -> None:
     """Dates with Y2K errors, unusual zones and localized month names all give the same time."""
     when = dt.datetime(2010, 12, 14, 9, 2, 3, tzinfo=dt.UTC)
-    assert dates.time_ms(text) == when.timestamp() * 1000
+    assert dates.parse_time_ms(text) == when.timestamp() * 1000
 
 
 @pytest.mark.parametrize("text", ["Ann a@x b@y", "Ann [mailto:a@x], b@y", "a at x (Ann), b@y"])
 def test_addresses_without_angle_brackets(text: str) -> None:
     """A display name never becomes part of an address that has no angle brackets."""
-    assert addresses.parse(text)[0] == [("Ann", "a", "x"), ("", "b", "y")]
+    assert addresses.parse_addresses(text)[0] == [("Ann", "a", "x"), ("", "b", "y")]
 
 
 def test_ids_among_words() -> None:
     """A phrase in In-Reply-To yields the ID of the parent message, but not its author's address."""
-    assert message_ids.answered("Your message <a@x> of Tuesday") == ["a@x"]
-    assert message_ids.answered("<ann@x>'s message of 2 March") == []
+    assert message_ids.parse_in_reply_to("Your message <a@x> of Tuesday") == ["a@x"]
+    assert message_ids.parse_in_reply_to("<ann@x>'s message of 2 March") == []
 
 
 def test_files_and_quotes() -> None:
     """A file as the only part, a parameter without ";" and a wrapped CJK quote are all handled."""
     assert derive(b"Content-Type: text/csv; name=a.csv\n\n1").has_attachment
-    assert fields.parameters('; charset="utf-8" name="a.txt"')["name"] == "a.txt"
-    assert "会議資料" in text_of("\n> 会議\n> 資料".encode()).body
+    assert fields.parse_parameters('; charset="utf-8" name="a.txt"')["name"] == "a.txt"
+    assert "会議資料" in extract_searchable_text("\n> 会議\n> 資料".encode()).body

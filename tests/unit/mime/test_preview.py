@@ -11,7 +11,7 @@ TEXT, HTML = "Content-Type: text/plain\n\nHello\n", "Content-Type: text/html\n\n
 PDF = "Content-Type: application/pdf; name=plan.pdf\n\nx\n"
 
 
-def mail(kind: str, *parts: str) -> str:
+def make_multipart(kind: str, *parts: str) -> str:
     """Return a multipart of the given subtype, which can be a message or a part of one."""
     boundary = f"{kind}-{len(''.join(parts))}"
     inner = "".join(f"--{boundary}\n{part}\n" for part in parts)
@@ -21,17 +21,25 @@ def mail(kind: str, *parts: str) -> str:
 @pytest.mark.parametrize(
     "raw",
     [
-        mail("mixed", TEXT, PDF),
-        mail("related", HTML, PDF),
-        mail("related", HTML, PDF.replace("\n\n", "\nContent-ID: <a>\n\n")),
-        mail("signed", mail("mixed", TEXT, PDF), "Content-Type: application/pgp-signature\n\nx"),
-        mail("alternative", TEXT, mail("mixed", HTML, PDF, HTML)),  # Apple Mail writes this.
-        mail("mixed", TEXT, PDF.replace("\n\n", "\nContent-Disposition: inline\n\n")),
-        mail("mixed", TEXT, f"{PNG}\nContent-Disposition: inline; filename=logo.png\n\nx"),
-        mail("mixed", TEXT, "Content-Type: message/rfc822\n\nSubject: x\n\nx"),
-        mail("mixed", TEXT, "Content-Type: text/csv\n\n1,2"),
-        mail("mixed", TEXT, "Content-Type: text/plain; name=fix.patch\n\nx"),
-        mail(
+        make_multipart("mixed", TEXT, PDF),
+        make_multipart("related", HTML, PDF),
+        make_multipart("related", HTML, PDF.replace("\n\n", "\nContent-ID: <a>\n\n")),
+        make_multipart(
+            "signed",
+            make_multipart("mixed", TEXT, PDF),
+            "Content-Type: application/pgp-signature\n\nx",
+        ),
+        make_multipart(
+            "alternative", TEXT, make_multipart("mixed", HTML, PDF, HTML)
+        ),  # Apple Mail writes this.
+        make_multipart("mixed", TEXT, PDF.replace("\n\n", "\nContent-Disposition: inline\n\n")),
+        make_multipart(
+            "mixed", TEXT, f"{PNG}\nContent-Disposition: inline; filename=logo.png\n\nx"
+        ),
+        make_multipart("mixed", TEXT, "Content-Type: message/rfc822\n\nSubject: x\n\nx"),
+        make_multipart("mixed", TEXT, "Content-Type: text/csv\n\n1,2"),
+        make_multipart("mixed", TEXT, "Content-Type: text/plain; name=fix.patch\n\nx"),
+        make_multipart(
             "mixed", TEXT, "Content-Type: text/plain\nContent-Disposition: inline; filename=a\n\nx"
         ),
         "Content-Disposition: attachment; filename=notes.txt\n\nx",
@@ -48,16 +56,24 @@ def test_files_are_attachments(raw: str) -> None:
     "raw",
     [
         "\nHello",
-        mail("alternative", TEXT, HTML),
-        mail("alternative", TEXT, HTML, "Content-Type: text/calendar; name=meet.ics\n\nx"),
-        mail("mixed", TEXT, TEXT),  # A mailing list footer.
-        mail("mixed", mail("alternative", TEXT, HTML), TEXT),
-        mail("signed", TEXT, "Content-Type: application/pkcs7-signature; name=smime.p7s\n\nx"),
-        mail("related", HTML, f"{PNG}\nContent-ID: <logo>\n\nx"),
-        mail("related", HTML, f"{PNG}\nContent-ID: <a>\nContent-Disposition: attachment\n\nx"),
-        mail("mixed", HTML, f"{PNG}\nContent-ID: <logo>\nContent-Disposition: inline\n\nx"),
-        mail("report", TEXT, "Content-Type: message/delivery-status\n\nx", TEXT),
-        mail("encrypted", "Content-Type: application/pgp-encrypted\n\nx", PDF),
+        make_multipart("alternative", TEXT, HTML),
+        make_multipart(
+            "alternative", TEXT, HTML, "Content-Type: text/calendar; name=meet.ics\n\nx"
+        ),
+        make_multipart("mixed", TEXT, TEXT),  # A mailing list footer.
+        make_multipart("mixed", make_multipart("alternative", TEXT, HTML), TEXT),
+        make_multipart(
+            "signed", TEXT, "Content-Type: application/pkcs7-signature; name=smime.p7s\n\nx"
+        ),
+        make_multipart("related", HTML, f"{PNG}\nContent-ID: <logo>\n\nx"),
+        make_multipart(
+            "related", HTML, f"{PNG}\nContent-ID: <a>\nContent-Disposition: attachment\n\nx"
+        ),
+        make_multipart(
+            "mixed", HTML, f"{PNG}\nContent-ID: <logo>\nContent-Disposition: inline\n\nx"
+        ),
+        make_multipart("report", TEXT, "Content-Type: message/delivery-status\n\nx", TEXT),
+        make_multipart("encrypted", "Content-Type: application/pgp-encrypted\n\nx", PDF),
         "Content-Type: application/pkcs7-mime; name=smime.p7m\n\nx",
     ],
 )
@@ -149,6 +165,6 @@ NESTED = "".join(
 def test_worst_case_bodies_take_bounded_cpu_time(kind: str, body: str) -> None:
     """Building the preview of a worst-case body of several megabytes takes little CPU time."""
     raw = f"Content-Type: {kind}\n\n{body}".encode()
-    began = time.thread_time()
+    start_s = time.thread_time()
     derive(raw)
-    assert time.thread_time() - began < 0.25
+    assert time.thread_time() - start_s < 0.25

@@ -6,7 +6,7 @@ import pytest
 
 from mailraft.mime import addresses, utf7
 from mailraft.mime.chunked_bytes import ChunkedBytes
-from mailraft.mime.encoded_words import decoded, encode_words
+from mailraft.mime.encoded_words import decode_words, encode_words
 from mailraft.mime.fields import find_body
 from mailraft.mime.multipart import split_multipart
 from mailraft.mime.parts import parse_parts
@@ -60,7 +60,7 @@ def test_both_address_modes_find_the_same_addresses(field: str) -> None:
     found = [
         (each.name.decode(), each.local_part.decode(), each.domain.decode()) for each in undecoded
     ]
-    assert found == addresses.parse(field)[0]
+    assert found == addresses.parse_addresses(field)[0]
 
 
 def test_undecoded_addresses_keep_their_bytes() -> None:
@@ -103,7 +103,7 @@ def test_encoded_words_round_trip() -> None:
     encoded = encode_words(text)
     assert encoded.isascii()
     assert max(map(len, encoded.split())) <= 75
-    assert decoded(encoded) == text
+    assert decode_words(encoded) == text
 
 
 def test_lenient_utf7_keeps_invalid_sequences() -> None:

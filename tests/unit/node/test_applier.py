@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from mailraft.node.common.interfaces import Applied, Entry, EntryKind, View
+from mailraft.node.common.interfaces import ApplyResult, Entry, EntryKind, View
 from mailraft.node.mailstore.machine import MailStateMachine
-from mailraft.node.replica.commands import messages_in
+from mailraft.node.replica.commands import count_entry_messages
 from mailraft.node.runtime import applier
-from three_nodes import all_up, until
+from three_nodes import run_three_nodes, wait_until
 
 INLINE_MESSAGES_MAX = 200  # This lower limit makes a single append a large command.
 MAIL = b"Subject: one\r\n\r\n1\r\n"
@@ -32,15 +32,15 @@ async def test_a_busy_leader_stays(
     monkeypatch.setattr(applier, "INLINE_MESSAGES_MAX", INLINE_MESSAGES_MAX)
     apply = MailStateMachine.apply
 
-    def slow(machine: MailStateMachine, view: View, entry: Entry) -> Applied:
-        if entry.kind is EntryKind.COMMAND and messages_in(entry.payload) >= messages:
+    def slow(machine: MailStateMachine, view: View, entry: Entry) -> ApplyResult:
+        if entry.kind is EntryKind.COMMAND and count_entry_messages(entry.payload) >= messages:
             time.sleep(apply_s)
         return apply(machine, view, entry)
 
-    async with all_up(tmp_path) as nodes, nodes.client() as mail:
+    async with run_three_nodes(tmp_path) as nodes, nodes.client() as mail:
         await mail.create_account("alice")
         replicas = [next(iter(node.replicas())) for node in nodes.running.values()]
-        await until(lambda: len({each.leadership.leader for each in replicas} - {0}) == 1)
+        await wait_until(lambda: len({each.leadership.leader for each in replicas} - {0}) == 1)
         before = [each.leadership for each in replicas]
         monkeypatch.setattr(MailStateMachine, "apply", slow)
         appends = [
@@ -52,4 +52,4 @@ async def test_a_busy_leader_stays(
             await asyncio.sleep(0.01)
         await asyncio.gather(*appends)
         assert (await mail.get_mailbox("alice", "INBOX")).total_messages == calls * messages
-        await until(nodes.alike)
+        await wait_until(nodes.is_converged)

@@ -13,35 +13,37 @@ import grpc
 from prometheus_client import CollectorRegistry
 
 from mailraft.cluster.control.map_follower import MapFollower
-from mailraft.cluster.control.member import Member
+from mailraft.cluster.control.member import ClusterMember
 from mailraft.cluster.control.topology.maps import ClusterMaps
 from mailraft.cluster.errors import TooOldError
 from mailraft.node.server import NodeOptions
 from mailraft.v1 import cluster_pb2, cluster_pb2_grpc
 from mailraft.wire.credentials import Insecure
-from meta_driver import REMOVED, first_map
+from meta_driver import REMOVED, make_initial_map
 
 
-class Peer(cluster_pb2_grpc.ClusterServiceServicer):
+class FakePeer(cluster_pb2_grpc.ClusterServiceServicer):
     """A fake peer node that serves a fixed cluster map."""
 
-    def __init__(self, told: cluster_pb2.ClusterMap, *, hangs: bool) -> None:
-        self.told, self._hangs = told, hangs
+    def __init__(self, cluster_map: cluster_pb2.ClusterMap, *, hangs: bool) -> None:
+        self.cluster_map, self._hangs = cluster_map, hangs
 
     async def GetClusterMap(
         self, request: cluster_pb2.GetClusterMapRequest, context: Any
     ) -> cluster_pb2.GetClusterMapResponse:
         if self._hangs:
             await asyncio.Event().wait()
-        return cluster_pb2.GetClusterMapResponse(map=self.told)
+        return cluster_pb2.GetClusterMapResponse(map=self.cluster_map)
 
 
 @asynccontextmanager
-async def serving(told: cluster_pb2.ClusterMap, *, hangs: bool = False) -> AsyncIterator[str]:
+async def serving(
+    cluster_map: cluster_pb2.ClusterMap, *, hangs: bool = False
+) -> AsyncIterator[str]:
     """Run a fake peer that serves the given cluster map, and yield its address."""
     server = grpc.aio.server()
     cluster_pb2_grpc.add_ClusterServiceServicer_to_server(
-        Peer(told, hangs=hangs),  # type: ignore[abstract]  # nobody calls anything else
+        FakePeer(cluster_map, hangs=hangs),  # type: ignore[abstract]  # nobody calls anything else
         server,
     )
     port = server.add_insecure_port("127.0.0.1:0")
@@ -52,60 +54,60 @@ async def serving(told: cluster_pb2.ClusterMap, *, hangs: bool = False) -> Async
         await server.stop(None)
 
 
-def copy_of(cluster_map: cluster_pb2.ClusterMap, epoch: int) -> cluster_pb2.ClusterMap:
+def with_epoch(cluster_map: cluster_pb2.ClusterMap, epoch: int) -> cluster_pb2.ClusterMap:
     """Return a copy of a cluster map with another epoch."""
-    told = cluster_pb2.ClusterMap()
-    told.CopyFrom(cluster_map)
-    told.epoch = epoch
-    return told
+    copy = cluster_pb2.ClusterMap()
+    copy.CopyFrom(cluster_map)
+    copy.epoch = epoch
+    return copy
 
 
-async def caught_up(maps: ClusterMaps) -> list[TooOldError | None]:
+async def catch_up(maps: ClusterMaps) -> list[TooOldError | None]:
     """Let node 1 fetch the cluster map, and return the results of its `ended` callbacks."""
     ended: list[TooOldError | None] = []
-    follower = MapFollower(maps, Insecure(), now_s=time.monotonic, ended=ended.append)
+    follower = MapFollower(maps, Insecure(), now_s=time.monotonic, on_exit=ended.append)
     await follower.catch_up()
     return ended
 
 
 async def test_the_newest_map_of_all_responding_peers_is_installed() -> None:
     """The newest map wins, and a peer that is down or never responds does not block startup."""
-    first = first_map(count=5)
+    first = make_initial_map(count=5)
     async with (
-        serving(copy_of(first, 7)) as one,
-        serving(copy_of(first, 9)) as other,
-        serving(copy_of(first, 11), hangs=True) as hung,
+        serving(with_epoch(first, 7)) as one,
+        serving(with_epoch(first, 9)) as other,
+        serving(with_epoch(first, 11), hangs=True) as hung,
     ):
         for node, address in zip(first.nodes[1:], (one, other, hung, "127.0.0.1:1"), strict=True):
             node.address = address
         maps = ClusterMaps(first, 1)
-        assert not await caught_up(maps)
+        assert not await catch_up(maps)
         assert maps.epoch == 9
 
 
 async def test_a_node_that_was_removed_while_down_does_not_start() -> None:
     """A node that learns that it has left the cluster ends without serving its data."""
-    first = first_map(count=2)
-    newer = copy_of(first, 8)
+    first = make_initial_map(count=2)
+    newer = with_epoch(first, 8)
     newer.nodes[0].state = REMOVED
     async with serving(newer) as other:
         first.nodes[1].address = other
-        assert await caught_up(ClusterMaps(first, 1)) == [None]
+        assert await catch_up(ClusterMaps(first, 1)) == [None]
 
 
 async def test_without_reachable_peers_a_node_starts_with_its_own_map() -> None:
     """A node keeps its own map if no peer responds, as when all nodes start at once."""
-    first = first_map(count=2)
+    first = make_initial_map(count=2)
     first.nodes[1].address = "127.0.0.1:1"
     maps = ClusterMaps(first, 1)
-    assert not await caught_up(maps)
+    assert not await catch_up(maps)
     assert maps.epoch == first.epoch
 
 
 async def test_the_process_of_a_removed_node_exits_cleanly(tmp_path: Path) -> None:
     """A removed node opens neither its data directory nor its port, and reports no error."""
-    first = first_map(count=2)
-    newer = copy_of(first, 8)
+    first = make_initial_map(count=2)
+    newer = with_epoch(first, 8)
     newer.nodes[0].state = REMOVED
     async with serving(newer) as other:
         first.nodes[1].address = other
@@ -115,7 +117,7 @@ async def test_the_process_of_a_removed_node_exits_cleanly(tmp_path: Path) -> No
             credentials=Insecure(),
             registry=CollectorRegistry(),
         )
-        member = Member(options, ClusterMaps(first, 1))
+        member = ClusterMember(options, ClusterMaps(first, 1))
         await member.start()
         await member.failed  # This completes without an error.
         await member.stop(0.1)

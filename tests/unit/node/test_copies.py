@@ -15,7 +15,7 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from backed_up_shard import CLUSTER, GROUP, BackedUpShard
-from mailraft.cluster.backup.restoring.account import account_at
+from mailraft.cluster.backup.restoring.account import read_account
 from mailraft.cluster.ops import recovery as planning
 from mailraft.internal.v1 import recovery_service_pb2 as pb
 from mailraft.node.common.interfaces import (
@@ -27,32 +27,32 @@ from mailraft.node.common.interfaces import (
     replica_id,
 )
 from mailraft.node.common.metrics import NodeMetrics
-from mailraft.node.consensus.forcing import FORCED_VERSION, successor
-from mailraft.node.consensus.host import Host
-from mailraft.node.consensus.settings import Settings
+from mailraft.node.consensus.forcing import FORCED_VERSION, successor_id
+from mailraft.node.consensus.host import RaftHost
+from mailraft.node.consensus.settings import RaftSettings
 from mailraft.node.engine import keys
 from mailraft.node.engine.files import quarantine
-from mailraft.node.engine.store import COPY_FOLDER, Store
+from mailraft.node.engine.store import COPY_DIRECTORY, Store
 from mailraft.node.mailstore.machine import MailStateMachine
 from mailraft.node.recovery import service as recovery
-from mailraft.node.recovery.removal import Removal
+from mailraft.node.recovery.removal import RemovalPolicy
 from mailraft.node.recovery.service import RecoveryService
 from mailraft.node.repair import repairs as repair
-from mailraft.node.repair.copies import Copies
-from mailraft.node.repair.rebuild import FileDamage
-from mailraft.node.repair.repairs import Repairs
-from mailraft.node.runtime.hosting import Hosting
+from mailraft.node.repair.copies import KeptCopies
+from mailraft.node.repair.rebuild import FileDamageHandler
+from mailraft.node.repair.repairs import RepairManager
+from mailraft.node.runtime.hosting import ReplicaManager
 from mailraft.node.runtime.loop import Runtime
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors
-from three_nodes import until
+from three_nodes import wait_until
 
-MAILS, REFILLED = 20, 5
+MESSAGES, REBUILT = 20, 5
 VOTERS = tuple(replica_id(node, 1) for node in (1, 2, 3))
 THREE = Configuration(1, VOTERS)
 
 
-class View:
+class FakeView:
     """A fake cluster view with one shard of three voters."""
 
     cluster_id, node, epoch, feature_level = CLUSTER, 1, 5, 2
@@ -72,14 +72,14 @@ class View:
     def is_new(self, _: int) -> bool:
         return False
 
-    def adopted(self) -> None:
+    def mark_adopted(self) -> None:
         """Do nothing, because this cluster map never changes."""
 
 
-class Nobody:
+class NoPeers:
     """A fake digest exchange for a node whose peers are all gone."""
 
-    async def turn(self) -> None:
+    async def run_round(self) -> None:
         """Do nothing, because no peer responds."""
 
     def others_serving(self, _: GroupId) -> frozenset[int]:
@@ -89,57 +89,59 @@ class Nobody:
         return False
 
 
-class Node:
+class RecoveryNode:
     """The components of a node that deal with copies, on one data directory."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self.store = Store.open(folder, cluster_id=CLUSTER, node=1)
-        self.host = host = Host(1, seed=1)
-        view, nobody = cast("Any", View()), cast("Any", Nobody())
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.store = Store.open(directory, cluster_id=CLUSTER, node=1)
+        self.host = host = RaftHost(1, seed=1)
+        view, no_peers = cast("Any", FakeView()), cast("Any", NoPeers())
         metrics = NodeMetrics(CollectorRegistry())
-        self.runtime = Runtime(self.store, host, Settings(), metrics)
+        self.runtime = Runtime(self.store, host, RaftSettings(), metrics)
         self.replicas = self.runtime.replicas
-        self.hosting = Hosting(view, self.runtime)
-        self.copies = Copies(folder)
+        self.hosting = ReplicaManager(view, self.runtime)
+        self.copies = KeptCopies(directory)
         self.service = RecoveryService(view, self.runtime, self.hosting, self.copies, "0")
         self.hosting.start()
-        files = FileDamage(folder, view, lambda _: None)
-        self.repairs = Repairs(folder, view, self.runtime, self.hosting, nobody, self.copies, files)
+        files = FileDamageHandler(directory, view, lambda _: None)
+        self.repairs = RepairManager(
+            directory, view, self.runtime, self.hosting, no_peers, self.copies, files
+        )
 
-    def mails(self) -> int:
+    def count_messages(self) -> int:
         """Return the number of alice's messages that can be listed."""
-        account = account_at(cast("Any", self._shard()), "alice")
+        account = read_account(cast("Any", self._shard()), "alice")
         assert account is not None
         return len(account.messages)
 
-    def bodies(self) -> int:
+    def count_bodies(self) -> int:
         """Return the number of message bodies that are stored."""
         return sum(1 for _ in self.store.bodies(GROUP))
 
     def _shard(self) -> object:
         return type("Shard", (), {"view": self.store.view(GROUP)})
 
-    async def surveyed(self) -> pb.SurveyResponse:
+    async def survey(self) -> pb.SurveyResponse:
         """Return the node's survey once all its copies have been read."""
         while True:
-            told = await self.service.surveyed()
-            if not any(each.pending for each in told.unread):
-                return told
+            survey = await self.service.build_survey()
+            if not any(each.pending for each in survey.unread):
+                return survey
 
-    async def planned(self) -> planning.Lost:
+    async def plan_recovery(self) -> planning.LostGroup:
         """Return what `unsafe recover` would plan for the shard if only this node were left."""
         shard = cluster_pb2.Shard(id=GROUP, configuration_version=1)
         for each in VOTERS:
             shard.replicas.add(replica_id=each, node_id=each >> 32, role=1)
         cluster_map = cluster_pb2.ClusterMap(shards=[shard], epoch=5, meta=cluster_pb2.Shard(id=99))
-        made = planning.plan(cluster_map, {1: await self.surveyed()})
-        return next(each for each in made.lost if each.group == GROUP)
+        plan = planning.plan(cluster_map, {1: await self.survey()})
+        return next(each for each in plan.lost if each.group == GROUP)
 
     async def force(self, chosen: pb.SurveyedReplica | None) -> pb.ForceResponse:
         """Force the chosen copy as the command line does. Raises MailraftError."""
         assert chosen is not None
-        return await self.service.forced(
+        return await self.service.force_group(
             pb.ForceRequest(
                 cluster_id=CLUSTER,
                 group=GROUP,
@@ -152,16 +154,16 @@ class Node:
 
 
 @asynccontextmanager
-async def running(folder: Path) -> AsyncIterator[Node]:
+async def running(directory: Path) -> AsyncIterator[RecoveryNode]:
     """Start or restart a node on a data directory, and stop it on exit."""
-    node = Node(folder)
-    turning = asyncio.create_task(node.runtime.run(lambda *_: None, lambda _: None))
+    node = RecoveryNode(directory)
+    runtime_task = asyncio.create_task(node.runtime.run(lambda *_: None, lambda _: None))
     try:
         yield node
     finally:
         await node.copies.close()
         await node.runtime.stop()
-        await turning
+        await runtime_task
         node.runtime.close()
         node.store.close()
 
@@ -169,7 +171,7 @@ async def running(folder: Path) -> AsyncIterator[Node]:
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the recovery service treat every leader as silent."""
-    monkeypatch.setattr(recovery, "HEARD_LATELY_S", 0.0)
+    monkeypatch.setattr(recovery, "LEADER_CONTACT_S", 0.0)
 
 
 @pytest.fixture
@@ -177,7 +179,7 @@ def entries(tmp_path: Path) -> list[Entry]:
     """Return the log entries of a shard with 20 messages."""
     shard = BackedUpShard(tmp_path / "donor")
     shard.create("alice")
-    for number in range(MAILS):
+    for number in range(MESSAGES):
         shard.deliver("alice", b"Subject: %d\r\n\r\n%s" % (number, b"x" * 900), number)
     shard.close()
     return shard.entries
@@ -195,71 +197,75 @@ def fill(store: Store, entries: list[Entry], applied: int | None = None) -> None
 
 def damage(store: Store, number: int) -> None:
     """Flip a bit in the body of one message."""
-    key, packed = list(store.bodies(GROUP))[number]
+    key, encoded = list(store.bodies(GROUP))[number]
     batch = store._backend.batch()
-    batch.put(keys.BODY, key, packed[:-1] + bytes((packed[-1] ^ 1,)))
+    batch.put(keys.BODY, key, encoded[:-1] + bytes((encoded[-1] ^ 1,)))
     store._backend.write(batch)
 
 
 @pytest.fixture
-def half_refilled(tmp_path: Path, entries: list[Entry]) -> Path:
+def half_rebuilt(tmp_path: Path, entries: list[Entry]) -> Path:
     """Return the data directory of a node whose repair was interrupted by the loss of its peers.
 
     One body was damaged, the old store is in quarantine, and 5 messages have been restored.
     """
-    folder = tmp_path / "n1"
-    store = Store.open(folder, cluster_id=CLUSTER, node=1)
+    directory = tmp_path / "n1"
+    store = Store.open(directory, cluster_id=CLUSTER, node=1)
     store.create_group(GROUP, VOTERS[0], THREE)
     fill(store, entries)
     damage(store, 7)
-    quarantine.keep_copy(folder, "shard 1: its replica on this node was damaged", store.copy_to)
+    quarantine.copy_to_quarantine(
+        directory, "shard 1: its replica on this node was damaged", store.copy_to
+    )
     store.remove_group(GROUP)
-    store.create_group(GROUP, VOTERS[0], THREE, amnesic=True, lost=True)
-    fill(store, entries[: REFILLED + 1])
+    store.create_group(GROUP, VOTERS[0], THREE, rejoining=True, lost=True)
+    fill(store, entries[: REBUILT + 1])
     store.close()
-    return folder
+    return directory
 
 
-async def looked_after(node: Node) -> None:
+async def finish_repair(node: RecoveryNode) -> None:
     """Run repair rounds until the repair in progress has finished."""
     async with asyncio.timeout(30):
-        while node.repairs.kept:
-            await node.repairs.turn()
+        while node.repairs.quarantine_reason:
+            await node.repairs.run_round()
             await asyncio.sleep(0.05)
 
 
-async def test_the_complete_copy_in_quarantine_is_recovered(half_refilled: Path) -> None:
+async def test_the_complete_copy_in_quarantine_is_recovered(half_rebuilt: Path) -> None:
     """Recovery prefers the complete quarantined copy to the partly rebuilt replica.
 
     All messages are restored except the one damaged body, which is reported. Neither copy is
     deleted, even after a restart.
     """
-    async with running(half_refilled) as node:
-        lost = await node.planned()
+    async with running(half_rebuilt) as node:
+        lost = await node.plan_recovery()
         best = lost.survivor
         assert best is not None
-        assert (best.copy, best.last_index) == ("quarantine", MAILS + 2)
+        assert (best.copy, best.last_index) == ("quarantine", MESSAGES + 2)
         [_, refilled] = lost.copies
-        assert (refilled.copy, refilled.last_index) == ("", REFILLED + 2)
-        assert "rebuilt after damage" in planning.condition(refilled, lost.line)
-        answer = await node.force(best)
-        assert answer.replica_id == successor(VOTERS[0])
-        assert answer.lost_bodies == 1
-        await until(lambda: node.replicas[GROUP].leadership.leading)
-        assert node.mails() == MAILS
-        assert node.bodies() == MAILS - 1
-        await looked_after(node)
-    async with running(half_refilled) as node:
-        await until(lambda: node.replicas[GROUP].leadership.leading)
-        await looked_after(node)
-        assert node.mails() == MAILS
-        assert quarantine.kept(half_refilled) is None  # The quarantine is free for a future repair.
-        there = {each.name: each for each in quarantine.aside(half_refilled)}
-        assert len(there) == len(node.copies.held) == 2
-        reaches = [each.last_index for each in (await node.surveyed()).copies]
-        assert sorted(reaches) == [REFILLED + 2, MAILS + 2]
-        await node.copies.drop(there)
-        assert quarantine.aside(half_refilled) == []
+        assert (refilled.copy, refilled.last_index) == ("", REBUILT + 2)
+        assert "rebuilt after damage" in planning.describe_condition(refilled, lost.generation)
+        response = await node.force(best)
+        assert response.replica_id == successor_id(VOTERS[0])
+        assert response.lost_bodies == 1
+        await wait_until(lambda: node.replicas[GROUP].leadership.leading)
+        assert node.count_messages() == MESSAGES
+        assert node.count_bodies() == MESSAGES - 1
+        await finish_repair(node)
+    async with running(half_rebuilt) as node:
+        await wait_until(lambda: node.replicas[GROUP].leadership.leading)
+        await finish_repair(node)
+        assert node.count_messages() == MESSAGES
+        assert (
+            quarantine.read_reason(half_rebuilt) is None
+        )  # The quarantine is free for a future repair.
+        stores = {each.name: each for each in quarantine.list_retained(half_rebuilt)}
+        assert len(stores) == len(node.copies.kept_names) == 2
+        reaches = [each.last_index for each in (await node.survey()).copies]
+        assert sorted(reaches) == [REBUILT + 2, MESSAGES + 2]
+        await node.copies.drop(stores)
+        assert quarantine.list_retained(half_rebuilt) == []
 
 
 def flip_state(store: Store, database: Path) -> None:
@@ -279,61 +285,61 @@ async def test_a_copy_that_cannot_be_read_changes_nothing(
 
     A store that cannot even be opened is listed with the reason.
     """
-    folder = tmp_path / "n1"
-    store = Store.open(folder, cluster_id=CLUSTER, node=1)
+    directory = tmp_path / "n1"
+    store = Store.open(directory, cluster_id=CLUSTER, node=1)
     store.create_group(GROUP, VOTERS[0], THREE)
     fill(store, entries)
     for family in cast("Any", store)._backend._families.values():
         family.flush()
-    quarantine.keep_copy(folder, "for a test", store.copy_to)
-    database = folder / quarantine.QUARANTINE_FOLDER / COPY_FOLDER
+    quarantine.copy_to_quarantine(directory, "for a test", store.copy_to)
+    database = directory / quarantine.QUARANTINE_DIRECTORY / COPY_DIRECTORY
     flip_state(store, database)
-    quarantine.add_copy(folder, "another", store.copy_to)
-    [name] = quarantine.held(folder)
-    (folder / name / COPY_FOLDER / "CURRENT").write_bytes(b"?")
+    quarantine.add_kept_copy(directory, "another", store.copy_to)
+    [name] = quarantine.list_kept(directory)
+    (directory / name / COPY_DIRECTORY / "CURRENT").write_bytes(b"?")
     store.remove_group(GROUP)
-    store.create_group(GROUP, VOTERS[0], THREE, amnesic=True, lost=True)
-    fill(store, entries[: REFILLED + 1])
+    store.create_group(GROUP, VOTERS[0], THREE, rejoining=True, lost=True)
+    fill(store, entries[: REBUILT + 1])
     store.close()
-    async with running(folder) as node:
-        lost = await node.planned()
-        [unread] = (await node.surveyed()).unread
+    async with running(directory) as node:
+        lost = await node.plan_recovery()
+        [unread] = (await node.survey()).unread
         assert unread.copy == name
         assert "cannot be opened" in unread.reason
         [live] = [each for each in lost.copies if not each.copy]
         [damaged] = [each for each in lost.copies if each.copy]
-        before = node.store.reach(GROUP)
+        before = node.store.measure_extent(GROUP)
         # Pretend that only later rows are damaged.
-        damaged.last_index, damaged.last_term = MAILS + 2, 1
+        damaged.last_index, damaged.last_term = MESSAGES + 2, 1
         with pytest.raises(errors.DataLossError, match=r"nothing has changed: .*Corruption"):
             await node.force(damaged)
-        assert node.store.reach(GROUP) == before
-        assert len(quarantine.aside(folder)) == 2
+        assert node.store.measure_extent(GROUP) == before
+        assert len(quarantine.list_retained(directory)) == 2
         await node.force(live)
-        await until(lambda: node.replicas[GROUP].leadership.leading)
-        assert node.mails() == REFILLED
+        await wait_until(lambda: node.replicas[GROUP].leadership.leading)
+        assert node.count_messages() == REBUILT
 
 
 async def test_a_quarantined_replica_can_be_recovered(tmp_path: Path, entries: list[Entry]) -> None:
     """A quarantined replica is recovered with its state and its later log, and a copy is kept."""
-    folder = tmp_path / "n1"
-    store = Store.open(folder, cluster_id=CLUSTER, node=1)
+    directory = tmp_path / "n1"
+    store = Store.open(directory, cluster_id=CLUSTER, node=1)
     store.create_group(GROUP, VOTERS[0], THREE)
-    fill(store, entries, applied=MAILS - 3)
-    store.set_aside(GROUP)
+    fill(store, entries, applied=MESSAGES - 3)
+    store.quarantine(GROUP)
     store.close()
-    async with running(folder) as node:
-        best = (await node.planned()).survivor
+    async with running(directory) as node:
+        best = (await node.plan_recovery()).survivor
         assert best is not None
         assert best.set_aside
-        assert (best.applied_index, best.last_index) == (MAILS - 2, MAILS + 2)
+        assert (best.applied_index, best.last_index) == (MESSAGES - 2, MESSAGES + 2)
         await node.force(best)
-        await until(lambda: node.replicas[GROUP].leadership.leading)
-        await until(lambda: node.mails() == MAILS)
-        assert node.bodies() == MAILS
-        [kept] = (await node.surveyed()).copies
-        assert kept.last_index == MAILS + 2
-        assert not node.store.is_set_aside(GROUP)
+        await wait_until(lambda: node.replicas[GROUP].leadership.leading)
+        await wait_until(lambda: node.count_messages() == MESSAGES)
+        assert node.count_bodies() == MESSAGES
+        [kept] = (await node.survey()).copies
+        assert kept.last_index == MESSAGES + 2
+        assert not node.store.is_quarantined(GROUP)
 
 
 async def test_a_wholly_quarantined_store_can_be_recovered(
@@ -343,65 +349,65 @@ async def test_a_wholly_quarantined_store_can_be_recovered(
 
     The recovery does not modify the quarantined store.
     """
-    folder = tmp_path / "n1"
-    store = Store.open(folder, cluster_id=CLUSTER, node=1)
+    directory = tmp_path / "n1"
+    store = Store.open(directory, cluster_id=CLUSTER, node=1)
     store.create_group(GROUP, VOTERS[0], THREE)
     fill(store, entries)
     store.close()
-    quarantine.mark(folder, "a table is damaged")
-    quarantine.set_aside(folder, ("watermark", "db"))
-    database = folder / quarantine.QUARANTINE_FOLDER / "db"
+    quarantine.mark_damaged(directory, "a table is damaged")
+    quarantine.move_to_quarantine(directory, ("watermark", "db"))
+    database = directory / quarantine.QUARANTINE_DIRECTORY / "db"
     before = {path.name: path.read_bytes() for path in database.iterdir()}
-    async with running(folder) as node:
+    async with running(directory) as node:
         node.hosting.remove(GROUP)
-        best = (await node.planned()).survivor
+        best = (await node.plan_recovery()).survivor
         assert best is not None
         assert best.copy == "quarantine"
         assert "a table is damaged" in best.damage
         await node.force(best)
-        await until(lambda: node.replicas[GROUP].leadership.leading)
-        assert node.mails() == MAILS
+        await wait_until(lambda: node.replicas[GROUP].leadership.leading)
+        assert node.count_messages() == MESSAGES
     assert {path.name: path.read_bytes() for path in database.iterdir()} == before
 
 
-async def test_a_second_damage_keeps_the_earlier_quarantine(half_refilled: Path) -> None:
+async def test_a_second_damage_keeps_the_earlier_quarantine(half_rebuilt: Path) -> None:
     """The quarantined store is kept if the replica is damaged again while it is being rebuilt."""
-    async with running(half_refilled) as node:
-        await node.repairs.turn()
-        node.store.set_aside(GROUP)
-        for _ in range(2 * repair.WHOLE_LOOKS):
-            await node.repairs.turn()
-        assert quarantine.kept(half_refilled) is not None
+    async with running(half_rebuilt) as node:
+        await node.repairs.run_round()
+        node.store.quarantine(GROUP)
+        for _ in range(2 * repair.COMPLETE_CHECKS):
+            await node.repairs.run_round()
+        assert quarantine.read_reason(half_rebuilt) is not None
 
 
 @pytest.mark.parametrize("served", [False, True])
 @pytest.mark.parametrize("forced", [False, True])
 async def test_a_former_member_is_removed_only_when_that_is_safe(
-    half_refilled: Path, *, served: bool, forced: bool
+    half_rebuilt: Path, *, served: bool, forced: bool
 ) -> None:
     """A former member is removed once a majority of the members is serving.
 
     If the shard was forced elsewhere, the replica is removed after one copy of the store is kept.
     """
 
-    class Elsewhere(View):
+    class Elsewhere(FakeView):
         def configuration_version(self, _: GroupId) -> int:
             return FORCED_VERSION if forced else THREE.version + 1
 
         def groups(self) -> list[tuple[GroupId, Configuration]]:
             return []
 
-    class Others(Nobody):
+    class Others(NoPeers):
         def is_served(self, _: GroupId) -> bool:
             return served
 
-    async with running(half_refilled) as node:
+    async with running(half_rebuilt) as node:
         view = cast("Any", Elsewhere())
         node.hosting._view = view
-        removal = Removal(view, node.runtime, cast("Any", Others()), node.copies)
+        removal = RemovalPolicy(view, node.runtime, cast("Any", Others()), node.copies)
         for _ in range(2):
-            await node.runtime.between_turns(lambda: node.hosting.adopt(removal.may_remove))
+            await node.runtime.run_between_steps(lambda: node.hosting.apply_map(removal.may_remove))
         assert (GROUP in node.replicas) == (not served and not forced)
-        assert node.hosting.staying == (frozenset() if served or forced else {GROUP})
-        assert len(node.copies.held) == forced
-        assert quarantine.kept(half_refilled) is not None
+        assert node.hosting.pending_removal == (frozenset() if served or forced else {GROUP})
+        assert len(node.copies.kept_names) == forced
+        assert quarantine.read_reason(half_rebuilt) is not None

@@ -20,13 +20,13 @@ from mailraft.node.engine import keys
 from mailraft.node.engine.files import quarantine
 from mailraft.node.engine.store import Store
 from mailraft.node.engine.writes import MARK_EVERY, MARKS_MAX
-from mailraft.node.mailstore.accounts.account_change import prefix_of
+from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.peers import digests as digest_exchange
 from mailraft.node.peers.agreement import compare
 from mailraft.node.repair import repairs as repair
 from mailraft.v1 import cluster_pb2, cluster_pb2_grpc
 from mailraft.wire.credentials import Insecure, open_channel
-from three_nodes import SHARD, Nodes, all_up, break_apply, deliver, until
+from three_nodes import SHARD, ThreeNodes, break_apply, deliver, run_three_nodes, wait_until
 
 A, B = bytes(15) + b"a", bytes(15) + b"b"
 # Two rounds are enough on an idle machine.
@@ -37,45 +37,45 @@ FOUND_S = 8 * digest_exchange.COMPARE_S
 
 def test_three_that_agree() -> None:
     """Replicas are compared at the highest index for which all of them report a digest."""
-    told = {1: [(32, A), (40, B)], 2: [(32, A), (41, B)], 3: [(32, A), (40, B)]}
-    verdict = compare(told, voters=(1, 2, 3))
-    assert verdict is not None
-    assert verdict.index == 32
-    assert verdict.agreeing == {1, 2, 3}
-    assert not verdict.differing
+    reported = {1: [(32, A), (40, B)], 2: [(32, A), (41, B)], 3: [(32, A), (40, B)]}
+    comparison = compare(reported, voters=(1, 2, 3))
+    assert comparison is not None
+    assert comparison.index == 32
+    assert comparison.agreeing == {1, 2, 3}
+    assert not comparison.differing
 
 
 def test_a_majority_is_right_whoever_leads() -> None:
     """A majority determines the correct state, even if the leader disagrees."""
-    verdict = compare({1: [(7, B)], 2: [(7, A)], 3: [(7, A)]}, voters=(1, 2, 3), leader=1)
-    assert verdict is not None
-    assert verdict.differing == {1}
-    assert verdict.certain
+    comparison = compare({1: [(7, B)], 2: [(7, A)], 3: [(7, A)]}, voters=(1, 2, 3), leader=1)
+    assert comparison is not None
+    assert comparison.differing == {1}
+    assert comparison.certain
 
 
 def test_of_two_replicas_the_one_that_differs_from_the_leader_is_reported() -> None:
     """Without a majority, the replica that differs from the leader is reported as uncertain."""
-    verdict = compare({1: [(7, B)], 2: [(7, A)]}, voters=(1, 2, 3), leader=2)
-    assert verdict is not None
-    assert verdict.differing == {1}
-    assert not verdict.certain
+    comparison = compare({1: [(7, B)], 2: [(7, A)]}, voters=(1, 2, 3), leader=2)
+    assert comparison is not None
+    assert comparison.differing == {1}
+    assert not comparison.certain
 
 
 def test_without_majority_and_leader_all_differ() -> None:
     """Without a majority or the leader, all compared replicas are reported as differing."""
-    verdict = compare({1: [(7, B)], 3: [(7, A)]}, voters=(1, 2, 3), leader=2)
-    assert verdict is not None
-    assert verdict.differing == {1, 3}
-    assert not verdict.certain
+    comparison = compare({1: [(7, B)], 3: [(7, A)]}, voters=(1, 2, 3), leader=2)
+    assert comparison is not None
+    assert comparison.differing == {1, 3}
+    assert not comparison.certain
 
 
 def test_learners_do_not_count_towards_a_majority() -> None:
     """Two learners that agree do not outvote a voter."""
-    told = {1: [(7, A)], 4: [(7, B)], 5: [(7, B)]}
-    verdict = compare(told, voters=(1, 2, 3), leader=1)
-    assert verdict is not None
-    assert verdict.differing == {4, 5}
-    assert not verdict.certain
+    reported = {1: [(7, A)], 4: [(7, B)], 5: [(7, B)]}
+    comparison = compare(reported, voters=(1, 2, 3), leader=1)
+    assert comparison is not None
+    assert comparison.differing == {4, 5}
+    assert not comparison.certain
 
 
 def test_nothing_to_compare() -> None:
@@ -88,31 +88,31 @@ def test_nothing_to_compare() -> None:
 
 
 @pytest.fixture
-async def nodes(tmp_path: Path) -> AsyncIterator[Nodes]:
+async def nodes(tmp_path: Path) -> AsyncIterator[ThreeNodes]:
     """Yield a running cluster of three nodes with an elected leader."""
-    async with all_up(tmp_path) as found:
-        yield found
+    async with run_three_nodes(tmp_path) as cluster:
+        yield cluster
 
 
 @pytest.fixture
 def unrepaired(monkeypatch: pytest.MonkeyPatch) -> None:
     """Postpone repairs, so that a test can inspect a quarantined replica."""
-    monkeypatch.setattr(repair, "LOOK_S", 3600.0)
+    monkeypatch.setattr(repair, "POLL_INTERVAL_S", 3600.0)
 
 
-def differing(nodes: Nodes, number: int) -> set[int]:
+def differing(nodes: ThreeNodes, number: int) -> set[int]:
     """Return the nodes whose replicas node `number` knows to differ."""
     return {replica >> 32 for replica in nodes.running[number].digest_exchange.differing(SHARD)}
 
 
-def diverged_metric(nodes: Nodes, number: int) -> float | None:
+def diverged_metric(nodes: ThreeNodes, number: int) -> float | None:
     """Return a node's value of the metric that counts diverged replicas."""
     return nodes.registries[number].get_sample_value(
         "mailraft_shard_diverged_replicas", {"shard": str(SHARD)}
     )
 
 
-async def status(nodes: Nodes, number: int, whose: int) -> cluster_pb2.ReplicaStatus:
+async def status(nodes: ThreeNodes, number: int, whose: int) -> cluster_pb2.ReplicaStatus:
     """Return the status of the replica on node `whose`, as node `number` reports it over gRPC."""
     async with open_channel(nodes.map.nodes[number - 1].address, Insecure()) as channel:
         stub = cluster_pb2_grpc.ClusterServiceStub(channel)
@@ -121,7 +121,7 @@ async def status(nodes: Nodes, number: int, whose: int) -> cluster_pb2.ReplicaSt
 
 
 @pytest.mark.timeout(90)
-async def test_equal_replicas_are_compared_under_writes(nodes: Nodes) -> None:
+async def test_equal_replicas_are_compared_under_writes(nodes: ThreeNodes) -> None:
     """During deliveries, every node compares at increasing indexes and finds no difference."""
 
     def compared(number: int) -> float:
@@ -132,14 +132,14 @@ async def test_equal_replicas_are_compared_under_writes(nodes: Nodes) -> None:
 
     async with nodes.client() as mail:
         await mail.create_account("alice")
-        await until(lambda: all(compared(number) > 0 for number in (1, 2, 3)))
+        await wait_until(lambda: all(compared(number) > 0 for number in (1, 2, 3)))
         before = compared(1)
         await deliver(mail, 3 * MARK_EVERY)
-        await until(lambda: all(compared(n) >= before + MARK_EVERY for n in (1, 2, 3)))
+        await wait_until(lambda: all(compared(n) >= before + MARK_EVERY for n in (1, 2, 3)))
     assert [diverged_metric(nodes, number) for number in (1, 2, 3)] == [0, 0, 0]
-    told = await status(nodes, 1, 1)
-    assert told.digest == nodes.applied(1)[2]
-    assert [each.applied_index for each in told.earlier] == [
+    reported = await status(nodes, 1, 1)
+    assert reported.digest == nodes.applied(1)[2]
+    assert [each.applied_index for each in reported.earlier] == [
         MARK_EVERY * number for number in (1, 2, 3)
     ]
 
@@ -148,7 +148,7 @@ async def test_equal_replicas_are_compared_under_writes(nodes: Nodes) -> None:
 @pytest.mark.usefixtures("unrepaired")
 @pytest.mark.parametrize("whose", ["leader", "follower"])
 async def test_a_wrong_byte_is_found_within_seconds(
-    nodes: Nodes, whose: str, caplog: pytest.LogCaptureFixture
+    nodes: ThreeNodes, whose: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     """All nodes report a replica that applied an entry differently, and it is quarantined.
 
@@ -156,23 +156,23 @@ async def test_a_wrong_byte_is_found_within_seconds(
     """
     async with nodes.client() as mail:
         await mail.create_account("alice")
-        await until(nodes.alike)
+        await wait_until(nodes.is_converged)
         leader = nodes.leader
         broken = leader if whose == "leader" else next(n for n in (1, 2, 3) if n != leader)
         break_apply(nodes, broken)
         with caplog.at_level(logging.ERROR):
             await deliver(mail, 1)
-            await until(
+            await wait_until(
                 lambda: all(differing(nodes, number) == {broken} for number in (1, 2, 3)), FOUND_S
             )
         replica = next(iter(nodes.running[broken].replicas()))
         errors = [each for each in caplog.records if each.levelno == logging.ERROR]
         named = f"replica {replica.replica:#x} (node {broken}) of shard {SHARD} differs from that"
-        told = [each.getMessage() for each in errors if named in each.getMessage()]
-        assert len(told) == 3
-        assert any("peers at applied index" in each for each in told)
+        reported = [each.getMessage() for each in errors if named in each.getMessage()]
+        assert len(reported) == 3
+        assert any("peers at applied index" in each for each in reported)
         assert [diverged_metric(nodes, number) for number in (1, 2, 3)] == [1, 1, 1]
-        await until(lambda: nodes.leader not in {0, broken})
+        await wait_until(lambda: nodes.leader not in {0, broken})
         assert replica.stopped
         assert not replica.leadership.leading
         for number in (1, 2, 3):
@@ -186,46 +186,50 @@ async def test_a_wrong_byte_is_found_within_seconds(
 
 @pytest.mark.timeout(90)
 @pytest.mark.parametrize("whose", ["leader", "follower"])
-async def test_a_diverged_replica_is_rebuilt(nodes: Nodes, whose: str) -> None:
+async def test_a_diverged_replica_is_rebuilt(nodes: ThreeNodes, whose: str) -> None:
     """A diverged replica is quarantined, rebuilt from its peers and then votes again.
 
     Its old data is kept until the rebuild is complete, and is then deleted.
     """
     async with nodes.client() as mail:
         await mail.create_account("alice")
-        await until(nodes.alike)
+        await wait_until(nodes.is_converged)
         leader = nodes.leader
         broken = leader if whose == "leader" else next(n for n in (1, 2, 3) if n != leader)
         wrong = next(iter(nodes.running[broken].replicas()))
         break_apply(nodes, broken)
         await deliver(mail, 1)
-        await until(lambda: quarantine.kept(nodes.folder(broken)) is not None, 4 * FOUND_S)
+        await wait_until(
+            lambda: quarantine.read_reason(nodes.folder(broken)) is not None, 4 * FOUND_S
+        )
         assert wrong.stopped
         await deliver(mail, 3)
-        await until(lambda: quarantine.kept(nodes.folder(broken)) is None, 4 * FOUND_S)
+        await wait_until(lambda: quarantine.read_reason(nodes.folder(broken)) is None, 4 * FOUND_S)
         again = next(iter(nodes.running[broken].replicas()))
         assert again is not wrong
         assert not again.stopped
-        await until(nodes.alike)
-        await until(lambda: not any(differing(nodes, number) for number in (1, 2, 3)), 2 * FOUND_S)
+        await wait_until(nodes.is_converged)
+        await wait_until(
+            lambda: not any(differing(nodes, number) for number in (1, 2, 3)), 2 * FOUND_S
+        )
         other = next(number for number in (1, 2, 3) if number not in {leader, broken})
         await nodes.stop(other)
         await deliver(mail, 1)  # This write needs the rebuilt replica for its quorum.
-        assert not (nodes.folder(broken) / quarantine.QUARANTINE_FOLDER).exists()
+        assert not (nodes.folder(broken) / quarantine.QUARANTINE_DIRECTORY).exists()
 
 
 @pytest.mark.timeout(90)
 @pytest.mark.usefixtures("unrepaired")
-async def test_a_flipped_byte_in_a_stopped_node_is_found(nodes: Nodes) -> None:
+async def test_a_flipped_byte_in_a_stopped_node_is_found(nodes: ThreeNodes) -> None:
     """A state row that was modified on disk is detected after the first entry that reads it."""
     async with nodes.client() as mail:
         await mail.create_account("alice")
         await deliver(mail, 3)
-        await until(nodes.alike)
+        await wait_until(nodes.is_converged)
         broken = next(number for number in (1, 2, 3) if number != nodes.leader)
         await nodes.stop(broken)
         store = Store.open(nodes.folder(broken), cluster_id=nodes.map.cluster_id, node=broken)
-        key = keys.account_record(prefix_of("alice"))
+        key = keys.account_record(account_key_prefix("alice"))
         record = record_pb2.AccountRecord.FromString(store.view(SHARD).get(key) or b"")
         record.used_bytes ^= 1
         batch = store._backend.batch()
@@ -237,24 +241,26 @@ async def test_a_flipped_byte_in_a_stopped_node_is_found(nodes: Nodes) -> None:
     async with nodes.client() as mail:
         await deliver(mail, 1)
         others = {1, 2, 3} - {broken}
-        await until(
+        await wait_until(
             lambda: all(differing(nodes, number) == {broken} for number in others), 2 * FOUND_S
         )
-        await until(lambda: next(iter(nodes.running[broken].replicas())).stopped, FOUND_S)
+        await wait_until(lambda: next(iter(nodes.running[broken].replicas())).stopped, FOUND_S)
 
 
 @pytest.mark.timeout(90)
-async def test_with_two_replicas_neither_is_quarantined(nodes: Nodes) -> None:
+async def test_with_two_replicas_neither_is_quarantined(nodes: ThreeNodes) -> None:
     """Two differing replicas are reported but keep serving, because the shard needs both."""
     async with nodes.client() as mail:
         await mail.create_account("alice")
-        await until(nodes.alike)
+        await wait_until(nodes.is_converged)
         broken, gone = [number for number in (1, 2, 3) if number != nodes.leader]
         await nodes.stop(gone)
         break_apply(nodes, broken)
     async with nodes.client() as mail:
         await deliver(mail, 1)
-        await until(lambda: all(len(differing(nodes, number)) == 1 for number in nodes.running))
+        await wait_until(
+            lambda: all(len(differing(nodes, number)) == 1 for number in nodes.running)
+        )
         assert not any(next(iter(node.replicas())).stopped for node in nodes.running.values())
         await deliver(mail, 1)
 
@@ -264,7 +270,7 @@ async def test_with_two_replicas_neither_is_quarantined(nodes: Nodes) -> None:
 
 async def test_a_bounded_number_of_digests_is_kept(tmp_path: Path) -> None:
     """The store keeps a limited number of digest checkpoints; only the latest digest is durable."""
-    only = Nodes(tmp_path)
+    only = ThreeNodes(tmp_path)
 
     def open_store() -> Store:
         return Store.open(only.folder(1), cluster_id=only.map.cluster_id, node=1)
@@ -275,12 +281,12 @@ async def test_a_bounded_number_of_digests_is_kept(tmp_path: Path) -> None:
     entries = tuple(Entry(index, 1, EntryKind.NOOP) for index in range(2, last + 1))
     writes: Sequence[ApplyWrite] = [ApplyWrite(SHARD, each.index, 1, ()) for each in entries]
     store.write([AppendEntries(SHARD, entries), *writes])
-    told = store.digests(SHARD)
-    assert [each.index for each in told[:-1]] == [
+    reported = store.digests(SHARD)
+    assert [each.index for each in reported[:-1]] == [
         MARK_EVERY * number for number in range(4, MARKS_MAX + 4)
     ]
-    assert (told[-1].index, told[-1].term, told[-1].digest) == store.applied(SHARD)
+    assert (reported[-1].index, reported[-1].term, reported[-1].digest) == store.applied(SHARD)
     store.close()
     store = open_store()
-    assert store.digests(SHARD) == told[-1:]
+    assert store.digests(SHARD) == reported[-1:]
     store.close()

@@ -9,21 +9,21 @@ from pathlib import Path
 import pytest
 
 from mailraft.client import AsyncClient
-from mailraft.cluster.control.observed import HandOver
+from mailraft.cluster.control.observed import TransferLeaderAction
 from mailraft.cluster.control.plan import plan
 from mailraft.internal.v1 import command_pb2
-from mailraft.node.common.interfaces import node_of, replica_id
+from mailraft.node.common.interfaces import get_node_number, replica_id
 from mailraft.node.engine import disk_space
 from mailraft.node.engine.backend import DiskUsage
-from mailraft.node.engine.disk_space import ROOM_AGAIN, DiskSpace, Reserve, nearly_full
-from mailraft.node.engine.errors import DiskFullError
+from mailraft.node.engine.disk_space import RECOVERY_FACTOR, DiskReserve, DiskSpace, is_nearly_full
+from mailraft.node.engine.errors import NoSpaceError
 from mailraft.wire import errors
-from seen_cluster import seen
-from three_nodes import Nodes, all_up, until
+from seen_cluster import make_observation
+from three_nodes import ThreeNodes, run_three_nodes, wait_until
 
 GIB = 1024**3
 VOTERS = tuple(replica_id(node, 1) for node in (1, 2, 3))
-FULL, ROOMY = DiskUsage(100 * GIB, GIB), DiskUsage(100 * GIB, 50 * GIB)
+FULL, HALF_EMPTY = DiskUsage(100 * GIB, GIB), DiskUsage(100 * GIB, 50 * GIB)
 ADD = (
     command_pb2.Command(create_account=command_pb2.CreateAccount()),
     command_pb2.Command(create_mailbox=command_pb2.CreateMailbox()),
@@ -54,17 +54,17 @@ def test_an_operator_is_warned_before_the_disk_is_full() -> None:
     """The warning starts below 20 % or 16 GiB free, whichever is less, but not for unknown
     sizes.
     """
-    assert nearly_full(DiskUsage(10 * GIB, 2 * GIB - 1))
-    assert not nearly_full(DiskUsage(10 * GIB, 2 * GIB))
-    assert nearly_full(DiskUsage(4_000 * GIB, 16 * GIB - 1))
-    assert not nearly_full(DiskUsage(4_000 * GIB, 16 * GIB))
-    assert not nearly_full(DiskUsage(0, 0))
+    assert is_nearly_full(DiskUsage(10 * GIB, 2 * GIB - 1))
+    assert not is_nearly_full(DiskUsage(10 * GIB, 2 * GIB))
+    assert is_nearly_full(DiskUsage(4_000 * GIB, 16 * GIB - 1))
+    assert not is_nearly_full(DiskUsage(4_000 * GIB, 16 * GIB))
+    assert not is_nearly_full(DiskUsage(0, 0))
 
 
-def space_of(usage: DiskUsage, *full_peers: int) -> DiskSpace:
+def make_space(usage: DiskUsage, *full_peers: int) -> DiskSpace:
     """Return the DiskSpace of node 1 with the given usage and the given full peers."""
-    space = DiskSpace(Reserve(), lambda: set(full_peers))
-    space.look(usage)
+    space = DiskSpace(DiskReserve(), lambda: set(full_peers))
+    space.update(usage)
     return space
 
 
@@ -73,51 +73,51 @@ def space_of(usage: DiskUsage, *full_peers: int) -> DiskSpace:
 )
 def test_the_reserve_of_a_large_disk_is_bounded(total_bytes: int, reserve_bytes: int) -> None:
     """The reserve is a tenth of the disk, or 2 GiB if that is less."""
-    assert not space_of(DiskUsage(total_bytes, reserve_bytes)).full
-    assert space_of(DiskUsage(total_bytes, reserve_bytes - 1)).full
+    assert not make_space(DiskUsage(total_bytes, reserve_bytes)).full
+    assert make_space(DiskUsage(total_bytes, reserve_bytes - 1)).full
 
 
 @pytest.mark.parametrize("command", ADD, ids=lambda each: each.WhichOneof("action"))
 def test_commands_that_add_data_are_rejected_on_a_full_disk(command: command_pb2.Command) -> None:
     """A command that adds data gets the retryable error DISK_FULL, but only if the disk is full."""
-    space_of(ROOMY).admit(command, VOTERS)
-    with pytest.raises(errors.DiskFullError) as refused:
-        space_of(FULL).admit(command, VOTERS)
-    assert refused.value.retryable
+    make_space(HALF_EMPTY).admit(command, VOTERS)
+    with pytest.raises(errors.DiskFullError) as rejected:
+        make_space(FULL).admit(command, VOTERS)
+    assert rejected.value.retryable
 
 
 @pytest.mark.parametrize("command", FREE, ids=lambda each: each.WhichOneof("action"))
 def test_commands_that_free_space_are_always_accepted(command: command_pb2.Command) -> None:
     """A command that frees space is accepted however full the disks are."""
-    space_of(DiskUsage(GIB, 0), 2, 3).admit(command, VOTERS)
+    make_space(DiskUsage(GIB, 0), 2, 3).admit(command, VOTERS)
 
 
 def test_a_full_disk_recovers_only_well_above_the_reserve() -> None:
     """The full state has hysteresis, so it does not toggle with every byte."""
-    space, reserve_bytes = space_of(FULL), Reserve().of(FULL.total_bytes)
-    space.look(DiskUsage(FULL.total_bytes, reserve_bytes))
+    space, reserve_bytes = make_space(FULL), DiskReserve().bytes_for(FULL.total_bytes)
+    space.update(DiskUsage(FULL.total_bytes, reserve_bytes))
     assert space.full
-    space.look(DiskUsage(FULL.total_bytes, int(reserve_bytes * ROOM_AGAIN)))
+    space.update(DiskUsage(FULL.total_bytes, int(reserve_bytes * RECOVERY_FACTOR)))
     assert not space.full
-    space.look(DiskUsage(FULL.total_bytes, reserve_bytes))
+    space.update(DiskUsage(FULL.total_bytes, reserve_bytes))
     assert not space.full
 
 
 def test_a_majority_must_have_free_space() -> None:
     """One follower with a full disk does not block writes, but two of three voters do."""
-    space_of(ROOMY, 2).admit(ADD[2], VOTERS)
-    space_of(ROOMY, 7, 8).admit(ADD[2], VOTERS)  # These nodes host only other shards.
+    make_space(HALF_EMPTY, 2).admit(ADD[2], VOTERS)
+    make_space(HALF_EMPTY, 7, 8).admit(ADD[2], VOTERS)  # These nodes host only other shards.
     with pytest.raises(errors.DiskFullError, match="2 of 3"):
-        space_of(ROOMY, 2, 3).admit(ADD[2], VOTERS)
+        make_space(HALF_EMPTY, 2, 3).admit(ADD[2], VOTERS)
 
 
 def test_the_retry_delay_is_short_if_another_replica_can_take_over() -> None:
     """DISK_FULL suggests a short retry delay only if another replica can become the leader."""
     waits_ms = []
     for full_peers in ((), (2, 3)):
-        with pytest.raises(errors.DiskFullError) as refused:
-            space_of(FULL, *full_peers).admit(ADD[2], VOTERS)
-        waits_ms.append(refused.value.retry_after_ms)
+        with pytest.raises(errors.DiskFullError) as rejected:
+            make_space(FULL, *full_peers).admit(ADD[2], VOTERS)
+        waits_ms.append(rejected.value.retry_after_ms)
     assert waits_ms == [1_000, 5_000]
 
 
@@ -126,7 +126,7 @@ async def test_garbage_is_collected_each_hour_and_at_once_on_a_full_disk(
 ) -> None:
     """Garbage collection runs all its steps; on a full disk it repeats with a lower threshold."""
     monkeypatch.setattr(disk_space, "COLLECT_EVERY_FULL_S", 0.001)
-    space, ratios = space_of(ROOMY), []
+    space, ratios = make_space(HALF_EMPTY), []
 
     def collect(ratio: float) -> bool:
         ratios.append(ratio)
@@ -135,8 +135,8 @@ async def test_garbage_is_collected_each_hour_and_at_once_on_a_full_disk(
     working = asyncio.create_task(disk_space.collect_garbage(space, collect))
     await asyncio.sleep(0.1)
     assert ratios == [disk_space.GARBAGE_RATIO] * 3
-    space.look(FULL)
-    await until(lambda: len(ratios) > 5)
+    space.update(FULL)
+    await wait_until(lambda: len(ratios) > 5)
     working.cancel()
     assert set(ratios[3:]) == {disk_space.GARBAGE_RATIO_FULL}
 
@@ -146,14 +146,14 @@ async def test_a_collection_step_that_ran_out_of_space_is_retried(
 ) -> None:
     """Running out of space during garbage collection stops neither the collection nor the node."""
     monkeypatch.setattr(disk_space, "COLLECT_EVERY_FULL_S", 0.001)
-    tries = []
+    attempts = []
 
     def collect(ratio: float) -> bool:
-        tries.append(ratio)
-        raise DiskFullError("no space left")
+        attempts.append(ratio)
+        raise NoSpaceError("no space left")
 
-    working = asyncio.create_task(disk_space.collect_garbage(space_of(FULL), collect))
-    await until(lambda: len(tries) > 2)
+    working = asyncio.create_task(disk_space.collect_garbage(make_space(FULL), collect))
+    await wait_until(lambda: len(attempts) > 2)
     assert not working.done()
     working.cancel()
 
@@ -166,41 +166,44 @@ def test_the_controller_gives_a_full_node_nothing_to_lead(
     full: tuple[int, ...], takers: set[int]
 ) -> None:
     """When n1 leads every shard, the controller moves leadership only to nodes with free space."""
-    cluster = seen()
+    cluster = make_observation()
     voters = {group.id: [each.replica_id for each in group.replicas] for group in cluster.groups}
     for node, report in cluster.reports.items():
         report.disk_full = node in full
-        for told in report.replicas:
-            told.leader, told.configuration_committed = voters[told.group][0], True
-            told.configuration.voters.extend(voters[told.group])
-            for each in told.progress:
-                each.match_index = told.last_index
-    found = [each for each in plan(cluster) if isinstance(each, HandOver)]
-    assert {node_of(each.to) for each in found} <= takers
-    assert bool(found) is bool(takers)
+        for replica_report in report.replicas:
+            replica_report.leader, replica_report.configuration_committed = (
+                voters[replica_report.group][0],
+                True,
+            )
+            replica_report.configuration.voters.extend(voters[replica_report.group])
+            for each in replica_report.progress:
+                each.match_index = replica_report.last_index
+    result = [each for each in plan(cluster) if isinstance(each, TransferLeaderAction)]
+    assert {get_node_number(each.to) for each in result} <= takers
+    assert bool(result) is bool(takers)
 
 
 @pytest.fixture
-async def nodes(tmp_path: Path) -> AsyncIterator[Nodes]:
+async def nodes(tmp_path: Path) -> AsyncIterator[ThreeNodes]:
     """Yield a running cluster of three nodes with an elected leader."""
-    async with all_up(tmp_path) as found:
-        yield found
+    async with run_three_nodes(tmp_path) as result:
+        yield result
 
 
 @pytest.fixture
-def fill(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> Callable[[int, DiskUsage], None]:
+def fill(nodes: ThreeNodes, monkeypatch: pytest.MonkeyPatch) -> Callable[[int, DiskUsage], None]:
     """Return a function that sets the disk usage that a node measures from then on."""
 
-    def be(number: int, usage: DiskUsage) -> None:
+    def set_usage(number: int, usage: DiskUsage) -> None:
         monkeypatch.setattr(nodes.store(number)._backend, "usage", lambda: usage)
 
-    return be
+    return set_usage
 
 
-async def told_full(nodes: Nodes, *numbers: int) -> None:
+async def wait_until_known_full(nodes: ThreeNodes, *numbers: int) -> None:
     """Wait until every node knows that exactly the given nodes have full disks."""
     hosts = {number: node._runtime.host for number, node in nodes.running.items()}
-    await until(
+    await wait_until(
         lambda: all(
             host is not None and host.full_peers == set(numbers) - {number}
             for number, host in hosts.items()
@@ -209,7 +212,7 @@ async def told_full(nodes: Nodes, *numbers: int) -> None:
 
 
 async def test_a_leader_with_a_full_disk_transfers_only_to_a_node_with_free_space(
-    nodes: Nodes, fill: Callable[[int, DiskUsage], None]
+    nodes: ThreeNodes, fill: Callable[[int, DiskUsage], None]
 ) -> None:
     """Leadership moves to the node with free space, and stays in place once all disks are full.
 
@@ -221,24 +224,24 @@ async def test_a_leader_with_a_full_disk_transfers_only_to_a_node_with_free_spac
         first = nodes.leader
         second, third = (number for number in (1, 2, 3) if number != first)
         fill(second, FULL)
-        await told_full(nodes, second)
+        await wait_until_known_full(nodes, second)
         fill(first, FULL)
-        await until(lambda: nodes.leader == third)
-        await told_full(nodes, first, second)
+        await wait_until(lambda: nodes.leader == third)
+        await wait_until_known_full(nodes, first, second)
         with pytest.raises(errors.DiskFullError):
             await mail.deliver(b"Subject: 2\r\n\r\n", to=["alice"])
         fill(third, FULL)
-        await told_full(nodes, 1, 2, 3)
-        assert await led_by(nodes, within_s=3.0) == {third}
-        await refused_but_for_deletes(mail, stored.message_id)
+        await wait_until_known_full(nodes, 1, 2, 3)
+        assert await observe_leaders(nodes, within_s=3.0) == {third}
+        await assert_only_deletions_work(mail, stored.message_id)
         for number in (1, 2, 3):
-            fill(number, ROOMY)
-        await told_full(nodes)
-        await until(lambda: not any(each._space.full for each in nodes.running.values()))
+            fill(number, HALF_EMPTY)
+        await wait_until_known_full(nodes)
+        await wait_until(lambda: not any(each._space.full for each in nodes.running.values()))
         await mail.deliver(b"Subject: 3\r\n\r\n", to=["alice"])
 
 
-async def led_by(nodes: Nodes, within_s: float) -> set[int]:
+async def observe_leaders(nodes: ThreeNodes, within_s: float) -> set[int]:
     """Return the nodes that are the leader at any sample during the next `within_s` seconds."""
     seen, steps = set(), 20
     for _ in range(steps):
@@ -247,7 +250,7 @@ async def led_by(nodes: Nodes, within_s: float) -> set[int]:
     return seen
 
 
-async def refused_but_for_deletes(mail: AsyncClient, message_id: str) -> None:
+async def assert_only_deletions_work(mail: AsyncClient, message_id: str) -> None:
     """Assert that a delivery is rejected, and that the given message can still be expunged."""
     with pytest.raises(errors.DiskFullError):
         await mail.deliver(b"Subject: 4\r\n\r\n", to=["alice"])

@@ -61,7 +61,7 @@ store.flush()
 print("done")
 """
 # Each item is the failpoint, and the log base and applied index expected after the crash.
-DEATHS = (
+CRASH_POINTS = (
     ("compaction.before", 1, 40),
     ("compaction.after", 30, 40),
     ("snapshot.after_burn", 30, 40),
@@ -113,7 +113,7 @@ def test_every_point_is_somewhere() -> None:
 
 
 @pytest.mark.timeout(120)
-@pytest.mark.parametrize(("point", "base", "applied"), DEATHS, ids=str)
+@pytest.mark.parametrize(("point", "base", "applied"), CRASH_POINTS, ids=str)
 def test_kill_9_at_any_point_leaves_an_intact_replica(
     tmp_path: Path, point: str, base: int, applied: int
 ) -> None:
@@ -124,15 +124,15 @@ def test_kill_9_at_any_point_leaves_an_intact_replica(
     )
     assert died.returncode == -signal.SIGKILL, died.stderr
     store = Store.open(tmp_path / "b", cluster_id="c1", node=1)
-    found = store.load(GROUP)
-    assert (found.base.index, found.applied_index) == (base, applied)
-    assert [e.index for e in all_entries(store)] == list(range(base + 1, found.last_index + 1))
+    stored = store.load(GROUP)
+    assert (stored.base.index, stored.applied_index) == (base, applied)
+    assert [e.index for e in all_entries(store)] == list(range(base + 1, stored.last_index + 1))
     value = b"new" if applied == 600 else b"old"
     view = store.view(GROUP)
     rows = dict(view.scan(b"k", b"l"))
     assert rows == {b"k%05d" % index: value for index in range(2, applied + 1)}
     assert {store.body(GROUP, index, 0) for index in range(2, applied + 1)} == {value * 300}
-    live = store._state(GROUP).birth.generation
+    live = store._state(GROUP).metadata.generation
     prefixes = {key[4:8] for key, _ in store._backend.scan(keys.STATE, b"", b"\xff" * 9)}
     assert prefixes == {live.to_bytes(4)}, "no other generation is left"
     assert not (tmp_path / "b" / "incoming").exists()

@@ -22,55 +22,57 @@ from mailraft.node.common.interfaces import (
     replica_id,
 )
 from mailraft.node.consensus import forcing
-from mailraft.node.consensus.host import Host
+from mailraft.node.consensus.host import RaftHost
 from mailraft.v1 import error_pb2
 from mailraft.wire import errors
 from mailraft.wire.credentials import Insecure, open_channel
-from three_nodes import SHARD, Nodes, all_up, deliver, until
+from three_nodes import SHARD, ThreeNodes, deliver, run_three_nodes, wait_until
 
 FIRST = replica_id(1, 1)
 FORCED = forcing.FORCED_VERSION
 
 
 @pytest.fixture
-async def nodes(tmp_path: Path) -> AsyncIterator[Nodes]:
+async def nodes(tmp_path: Path) -> AsyncIterator[ThreeNodes]:
     """Yield a running cluster of three nodes that each store ten messages."""
-    async with all_up(tmp_path, messages=10) as found:
-        yield found
+    async with run_three_nodes(tmp_path, messages=10) as result:
+        yield result
 
 
-def asked(nodes: Nodes, number: int) -> Any:
+def recovery_stub(nodes: ThreeNodes, number: int) -> Any:
     """Return a stub for a node's RecoveryService."""
     channel = open_channel(nodes.map.nodes[number - 1].address, Insecure())
     return recovery_service_pb2_grpc.RecoveryServiceStub(channel)
 
 
-async def surveyed(nodes: Nodes, number: int) -> pb.SurveyedReplica:
+async def survey(nodes: ThreeNodes, number: int) -> pb.SurveyedReplica:
     """Return a node's survey of its replica of the only shard."""
     request = pb.SurveyRequest(cluster_id=nodes.map.cluster_id)
-    [told] = (await asked(nodes, number).Survey(request)).replicas
-    assert isinstance(told, pb.SurveyedReplica)
-    return told
+    [surveyed_replica] = (await recovery_stub(nodes, number).Survey(request)).replicas
+    assert isinstance(surveyed_replica, pb.SurveyedReplica)
+    return surveyed_replica
 
 
-async def forced(nodes: Nodes, number: int, told: pb.SurveyedReplica) -> pb.ForceResponse:
+async def force(
+    nodes: ThreeNodes, number: int, surveyed_replica: pb.SurveyedReplica
+) -> pb.ForceResponse:
     """Force a replica at its surveyed position. Raises MailraftError."""
     request = pb.ForceRequest(
         cluster_id=nodes.map.cluster_id,
-        group=told.group,
-        replica_id=told.replica_id,
-        last_index=told.last_index,
-        last_term=told.last_term,
+        group=surveyed_replica.group,
+        replica_id=surveyed_replica.replica_id,
+        last_index=surveyed_replica.last_index,
+        last_term=surveyed_replica.last_term,
     )
     try:
-        answer = await asked(nodes, number).Force(request)
+        response = await recovery_stub(nodes, number).Force(request)
     except grpc.aio.AioRpcError as error:
         raise errors.from_rpc_error(error) from None
-    assert isinstance(answer, pb.ForceResponse)
-    return answer
+    assert isinstance(response, pb.ForceResponse)
+    return response
 
 
-def voters(nodes: Nodes, number: int) -> tuple[ReplicaId, ...]:
+def voters(nodes: ThreeNodes, number: int) -> tuple[ReplicaId, ...]:
     """Return the voters of the latest configuration in a node's log."""
     host = nodes.running[number]._runtime.host
     configuration = host.configuration(SHARD)
@@ -78,15 +80,15 @@ def voters(nodes: Nodes, number: int) -> tuple[ReplicaId, ...]:
     return configuration.voters
 
 
-async def listed(nodes: Nodes) -> int:
+async def count_messages(nodes: ThreeNodes) -> int:
     """Return the number of alice's messages, read linearizably."""
     async with nodes.client() as mail:
         return (await mail.get_account("alice")).usage.messages
 
 
-async def lose(nodes: Nodes, monkeypatch: pytest.MonkeyPatch, *lost: int) -> None:
+async def stop_nodes(nodes: ThreeNodes, monkeypatch: pytest.MonkeyPatch, *lost: int) -> None:
     """Stop nodes, and make the remaining ones treat their leader as lost after half a second."""
-    monkeypatch.setattr("mailraft.node.recovery.service.HEARD_LATELY_S", 0.5)
+    monkeypatch.setattr("mailraft.node.recovery.service.LEADER_CONTACT_S", 0.5)
     for number in lost:
         await nodes.stop(number)
 
@@ -94,13 +96,13 @@ async def lose(nodes: Nodes, monkeypatch: pytest.MonkeyPatch, *lost: int) -> Non
 def test_the_forced_identity_exceeds_any_that_the_lost_voters_can_have_used() -> None:
     """A forced configuration version and replica id are higher than any regularly assigned one."""
     stored = StoredLog(FIRST, LogBase(1, 0, Configuration(7, (FIRST,))), *_end(5))
-    once = forcing.forced(stored)
+    once = forcing.build_forced_configuration(stored)
     assert once.voters == (replica_id(1, 1 + forcing.FORCED_INCARNATION),)
     assert once.version > 7 + 1_000_000
     assert forcing.times_forced(once.version) == 1
     again = StoredLog(once.voters[0], LogBase(1, 0, once), *_end(9))
-    assert forcing.forced(again).version > once.version + 1_000_000
-    assert forcing.forced(again).voters > once.voters
+    assert forcing.build_forced_configuration(again).version > once.version + 1_000_000
+    assert forcing.build_forced_configuration(again).voters > once.voters
 
 
 def _end(index: int) -> tuple[Any, ...]:
@@ -109,83 +111,83 @@ def _end(index: int) -> tuple[Any, ...]:
 
 @pytest.mark.timeout(90)
 async def test_a_forced_replica_serves_its_data_and_accepts_writes(
-    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+    nodes: ThreeNodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A forced replica serves reads and writes across a restart, and forcing is idempotent."""
-    await lose(nodes, monkeypatch, 2, 3)
-    await until(lambda: nodes.leader == 0)
-    told = await until_lost(nodes, 1)
-    answer = await forced(nodes, 1, told)
-    assert answer == await forced(nodes, 1, told)
-    assert answer.replica_id == forcing.successor(told.replica_id)
-    await until(lambda: nodes.leader == 1)
-    assert await listed(nodes) == 10
+    await stop_nodes(nodes, monkeypatch, 2, 3)
+    await wait_until(lambda: nodes.leader == 0)
+    surveyed_replica = await wait_until_leaderless(nodes, 1)
+    response = await force(nodes, 1, surveyed_replica)
+    assert response == await force(nodes, 1, surveyed_replica)
+    assert response.replica_id == forcing.successor_id(surveyed_replica.replica_id)
+    await wait_until(lambda: nodes.leader == 1)
+    assert await count_messages(nodes) == 10
     async with nodes.client() as mail:
         await deliver(mail, 2)
     await nodes.stop(1)
     await nodes.start(1)
-    await until(lambda: nodes.leader == 1)
-    assert voters(nodes, 1) == (answer.replica_id,)
-    assert await listed(nodes) == 12
+    await wait_until(lambda: nodes.leader == 1)
+    assert voters(nodes, 1) == (response.replica_id,)
+    assert await count_messages(nodes) == 12
 
 
 @pytest.mark.timeout(90)
 async def test_lost_voters_that_come_back_never_count(
-    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+    nodes: ThreeNodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Lost voters that return cannot affect the forced replica, although they were a majority."""
-    await lose(nodes, monkeypatch, 2, 3)
-    answer = await forced(nodes, 1, await until_lost(nodes, 1))
-    await until(lambda: nodes.leader == 1)
+    await stop_nodes(nodes, monkeypatch, 2, 3)
+    response = await force(nodes, 1, await wait_until_leaderless(nodes, 1))
+    await wait_until(lambda: nodes.leader == 1)
     term = next(iter(nodes.running[1].replicas())).leadership.term
     for number in (2, 3):
         await nodes.start(number)
-    await until(lambda: any(leads(nodes, number) for number in (2, 3)))
+    await wait_until(lambda: any(leads(nodes, number) for number in (2, 3)))
     async with nodes.client() as mail:  # The client connects to node 1, which started first.
         await deliver(mail, 3)
     assert leads(nodes, 1)
     assert next(iter(nodes.running[1].replicas())).leadership.term == term
-    assert voters(nodes, 1) == (answer.replica_id,)
-    assert all(answer.replica_id not in voters(nodes, number) for number in (2, 3))
+    assert voters(nodes, 1) == (response.replica_id,)
+    assert all(response.replica_id not in voters(nodes, number) for number in (2, 3))
 
 
 @pytest.mark.timeout(90)
 async def test_forcing_is_rejected_if_there_is_a_leader_or_the_log_has_changed(
-    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+    nodes: ThreeNodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A rejected request to force a replica changes nothing."""
-    told = await surveyed(nodes, 1)
+    surveyed_replica = await survey(nodes, 1)
     with pytest.raises(errors.JobConflictError, match="has a leader"):
-        await forced(nodes, 1, told)
-    await lose(nodes, monkeypatch, 2, 3)
-    told = await until_lost(nodes, 1)
-    told.last_index += 1
+        await force(nodes, 1, surveyed_replica)
+    await stop_nodes(nodes, monkeypatch, 2, 3)
+    surveyed_replica = await wait_until_leaderless(nodes, 1)
+    surveyed_replica.last_index += 1
     with pytest.raises(errors.JobConflictError, match="ends at"):
-        await forced(nodes, 1, told)
-    told.replica_id = replica_id(1, 9)
+        await force(nodes, 1, surveyed_replica)
+    surveyed_replica.replica_id = replica_id(1, 9)
     with pytest.raises(errors.ReplicaNotFoundError):
-        await forced(nodes, 1, told)
+        await force(nodes, 1, surveyed_replica)
     assert voters(nodes, 1) == tuple(replica_id(number, 1) for number in (1, 2, 3))
 
 
 @pytest.mark.timeout(90)
 async def test_identifiers_of_lost_messages_are_never_reused(
-    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+    nodes: ThreeNodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Ids, UIDs, MODSEQs, blobs and cursors are not reused after forcing; stale ones get errors."""
     async with nodes.client() as mail:
         start = await anext(mail.watch_shard(SHARD))
     await nodes.stop(1)
-    await until(lambda: nodes.leader != 0)
+    await wait_until(lambda: nodes.leader != 0)
     async with nodes.client() as mail:  # Only nodes 2 and 3 receive the following writes.
         lost = (await mail.deliver(b"Subject: lost\r\n\r\n", to=["alice"])).recipients[0]
         box = await mail.create_mailbox("alice", "lost")
         [before] = [each for each in await mail.list_mailboxes("alice") if each.name == "INBOX"]
         state = mail.session.state_of("alice")
-    await lose(nodes, monkeypatch, 2, 3)
+    await stop_nodes(nodes, monkeypatch, 2, 3)
     await nodes.start(1)
-    await forced(nodes, 1, await until_lost(nodes, 1))
-    await until(lambda: nodes.leader == 1)
+    await force(nodes, 1, await wait_until_leaderless(nodes, 1))
+    await wait_until(lambda: nodes.leader == 1)
     async with nodes.client() as mail:
         for _ in range(3):
             receipt = await mail.deliver(b"Subject: new\r\n\r\n", to=["alice"])
@@ -194,9 +196,9 @@ async def test_identifiers_of_lost_messages_are_never_reused(
             assert new.memberships[0].uid > lost.memberships[0].uid
             assert new.memberships[0].uid_validity == lost.memberships[0].uid_validity
         assert (await mail.create_mailbox("alice", "lost")).id != box.id
-        found = await mail.list_messages("alice", page_size=100)
-        assert len(found.messages) == 13
-        assert min(each.modseq for each in found.messages[-3:]) > before.highest_modseq
+        result = await mail.list_messages("alice", page_size=100)
+        assert len(result.messages) == 13
+        assert min(each.modseq for each in result.messages[-3:]) > before.highest_modseq
         with pytest.raises(errors.MessageNotFoundError):
             await mail.fetch_body("alice", lost.message_id)
         with pytest.raises(errors.BlobNotFoundError):
@@ -218,19 +220,19 @@ async def test_identifiers_of_lost_messages_are_never_reused(
         assert len((await mail.list_changes("alice", now)).changes) > 0
 
 
-def leads(nodes: Nodes, number: int) -> bool:
+def leads(nodes: ThreeNodes, number: int) -> bool:
     """Return whether a node considers itself the leader of the only shard."""
     return next(iter(nodes.running[number].replicas())).leadership.leading
 
 
-async def until_lost(nodes: Nodes, number: int) -> pb.SurveyedReplica:
+async def wait_until_leaderless(nodes: ThreeNodes, number: int) -> pb.SurveyedReplica:
     """Return a node's survey of its replica once it has no contact with a leader."""
-    while (told := await surveyed(nodes, number)).leader:
+    while (surveyed_replica := await survey(nodes, number)).leader:
         pass
-    return told
+    return surveyed_replica
 
 
-class Nothing:
+class EmptyLog:
     """A LogReader for an empty log."""
 
     def entries(self, first: int, last: int, max_bytes: int) -> list[Entry]:
@@ -242,28 +244,32 @@ class Nothing:
 
 def test_a_flush_of_a_replaced_replica_does_not_revive_it() -> None:
     """A replaced replica produces no more output when its pending write becomes durable."""
-    host = Host(1, seed=1)
+    host = RaftHost(1, seed=1)
     alone = Configuration(1, (FIRST,))
-    host.add_group(0.0, SHARD, StoredLog(FIRST, LogBase(1, 0, alone), *_newborn()), Nothing())
-    now_s, under_way = 0.0, 0
-    while not under_way:  # Run until the replica elects itself and writes its term.
+    host.add_group(
+        0.0, SHARD, StoredLog(FIRST, LogBase(1, 0, alone), *_initial_position()), EmptyLog()
+    )
+    now_s, pending_sequence = 0.0, 0
+    while not pending_sequence:  # Run until the replica elects itself and writes its term.
         now_s += 0.1
-        under_way = host.step(now_s, [], 0).sequence
+        pending_sequence = host.step(now_s, [], 0).sequence
     host.remove_group(SHARD)
-    heir = forcing.successor(FIRST)
-    stored = StoredLog(heir, LogBase(1, 0, Configuration(FORCED, (heir,))), *_newborn())
-    host.add_group(now_s, SHARD, stored, Nothing())
-    ready = host.step(now_s + 0.01, [], under_way)
-    assert {each.replica for each in ready.changed} == {heir}
+    successor = forcing.successor_id(FIRST)
+    stored = StoredLog(
+        successor, LogBase(1, 0, Configuration(FORCED, (successor,))), *_initial_position()
+    )
+    host.add_group(now_s, SHARD, stored, EmptyLog())
+    ready = host.step(now_s + 0.01, [], pending_sequence)
+    assert {each.replica for each in ready.changed} == {successor}
     for _ in range(20):
         now_s += 0.1
-        ready = host.step(now_s, [], under_way)
-        assert all(each.replica == heir for each in ready.changed)
-        under_way = max(under_way, ready.sequence)
+        ready = host.step(now_s, [], pending_sequence)
+        assert all(each.replica == successor for each in ready.changed)
+        pending_sequence = max(pending_sequence, ready.sequence)
     status = host.status(SHARD)
     assert status is not None
     assert status.leading
 
 
-def _newborn() -> tuple[Any, ...]:
+def _initial_position() -> tuple[Any, ...]:
     return HardState(), 1, 0, 1

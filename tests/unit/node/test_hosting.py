@@ -11,8 +11,8 @@ from tests.sim.disk import SimDisk
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.control.topology.maps import ClusterMaps
 from mailraft.node.common.interfaces import replica_id
-from mailraft.node.consensus.host import Host
-from mailraft.node.runtime.hosting import Hosting
+from mailraft.node.consensus.host import RaftHost
+from mailraft.node.runtime.hosting import ReplicaManager
 from mailraft.v1 import cluster_pb2
 
 NODES = [
@@ -26,23 +26,23 @@ def test_only_replicas_of_the_damaged_store_count_as_lost() -> None:
     before = mapfile.make(NODES, 8)
     held = {each.id for each in before.shards if any(r.node_id == 4 for r in each.replicas)}
     placed = next(each.id for each in before.shards if each.id not in held)
-    now = cluster_pb2.ClusterMap()
-    now.CopyFrom(before)
-    now.epoch += 1
-    shard = now.shards[placed - 1]
+    current = cluster_pb2.ClusterMap()
+    current.CopyFrom(before)
+    current.epoch += 1
+    shard = current.shards[placed - 1]
     shard.configuration_version += 1
     shard.replicas.add(
         replica_id=replica_id(4, 2), node_id=4, role=cluster_pb2.REPLICA_ROLE_LEARNER
     )
-    store, host = SimDisk(node=4), Host(4, seed=1)
-    maps = ClusterMaps(now, 4, known=before)
+    store, host = SimDisk(node=4), RaftHost(4, seed=1)
+    maps = ClusterMaps(current, 4, known=before)
     runtime = SimpleNamespace(store=store, host=host, replicas={})
-    Hosting(maps, cast("Any", runtime), rebuilds=True).start()
+    ReplicaManager(maps, cast("Any", runtime), rebuilds=True).start()
     assert held
     for group in held:
         assert store.load(group).lost
-        assert store.load(group).amnesic
-    assert not store.load(placed).amnesic
+        assert store.load(group).rejoining
+    assert not store.load(placed).rejoining
     assert not store.load(placed).lost
 
 
@@ -53,22 +53,27 @@ def test_a_shard_that_moved_away_and_back_while_the_node_was_down(seen) -> None:
     It starts as rejoining if the node has seen it in a map before, or if it is created again.
     """
     before = mapfile.make(NODES, 1)
-    now = cluster_pb2.ClusterMap()
-    now.CopyFrom(before)
-    [shard] = now.shards
+    current = cluster_pb2.ClusterMap()
+    current.CopyFrom(before)
+    [shard] = current.shards
     shard.configuration_version += 4
     moved = shard.replicas[0]
     node = moved.node_id
     moved.replica_id, moved.role = replica_id(node, 2), cluster_pb2.REPLICA_ROLE_LEARNER
     store = SimDisk(node=node)
-    for maps in ClusterMaps(before, node), ClusterMaps(now, node, known=now if seen else before):
-        hosting = Hosting(maps, SimpleNamespace(store=store, host=Host(node, seed=1), replicas={}))
+    for maps in (
+        ClusterMaps(before, node),
+        ClusterMaps(current, node, known=current if seen else before),
+    ):
+        hosting = ReplicaManager(
+            maps, SimpleNamespace(store=store, host=RaftHost(node, seed=1), replicas={})
+        )
         hosting.start()
-    hosting.adopt(lambda _: False)
+    hosting.apply_map(lambda _: False)
     assert store.load(shard.id).replica == replica_id(node, 1)
-    hosting.adopt(lambda _: True)
+    hosting.apply_map(lambda _: True)
     assert store.load(shard.id).replica == moved.replica_id
-    assert store.load(shard.id).amnesic == seen
+    assert store.load(shard.id).rejoining == seen
     hosting.remove(shard.id)
-    hosting.adopt(lambda _: True)
-    assert store.load(shard.id).amnesic
+    hosting.apply_map(lambda _: True)
+    assert store.load(shard.id).rejoining

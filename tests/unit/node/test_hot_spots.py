@@ -10,12 +10,12 @@ import pytest
 from mailraft.internal.v1 import inspect_service_pb2 as pb
 from mailraft.internal.v1 import inspect_service_pb2_grpc
 from mailraft.node.admin import hot_spots, inspect
-from mailraft.node.admin.hot_spots import INTERVAL_S, KEYS_MAX, HotSpots, parts
+from mailraft.node.admin.hot_spots import INTERVAL_S, KEYS_MAX, HotSpots, split_call
 from mailraft.v1 import batch_pb2, delivery_pb2, message_service_pb2
 from mailraft.wire.credentials import Insecure, open_channel
 from mailraft.wire.server.access import TABLE, Role
-from mailraft.wire.server.observed import ServedCall, pseudonym
-from three_nodes import SHARD, Nodes, all_up
+from mailraft.wire.server.observed import ServedCall, pseudonymize
+from three_nodes import SHARD, ThreeNodes, run_three_nodes
 
 LIST = "MessageService/ListMessages"
 
@@ -57,11 +57,11 @@ def test_the_last_complete_interval_is_reported(meter: HotSpots, clock: Clock) -
     assert (first.length_s, first.total) == (4, 3)
     clock.now_s += INTERVAL_S - 4
     meter.ended(listing("c3"))
-    whole = meter.latest()
-    assert whole.length_s == INTERVAL_S
-    assert whole.accounts.counts == {"a1": 2, "b2": 1}
-    assert whole.shards.counts == {"1": 2, "2": 1}
-    assert whole.methods.counts == {LIST: 3}
+    complete = meter.latest()
+    assert complete.length_s == INTERVAL_S
+    assert complete.accounts.counts == {"a1": 2, "b2": 1}
+    assert complete.shards.counts == {"1": 2, "2": 1}
+    assert complete.methods.counts == {LIST: 3}
     clock.now_s += INTERVAL_S
     assert meter.latest().accounts.counts == {"c3": 1}
     clock.now_s += 3 * INTERVAL_S
@@ -85,51 +85,51 @@ def test_the_parts_of_large_calls_are_sampled_and_count_in_full() -> None:
     deliveries = delivery_pb2.DeliverMessagesRequest()
     for number in range(250):
         deliveries.deliveries.add().recipients.add(account_id=f"a{number % 2}")
-    told = list(parts("MessageService/DeliverMessages", deliveries))
-    assert sum(count for _, _, count in told) == 250
-    assert len(told) <= hot_spots.PARTS_MAX
+    result = list(split_call("MessageService/DeliverMessages", deliveries))
+    assert sum(count for _, _, count in result) == 250
+    assert len(result) <= hot_spots.PARTS_MAX
     batch = batch_pb2.ExecuteRequest()
     for _ in range(3):
         batch.items.add().get_message.account_id = "alice"
     assert (
-        list(parts("BatchService/Execute", batch))
+        list(split_call("BatchService/Execute", batch))
         == [("alice", "BatchService/Execute get_message", 1)] * 3
     )
 
 
 @pytest.fixture
-async def nodes(tmp_path: Path) -> AsyncIterator[Nodes]:
+async def nodes(tmp_path: Path) -> AsyncIterator[ThreeNodes]:
     """Yield a running cluster of three nodes in which alice has five messages."""
-    async with all_up(tmp_path, messages=5) as found:
-        yield found
+    async with run_three_nodes(tmp_path, messages=5) as cluster:
+        yield cluster
 
 
 @pytest.mark.timeout(60)
-async def test_accounts_are_pseudonymized_unless_names_are_requested(nodes: Nodes) -> None:
+async def test_accounts_are_pseudonymized_unless_names_are_requested(nodes: ThreeNodes) -> None:
     """Hot reports the pseudonyms used in the log, and only operators can request real names."""
     leader = nodes.leader
     key = nodes.running[leader]._options.account_key
     async with open_channel(nodes.map.nodes[leader - 1].address, Insecure()) as channel:
         stub = inspect_service_pb2_grpc.InspectServiceStub(channel)
-        told = (await stub.Hot(pb.HotRequest())).hottest
+        result = (await stub.Hot(pb.HotRequest())).hottest
         named = (await stub.HotNamed(pb.HotNamedRequest())).hottest
-    assert [each.name for each in told.accounts] == [pseudonym("alice", key)]
-    assert b"alice" not in told.SerializeToString()
+    assert [each.name for each in result.accounts] == [pseudonymize("alice", key)]
+    assert b"alice" not in result.SerializeToString()
     assert [(each.name, each.count) for each in named.accounts] == [("alice", 6)]
-    assert [each.name for each in told.shards] == [str(SHARD)]
+    assert [each.name for each in result.shards] == [str(SHARD)]
     assert TABLE["/mailraft.internal.v1.InspectService/HotNamed"] == {Role.OPERATOR}
 
 
 @pytest.mark.timeout(60)
-async def test_a_node_measures_its_disk_and_its_peers(nodes: Nodes) -> None:
+async def test_a_node_measures_its_disk_and_its_peers(nodes: ThreeNodes) -> None:
     """Measure reports disk and peer latency, names unreachable peers and leaves no file behind."""
     await nodes.stop(3)
     async with open_channel(nodes.map.nodes[0].address, Insecure()) as channel:
         stub = inspect_service_pb2_grpc.InspectServiceStub(channel)
-        told = await stub.Measure(pb.MeasureRequest(rounds=5))
-    assert len(told.sync_us) == 5
-    assert all(told.sync_us)
-    assert {each.node_id: (len(each.round_trip_us), each.error) for each in told.peers} == {
+        result = await stub.Measure(pb.MeasureRequest(rounds=5))
+    assert len(result.sync_us) == 5
+    assert all(result.sync_us)
+    assert {each.node_id: (len(each.round_trip_us), each.error) for each in result.peers} == {
         2: (5, ""),
         3: (0, "UNAVAILABLE"),
     }

@@ -8,22 +8,22 @@ from tests.unit.node.services.test_node import (
     ALICE,
     MAIL,
     START_MS,
-    Calls,
     FakeNode,
+    ServiceStubs,
     item,
     request_id,
-    running,
+    start_fake_node,
 )
 
 from mailraft.node.mailstore.maintenance import chores
-from mailraft.node.runtime.housekeeper import STEPS_PER_TURN_MAX, Housekeeper
+from mailraft.node.runtime.housekeeper import STEPS_PER_ROUND_MAX, Housekeeper
 from mailraft.v1 import common_pb2, mailbox_pb2, message_pb2, message_service_pb2
 from mailraft.wire import tokens
 
 DAY_MS = 24 * 3600 * 1000
 
 
-def keeper(node: FakeNode, wall_ms: int = START_MS) -> Housekeeper:
+def make_housekeeper(node: FakeNode, wall_ms: int = START_MS) -> Housekeeper:
     """Return a Housekeeper for a node whose wall clock is fixed at `wall_ms`."""
     return Housekeeper(
         node.replicas, now_s=node.now_s, stamp_ms=lambda: wall_ms, settle=node.settle
@@ -32,7 +32,7 @@ def keeper(node: FakeNode, wall_ms: int = START_MS) -> Housekeeper:
 
 async def test_a_large_mailbox_is_cleared_in_the_background() -> None:
     """Deleting a large mailbox returns immediately, and maintenance then removes its messages."""
-    async with running() as (node, calls):
+    async with start_fake_node() as (node, calls):
         await calls.create(ALICE)
         create = mailbox_pb2.CreateMailboxRequest(
             account_id=ALICE, request_id=request_id(), mailbox=mailbox_pb2.Mailbox(name="Large")
@@ -46,52 +46,52 @@ async def test_a_large_mailbox_is_cleared_in_the_background() -> None:
             )
         )
         view = node.shard_of(ALICE).view
-        assert chores.due_commands(view, START_MS, 9)
-        while await keeper(node).turn():
+        assert chores.list_due_commands(view, START_MS, 9)
+        while await make_housekeeper(node).run_round():
             pass
-        assert not chores.due_commands(view, START_MS, 9)
+        assert not chores.list_due_commands(view, START_MS, 9)
 
 
 async def test_a_round_is_bounded() -> None:
     """One round runs only a few steps, and reports whether more tasks are pending."""
-    async with running() as (node, calls):
+    async with start_fake_node() as (node, calls):
         await calls.create(ALICE)
-        for number in range(STEPS_PER_TURN_MAX + 2):
+        for number in range(STEPS_PER_ROUND_MAX + 2):
             await calls.append(ALICE, item(MAIL))
             await expunge(calls, number + 1)
         shard = node.shard_of(ALICE)
         before = shard.entries
-        late = keeper(node, START_MS + 400 * DAY_MS)
-        while await late.turn():
-            assert shard.entries - before <= STEPS_PER_TURN_MAX
+        late = make_housekeeper(node, START_MS + 400 * DAY_MS)
+        while await late.run_round():
+            assert shard.entries - before <= STEPS_PER_ROUND_MAX
             before = shard.entries
-        assert not chores.due_commands(shard.view, START_MS + 400 * DAY_MS, 9)
+        assert not chores.list_due_commands(shard.view, START_MS + 400 * DAY_MS, 9)
 
 
 async def test_a_follower_proposes_nothing() -> None:
     """A follower runs no maintenance, and a leader that is deposed during a round just stops."""
-    async with running() as (node, calls):
+    async with start_fake_node() as (node, calls):
         await calls.create(ALICE)
         await calls.append(ALICE, item(MAIL))
         await expunge(calls, 1)
         shard = node.shard_of(ALICE)
-        late = keeper(node, START_MS + 400 * DAY_MS)
+        late = make_housekeeper(node, START_MS + 400 * DAY_MS)
         shard.follow(8 << 32 | 1)
         entries = shard.entries
-        assert not await late.turn()
+        assert not await late.run_round()
         assert shard.entries == entries
         shard.lead()
         shard.stalled = True
-        turn = asyncio.create_task(late.turn())
+        round_task = asyncio.create_task(late.run_round())
         await asyncio.sleep(0.01)
         shard.follow(8 << 32 | 1)
-        assert not await turn
+        assert not await round_task
 
 
 async def test_it_runs_until_it_is_cancelled() -> None:
     """An idle housekeeper keeps running until it is cancelled."""
-    async with running() as (node, _):
-        task = asyncio.create_task(keeper(node).run())
+    async with start_fake_node() as (node, _):
+        task = asyncio.create_task(make_housekeeper(node).run())
         await asyncio.sleep(0.05)
         task.cancel()
         await asyncio.wait([task])
@@ -103,10 +103,10 @@ def target(mailbox_id: str) -> message_pb2.MailboxTarget:
     return message_pb2.MailboxTarget(mailbox_id=mailbox_id)
 
 
-async def expunge(calls: Calls, number: int) -> None:
+async def expunge(calls: ServiceStubs, number: int) -> None:
     """Expunge one of alice's messages by its message number."""
     selector = common_pb2.MessageSelector(
-        ids=common_pb2.MessageIds(ids=[tokens.message_id(number)])
+        ids=common_pb2.MessageIds(ids=[tokens.format_message_id(number)])
     )
     request = message_service_pb2.ExpungeMessagesRequest(
         account_id=ALICE, request_id=request_id(), messages=selector

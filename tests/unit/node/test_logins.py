@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from imap_gateway import one_node
+from imap_gateway import run_single_node
 from mailraft.client import AsyncClient, Consistency, errors
 from mailraft.node.services.accounts import logins
 from mailraft.wire import passwords
-from three_nodes import Nodes, all_up, until
+from three_nodes import ThreeNodes, run_three_nodes, wait_until
 
 # These hashes of the password "geheim" were generated with `doveadm pw`.
 HASHES = {
@@ -22,40 +22,40 @@ HASHES = {
 
 
 @pytest.fixture
-async def nodes(tmp_path: Path) -> AsyncIterator[Nodes]:
+async def nodes(tmp_path: Path) -> AsyncIterator[ThreeNodes]:
     """Yield a running cluster of three nodes."""
-    async with all_up(tmp_path) as found:
-        yield found
+    async with run_three_nodes(tmp_path) as result:
+        yield result
 
 
 @pytest.fixture
-async def mail(nodes: Nodes) -> AsyncIterator[AsyncClient]:
+async def mail(nodes: ThreeNodes) -> AsyncIterator[AsyncClient]:
     """Yield a client of the cluster, after creating the account alice."""
     async with nodes.client() as client:
         await client.create_account("alice")
         yield client
 
 
-async def test_only_an_accounts_own_passwords_count(nodes: Nodes, mail: AsyncClient) -> None:
+async def test_only_an_accounts_own_passwords_count(nodes: ThreeNodes, mail: AsyncClient) -> None:
     """Only an account's own passwords work, and an unknown account gets the same error."""
-    await mail.set_password("alice", passwords.hashed("correct horse"))
+    await mail.set_password("alice", passwords.hash_password("correct horse"))
     await mail.set_password("alice", HASHES["bcrypt"], name="phone")
     assert await mail.check_password("alice", "correct horse") == ""
     assert await mail.check_password("alice", "geheim") == "phone"
     await mail.create_account("bob")
     for account, password in (("alice", "Correct horse"), ("bob", "geheim"), ("nobody", "geheim")):
-        with pytest.raises(errors.LoginFailedError) as refused:
+        with pytest.raises(errors.LoginFailedError) as rejected:
             await mail.check_password(account, password)
-        assert account not in refused.value.message
+        assert account not in rejected.value.message
     assert [each.name for each in await mail.list_passwords("alice")] == ["", "phone"]
-    await until(nodes.alike)
+    await wait_until(nodes.is_converged)
 
 
 async def test_a_replaced_or_deleted_password_stops_working(mail: AsyncClient) -> None:
     """A password stops working immediately when it is replaced or deleted."""
     await mail.set_password("alice", HASHES["ssha"], name="phone")
     state = (await mail.list_messages("alice")).state
-    await mail.set_password("alice", passwords.hashed("new"), name="phone")
+    await mail.set_password("alice", passwords.hash_password("new"), name="phone")
     with pytest.raises(errors.LoginFailedError):
         await mail.check_password("alice", "geheim")
     await mail.delete_password("alice", "phone")
@@ -80,9 +80,9 @@ async def test_a_recreated_account_does_not_inherit_passwords(mail: AsyncClient)
 async def test_an_invalid_hash_is_rejected(mail: AsyncClient) -> None:
     """An invalid hash is rejected without being quoted, and an account has a password limit."""
     for wrong in ("geheim", "{PLAIN}geheim", "$6$rounds=9999999$salt$x", "x" * 2_000):
-        with pytest.raises(errors.BadFieldError) as refused:
+        with pytest.raises(errors.BadFieldError) as rejected:
             await mail.set_password("alice", wrong)
-        assert "geheim" not in refused.value.message
+        assert "geheim" not in rejected.value.message
     for number in range(16):
         await mail.set_password("alice", HASHES["ssha"], name=str(number))
     await mail.set_password("alice", HASHES["ssha"], name="3")
@@ -90,11 +90,11 @@ async def test_an_invalid_hash_is_rejected(mail: AsyncClient) -> None:
         await mail.set_password("alice", HASHES["ssha"], name="one more")
 
 
-async def test_a_name_is_an_account_or_an_alias(nodes: Nodes, mail: AsyncClient) -> None:
+async def test_a_name_is_an_account_or_an_alias(nodes: ThreeNodes, mail: AsyncClient) -> None:
     """A name can be an account or an alias, but never both."""
     await mail.set_alias("info@example.org", ["alice", "bob@example.com"])
-    found = await mail.get_alias("info@example.org")
-    assert (found.name, list(found.targets)) == ("info@example.org", ["alice", "bob@example.com"])
+    result = await mail.get_alias("info@example.org")
+    assert (result.name, list(result.targets)) == ("info@example.org", ["alice", "bob@example.com"])
     with pytest.raises(errors.AccountExistsError):
         await mail.create_account("info@example.org")
     with pytest.raises(errors.AccountExistsError):
@@ -105,7 +105,7 @@ async def test_a_name_is_an_account_or_an_alias(nodes: Nodes, mail: AsyncClient)
     with pytest.raises(errors.AliasNotFoundError):
         await mail.delete_alias("info@example.org")
     await mail.create_account("info@example.org")
-    await until(nodes.alike)
+    await wait_until(nodes.is_converged)
 
 
 async def test_aliases_are_listed_page_by_page(mail: AsyncClient) -> None:
@@ -113,9 +113,9 @@ async def test_aliases_are_listed_page_by_page(mail: AsyncClient) -> None:
     names = {f"name-{number}" for number in range(25)}
     for name in names:
         await mail.set_alias(name, ["alice"])
-    found = [each.name async for each in mail.list_aliases(page_size=4)]
-    assert len(found) == len(names)
-    assert set(found) == names
+    result = [each.name async for each in mail.list_aliases(page_size=4)]
+    assert len(result) == len(names)
+    assert set(result) == names
 
 
 async def test_password_guessing_cannot_monopolize_a_node(
@@ -123,16 +123,16 @@ async def test_password_guessing_cannot_monopolize_a_node(
 ) -> None:
     """Password checks beyond the queue limit are rejected immediately as OVERLOADED."""
     monkeypatch.setattr(logins, "CHECKS_WAITING_MAX", 3)
-    await mail.set_password("alice", passwords.hashed("right"))
-    found = await asyncio.gather(
+    await mail.set_password("alice", passwords.hash_password("right"))
+    result = await asyncio.gather(
         *(mail.check_password("alice", f"wrong {number}") for number in range(12)),
         return_exceptions=True,
     )
-    assert {type(each) for each in found} == {errors.LoginFailedError, errors.OverloadedError}
+    assert {type(each) for each in result} == {errors.LoginFailedError, errors.OverloadedError}
     assert await mail.check_password("alice", "right") == ""
 
 
-async def test_a_weak_hash_is_replaced_at_login(nodes: Nodes, mail: AsyncClient) -> None:
+async def test_a_weak_hash_is_replaced_at_login(nodes: ThreeNodes, mail: AsyncClient) -> None:
     """A login rehashes a weak password and keeps its metadata; a failed login changes nothing."""
     await mail.set_password("alice", HASHES["ssha"], name="phone")
     listed = await mail.list_passwords("alice")
@@ -145,7 +145,7 @@ async def test_a_weak_hash_is_replaced_at_login(nodes: Nodes, mail: AsyncClient)
     assert await mail.check_password("alice", "geheim") == "phone"
     assert await mail.export_passwords("alice", consistency=Consistency.LINEARIZABLE) == stored
     assert await mail.list_passwords("alice") == listed
-    await until(nodes.alike)
+    await wait_until(nodes.is_converged)
 
 
 @pytest.mark.parametrize("replacement", [{}, {"": HASHES["bcrypt"]}])
@@ -154,7 +154,7 @@ async def test_a_rehash_does_not_undo_a_concurrent_change(
 ) -> None:
     """A password that is deleted or replaced while it is being rehashed keeps that change."""
     await mail.set_password("alice", HASHES["ssha"])
-    loop, hashed = asyncio.get_running_loop(), passwords.hashed
+    loop, hashed = asyncio.get_running_loop(), passwords.hash_password
 
     async def change() -> None:
         await mail.delete_password("alice")
@@ -165,14 +165,14 @@ async def test_a_rehash_does_not_undo_a_concurrent_change(
         asyncio.run_coroutine_threadsafe(change(), loop).result()
         return hashed(password)
 
-    monkeypatch.setattr(passwords, "hashed", hash_after_change)
+    monkeypatch.setattr(passwords, "hash_password", hash_after_change)
     await mail.check_password("alice", "geheim")
     assert await mail.export_passwords("alice", consistency=Consistency.LINEARIZABLE) == replacement
 
 
 async def test_new_schemes_and_rehashing_need_level_4(tmp_path: Path) -> None:
     """Below feature level 4, new hash schemes and rehashing are off, as 0.4.0 supports neither."""
-    async with one_node(tmp_path, 3) as address, AsyncClient(address, insecure=True) as mail:
+    async with run_single_node(tmp_path, 3) as address, AsyncClient(address, insecure=True) as mail:
         await mail.create_account("alice")
         with pytest.raises(errors.FeatureNotEnabledError):
             await mail.set_password("alice", "{PLAIN-MD5}" + "0" * 32)

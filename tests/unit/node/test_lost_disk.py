@@ -6,25 +6,25 @@ from pathlib import Path
 from unittest.mock import patch
 
 from mailraft.node.common.interfaces import replica_id
-from mailraft.node.consensus.amnesia import Amnesia
+from mailraft.node.consensus.amnesia import Rejoin
 from mailraft.node.runtime.loop import now_s
-from three_nodes import SHARD, all_up, until
+from three_nodes import SHARD, run_three_nodes, wait_until
 
 
 async def test_a_rejoined_node_can_take_over_a_shard_that_gets_no_writes(tmp_path: Path) -> None:
     """The leader learns that a replica has rejoined even if no further entry is written."""
-    async with all_up(tmp_path, messages=3) as nodes:
+    async with run_three_nodes(tmp_path, messages=3) as nodes:
         lost = nodes.leader % 3 + 1
         await nodes.stop(lost)
         shutil.rmtree(nodes.folder(lost))
         # The log arrives before the recall replies of the peers.
-        with patch.object(Amnesia, "on_reply"):
+        with patch.object(Rejoin, "on_reply"):
             await nodes.start(lost)
-            await until(nodes.alike)
+            await wait_until(nodes.is_converged)
             await asyncio.sleep(0.5)
-        await until(lambda: not nodes.store(lost).load(SHARD).amnesic)
+        await wait_until(lambda: not nodes.store(lost).load(SHARD).rejoining)
         for _ in range(10):
-            await until(lambda: nodes.leader != 0)
+            await wait_until(lambda: nodes.leader != 0)
             if nodes.leader == lost:
                 break
             runtime = nodes.running[nodes.leader]._runtime

@@ -12,10 +12,10 @@ from types import SimpleNamespace
 import pytest
 
 from mailraft.internal.v1 import raft_pb2
-from mailraft.node.peers.clocks import HEARD_S_MAX, SKEW_MS_MAX, PeerClocks
+from mailraft.node.peers.clocks import SILENCE_S_MAX, SKEW_MS_MAX, PeerClocks
 from mailraft.node.peers.service import SESSIONS_KEPT, _Sessions
 from mailraft.wire import errors
-from three_nodes import Nodes, all_up, until
+from three_nodes import ThreeNodes, run_three_nodes, wait_until
 
 OWN_MS = 1_700_000_000_000
 HOUR_MS = 3_600_000
@@ -29,7 +29,7 @@ class Clocks(SimpleNamespace):
         self.wall, self.now = OWN_MS, 100.0
         self.peers = PeerClocks(lambda: self.wall, lambda: self.now, lambda: nodes)
 
-    def passes(self, seconds: float) -> None:
+    def advance(self, seconds: float) -> None:
         """Advance both clocks by `seconds`."""
         self.now += seconds
         self.wall += int(seconds * 1000)
@@ -37,7 +37,7 @@ class Clocks(SimpleNamespace):
     def agree(self, *peers: int) -> None:
         """Receive heartbeats from `peers` that agree with this node's wall clock."""
         for peer in peers:
-            self.peers.heard(peer, self.wall)
+            self.peers.on_heartbeat(peer, self.wall)
         assert not self.peers.skew_ms()
 
 
@@ -61,9 +61,9 @@ def test_the_median_determines_whose_clock_is_skewed(
     clocks = Clocks(1 + len(ahead_ms))
     clocks.agree(*range(2, 2 + len(ahead_ms)))
     for peer, offset_ms in enumerate(ahead_ms, 2):
-        clocks.peers.heard(peer, OWN_MS + offset_ms)
+        clocks.peers.on_heartbeat(peer, OWN_MS + offset_ms)
     assert clocks.peers.skew_ms() == skew_ms
-    assert clocks.peers.off is (abs(skew_ms) > SKEW_MS_MAX)
+    assert clocks.peers.is_skewed is (abs(skew_ms) > SKEW_MS_MAX)
 
 
 def test_a_jump_is_seen_at_the_next_stamp() -> None:
@@ -72,7 +72,7 @@ def test_a_jump_is_seen_at_the_next_stamp() -> None:
     """
     clocks = Clocks()
     for peer in (2, 3):
-        clocks.peers.heard(peer, OWN_MS)
+        clocks.peers.on_heartbeat(peer, OWN_MS)
     clocks.wall, clocks.now = OWN_MS + 5_000, 105.0
     assert clocks.peers.stamp_ms() == OWN_MS + 5_000
     clocks.wall += HOUR_MS
@@ -87,10 +87,10 @@ def test_without_a_majority_no_jump_counts(nodes: int, jump_ms: int) -> None:
     jumps, stays = Clocks(nodes), Clocks(nodes)
     for each in (jumps, stays):
         each.agree(*range(2, 1 + nodes))
-        each.passes(30 * 24 * 3600)  # The other nodes have been gone for a long time.
+        each.advance(30 * 24 * 3600)  # The other nodes have been gone for a long time.
     jumps.wall += jump_ms
-    jumps.peers.heard(2, stays.wall)
-    stays.peers.heard(2, jumps.wall)
+    jumps.peers.on_heartbeat(2, stays.wall)
+    stays.peers.on_heartbeat(2, jumps.wall)
     assert jumps.peers.skew_ms() == jump_ms
     assert stays.peers.stamp_ms() == stays.wall
     jumps.wall -= jump_ms
@@ -103,7 +103,7 @@ def test_a_restarted_node_adopts_the_agreed_time_of_its_peers(jump_ms: int) -> N
     stays, comes = Clocks(), Clocks()
     stays.agree(2, 3)
     comes.wall += jump_ms
-    comes.peers.heard(2, stays.wall, stays.peers.agreed_ms())
+    comes.peers.on_heartbeat(2, stays.wall, stays.peers.agreed_ms())
     assert comes.peers.skew_ms() == jump_ms
 
 
@@ -114,9 +114,9 @@ def test_of_two_restarted_nodes_the_one_that_is_ahead_stamps_nothing() -> None:
     """
     behind, ahead = Clocks(), Clocks()
     ahead.wall += HOUR_MS
-    ahead.peers.heard(2, behind.wall)
-    behind.peers.heard(2, ahead.wall)
-    assert ahead.peers.off
+    ahead.peers.on_heartbeat(2, behind.wall)
+    behind.peers.on_heartbeat(2, ahead.wall)
+    assert ahead.peers.is_skewed
     assert behind.peers.stamp_ms() == OWN_MS
     assert not behind.peers.agreed_ms()
     ahead.wall -= HOUR_MS
@@ -130,7 +130,7 @@ def test_a_node_waits_for_the_clocks_of_its_peers() -> None:
     assert single.peers.stamp_ms() == OWN_MS
     with pytest.raises(errors.NoLeaderError, match="has not compared its clock"):
         clocks.peers.stamp_ms()
-    clocks.passes(HEARD_S_MAX + 0.1)
+    clocks.advance(SILENCE_S_MAX + 0.1)
     assert clocks.peers.stamp_ms()
     assert not clocks.peers.agreed_ms()
 
@@ -140,14 +140,14 @@ def test_a_majority_of_clocks_can_be_corrected() -> None:
     one, two = Clocks(), Clocks()
     for each in (one, two):
         each.agree(2, 3)
-        each.passes(HEARD_S_MAX + 1)
+        each.advance(SILENCE_S_MAX + 1)
     one.wall += YEAR_MS
-    two.peers.heard(2, one.wall)
-    one.peers.heard(2, two.wall)
-    assert one.peers.off
-    assert not two.peers.off
+    two.peers.on_heartbeat(2, one.wall)
+    one.peers.on_heartbeat(2, two.wall)
+    assert one.peers.is_skewed
+    assert not two.peers.is_skewed
     two.wall += YEAR_MS
-    one.peers.heard(2, two.wall)
+    one.peers.on_heartbeat(2, two.wall)
     assert one.peers.stamp_ms() == two.peers.stamp_ms() == one.wall
 
 
@@ -156,16 +156,16 @@ def test_silent_peers_and_peers_that_send_no_time_are_ignored() -> None:
     clocks = Clocks()
     clocks.agree(2, 3)
     for peer in (2, 3):
-        clocks.peers.heard(peer, OWN_MS + HOUR_MS)
-    assert clocks.peers.off
+        clocks.peers.on_heartbeat(peer, OWN_MS + HOUR_MS)
+    assert clocks.peers.is_skewed
     for peer in (2, 3):
-        clocks.peers.heard(peer, 0)
-    assert clocks.peers.off
-    clocks.passes(HEARD_S_MAX + 0.1)
-    assert not clocks.peers.off
+        clocks.peers.on_heartbeat(peer, 0)
+    assert clocks.peers.is_skewed
+    clocks.advance(SILENCE_S_MAX + 0.1)
+    assert not clocks.peers.is_skewed
 
 
-class Wandering(SimpleNamespace):
+class UnreliableNode(SimpleNamespace):
     """One of three nodes in a random test, which is sometimes restarted or given a wrong clock."""
 
     def __init__(self, now: Callable[[], float]) -> None:
@@ -179,19 +179,19 @@ class Wandering(SimpleNamespace):
         self.peers = PeerClocks(self.wall_ms, self.now, lambda: 3)
 
 
-def happens(chance: random.Random, nodes: list[Wandering]) -> None:
+def apply_random_event(rng: random.Random, nodes: list[UnreliableNode]) -> None:
     """Apply a random event: a crash, a restart, one wrong clock, or the correction of all
     clocks.
     """
-    one = chance.choice(nodes)
-    match chance.randrange(8):
+    one = rng.choice(nodes)
+    match rng.randrange(8):
         case 0:
             one.up = not one.up
             one.start()
         case 1:
             one.start()
         case 2 if not any(each.offset_ms for each in nodes if each is not one):
-            one.offset_ms = chance.choice((YEAR_MS, -YEAR_MS, HOUR_MS, 0))
+            one.offset_ms = rng.choice((YEAR_MS, -YEAR_MS, HOUR_MS, 0))
         case 3:
             for each in nodes:
                 each.offset_ms = 0
@@ -206,14 +206,14 @@ def test_no_leader_uses_a_timestamp_in_the_future(seed: int) -> None:
     A leader needs another node's vote, so it also knows that node's clock. While all clocks are
     correct, every node that reaches another one can timestamp.
     """
-    chance, now_s, stamps = random.Random(seed), 0.0, 0
-    nodes = [Wandering(lambda: now_s) for _ in range(3)]
+    rng, now_s, stamps = random.Random(seed), 0.0, 0
+    nodes = [UnreliableNode(lambda: now_s) for _ in range(3)]
     for _ in range(3_000):
-        now_s += chance.choice((0.1, 1.0, 1.0, 20.0))
-        happens(chance, nodes)
+        now_s += rng.choice((0.1, 1.0, 1.0, 20.0))
+        apply_random_event(rng, nodes)
         up = [each for each in nodes if each.up]
         for each, other in permutations(up, 2):
-            each.peers.heard(nodes.index(other), other.wall_ms(), other.peers.agreed_ms())
+            each.peers.on_heartbeat(nodes.index(other), other.wall_ms(), other.peers.agreed_ms())
         for each in up if len(up) > 1 else ():
             try:
                 stamp_ms = each.peers.stamp_ms()
@@ -226,14 +226,14 @@ def test_no_leader_uses_a_timestamp_in_the_future(seed: int) -> None:
 
 
 @pytest.fixture
-async def nodes(tmp_path: Path) -> AsyncIterator[Nodes]:
+async def nodes(tmp_path: Path) -> AsyncIterator[ThreeNodes]:
     """Yield a running cluster of three nodes with an elected leader."""
-    async with all_up(tmp_path) as found:
-        yield found
+    async with run_three_nodes(tmp_path) as cluster:
+        yield cluster
 
 
 async def test_a_leader_an_hour_ahead_transfers_its_leadership(
-    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+    nodes: ThreeNodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A leader with a skewed clock stops timestamping and is replaced, until its clock is fixed."""
     ahead = nodes.leader
@@ -243,7 +243,7 @@ async def test_a_leader_an_hour_ahead_transfers_its_leadership(
     monkeypatch.setattr(server._clocks, "wall_ms", lambda: right() + HOUR_MS)
     with pytest.raises(errors.NoLeaderError):
         server.stamp_ms()
-    await until(lambda: nodes.leader not in (0, ahead))
+    await wait_until(lambda: nodes.leader not in (0, ahead))
     monkeypatch.setattr(server._clocks, "wall_ms", right)
     assert server.stamp_ms()
 

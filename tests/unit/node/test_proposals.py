@@ -7,24 +7,24 @@ import time
 from collections.abc import Sequence
 
 import pytest
-from tests.unit.node.consensus.test_reads import Standing
+from tests.unit.node.consensus.test_reads import FakeConsensusStatus
 
 from dict_view import DictView
 from mailraft.internal.v1 import command_pb2
-from mailraft.node.common.interfaces import Applied, Entry, EntryKind, Proposal
+from mailraft.node.common.interfaces import ApplyResult, Entry, EntryKind, Proposal
 from mailraft.node.mailstore.machine import MailStateMachine
-from mailraft.node.replica.commands import messages_of
+from mailraft.node.replica.commands import count_messages
 from mailraft.node.replica.proposals import (
     ENTRY_COMMANDS_MAX,
     ENTRY_MESSAGES_MAX,
-    OPEN_MESSAGES_MAX,
+    IN_FLIGHT_MESSAGES_MAX,
     PAUSE_MAX_S,
     PAUSE_RATIO,
     SHARED_MESSAGES_MAX,
     SHARED_S,
-    Committed,
+    CommitResult,
+    PendingCommand,
     ProposalQueue,
-    Waiting,
 )
 from mailraft.node.replica.shard import Leadership, Replica
 from mailraft.wire import errors
@@ -52,9 +52,9 @@ def flag(account: str, *ranges: int) -> command_pb2.Command:
     return command
 
 
-async def queue_of(*commands: command_pb2.Command) -> tuple[ProposalQueue, list[Waiting]]:
+async def make_queue(*commands: command_pb2.Command) -> tuple[ProposalQueue, list[PendingCommand]]:
     """Return a queue that holds the given commands, and their pending objects."""
-    queue, waiting = ProposalQueue(), [Waiting(Proposal(each), 0.0) for each in commands]
+    queue, waiting = ProposalQueue(), [PendingCommand(Proposal(each), 0.0) for each in commands]
     for each in waiting:
         each.join()
         assert queue.put(each)
@@ -63,17 +63,17 @@ async def queue_of(*commands: command_pb2.Command) -> tuple[ProposalQueue, list[
 
 def test_the_number_of_messages_that_a_command_affects() -> None:
     """A command's size counts its recipients, messages or UIDs, up to the per-command limit."""
-    assert messages_of(deliver("alice", "bob")) == 2
-    assert messages_of(append("alice", 5)) == 5
-    assert messages_of(flag("alice", 1, 10, 21, 21)) == 11
-    assert messages_of(flag("alice", 1, 5_000)) == 1_000
-    assert messages_of(command_pb2.Command(read_barrier=command_pb2.ReadBarrier())) == 1
-    assert messages_of(object()) == 1
+    assert count_messages(deliver("alice", "bob")) == 2
+    assert count_messages(append("alice", 5)) == 5
+    assert count_messages(flag("alice", 1, 10, 21, 21)) == 11
+    assert count_messages(flag("alice", 1, 5_000)) == 1_000
+    assert count_messages(command_pb2.Command(read_barrier=command_pb2.ReadBarrier())) == 1
+    assert count_messages(object()) == 1
 
 
 async def test_small_commands_do_not_wait_behind_large_ones() -> None:
     """Large commands get their own entries, which alternate with entries of small commands."""
-    queue, (first, second, small) = await queue_of(
+    queue, (first, second, small) = await make_queue(
         append("bulk", 256), append("bulk", 256), deliver("alice")
     )
     assert queue.take(LATER_S) == [small]
@@ -85,20 +85,20 @@ async def test_small_commands_do_not_wait_behind_large_ones() -> None:
 async def test_a_large_command_waits_for_no_more_than_was_there_before() -> None:
     """A large command is not starved, however many small commands arrive after it."""
     small = [deliver(f"account{number}") for number in range(ENTRY_COMMANDS_MAX)]
-    queue, waiting = await queue_of(*small, append("bulk", 256), *small, *small)
+    queue, waiting = await make_queue(*small, append("bulk", 256), *small, *small)
     assert queue.take(LATER_S) == waiting[:ENTRY_COMMANDS_MAX]
     assert queue.take(LATER_S) == [waiting[ENTRY_COMMANDS_MAX]]
 
 
 async def test_commands_of_one_account_keep_their_order() -> None:
     """Commands of one account stay in order, whether they are small or large."""
-    queue, (before, large, behind, other) = await queue_of(
+    queue, (before, large, behind, other) = await make_queue(
         deliver("bulk"), append("bulk", 256), deliver("carol", "bulk"), deliver("alice")
     )
     assert queue.take(LATER_S) == [before, other]
     assert queue.take(LATER_S) == [large]
     assert queue.take(LATER_S) == [behind]
-    later = Waiting(Proposal(deliver("carol")), 0.0)
+    later = PendingCommand(Proposal(deliver("carol")), 0.0)
     later.join()
     assert queue.put(later)
     assert queue.take(LATER_S) == [later]
@@ -108,21 +108,23 @@ async def test_commands_of_one_account_keep_their_order() -> None:
 async def test_few_large_commands_are_in_flight_at_a_time() -> None:
     """Further large commands wait until earlier ones are applied, to bound the delay of others."""
     half = ENTRY_MESSAGES_MAX
-    queue, waiting = await queue_of(*[append("bulk", half)] * (OPEN_MESSAGES_MAX // half + 1))
+    queue, waiting = await make_queue(
+        *[append("bulk", half)] * (IN_FLIGHT_MESSAGES_MAX // half + 1)
+    )
     taken = [queue.take(LATER_S) for _ in waiting]
     assert taken == [*([each] for each in waiting[:-1]), []]
-    waiting[0].answer(Committed(None, 7))
+    waiting[0].resolve(CommitResult(None, 7))
     assert queue.take(LATER_S) == [waiting[-1]]
 
 
 @pytest.mark.parametrize(("took_s", "pause_s"), [(0.04, 0.04 * PAUSE_RATIO), (0.5, PAUSE_MAX_S)])
 async def test_bulk_work_pauses_while_others_write(took_s: float, pause_s: float) -> None:
     """While other accounts write, one bulk entry is in flight at a time, followed by a pause."""
-    queue, (first, second, small) = await queue_of(
+    queue, (first, second, small) = await make_queue(
         append("bulk", 256), append("bulk", 256), deliver("alice")
     )
     assert [queue.take(0.0) for _ in range(3)] == [[small], [first], []]
-    first.answer(Committed(None, 7))
+    first.resolve(CommitResult(None, 7))
     queue.close_settled(took_s)
     assert not queue.take(took_s + pause_s * 0.9)
     assert queue.take(took_s + pause_s * 1.1) == [second]
@@ -133,25 +135,25 @@ async def test_a_delivery_to_many_does_not_pause() -> None:
     it.
     """
     many = deliver(*map(str, range(200)))
-    queue, (first, second, small) = await queue_of(many, many, deliver("alice"))
+    queue, (first, second, small) = await make_queue(many, many, deliver("alice"))
     assert [queue.take(0.0) for _ in range(2)] == [[small], [first]]
-    first.answer(Committed(None, 7))
+    first.resolve(CommitResult(None, 7))
     assert queue.take(0.1) == [second]
 
 
 async def test_others_wait_behind_one_small_entry_at_most() -> None:
     """Entries of large commands are kept small while other accounts write, and only then."""
     many = deliver(*map(str, range(SHARED_MESSAGES_MAX)))
-    queue, (*large, small) = await queue_of(many, many, many, deliver("alice"))
+    queue, (*large, small) = await make_queue(many, many, many, deliver("alice"))
     assert [queue.take(0.0) for _ in range(3)] == [[small], large[:1], []]
     assert queue.take(LATER_S) == large[1:]
 
 
 async def test_an_abandoned_command_is_not_proposed() -> None:
     """A command whose callers gave up while it was queued is dropped."""
-    queue, (gone, there) = await queue_of(append("bulk", 1_000), append("bulk", 1_000))
-    gone.callers[0].cancel()
-    assert queue.take(LATER_S) == [there]
+    queue, (abandoned, remaining) = await make_queue(append("bulk", 1_000), append("bulk", 1_000))
+    abandoned.callers[0].cancel()
+    assert queue.take(LATER_S) == [remaining]
 
 
 # ---- retried requests ----------------------------------------------------------------------------
@@ -167,9 +169,9 @@ def leader() -> Replica:
         applied_index=10,
         wake=lambda: None,
         now=time.monotonic,
-        standing=Standing(),
+        consensus=FakeConsensusStatus(),
     )
-    replica.lead(Leadership(7, 1, leading=True))
+    replica.set_leadership(Leadership(7, 1, leading=True))
     return replica
 
 
@@ -180,9 +182,9 @@ def request(account: str = "alice", content: bytes = b"as asked") -> command_pb2
     return command
 
 
-async def proposed(
+async def start_proposals(
     replica: Replica, commands: Sequence[command_pb2.Command], within_s: float = 5.0
-) -> list[asyncio.Task[Committed]]:
+) -> list[asyncio.Task[CommitResult]]:
     """Start proposing the commands in order, and return the waiting tasks."""
     deadline_s = time.monotonic() + within_s
     calls = [asyncio.create_task(replica.propose(each, deadline_s=deadline_s)) for each in commands]
@@ -192,21 +194,23 @@ async def proposed(
 
 def apply(replica: Replica, index: int, *replies: object) -> None:
     """Report an entry as applied with the given replies, as the runtime does."""
-    replica.applied(Entry(index, 1, EntryKind.COMMAND), Applied((), replies))
+    replica.on_applied(Entry(index, 1, EntryKind.COMMAND), ApplyResult((), replies))
 
 
 async def test_a_repeated_request_joins_the_first() -> None:
     """A retry of a queued or appended request is applied once, and all callers get its reply."""
     replica = leader()
-    calls = await proposed(replica, [request(), request()])
+    calls = await start_proposals(replica, [request(), request()])
     entry = replica.next_entry()
     assert entry is not None
-    replica.placed(entry.token, 11, 1)
-    calls += await proposed(replica, [request()])
+    replica.on_appended(entry.token, 11, 1)
+    calls += await start_proposals(replica, [request()])
     assert not replica.has_waiting
     apply(replica, 11, "reply")
     assert [(await call).index for call in calls] == [11, 11, 11]
-    calls = await proposed(replica, [request()])  # The original request is no longer pending.
+    calls = await start_proposals(
+        replica, [request()]
+    )  # The original request is no longer pending.
     assert replica.commands_waiting == 1
     calls[0].cancel()
 
@@ -217,7 +221,7 @@ async def test_each_command_of_a_repeated_delivery_joins_its_own() -> None:
     for command in commands:
         command.request_id = b"a request's id.."
     replica = leader()
-    calls = await proposed(replica, commands * 2)
+    calls = await start_proposals(replica, commands * 2)
     assert replica.commands_waiting == 2
     for call in calls:
         call.cancel()
@@ -228,14 +232,14 @@ async def test_an_entry_beyond_the_log_of_a_new_leader_fails_immediately() -> No
     again.
     """
     replica = leader()
-    [call] = await proposed(replica, [request()])
-    replica.placed(replica.next_entry().token, 15, 1)
-    replica.lead(Leadership(8, 2))
-    replica.applied(Entry(11, 2, EntryKind.NOOP), Applied(()))
+    [call] = await start_proposals(replica, [request()])
+    replica.on_appended(replica.next_entry().token, 15, 1)
+    replica.set_leadership(Leadership(8, 2))
+    replica.on_applied(Entry(11, 2, EntryKind.NOOP), ApplyResult(()))
     with pytest.raises(errors.NotLeaderError):
         await call
-    replica.lead(Leadership(7, 3, leading=True))
-    [again] = await proposed(replica, [request()])
+    replica.set_leadership(Leadership(7, 3, leading=True))
+    [again] = await start_proposals(replica, [request()])
     assert replica.commands_waiting == 1
     again.cancel()
 
@@ -243,14 +247,14 @@ async def test_an_entry_beyond_the_log_of_a_new_leader_fails_immediately() -> No
 async def test_each_caller_has_its_own_deadline() -> None:
     """A retry still gets the reply after the original caller has timed out."""
     replica = leader()
-    [impatient] = await proposed(replica, [request()], within_s=0.01)
-    [gone, patient] = await proposed(replica, [request(), request()])
-    gone.cancel()
+    [impatient] = await start_proposals(replica, [request()], within_s=0.01)
+    [abandoned, patient] = await start_proposals(replica, [request(), request()])
+    abandoned.cancel()
     with pytest.raises(errors.CommitUnknownError):
         await impatient
     entry = replica.next_entry()
     assert entry is not None
-    replica.placed(entry.token, 11, 1)
+    replica.on_appended(entry.token, 11, 1)
     apply(replica, 11, "reply")
     assert (await patient).reply == "reply"
 
@@ -258,7 +262,7 @@ async def test_each_caller_has_its_own_deadline() -> None:
 async def test_another_request_under_the_same_id_is_another_command() -> None:
     """A request with the same request_id but another content or account is proposed separately."""
     replica = leader()
-    calls = await proposed(replica, [request(), request(content=b"other"), request("bob")])
+    calls = await start_proposals(replica, [request(), request(content=b"other"), request("bob")])
     assert replica.commands_waiting == 3
     for call in calls:
         call.cancel()

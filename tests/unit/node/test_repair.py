@@ -26,7 +26,7 @@ from mailraft.node.engine.errors import DiskError, FileDamagedError
 from mailraft.node.engine.files import quarantine, scrub_files
 from mailraft.node.engine.store import Store
 from mailraft.node.repair import repairs as repair
-from three_nodes import SHARD, Nodes, all_up, until
+from three_nodes import SHARD, ThreeNodes, run_three_nodes, wait_until
 
 MESSAGES = 20
 FOUND_S, REPAIRED_S = 10.0, 40.0
@@ -35,101 +35,101 @@ FOUND_S, REPAIRED_S = 10.0, 40.0
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     """Treat files as complete immediately, and run repair rounds more often."""
-    monkeypatch.setattr(scrub_files.FileLook.__init__, "__kwdefaults__", {"settled_s": 0.0})
-    monkeypatch.setattr(repair, "LOOK_S", 0.2)
+    monkeypatch.setattr(scrub_files.FileCheck.__init__, "__kwdefaults__", {"settled_s": 0.0})
+    monkeypatch.setattr(repair, "POLL_INTERVAL_S", 0.2)
 
 
 @pytest.fixture
-async def nodes(tmp_path: Path) -> AsyncIterator[Nodes]:
+async def nodes(tmp_path: Path) -> AsyncIterator[ThreeNodes]:
     """Yield a running cluster of three nodes whose mail is flushed to table and blob files."""
-    async with all_up(tmp_path) as found:
-        async with found.client() as mail:
+    async with run_three_nodes(tmp_path) as cluster:
+        async with cluster.client() as mail:
             await mail.create_account("alice")
             for number in range(MESSAGES):
                 await mail.deliver(Random(number).randbytes(2_000), to=["alice"])
-        await until(found.alike)
+        await wait_until(cluster.is_converged)
         for number in (1, 2, 3):
-            for family in found.store(number)._backend._families.values():  # type: ignore[attr-defined]
+            for family in cluster.store(number)._backend._families.values():  # type: ignore[attr-defined]
                 family.flush()
-        yield found
+        yield cluster
 
 
-def flip(folder: Path, pattern: str) -> None:
+def flip(directory: Path, pattern: str) -> None:
     """Flip a bit in the middle of the largest file that matches `pattern`."""
-    path = max(folder.glob(pattern), key=lambda each: each.stat().st_size)
+    path = max(directory.glob(pattern), key=lambda each: each.stat().st_size)
     data = bytearray(path.read_bytes())
     data[len(data) // 2] ^= 1
     with path.open("r+b") as file:
         file.write(data)
 
 
-async def all_there(mail: AsyncClient, number: int) -> None:
+async def assert_all_messages(mail: AsyncClient, number: int) -> None:
     """Assert that one node serves every message with its original bytes."""
     replica = replica_id(number, 1)
-    where = Consistency.LINEARIZABLE
-    page = await mail.list_messages("alice", "INBOX", replica=replica, consistency=where)
+    consistency = Consistency.LINEARIZABLE
+    page = await mail.list_messages("alice", "INBOX", replica=replica, consistency=consistency)
     assert len(page.messages) == MESSAGES
     for message in page.messages:
-        body = await mail.fetch_body("alice", message.id, replica=replica, consistency=where)
+        body = await mail.fetch_body("alice", message.id, replica=replica, consistency=consistency)
         assert body in {Random(each).randbytes(2_000) for each in range(MESSAGES)}
 
 
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("whose", ["leader", "follower"])
-async def test_a_flipped_bit_in_a_table(nodes: Nodes, whose: str) -> None:
+async def test_a_flipped_bit_in_a_table(nodes: ThreeNodes, whose: str) -> None:
     """When the scrub finds a flipped bit in a table, the node stops serving and others lead.
 
     Its next start quarantines the store, rebuilds a new one from its peers and deletes the old one.
     """
     leader = nodes.leader
     broken = leader if whose == "leader" else next(n for n in (1, 2, 3) if n != leader)
-    node, folder = nodes.running[broken], nodes.folder(broken)
+    node, directory = nodes.running[broken], nodes.folder(broken)
     scrub = node._scrub
     await scrub.run_pass()
     assert scrub.state.errors == 0
-    flip(folder, "db/*.sst")
+    flip(directory, "db/*.sst")
     await scrub.run_pass()
     with pytest.raises(FileDamagedError, match=r"\.sst"):
         await asyncio.wait_for(node.failed, FOUND_S)
     assert all(replica.stopped for replica in node.replicas())
     await nodes.stop(broken)
-    assert ".sst" in (quarantine.marked(folder) or "")
-    await until(lambda: nodes.leader not in {0, broken})
+    assert ".sst" in (quarantine.read_damage_marker(directory) or "")
+    await wait_until(lambda: nodes.leader not in {0, broken})
 
     await nodes.start(broken)
-    assert ".sst" in (quarantine.kept(folder) or "")
+    assert ".sst" in (quarantine.read_reason(directory) or "")
     assert nodes.store(broken).load(SHARD).lost
     assert nodes.running[broken]._repairs.fetching() == [SHARD]
-    await until(lambda: quarantine.kept(folder) is None, REPAIRED_S)
+    await wait_until(lambda: quarantine.read_reason(directory) is None, REPAIRED_S)
     assert not nodes.store(broken).load(SHARD).lost
-    assert not (folder / quarantine.QUARANTINE_FOLDER).exists()
-    await until(nodes.alike)
+    assert not (directory / quarantine.QUARANTINE_DIRECTORY).exists()
+    await wait_until(nodes.is_converged)
     async with nodes.client() as mail:
-        await all_there(mail, broken)
+        await assert_all_messages(mail, broken)
 
 
 @pytest.mark.timeout(120)
-async def test_a_damaged_body_is_never_served(nodes: Nodes) -> None:
+async def test_a_damaged_body_is_never_served(nodes: ThreeNodes) -> None:
     """A body that only its own checksum shows to be damaged is not served, and triggers a
     rebuild.
     """
     broken = next(number for number in (1, 2, 3) if number != nodes.leader)
     store = nodes.store(broken)
-    key, packed = next(iter(store.bodies(SHARD)))
+    key, encoded = next(iter(store.bodies(SHARD)))
     batch = store._backend.batch()
-    batch.put(keys.BODY, key, packed[:-1] + bytes((packed[-1] ^ 1,)))
+    batch.put(keys.BODY, key, encoded[:-1] + bytes((encoded[-1] ^ 1,)))
     store._backend.write(batch)
     node = nodes.running[broken]
     assert node.body(SHARD, *keys.body_position(key)) is None
-    await until(lambda: node._repairs.figures.begun == 1, FOUND_S)
-    await until(lambda: node._repairs.figures.completed == 1, REPAIRED_S)
-    await until(nodes.alike)
+    await wait_until(lambda: node._repairs.counters.begun == 1, FOUND_S)
+    await wait_until(lambda: node._repairs.counters.completed == 1, REPAIRED_S)
+    await wait_until(nodes.is_converged)
     async with nodes.client() as mail:
-        await all_there(mail, broken)
+        await assert_all_messages(mail, broken)
 
 
 @pytest.mark.timeout(120)
-async def test_an_entry_that_is_damaged_before_it_was_applied(nodes: Nodes) -> None:
+async def test_an_entry_that_is_damaged_before_it_was_applied(nodes: ThreeNodes) -> None:
     """A damaged entry in the middle of a log rebuilds only that replica; the node keeps running."""
     broken = next(number for number in (1, 2, 3) if number != nodes.leader)
     held = nodes.store(broken).load(SHARD).last_index
@@ -137,9 +137,9 @@ async def test_an_entry_that_is_damaged_before_it_was_applied(nodes: Nodes) -> N
     async with nodes.client() as mail:
         for number in range(5):
             await mail.create_mailbox("alice", f"box {number}")
-    there = nodes.store(nodes.leader).log(SHARD).entries(held + 1, held + 5, 1 << 20)
+    entries = nodes.store(nodes.leader).log(SHARD).entries(held + 1, held + 5, 1 << 20)
     store = Store.open(nodes.folder(broken), cluster_id=nodes.map.cluster_id, node=broken)
-    store.write([AppendEntries(SHARD, tuple(there))])
+    store.write([AppendEntries(SHARD, tuple(entries))])
     batch = store._backend.batch()
     row = store._backend.get(keys.LOG, keys.log_entry(SHARD, held + 3))
     assert row is not None
@@ -149,50 +149,50 @@ async def test_an_entry_that_is_damaged_before_it_was_applied(nodes: Nodes) -> N
 
     await nodes.start(broken)
     repairs = nodes.running[broken]._repairs
-    await until(lambda: repairs.figures.completed == 1, REPAIRED_S)
+    await wait_until(lambda: repairs.counters.completed == 1, REPAIRED_S)
     assert not nodes.running[broken].failed.done()
-    await until(nodes.alike)
+    await wait_until(nodes.is_converged)
     async with nodes.client() as mail:
-        await all_there(mail, broken)
+        await assert_all_messages(mail, broken)
 
 
 @pytest.mark.timeout(120)
-async def test_check_repair(nodes: Nodes) -> None:
+async def test_check_repair(nodes: ThreeNodes) -> None:
     """`check repair` scrubs all nodes, repairs the damage and exits with 0 once all is intact."""
     broken = next(number for number in (1, 2, 3) if number != nodes.leader)
     store = nodes.store(broken)
-    key, packed = next(iter(store.bodies(SHARD)))
+    key, encoded = next(iter(store.bodies(SHARD)))
     batch = store._backend.batch()
-    batch.put(keys.BODY, key, packed[:-1] + bytes((packed[-1] ^ 1,)))
+    batch.put(keys.BODY, key, encoded[:-1] + bytes((encoded[-1] ^ 1,)))
     store._backend.write(batch)
     server = nodes.map.nodes[0].address
     arguments = ["check", "repair", "--server", server, "--insecure", "--timeout", "60"]
-    looked = await asyncio.to_thread(CliRunner().invoke, app, [*arguments, "--dry-run"])
-    assert looked.exit_code == ExitCode.OK
-    assert "n1: intact" in looked.stdout
+    dry_run = await asyncio.to_thread(CliRunner().invoke, app, [*arguments, "--dry-run"])
+    assert dry_run.exit_code == ExitCode.OK
+    assert "n1: intact" in dry_run.stdout
     ran = await asyncio.to_thread(CliRunner().invoke, app, arguments)
     assert ran.exit_code == ExitCode.OK, ran.output
     assert f"n{broken}: intact" in ran.stdout
     assert "1 errors so far, 1 found in this run" in ran.stdout
-    assert nodes.running[broken]._repairs.figures.completed == 1
+    assert nodes.running[broken]._repairs.counters.completed == 1
 
 
 @pytest.mark.timeout(120)
-async def test_nothing_is_discarded_while_too_few_peers_are_healthy(nodes: Nodes) -> None:
+async def test_nothing_is_discarded_while_too_few_peers_are_healthy(nodes: ThreeNodes) -> None:
     """A quarantined replica is left untouched until a majority of its peers can rebuild it."""
-    await until(lambda: nodes.leader != 0)
+    await wait_until(lambda: nodes.leader != 0)
     leader = nodes.leader
     broken, gone = [number for number in (1, 2, 3) if number != leader]
     await nodes.stop(gone)
     repairs = nodes.running[broken]._repairs
-    await repairs.damaged(SHARD, "for a test")
+    await repairs.on_damaged(SHARD, "for a test")
     await asyncio.sleep(3.0)
     assert repairs.waiting() == [SHARD]
-    assert repairs.figures.begun == 0
-    assert not (nodes.folder(broken) / quarantine.QUARANTINE_FOLDER).exists()
+    assert repairs.counters.begun == 0
+    assert not (nodes.folder(broken) / quarantine.QUARANTINE_DIRECTORY).exists()
     await nodes.start(gone)
-    await until(lambda: repairs.figures.completed == 1, REPAIRED_S)
-    await until(nodes.alike)
+    await wait_until(lambda: repairs.counters.completed == 1, REPAIRED_S)
+    await wait_until(nodes.is_converged)
 
 
 def test_a_failed_sync_is_never_followed_by_another_one(tmp_path: Path) -> None:

@@ -43,7 +43,7 @@ async def test_waiting_for_an_applied_entry_never_loses_a_cancellation() -> None
     replica = new_replica()
     waiter = asyncio.create_task(replica.wait_applied(deadline_s=time.monotonic() + 30.0))
     await asyncio.sleep(0)
-    replica._tell_applied()
+    replica._notify_applied()
     assert waiter.cancel()
     await asyncio.wait([waiter])
     assert waiter.cancelled()

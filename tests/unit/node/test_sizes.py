@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dict_view import DictView
 from mailraft.internal.v1 import record_pb2
-from mailraft.node.admin.sizes import ACCOUNTS_A_STEP, ShardSizes
+from mailraft.node.admin.sizes import ACCOUNTS_PER_STEP, ShardSizes
 from mailraft.node.common.interfaces import Put
 from mailraft.node.engine import keys
 
@@ -23,13 +23,13 @@ def shard(*sizes: int) -> DictView:
 
 def test_all_accounts_are_counted_in_steps() -> None:
     """A large shard takes several steps to count, and small shards share a step."""
-    shards = {0: DictView(), 1: shard(10, 20), 2: shard(*range(2 * ACCOUNTS_A_STEP)), 7: shard()}
+    shards = {0: DictView(), 1: shard(10, 20), 2: shard(*range(2 * ACCOUNTS_PER_STEP)), 7: shard()}
     sizes = ShardSizes(shards.__getitem__)
     sizes.count(shards)
-    assert (sizes.of(1), sizes.of(2)) == (32, 0)
+    assert (sizes.get_size(1), sizes.get_size(2)) == (32, 0)
     for _ in range(3):
         sizes.count(shards)
-    assert sizes.of(2) == sum(range(2 * ACCOUNTS_A_STEP)) + 2 * ACCOUNTS_A_STEP
+    assert sizes.get_size(2) == sum(range(2 * ACCOUNTS_PER_STEP)) + 2 * ACCOUNTS_PER_STEP
 
 
 def test_shards_come_and_go() -> None:
@@ -37,11 +37,11 @@ def test_shards_come_and_go() -> None:
     shards = {1: shard(10), 2: shard(20)}
     sizes = ShardSizes(shards.__getitem__)
     sizes.count(shards)
-    assert (sizes.of(1), sizes.of(2)) == (11, 21)
+    assert (sizes.get_size(1), sizes.get_size(2)) == (11, 21)
     del shards[1]
     shards[2] = shard(20, 30)
     sizes.count(shards)
     sizes.count(shards)
-    assert (sizes.of(1), sizes.of(2)) == (0, 52)
+    assert (sizes.get_size(1), sizes.get_size(2)) == (0, 52)
     sizes.count(())
-    assert sizes.of(2) == 0
+    assert sizes.get_size(2) == 0

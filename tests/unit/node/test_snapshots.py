@@ -13,36 +13,36 @@ import pytest
 from mailraft.internal.v1 import peer_service_pb2_grpc, snapshot_pb2
 from mailraft.node.common import failpoints
 from mailraft.node.consensus.compaction import CompactionLimits
-from mailraft.node.consensus.settings import Settings
+from mailraft.node.consensus.settings import RaftSettings
 from mailraft.node.engine import keys
-from mailraft.node.engine.snapshot import Pack
+from mailraft.node.engine.snapshot import SnapshotPack
 from mailraft.node.engine.store import Store
 from mailraft.node.peers import snapshot_receiver, snapshot_sender
 from mailraft.wire import errors
-from three_nodes import SHARD, Nodes, until
+from three_nodes import SHARD, ThreeNodes, wait_until
 
-SMALL = Settings(compaction=CompactionLimits(entries_max=8, follower_bytes_max=1_000))
+SMALL = RaftSettings(compaction=CompactionLimits(entries_max=8, follower_bytes_max=1_000))
 
 
 @pytest.fixture
-async def nodes(tmp_path: Path) -> AsyncIterator[Nodes]:
+async def nodes(tmp_path: Path) -> AsyncIterator[ThreeNodes]:
     """Yield a running cluster of three nodes with an elected leader."""
-    found = Nodes(tmp_path, SMALL)
+    result = ThreeNodes(tmp_path, SMALL)
     for number in (1, 2, 3):
-        await found.start(number)
-    await until(lambda: found.leader != 0)
-    yield found
+        await result.start(number)
+    await wait_until(lambda: result.leader != 0)
+    yield result
     failpoints.arm("")
-    for number in list(found.running):
-        await found.stop(number)
+    for number in list(result.running):
+        await result.stop(number)
 
 
-async def leave_behind(nodes: Nodes, *, messages: int = 40, size_bytes: int = 20_000) -> int:
+async def leave_behind(nodes: ThreeNodes, *, messages: int = 40, size_bytes: int = 20_000) -> int:
     """Stop a follower until the others have compacted past its log, and return its number."""
     async with nodes.client() as mail:
         await mail.create_account("alice")
         await mail.deliver(b"Subject: first\r\n\r\n", to=["alice"])
-        await until(nodes.alike)
+        await wait_until(nodes.is_converged)
         behind = next(number for number in nodes.running if number != nodes.leader)
         seen = nodes.applied(behind)[0]
         await nodes.stop(behind)
@@ -50,24 +50,24 @@ async def leave_behind(nodes: Nodes, *, messages: int = 40, size_bytes: int = 20
         for number in range(messages):
             body = draw.randbytes(size_bytes // 2).hex().encode()
             await mail.deliver(b"Subject: %d\r\n\r\n%s\r\n" % (number, body), to=["alice"])
-    await until(lambda: nodes.base_index(nodes.leader) > seen)
+    await wait_until(lambda: nodes.base_index(nodes.leader) > seen)
     return behind
 
 
 @pytest.mark.timeout(120)
 async def test_a_follower_below_the_log_is_caught_up(
-    nodes: Nodes, capsys: pytest.CaptureFixture[str]
+    nodes: ThreeNodes, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """A follower behind the leader's log gets a snapshot, then receives entries and serves
     reads.
     """
     behind = await leave_behind(nodes)
     await nodes.start(behind)
-    await until(nodes.alike)
-    await until(lambda: sum(metrics.sent for metrics in nodes.metrics()) == 1)
+    await wait_until(nodes.is_converged)
+    await wait_until(lambda: sum(metrics.sent for metrics in nodes.metrics()) == 1)
     async with nodes.client() as mail:
         await mail.deliver(b"Subject: last\r\n\r\n", to=["alice"])
-        await until(nodes.alike)
+        await wait_until(nodes.is_converged)
         for other in list(nodes.running):
             if other not in {behind, nodes.leader}:
                 await nodes.stop(other)
@@ -84,16 +84,16 @@ async def test_a_follower_below_the_log_is_caught_up(
 
 @pytest.mark.timeout(120)
 async def test_an_interrupted_transfer_is_resumed(
-    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+    nodes: ThreeNodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A second stream resumes the same snapshot where the first one ended."""
     behind = await leave_behind(nodes, messages=60, size_bytes=60_000)
     offers: list[int] = []
     sent: list[int] = []
-    write = snapshot_sender._Stream.write
+    write = snapshot_sender._SnapshotStream.write
 
     async def broken(
-        stream: snapshot_sender._Stream, request: snapshot_pb2.InstallSnapshotRequest
+        stream: snapshot_sender._SnapshotStream, request: snapshot_pb2.InstallSnapshotRequest
     ) -> None:
         if request.HasField("offer"):
             offers.append(request.offer.snapshot_id)
@@ -103,9 +103,9 @@ async def test_an_interrupted_transfer_is_resumed(
             sent.append(request.pack.number)
         await write(stream, request)
 
-    monkeypatch.setattr(snapshot_sender._Stream, "write", broken)
+    monkeypatch.setattr(snapshot_sender._SnapshotStream, "write", broken)
     await nodes.start(behind)
-    await until(nodes.alike)
+    await wait_until(nodes.is_converged)
     assert len(offers) == 2
     assert offers[0] == offers[1]
     assert sorted(set(sent)) == list(range(max(sent) + 1))
@@ -114,14 +114,14 @@ async def test_an_interrupted_transfer_is_resumed(
 
 @pytest.mark.timeout(120)
 async def test_a_snapshot_damaged_in_transit_is_rejected_and_resent(
-    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+    nodes: ThreeNodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A snapshot with a flipped bit is never installed, and a new snapshot replaces it."""
     behind = await leave_behind(nodes)
     take = snapshot_receiver.pack_from_wire
     damaged: list[int] = []
 
-    def flipped(sent: snapshot_pb2.SnapshotPack) -> Pack:
+    def flipped(sent: snapshot_pb2.SnapshotPack) -> SnapshotPack:
         if not damaged and sent.number == 1:
             damaged.append(1)
             sent.rows = sent.rows[:-1] + bytes((sent.rows[-1] ^ 4,))
@@ -129,14 +129,14 @@ async def test_a_snapshot_damaged_in_transit_is_rejected_and_resent(
 
     monkeypatch.setattr(snapshot_receiver, "pack_from_wire", flipped)
     await nodes.start(behind)
-    await until(nodes.alike)
+    await wait_until(nodes.is_converged)
     assert damaged
-    await until(lambda: sum(metrics.sent for metrics in nodes.metrics()) == 1)
+    await wait_until(lambda: sum(metrics.sent for metrics in nodes.metrics()) == 1)
     assert not list((nodes.folder(behind) / "incoming").glob("*"))
 
 
 @pytest.mark.timeout(120)
-async def test_a_misaddressed_offer_is_rejected(nodes: Nodes) -> None:
+async def test_a_misaddressed_offer_is_rejected(nodes: ThreeNodes) -> None:
     """An offer for another cluster, node or replica is rejected; an obsolete one completes at
     once.
     """
@@ -151,7 +151,7 @@ async def test_a_misaddressed_offer_is_rejected(nodes: Nodes) -> None:
         index=1,
     )
 
-    async def answer(**changes: object) -> snapshot_pb2.InstallSnapshotResponse:
+    async def send_offer(**changes: object) -> snapshot_pb2.InstallSnapshotResponse:
         offer = snapshot_pb2.SnapshotOffer()
         offer.CopyFrom(good)
         for name, value in changes.items():
@@ -159,12 +159,12 @@ async def test_a_misaddressed_offer_is_rejected(nodes: Nodes) -> None:
         async with grpc.aio.insecure_channel(nodes.map.nodes[follower - 1].address) as channel:
             call = peer_service_pb2_grpc.PeerServiceStub(channel).InstallSnapshot()  # type: ignore[call-arg]
             await call.write(snapshot_pb2.InstallSnapshotRequest(offer=offer))
-            found = await call.read()
+            result = await call.read()
             call.cancel()
-            assert isinstance(found, snapshot_pb2.InstallSnapshotResponse)
-            return found
+            assert isinstance(result, snapshot_pb2.InstallSnapshotResponse)
+            return result
 
-    assert (await answer()).verdict == snapshot_sender.DONE
+    assert (await send_offer()).verdict == snapshot_sender.DONE
     for wrong in (
         {"cluster_id": "another", "index": 1000},
         {"to_node": 9, "index": 1000},
@@ -172,9 +172,9 @@ async def test_a_misaddressed_offer_is_rejected(nodes: Nodes) -> None:
         {"to_replica": replica + 1, "index": 1000},
         {"group": 5, "index": 1000},
     ):
-        found = await answer(**wrong)
-        assert found.verdict == snapshot_sender.REFUSED, wrong
-        assert found.reason
+        result = await send_offer(**wrong)
+        assert result.verdict == snapshot_sender.REFUSED, wrong
+        assert result.reason
 
 
 def test_a_feed_resumes_after_the_acknowledged_packs() -> None:
@@ -183,32 +183,32 @@ def test_a_feed_resumes_after_the_acknowledged_packs() -> None:
     class Source:
         totals = None
 
-        def packs(self) -> list[Pack]:
-            return [Pack(n, 1, 1, b"x" * 10, 0) for n in range(6)]
+        def packs(self) -> list[SnapshotPack]:
+            return [SnapshotPack(n, 1, 1, b"x" * 10, 0) for n in range(6)]
 
-    feed = snapshot_sender._Feed(Source())  # type: ignore[arg-type]
+    feed = snapshot_sender._PackFeed(Source())  # type: ignore[arg-type]
     feed._packs = iter(Source().packs())
     assert [feed.take().number for _ in range(4)] == [0, 1, 2, 3]  # type: ignore[union-attr]
     assert feed.in_flight_bytes == 40
-    feed.held(2)
+    feed.acknowledge(2)
     assert feed.in_flight_bytes == 20
     feed.resume(3)
     assert feed.in_flight_bytes == 0
     assert [feed.take().number for _ in range(3)] == [3, 4, 5]  # type: ignore[union-attr]
     assert feed.take() is None
-    with pytest.raises(snapshot_sender.SnapshotRefusedError, match="no longer buffered"):
+    with pytest.raises(snapshot_sender.SnapshotRejectedError, match="no longer buffered"):
         feed.resume(1)
 
 
 @pytest.mark.timeout(120)
-async def test_a_node_with_an_empty_directory_is_rebuilt_by_its_peers(nodes: Nodes) -> None:
+async def test_a_node_with_an_empty_directory_is_rebuilt_by_its_peers(nodes: ThreeNodes) -> None:
     """A node that lost its data directory catches up from its leader, and then votes again."""
     lost = await leave_behind(nodes)
     shutil.rmtree(nodes.folder(lost))
     await nodes.start(lost)
     store = nodes.running[lost]._store
-    await until(nodes.alike)
-    await until(lambda: not store.load(SHARD).amnesic)
+    await wait_until(nodes.is_converged)
+    await wait_until(lambda: not store.load(SHARD).rejoining)
     other = next(number for number in nodes.running if number not in {lost, nodes.leader})
     await nodes.stop(other)
     async with nodes.client() as mail:
@@ -218,12 +218,12 @@ async def test_a_node_with_an_empty_directory_is_rebuilt_by_its_peers(nodes: Nod
 
 @pytest.mark.timeout(120)
 async def test_a_replica_with_a_damaged_log_is_quarantined(
-    nodes: Nodes, caplog: pytest.LogCaptureFixture
+    nodes: ThreeNodes, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A replica with a damaged log logs that and stops serving; the other two continue."""
     async with nodes.client() as mail:
         await mail.create_account("alice")
-    await until(nodes.alike)
+    await wait_until(nodes.is_converged)
     damaged = next(number for number in nodes.running if number != nodes.leader)
     await nodes.stop(damaged)
     store = Store.open(nodes.folder(damaged), cluster_id=nodes.map.cluster_id, node=damaged)

@@ -10,29 +10,29 @@ from prometheus_client import CollectorRegistry
 
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.control.topology.maps import ClusterMaps
-from mailraft.node.runtime.hosting import Hosting
+from mailraft.node.runtime.hosting import ReplicaManager
 from mailraft.node.server import NodeOptions, NodeServer
 from mailraft.v1 import cluster_pb2
 from mailraft.wire.credentials import Insecure
 
 
-def new_node(folder: Path, port: int = 0) -> NodeServer:
+def new_node(directory: Path, port: int = 0) -> NodeServer:
     """Return a node that is the only member of its cluster."""
     only = cluster_pb2.Node(id=1, name="n1", address="127.0.0.1:1", weight_milli=1000)
-    found = mapfile.make([only], 1)
-    found.cluster_id = "c1"
+    cluster_map = mapfile.make([only], 1)
+    cluster_map.cluster_id = "c1"
     options = NodeOptions(
-        data_dir=folder,
+        data_dir=directory,
         listen_address=f"127.0.0.1:{port}",
         credentials=Insecure(),
         registry=CollectorRegistry(),
     )
-    return NodeServer(options=options, maps=ClusterMaps(found, 1))
+    return NodeServer(options=options, maps=ClusterMaps(cluster_map, 1))
 
 
-async def serves(folder: Path) -> None:
+async def assert_serves(directory: Path) -> None:
     """Assert that a new node can open a data directory immediately and become the leader."""
-    node = new_node(folder)
+    node = new_node(directory)
     await node.start()
     async with asyncio.timeout(10):
         while not next(iter(node.replicas())).leadership.leading:  # noqa: ASYNC110
@@ -47,7 +47,7 @@ async def test_a_port_that_is_taken(tmp_path: Path) -> None:
         port = taken.sockets[0].getsockname()[1]
         with pytest.raises(OSError, match=str(port)):
             await new_node(tmp_path, port).start()
-    await serves(tmp_path)
+    await assert_serves(tmp_path)
 
 
 async def test_replicas_that_cannot_be_opened(
@@ -55,11 +55,11 @@ async def test_replicas_that_cannot_be_opened(
 ) -> None:
     """If opening the replicas fails, the constructor raises and closes the store."""
 
-    def broken(_: Hosting) -> None:
+    def broken(_: ReplicaManager) -> None:
         raise RuntimeError("for a test")
 
     with monkeypatch.context() as patched:
-        patched.setattr(Hosting, "start", broken)
+        patched.setattr(ReplicaManager, "start", broken)
         with pytest.raises(RuntimeError, match="for a test"):
             new_node(tmp_path)
-    await serves(tmp_path)
+    await assert_serves(tmp_path)

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from mailraft.node.common.throttle import BYTES_PER_S, LATE_MS_FREE, SHARE_MIN, Throttle
+from mailraft.node.common.throttle import BYTES_PER_S, LAG_TOLERATED_MS, SHARE_MIN, Throttle
 
 MIB = 1 << 20
 
@@ -31,10 +31,10 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     ("late_ms", "times"),
     [
         (0.0, 1.0),
-        (LATE_MS_FREE, 1.0),
-        (2 * LATE_MS_FREE, 2.0),
-        (10 * LATE_MS_FREE, 10.0),
-        (10_000 * LATE_MS_FREE, 1 / SHARE_MIN),
+        (LAG_TOLERATED_MS, 1.0),
+        (2 * LAG_TOLERATED_MS, 2.0),
+        (10 * LAG_TOLERATED_MS, 10.0),
+        (10_000 * LAG_TOLERATED_MS, 1 / SHARE_MIN),
     ],
 )
 async def test_more_lag_lowers_the_rate_down_to_a_floor(
@@ -43,27 +43,27 @@ async def test_more_lag_lowers_the_rate_down_to_a_floor(
     """Event loop lag reduces the rate of background work, but never below a minimum."""
     throttle = Throttle(lambda: late_ms, MIB)
     for _ in range(4):
-        await throttle.spent(MIB // 4)
+        await throttle.pace(MIB // 4)
     assert sum(clock) == pytest.approx(times)
 
 
 async def test_it_is_at_full_rate_again_once_the_loop_is_on_time(clock: list[float]) -> None:
     """Each step uses the current lag, so the full rate returns as soon as the lag is gone."""
-    late_ms = itertools.chain([LATE_MS_FREE * 4], itertools.repeat(0.0))
-    throttle = Throttle(lambda: next(late_ms), MIB)
+    lag_ms = itertools.chain([LAG_TOLERATED_MS * 4], itertools.repeat(0.0))
+    throttle = Throttle(lambda: next(lag_ms), MIB)
     for _ in range(3):
-        await throttle.spent(MIB)
+        await throttle.pace(MIB)
     assert clock == pytest.approx([4.0, 1.0, 1.0])
 
 
 @pytest.mark.parametrize("asked", [0, 10 * BYTES_PER_S])
 async def test_nobody_gets_more_than_the_limit_of_the_node(clock: list[float], asked: int) -> None:
     """A caller can request a lower rate than the node's limit, but not a higher one."""
-    await Throttle(lambda: 0.0, asked).spent(BYTES_PER_S)
+    await Throttle(lambda: 0.0, asked).pace(BYTES_PER_S)
     assert sum(clock) == pytest.approx(1.0)
 
 
 async def test_many_small_rows_are_paced_by_their_number(clock: list[float]) -> None:
     """Work on many small rows is limited by their number as well as by their size."""
-    await Throttle(lambda: 0.0).spent(size_bytes=10, rows=500, rows_per_s=1_000)
+    await Throttle(lambda: 0.0).pace(size_bytes=10, rows=500, rows_per_s=1_000)
     assert sum(clock) == pytest.approx(0.5)

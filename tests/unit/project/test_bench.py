@@ -13,11 +13,11 @@ from pathlib import Path
 import pytest
 from bench import __main__ as runner
 from bench import figures, harness, load, placement, scale, tradeoffs
-from bench.harness import Done, Work, percentile, run, run_units
-from bench.load import Requests, Run, read_requests
-from bench.micro.run import REGRESSED, measure, regressions
-from bench.micro.seeing import Observed
-from bench.tradeoffs import Availability, Seen
+from bench.harness import Workload, WorkloadResult, percentile, run, run_units
+from bench.load import LoadResult, RequestStats, read_requests
+from bench.micro.run import REGRESSION_FACTOR, measure, regressions
+from bench.micro.seeing import MetricsLayer
+from bench.tradeoffs import Availability, LevelResult
 
 ROOT = figures.ROOT
 
@@ -91,13 +91,13 @@ async def test_every_unit_counts_once() -> None:
         await asyncio.sleep(0.001)
         return 2
 
-    done = await run(Work(16, call), 0.05)
+    done = await run(Workload(16, call), 0.05)
     assert done.units == 2 * calls > 0
     calls = 0
-    assert await run_units(Work(16, call), 100) == 2 * calls >= 100
+    assert await run_units(Workload(16, call), 100) == 2 * calls >= 100
 
 
-def failing(every: int) -> Callable[[int], Awaitable[int]]:
+def make_failing_call(every: int) -> Callable[[int], Awaitable[int]]:
     """Return a fake call that raises OSError once in every `every` invocations."""
     calls = 0
 
@@ -114,64 +114,64 @@ def failing(every: int) -> Callable[[int], Awaitable[int]]:
 
 async def test_failed_calls_are_counted_separately() -> None:
     """Expected errors are counted as failures instead of work, and any other error ends the run."""
-    done = await run(Work(4, failing(2)), 0.3, (OSError,))
+    done = await run(Workload(4, make_failing_call(2)), 0.3, (OSError,))
     assert done.failed > 0
     assert abs(done.failed - done.units) <= 1
     with pytest.raises(ExceptionGroup):
-        await run(Work(1, failing(2)), 60.0)
+        await run(Workload(1, make_failing_call(2)), 60.0)
 
 
 async def test_retries_while_filling_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """Failed calls are retried only a limited number of times, and then the error is raised."""
     monkeypatch.setattr(harness, "FAILED_MAX", 50)
-    assert await run_units(Work(2, failing(2)), 10, (OSError,)) >= 10
+    assert await run_units(Workload(2, make_failing_call(2)), 10, (OSError,)) >= 10
     with pytest.raises(ExceptionGroup):
-        await run_units(Work(1, failing(1)), 1, (OSError,))
+        await run_units(Workload(1, make_failing_call(1)), 1, (OSError,))
 
 
 # ---- The load benchmark --------------------------------------------------------------------------
 
 
-def stats(name: str, took: dict[str, int], failed: int = 0) -> dict[str, object]:
+def build_stats(name: str, latencies: dict[str, int], failed: int = 0) -> dict[str, object]:
     """Return request statistics in Locust's JSON format, with rounded milliseconds as keys."""
     return {
         "name": name,
-        "num_requests": sum(took.values()),
+        "num_requests": sum(latencies.values()),
         "num_failures": failed,
         "max_response_time": 1_234.5,
-        "response_times": took,
+        "response_times": latencies,
     }
 
 
 @pytest.fixture
-def requests() -> list[Requests]:
+def requests() -> list[RequestStats]:
     """Return statistics of 100 deliveries (90 fast, 9 slow, 1 very slow) and 10 fetches."""
-    fetch = stats("fetch", {"5": 10})
-    deliver = stats("deliver", {"900": 1, "10.0": 90, "200": 9})
+    fetch = build_stats("fetch", {"5": 10})
+    deliver = build_stats("deliver", {"900": 1, "10.0": 90, "200": 9})
     return read_requests(json.dumps([fetch, deliver]))
 
 
-def test_load_percentiles_and_order(requests: list[Requests]) -> None:
+def test_load_percentiles_and_order(requests: list[RequestStats]) -> None:
     """Latency percentiles use the nearest rank, and the most frequent request type comes first."""
     deliver, fetch = requests
     assert (deliver.name, deliver.count, deliver.max_ms) == ("deliver", 100, 1_234.5)
     marks = [deliver.percentile_ms(share) for share in (0.5, 0.9, 0.91, 0.99, 0.999)]
     assert marks == [10, 10, 200, 200, 900]
     assert fetch.percentile_ms(0.5) == 5
-    assert Requests("none", 0, 0, 0.0, {}).percentile_ms(0.5) == 0
+    assert RequestStats("none", 0, 0, 0.0, {}).percentile_ms(0.5) == 0
 
 
-def test_total_combines_all_request_types(requests: list[Requests]) -> None:
+def test_total_combines_all_request_types(requests: list[RequestStats]) -> None:
     """The total of a run combines the counts and latencies of all request types."""
-    total = Run(requests, {}, {}, 10.0, 4, 100).total
+    total = LoadResult(requests, {}, {}, 10.0, 4, 100).total
     assert (total.count, total.failed, total.percentile_ms(0.05)) == (110, 0, 5)
 
 
-def test_successful_run_is_reported(requests: list[Requests]) -> None:
+def test_successful_run_is_reported(requests: list[RequestStats]) -> None:
     """The report of a successful run has its rate, its retries, and that no message is missing."""
-    run = Run(requests, {"client NOT_LEADER": 1_200, "user OVERLOADED": 3}, {}, 11.0, 4, 100)
+    run = LoadResult(requests, {"client NOT_LEADER": 1_200, "user OVERLOADED": 3}, {}, 11.0, 4, 100)
     text = "\n".join(load.report(run))
-    assert run.good
+    assert run.passed
     assert text.startswith("110 requests, 4 in flight: 10 per second.")
     assert "| deliver | 100 | 10 | 200 | 200 | 900 | 1,234 |" in text
     assert "each is stored once" in text
@@ -179,12 +179,12 @@ def test_successful_run_is_reported(requests: list[Requests]) -> None:
 
 
 @pytest.mark.parametrize(("failed", "found"), [(1, 100), (0, 99), (0, 101)])
-def test_failed_run_is_reported(requests: list[Requests], failed: int, found: int) -> None:
+def test_failed_run_is_reported(requests: list[RequestStats], failed: int, found: int) -> None:
     """A run fails if a request failed, or if a message was lost or duplicated."""
-    some = read_requests(json.dumps([stats("list", {"1": 5}, failed)]))
-    run = Run([*requests, *some], {}, {"list: no": failed}, 10.0, 4, found)
+    some = read_requests(json.dumps([build_stats("list", {"1": 5}, failed)]))
+    run = LoadResult([*requests, *some], {}, {"list: no": failed}, 10.0, 4, found)
     text = "\n".join(load.report(run))
-    assert not run.good
+    assert not run.passed
     assert (f"{found} ARE STORED" in text) == (found != 100)
     assert f"Failures: {failed} × list: no." in text
 
@@ -206,9 +206,14 @@ def test_scale_reports_each_setting_and_cluster() -> None:
     """The scale report has rates, latencies, CPU time, idle costs by cluster size and disk
     usage.
     """
-    done = Done(units=3_000, took_s=2.0, p50_ms=12.4, p99_ms=99.0, client_cpu_s=1.0, failed=0)
-    clusters = [scale.Cluster(10, 8, 4.6, 110.2, None), scale.Cluster(1, 8, 1.6, 114.0, 0.9)]
-    lines = list(scale.report({"much": scale.Seen(done, 1.25, done, done)}, clusters))
+    done = WorkloadResult(
+        units=3_000, took_s=2.0, p50_ms=12.4, p99_ms=99.0, client_cpu_s=1.0, failed=0
+    )
+    clusters = [
+        scale.ClusterUsage(10, 8, 4.6, 110.2, None),
+        scale.ClusterUsage(1, 8, 1.6, 114.0, 0.9),
+    ]
+    lines = list(scale.report({"much": scale.ScaleResult(done, 1.25, done, done)}, clusters))
     assert lines[2] == "| much | 1,500 | 12 | 99 | 1.2 | 1,500 | 1,500 |"
     assert lines[-4:-2] == ["| 1, 8 | 1.6 | 114 |", "| 10, 8 | 4.6 | 110 |"]
     assert "used 0.90 bytes" in lines[-1]
@@ -218,9 +223,9 @@ def test_tradeoffs_reports_each_level() -> None:
     """The tradeoffs report has the latency, median rate and availability under faults of each
     level.
     """
-    down = {"leader killed": Availability(asked=200, answered=150, silence_s=1.25)}
-    seen = Seen([0.001] * 99 + [0.1], [100.0, 400.0, 300.0], down)
-    lines = list(tradeoffs.report(dict.fromkeys((*tradeoffs.WRITES, *tradeoffs.READS), seen)))
+    down = {"leader killed": Availability(attempted=200, succeeded=150, outage_s=1.25)}
+    result = LevelResult([0.001] * 99 + [0.1], [100.0, 400.0, 300.0], down)
+    lines = list(tradeoffs.report(dict.fromkeys((*tradeoffs.WRITES, *tradeoffs.READS), result)))
     assert lines[0] == "| level | p50 ms | p99 ms | calls/s | leader killed |"
     assert lines[2] == "| ACCEPTED | 1.0 | 1.0 | 300 | 75%, 1.2 s |"
     assert len(lines) == 12
@@ -244,7 +249,7 @@ def test_placement_at_a_thousand_nodes(tmp_path: Path) -> None:
         for outcome in each.outcomes:
             assert outcome.moved <= outcome.minimum, outcome
             assert outcome.moved >= 0.9 * outcome.minimum, outcome
-            assert outcome.moved < outcome.moved_anew, outcome
+            assert outcome.moved < outcome.moved_by_ring, outcome
             assert outcome.skew < 1.11, outcome
             assert outcome.leader_skew < 1.11, outcome
     fresh, text = tmp_path / "figures.md", figures.PAGE.read_text("utf-8")
@@ -260,10 +265,10 @@ def test_placement_at_a_thousand_nodes(tmp_path: Path) -> None:
 RECORDED = {"apply": 100.0, "engine": 40.0}
 
 
-class Slowed:
+class SlowedLayer:
     """Wraps a microbenchmark so that it does its work four times but reports it once."""
 
-    def __init__(self, layer: Observed) -> None:
+    def __init__(self, layer: MetricsLayer) -> None:
         self._layer = layer
 
     async def run(self) -> int:
@@ -274,8 +279,8 @@ class Slowed:
 
 def test_slower_layer_is_reported_by_name() -> None:
     """A layer that exceeds the regression bound is reported, and one within the bound is not."""
-    assert not regressions(RECORDED, {"apply": 100.0 * REGRESSED, "engine": 1.0})
-    [line] = regressions(RECORDED, {"apply": 100.0 * REGRESSED + 1, "engine": 40.0})
+    assert not regressions(RECORDED, {"apply": 100.0 * REGRESSION_FACTOR, "engine": 1.0})
+    [line] = regressions(RECORDED, {"apply": 100.0 * REGRESSION_FACTOR + 1, "engine": 40.0})
     assert line.startswith("apply: 1.51 times")
 
 
@@ -286,6 +291,6 @@ def test_unmatched_layer_is_reported() -> None:
 
 async def test_real_slowdown_is_detected() -> None:
     """A real measurement detects a layer that does four times the work as a regression."""
-    measured = await measure({"as it is": Observed(), "slowed": Slowed(Observed())})
+    measured = await measure({"as it is": MetricsLayer(), "slowed": SlowedLayer(MetricsLayer())})
     assert regressions({"observed": measured["as it is"]}, {"observed": measured["slowed"]})
     assert not regressions({"observed": measured["slowed"]}, {"observed": measured["as it is"]})

@@ -1,20 +1,20 @@
 from __future__ import annotations
 
 from bench.compare import mails, report
-from bench.compare.results import Results, Scale, Slice
-from bench.compare.rows import OURS, PEERS, ROWS, Row, cpu_s_per_1000
-from bench.harness import Done
+from bench.compare.results import ComparisonScale, Results, TimedRun
+from bench.compare.rows import OURS, PEERS, ROWS, ComparisonRow, cpu_s_per_1000
+from bench.harness import WorkloadResult
 
-RATE = Row("rate", "some work", "messages/s", "etcd")
-LATENCY = Row("wait", "some wait", "ms", "etcd", digits=2)
-ABSOLUTE = Row("restart", "a restart", "s", digits=1)
-TAIL = Row("tail", "a kill", "s", "etcd", share=0.95, digits=2)
+RATE = ComparisonRow("rate", "some work", "messages/s", "etcd")
+LATENCY = ComparisonRow("wait", "some wait", "ms", "etcd", digits=2)
+ABSOLUTE = ComparisonRow("restart", "a restart", "s", digits=1)
+TAIL = ComparisonRow("tail", "a kill", "s", "etcd", share=0.95, digits=2)
 
 
-def a_slice(units: int = 1_000, took_s: float = 2.0, cpu_s: float = 0.5) -> Slice:
+def build_slice(units: int = 1_000, took_s: float = 2.0, cpu_s: float = 0.5) -> TimedRun:
     """Return a measurement slice with 4,000 bytes written per unit and 3 failed calls."""
-    done = Done(units, took_s, p50_ms=1.5, p99_ms=9.0, client_cpu_s=1.0, failed=3)
-    return Slice(done, cpu_s, written_bytes=4_000 * units)
+    done = WorkloadResult(units, took_s, p50_ms=1.5, p99_ms=9.0, client_cpu_s=1.0, failed=3)
+    return TimedRun(done, cpu_s, written_bytes=4_000 * units)
 
 
 def test_ratios_are_paired_by_round() -> None:
@@ -28,8 +28,8 @@ def test_ratios_are_paired_by_round() -> None:
 def test_a_tail_is_compared_by_its_percentile() -> None:
     """The p95 of twenty failovers ignores one outlier, but reflects two."""
     fine, bad = 0.5, 9.0
-    assert TAIL.told([fine] * 19 + [bad]) == fine
-    assert TAIL.told([fine] * 18 + [bad] * 2) == bad
+    assert TAIL.summarize([fine] * 19 + [bad]) == fine
+    assert TAIL.summarize([fine] * 18 + [bad] * 2) == bad
     assert TAIL.ratio([fine] * 20, [1.0] * 18 + [2.0] * 2) == 0.25
 
 
@@ -58,10 +58,10 @@ def test_report_shows_ratios() -> None:
 def test_report_is_complete() -> None:
     """The report lists the peers with their versions, the costs per unit and the failed calls."""
     results = Results(
-        Scale(),
+        ComparisonScale(),
         peers={"etcd": "etcd, 3 members (etcd Version: 9)"},
         samples={"bulk": {OURS: [500.0], "etcd": [400.0]}},
-        slices={"bulk": {OURS: [a_slice(), a_slice(took_s=4.0)]}},
+        slices={"bulk": {OURS: [build_slice(), build_slice(took_s=4.0)]}},
         failed={"failover": "RuntimeError: no leader"},
     )
     text = report.markdown(ROWS, results)
@@ -93,7 +93,9 @@ def test_page_shows_ratios_and_failures() -> None:
     failures.
     """
     samples = {"rate": {OURS: [3_000.0], "etcd": [2_000.0]}}
-    lines = list(report.section([RATE], Results(Scale(), samples=samples, failed={"tls": "late"})))
+    lines = list(
+        report.section([RATE], Results(ComparisonScale(), samples=samples, failed={"tls": "late"}))
+    )
     assert "| some work | etcd (opaque bytes) | 1.50 |" in lines
     assert "Not measured: tls: late\n" in lines
 
@@ -110,16 +112,16 @@ def test_two_trees_are_compared_round_by_round() -> None:
 
 def test_costs_are_per_unit() -> None:
     """CPU time and written bytes are reported per unit of work, whatever the size of a slice."""
-    assert cpu_s_per_1000(a_slice(units=500, cpu_s=1.0)) == 2.0
-    assert a_slice(units=7).written_per_unit == 4_000
-    assert Slice(a_slice().done, 1.0, None).written_per_unit is None
+    assert cpu_s_per_1000(build_slice(units=500, cpu_s=1.0)) == 2.0
+    assert build_slice(units=7).written_per_unit == 4_000
+    assert TimedRun(build_slice().done, 1.0, None).written_per_unit is None
 
 
 def test_failed_peer_does_not_hide_other_results() -> None:
     """A peer without results is omitted from the table, and the other results are still
     reported.
     """
-    table = report.costs_table({"fanout": {OURS: [a_slice()], "dovecot": []}})
+    table = report.costs_table({"fanout": {OURS: [build_slice()], "dovecot": []}})
     assert "mailraft" in table
     assert "Dovecot" not in table
 
@@ -128,7 +130,7 @@ def test_generated_messages_are_distinct() -> None:
     """Repeated corpus messages get distinct first lines, and are spread evenly over the
     mailboxes.
     """
-    given = mails.Mails([b"a\r\n", b"b\r\n"], mailboxes=3)
+    given = mails.MessageSource([b"a\r\n", b"b\r\n"], mailboxes=3)
     numbers, boxes, raws = zip(*(given.next() for _ in range(6)), strict=True)
     assert numbers == (0, 1, 2, 3, 4, 5)
     assert boxes == (0, 1, 2, 0, 1, 2)

@@ -12,7 +12,7 @@ from mailraft.cluster.cli import app
 from mailraft.cluster.errors import ExitCode
 from mailraft.cluster.process.settings import NodeSettings, RouterSettings
 
-COMMANDS = {path: (command, context) for path, command, context in gen_docs.commands()}
+COMMANDS = {path: (command, context) for path, command, context in gen_docs.list_commands()}
 HELP_COLUMNS = 76  # A longer example would wrap in a terminal of 80 columns.
 
 
@@ -25,7 +25,7 @@ def test_a_stale_page_is_found(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The check fails for an outdated page and prints the difference."""
-    monkeypatch.setitem(gen_docs.PAGES, "cli.md", lambda: gen_docs.cli_page() + "one more\n")
+    monkeypatch.setitem(gen_docs.PAGES, "cli.md", lambda: gen_docs.render_cli_page() + "one more\n")
     assert gen_docs.main(["--check"]) == 1
     assert "+one more" in capsys.readouterr().out
 
@@ -35,7 +35,7 @@ def test_command_has_summary_and_valid_examples(path: str) -> None:
     """Every command has a summary that fits in the command list, and examples that parse."""
     command, context = COMMANDS[path]
     assert not command.get_short_help_str(HELP_COLUMNS).endswith("..."), "shorten its first line"
-    examples = gen_docs.examples(command)
+    examples = gen_docs.list_examples(command)
     assert examples, f"add a paragraph to its docstring: {gen_docs.EXAMPLE}{path} ..."
     for example in examples:
         assert f"{gen_docs.EXAMPLE}{example}" in context.get_help(), "the example wraps: shorten it"
@@ -53,7 +53,7 @@ def test_invalid_example_is_detected() -> None:
 
 def test_every_command_and_exit_status_is_on_its_page() -> None:
     """The CLI reference lists every command of every group, and every exit status."""
-    page = gen_docs.cli_page()
+    page = gen_docs.render_cli_page()
     root: Any = typer.main.get_command(app)
     groups = [name for name, each in root.commands.items() if hasattr(each, "commands")]
     assert groups
@@ -67,7 +67,7 @@ def test_every_command_and_exit_status_is_on_its_page() -> None:
 @pytest.mark.parametrize("kind", [NodeSettings, RouterSettings])
 def test_every_setting_is_on_its_page(kind: type[NodeSettings | RouterSettings]) -> None:
     """The configuration reference has each setting's type, default, variable and description."""
-    page = gen_docs.configuration_page()
+    page = gen_docs.render_configuration_page()
     for name in kind.model_fields:
         row = rf"^\| `{name}` \| [^|]+ \| [^|]+ \| `MAILRAFT_{name.upper()}` \| \S.{{10,}} \|$"
         assert len(re.findall(row, page, re.MULTILINE)) == 1, name

@@ -16,7 +16,7 @@ from google.protobuf import message_factory
 from google.protobuf.descriptor import Descriptor
 from google.protobuf.message import DecodeError, Message
 from tests.unit.node.services.test_node import ALICE, FakeNode, item, request_id
-from tests.unit.node.test_housekeeper import keeper
+from tests.unit.node.test_housekeeper import make_housekeeper
 
 import fuzzing
 import golden_samples
@@ -26,21 +26,21 @@ from mailraft.mime import message_text
 from mailraft.node.common.interfaces import Entry, EntryKind, LogCorruptError
 from mailraft.node.engine import keys, records
 from mailraft.node.engine.errors import CorruptionError
-from mailraft.node.engine.errors import UnknownFormatError as RecordFormatError
+from mailraft.node.engine.errors import UnknownRecordFormatError as RecordFormatError
 from mailraft.node.mailstore import rules
-from mailraft.node.mailstore.accounts.account_change import prefix_of
-from mailraft.node.mailstore.errors import Refused, UnknownFormatError
-from mailraft.node.services.base import Call, Service, to_error
+from mailraft.node.mailstore.accounts.account_change import account_key_prefix
+from mailraft.node.mailstore.errors import MailstoreError, UnknownFormatError
+from mailraft.node.services.base import BoundService, HandlerCall, to_error
 from mailraft.node.services.mime import parts as mime
 from mailraft.node.services.mime.derive import DERIVED_MAX_BYTES, derive
-from mailraft.node.services.register import services_of
+from mailraft.node.services.register import create_services
 from mailraft.v1 import account_pb2, blob_pb2, delivery_pb2, search_pb2
 from mailraft.wire import bodies, errors, limits, tokens
 
-pytestmark = pytest.mark.timeout(0 if fuzzing.inputs() > fuzzing.INPUTS_DEFAULT else 120)
+pytestmark = pytest.mark.timeout(0 if fuzzing.get_input_count() > fuzzing.INPUTS_DEFAULT else 120)
 
-MAIL = fuzzing.malformed_mail()
-UPLOADS_SHARE = 20  # Only one input in this many is used, because each stores half a MiB.
+MAIL = fuzzing.load_malformed_messages()
+UPLOAD_SAMPLING = 20  # Only one input in this many is used, because each stores half a MiB.
 NFKD_MAX_CHARS = 18  # NFKD expands one character to at most this many.
 LARGE = b"Subject: large\r\n\r\n".ljust(600_000, b"x")  # This is large enough for two upload parts.
 
@@ -52,11 +52,11 @@ def test_header_and_mime_parsers() -> None:
         assert derive(raw).ByteSize() <= DERIVED_MAX_BYTES
         root = mime.parse(raw).root
         assert root.body_offset_bytes + root.body_size_bytes == len(raw)
-        text = message_text.text_of(raw)
+        text = message_text.extract_searchable_text(raw)
         assert len(text.body) <= NFKD_MAX_CHARS * len(raw)
         assert len(text.fields) <= message_text.FIELDS_MAX
 
-    assert fuzzing.run("mail", MAIL, feed) > fuzzing.inputs()
+    assert fuzzing.run("mail", MAIL, feed) > fuzzing.get_input_count()
 
 
 DECODERS: list[tuple[Callable[[bytes], object], tuple[type[Exception], ...]]] = [
@@ -65,14 +65,15 @@ DECODERS: list[tuple[Callable[[bytes], object], tuple[type[Exception], ...]]] = 
     (records.decode_hard_state, (CorruptionError,)),
     (records.decode_applied, (CorruptionError,)),
     (lambda data: records.parse_entry(1, 2, data), (LogCorruptError,)),
-    *((kind.FromString, (DecodeError,)) for kind in golden_samples.stored_types()),
+    *((kind.FromString, (DecodeError,)) for kind in golden_samples.list_stored_types()),
 ]
 
 
 def test_record_decoders() -> None:
     """A corrupt stored record either decodes or raises the documented corruption error."""
     seeds = [
-        golden_samples.sample(kind).SerializeToString() for kind in golden_samples.stored_types()
+        golden_samples.build_sample(kind).SerializeToString()
+        for kind in golden_samples.list_stored_types()
     ]
     known = (RecordFormatError,)
 
@@ -87,14 +88,16 @@ def test_record_decoders() -> None:
 def test_body_and_token_decoders() -> None:
     """Corrupt bodies raise BodyCorruptError, and invalid tokens and IDs raise their own errors."""
     raws = (b"x", b"mail " * 200, bytes(range(256)))
-    seeds = [bodies.pack(raw, dictionary) for raw in raws for dictionary in (0, 1)]
-    state = tokens.encode_state(tokens.State(1, 2, 3, 4))
-    seeds += [each.encode() for each in (state, "M1a", "B1-2", tokens.page_token(("a",), b"xyz"))]
+    seeds = [bodies.encode(raw, dictionary) for raw in raws for dictionary in (0, 1)]
+    state = tokens.encode_state(tokens.StateToken(1, 2, 3, 4))
+    seeds += [
+        each.encode() for each in (state, "M1a", "B1-2", tokens.encode_page_token(("a",), b"xyz"))
+    ]
 
     def feed(data: bytes) -> None:
         for size_bytes in (1, 1_000, 256):
             with suppress(bodies.BodyCorruptError):
-                bodies.unpack(data, size_bytes)
+                bodies.decode(data, size_bytes)
         text = data.decode("utf-8", "replace")
         for parse in (
             tokens.decode_state,
@@ -106,23 +109,27 @@ def test_body_and_token_decoders() -> None:
             with suppress(ValueError):
                 parse(text)
         with suppress(errors.BadPageTokenError):
-            tokens.open_page_token(text, ("a",))
+            tokens.decode_page_token(text, ("a",))
 
     fuzzing.run("tokens", seeds, feed)
 
 
-async def _fed(services: list[Service], node: FakeNode, name: str, request: Message) -> None:
+async def _call_handler(
+    services: list[BoundService], node: FakeNode, name: str, request: Message
+) -> None:
     """Pass a request to its handler, and assert that any failure is a deliberate API error."""
     handler = next(each.handlers[name] for each in services if name in each.handlers)
     try:
         async with asyncio.timeout(30):
-            await handler(request, Call(node, node.now_s() + 5))
-    except (errors.MailraftError, Refused) as error:
-        told = to_error(error, name)
-        assert not isinstance(told, errors.InternalError | errors.CommitUnknownError), told
+            await handler(request, HandlerCall(node, node.now_s() + 5))
+    except (errors.MailraftError, MailstoreError) as error:
+        api_error = to_error(error, name)
+        assert not isinstance(api_error, errors.InternalError | errors.CommitUnknownError), (
+            api_error
+        )
 
 
-def _requests(services: list[Service]) -> dict[str, type[Message]]:
+def _list_request_types(services: list[BoundService]) -> dict[str, type[Message]]:
     return {
         name: message_factory.GetMessageClass(method.input_type)
         for each in services
@@ -132,7 +139,7 @@ def _requests(services: list[Service]) -> dict[str, type[Message]]:
 
 
 # These are valid values by field name, with which a request refers to existing objects.
-_MEANT: dict[str, object] = {
+_VALID_VALUES: dict[str, object] = {
     "account_id": ALICE,
     "mailbox_id": "F1",
     "source_mailbox_id": "F1",
@@ -143,31 +150,33 @@ _MEANT: dict[str, object] = {
     "blob_id": "B3-0",
     "thread_ids": "T1",
     "thread_id": "T1",
-    "since_state": tokens.encode_state(tokens.State(0, 2, 1)),
+    "since_state": tokens.encode_state(tokens.StateToken(0, 2, 1)),
     "has_keyword": "$seen",
     "name": "a name",
     "paths": "name",
     "targets": None,
     "raw": MAIL[0],
 }
-_LEFT_OUT = {"read_options", "write_options", "page_token", "uid_validity", "etag", "derived"}
+_OMITTED_FIELDS = {"read_options", "write_options", "page_token", "uid_validity", "etag", "derived"}
 
 
-def _filled(kind: type[Message], *, full: bool, depth: int = 1) -> Any:
+def _build_request(kind: type[Message], *, full: bool, depth: int = 1) -> Any:
     """Return a request with all fields set if `full` is true, or else only the essential ones."""
     request: Any = kind()
     for field in kind.DESCRIPTOR.fields:
-        if field.name in _LEFT_OUT or (field.name in _MEANT and _MEANT[field.name] is None):
+        if field.name in _OMITTED_FIELDS or (
+            field.name in _VALID_VALUES and _VALID_VALUES[field.name] is None
+        ):
             continue
         value = getattr(request, field.name)
         if field.name == "request_id":
             request.request_id = request_id()
-        elif field.name in _MEANT and field.message_type is None:
-            meant: Any = _MEANT[field.name]
+        elif field.name in _VALID_VALUES and field.message_type is None:
+            valid_value: Any = _VALID_VALUES[field.name]
             if field.is_repeated:
-                value.append(meant)
+                value.append(valid_value)
             else:
-                setattr(request, field.name, meant)
+                setattr(request, field.name, valid_value)
         elif field.message_type is None:
             if full and not field.is_repeated and not isinstance(value, str | bytes):
                 setattr(request, field.name, 1)
@@ -176,7 +185,7 @@ def _filled(kind: type[Message], *, full: bool, depth: int = 1) -> Any:
             if field.message_type.GetOptions().map_entry:
                 value["k"] = "v"
                 continue
-            child = _filled(
+            child = _build_request(
                 message_factory.GetMessageClass(field.message_type), full=full, depth=depth + 1
             )
             (value.add() if field.is_repeated else value).CopyFrom(child)
@@ -192,22 +201,23 @@ def test_request_handlers() -> None:
         failed: list[object] = []
         loop.set_exception_handler(lambda _, context: failed.append(context))
         node = FakeNode()
-        services = services_of(node, node, "0", runner.run(_event()))
+        services = create_services(node, node, "0", runner.run(_create_event()))
         create = account_pb2.CreateAccountRequest(account_id=ALICE, request_id=request_id())
         append = delivery_pb2.AppendMessagesRequest(
             account_id=ALICE, request_id=request_id(), messages=[item(raw) for raw in MAIL[:3]]
         )
-        runner.run(_fed(services, node, "CreateAccount", create))
-        runner.run(_fed(services, node, "AppendMessages", append))
+        runner.run(_call_handler(services, node, "CreateAccount", create))
+        runner.run(_call_handler(services, node, "AppendMessages", append))
         view = node.shard_of(ALICE).view
         assert any(key for key in view.rows)
-        kinds = _requests(services)
+        kinds = _list_request_types(services)
         names = sorted(kinds)
-        meant = {kinds[name]: name for name in names}
-        seeds = [_filled(kinds[name], full=full) for name in names for full in (False, True)]
-        seeds += [_searching(field) for field in search_pb2.TextField.values()]
-        wires = [
-            bytes((names.index(meant[type(each)]),)) + each.SerializeToString() for each in seeds
+        names_by_type = {kinds[name]: name for name in names}
+        seeds = [_build_request(kinds[name], full=full) for name in names for full in (False, True)]
+        seeds += [_build_search(field) for field in search_pb2.TextField.values()]
+        serialized_seeds = [
+            bytes((names.index(names_by_type[type(each)]),)) + each.SerializeToString()
+            for each in seeds
         ]
 
         def feed_wire(data: bytes) -> None:
@@ -216,28 +226,28 @@ def test_request_handlers() -> None:
                     feed(kinds[names[data[0] % len(names)]].FromString(data[1:]))
 
         def feed(request: Any) -> None:
-            name = meant[type(request)]
+            name = names_by_type[type(request)]
             if request.ByteSize() % 8:  # Most requests should pass the first checks.
                 if hasattr(request, "account_id"):
                     request.account_id = ALICE
                 if hasattr(request, "request_id"):
                     request.request_id = request_id()
-            if keys.account_record(prefix_of(ALICE)) not in view.rows:
+            if keys.account_record(account_key_prefix(ALICE)) not in view.rows:
                 create.request_id, append.request_id = request_id(), request_id()
-                runner.run(_fed(services, node, "CreateAccount", create))
-                runner.run(_fed(services, node, "AppendMessages", append))
-            runner.run(_fed(services, node, name, request))
+                runner.run(_call_handler(services, node, "CreateAccount", create))
+                runner.run(_call_handler(services, node, "AppendMessages", append))
+            runner.run(_call_handler(services, node, name, request))
             assert not failed, failed
 
-        fuzzing.run("wire requests", wires, feed_wire)
+        fuzzing.run("wire requests", serialized_seeds, feed_wire)
         fuzzing.run_messages("requests", seeds, feed)
 
 
-def _searching(field: int) -> search_pb2.SearchMessagesRequest:
-    asked = search_pb2.MessageFilter(
+def _build_search(field: int) -> search_pb2.SearchMessagesRequest:
+    text_filter = search_pb2.MessageFilter(
         text=search_pb2.TextMatch(field=field, value="e")  # type: ignore[arg-type]
     )
-    return search_pb2.SearchMessagesRequest(account_id=ALICE, filter=asked)
+    return search_pb2.SearchMessagesRequest(account_id=ALICE, filter=text_filter)
 
 
 def test_upload_streams() -> None:
@@ -246,12 +256,12 @@ def test_upload_streams() -> None:
     """
     with asyncio.Runner() as runner:
         node = FakeNode()
-        services = services_of(node, node, "0", runner.run(_event()))
+        services = create_services(node, node, "0", runner.run(_create_event()))
         upload = next(
             each.handlers["UploadBlob"] for each in services if "UploadBlob" in each.handlers
         )
         create = account_pb2.CreateAccountRequest(account_id=ALICE, request_id=request_id())
-        runner.run(_fed(services, node, "CreateAccount", create))
+        runner.run(_call_handler(services, node, "CreateAccount", create))
         header = blob_pb2.UploadHeader(
             account_id=ALICE, size_bytes=len(LARGE), sha256=hashlib.sha256(LARGE).digest()
         )
@@ -269,10 +279,12 @@ def test_upload_streams() -> None:
 
             try:
                 async with asyncio.timeout(30):
-                    await upload(first, stream(), Call(node, math.inf))
-            except (errors.MailraftError, Refused) as error:
-                told = to_error(error, "UploadBlob")
-                assert not isinstance(told, errors.InternalError | errors.CommitUnknownError), told
+                    await upload(first, stream(), HandlerCall(node, math.inf))
+            except (errors.MailraftError, MailstoreError) as error:
+                api_error = to_error(error, "UploadBlob")
+                assert not isinstance(
+                    api_error, errors.InternalError | errors.CommitUnknownError
+                ), api_error
 
         def feed(request: blob_pb2.UploadBlobRequest) -> None:
             if request.WhichOneof("part") == "header":
@@ -282,21 +294,21 @@ def test_upload_streams() -> None:
                 runner.run(send(header, chunks[0], request, chunks[2]))
             # Expire the upload, or the account hits its limit.
             node.time_ms += limits.UPLOAD_WINDOW_MS
-            while runner.run(keeper(node, node.time_ms).turn()):
+            while runner.run(make_housekeeper(node, node.time_ms).run_round()):
                 pass
 
-        whole = blob_pb2.UploadBlobRequest(header=header)
-        whole.header.request_id = request_id()
-        fuzzing.run_messages("uploads", [whole, chunks[1]], feed, share=UPLOADS_SHARE)
+        header_request = blob_pb2.UploadBlobRequest(header=header)
+        header_request.header.request_id = request_id()
+        fuzzing.run_messages("uploads", [header_request, chunks[1]], feed, share=UPLOAD_SAMPLING)
         shard = node.shard_of(ALICE)
         audit(shard.view, shard.bodies)
 
 
-async def _event() -> asyncio.Event:
+async def _create_event() -> asyncio.Event:
     return asyncio.Event()
 
 
-class _Log:
+class _CommandLog:
     """Applies commands for the account ALICE to a state machine in sequence, each of them twice."""
 
     def __init__(self) -> None:
@@ -307,7 +319,7 @@ class _Log:
         self._upload_id = request_id()
 
     def has_account(self) -> bool:
-        return self._shard.view.get(keys.account_record(prefix_of(ALICE))) is not None
+        return self._shard.view.get(keys.account_record(account_key_prefix(ALICE))) is not None
 
     def apply(self, name: str, action: Any, number: int) -> None:
         self.index += 1
@@ -339,17 +351,17 @@ def test_log_commands() -> None:
 
     A command that crashed it would permanently stop every replica of the shard.
     """
-    log = _Log()
+    log = _CommandLog()
     actions = command_pb2.Command.DESCRIPTOR.oneofs_by_name["action"].fields
     kinds = {}
     for field in actions:
         assert isinstance(field.message_type, Descriptor)
         kinds[field.name] = message_factory.GetMessageClass(field.message_type)
-    meant = {kind: name for name, kind in kinds.items()}
-    seeds = _uploading()
-    for kind in meant:
+    names_by_type = {kind: name for name, kind in kinds.items()}
+    seeds = _build_upload_commands()
+    for kind in names_by_type:
         for full in (False, True):
-            seed: Any = golden_samples.sample(kind) if full else kind()
+            seed: Any = golden_samples.build_sample(kind) if full else kind()
             for precondition in ("if_in_state", "if_object"):
                 if hasattr(seed, precondition):
                     seed.ClearField(precondition)
@@ -360,29 +372,29 @@ def test_log_commands() -> None:
     def feed(action: Any) -> None:
         if not log.has_account():
             log.apply("create_account", command_pb2.CreateAccount(), 1)
-            log.apply("append", _one_message(), 1)
-        log.apply(meant[type(action)], action, action.ByteSize())
+            log.apply("append", _build_append(), 1)
+        log.apply(names_by_type[type(action)], action, action.ByteSize())
 
     fuzzing.run_messages("commands", seeds, feed)
-    assert log.index > fuzzing.inputs()
+    assert log.index > fuzzing.get_input_count()
     assert log.blob.index, "no upload was ever completed"
 
 
-def _uploading() -> list[Any]:
+def _build_upload_commands() -> list[Any]:
     """Return the commands that upload two parts and append the blob, repeated to favor that
     order.
     """
     first_bytes, last_bytes = rules.UPLOAD_PART_MIN_BYTES, 9
-    begun = command_pb2.BeginUpload(size_bytes=first_bytes + last_bytes, sha256=bytes(32))
+    begin = command_pb2.BeginUpload(size_bytes=first_bytes + last_bytes, sha256=bytes(32))
     parts = []
     for offset, size_bytes in ((0, first_bytes), (first_bytes, last_bytes)):
         body = command_pb2.NewBody(size_bytes=size_bytes, stored_bytes=9, sha256=bytes(32))
         parts.append(command_pb2.UploadPart(offset_bytes=offset, body=body))
     item = command_pb2.AppendItem(blob=record_pb2.BodyPosition())
-    return [begun, *parts, command_pb2.Append(items=[item])] * 6
+    return [begin, *parts, command_pb2.Append(items=[item])] * 6
 
 
-def _one_message() -> command_pb2.Append:
+def _build_append() -> command_pb2.Append:
     append = command_pb2.Append()
     append.items.add().body.CopyFrom(
         command_pb2.NewBody(size_bytes=1, stored_bytes=9, sha256=bytes(32))

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[3]
-SHOWS = """#!/bin/sh
+PRINT_ARGUMENTS = """#!/bin/sh
 for each in "$@" "$MAILRAFT_ROUNDTRIP_CORPUS"; do echo "$each"; done
 """
 
@@ -21,12 +21,19 @@ for each in "$@" "$MAILRAFT_ROUNDTRIP_CORPUS"; do echo "$each"; done
 def test_directory_name_with_spaces(asked: tuple[str, str], tmp_path: Path) -> None:
     """A directory name with spaces reaches the command as one argument or environment value."""
     target, variable = asked
-    folder = tmp_path / "my  old mail"
-    folder.mkdir()
+    directory = tmp_path / "my  old mail"
+    directory.mkdir()
     python = tmp_path / "python"
-    python.write_text(SHOWS)
+    python.write_text(PRINT_ARGUMENTS)
     python.chmod(0o755)
     # The option -o keeps make from rebuilding the virtual environment.
-    command = ["make", "-o", ".venv/.installed", target, f"{variable}={folder}", f"BIN={tmp_path}"]
-    told = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
-    assert str(folder) in told.stdout.splitlines()
+    command = [
+        "make",
+        "-o",
+        ".venv/.installed",
+        target,
+        f"{variable}={directory}",
+        f"BIN={tmp_path}",
+    ]
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
+    assert str(directory) in result.stdout.splitlines()

@@ -8,7 +8,7 @@ import pytest
 import typer
 
 from mailraft.cluster.cli import app
-from runbook import PAGES, steps
+from runbook import PAGES, parse_steps
 
 NAMES = sorted(each.stem for each in PAGES.glob("*.md") if each.stem != "README")
 REHEARSALS = Path(__file__).parents[2] / "system" / "runbooks"
@@ -31,7 +31,7 @@ def test_each_page_is_rehearsed_and_listed(name: str) -> None:
 @pytest.mark.parametrize("name", NAMES)
 def test_each_command_exists(name: str) -> None:
     """Every mailraft command in a runbook exists, and so do the options that it uses."""
-    for step in steps(name):
+    for step in parse_steps(name):
         words = step.command.removeprefix("until ").partition(";")[0].split()
         if words[0] != "mailraft":
             continue
@@ -39,8 +39,8 @@ def test_each_command_exists(name: str) -> None:
         while hasattr(command, "commands") and words[1:] and words[1] in command.commands:
             command, words = command.commands[words[1]], words[1:]
         # A group may run without a subcommand.
-        alone = getattr(command, "invoke_without_command", True)
-        assert not hasattr(command, "commands") or alone, step.command
+        runs_without_subcommand = getattr(command, "invoke_without_command", True)
+        assert not hasattr(command, "commands") or runs_without_subcommand, step.command
         known = {
             option
             for parameter in command.params

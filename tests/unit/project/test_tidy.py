@@ -23,15 +23,15 @@ Check = Callable[[Iterable[Module]], Iterator[str]]
 
 def check_packages(all_modules: Iterable[Module]) -> Iterator[str]:
     """Yield a complaint for each difference between pyproject.toml's packages and the real ones."""
-    return tidy.unlisted_packages(all_modules, PACKAGES)
+    return tidy.find_unlisted_packages(all_modules, PACKAGES)
 
 
 @pytest.mark.parametrize(
     "check",
     [
-        tidy.unseeded_chance,
-        tidy.banned_methods,
-        tidy.dead_modules,
+        tidy.find_unseeded_randomness,
+        tidy.find_banned_methods,
+        tidy.find_unused_modules,
         check_packages,
     ],
 )
@@ -41,7 +41,7 @@ def test_modules_follow_the_rules(check: Check) -> None:
     assert not complaints, "\n" + "\n".join(complaints)
 
 
-@pytest.mark.parametrize("check", [tidy.unfinished, tidy.own_machine])
+@pytest.mark.parametrize("check", [tidy.find_unfinished_markers, tidy.find_local_references])
 def test_text_files_follow_the_rules(check: Callable[[dict[str, str]], Iterator[str]]) -> None:
     """No tracked text file has a marker for unfinished work or a path of a developer's machine."""
     complaints = list(check(tidy.text_files()))
@@ -50,14 +50,16 @@ def test_text_files_follow_the_rules(check: Callable[[dict[str, str]], Iterator[
 
 def test_checked_packages_match_pyproject() -> None:
     """The checks cover the directories that are installed, and each has a py.typed marker."""
-    assert PYPROJECT["tool"]["setuptools"]["package-dir"] == tidy.ROOMS
+    assert PYPROJECT["tool"]["setuptools"]["package-dir"] == tidy.PACKAGES
     unmarked = [
-        folder for folder in tidy.ROOMS.values() if not (ROOT / folder / "py.typed").exists()
+        directory
+        for directory in tidy.PACKAGES.values()
+        if not (ROOT / directory / "py.typed").exists()
     ]
     assert not unmarked, f"add an empty py.typed, so that users' mypy reads our types: {unmarked}"
 
 
-def module(name: str, text: str) -> Module:
+def build_module(name: str, text: str) -> Module:
     """Return a fake module with the given name and source text."""
     return Module(name.replace(".", "/") + ".py", name, text)
 
@@ -67,12 +69,17 @@ STORE = "mailraft.node.engine.store"
 
 BAD: list[tuple[Check, str, str, str]] = [
     # Each case is (check, module name, source text, remedy that the complaint must name).
-    (tidy.unseeded_chance, PURE, "import random\nrandom.random()", "from the command"),
-    (tidy.unseeded_chance, PURE, "from random import choice\nchoice('ab')", "from the command"),
-    (tidy.unseeded_chance, PURE, "from random import Random\nRandom()", "seeded"),
-    (tidy.banned_methods, STORE, "for k, v in db.items(): ...", "check status()"),
-    (tidy.banned_methods, STORE, "snapshot().keys()", "check status()"),
-    (tidy.dead_modules, "mailraft.node.forgotten", "x = 1", "remove it"),
+    (tidy.find_unseeded_randomness, PURE, "import random\nrandom.random()", "from the command"),
+    (
+        tidy.find_unseeded_randomness,
+        PURE,
+        "from random import choice\nchoice('ab')",
+        "from the command",
+    ),
+    (tidy.find_unseeded_randomness, PURE, "from random import Random\nRandom()", "seeded"),
+    (tidy.find_banned_methods, STORE, "for k, v in db.items(): ...", "check status()"),
+    (tidy.find_banned_methods, STORE, "snapshot().keys()", "check status()"),
+    (tidy.find_unused_modules, "mailraft.node.forgotten", "x = 1", "remove it"),
     (check_packages, "mailraft.node.unlisted.module", "x = 1", "add 'mailraft.node.unlisted'"),
 ]
 
@@ -80,22 +87,22 @@ BAD: list[tuple[Check, str, str, str]] = [
 @pytest.mark.parametrize(("check", "name", "text", "instead"), BAD)
 def test_violation_is_reported(check: Check, name: str, text: str, instead: str) -> None:
     """Every rule reports the code that it forbids, together with a remedy."""
-    assert any(instead in complaint for complaint in check([module(name, text)]))
+    assert any(instead in complaint for complaint in check([build_module(name, text)]))
 
 
 GOOD: list[tuple[Check, str, str]] = [
-    (tidy.unseeded_chance, PURE, "from random import Random\nRandom(7)"),
-    (tidy.unseeded_chance, "mailraft.router.core.ring", "import random\nrandom.random()"),
-    (tidy.banned_methods, STORE, "counts.items()  # tidy: a plain dict"),
-    (tidy.banned_methods, PURE, "counts.items()"),
-    (tidy.dead_modules, "examples.demo", "x = 1"),
+    (tidy.find_unseeded_randomness, PURE, "from random import Random\nRandom(7)"),
+    (tidy.find_unseeded_randomness, "mailraft.router.core.ring", "import random\nrandom.random()"),
+    (tidy.find_banned_methods, STORE, "counts.items()  # tidy: a plain dict"),
+    (tidy.find_banned_methods, PURE, "counts.items()"),
+    (tidy.find_unused_modules, "examples.demo", "x = 1"),
 ]
 
 
 @pytest.mark.parametrize(("check", "name", "text"), GOOD)
 def test_allowed_code_is_accepted(check: Check, name: str, text: str) -> None:
     """No rule reports the alternative that it recommends."""
-    assert not list(check([module(name, text)]))
+    assert not list(check([build_module(name, text)]))
 
 
 @pytest.mark.parametrize(
@@ -113,7 +120,7 @@ def test_allowed_code_is_accepted(check: Check, name: str, text: str) -> None:
 def test_ruff_reports_violations(path: str, text: str, rule: str) -> None:
     """Ruff rejects restricted imports outside their owner, stray prints and overlong functions."""
     command = [sys.executable, "-m", "ruff", "check", "--output-format=concise"]
-    found = subprocess.run(
+    result = subprocess.run(
         [*command, "--stdin-filename", path, "-"],
         cwd=ROOT,
         input=text,
@@ -121,7 +128,7 @@ def test_ruff_reports_violations(path: str, text: str, rule: str) -> None:
         text=True,
         check=False,
     )
-    assert f" {rule} " in found.stdout
+    assert f" {rule} " in result.stdout
 
 
 def test_import_linter_reports_violations(tmp_path: Path) -> None:
@@ -136,13 +143,13 @@ def test_import_linter_reports_violations(tmp_path: Path) -> None:
         "node/mailstore/messages": "from time import monotonic as m",
         "node/mailstore/accounts": "from grpc import aio",
     }
-    rooms = [*tidy.ROOMS, *tidy.PURE, "mailraft.node.replica"]
-    for folder in (tmp_path / room.replace(".", "/") for room in rooms):
-        folder.mkdir(parents=True, exist_ok=True)
-        (folder / "__init__.py").touch()
+    packages = [*tidy.PACKAGES, *tidy.PURE, "mailraft.node.replica"]
+    for directory in (tmp_path / package.replace(".", "/") for package in packages):
+        directory.mkdir(parents=True, exist_ok=True)
+        (directory / "__init__.py").touch()
     for path, text in bad.items():
         (tmp_path / "mailraft" / f"{path}.py").write_text(text)
-    found = subprocess.run(
+    result = subprocess.run(
         [Path(sys.executable).with_name("lint-imports"), "--no-cache", "--no-logo"],
         cwd=ROOT,
         env={"PYTHONPATH": str(tmp_path)},
@@ -150,22 +157,24 @@ def test_import_linter_reports_violations(tmp_path: Path) -> None:
         text=True,
         check=False,
     )
-    missed = [path for path in bad if f"mailraft.{path.replace('/', '.')} ->" not in found.stdout]
-    assert not missed, found.stdout + found.stderr
+    missed = [path for path in bad if f"mailraft.{path.replace('/', '.')} ->" not in result.stdout]
+    assert not missed, result.stdout + result.stderr
 
 
 def test_module_used_only_by_tests_is_dead() -> None:
     """A module that only its own test imports is reported as dead code."""
-    used = module("mailraft.node.used", "x = 1")
-    user = module("examples.demo", "from mailraft.node.used import x")
-    test = module("tests.unit.test_used", "from mailraft.node import used")
-    assert not list(tidy.dead_modules([used, user, test]))
-    assert list(tidy.dead_modules([used, test]))
+    used = build_module("mailraft.node.used", "x = 1")
+    user = build_module("examples.demo", "from mailraft.node.used import x")
+    test = build_module("tests.unit.test_used", "from mailraft.node import used")
+    assert not list(tidy.find_unused_modules([used, user, test]))
+    assert list(tidy.find_unused_modules([used, test]))
 
 
 def test_listed_package_without_modules_is_reported() -> None:
     """A package that is listed in pyproject.toml but has no modules is reported."""
-    assert any("remove it" in complaint for complaint in tidy.unlisted_packages([], ["mailraft.x"]))
+    assert any(
+        "remove it" in complaint for complaint in tidy.find_unlisted_packages([], ["mailraft.x"])
+    )
 
 
 @pytest.mark.parametrize(
@@ -179,13 +188,22 @@ def test_listed_package_without_modules_is_reported() -> None:
 )
 def test_machine_specific_text_is_reported(text: str) -> None:
     """A home directory path or a package index URL is reported with its line number."""
-    (complaint,) = tidy.own_machine({"docs/x.md": f"one\n{text}\n"})
+    (complaint,) = tidy.find_local_references({"docs/x.md": f"one\n{text}\n"})
     assert complaint.startswith("docs/x.md:2:")
 
 
 def test_unfinished_work_marker_is_reported() -> None:
     """A marker for unfinished work is reported in any text file, but a variable name is not."""
-    assert len(list(tidy.unfinished({"a.proto": "// TO" + "DO: later", "b.py": "todo = []"}))) == 1
+    assert (
+        len(
+            list(
+                tidy.find_unfinished_markers(
+                    {"a.proto": "// TO" + "DO: later", "b.py": "todo = []"}
+                )
+            )
+        )
+        == 1
+    )
 
 
 def test_the_changelog_records_each_release() -> None:

@@ -15,35 +15,38 @@ NEW = f"<!-- release 0.2.0 commit: {PENDING} -->"
 def test_a_release_is_known_once_its_commit_is_entered() -> None:
     """A release whose commit is still pending is skipped, and the previous release is used."""
     changelog = f"# Changelog\n\n## [0.2.0]\n\n{NEW}\n\n## [0.1.0]\n\n{OLD}\n"
-    assert releases.releases(changelog) == [Release("0.2.0", None), Release("0.1.0", "a" * 40)]
-    assert releases.last_released(changelog) == Release("0.1.0", "a" * 40)
-    assert releases.last_released(NEW) is None
+    assert releases.parse_releases(changelog) == [
+        Release("0.2.0", None),
+        Release("0.1.0", "a" * 40),
+    ]
+    assert releases.find_last_release(changelog) == Release("0.1.0", "a" * 40)
+    assert releases.find_last_release(NEW) is None
 
 
 def test_short_hash_is_rejected() -> None:
     """A release marker without a full commit hash is an error, and is not treated as pending."""
     with pytest.raises(ValueError, match=r"0\.1\.0"):
-        releases.releases("<!-- release 0.1.0 commit: abc123 -->")
+        releases.parse_releases("<!-- release 0.1.0 commit: abc123 -->")
 
 
 def test_the_real_changelog_is_read() -> None:
     """The real CHANGELOG.md can be parsed, and its oldest release is 0.1.0."""
-    assert releases.releases(releases.CHANGELOG.read_text("utf-8"))[-1].version == "0.1.0"
+    assert releases.parse_releases(releases.CHANGELOG.read_text("utf-8"))[-1].version == "0.1.0"
 
 
 def test_lock_entries_keep_their_hashes() -> None:
     """Entries that are extracted from the lock file keep their hashes, and unknown names fail."""
     wheel = "wheel==2 \\\n    --hash=sha256:11 \\\n    --hash=sha256:22\n"
     lock = f"a==1 \\\n    --hash=sha256:00\n    # via b\n{wheel}z==3\n"
-    assert lock_entries.entries(lock, ["wheel"]) == wheel
+    assert lock_entries.select_entries(lock, ["wheel"]) == wheel
     with pytest.raises(KeyError):
-        lock_entries.entries(lock, ["setuptools"])
+        lock_entries.select_entries(lock, ["setuptools"])
 
 
 def test_the_real_lock_pins_the_build_tools() -> None:
     """The lock file pins exact versions of the build tools that `make venv` uses."""
     lock = lock_entries.LOCK.read_text("utf-8")
-    assert lock_entries.entries(lock, ["setuptools", "wheel"]).count("==") == 2
+    assert lock_entries.select_entries(lock, ["setuptools", "wheel"]).count("==") == 2
 
 
 def test_required_packages_are_selected() -> None:
@@ -69,9 +72,14 @@ test = ["us[node]", "check"]
             ("tests-only", "    # via check\n"),
         ]
     )
-    assert lock_entries.needed(lock, pyproject, ["router"]) == ["base", "deep", "low", "serve"]
-    assert "store" in lock_entries.needed(lock, pyproject, ["node"])
-    assert "via" not in lock_entries.entries(lock, ["deep", "low"])
+    assert lock_entries.find_required(lock, pyproject, ["router"]) == [
+        "base",
+        "deep",
+        "low",
+        "serve",
+    ]
+    assert "store" in lock_entries.find_required(lock, pyproject, ["node"])
+    assert "via" not in lock_entries.select_entries(lock, ["deep", "low"])
 
 
 def test_the_real_install_is_complete() -> None:
@@ -79,7 +87,7 @@ def test_the_real_install_is_complete() -> None:
     lock, pyproject = (
         path.read_text("utf-8") for path in (lock_entries.LOCK, lock_entries.PYPROJECT)
     )
-    names = lock_entries.needed(lock, pyproject, ["node", "cli"])
+    names = lock_entries.find_required(lock, pyproject, ["node", "cli"])
     assert not {"pytest", "mypy", "locust"} & set(names)
     for name in names:
         try:

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[3]
-ROOMS = ("client", "cluster", "gateway", "mime", "node", "proto", "router", "wire")
+PACKAGES = ("client", "cluster", "gateway", "mime", "node", "proto", "router", "wire")
 PROGRAM = """
 from mailraft.client import Ack, AsyncClient
 
@@ -31,26 +31,26 @@ def test_misspelled_argument_is_a_type_error(tmp_path: Path, build: str) -> None
     """
     tree, site = tmp_path / "tree", tmp_path / "site"
     skipped = shutil.ignore_patterns("__pycache__")
-    for room in ROOMS:
-        shutil.copytree(ROOT / room, tree / room, ignore=skipped)
+    for package in PACKAGES:
+        shutil.copytree(ROOT / package, tree / package, ignore=skipped)
     for file in ("pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(ROOT / file, tree)
-    make = f"from setuptools import build_meta; build_meta.{build}({str(tmp_path)!r})"
-    subprocess.run([sys.executable, "-c", make], cwd=tree, check=True, capture_output=True)
+    build_program = f"from setuptools import build_meta; build_meta.{build}({str(tmp_path)!r})"
+    subprocess.run([sys.executable, "-c", build_program], cwd=tree, check=True, capture_output=True)
     (wheel,) = tmp_path.glob("*.whl")
     with zipfile.ZipFile(wheel) as content:
         content.extractall(site)
-    folders = [site, *(Path(each.read_text("utf-8").strip()) for each in site.glob("*.pth"))]
+    directories = [site, *(Path(each.read_text("utf-8").strip()) for each in site.glob("*.pth"))]
     (tmp_path / "program.py").write_text(PROGRAM, "utf-8")
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", "mypy", "--strict", "--follow-imports=silent", "program.py"],
         cwd=tmp_path,
-        env={**os.environ, "MYPYPATH": os.pathsep.join(map(str, folders))},
+        env={**os.environ, "MYPYPATH": os.pathsep.join(map(str, directories))},
         capture_output=True,
         text=True,
         check=False,
     )
     # The other lines concern untyped packages in the directories of MYPYPATH.
-    found = [line for line in done.stdout.splitlines() if line.startswith("program.py:")]
-    (error,) = [line for line in found if "error:" in line]
+    messages = [line for line in result.stdout.splitlines() if line.startswith("program.py:")]
+    (error,) = [line for line in messages if "error:" in line]
     assert 'Unexpected keyword argument "akc" for "deliver"' in error

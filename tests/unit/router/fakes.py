@@ -13,8 +13,8 @@ from typing import Any
 import grpc
 
 from mailraft.router.aio.dispatch import Dispatcher
-from mailraft.router.core.methods import METHODS, Method, batched_method
-from mailraft.router.core.ring import slot_ranges
+from mailraft.router.core.methods import METHODS, ApiMethod, get_batched_method
+from mailraft.router.core.ring import divide_slots
 from mailraft.v1 import (
     batch_pb2,
     blob_pb2,
@@ -27,18 +27,18 @@ from mailraft.v1 import (
 )
 from mailraft.wire import credentials as wire_credentials
 from mailraft.wire import errors
-from mailraft.wire.slots import SLOTS, slot_of
+from mailraft.wire.slots import SLOTS, compute_slot
 
 INSECURE = wire_credentials.Insecure()
 Hook = Callable[[Any], Awaitable[Any]]
 
 
-def method(name: str) -> Method:
+def find_method(name: str) -> ApiMethod:
     """Return the API method with the given name."""
     return next(each for each in METHODS.values() if each.name == name)
 
 
-def delivery_to(*accounts: str, request_id: bytes | None = None) -> delivery_pb2.Delivery:
+def make_delivery(*accounts: str, request_id: bytes | None = None) -> delivery_pb2.Delivery:
     """Return a delivery of a small message. With request_id=b"", it has no request id."""
     return delivery_pb2.Delivery(
         request_id=uuid.uuid4().bytes if request_id is None else request_id,
@@ -95,7 +95,7 @@ class FakeNode:
             self._stopping = [asyncio.ensure_future(server.stop(None))]
         await asyncio.gather(*self._stopping)
 
-    def _handler(self, each: Method) -> Any:
+    def _handler(self, each: ApiMethod) -> Any:
         if each.client_streaming:
             make = (
                 grpc.stream_stream_rpc_method_handler
@@ -119,13 +119,13 @@ class FakeNode:
             response_serializer=each.response.SerializeToString,
         )
 
-    def _unary(self, each: Method) -> Any:
+    def _unary(self, each: ApiMethod) -> Any:
         async def call(request: Any, context: Any) -> Any:
-            self._note(each, context)
+            self._record_call(each, context)
             self.in_flight += 1
             self.most_in_flight = max(self.most_in_flight, self.in_flight)
             try:
-                return await self._answer(each, request)
+                return await self._respond(each, request)
             except errors.MailraftError as error:
                 await errors.abort(context, error)
             finally:
@@ -133,12 +133,12 @@ class FakeNode:
 
         return call
 
-    def _note(self, each: Method, context: Any) -> None:
+    def _record_call(self, each: ApiMethod, context: Any) -> None:
         self.calls[each.name] += 1
         self.deadlines_s.append(context.time_remaining() or 0.0)
         self.metadata.append(dict(context.invocation_metadata()))
 
-    async def _answer(self, each: Method, request: Any) -> Any:
+    async def _respond(self, each: ApiMethod, request: Any) -> Any:
         hook = self.hooks.get(each.name)
         if hook is not None:
             response = await hook(request)
@@ -163,7 +163,7 @@ class FakeNode:
         assert field is not None
         result = batch_pb2.BatchResult()
         try:
-            response = await self._answer(batched_method(field), getattr(item, field))
+            response = await self._respond(get_batched_method(field), getattr(item, field))
             getattr(result, field).CopyFrom(response)
         except errors.MailraftError as error:
             result.error.CopyFrom(error.to_status())
@@ -207,7 +207,7 @@ class FakeNode:
         )
 
     def _check_leader(self, account_id: str) -> None:
-        shard = self.cluster.shard_of(account_id)
+        shard = self.cluster.find_shard(account_id)
         leader = self.cluster.leaders.get(shard, 0)
         if leader == self.number:
             return
@@ -216,14 +216,14 @@ class FakeNode:
         detail = error_pb2.NotLeader(
             shard=shard,
             term=self.cluster.term,
-            leader_node_id=leader if self.cluster.tells_leader else 0,
-            leader_replica_id=leader << 32 | 1 if self.cluster.tells_leader else 0,
+            leader_node_id=leader if self.cluster.reveals_leader else 0,
+            leader_replica_id=leader << 32 | 1 if self.cluster.reveals_leader else 0,
         )
         raise errors.NotLeaderError(detail=detail)
 
-    def _stream(self, each: Method) -> Any:
+    def _stream(self, each: ApiMethod) -> Any:
         async def call(request: Any, context: Any) -> AsyncIterator[Any]:
-            self._note(each, context)
+            self._record_call(each, context)
             try:
                 hook = self.hooks.get(each.name)
                 responses = await hook(request) if hook else [each.response()]
@@ -245,12 +245,12 @@ class FakeNode:
         while True:
             yield cluster_pb2.WatchClusterMapResponse(map=await self.maps.get())
 
-    def tell_map(self, told: cluster_pb2.ClusterMap) -> None:
+    def publish_map(self, cluster_map: cluster_pb2.ClusterMap) -> None:
         """Send a cluster map to the client that watches the map at this node."""
-        self.maps.put_nowait(told)
+        self.maps.put_nowait(cluster_map)
 
     async def _upload(self, requests: AsyncIterator[Any], context: Any) -> Any:
-        self._note(method("UploadBlob"), context)
+        self._record_call(find_method("UploadBlob"), context)
         received = b""
         try:
             async for request in requests:
@@ -263,8 +263,8 @@ class FakeNode:
         return blob_pb2.UploadBlobResponse(blob_id="B1-0", size_bytes=len(received))
 
     async def _watch(self, requests: AsyncIterator[Any], context: Any) -> AsyncIterator[Any]:
-        self._note(method("Watch"), context)
-        respond = method("Watch").response
+        self._record_call(find_method("Watch"), context)
+        respond = find_method("Watch").response
         async for request in requests:
             response: Any = respond(account_id=request.account_id)
             response.change.subscribed = True
@@ -280,31 +280,31 @@ class FakeCluster:
         self.nodes = {number: FakeNode(self, number) for number in range(1, nodes + 1)}
         self.leaders = {shard: shard % nodes + 1 for shard in range(shards)}
         self.term = self.epoch = 1
-        self.tells_leader = True
+        self.reveals_leader = True
         self.delivered: dict[tuple[bytes, str], str] = {}
 
-    def shard_of(self, account_id: str) -> int:
+    def find_shard(self, account_id: str) -> int:
         """Return the shard of an account according to the cluster map."""
-        slot = slot_of(account_id)
-        ranges = enumerate(slot_ranges(self.shards))
+        slot = compute_slot(account_id)
+        ranges = enumerate(divide_slots(self.shards))
         return next(shard for shard, (first, last) in ranges if first <= slot <= last)
 
-    def account_in(self, shard: int, number: int = 0) -> str:
+    def find_account_in(self, shard: int, number: int = 0) -> str:
         """Return the id of the `number`-th test account that belongs to a shard."""
         names = (f"user{index}" for index in itertools.count())
-        found = (name for name in names if self.shard_of(name) == shard)
-        return next(itertools.islice(found, number, None))
+        matches = (name for name in names if self.find_shard(name) == shard)
+        return next(itertools.islice(matches, number, None))
 
-    def leader_of(self, account_id: str) -> FakeNode:
+    def find_leader(self, account_id: str) -> FakeNode:
         """Return the node that leads the shard of an account."""
-        return self.nodes[self.leaders[self.shard_of(account_id)]]
+        return self.nodes[self.leaders[self.find_shard(account_id)]]
 
     def elect(self, shard: int, number: int) -> None:
         """Make node `number` the leader of a shard in a new term."""
         self.term += 1
         self.leaders[shard] = number
 
-    def total(self, name: str) -> int:
+    def count_calls(self, name: str) -> int:
         """Return the number of calls to a method, summed over all nodes."""
         return sum(node.calls[name] for node in self.nodes.values())
 
@@ -335,7 +335,7 @@ class FakeCluster:
             slot_count=SLOTS,
             slots=[
                 cluster_pb2.SlotRange(first_slot=first, last_slot=last, shard=shard)
-                for shard, (first, last) in enumerate(slot_ranges(self.shards))
+                for shard, (first, last) in enumerate(divide_slots(self.shards))
             ],
             shards=shards,
             nodes=[
@@ -358,7 +358,7 @@ async def fake_cluster(nodes: int = 3, shards: int = 4) -> AsyncIterator[FakeClu
 
 
 @asynccontextmanager
-async def dispatching(
+async def open_dispatcher(
     cluster: FakeCluster, *, hints: bool = True, **options: Any
 ) -> AsyncIterator[Dispatcher]:
     """Yield a dispatcher that is connected to a fake cluster."""

@@ -7,7 +7,7 @@ import pytest
 from mailraft.v1 import account_pb2, batch_pb2, cluster_pb2, delivery_pb2
 from mailraft.wire import errors
 from mailraft.wire.server import accounts
-from mailraft.wire.server.accounts import Accounts
+from mailraft.wire.server.accounts import AccountScope
 
 
 @pytest.mark.parametrize(
@@ -24,37 +24,37 @@ from mailraft.wire.server.accounts import Accounts
 )
 def test_star_matches_any_text(pattern: str, matching: list[str], others: list[str]) -> None:
     """In an account pattern only `*` is special, and every pattern survives encoding as a URI."""
-    limited = accounts.of_uris([accounts.uri_of(pattern), "spiffe://other/of/nobody"])
-    assert limited == Accounts((pattern,))
-    assert [each for each in matching if each not in limited] == []
-    assert [each for each in others if each in limited] == []
+    scope = accounts.from_uris([accounts.to_uri(pattern), "spiffe://other/of/nobody"])
+    assert scope == AccountScope((pattern,))
+    assert [each for each in matching if each not in scope] == []
+    assert [each for each in others if each in scope] == []
 
 
 def test_no_patterns_allow_all_accounts() -> None:
     """A certificate without account patterns allows all accounts, even if it has other URIs."""
-    everybody = accounts.of_uris(["https://example.org/x"])
-    assert not everybody.limited
-    assert "anybody" in everybody
+    unrestricted = accounts.from_uris(["https://example.org/x"])
+    assert not unrestricted.is_limited
+    assert "anybody" in unrestricted
 
 
 @pytest.mark.parametrize("uri", ["", "a*b*", "%ff", "x" * 256, "*" * 2])
 def test_invalid_pattern_is_rejected(uri: str) -> None:
     """An invalid account pattern raises an error instead of allowing all accounts."""
     with pytest.raises(ValueError, match=r"."):
-        accounts.of_uris([accounts.URI_PREFIX + uri])
+        accounts.from_uris([accounts.URI_PREFIX + uri])
 
 
 def test_request_without_account_must_be_account_independent() -> None:
     """A limited certificate may fetch the cluster map, but may not list all accounts."""
-    limited = Accounts(("a",))
-    asked = cluster_pb2.GetClusterMapRequest()
+    scope = AccountScope(("a",))
+    request = cluster_pb2.GetClusterMapRequest()
     path = "/mailraft.v1.ClusterService/GetClusterMap"
-    assert accounts.narrowed(path, asked, limited).request is asked
+    assert accounts.filter_request(path, request, scope).request is request
     with pytest.raises(errors.AccountNotAllowedError):
-        accounts.narrowed(
+        accounts.filter_request(
             "/mailraft.v1.AccountService/ListAccounts",
             account_pb2.ListAccountsRequest(),
-            limited,
+            scope,
         )
 
 
@@ -62,10 +62,10 @@ def test_forbidden_batch_items_are_removed() -> None:
     """A batched delivery with a forbidden recipient is denied, and the original request is
     unchanged.
     """
-    limited = Accounts(("a*",))
-    two = [delivery_pb2.Recipient(account_id=each) for each in ("a1", "b1")]
+    scope = AccountScope(("a*",))
+    recipients = [delivery_pb2.Recipient(account_id=each) for each in ("a1", "b1")]
     deliver = delivery_pb2.DeliverMessagesRequest(
-        deliveries=[delivery_pb2.Delivery(recipients=two)]
+        deliveries=[delivery_pb2.Delivery(recipients=recipients)]
     )
     request = batch_pb2.ExecuteRequest(
         items=[
@@ -75,10 +75,10 @@ def test_forbidden_batch_items_are_removed() -> None:
         ]
     )
     before = request.SerializeToString()
-    left = accounts.narrowed("", request, limited)
-    assert left.refused == 1
-    assert list(left.request.items) == list(request.items)[1:]
-    answer = batch_pb2.ExecuteResponse(results=[batch_pb2.BatchResult(), batch_pb2.BatchResult()])
-    codes = [each.error.code for each in left.restored(answer).results]
+    filtered = accounts.filter_request("", request, scope)
+    assert filtered.denied_count == 1
+    assert list(filtered.request.items) == list(request.items)[1:]
+    response = batch_pb2.ExecuteResponse(results=[batch_pb2.BatchResult(), batch_pb2.BatchResult()])
+    codes = [each.error.code for each in filtered.merge_denials(response).results]
     assert codes == [errors.AccountNotAllowedError.code.value[0], 0, 0]
     assert request.SerializeToString() == before

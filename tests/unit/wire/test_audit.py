@@ -10,16 +10,16 @@ from typing import Any
 
 import pytest
 
-from mailraft.wire.server.access import Decision, Principal, Role
-from mailraft.wire.server.audit import REFUSALS_PER_S, AuditLog
+from mailraft.wire.server.access import AuditEntry, Principal, Role
+from mailraft.wire.server.audit import DENIALS_PER_S, AuditLog
 
 CALLER = Principal(Role.OPERATOR, "admin")
 METHOD = "/mailraft.v1.AdminService/MoveShard"
-ALLOWED = Decision(METHOD, CALLER, "ipv4:127.0.0.1:5000")
-REFUSED = Decision(METHOD, None, "ipv4:127.0.0.1:5000", "no certificate was shown")
+ALLOWED = AuditEntry(METHOD, CALLER, "ipv4:127.0.0.1:5000")
+DENIED = AuditEntry(METHOD, None, "ipv4:127.0.0.1:5000", "no certificate was shown")
 
 
-class Clock:
+class ManualClock:
     """A fake monotonic clock that the test advances manually."""
 
     def __init__(self) -> None:
@@ -29,7 +29,7 @@ class Clock:
         return self.now_s
 
 
-def _lines(path: Path) -> list[dict[str, Any]]:
+def _read_lines(path: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in path.read_text("utf-8").splitlines()]
 
 
@@ -37,16 +37,16 @@ def test_line_has_caller_method_and_peer(tmp_path: Path) -> None:
     """Lines are appended to a private file, with the caller, method, peer and any denial reason."""
     path = tmp_path / "audit.jsonl"
     AuditLog(path).record(ALLOWED)
-    AuditLog(path).record(REFUSED)
-    allowed, refused = _lines(path)
-    assert allowed.pop("time") <= refused.pop("time")
+    AuditLog(path).record(DENIED)
+    allowed, denied = _read_lines(path)
+    assert allowed.pop("time") <= denied.pop("time")
     assert allowed == {
         "outcome": "allowed",
         "method": METHOD[1:],
         "caller": "operator/admin",
         "peer": "ipv4:127.0.0.1:5000",
     }
-    assert refused == {
+    assert denied == {
         "outcome": "refused",
         "method": METHOD[1:],
         "caller": "",
@@ -59,8 +59,8 @@ def test_line_has_caller_method_and_peer(tmp_path: Path) -> None:
 def test_a_name_cannot_forge_a_line(tmp_path: Path) -> None:
     """A certificate name with quotes and newlines cannot inject a second line."""
     path = tmp_path / "audit.jsonl"
-    AuditLog(path).record(Decision(METHOD, Principal(Role.SERVICE, 'x"}\n{"a'), "peer", "why"))
-    (line,) = _lines(path)
+    AuditLog(path).record(AuditEntry(METHOD, Principal(Role.SERVICE, 'x"}\n{"a'), "peer", "why"))
+    (line,) = _read_lines(path)
     assert line["caller"] == 'service/x"}\n{"a'
 
 
@@ -68,24 +68,24 @@ def test_only_denials_are_rate_limited(tmp_path: Path) -> None:
     """Denials beyond the rate limit are counted in the next line, and allowed calls are all
     written.
     """
-    path, clock = tmp_path / "audit.jsonl", Clock()
+    path, clock = tmp_path / "audit.jsonl", ManualClock()
     audit = AuditLog(path, now_s=clock)
-    for _ in range(REFUSALS_PER_S + 7):
-        audit.record(REFUSED)
-    assert len(_lines(path)) == REFUSALS_PER_S
-    for _ in range(2 * REFUSALS_PER_S):
+    for _ in range(DENIALS_PER_S + 7):
+        audit.record(DENIED)
+    assert len(_read_lines(path)) == DENIALS_PER_S
+    for _ in range(2 * DENIALS_PER_S):
         audit.record(ALLOWED)
-    lines = _lines(path)
-    assert len(lines) == 3 * REFUSALS_PER_S
-    assert [each.get("left_out", 0) for each in lines[REFUSALS_PER_S:]] == [7] + [0] * 199
+    lines = _read_lines(path)
+    assert len(lines) == 3 * DENIALS_PER_S
+    assert [each.get("left_out", 0) for each in lines[DENIALS_PER_S:]] == [7] + [0] * 199
     clock.now_s += 0.5
-    for _ in range(REFUSALS_PER_S):
-        audit.record(REFUSED)
-    assert len(_lines(path)) == 3.5 * REFUSALS_PER_S
+    for _ in range(DENIALS_PER_S):
+        audit.record(DENIED)
+    assert len(_read_lines(path)) == 3.5 * DENIALS_PER_S
     clock.now_s += 3600.0  # Unused capacity does not accumulate.
-    for _ in range(2 * REFUSALS_PER_S):
-        audit.record(REFUSED)
-    assert len(_lines(path)) == 4.5 * REFUSALS_PER_S
+    for _ in range(2 * DENIALS_PER_S):
+        audit.record(DENIED)
+    assert len(_read_lines(path)) == 4.5 * DENIALS_PER_S
 
 
 def test_rotated_file_is_recreated(tmp_path: Path) -> None:
@@ -94,8 +94,8 @@ def test_rotated_file_is_recreated(tmp_path: Path) -> None:
     audit = AuditLog(path)
     audit.record(ALLOWED)
     path.rename(tmp_path / "audit.jsonl.1")
-    audit.record(REFUSED)
-    assert [each["outcome"] for each in _lines(path)] == ["refused"]
+    audit.record(DENIED)
+    assert [each["outcome"] for each in _read_lines(path)] == ["refused"]
 
 
 def test_write_error_does_not_fail_the_call(
@@ -109,7 +109,7 @@ def test_write_error_does_not_fail_the_call(
 def test_process_log_is_used_without_a_file(caplog: pytest.LogCaptureFixture) -> None:
     """Without an audit file, each entry becomes a structured line in the process log."""
     with caplog.at_level(logging.WARNING):
-        AuditLog(None).record(REFUSED)
+        AuditLog(None).record(DENIED)
     (record,) = caplog.records
     assert record.getMessage() == "audit"
     assert record.__dict__["reason"] == "no certificate was shown"

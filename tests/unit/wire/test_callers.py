@@ -7,7 +7,7 @@ import pytest
 from mailraft.wire import errors
 from mailraft.wire.server import callers
 from mailraft.wire.server.access import Principal, Role
-from mailraft.wire.server.callers import CallerLimits, Callers
+from mailraft.wire.server.callers import CallerLimiter, CallerLimits
 
 LIMITS = CallerLimits(
     calls_per_s=10, recipients_per_s=100, bytes_per_s=1_000, calls_max=3, streams_max=2
@@ -15,7 +15,7 @@ LIMITS = CallerLimits(
 ADA, BOB = Principal(Role.SERVICE, "ada"), Principal(Role.OPERATOR, "bob")
 
 
-class Clock:
+class ManualClock:
     """A fake monotonic clock that the test advances manually."""
 
     def __init__(self) -> None:
@@ -26,79 +26,79 @@ class Clock:
 
 
 @pytest.fixture
-def clock() -> Clock:
+def clock() -> ManualClock:
     """Return a fake clock that starts at an arbitrary time."""
-    return Clock()
+    return ManualClock()
 
 
 @pytest.fixture
-def all_of_them(clock: Clock) -> Callers:
+def limiter(clock: ManualClock) -> CallerLimiter:
     """Return a per-caller limiter with low limits and the fake clock."""
-    return Callers(LIMITS, now=clock)
+    return CallerLimiter(LIMITS, now=clock)
 
 
 @pytest.mark.parametrize(("what", "per_s"), [("calls", 10), ("recipients", 100), ("bytes", 1_000)])
 def test_rate_limit_allows_bursts_and_bounds_sustained_load(
-    all_of_them: Callers, clock: Clock, what: str, per_s: int
+    limiter: CallerLimiter, clock: ManualClock, what: str, per_s: int
 ) -> None:
     """A caller gets a burst of two seconds and then the configured rate, without affecting
     others.
     """
-    ada = all_of_them.share(ADA)
+    ada = limiter.get_usage(ADA)
     taken, delays_ms = 0, []
     for _ in range(6_000):
         try:
-            all_of_them.take(ada, what, per_s // 10)
-        except errors.RateLimitedError as refused:
-            delays_ms.append(refused.retry_after_ms or 0)
+            limiter.take(ada, what, per_s // 10)
+        except errors.RateLimitedError as rejection:
+            delays_ms.append(rejection.retry_after_ms or 0)
         else:
             taken += per_s // 10
         clock.now_s += 0.01
     assert min(delays_ms) >= callers.RETRY_AFTER_MIN_MS
     assert max(delays_ms) <= 2 * callers.RETRY_AFTER_MAX_MS
     assert 60 * per_s <= taken <= 62 * per_s + per_s // 10
-    all_of_them.take(all_of_them.share(BOB), what, per_s)
+    limiter.take(limiter.get_usage(BOB), what, per_s)
 
 
-def test_oversized_request_delays_the_next(all_of_them: Callers, clock: Clock) -> None:
+def test_oversized_request_delays_the_next(limiter: CallerLimiter, clock: ManualClock) -> None:
     """A request larger than the token bucket is allowed, and later requests wait for the
     deficit.
     """
-    ada = all_of_them.share(ADA)
-    all_of_them.take(ada, "bytes", 12_000)
+    ada = limiter.get_usage(ADA)
+    limiter.take(ada, "bytes", 12_000)
     with pytest.raises(errors.RateLimitedError):
-        all_of_them.take(ada, "bytes", 1)
+        limiter.take(ada, "bytes", 1)
     clock.now_s += 9.9
     with pytest.raises(errors.RateLimitedError):
-        all_of_them.take(ada, "bytes", 1)
+        limiter.take(ada, "bytes", 1)
     clock.now_s += 0.2
-    all_of_them.take(ada, "bytes", 1)
+    limiter.take(ada, "bytes", 1)
 
 
-def test_concurrency_is_limited_per_caller(all_of_them: Callers) -> None:
+def test_concurrency_is_limited_per_caller(limiter: CallerLimiter) -> None:
     """Each caller has separate limits for open calls and streams, and closing one frees its
     slot.
     """
-    ada, bob = all_of_them.share(ADA), all_of_them.share(BOB)
-    for streaming, most in ((False, 3), (True, 2)):
-        opened = [all_of_them.open(ada, streaming=streaming) for _ in range(most)]
-        with pytest.raises(errors.OverloadedError) as refused:
-            all_of_them.open(ada, streaming=streaming)
-        assert refused.value.retry_after_ms
-        all_of_them.open(bob, streaming=streaming).close()
-        for each in opened:
+    ada, bob = limiter.get_usage(ADA), limiter.get_usage(BOB)
+    for streaming, limit in ((False, 3), (True, 2)):
+        open_calls = [limiter.open(ada, streaming=streaming) for _ in range(limit)]
+        with pytest.raises(errors.OverloadedError) as rejection:
+            limiter.open(ada, streaming=streaming)
+        assert rejection.value.retry_after_ms
+        limiter.open(bob, streaming=streaming).close()
+        for each in open_calls:
             each.close()
-        all_of_them.open(ada, streaming=streaming).close()
+        limiter.open(ada, streaming=streaming).close()
 
 
 def test_request_memory_is_limited_overall_and_per_caller(
-    all_of_them: Callers, monkeypatch: pytest.MonkeyPatch
+    limiter: CallerLimiter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Request bytes in memory are limited per caller and in total, and are released on close."""
     monkeypatch.setattr(callers, "HELD_BYTES_MAX", 100)
-    monkeypatch.setattr(callers, "HELD_BYTES_OF_ONE_MAX", 60)
-    ada, bob = all_of_them.share(ADA), all_of_them.share(BOB)
-    calls = {share: all_of_them.open(share, streaming=False) for share in (ada, bob, None)}
+    monkeypatch.setattr(callers, "HELD_BYTES_PER_CALLER_MAX", 60)
+    ada, bob = limiter.get_usage(ADA), limiter.get_usage(BOB)
+    calls = {share: limiter.open(share, streaming=False) for share in (ada, bob, None)}
     calls[ada].hold(50)
     with pytest.raises(errors.OverloadedError):
         calls[ada].hold(20)
@@ -108,30 +108,30 @@ def test_request_memory_is_limited_overall_and_per_caller(
             each.hold(1)
     for each in calls.values():
         each.close()
-    assert all_of_them.held_bytes == ada.held_bytes == bob.held_bytes == 0  # type: ignore[union-attr]
+    assert limiter.held_bytes == ada.held_bytes == bob.held_bytes == 0  # type: ignore[union-attr]
 
 
-def test_nodes_and_routers_are_exempt(all_of_them: Callers) -> None:
+def test_nodes_and_routers_are_exempt(limiter: CallerLimiter) -> None:
     """Nodes, routers and callers without a certificate are exempt from the per-caller limits."""
     for caller in (Principal(Role.NODE, "node-1"), Principal(Role.ROUTER, "router"), None):
-        assert all_of_them.share(caller) is None
-    all_of_them.take(None, "calls", 1_000_000)
-    assert all_of_them.pause_s(None, 1_000_000) == 0.0
+        assert limiter.get_usage(caller) is None
+    limiter.take(None, "calls", 1_000_000)
+    assert limiter.throttle_stream(None, 1_000_000) == 0.0
 
 
-def test_idle_callers_are_evicted(all_of_them: Callers, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_idle_callers_are_evicted(limiter: CallerLimiter, monkeypatch: pytest.MonkeyPatch) -> None:
     """The table of callers evicts idle callers, but keeps those that have open calls."""
-    monkeypatch.setattr(callers, "CALLERS_KEPT", 10)
-    ada = all_of_them.share(ADA)
-    all_of_them.open(ada, streaming=False)
+    monkeypatch.setattr(callers, "TRACKED_CALLERS_MAX", 10)
+    ada = limiter.get_usage(ADA)
+    limiter.open(ada, streaming=False)
     for number in range(100):
-        all_of_them.share(Principal(Role.SERVICE, str(number)))
-        assert len(all_of_them._shares) <= 11
-    assert all_of_them.share(ADA) is ada
+        limiter.get_usage(Principal(Role.SERVICE, str(number)))
+        assert len(limiter._usage_by_caller) <= 11
+    assert limiter.get_usage(ADA) is ada
 
 
-def test_stream_is_throttled_instead_of_rejected(all_of_them: Callers) -> None:
+def test_stream_is_throttled_instead_of_rejected(limiter: CallerLimiter) -> None:
     """A stream above the byte rate pauses until the token bucket has recovered."""
-    ada = all_of_them.share(ADA)
-    assert all_of_them.pause_s(ada, 2_000) == 0.0
-    assert all_of_them.pause_s(ada, 3_000) == pytest.approx(3.0)
+    ada = limiter.get_usage(ADA)
+    assert limiter.throttle_stream(ada, 2_000) == 0.0
+    assert limiter.throttle_stream(ada, 3_000) == pytest.approx(3.0)

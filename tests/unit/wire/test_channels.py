@@ -5,24 +5,24 @@ from __future__ import annotations
 from pathlib import Path
 
 from mailraft.cluster.ops.certs import authority
-from mailraft.wire.channels import Channels
+from mailraft.wire.channels import ChannelCache
 from mailraft.wire.credentials import Credentials
 
 
 async def test_a_channel_lasts_as_long_as_its_certificate(tmp_path: Path) -> None:
     """A channel is reused while a certificate file is missing, and is replaced after a rotation."""
     authority.ensure(tmp_path, authority.names_of([]))
-    channels = Channels(Credentials(tmp_path, "client"))
-    first = channels.to("127.0.0.1:1")
-    assert channels.to("127.0.0.1:1") is first
-    assert channels.to("127.0.0.1:2") is not first
+    channels = ChannelCache(Credentials(tmp_path, "client"))
+    first = channels.get("127.0.0.1:1")
+    assert channels.get("127.0.0.1:1") is first
+    assert channels.get("127.0.0.1:2") is not first
     (tmp_path / "client.pem").rename(tmp_path / "aside")
-    assert channels.to("127.0.0.1:1") is first
+    assert channels.get("127.0.0.1:1") is first
     (tmp_path / "aside").rename(tmp_path / "client.pem")
     authority.rotate(tmp_path)
-    second = channels.to("127.0.0.1:1")
+    second = channels.get("127.0.0.1:1")
     assert second is not first
-    assert channels.to("127.0.0.1:1") is second
-    await channels.keep(["127.0.0.1:1"])
-    assert channels.to("127.0.0.1:1") is second
+    assert channels.get("127.0.0.1:1") is second
+    await channels.retain(["127.0.0.1:1"])
+    assert channels.get("127.0.0.1:1") is second
     await channels.close()

@@ -30,14 +30,14 @@ from mailraft.wire.credentials import (
 
 
 @pytest.fixture(scope="module")
-def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def certs_directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return a directory with the certificates of a one-node cluster."""
-    made = tmp_path_factory.mktemp("certs")
-    authority.ensure(made, authority.names_of([1]))
-    return made
+    directory = tmp_path_factory.mktemp("certs")
+    authority.ensure(directory, authority.names_of([1]))
+    return directory
 
 
-async def echo_server(credentials: Any) -> tuple[grpc.aio.Server, str]:
+async def start_echo_server(credentials: Any) -> tuple[grpc.aio.Server, str]:
     """Start a server with a single echo RPC, and return it with its address."""
 
     async def echo(request: bytes, _: Any) -> bytes:
@@ -51,30 +51,30 @@ async def echo_server(credentials: Any) -> tuple[grpc.aio.Server, str]:
     return server, f"127.0.0.1:{port}"
 
 
-async def test_client_with_certificate_can_connect(folder: Path) -> None:
+async def test_client_with_certificate_can_connect(certs_directory: Path) -> None:
     """A client with a certificate from the cluster's CA connects, regardless of the node's
     address.
     """
-    server, address = await echo_server(Credentials(folder, "node-1"))
-    async with open_channel(address, Credentials(folder, "client")) as channel:
+    server, address = await start_echo_server(Credentials(certs_directory, "node-1"))
+    async with open_channel(address, Credentials(certs_directory, "client")) as channel:
         assert await channel.unary_unary("/x.Y/Echo", bytes, bytes)(b"hello") == b"hello"
     await server.stop(None)
 
 
 async def test_client_without_valid_certificate_cannot_connect(
-    folder: Path, tmp_path: Path
+    certs_directory: Path, tmp_path: Path
 ) -> None:
     """A client cannot connect without a certificate, with one from another CA, or in plaintext."""
-    server, address = await echo_server(Credentials(folder, "node-1"))
+    server, address = await start_echo_server(Credentials(certs_directory, "node-1"))
     authority.ensure(tmp_path, authority.names_of([1]))
-    (tmp_path / "ca.pem").write_bytes((folder / "ca.pem").read_bytes())
-    roots = grpc.ssl_channel_credentials((folder / "ca.pem").read_bytes())
-    strangers = (
+    (tmp_path / "ca.pem").write_bytes((certs_directory / "ca.pem").read_bytes())
+    roots = grpc.ssl_channel_credentials((certs_directory / "ca.pem").read_bytes())
+    unauthorized = (
         grpc.aio.secure_channel(address, roots),
         open_channel(address, Credentials(tmp_path, "client")),
         open_channel(address, Insecure()),
     )
-    for channel in strangers:
+    for channel in unauthorized:
         async with channel:
             with pytest.raises(grpc.aio.AioRpcError) as caught:
                 await channel.unary_unary("/x.Y/Echo", bytes, bytes)(b"hello", timeout=3)
@@ -103,7 +103,7 @@ async def test_plaintext_is_rejected_elsewhere(address: str) -> None:
 
 async def test_port_in_use_is_an_error() -> None:
     """Listening on a port that is in use raises an error, instead of silently sharing the port."""
-    server, address = await echo_server(Insecure())
+    server, address = await start_echo_server(Insecure())
     second = grpc.aio.server(options=list(SERVER_OPTIONS))
     with pytest.raises(CannotListenError):
         add_port(second, address, Insecure())
@@ -131,7 +131,7 @@ time.sleep(30)
 """
 
 
-def shortened(options: Any) -> dict[str, Any]:
+def shorten_keepalive(options: Any) -> dict[str, Any]:
     """Return the keepalive options from a list of gRPC options, with short times."""
     return {
         name: SHORT_MS for name, value in options if value in {KEEPALIVE_MS, KEEPALIVE_TIMEOUT_MS}
@@ -148,7 +148,7 @@ async def test_unresponsive_host_is_detected() -> None:
         assert peer.stdout is not None
         async with asyncio.timeout(20):
             port = int(await peer.stdout.readline())
-            options = list(shortened(CHANNEL_OPTIONS).items())
+            options = list(shorten_keepalive(CHANNEL_OPTIONS).items())
             async with open_channel(f"127.0.0.1:{port}", Insecure(), options) as channel:
                 stream = channel.unary_stream("/x.Y/Say")(b"")
                 assert await stream.read() == b"one"
@@ -165,7 +165,7 @@ async def test_unresponsive_host_is_detected() -> None:
 
 def test_every_connection_has_the_same_options() -> None:
     """Clients and servers use the same keepalive options, and only one module opens channels."""
-    assert shortened(CHANNEL_OPTIONS).items() <= shortened(SERVER_OPTIONS).items()
+    assert shorten_keepalive(CHANNEL_OPTIONS).items() <= shorten_keepalive(SERVER_OPTIONS).items()
     opening = {each.path for each in tidy.modules() if "secure_channel(" in each.text}
     assert {path for path in opening if not path.startswith(("tests/", "bench/"))} == {
         "wire/credentials.py"

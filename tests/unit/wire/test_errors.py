@@ -38,24 +38,24 @@ _CODES = {
     "INTERNAL": "INTERNAL_ERROR",
 }
 TABLE = [(reason, code) for code, reasons in _CODES.items() for reason in reasons.split()]
-RETRIED = {
+RETRYABLE = {
     *_CODES["UNAVAILABLE"].split(),
     *("OVERLOADED", "RATE_LIMITED", "DISK_FULL", "REPLY_FULL", "DEADLINE_EXCEEDED"),
 }
-ODD_NAMES = {"INTERNAL_ERROR": "InternalError", "NOT_IMPLEMENTED": "UnimplementedError"}
+IRREGULAR_NAMES = {"INTERNAL_ERROR": "InternalError", "NOT_IMPLEMENTED": "UnimplementedError"}
 
 
-def classes() -> list[type[errors.MailraftError]]:
+def list_error_classes() -> list[type[errors.MailraftError]]:
     """Return every exception class that has an error reason."""
-    found = [each for each in vars(errors).values() if isinstance(each, type)]
-    return [each for each in found if issubclass(each, errors.MailraftError) and each.reason]
+    types = [each for each in vars(errors).values() if isinstance(each, type)]
+    return [each for each in types if issubclass(each, errors.MailraftError) and each.reason]
 
 
 def test_every_reason_has_one_class_and_a_line_in_the_table() -> None:
     """Every reason in error.proto has exactly one exception class and one entry in this test's
     table.
     """
-    numbers = sorted(each.reason for each in classes())
+    numbers = sorted(each.reason for each in list_error_classes())
     assert numbers == sorted(set(error_pb2.ErrorReason.values()) - {0})
     assert len(TABLE) == len(numbers)
 
@@ -67,25 +67,25 @@ def test_a_reason_has_its_class_and_code(reason: str, code: str) -> None:
     """
     error = errors.by_reason(error_pb2.ErrorReason.Value(f"ERROR_REASON_{reason}"))
     camel = "".join(word.capitalize() for word in reason.split("_")) + "Error"
-    assert type(error) is getattr(errors, ODD_NAMES.get(reason, camel))
+    assert type(error) is getattr(errors, IRREGULAR_NAMES.get(reason, camel))
     assert error.code.name == code
     assert error.name == reason
-    assert error.retryable == (reason in RETRIED)
+    assert error.retryable == (reason in RETRYABLE)
     assert error.message
 
 
-@pytest.mark.parametrize("kind", classes(), ids=lambda kind: str(kind.__name__))
+@pytest.mark.parametrize("kind", list_error_classes(), ids=lambda kind: str(kind.__name__))
 def test_error_round_trips_through_a_status(kind: type[errors.MailraftError]) -> None:
     """The reason, message, detail, metadata and retry delay survive conversion to a status and
     back.
     """
     detail = kind.detail_type() if kind.detail_type else None
     error = kind("why", detail=detail, metadata={"max": "3"}, retry_after_ms=77)
-    again = errors.from_status(error.to_status())
-    assert type(again) is kind
-    assert (again.message, again.detail) == ("why", detail)
-    assert again.metadata == {"max": "3"}
-    assert again.retry_after_ms == (77 if kind.retryable else None)
+    restored = errors.from_status(error.to_status())
+    assert type(restored) is kind
+    assert (restored.message, restored.detail) == ("why", detail)
+    assert restored.metadata == {"max": "3"}
+    assert restored.retry_after_ms == (77 if kind.retryable else None)
     trailers = dict(error.trailing_metadata())
     assert trailers.get(errors.PUSHBACK_KEY) == ("77" if kind.retryable else None)
 
@@ -100,11 +100,11 @@ def test_bad_fields_are_named() -> None:
 
 def test_metadata_fills_the_detail() -> None:
     """Metadata entries named like fields of the detail fill it, and all stay in the metadata."""
-    refused = errors.by_reason(
+    over_quota = errors.by_reason(
         error_pb2.ERROR_REASON_OVER_QUOTA, "full", {"used_bytes": 5, "max_bytes": "9", "x": 1}
     )
-    assert refused.detail == error_pb2.OverQuota(used_bytes=5, max_bytes=9)
-    assert refused.metadata["x"] == "1"
+    assert over_quota.detail == error_pb2.OverQuota(used_bytes=5, max_bytes=9)
+    assert over_quota.metadata["x"] == "1"
     limit = errors.by_reason(error_pb2.ERROR_REASON_LIMIT_REACHED, "", {"max": 3})
     assert limit.detail is None
     assert limit.metadata == {"max": "3"}
@@ -116,9 +116,9 @@ def test_unknown_reason_gets_the_class_of_its_code() -> None:
     """
     info = error_details_pb2.ErrorInfo(domain="mailraft", reason="MOON_NOT_FOUND")
     status = status_pb2.Status(code=5, message="no moon")
-    packed = any_pb2.Any()
-    packed.Pack(info)
-    status.details.append(packed)
+    any_detail = any_pb2.Any()
+    any_detail.Pack(info)
+    status.details.append(any_detail)
     error = errors.from_status(status)
     assert type(error) is errors.NotFoundError
     assert error.message == "no moon"

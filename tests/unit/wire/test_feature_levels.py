@@ -15,46 +15,46 @@ from typing import cast
 import grpc
 import pytest
 
-from mailraft.cluster.control.admin import Admin
+from mailraft.cluster.control.admin import AdminHandlers
 from mailraft.cluster.control.controller import Controller
-from mailraft.cluster.control.jobs import Jobs
+from mailraft.cluster.control.jobs import JobHandlers
 from mailraft.cluster.control.metagroup import MetaGroup
-from mailraft.cluster.control.observed import Observed
-from mailraft.cluster.control.overview import overview
+from mailraft.cluster.control.observed import ClusterObservation
+from mailraft.cluster.control.overview import build_overview
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.control.topology.maps import FILE_NAME, ClusterMaps
-from mailraft.cluster.control.upgrades import level_to_enable
+from mailraft.cluster.control.upgrades import choose_level
 from mailraft.cluster.errors import TooOldError
 from mailraft.internal.v1 import meta_pb2, peer_service_pb2_grpc, raft_pb2
-from mailraft.node.engine.errors import UnknownFormatError as UnknownFolderError
+from mailraft.node.engine.errors import UnknownRecordFormatError as UnknownFolderError
 from mailraft.node.engine.store import Store
 from mailraft.node.mailstore.errors import UnknownFormatError
-from mailraft.node.services.base import Call
+from mailraft.node.services.base import HandlerCall
 from mailraft.v1 import admin_pb2, cluster_pb2
 from mailraft.wire import errors, feature_levels
-from meta_driver import Meta, first_map, refused
-from seen_cluster import seen, silent
-from three_nodes import Nodes, until
+from meta_driver import MetaDriver, get_rejection_reason, make_initial_map
+from seen_cluster import make_observation, with_silent_node
+from three_nodes import ThreeNodes, wait_until
 
 ZONE = "mailraft.v1.Node.zone"  # These names stand in for features of a later level.
 DRAINED = "mailraft.v1.NodeState.NODE_STATE_DRAINED"
 MOVES = "mailraft.v1.Settings.concurrent_moves"
 
 
-def old_map() -> cluster_pb2.ClusterMap:
+def build_old_map() -> cluster_pb2.ClusterMap:
     """Return a cluster map as release 0.2.0 created it, without a feature level."""
-    made = first_map()
-    made.ClearField("feature_level")
-    return made
+    cluster_map = make_initial_map()
+    cluster_map.ClearField("feature_level")
+    return cluster_map
 
 
 @pytest.fixture
 def gated(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Pretend that one field, one enum value and one setting were added in feature level 2."""
     monkeypatch.setattr(feature_levels, "GATED", dict.fromkeys((ZONE, DRAINED, MOVES), 2))
-    feature_levels._may_hold.cache_clear()
+    feature_levels._may_contain_gated.cache_clear()
     yield
-    feature_levels._may_hold.cache_clear()
+    feature_levels._may_contain_gated.cache_clear()
 
 
 # ---- The level that a command needs --------------------------------------------------------------
@@ -90,11 +90,11 @@ async def test_a_node_proposes_nothing_above_the_level(tmp_path: Path) -> None:
     """A leader rejects a command above the level before logging it, and keeps serving other
     requests.
     """
-    nodes = Nodes(tmp_path)
+    nodes = ThreeNodes(tmp_path)
     nodes.map.ClearField("feature_level")
     for number in (1, 2, 3):
         await nodes.start(number)
-    await until(lambda: nodes.leader != 0)
+    await wait_until(lambda: nodes.leader != 0)
     try:
         async with nodes.client() as mail:
             await mail.create_account("alice")
@@ -115,20 +115,22 @@ async def test_a_node_proposes_nothing_above_the_level(tmp_path: Path) -> None:
 
 def test_a_level_is_enabled_once_and_never_falls() -> None:
     """Enabling a level bumps the map's epoch once, is idempotent, and cannot lower the level."""
-    meta = Meta(old_map())
+    meta = MetaDriver(build_old_map())
     assert meta.map.feature_level == 0
     epoch = meta.map.epoch
     for _ in range(2):
-        assert not refused(meta.run(enable_level=meta_pb2.EnableLevel(feature_level=2)))
+        assert not get_rejection_reason(
+            meta.run(enable_level=meta_pb2.EnableLevel(feature_level=2))
+        )
         assert (meta.map.feature_level, meta.map.epoch) == (2, epoch + 1)
     lower = meta.run(enable_level=meta_pb2.EnableLevel(feature_level=1))
-    assert refused(lower) == "FEATURE_NOT_ENABLED"
+    assert get_rejection_reason(lower) == "FEATURE_NOT_ENABLED"
     assert meta.map.feature_level == 2
 
 
 def test_replica_stops_at_an_unsupported_level() -> None:
     """A replica refuses to apply a command that enables a feature level above its own."""
-    meta = Meta(old_map())
+    meta = MetaDriver(build_old_map())
     with pytest.raises(UnknownFormatError, match="supports only up to level 4"):
         meta.run(enable_level=meta_pb2.EnableLevel(feature_level=5))
 
@@ -137,17 +139,17 @@ def test_a_new_cluster_begins_at_the_level_of_its_version() -> None:
     """A new cluster starts at this release's feature level, and a map from 0.2.0 stays at level
     1.
     """
-    assert Meta(first_map()).map.feature_level == feature_levels.LEVEL
-    assert Meta(old_map()).head.feature_level == 0
+    assert MetaDriver(make_initial_map()).map.feature_level == feature_levels.LEVEL
+    assert MetaDriver(build_old_map()).head.feature_level == 0
 
 
 def test_gated_setting_is_published_from_its_level() -> None:
     """A gated setting reaches the map only when its level is enabled, to match replicas of
     0.2.0.
     """
-    meta = Meta(old_map())
+    meta = MetaDriver(build_old_map())
     epoch = meta.map.epoch
-    assert not refused(meta.change("undelete_window_ms", undelete_window_ms=1_000))
+    assert not get_rejection_reason(meta.change("undelete_window_ms", undelete_window_ms=1_000))
     assert (meta.map.epoch, meta.map.policy.undelete_window_ms) == (epoch, 0)
     meta.run(enable_level=meta_pb2.EnableLevel(feature_level=2))
     assert (meta.map.epoch, meta.map.policy.undelete_window_ms) == (epoch + 1, 1_000)
@@ -156,64 +158,69 @@ def test_gated_setting_is_published_from_its_level() -> None:
 # ---- Conditions for raising the level ------------------------------------------------------------
 
 
-def at_level_1(*levels: int) -> Observed:
+def build_level_1_cluster(*levels: int) -> ClusterObservation:
     """Return the status of a cluster at level 1 whose nodes support the given feature levels."""
-    told = seen()
-    told.map.ClearField("feature_level")
+    cluster = make_observation()
+    cluster.map.ClearField("feature_level")
     for number, level in enumerate(levels, 1):
-        told.reports[number].feature_level = level
-        told.reports[number].version = f"0.{level + 1}.0"
-    return told
+        cluster.reports[number].feature_level = level
+        cluster.reports[number].version = f"0.{level + 1}.0"
+    return cluster
 
 
 @pytest.mark.parametrize(("asked", "levels"), [(0, (2, 2, 2)), (2, (2, 2, 2)), (2, (2, 3, 2))])
 def test_level_supported_by_all_nodes_can_be_enabled(asked: int, levels: tuple[int, ...]) -> None:
     """A level that all nodes support can be enabled, by its number or as the highest one."""
-    assert level_to_enable(at_level_1(*levels), asked) == 2
+    assert choose_level(build_level_1_cluster(*levels), asked) == 2
 
 
 @pytest.mark.parametrize("asked", [0, 2])
 def test_a_node_that_is_too_old_is_named(asked: int) -> None:
     """Finalizing fails with an error that names each node that is too old, with its release."""
-    with pytest.raises(errors.FeatureNotEnabledError, match=r"n1 \(0\.2\.0, level 1\), n3") as told:
-        level_to_enable(at_level_1(1, feature_levels.LEVEL, 1), asked)
-    assert "n2" not in told.value.message
+    with pytest.raises(
+        errors.FeatureNotEnabledError, match=r"n1 \(0\.2\.0, level 1\), n3"
+    ) as result:
+        choose_level(build_level_1_cluster(1, feature_levels.LEVEL, 1), asked)
+    assert "n2" not in result.value.message
 
 
 def test_unreachable_node_blocks_finalizing() -> None:
     """An unreachable node blocks raising the feature level, but a removed node does not."""
-    there = silent(at_level_1(2, 2, 2), 3)
+    cluster = with_silent_node(build_level_1_cluster(2, 2, 2), 3)
     with pytest.raises(errors.QuorumUnavailableError, match="n3"):
-        level_to_enable(there, 0)
-    there.map.nodes[2].state = cluster_pb2.NODE_STATE_REMOVED
-    assert level_to_enable(there, 0) == 2
+        choose_level(cluster, 0)
+    cluster.map.nodes[2].state = cluster_pb2.NODE_STATE_REMOVED
+    assert choose_level(cluster, 0) == 2
 
 
 def test_finalizing_the_current_level_succeeds() -> None:
     """Finalizing can be repeated even while a node is down, but not above this release's level."""
-    assert level_to_enable(silent(seen(), 3), feature_levels.LEVEL) == feature_levels.LEVEL
-    assert level_to_enable(seen(), 0) == feature_levels.LEVEL
+    assert (
+        choose_level(with_silent_node(make_observation(), 3), feature_levels.LEVEL)
+        == feature_levels.LEVEL
+    )
+    assert choose_level(make_observation(), 0) == feature_levels.LEVEL
     with pytest.raises(errors.FeatureNotEnabledError):
-        level_to_enable(at_level_1(5, 5, 5), 5)
+        choose_level(build_level_1_cluster(5, 5, 5), 5)
 
 
 def test_status_reports_levels_and_outdated_nodes() -> None:
     """The cluster status has each node's feature level, and an alarm for a node below the
     cluster's.
     """
-    there = seen()
-    assert overview(there).feature_level == feature_levels.LEVEL
-    there.reports[2].feature_level, there.reports[2].version = 1, "0.2.0"
-    told = overview(there)
-    assert [each.feature_level for each in told.nodes] == [
+    cluster = make_observation()
+    assert build_overview(cluster).feature_level == feature_levels.LEVEL
+    cluster.reports[2].feature_level, cluster.reports[2].version = 1, "0.2.0"
+    result = build_overview(cluster)
+    assert [each.feature_level for each in result.nodes] == [
         feature_levels.LEVEL,
         1,
         feature_levels.LEVEL,
     ]
-    assert [each.id for each in told.alarms] == ["node-too-old/2"]
+    assert [each.id for each in result.alarms] == ["node-too-old/2"]
 
 
-class _Deciding:
+class _FakeMetaGroup:
     """A fake meta group and controller whose cluster map changes after it is first read."""
 
     deadline_s = 1.0
@@ -222,12 +229,12 @@ class _Deciding:
         self.commands: list[meta_pb2.MetaCommand] = []
         self.epoch = 4
 
-    async def look(self, *, deadline_s: float) -> Observed:
-        told = at_level_1(2, 2, 2)
-        told.map.epoch, self.epoch = self.epoch, 5
-        return replace(told)
+    async def observe(self, *, deadline_s: float) -> ClusterObservation:
+        cluster = build_level_1_cluster(2, 2, 2)
+        cluster.map.epoch, self.epoch = self.epoch, 5
+        return replace(cluster)
 
-    def check_leads(self) -> None:
+    def check_leader(self) -> None:
         """Do nothing, because this fake is always the leader."""
 
     async def propose(
@@ -243,12 +250,16 @@ async def test_finalize_rechecks_after_an_epoch_change() -> None:
     """If the epoch changes while finalizing, as when a node is added, all nodes are checked
     again.
     """
-    deciding = _Deciding()
-    admin = Admin(cast(MetaGroup, deciding), cast(Controller, deciding), cast(Jobs, None))
-    told = await admin.FinalizeUpgrade(admin_pb2.FinalizeUpgradeRequest(), cast(Call, deciding))
-    assert told.feature_level == 2
-    assert [each.if_epoch for each in deciding.commands] == [4, 5]
-    assert {each.enable_level.feature_level for each in deciding.commands} == {2}
+    meta_group = _FakeMetaGroup()
+    admin = AdminHandlers(
+        cast(MetaGroup, meta_group), cast(Controller, meta_group), cast(JobHandlers, None)
+    )
+    result = await admin.FinalizeUpgrade(
+        admin_pb2.FinalizeUpgradeRequest(), cast(HandlerCall, meta_group)
+    )
+    assert result.feature_level == 2
+    assert [each.if_epoch for each in meta_group.commands] == [4, 5]
+    assert {each.enable_level.feature_level for each in meta_group.commands} == {2}
 
 
 # ---- Nodes that are too old ----------------------------------------------------------------------
@@ -277,35 +288,35 @@ def test_older_release_does_not_open_the_data_directory(
 
 async def test_node_records_the_level_in_its_data_directory(tmp_path: Path) -> None:
     """A node stores the feature level on disk, and keeps it when it restarts with an older map."""
-    nodes = Nodes(tmp_path)
+    nodes = ThreeNodes(tmp_path)
     await nodes.start(1)
-    marked = nodes.store(1).feature_level
+    recorded = nodes.store(1).feature_level
     await nodes.stop(1)
     nodes.map.ClearField("feature_level")
     await nodes.start(1)
-    gone_by = nodes.running[1].cluster.feature_level
+    effective = nodes.running[1].cluster.feature_level
     await nodes.stop(1)
-    assert (marked, gone_by) == (feature_levels.LEVEL, feature_levels.LEVEL)
+    assert (recorded, effective) == (feature_levels.LEVEL, feature_levels.LEVEL)
 
 
 def test_saved_map_is_readable_by_the_previous_release(tmp_path: Path) -> None:
     """The saved cluster map omits the feature level, since older releases reject unknown fields."""
     file = tmp_path / FILE_NAME
-    maps = ClusterMaps(first_map(), 1, file=file)
+    maps = ClusterMaps(make_initial_map(), 1, file=file)
     assert maps.feature_level == feature_levels.LEVEL
-    maps.adopted()
+    maps.mark_adopted()
     assert "feature_level" not in file.read_text("utf-8")
     again = ClusterMaps(mapfile.load(file), 1, file=file)
     assert again.feature_level == 1
-    again.remember_level(2)
+    again.restore_feature_level(2)
     assert (again.feature_level, again.current().feature_level) == (2, 2)
-    again.remember_level(1)
+    again.restore_feature_level(1)
     assert again.feature_level == 2
 
 
 def test_map_with_a_higher_level_is_rejected(tmp_path: Path) -> None:
     """A cluster map with an unsupported feature level is rejected at startup and at run time."""
-    later = first_map()
+    later = make_initial_map()
     maps = ClusterMaps(later, 1)
     newer = cluster_pb2.ClusterMap()
     newer.CopyFrom(later)
@@ -325,18 +336,18 @@ async def _exchange(address: str, hello: raft_pb2.Hello) -> dict[str, object]:
     async with grpc.aio.insecure_channel(address) as channel:
         call = peer_service_pb2_grpc.PeerServiceStub(channel).Exchange()  # type: ignore[call-arg]
         await call.write(raft_pb2.ExchangeRequest(hello=hello))
-        told = dict(await call.initial_metadata() or ())
+        metadata = dict(await call.initial_metadata() or ())
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(0.5):
                 await call  # This raises the error if the stream was rejected.
-        return told
+        return metadata
 
 
 async def test_a_node_below_the_level_gets_no_stream(tmp_path: Path) -> None:
     """A node rejects a peer below the cluster's level with a remedy, and reports its level to
     others.
     """
-    nodes = Nodes(tmp_path)
+    nodes = ThreeNodes(tmp_path)
     await nodes.start(1)
     try:
         address = nodes.map.nodes[0].address
@@ -345,10 +356,10 @@ async def test_a_node_below_the_level_gets_no_stream(tmp_path: Path) -> None:
         )
         assert feature_levels.told_in((await _exchange(address, hello)).items()) == 4  # type: ignore[arg-type]
         hello.ClearField("feature_level")
-        with pytest.raises(grpc.aio.AioRpcError) as refused_with:
+        with pytest.raises(grpc.aio.AioRpcError) as rejection:
             await _exchange(address, hello)
-        assert refused_with.value.code() == grpc.StatusCode.FAILED_PRECONDITION
-        assert "node 2 supports only 1: it needs 0.5.0" in (refused_with.value.details() or "")
+        assert rejection.value.code() == grpc.StatusCode.FAILED_PRECONDITION
+        assert "node 2 supports only 1: it needs 0.5.0" in (rejection.value.details() or "")
     finally:
         await nodes.stop(1)
 
@@ -360,23 +371,23 @@ async def test_a_node_opens_no_stream_to_one_below_the_level(
     cluster's.
     """
     monkeypatch.setattr(feature_levels, "METADATA", ())  # Release 0.2.0 reports no level.
-    nodes = Nodes(tmp_path)
+    nodes = ThreeNodes(tmp_path)
     await nodes.start(1)
     await nodes.start(2)
     try:
         streams = nodes.running[1]._streams
         assert streams is not None
         link = streams._links[2]
-        tried: list[float] = []
-        there = link._stream
+        attempts: list[float] = []
+        cluster = link._open_stream
 
-        def counted(hello: raft_pb2.Hello) -> object:
-            tried.append(time.monotonic())
-            return there(hello)
+        def count_attempt(hello: raft_pb2.Hello) -> object:
+            attempts.append(time.monotonic())
+            return cluster(hello)
 
-        monkeypatch.setattr(link, "_stream", counted)
-        await until(lambda: len(tried) >= 3)
-        assert link.too_old
+        monkeypatch.setattr(link, "_open_stream", count_attempt)
+        await wait_until(lambda: len(attempts) >= 3)
+        assert link.is_too_old
         assert not link._up
         assert nodes.leader == 0
     finally:

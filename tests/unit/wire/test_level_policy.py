@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 from mailraft.v1 import common_pb2
-from meta_driver import Meta, first_map, refused
+from meta_driver import MetaDriver, get_rejection_reason, make_initial_map
 
 
 def test_policy_change_is_published_in_the_map() -> None:
     """Changing the level policy bumps the map's epoch so that nodes fetch it; other settings do
     not.
     """
-    meta = Meta(first_map())
+    meta = MetaDriver(make_initial_map())
     policy = meta.map.policy
     assert policy.default_consistency == common_pb2.CONSISTENCY_SESSION
     assert policy.default_ack == common_pb2.ACK_LEVEL_QUORUM
@@ -40,7 +40,7 @@ def test_default_level_must_be_usable_without_parameters(
     """A level that is not allowed, or that needs a count or an age, cannot be the cluster's
     default.
     """
-    meta = Meta(first_map())
+    meta = MetaDriver(make_initial_map())
     before = meta.map
-    assert refused(meta.change(field, **{field: level})) == reason
+    assert get_rejection_reason(meta.change(field, **{field: level})) == reason
     assert meta.map == before

@@ -18,7 +18,7 @@ _VECTOR_FILE = Path(__file__).parents[2] / "data/password_hashes.txt"
 VECTORS = [each for each in _VECTOR_FILE.read_text("utf-8").splitlines() if each[0] != "#"]
 
 # These are hashes of "geheim" from `doveadm pw -s SCHEME`.
-OTHERS = [
+DOVECOT_HASHES = [
     (
         "{ARGON2ID}$argon2id$v=19$m=65536,t=3,p=1$om6CcN6D5SzJUC3F6I90uQ"
         "$/fQBuje/r9jZrMYD2GGmbPl/R4BnVLZA0K4xA4/FNu0"
@@ -38,7 +38,7 @@ OTHERS = [
 ]
 
 
-@pytest.mark.parametrize("stored", OTHERS)
+@pytest.mark.parametrize("stored", DOVECOT_HASHES)
 def test_hash_from_dovecot_is_verified(stored: str) -> None:
     """A hash that Dovecot created matches its password and no similar one."""
     assert passwords.matches(stored, "geheim")
@@ -48,7 +48,7 @@ def test_hash_from_dovecot_is_verified(stored: str) -> None:
 
 def test_crypt_needs_no_scheme() -> None:
     """A crypt(3) hash needs no {SCHEME} prefix, because its data identifies the method."""
-    bare = OTHERS[2].partition("}")[2]
+    bare = DOVECOT_HASHES[2].partition("}")[2]
     assert passwords.matches(bare, "geheim")
     assert passwords.matches("{CRYPT}" + bare, "geheim")
 
@@ -57,7 +57,7 @@ def test_a_new_hash_is_never_the_same() -> None:
     """Hashing the same password twice gives different Argon2id hashes, because of the random
     salt.
     """
-    first, second = passwords.hashed("pässword"), passwords.hashed("pässword")
+    first, second = passwords.hash_password("pässword"), passwords.hash_password("pässword")
     assert first != second
     assert first.startswith("{ARGON2ID}$argon2id$")
     assert passwords.matches(first, "pässword")
@@ -85,14 +85,14 @@ def test_a_new_hash_is_never_the_same() -> None:
 def test_invalid_or_expensive_hash_is_rejected(stored: str, cause: str) -> None:
     """An invalid hash, or one that is too expensive to verify, is rejected with the cause."""
     with pytest.raises(ValueError, match=cause):
-        passwords.check_of(stored)
+        passwords.create_checker(stored)
 
 
 @pytest.mark.parametrize("password", ["", "x" * 1_025])
 def test_password_length_is_limited(password: str) -> None:
     """An empty password, or one above 1,024 bytes, cannot be hashed."""
     with pytest.raises(ValueError, match="1 to 1024 bytes"):
-        passwords.hashed(password)
+        passwords.hash_password(password)
 
 
 @pytest.mark.parametrize("field", VECTORS, ids=lambda field: field[:20])
@@ -127,10 +127,10 @@ def test_doveadm_agrees_at_block_boundaries(scheme: str) -> None:
 
 def test_levels_of_schemes() -> None:
     """Level 3 covers exactly the forms that release 0.4.0 verifies."""
-    assert {passwords.required_level(each) for each in OTHERS} == {3}
+    assert {passwords.required_level(each) for each in DOVECOT_HASHES} == {3}
     newer = [
         "{SHA256}" + "0" * 64,
-        "{MD5-CRYPT}" + OTHERS[2].partition("}")[2],
+        "{MD5-CRYPT}" + DOVECOT_HASHES[2].partition("}")[2],
         "$6$rounds=100001$salt$" + "a" * 86,
         *(each for each in VECTORS if each.startswith(("$", "{SHA512-CRYPT.", "{MD5", "{SCRAM"))),
     ]
@@ -144,9 +144,9 @@ def test_only_a_fully_verified_password_is_rehashed() -> None:
     des = next(each for each in VECTORS if each.startswith("{DES-CRYPT}"))
     assert passwords.needs_rehash(des, "geheim")
     assert not passwords.needs_rehash(des, "8 or more")
-    assert passwords.needs_rehash(OTHERS[1], "geheim")
-    assert not passwords.needs_rehash(OTHERS[1], "x" * 72)
-    assert not passwords.needs_rehash(passwords.hashed("geheim"), "geheim")
+    assert passwords.needs_rehash(DOVECOT_HASHES[1], "geheim")
+    assert not passwords.needs_rehash(DOVECOT_HASHES[1], "x" * 72)
+    assert not passwords.needs_rehash(passwords.hash_password("geheim"), "geheim")
 
 
 def test_a_host_without_libxcrypt(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -155,4 +155,4 @@ def test_a_host_without_libxcrypt(monkeypatch: pytest.MonkeyPatch) -> None:
     for stored in (each for each in VECTORS if each.startswith("{SHA") and "-CRYPT" in each):
         assert passwords.matches(stored, "geheim")
     with pytest.raises(ValueError, match="libxcrypt"):
-        passwords.check_of(next(each for each in VECTORS if each.startswith("$y$")))
+        passwords.create_checker(next(each for each in VECTORS if each.startswith("$y$")))

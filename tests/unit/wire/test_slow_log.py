@@ -22,86 +22,90 @@ from mailraft.v1 import delivery_pb2
 from mailraft.wire.server import observed, slow_log
 from mailraft.wire.server.observed import ServedCall
 from mailraft.wire.server.slow_log import LINES_PER_S_MAX, SlowLog
-from three_nodes import Nodes, until
+from three_nodes import ThreeNodes, wait_until
 
 SLOW_S = 0.8  # A disk counts as hung after 1 s, and a busy machine adds less than the rest.
 THRESHOLD_MS = 150
 
 
 @pytest.fixture
-async def nodes(tmp_path: Path) -> AsyncIterator[Nodes]:
+async def nodes(tmp_path: Path) -> AsyncIterator[ThreeNodes]:
     """Start three nodes with a leader and a slow-call threshold of THRESHOLD_MS."""
-    found = Nodes(tmp_path, slow_call_ms=THRESHOLD_MS)
+    cluster = ThreeNodes(tmp_path, slow_call_ms=THRESHOLD_MS)
     for number in (1, 2, 3):
-        await found.start(number)
-    await until(lambda: found.leader != 0)
-    yield found
-    for number in list(found.running):
-        await found.stop(number)
+        await cluster.start(number)
+    await wait_until(lambda: cluster.leader != 0)
+    yield cluster
+    for number in list(cluster.running):
+        await cluster.stop(number)
 
 
-async def reasons(
-    nodes: Nodes, caplog: pytest.LogCaptureFixture, slow_down: Callable[[], None]
+async def collect_reasons(
+    nodes: ThreeNodes, caplog: pytest.LogCaptureFixture, slow_down: Callable[[], None]
 ) -> list[str]:
     """Slow down a stage, deliver a message, and return the reasons in its slow log lines."""
     async with AsyncClient(nodes.map.nodes[nodes.leader - 1].address, insecure=True) as mail:
         await mail.create_account("alice")
-        await until(nodes.alike)
+        await wait_until(nodes.is_converged)
         caplog.clear()
         slow_down()
         await mail.deliver(b"Subject: slow\r\n\r\n", to=["alice"])
-    found = [each for each in caplog.records if each.name == "mailraft.slow"]
-    return [each.reason for each in found if each.method == "MessageService/DeliverMessages"]  # type: ignore[attr-defined]  # extra
+    records = [each for each in caplog.records if each.name == "mailraft.slow"]
+    return [each.reason for each in records if each.method == "MessageService/DeliverMessages"]  # type: ignore[attr-defined]  # extra
 
 
-def slow(function: Callable[..., Any]) -> Callable[..., Any]:
+def add_delay(function: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap a function so that it sleeps for SLOW_S before it runs."""
 
-    def later(*arguments: Any) -> Any:
+    def delayed(*arguments: Any) -> Any:
         time.sleep(SLOW_S)
         return function(*arguments)
 
-    return later
+    return delayed
 
 
-def slow_disks(nodes: Nodes, numbers: list[int], monkeypatch: pytest.MonkeyPatch) -> None:
+def slow_down_disks(nodes: ThreeNodes, numbers: list[int], monkeypatch: pytest.MonkeyPatch) -> None:
     """Slow down every flush on the given nodes, without blocking the event loop."""
     for number in numbers:
         store = nodes.store(number)
-        monkeypatch.setattr(store, "flush", slow(store.flush))
+        monkeypatch.setattr(store, "flush", add_delay(store.flush))
 
 
 async def test_slow_flush_is_reported(
-    nodes: Nodes, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    nodes: ThreeNodes, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If all disks are slow, including the leader's, the reason is "flush"."""
-    told = await reasons(nodes, caplog, lambda: slow_disks(nodes, [1, 2, 3], monkeypatch))
-    assert told == ["flush"]
+    result = await collect_reasons(
+        nodes, caplog, lambda: slow_down_disks(nodes, [1, 2, 3], monkeypatch)
+    )
+    assert result == ["flush"]
 
 
 async def test_slow_replication_is_reported(
-    nodes: Nodes, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    nodes: ThreeNodes, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If only the followers' disks are slow, the reason is "replication"."""
     others = [number for number in (1, 2, 3) if number != nodes.leader]
-    told = await reasons(nodes, caplog, lambda: slow_disks(nodes, others, monkeypatch))
-    assert told == ["replication"]
+    result = await collect_reasons(
+        nodes, caplog, lambda: slow_down_disks(nodes, others, monkeypatch)
+    )
+    assert result == ["replication"]
 
 
 async def test_slow_apply_is_reported(
-    nodes: Nodes, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    nodes: ThreeNodes, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If the leader's state machine is slow, the reason is "apply"."""
     (replica,) = nodes.running[nodes.leader].replicas()
     machine = replica.machine
-    told = await reasons(
-        nodes, caplog, lambda: monkeypatch.setattr(machine, "apply", slow(machine.apply))
+    result = await collect_reasons(
+        nodes, caplog, lambda: monkeypatch.setattr(machine, "apply", add_delay(machine.apply))
     )
-    assert told == ["apply"]
+    assert result == ["apply"]
 
 
 async def test_event_loop_stall_is_reported(
-    nodes: Nodes, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    nodes: ThreeNodes, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If other work blocks the event loop during the flush, the reason is "stall"."""
     loop, store = asyncio.get_running_loop(), nodes.store(nodes.leader)
@@ -112,15 +116,19 @@ async def test_event_loop_stall_is_reported(
         loop.call_soon_threadsafe(time.sleep, SLOW_S)
         return flush()
 
-    told = await reasons(nodes, caplog, lambda: monkeypatch.setattr(store, "flush", hold_loop))
-    assert told[:1] == [slow_log.STALL]  # Lines for retries may follow.
+    result = await collect_reasons(
+        nodes, caplog, lambda: monkeypatch.setattr(store, "flush", hold_loop)
+    )
+    assert result[:1] == [slow_log.STALL]  # Lines for retries may follow.
 
 
-def ended(told: SlowLog, took_s: float, **waits: float) -> None:
+def report_call(slow_calls: SlowLog, took_s: float, **waits: float) -> None:
     """Report a finished delivery with the given duration and waits to a slow log."""
     delivery = delivery_pb2.Delivery(request_id=b"\x01\x02")
     request = delivery_pb2.DeliverMessagesRequest(deliveries=[delivery])
-    told.ended(ServedCall("S/M", request=request, level="quorum", took_s=took_s, waits=waits))
+    slow_calls.on_call_end(
+        ServedCall("S/M", request=request, level="quorum", duration_s=took_s, waits=waits)
+    )
 
 
 def test_the_reason_is_the_longest_wait() -> None:
@@ -129,7 +137,7 @@ def test_the_reason_is_the_longest_wait() -> None:
     """
 
     def reason(took_s: float, **waits: float) -> str:
-        return SlowLog(1, "handler").reason(ServedCall("S/M", took_s=took_s, waits=waits))
+        return SlowLog(1, "handler").find_reason(ServedCall("S/M", duration_s=took_s, waits=waits))
 
     assert reason(1.0, queue=0.6, flush=0.3) == "queue"
     assert reason(1.0, level=0.7, flush=0.2) == "level"
@@ -139,17 +147,17 @@ def test_the_reason_is_the_longest_wait() -> None:
 
 def test_lines_are_rate_limited(caplog: pytest.LogCaptureFixture) -> None:
     """Slow calls beyond the line rate are only counted, and fast calls are never logged."""
-    told = SlowLog(100, "handler")
-    ended(told, 0.05)
-    ended(SlowLog(0, "handler"), 50.0)
+    result = SlowLog(100, "handler")
+    report_call(result, 0.05)
+    report_call(SlowLog(0, "handler"), 50.0)
     assert not caplog.records
     while int(time.monotonic() + 0.5) != int(time.monotonic()):  # Start early in a second.
         time.sleep(0.05)
     for _ in range(LINES_PER_S_MAX + 3):
-        ended(told, 1.0)
+        report_call(result, 1.0)
     assert len(caplog.records) == LINES_PER_S_MAX
-    told._second = 0
-    ended(told, 1.0)
+    result._second = 0
+    report_call(result, 1.0)
     assert caplog.records[-1].untold == 3  # type: ignore[attr-defined]  # extra
 
 
@@ -175,11 +183,11 @@ def log_file(tmp_path: Path) -> Iterator[Path]:
     structlog.contextvars.clear_contextvars()
 
 
-def run(*arguments: str) -> str:
+def run_slow_log(*arguments: str) -> str:
     """Run `mailraft slow-log` and return its output."""
-    told = CliRunner().invoke(app, ["slow-log", *arguments])
-    assert told.exit_code == 0, told.output
-    return told.stdout
+    result = CliRunner().invoke(app, ["slow-log", *arguments])
+    assert result.exit_code == 0, result.output
+    return result.stdout
 
 
 def test_command_extracts_slow_calls(log_file: Path) -> None:
@@ -187,27 +195,27 @@ def test_command_extracts_slow_calls(log_file: Path) -> None:
     lines.
     """
     logging.getLogger("mailraft.node.server").info("nothing slow")
-    ended(SlowLog(100, "handler"), 0.2, flush=0.15)
-    ended(SlowLog(100, "handler"), 2.0, queue=1.5)
+    report_call(SlowLog(100, "handler"), 0.2, flush=0.15)
+    report_call(SlowLog(100, "handler"), 2.0, queue=1.5)
     with log_file.open("a", encoding="utf-8") as file:
         file.write('{"event": "slow call", "method": "S/M"}\n{"event": "slow call", "met')
-    lines = run(str(log_file)).splitlines()
+    lines = run_slow_log(str(log_file)).splitlines()
     assert lines[0] == "slow_calls=2 flush=1 queue=1"
     assert lines[2].split()[1:] == ["n1", "S/M", "quorum", "200", "flush", "flush=150", "-", "0102"]
-    (only,) = json.loads(run(str(log_file), "--reason", "queue", "-o", "json"))
+    (only,) = json.loads(run_slow_log(str(log_file), "--reason", "queue", "-o", "json"))
     assert (only["took_ms"], only["waits_ms"], only["asked"]) == (
         2000.0,
         {"queue": 1500.0},
         "quorum",
     )
-    assert json.loads(run(str(log_file), "--at-least-ms", "3000", "-o", "json")) == []
+    assert json.loads(run_slow_log(str(log_file), "--at-least-ms", "3000", "-o", "json")) == []
 
 
 def test_missing_log_file_is_reported(tmp_path: Path) -> None:
     """`mailraft slow-log` reports a missing log file as a usage error."""
-    told = CliRunner().invoke(app, ["slow-log", str(tmp_path / "none.log")])
-    assert told.exit_code == 2
-    assert told.stderr.startswith("error: cannot read ")
+    result = CliRunner().invoke(app, ["slow-log", str(tmp_path / "none.log")])
+    assert result.exit_code == 2
+    assert result.stderr.startswith("error: cannot read ")
 
 
 def test_log_lines_identify_the_current_call(log_file: Path) -> None:
@@ -222,8 +230,12 @@ def test_log_lines_identify_the_current_call(log_file: Path) -> None:
 
     asyncio.run(serve())
     logging.getLogger("mailraft.router.aio.nodes").warning("of none")
-    told = [json.loads(line) for line in log_file.read_text("utf-8").splitlines()]
-    assert [line["event"] for line in told] == ["of a call", "structured", "of none"]
-    assert (told[0]["method"], told[0]["request_id"], told[0]["trace_id"]) == ("S/M", "0a", "ab")
-    assert (told[1]["shard"], told[1]["request_id"]) == (3, "0a")
-    assert "method" not in told[2]
+    result = [json.loads(line) for line in log_file.read_text("utf-8").splitlines()]
+    assert [line["event"] for line in result] == ["of a call", "structured", "of none"]
+    assert (result[0]["method"], result[0]["request_id"], result[0]["trace_id"]) == (
+        "S/M",
+        "0a",
+        "ab",
+    )
+    assert (result[1]["shard"], result[1]["request_id"]) == (3, "0a")
+    assert "method" not in result[2]

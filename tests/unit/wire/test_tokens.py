@@ -19,7 +19,7 @@ JMAP_ID = re.compile(r"[A-Za-z0-9_-]{1,255}")  # RFC 8620 section 1.2
 @given(UINT64, UINT64, UINT64, UINT64)
 def test_state_token_round_trips(epoch: int, created: int, modseq: int, position: int) -> None:
     """A state token decodes to the original state, and is safe to use in a URL."""
-    state = tokens.State(epoch, created, modseq, position)
+    state = tokens.StateToken(epoch, created, modseq, position)
     token = tokens.encode_state(state)
     assert tokens.decode_state(token) == state
     assert JMAP_ID.fullmatch(token)
@@ -29,8 +29,8 @@ def test_states_are_ordered_and_short() -> None:
     """A later incarnation sorts above every state of an earlier one, and typical tokens are
     short.
     """
-    assert tokens.State(0, 5, 900) < tokens.State(0, 6, 1) < tokens.State(1, 2, 1)
-    assert len(tokens.encode_state(tokens.State(0, 70_000, 1_000_000))) <= 16
+    assert tokens.StateToken(0, 5, 900) < tokens.StateToken(0, 6, 1) < tokens.StateToken(1, 2, 1)
+    assert len(tokens.encode_state(tokens.StateToken(0, 70_000, 1_000_000))) <= 16
 
 
 @pytest.mark.parametrize(
@@ -44,7 +44,7 @@ def test_invalid_state_token_is_rejected(text: str) -> None:
 
 def test_altered_state_token_is_rejected() -> None:
     """Changing any single character of a state token makes it invalid."""
-    token = tokens.encode_state(tokens.State(1, 70_000, 123_456, 2))
+    token = tokens.encode_state(tokens.StateToken(1, 70_000, 123_456, 2))
     for at in range(1, len(token)):
         changed = token[:at] + ("A" if token[at] != "A" else "B") + token[at + 1 :]
         with pytest.raises(ValueError, match="invalid state"):
@@ -52,9 +52,9 @@ def test_altered_state_token_is_rejected() -> None:
 
 
 IDS = [
-    (tokens.mailbox_id, tokens.parse_mailbox_id, "F"),
-    (tokens.message_id, tokens.parse_message_id, "M"),
-    (tokens.thread_id, tokens.parse_thread_id, "T"),
+    (tokens.format_mailbox_id, tokens.parse_mailbox_id, "F"),
+    (tokens.format_message_id, tokens.parse_message_id, "M"),
+    (tokens.format_thread_id, tokens.parse_thread_id, "T"),
 ]
 
 
@@ -97,7 +97,7 @@ def test_invalid_id_is_rejected(
 @given(UINT64, UINT64)
 def test_blob_id_round_trips(index: int, ordinal: int) -> None:
     """A blob ID round-trips its log index and ordinal, and is a valid JMAP ID."""
-    text = tokens.blob_id(index, ordinal)
+    text = tokens.format_blob_id(index, ordinal)
     assert tokens.parse_blob_id(text) == (index, ordinal)
     assert JMAP_ID.fullmatch(text)
 
@@ -112,30 +112,30 @@ def test_invalid_blob_id_is_rejected(text: str) -> None:
 @given(st.lists(st.one_of(st.text(), st.integers())), st.binary(max_size=64))
 def test_page_token_is_bound_to_its_request(request: list[str | int], place: bytes) -> None:
     """A page token decodes for the request that produced it, and for no other."""
-    token = tokens.page_token(request, place)
+    token = tokens.encode_page_token(request, place)
     assert JMAP_ID.fullmatch(token)
-    assert tokens.open_page_token(token, request) == place
+    assert tokens.decode_page_token(token, request) == place
     for other in ([*request, 1], [*request, ""]):
         with pytest.raises(errors.BadPageTokenError, match="different request"):
-            tokens.open_page_token(token, other)
+            tokens.decode_page_token(token, other)
 
 
 def test_parameters_do_not_run_together() -> None:
     """A page token distinguishes ("ab", "c") from ("a", "bc"), and the number 1 from the text
     "1".
     """
-    token = tokens.page_token(["ab", "c", 1], b"")
+    token = tokens.encode_page_token(["ab", "c", 1], b"")
     others: list[list[str | int]] = [["a", "bc", 1], ["ab", "c", "1"], ["abc", 1]]
     for other in others:
         with pytest.raises(errors.BadPageTokenError):
-            tokens.open_page_token(token, other)
+            tokens.decode_page_token(token, other)
 
 
 @pytest.mark.parametrize("text", ["", "1", "x", "1AAAA", "1" + "A" * 20, "1" + "A" * 2000])
 def test_invalid_page_token_is_rejected(text: str) -> None:
     """Decoding any text that is not a page token raises BadPageTokenError."""
     with pytest.raises(errors.BadPageTokenError):
-        tokens.open_page_token(text, [])
+        tokens.decode_page_token(text, [])
 
 
 @given(st.text(min_size=1))

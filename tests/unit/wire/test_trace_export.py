@@ -21,31 +21,33 @@ from mailraft.cluster.process import settings, traces
 from mailraft.wire import tracing
 
 
-class Collector(trace_service_pb2_grpc.TraceServiceServicer):
+class FakeCollector(trace_service_pb2_grpc.TraceServiceServicer):
     """A fake OTLP collector that records the service name and the name of each span."""
 
     def __init__(self) -> None:
         self.names: list[tuple[str, str]] = []
-        self.came = threading.Event()
+        self.received = threading.Event()
 
     def Export(self, request: Any, context: Any) -> Any:
         for resource in request.resource_spans:
-            named = {each.key: each.value.string_value for each in resource.resource.attributes}
+            attributes = {
+                each.key: each.value.string_value for each in resource.resource.attributes
+            }
             for scope in resource.scope_spans:
-                self.names += [(named["service.name"], span.name) for span in scope.spans]
-        self.came.set()
+                self.names += [(attributes["service.name"], span.name) for span in scope.spans]
+        self.received.set()
         return trace_service_pb2.ExportTraceServiceResponse()
 
 
 @contextmanager
-def collecting(share: float) -> Iterator[Collector]:
+def collect_traces(ratio: float) -> Iterator[FakeCollector]:
     """Enable tracing to a fake collector with a sampling ratio, and flush all spans on exit."""
-    collector, server = Collector(), grpc.server(ThreadPoolExecutor(1))
+    collector, server = FakeCollector(), grpc.server(ThreadPoolExecutor(1))
     serve: Any = trace_service_pb2_grpc.add_TraceServiceServicer_to_server
     serve(collector, server)
     port = server.add_insecure_port("127.0.0.1:0")
     server.start()
-    provider = traces.provider(f"127.0.0.1:{port}", share, "mailraft-1")
+    provider = traces.create_provider(f"127.0.0.1:{port}", ratio, "mailraft-1")
     tracing.enable(provider)
     try:
         yield collector
@@ -57,17 +59,17 @@ def collecting(share: float) -> Iterator[Collector]:
 
 def test_spans_arrive() -> None:
     """Spans reach the collector with the name of their process, at the latest when it stops."""
-    with collecting(1.0) as collector, tracing.span("commit"):
+    with collect_traces(1.0) as collector, tracing.span("commit"):
         pass
-    assert collector.came.wait(5)
+    assert collector.received.wait(5)
     assert collector.names == [("mailraft-1", "commit")]
 
 
 def test_zero_sampling_ratio_starts_no_trace() -> None:
     """With a sampling ratio of 0, no trace is started, but a caller's sampled trace is recorded."""
-    with collecting(0.0):
+    with collect_traces(0.0):
         with tracing.span("server"):
-            assert not tracing.recorded()
+            assert not tracing.recorded_traceparent()
         with tracing.span("server", parent=f"00-{'a' * 32}-{'b' * 16}-01"):
             assert tracing.trace_id() == "a" * 32
 

@@ -19,7 +19,7 @@ from mailraft.client import AsyncClient
 from mailraft.router.server import service
 from mailraft.wire import errors, tracing
 from mailraft.wire.credentials import Insecure
-from three_nodes import Nodes, all_up, until
+from three_nodes import ThreeNodes, run_three_nodes, wait_until
 
 CODE = "rpc.response.status_code"
 # This is the expected span tree of a delivery with two followers.
@@ -42,39 +42,39 @@ deliver
 """
 
 
-def traced_into(kept: InMemorySpanExporter, sampler: Sampler) -> TracerProvider:
+def create_provider(exporter: InMemorySpanExporter, sampler: Sampler) -> TracerProvider:
     """Return a tracer provider that exports each span to the given exporter when it ends."""
     provider = TracerProvider(sampler=sampler)
-    provider.add_span_processor(SimpleSpanProcessor(kept))
+    provider.add_span_processor(SimpleSpanProcessor(exporter))
     return provider
 
 
 @pytest.fixture
 def spans() -> Iterator[InMemorySpanExporter]:
     """Enable tracing in this process, and yield the exporter that collects all spans."""
-    kept = InMemorySpanExporter()
-    tracing.enable(traced_into(kept, ALWAYS_ON))
-    yield kept
+    exporter = InMemorySpanExporter()
+    tracing.enable(create_provider(exporter, ALWAYS_ON))
+    yield exporter
     tracing.disable()
 
 
 def test_unsampled_trace_is_propagated() -> None:
     """An unsampled trace records no span, and a called server respects that decision."""
-    kept = InMemorySpanExporter()
-    tracing.enable(traced_into(kept, ALWAYS_OFF))
+    exporter = InMemorySpanExporter()
+    tracing.enable(create_provider(exporter, ALWAYS_OFF))
     try:
         with tracing.span("client"):
-            told = tracing.traceparent()
-            assert tracing.metadata() == (("traceparent", told),)
-            assert not tracing.recorded()
-        assert not int(told[-2:], 16) & 1  # The sampled flag is clear.
+            observed = tracing.traceparent()
+            assert tracing.build_metadata() == (("traceparent", observed),)
+            assert not tracing.recorded_traceparent()
+        assert not int(observed[-2:], 16) & 1  # The sampled flag is clear.
         tracing.disable()
-        tracing.enable(traced_into(kept, ParentBased(ALWAYS_ON)))
-        with tracing.span("server", parent=told):
-            assert not tracing.recorded()
-        assert kept.get_finished_spans() == ()
+        tracing.enable(create_provider(exporter, ParentBased(ALWAYS_ON)))
+        with tracing.span("server", parent=observed):
+            assert not tracing.recorded_traceparent()
+        assert exporter.get_finished_spans() == ()
         with tracing.span("server", parent="x" * 1_000):  # An invalid parent starts a new trace.
-            assert tracing.recorded()
+            assert tracing.recorded_traceparent()
     finally:
         tracing.disable()
 
@@ -93,14 +93,14 @@ def test_span_status_follows_grpc_conventions(
     spans: InMemorySpanExporter,
 ) -> None:
     """Any error fails a client span, but only a server-side fault fails a server span."""
-    with tracing.calling("try"):
+    with tracing.client_span("try"):
         parent = tracing.traceparent()
-    refused = errors.AccountNotFoundError("no account alice")
-    for error in (refused, errors.UnavailableError("it stops"), asyncio.CancelledError()):
-        for span in (tracing.calling("try"), tracing.span("served", parent=parent)):
+    not_found = errors.AccountNotFoundError("no account alice")
+    for error in (not_found, errors.UnavailableError("it stops"), asyncio.CancelledError()):
+        for span in (tracing.client_span("try"), tracing.span("served", parent=parent)):
             with pytest.raises(type(error)), span:
                 raise error
-    told = [
+    observed = [
         (
             each.kind.name,
             each.status.status_code.name,
@@ -108,7 +108,7 @@ def test_span_status_follows_grpc_conventions(
         )
         for each in spans.get_finished_spans()
     ]
-    assert told == [
+    assert observed == [
         ("CLIENT", "UNSET", None, None),
         ("CLIENT", "ERROR", "NOT_FOUND", "NOT_FOUND"),
         ("SERVER", "UNSET", None, "NOT_FOUND"),
@@ -133,68 +133,70 @@ def test_disabled_tracing_needs_no_opentelemetry() -> None:
 
 
 @pytest.fixture
-async def nodes(tmp_path: Path) -> AsyncIterator[Nodes]:
+async def nodes(tmp_path: Path) -> AsyncIterator[ThreeNodes]:
     """Start three nodes and wait for a leader."""
-    async with all_up(tmp_path) as found:
-        yield found
+    async with run_three_nodes(tmp_path) as cluster:
+        yield cluster
 
 
-def tree(spans: Sequence[ReadableSpan], *, times: bool) -> str:
+def format_tree(spans: Sequence[ReadableSpan], *, times: bool) -> str:
     """Format spans as an indented tree.
 
     Siblings are sorted by start time if `times`, else by name.
     """
-    below: dict[int, list[ReadableSpan]] = {}
+    children: dict[int, list[ReadableSpan]] = {}
     known = {each.context.span_id for each in spans}
     for each in sorted(spans, key=lambda one: one.start_time or 0 if times else one.name):
         parent = each.parent.span_id if each.parent is not None else 0
-        below.setdefault(parent if parent in known else 0, []).append(each)
+        children.setdefault(parent if parent in known else 0, []).append(each)
 
     def lines(parent: int, depth: int) -> Iterator[str]:
-        for each in below.get(parent, ()):
+        for each in children.get(parent, ()):
             took_ms = ((each.end_time or 0) - (each.start_time or 0)) / 1e6
-            said = " ".join(f"{key}={value!s}" for key, value in (each.attributes or {}).items())
-            yield "  " * depth + each.name + (f"  {took_ms:.2f} ms  {said}" if times else "")
+            attributes = " ".join(
+                f"{key}={value!s}" for key, value in (each.attributes or {}).items()
+            )
+            yield "  " * depth + each.name + (f"  {took_ms:.2f} ms  {attributes}" if times else "")
             yield from lines(each.context.span_id, depth + 1)
 
     return "".join(f"{line.rstrip()}\n" for line in lines(0, 0))
 
 
 async def test_reads_that_share_a_call_have_a_span_each(
-    nodes: Nodes, spans: InMemorySpanExporter
+    nodes: ThreeNodes, spans: InMemorySpanExporter
 ) -> None:
     """Each read has its own server span in its caller's trace, whether or not it was batched."""
     async with AsyncClient(nodes.map.nodes[0].address, insecure=True, direct=True) as mail:
         await mail.create_account("alice")
-        for together in (1, 8):
+        for count in (1, 8):
             spans.clear()
-            await asyncio.gather(*(mail.get_account("alice") for _ in range(together)))
-            found = spans.get_finished_spans()
-            served = [each for each in found if each.name == "AccountService/GetAccount"]
-            assert len(served) == together
-            tries = {each.context.span_id: each.context.trace_id for each in found}
+            await asyncio.gather(*(mail.get_account("alice") for _ in range(count)))
+            finished = spans.get_finished_spans()
+            served = [each for each in finished if each.name == "AccountService/GetAccount"]
+            assert len(served) == count
+            trace_ids = {each.context.span_id: each.context.trace_id for each in finished}
             for each in served:
                 assert each.parent is not None
-                assert tries[each.parent.span_id] == each.context.trace_id
-            assert len({each.context.trace_id for each in served}) == together
+                assert trace_ids[each.parent.span_id] == each.context.trace_id
+            assert len({each.context.trace_id for each in served}) == count
 
 
-async def test_one_delivery_is_one_trace(nodes: Nodes, spans: InMemorySpanExporter) -> None:
+async def test_one_delivery_is_one_trace(nodes: ThreeNodes, spans: InMemorySpanExporter) -> None:
     """Every step of a delivery through a router and three nodes is a span of the caller's trace."""
     router = await service.serve(nodes.map, Insecure(), "127.0.0.1:0")
     try:
         async with AsyncClient(f"127.0.0.1:{router.port}", insecure=True, direct=False) as mail:
             await mail.create_account("alice")
-            await until(nodes.alike)
+            await wait_until(nodes.is_converged)
             spans.clear()
             await mail.deliver(b"Subject: traced\r\n\r\n", to=["alice"])
             expected = DELIVERY.count("\n")
-            await until(lambda: len(spans.get_finished_spans()) >= expected, 5.0)
+            await wait_until(lambda: len(spans.get_finished_spans()) >= expected, 5.0)
     finally:
         await router.stop(drain_s=0, grace_s=0.1)
-    found = spans.get_finished_spans()
-    print("\n" + tree(found, times=True))
-    assert tree(found, times=False) == DELIVERY
-    kinds = [each.kind for each in found if each.name in ("try", "commit")]
+    finished = spans.get_finished_spans()
+    print("\n" + format_tree(finished, times=True))
+    assert format_tree(finished, times=False) == DELIVERY
+    kinds = [each.kind for each in finished if each.name in ("try", "commit")]
     assert sorted(kinds, key=str) == [SpanKind.CLIENT, SpanKind.CLIENT, SpanKind.SERVER]
-    assert len({each.context.trace_id for each in found}) == 1
+    assert len({each.context.trace_id for each in finished}) == 1

@@ -10,25 +10,25 @@ import pytest
 from typer.testing import CliRunner, Result
 
 from backed_up_shard import CLUSTER, GROUP, START_MS, BackedUpShard
-from mailraft.cluster.backup.format.archive import Archive, Reach
-from mailraft.cluster.backup.format.manifest import backups
-from mailraft.cluster.backup.format.store import Folder
-from mailraft.cluster.backup.restoring.restore import settings_at
+from mailraft.cluster.backup.format.archive import ArchivePosition, LogArchive
+from mailraft.cluster.backup.format.manifest import list_backups
+from mailraft.cluster.backup.format.store import DirectoryStore
+from mailraft.cluster.backup.restoring.restore import read_settings
 from mailraft.cluster.cli import app
-from mailraft.cluster.cli.backup.restore import time_ms
+from mailraft.cluster.cli.backup.restore import parse_time_ms
 
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
     """Return the directory of a store with two backups and one log segment."""
-    store = Folder(tmp_path / "store", create=True)
+    store = DirectoryStore(tmp_path / "store", create=True)
     shard = BackedUpShard(tmp_path / "engine")
     shard.create("alice")
     first = shard.backup(store, "b-1")
     shard.deliver("alice", b"Subject: 1\r\n\r\n")
-    shard.archive(Archive(store, CLUSTER), shard.index - 1, shard.index, 0)
+    shard.archive(LogArchive(store, CLUSTER), shard.index - 1, shard.index, 0)
     shard.backup(store, "b-2", first)
-    Archive(store, CLUSTER).add({}, {GROUP: Reach(shard.index, START_MS)})
+    LogArchive(store, CLUSTER).add({}, {GROUP: ArchivePosition(shard.index, START_MS)})
     shard.close()
     return tmp_path / "store"
 
@@ -40,68 +40,72 @@ def run(*arguments: str) -> Result:
 
 def test_list_shows_backups_and_the_end_of_the_archive(folder: Path) -> None:
     """`backup list` shows the backups and how far the log is archived, as a table and as JSON."""
-    done = run("backup", "list", "--store", str(folder))
-    lines = done.stdout.splitlines()
+    result = run("backup", "list", "--store", str(folder))
+    lines = result.stdout.splitlines()
     assert [line.split()[0] for line in lines] == ["BACKUP", "b-1", "b-2", "archived"]
     assert lines[-1] == "archived until 2027-01-15T08:00:00Z"
-    told = json.loads(run("backup", "list", "--store", str(folder), "-o", "json").stdout)
-    assert [each["parent"] for each in told["backups"]] == ["", "b-1"]
-    assert told["archived_until_ms"] == START_MS
+    reported = json.loads(run("backup", "list", "--store", str(folder), "-o", "json").stdout)
+    assert [each["parent"] for each in reported["backups"]] == ["", "b-1"]
+    assert reported["archived_until_ms"] == START_MS
 
 
 def test_verify_exits_with_1_for_damage(folder: Path) -> None:
     """`backup verify` prints each problem on standard error and exits with status 1."""
-    done = run("backup", "verify", "--store", str(folder))
-    assert (done.exit_code, done.stdout[:24]) == (0, "OK backups=2 shards=2 ro")
+    result = run("backup", "verify", "--store", str(folder))
+    assert (result.exit_code, result.stdout[:24]) == (0, "OK backups=2 shards=2 ro")
     chunk = next(path for path in (folder / "chunks").rglob("*") if path.is_file())
     chunk.write_bytes(chunk.read_bytes()[:-1])
-    done = run("backup", "verify", "--store", str(folder))
-    assert (done.exit_code, done.stdout.split()[0]) == (1, "DAMAGED")
-    assert f"chunks/{chunk.parent.name}/{chunk.name} is damaged" in done.stderr
-    told = json.loads(run("backup", "verify", "--store", str(folder), "-o", "json").stdout)
-    assert told["problems"]
+    result = run("backup", "verify", "--store", str(folder))
+    assert (result.exit_code, result.stdout.split()[0]) == (1, "DAMAGED")
+    assert f"chunks/{chunk.parent.name}/{chunk.name} is damaged" in result.stderr
+    reported = json.loads(run("backup", "verify", "--store", str(folder), "-o", "json").stdout)
+    assert reported["problems"]
     assert run("backup", "verify", "b-3", "--store", str(folder)).exit_code != 0
 
 
 def test_prune_supports_a_dry_run(folder: Path) -> None:
     """`backup prune --dry-run` reports what would be removed and changes nothing."""
     before = sorted(folder.rglob("*"))
-    done = run("backup", "prune", "--keep", "1", "--dry-run", "--store", str(folder))
-    assert done.stdout.startswith("dry run: removed backups=1 ")
+    result = run("backup", "prune", "--keep", "1", "--dry-run", "--store", str(folder))
+    assert result.stdout.startswith("dry run: removed backups=1 ")
     assert [path for path in sorted(folder.rglob("*")) if path.name != ".lock"] == before
-    done = run("backup", "prune", "--keep", "1", "--store", str(folder))
-    assert done.stdout.startswith("removed backups=1 ")
+    result = run("backup", "prune", "--keep", "1", "--store", str(folder))
+    assert result.stdout.startswith("removed backups=1 ")
     assert run("backup", "verify", "--store", str(folder)).exit_code == 0
 
 
 def test_a_wrong_store_or_time_is_a_usage_error(tmp_path: Path) -> None:
     """An invalid --store or --at exits with status 2 and a hint."""
-    done = run("backup", "list", "--store", str(tmp_path / "nowhere"))
-    assert (done.exit_code, "NO_BACKUP_STORE" in done.stderr) == (2, True)
-    done = run("restore", "account", "alice", "--at", "yesterday", "--store", str(tmp_path))
-    assert (done.exit_code, "2026-11-24T12:00:00Z" in done.stderr) == (2, True)
+    result = run("backup", "list", "--store", str(tmp_path / "nowhere"))
+    assert (result.exit_code, "NO_BACKUP_STORE" in result.stderr) == (2, True)
+    result = run("restore", "account", "alice", "--at", "yesterday", "--store", str(tmp_path))
+    assert (result.exit_code, "2026-11-24T12:00:00Z" in result.stderr) == (2, True)
 
 
 def test_a_time_without_a_zone_is_utc() -> None:
     """A time without a zone is parsed as UTC, the zone in which `backup list` prints times."""
-    assert time_ms("2027-01-15T08:00:00Z") == START_MS
-    assert time_ms("2027-01-15T08:00:00") == START_MS
-    assert time_ms("2027-01-15T09:00:00.001+01:00") == START_MS + 1
+    assert parse_time_ms("2027-01-15T08:00:00Z") == START_MS
+    assert parse_time_ms("2027-01-15T08:00:00") == START_MS
+    assert parse_time_ms("2027-01-15T09:00:00.001+01:00") == START_MS + 1
 
 
 def test_cluster_settings_come_from_the_selected_backup(folder: Path) -> None:
     """Settings come from the named backup or the newest before the time; unknown fields are
     ignored.
     """
-    store = Folder(folder)
-    base = backups(store, CLUSTER)[-1]
+    store = DirectoryStore(folder)
+    base = list_backups(store, CLUSTER)[-1]
     wanted = {"replicasPerShard": 5, "undeleteWindowMs": "1000", "etag": "s7", "ofLater": True}
     for name, began_ms, settings in (("b-3", 3_000, wanted), ("b-4", 4_000, {})):
         later = replace(base, id=name, began_ms=began_ms, settings=settings)
         store.put(later.name, later.encode())
-    told = settings_at(store, CLUSTER, at_ms=3_500)
-    assert told is not None
-    assert (told.replicas_per_shard, told.undelete_window_ms, told.etag) == (5, 1_000, "")
-    assert settings_at(store, CLUSTER, backup="b-3") == told
-    assert settings_at(store, CLUSTER, backup="b-4") is None
-    assert settings_at(store, CLUSTER, at_ms=10) is None
+    reported = read_settings(store, CLUSTER, at_ms=3_500)
+    assert reported is not None
+    assert (reported.replicas_per_shard, reported.undelete_window_ms, reported.etag) == (
+        5,
+        1_000,
+        "",
+    )
+    assert read_settings(store, CLUSTER, backup="b-3") == reported
+    assert read_settings(store, CLUSTER, backup="b-4") is None
+    assert read_settings(store, CLUSTER, at_ms=10) is None

@@ -12,51 +12,55 @@ from pathlib import Path
 import pytest
 
 from backed_up_shard import CLUSTER, GROUP, START_MS, BackedUpShard, ShardNodes
-from mailraft.cluster.backup.format.manifest import Manifest, backups
+from mailraft.cluster.backup.format.manifest import BackupManifest, list_backups
 from mailraft.cluster.backup.format.sealed import DamagedBackupError
-from mailraft.cluster.backup.format.store import Folder
+from mailraft.cluster.backup.format.store import DirectoryStore
 from mailraft.cluster.backup.prune import prune
-from mailraft.cluster.backup.restoring.account import account_at
+from mailraft.cluster.backup.restoring.account import read_account
 from mailraft.cluster.backup.restoring.bases import NotArchivedError
-from mailraft.cluster.backup.restoring.replay import shard_at
-from mailraft.cluster.backup.stream import FORCED, Stream
+from mailraft.cluster.backup.restoring.replay import reconstruct_shard
+from mailraft.cluster.backup.stream import FORCED, LogArchiver
 from mailraft.cluster.backup.verify import verify
 
 STORES = Path(__file__).parents[3] / "data" / "backups"
 NEW = list(range(101, 109))
 
 
-def opened(name: str, folder: Path) -> Folder:
+def open_store_copy(name: str, folder: Path) -> DirectoryStore:
     """Open a temporary copy of one of the recorded stores."""
     shutil.copytree(STORES / name, folder / "store")
-    return Folder(folder / "store")
+    return DirectoryStore(folder / "store")
 
 
-def subjects(store: Folder, scratch: Path, at_ms: int | None = None, backup: str = "") -> list[int]:
+def restore_subjects(
+    store: DirectoryStore, scratch: Path, at_ms: int | None = None, backup: str = ""
+) -> list[int]:
     """Return the subjects of alice's restored messages, with 0 for each damaged body."""
-    when = None if at_ms is None else START_MS + at_ms
-    found = []
-    with shard_at(store, CLUSTER, GROUP, when, backup=backup, folder=scratch) as then:
-        was = account_at(then, "alice")
-        assert was is not None
-        for each in was.messages:
+    restore_ms = None if at_ms is None else START_MS + at_ms
+    numbers = []
+    with reconstruct_shard(
+        store, CLUSTER, GROUP, restore_ms, backup=backup, folder=scratch
+    ) as restored:
+        account = read_account(restored, "alice")
+        assert account is not None
+        for each in account.messages:
             try:
-                found.append(int(was.raw(each).split(b"\r\n")[0].split()[1]))
+                numbers.append(int(account.read_raw(each).split(b"\r\n")[0].split()[1]))
             except DamagedBackupError:
-                found.append(0)
-    return found
+                numbers.append(0)
+    return numbers
 
 
 @pytest.mark.parametrize("version", ["0.2.0", "0.3.0"])
 def test_a_store_of_an_earlier_release_is_read(version: str, tmp_path: Path) -> None:
     """Every backup of an earlier release can be restored, as can the log that follows it."""
-    store = opened(f"{version}/plain", tmp_path)
+    store = open_store_copy(f"{version}/plain", tmp_path)
     assert verify(store, CLUSTER, folder=tmp_path).problems == []
     everything = [*range(1, 9), *NEW]
-    assert subjects(store, tmp_path) == everything
-    assert subjects(store, tmp_path, backup="b-1") == everything
-    assert subjects(store, tmp_path, 6) == list(range(1, 7))
-    assert subjects(store, tmp_path, 106) == everything[:-2]
+    assert restore_subjects(store, tmp_path) == everything
+    assert restore_subjects(store, tmp_path, backup="b-1") == everything
+    assert restore_subjects(store, tmp_path, 6) == list(range(1, 7))
+    assert restore_subjects(store, tmp_path, 106) == everything[:-2]
 
 
 @pytest.mark.parametrize(("name", "kept"), [("forced", 5), ("forced-one", 7)])
@@ -65,14 +69,14 @@ def test_two_histories_in_one_store_are_kept_apart(name: str, kept: int, tmp_pat
 
     Later ones need the next backup, and never yield the body of a lost message.
     """
-    store = opened(f"0.3.0/{name}", tmp_path)
+    store = open_store_copy(f"0.3.0/{name}", tmp_path)
     for at_ms in (3, 6, 8):
-        assert subjects(store, tmp_path, at_ms) == list(range(1, at_ms + 1))
-    assert subjects(store, tmp_path, backup="b-2") == list(range(1, 9))
-    with pytest.raises(NotArchivedError, match="another history") as refused:
-        subjects(store, tmp_path, 103)
-    assert refused.value.hint == "the next time that can be restored is 2027-01-15T08:00:00.105Z"
-    later = subjects(store, tmp_path, 107)
+        assert restore_subjects(store, tmp_path, at_ms) == list(range(1, at_ms + 1))
+    assert restore_subjects(store, tmp_path, backup="b-2") == list(range(1, 9))
+    with pytest.raises(NotArchivedError, match="another history") as raised:
+        restore_subjects(store, tmp_path, 103)
+    assert raised.value.hint == "the next time that can be restored is 2027-01-15T08:00:00.105Z"
+    later = restore_subjects(store, tmp_path, 107)
     assert len(later) == kept + 7
     assert set(later) <= {0, *range(1, kept + 1), *NEW}
     problems = verify(store, CLUSTER, folder=tmp_path).problems
@@ -86,30 +90,30 @@ async def test_archiving_resumes_in_an_old_store_with_a_full_backup(tmp_path: Pa
     """If an old segment records no history and the shard was recovered, archiving takes a new
     backup.
     """
-    store = opened("0.3.0/forced", tmp_path)
+    store = open_store_copy("0.3.0/forced", tmp_path)
     shard = BackedUpShard(tmp_path / "shard")
     shard.create("alice")
     for number in range(1, 16):
         shard.deliver("alice", b"Subject: %d\r\n\r\n" % number, 200 + number)
     shard.force()
-    taken: list[str] = []
+    reasons: list[str] = []
 
-    async def take() -> Manifest:
-        return shard.backup(store, "b-4", backups(store, CLUSTER)[-1], began_ms=300)
+    async def take() -> BackupManifest:
+        return shard.backup(store, "b-4", list_backups(store, CLUSTER)[-1], began_ms=300)
 
-    stream = Stream(
+    stream = LogArchiver(
         ShardNodes(shard, 300),  # type: ignore[arg-type]  # a partial fake
         store,
         take,
-        took=lambda _, why: taken.append(why),
+        on_backup=lambda _, reason: reasons.append(reason),
         segment_s=0,
     )
     await stream.begin()
     await stream.step()
     await stream.step()
-    assert taken == [FORCED]
-    assert subjects(store, tmp_path) == list(range(1, 16))
-    assert subjects(store, tmp_path, 8) == list(range(1, 9))
+    assert reasons == [FORCED]
+    assert restore_subjects(store, tmp_path) == list(range(1, 16))
+    assert restore_subjects(store, tmp_path, 8) == list(range(1, 9))
     prune(store, CLUSTER, 1)
     assert verify(store, CLUSTER, folder=tmp_path).problems == []
     shard.close()

@@ -13,24 +13,28 @@ import pytest
 from mailraft.client import AsyncClient
 from mailraft.client.options import Consistency, MailboxRole
 from mailraft.cluster.backup.create import create
-from mailraft.cluster.backup.format.manifest import Manifest
-from mailraft.cluster.backup.format.store import Folder
-from mailraft.cluster.backup.nodes import Nodes
-from mailraft.cluster.backup.restoring.account import account_at
+from mailraft.cluster.backup.format.manifest import BackupManifest
+from mailraft.cluster.backup.format.store import DirectoryStore
+from mailraft.cluster.backup.nodes import BackupNodeClient
+from mailraft.cluster.backup.restoring.account import read_account
 from mailraft.cluster.backup.restoring.bases import NotArchivedError
-from mailraft.cluster.backup.restoring.replay import shard_at
-from mailraft.cluster.backup.restoring.restore import Target, restore_account, restore_cluster
-from mailraft.cluster.backup.stream import GAP, Stream
+from mailraft.cluster.backup.restoring.replay import reconstruct_shard
+from mailraft.cluster.backup.restoring.restore import (
+    RestoreTarget,
+    restore_account,
+    restore_cluster,
+)
+from mailraft.cluster.backup.stream import GAP, LogArchiver
 from mailraft.cluster.backup.verify import verify
 from mailraft.cluster.errors import ClusterError
 from mailraft.node.consensus.compaction import CompactionLimits
-from mailraft.node.consensus.settings import Settings
+from mailraft.node.consensus.settings import RaftSettings
 from mailraft.wire import errors
 from mailraft.wire.credentials import Insecure
-from three_nodes import SHARD, until
-from three_nodes import Nodes as Cluster
+from three_nodes import SHARD, wait_until
+from three_nodes import ThreeNodes as Cluster
 
-Shown = dict[tuple[str, ...], list[tuple[str, tuple[str, ...], int, bool]]]
+AccountListing = dict[tuple[str, ...], list[tuple[str, tuple[str, ...], int, bool]]]
 
 
 @pytest.fixture
@@ -39,7 +43,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
     running = Cluster(tmp_path / "nodes")
     for number in (1, 2, 3):
         await running.start(number)
-    await until(lambda: running.leader != 0)
+    await wait_until(lambda: running.leader != 0)
     yield running
     for number in (1, 2, 3):
         await running.stop(number)
@@ -53,26 +57,26 @@ async def mail(cluster: Cluster) -> AsyncIterator[AsyncClient]:
 
 
 @pytest.fixture
-async def nodes(cluster: Cluster) -> AsyncIterator[Nodes]:
+async def nodes(cluster: Cluster) -> AsyncIterator[BackupNodeClient]:
     """Yield the backup client for the cluster's nodes."""
-    async with Nodes(cluster.map, Insecure()) as asked:
-        yield asked
+    async with BackupNodeClient(cluster.map, Insecure()) as node_client:
+        yield node_client
 
 
 @pytest.fixture
-def store(tmp_path: Path) -> Folder:
+def store(tmp_path: Path) -> DirectoryStore:
     """Return an empty backup store."""
-    return Folder(tmp_path / "store", create=True)
+    return DirectoryStore(tmp_path / "store", create=True)
 
 
-async def shown(mail: AsyncClient, account: str) -> Shown:
+async def list_account(mail: AsyncClient, account: str) -> AccountListing:
     """Return, by mailbox path and in UID order, the message properties that a restore preserves."""
     boxes = {each.id: each for each in await mail.list_mailboxes(account)}
-    found: Shown = {}
+    listing: AccountListing = {}
     for box in boxes.values():
-        path, at = [box.name], box.parent_id
-        while at:
-            path, at = [boxes[at].name, *path], boxes[at].parent_id
+        path, parent_id = [box.name], box.parent_id
+        while parent_id:
+            path, parent_id = [boxes[parent_id].name, *path], boxes[parent_id].parent_id
         rows = []
         async for each in mail.iter_messages(
             account, box.id, consistency=Consistency.LINEARIZABLE, page_size=1000
@@ -81,32 +85,38 @@ async def shown(mail: AsyncClient, account: str) -> Shown:
             deleted = next(m.deleted for m in each.memberships if m.mailbox_id == box.id)
             row = (hashlib.sha256(raw).hexdigest(), tuple(each.keywords))
             rows.append((*row, each.internal_time_ms, deleted))
-        found[tuple(path)] = rows
-    return found
+        listing[tuple(path)] = rows
+    return listing
 
 
-def in_any_order(found: Shown) -> Shown:
+def sort_messages(listing: AccountListing) -> AccountListing:
     """Sort the messages of each mailbox, so that comparisons ignore their order."""
-    return {path: sorted(rows) for path, rows in found.items()}
+    return {path: sorted(rows) for path, rows in listing.items()}
 
 
-def stream_of(nodes: Nodes, store: Folder, taken: list[str]) -> Stream:
+def create_archiver(
+    nodes: BackupNodeClient, store: DirectoryStore, reasons: list[str]
+) -> LogArchiver:
     """Create a log archiver that appends the reason for each backup to `reasons`."""
 
-    async def take() -> Manifest:
+    async def take() -> BackupManifest:
         return await create(nodes, store)
 
-    return Stream(nodes, store, take, took=lambda _, why: taken.append(why))
+    return LogArchiver(nodes, store, take, on_backup=lambda _, reason: reasons.append(reason))
 
 
-async def archived(stream: Stream) -> None:
+async def archive_all(stream: LogArchiver) -> None:
     """Archive every write that has been acknowledged so far."""
     await stream.step()
-    stream.finish()
+    stream.flush()
 
 
 async def test_a_cluster_is_restored_into_another(
-    cluster: Cluster, mail: AsyncClient, nodes: Nodes, store: Folder, tmp_path: Path
+    cluster: Cluster,
+    mail: AsyncClient,
+    nodes: BackupNodeClient,
+    store: DirectoryStore,
+    tmp_path: Path,
 ) -> None:
     """A cluster restore recovers all archived writes, invalidates old states and raises
     UIDVALIDITY.
@@ -114,11 +124,11 @@ async def test_a_cluster_is_restored_into_another(
     for name in ("alice", "bob"):
         await mail.create_account(name, attributes={"who": name})
     await mail.deliver(b"Subject: 0\r\n\r\n", to=["alice", "bob"])
-    stream = stream_of(nodes, store, [])
+    stream = create_archiver(nodes, store, [])
     await stream.begin()
     await mail.deliver(b"Subject: 1\r\n\r\n", to=["alice", "bob"], keywords=["$flagged"])
     receipt = await mail.deliver(b"Subject: 2\r\n\r\n", to=["alice"])
-    await archived(stream)
+    await archive_all(stream)
     await mail.deliver(b"Subject: not archived\r\n\r\n", to=["alice"])
     old_state = receipt.recipients[0].state
     old_inbox = await mail.get_mailbox("alice", "INBOX")
@@ -126,55 +136,58 @@ async def test_a_cluster_is_restored_into_another(
     for number in (1, 2, 3):
         await other.start(number)
     try:
-        await until(lambda: other.leader != 0)
-        async with other.client() as there, Nodes(other.map, Insecure()) as asked:
-            target = Target(there, asked)
-            done = await restore_cluster(store, cluster.map.cluster_id, target)
-            assert (done.accounts, done.messages, done.appended, done.kept) == (2, 5, 5, 0)
-            then = await shown(mail, "alice")
+        await wait_until(lambda: other.leader != 0)
+        async with (
+            other.client() as other_client,
+            BackupNodeClient(other.map, Insecure()) as node_client,
+        ):
+            target = RestoreTarget(other_client, node_client)
+            result = await restore_cluster(store, cluster.map.cluster_id, target)
+            assert (result.accounts, result.messages, result.appended, result.kept) == (2, 5, 5, 0)
+            then = await list_account(mail, "alice")
             then["INBOX",].pop()
-            assert await shown(there, "alice") == then
-            assert await shown(there, "bob") == await shown(mail, "bob")
-            assert dict((await there.get_account("bob")).attributes) == {"who": "bob"}
+            assert await list_account(other_client, "alice") == then
+            assert await list_account(other_client, "bob") == await list_account(mail, "bob")
+            assert dict((await other_client.get_account("bob")).attributes) == {"who": "bob"}
             again = await restore_cluster(store, cluster.map.cluster_id, target)
             assert (again.messages, again.appended) == (5, 0)
-            inbox = await there.get_mailbox("alice", "INBOX")
+            inbox = await other_client.get_mailbox("alice", "INBOX")
             assert inbox.uid_validity > old_inbox.uid_validity
             with pytest.raises(errors.StateTooOldError):
-                await there.list_changes("alice", old_state)
+                await other_client.list_changes("alice", old_state)
             with pytest.raises(errors.StateTooOldError):
-                await there.get_account("alice", min_state=old_state)
+                await other_client.get_account("alice", min_state=old_state)
     finally:
         for number in (1, 2, 3):
             await other.stop(number)
     with pytest.raises(ClusterError, match="the cluster that was backed up"):
-        await restore_cluster(store, cluster.map.cluster_id, Target(mail, nodes))
+        await restore_cluster(store, cluster.map.cluster_id, RestoreTarget(mail, nodes))
 
 
-async def test_a_compacted_log_triggers_a_new_backup(tmp_path: Path, store: Folder) -> None:
+async def test_a_compacted_log_triggers_a_new_backup(tmp_path: Path, store: DirectoryStore) -> None:
     """If the log is compacted before it is archived, a new base backup covers the gap."""
     limits = CompactionLimits(entries_max=40)
-    running = Cluster(tmp_path / "nodes", Settings(compaction=limits))
+    running = Cluster(tmp_path / "nodes", RaftSettings(compaction=limits))
     for number in (1, 2, 3):
         await running.start(number)
     try:
-        await until(lambda: running.leader != 0)
-        async with running.client() as mail, Nodes(running.map, Insecure()) as nodes:
+        await wait_until(lambda: running.leader != 0)
+        async with running.client() as mail, BackupNodeClient(running.map, Insecure()) as nodes:
             await mail.create_account("alice")
-            taken: list[str] = []
-            stream = stream_of(nodes, store, taken)
+            reasons: list[str] = []
+            stream = create_archiver(nodes, store, reasons)
             await stream.begin()
-            await archived(stream)
+            await archive_all(stream)
             for number in range(120):
                 await mail.deliver(b"Subject: %d\r\n\r\n" % number, to=["alice"])
             await stream.step()
-            assert taken == ["initial backup", GAP]
+            assert reasons == ["initial backup", GAP]
             await mail.deliver(b"Subject: last\r\n\r\n", to=["alice"])
-            await archived(stream)
-            with shard_at(store, running.map.cluster_id, SHARD, None) as then:
-                was = account_at(then, "alice")
-                assert was is not None
-                assert len(was.messages) == 121
+            await archive_all(stream)
+            with reconstruct_shard(store, running.map.cluster_id, SHARD, None) as then:
+                account = read_account(then, "alice")
+                assert account is not None
+                assert len(account.messages) == 121
             assert verify(store, running.map.cluster_id).problems == []
     finally:
         for number in (1, 2, 3):
@@ -182,7 +195,7 @@ async def test_a_compacted_log_triggers_a_new_backup(tmp_path: Path, store: Fold
 
 
 async def test_an_account_is_restored_to_its_earlier_state(
-    cluster: Cluster, mail: AsyncClient, nodes: Nodes, store: Folder
+    cluster: Cluster, mail: AsyncClient, nodes: BackupNodeClient, store: DirectoryStore
 ) -> None:
     """Restoring in place or into another account recovers mailboxes, messages, keywords and
     flags.
@@ -190,8 +203,8 @@ async def test_an_account_is_restored_to_its_earlier_state(
     await mail.create_account("alice", max_bytes=10_000_000)
     for number in range(20):
         await mail.deliver(b"Subject: %d\r\n\r\n%s" % (number, b"x" * 100), to=["alice"])
-    taken: list[str] = []
-    stream = stream_of(nodes, store, taken)
+    reasons: list[str] = []
+    stream = create_archiver(nodes, store, reasons)
     await stream.begin()
     work = await mail.create_mailbox("alice", "work", subscribed=True)
     deep = await mail.create_mailbox("alice", "deep", parent_id=work.id)
@@ -202,7 +215,7 @@ async def test_an_account_is_restored_to_its_earlier_state(
     await mail.update_memberships("alice", ids[:2], add=[work.id], deleted={work.id: True})
     await mail.append("alice", [b"Subject: large\r\n\r\n" + bytes(2_000_000)], work.id)
     await asyncio.sleep(0.01)
-    at_ms, then = time.time_ns() // 1_000_000, await shown(mail, "alice")
+    at_ms, then = time.time_ns() // 1_000_000, await list_account(mail, "alice")
     await asyncio.sleep(0.01)
     await mail.expunge_messages("alice", ids[3:8])
     await mail.update_mailbox("alice", work.id, name="play")
@@ -210,29 +223,29 @@ async def test_an_account_is_restored_to_its_earlier_state(
     await mail.create_mailbox("alice", "work", role=MailboxRole.JUNK)
     await mail.modify_keywords("alice", ids[:3], replace=["other"])
     await mail.deliver(b"Subject: later\r\n\r\n", to=["alice"])
-    await archived(stream)
+    await archive_all(stream)
     before = await mail.get_account("alice")
-    assert await shown(mail, "alice") != then
+    assert await list_account(mail, "alice") != then
 
-    target = Target(mail, nodes)
-    told = await restore_account(
+    target = RestoreTarget(mail, nodes)
+    preview = await restore_account(
         store, cluster.map.cluster_id, target, "alice", at_ms=at_ms, dry_run=True
     )
-    assert (told.appended, told.expunged) == (5, 1)
+    assert (preview.appended, preview.expunged) == (5, 1)
     written = await restore_account(
         store, cluster.map.cluster_id, target, "alice", at_ms=at_ms, into="alice-then"
     )
     assert written.appended == 21
-    into = await shown(mail, "alice-then")
-    assert in_any_order(into) == in_any_order(then)
+    into = await list_account(mail, "alice-then")
+    assert sort_messages(into) == sort_messages(then)
     assert into["INBOX",] == then["INBOX",], "in the order of their UIDs"
     written = await restore_account(store, cluster.map.cluster_id, target, "alice", at_ms=at_ms)
     assert (written.appended, written.expunged) == (5, 1)
-    assert in_any_order(await shown(mail, "alice")) == in_any_order(then)
+    assert sort_messages(await list_account(mail, "alice")) == sort_messages(then)
     assert (await mail.get_account("alice")).highest_modseq > before.highest_modseq
     again = await restore_account(store, cluster.map.cluster_id, target, "alice", at_ms=at_ms)
     assert (again.appended, again.changed, again.expunged, again.mailboxes) == (0, 0, 0, 0)
-    assert taken == ["initial backup"]
+    assert reasons == ["initial backup"]
     assert verify(store, cluster.map.cluster_id).problems == []
     assert SHARD in nodes.groups
     later = time.time_ns() // 1_000_000 + 60_000

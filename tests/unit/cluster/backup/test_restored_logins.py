@@ -7,20 +7,27 @@ from pathlib import Path
 import pytest
 
 from backed_up_shard import CLUSTER, START_MS, BackedUpShard
-from mailraft.cluster.backup.format.store import Folder
-from mailraft.cluster.backup.nodes import Nodes
-from mailraft.cluster.backup.restoring.restore import Target, restore_account, restore_cluster
+from mailraft.cluster.backup.format.store import DirectoryStore
+from mailraft.cluster.backup.nodes import BackupNodeClient
+from mailraft.cluster.backup.restoring.restore import (
+    RestoreTarget,
+    restore_account,
+    restore_cluster,
+)
 from mailraft.internal.v1 import command_pb2
 from mailraft.wire import errors
 from mailraft.wire.credentials import Insecure
-from three_nodes import all_up
+from three_nodes import run_three_nodes
 
 HASH = "{SSHA}sgbW9fZo06qDRCKMbO0niHiwm6W3byVD"  # The hash of "geheim".
 
 
 async def test_logins_are_restored(tmp_path: Path) -> None:
     """Passwords and aliases are restored, but never over newer ones or into another account."""
-    store, shard = Folder(tmp_path / "store", create=True), BackedUpShard(tmp_path / "shard")
+    store, shard = (
+        DirectoryStore(tmp_path / "store", create=True),
+        BackedUpShard(tmp_path / "shard"),
+    )
     shard.create("alice")
     for command in (
         command_pb2.Command(
@@ -32,15 +39,15 @@ async def test_logins_are_restored(tmp_path: Path) -> None:
         command_pb2.Command(set_alias=command_pb2.SetAlias(account_id="taken", targets=["bob"])),
     ):
         command.time_ms = START_MS
-        shard.do(command)
+        shard.execute(command)
     shard.backup(store, "b-1")
     shard.close()
     async with (
-        all_up(tmp_path / "nodes") as cluster,
+        run_three_nodes(tmp_path / "nodes") as cluster,
         cluster.client() as client,
-        Nodes(cluster.map, Insecure()) as nodes,
+        BackupNodeClient(cluster.map, Insecure()) as nodes,
     ):
-        target = Target(client, nodes)
+        target = RestoreTarget(client, nodes)
         await client.set_alias("taken", ["carol"])
         await restore_cluster(store, CLUSTER, target)
         assert await client.check_password("alice", "geheim") == "phone"

@@ -15,7 +15,7 @@ from mailraft.cluster.errors import ExitCode
 from mailraft.cluster.ops import passwd_file
 from mailraft.gateway.common.directory import FORWARD_ATTRIBUTE
 from mailraft.wire import passwords
-from served_node import served
+from served_node import serve_node
 
 DIGEST = "sgbW9fZo06qDRCKMbO0niHiwm6W3byVD"
 HASH = "{SSHA}" + DIGEST  # The hash of "geheim".
@@ -66,10 +66,10 @@ class Admin:
 def admin(tmp_path: Path) -> Iterator[Admin]:
     """Yield an Admin for an empty node."""
     (tmp_path / "node").mkdir()
-    with served(tmp_path / "node") as address:
-        made = Admin(address, tmp_path)
-        with made.client:
-            yield made
+    with serve_node(tmp_path / "node") as address:
+        created = Admin(address, tmp_path)
+        with created.client:
+            yield created
 
 
 def test_import_never_unlocks_a_user(admin: Admin) -> None:
@@ -159,7 +159,7 @@ def test_rename_carries_passwords_and_aliases(admin: Admin) -> None:
     client.create_account("ann", attributes={"key": "value"})
     client.create_account("ann@example.net")
     client.create_account("bob@example.org", attributes={FORWARD_ATTRIBUTE: "ann"})
-    client.set_password("ann", passwords.hashed("main"))
+    client.set_password("ann", passwords.hash_password("main"))
     client.set_password("ann", HASH, name="phone")
     client.set_alias("a@example.org", ["ann", "ANN@example.org", "ann+lists@example.org"])
     client.set_alias("b@example.org", ["ann@example.net", "ann@external.test", "ann@named.test"])

@@ -15,7 +15,7 @@ from typer.testing import CliRunner, Result
 
 from mailraft.cluster import cli
 from mailraft.cluster.cli import app, output
-from mailraft.cluster.cli.connect import find
+from mailraft.cluster.cli.connect import resolve_connection
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.errors import CertificateError, CorpusError, ExitCode
 from mailraft.cluster.ops.certs import authority
@@ -24,11 +24,11 @@ from mailraft.cluster.ops.local.runfile import RunFile, RunningProcess
 from mailraft.cluster.process import logs
 from mailraft.v1 import cluster_pb2
 from mailraft.wire.server.access import Role
-from mailraft.wire.server.observed import pseudonym
+from mailraft.wire.server.observed import pseudonymize
 
 
 @pytest.fixture(autouse=True)
-def _in_an_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def _use_empty_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Run each test in an empty directory, without any MAILRAFT_* environment variables."""
     monkeypatch.chdir(tmp_path)
     for name in [name for name in os.environ if name.startswith("MAILRAFT_")]:
@@ -36,7 +36,7 @@ def _in_an_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None
 
 
 @pytest.fixture(autouse=True)
-def _as_before() -> Iterator[None]:
+def _restore_sigint_handler() -> Iterator[None]:
     """Restore the SIGINT handler, which a command that runs in this process may replace."""
     handler = signal.getsignal(signal.SIGINT)
     yield
@@ -97,10 +97,10 @@ COMMANDS = [
 @pytest.mark.parametrize("command", [(), ("cluster",), ("mail",), ("certs",), *COMMANDS])
 def test_help(command: tuple[str, ...]) -> None:
     """Every command prints its help, without hidden options."""
-    told = _run(*command, "--help")
-    assert told.exit_code == ExitCode.OK
-    assert "Usage:" in told.output
-    assert "with-parent" not in told.output
+    result = _run(*command, "--help")
+    assert result.exit_code == ExitCode.OK
+    assert "Usage:" in result.output
+    assert "with-parent" not in result.output
 
 
 def test_version() -> None:
@@ -133,21 +133,21 @@ def test_no_cluster(command: tuple[str, ...]) -> None:
     """Without a running cluster, a command prints one error line with a hint and exits with status
     3.
     """
-    told = _run(*command)
-    assert told.exit_code == ExitCode.UNAVAILABLE
-    assert told.stdout == ""
-    assert told.stderr.startswith(
+    result = _run(*command)
+    assert result.exit_code == ExitCode.UNAVAILABLE
+    assert result.stdout == ""
+    assert result.stderr.startswith(
         "error: no cluster is running in .mailraft (NOT_READY): start one with"
     )
-    assert told.stderr.count("\n") == 1
+    assert result.stderr.count("\n") == 1
 
 
 def test_an_error_as_json() -> None:
     """With -o json an error is JSON too, on standard error."""
-    told = _run("mail", "list", "alice", "-o", "json")
-    assert told.exit_code == ExitCode.UNAVAILABLE
-    assert json.loads(told.stderr)["error"]["reason"] == "NOT_READY"
-    assert told.stdout == ""
+    result = _run("mail", "list", "alice", "-o", "json")
+    assert result.exit_code == ExitCode.UNAVAILABLE
+    assert json.loads(result.stderr)["error"]["reason"] == "NOT_READY"
+    assert result.stdout == ""
 
 
 @pytest.mark.parametrize("command", NEEDS_A_CLUSTER[1:2])
@@ -155,18 +155,18 @@ def test_an_unreachable_server(command: tuple[str, ...], monkeypatch: pytest.Mon
     """An unreachable server produces one error line and exit status 3."""
     monkeypatch.setattr("mailraft.cluster.cli.connect.DEADLINE_S", 1.0)
     (port,) = ports.choose(1)
-    told = _run(*command, "--server", f"127.0.0.1:{port}", "--insecure")
-    assert told.exit_code == ExitCode.UNAVAILABLE, told.output
-    assert told.stderr.startswith("error: ")
-    assert told.stderr.count("\n") == 1
+    result = _run(*command, "--server", f"127.0.0.1:{port}", "--insecure")
+    assert result.exit_code == ExitCode.UNAVAILABLE, result.output
+    assert result.stderr.startswith("error: ")
+    assert result.stderr.count("\n") == 1
 
 
 def test_no_certificates() -> None:
     """The error for missing certificates names the file and the command that creates it."""
-    told = _run("mail", "list", "alice", "--server", "127.0.0.1:1")
-    assert told.exit_code == ExitCode.USAGE
-    assert "ca.pem does not exist (BAD_CERTIFICATE)" in told.stderr
-    assert "mailraft certs init" in told.stderr
+    result = _run("mail", "list", "alice", "--server", "127.0.0.1:1")
+    assert result.exit_code == ExitCode.USAGE
+    assert "ca.pem does not exist (BAD_CERTIFICATE)" in result.stderr
+    assert "mailraft certs init" in result.stderr
 
 
 @pytest.mark.parametrize(
@@ -210,9 +210,9 @@ def test_nothing_to_deliver(arguments: tuple[str, ...], stdin: bytes, told: str)
 @pytest.mark.parametrize("kind", ["node", "router"])
 def test_a_process_without_settings(kind: str) -> None:
     """Starting a process without settings reports the first missing setting."""
-    told = _run(kind)
-    assert told.exit_code == ExitCode.USAGE
-    assert told.stderr.startswith("error: bad setting ")
+    result = _run(kind)
+    assert result.exit_code == ExitCode.USAGE
+    assert result.stderr.startswith("error: bad setting ")
 
 
 def test_a_node_without_its_certificate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -224,9 +224,9 @@ def test_a_node_without_its_certificate(tmp_path: Path, monkeypatch: pytest.Monk
         'node = 1\ndata_dir = "data"\nlisten_address = "127.0.0.1:1"\n'
         'map_file = "map.json"\ncerts_folder = "certs"\n'
     )
-    told = _run("node", "--config", "node.toml")
-    assert told.exit_code == ExitCode.USAGE
-    assert "certs/ca.pem does not exist" in told.stderr
+    result = _run("node", "--config", "node.toml")
+    assert result.exit_code == ExitCode.USAGE
+    assert "certs/ca.pem does not exist" in result.stderr
 
 
 def test_certificates_are_created_and_listed(tmp_path: Path) -> None:
@@ -254,23 +254,23 @@ def test_certificates_are_issued_and_rotated(tmp_path: Path) -> None:
     _run("certs", "issue", "imap", "--accounts", "team-*", "--accounts", "ada")
     listed = {each["name"]: each for each in json.loads(_run("certs", "list", "-o", "json").output)}
     assert listed["imap"]["accounts"] == ["team-*", "ada"]
-    refused = _run("certs", "issue", "imap", "--role", "operator", "--accounts", "team-*")
-    assert refused.exit_code == ExitCode.USAGE
+    rejected = _run("certs", "issue", "imap", "--role", "operator", "--accounts", "team-*")
+    assert rejected.exit_code == ExitCode.USAGE
     _run("certs", "issue", "imap", "--accounts", "team-*", "--accounts", "ada")
     listed = {each["name"]: each for each in json.loads(_run("certs", "list", "-o", "json").output)}
     assert listed["imap"]["accounts"] == ["team-*", "ada"]
-    refused = _run("certs", "issue", "imap", "--role", "operator", "--accounts", "team-*")
-    assert refused.exit_code == ExitCode.USAGE
+    rejected = _run("certs", "issue", "imap", "--role", "operator", "--accounts", "team-*")
+    assert rejected.exit_code == ExitCode.USAGE
     before = (folder / "imap.pem").read_bytes()
-    told = json.loads(_run("certs", "rotate", "--dry-run", "-o", "json").output)
-    assert told["made"] == ["admin", "auditor", "client", "gateway", "imap", "node-1", "router"]
+    result = json.loads(_run("certs", "rotate", "--dry-run", "-o", "json").output)
+    assert result["made"] == ["admin", "auditor", "client", "gateway", "imap", "node-1", "router"]
     assert (folder / "imap.pem").read_bytes() == before
     _run("certs", "rotate")
     assert (folder / "imap.pem").read_bytes() != before
     assert "--authority sign" in _run("certs", "rotate", "--authority", "trust").output
-    refused = _run("certs", "rotate", "--authority", "forget")
-    assert refused.exit_code == ExitCode.USAGE
-    assert "--authority sign" in refused.stderr
+    rejected = _run("certs", "rotate", "--authority", "forget")
+    assert rejected.exit_code == ExitCode.USAGE
+    assert "--authority sign" in rejected.stderr
 
 
 def test_log_name_prints_the_hash_of_an_account(tmp_path: Path) -> None:
@@ -280,9 +280,9 @@ def test_log_name_prints_the_hash_of_an_account(tmp_path: Path) -> None:
     key.write_text("short\n")
     assert "shorter than 16 bytes" in _run("account", "log-name", "alice", "--key", str(key)).stderr
     key.write_text("sixteen bytes or more\n")
-    told = _run("account", "log-name", "alice", "--key", str(key)).output.strip()
-    assert told == pseudonym("alice", b"sixteen bytes or more")
-    assert told != pseudonym("alice", b"another key of this size")
+    result = _run("account", "log-name", "alice", "--key", str(key)).output.strip()
+    assert result == pseudonymize("alice", b"sixteen bytes or more")
+    assert result != pseudonymize("alice", b"another key of this size")
 
 
 def test_the_audit_log_is_shown(tmp_path: Path) -> None:
@@ -292,17 +292,17 @@ def test_the_audit_log_is_shown(tmp_path: Path) -> None:
         {"time": f"2026-01-01T00:00:0{second}+00:00", "outcome": outcome, "caller": "operator/a"}
         for second, outcome in enumerate(("allowed", "refused", "allowed"))
     ]
-    for name, mine in (("n1", lines[::2]), ("router", lines[1:2])):
+    for name, entries in (("n1", lines[::2]), ("router", lines[1:2])):
         (tmp_path / ".mailraft" / name).mkdir(parents=True)
-        text = "".join(json.dumps(line) + "\n" for line in mine)
+        text = "".join(json.dumps(line) + "\n" for line in entries)
         (tmp_path / ".mailraft" / name / "audit.jsonl").write_text(text + '{"time": "20')
-    told = json.loads(_run("audit", "tail", "-o", "json").output)
-    assert [(each["server"], each["outcome"]) for each in told] == [
+    result = json.loads(_run("audit", "tail", "-o", "json").output)
+    assert [(each["server"], each["outcome"]) for each in result] == [
         ("n1", "allowed"),
         ("router", "refused"),
         ("n1", "allowed"),
     ]
-    assert json.loads(_run("audit", "tail", "--refused", "-o", "json").output) == told[1:2]
+    assert json.loads(_run("audit", "tail", "--refused", "-o", "json").output) == result[1:2]
     assert len(_run("audit", "tail", "-n", "1").output.splitlines()) == 2
     file = tmp_path / "node-7.audit.jsonl"
     file.write_text(json.dumps(lines[0]) + "\n")
@@ -315,9 +315,9 @@ def test_the_local_cluster_is_found(tmp_path: Path) -> None:
     runfile.write(tmp_path, RunFile("c", 1, "", router, ()))
     (tmp_path / ".mailraft").mkdir()
     runfile.write(tmp_path / ".mailraft", RunFile("c", 1, "", router, ()))
-    assert find(None, None, False, "client").target == "127.0.0.1:7400"
-    assert find(None, None, False, "client").certs is None
-    assert find("127.0.0.1:9", None, True, "client").target == "127.0.0.1:9"
+    assert resolve_connection(None, None, False, "client").target == "127.0.0.1:7400"
+    assert resolve_connection(None, None, False, "client").certs is None
+    assert resolve_connection("127.0.0.1:9", None, True, "client").target == "127.0.0.1:9"
 
 
 @pytest.mark.parametrize("text", ["", "{}", "[]", '{"cluster_id": 1}'])
@@ -329,7 +329,7 @@ def test_a_damaged_run_file(tmp_path: Path, text: str) -> None:
 
 def test_mail_cannot_control_the_terminal() -> None:
     """Control characters in untrusted text are printed as replacement characters."""
-    assert output.printable("a\x1b[2Jb\r\n\u202e") == "a�[2Jb���"
+    assert output.sanitize("a\x1b[2Jb\r\n\u202e") == "a�[2Jb���"
 
 
 def test_no_output_can_control_the_terminal(capfd: pytest.CaptureFixture[str]) -> None:
@@ -339,8 +339,8 @@ def test_no_output_can_control_the_terminal(capfd: pytest.CaptureFixture[str]) -
     evil = "a\x1b]0;owned\x07\x9b2J\u202eb\r"
     for form in output.Output:
         output.emit(form, [evil], ("NAME",), [(evil,)])
-        output.tell(form, f"made in {evil}", {"folder": evil})
-        with pytest.raises(typer.Exit), output.guarded(form):
+        output.print_result(form, f"made in {evil}", {"folder": evil})
+        with pytest.raises(typer.Exit), output.report_errors(form):
             raise CorpusError(f"there is no mail at {evil}", f"look at {evil}")
     out, err = capfd.readouterr()
     assert not [char for char in out + err if not char.isprintable() and char != "\n"]
@@ -352,9 +352,9 @@ def test_file_names_in_errors_are_sanitized(tmp_path: Path) -> None:
     """A command does not print the control characters in the name of a file that it cannot read."""
     evil = tmp_path / "\x1b[2J.tar.zst"
     evil.write_bytes(b"no archive")
-    told = _run("mail", "import", "alice", str(evil / "x"))
-    assert told.exit_code
-    assert "\x1b" not in told.output + told.stderr
+    result = _run("mail", "import", "alice", str(evil / "x"))
+    assert result.exit_code
+    assert "\x1b" not in result.output + result.stderr
 
 
 def test_a_table_is_aligned(capsys: pytest.CaptureFixture[str]) -> None:
@@ -365,7 +365,7 @@ def test_a_table_is_aligned(capsys: pytest.CaptureFixture[str]) -> None:
 
 def test_errors_that_are_bugs_are_not_hidden() -> None:
     """Only expected failures are turned into an error line; other exceptions propagate."""
-    with pytest.raises(ZeroDivisionError), output.guarded(output.Output.TABLE):
+    with pytest.raises(ZeroDivisionError), output.report_errors(output.Output.TABLE):
         raise ZeroDivisionError
 
 
@@ -375,11 +375,11 @@ def test_a_certificate_is_selected_by_its_path(tmp_path: Path) -> None:
     """
     authority.ensure(tmp_path, authority.names_of([]))
     authority.issue(tmp_path, "anna", Role.OPERATOR)
-    assert find("127.0.0.1:1", tmp_path, False, "admin").name == "admin"
-    chosen = find("127.0.0.1:1", tmp_path / "anna.pem", False, "admin")
+    assert resolve_connection("127.0.0.1:1", tmp_path, False, "admin").name == "admin"
+    chosen = resolve_connection("127.0.0.1:1", tmp_path / "anna.pem", False, "admin")
     assert (chosen.certs, chosen.name) == (tmp_path, "anna")
     with pytest.raises(CertificateError, match=r"bob\.pem does not exist"):
-        find("127.0.0.1:1", tmp_path / "bob.pem", False, "admin")
+        resolve_connection("127.0.0.1:1", tmp_path / "bob.pem", False, "admin")
 
 
 @pytest.fixture
@@ -411,11 +411,11 @@ def forbidden(tmp_path: Path) -> Iterator[Path]:
 )
 def test_without_permission(forbidden: Path, command: tuple[str, ...]) -> None:
     """A permission error is a one-line usage error that names the path."""
-    told = _run(*command, str(forbidden / "new"))
-    assert told.exit_code == ExitCode.USAGE, told.output
-    assert str(forbidden) in told.stderr
-    assert "Permission denied" in told.stderr
-    assert told.stderr.count("\n") == 1
+    result = _run(*command, str(forbidden / "new"))
+    assert result.exit_code == ExitCode.USAGE, result.output
+    assert str(forbidden) in result.stderr
+    assert "Permission denied" in result.stderr
+    assert result.stderr.count("\n") == 1
 
 
 def test_a_cluster_of_another_user(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -423,21 +423,21 @@ def test_a_cluster_of_another_user(monkeypatch: pytest.MonkeyPatch) -> None:
     running.
     """
 
-    def refuse(*_: object) -> str:
+    def deny(*_: object) -> str:
         raise PermissionError(13, "Permission denied", ".mailraft/run.json")
 
-    monkeypatch.setattr(Path, "read_text", refuse)
-    told = _run("cluster", "status")
-    assert told.stderr == "error: cannot use .mailraft/run.json: Permission denied (BAD_FILE)\n"
+    monkeypatch.setattr(Path, "read_text", deny)
+    result = _run("cluster", "status")
+    assert result.stderr == "error: cannot use .mailraft/run.json: Permission denied (BAD_FILE)\n"
 
 
 def test_a_requested_port_is_not_replaced(tmp_path: Path) -> None:
     """If the port given with --port is in use, `up` reports that and starts nothing."""
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]
-        told = _run("up", "--dir", str(tmp_path / "new"), "--port", str(port))
-    assert told.exit_code == ExitCode.USAGE
-    assert told.stderr.startswith(f"error: port {port} is in use (BAD_SETTING)")
+        result = _run("up", "--dir", str(tmp_path / "new"), "--port", str(port))
+    assert result.exit_code == ExitCode.USAGE
+    assert result.stderr.startswith(f"error: port {port} is in use (BAD_SETTING)")
     assert not (tmp_path / "new/n1").exists()
 
 
@@ -454,13 +454,13 @@ def test_a_missing_extra(
     """After a plain `pip install .`, a command names the extras that it needs."""
     monkeypatch.setitem(sys.modules, "typer", None)
     monkeypatch.setattr(sys, "argv", ["mailraft", command])
-    with pytest.raises(SystemExit) as ended:
+    with pytest.raises(SystemExit) as raised:
         cli.main()
-    assert ended.value.code == ExitCode.USAGE
+    assert raised.value.code == ExitCode.USAGE
     assert capsys.readouterr().err == f"error: typer is missing: install mailraft[{extras}]\n"
 
 
-AT_THE_END = """
+CTRL_C_AT_EXIT_SCRIPT = """
 import atexit, os, signal, sys
 from mailraft.cluster import cli
 atexit.register(os.kill, os.getpid(), signal.SIGINT)
@@ -471,12 +471,12 @@ cli.main()
 
 def test_ctrl_c_when_a_command_has_ended() -> None:
     """Ctrl-C during interpreter shutdown does not print a traceback."""
-    told = subprocess.run(
-        [sys.executable, "-c", AT_THE_END], capture_output=True, text=True, check=False
+    result = subprocess.run(
+        [sys.executable, "-c", CTRL_C_AT_EXIT_SCRIPT], capture_output=True, text=True, check=False
     )
-    assert told.returncode == -signal.SIGINT
-    assert told.stderr == ""
-    assert "Usage: mailraft certs" in told.stdout
+    assert result.returncode == -signal.SIGINT
+    assert result.stderr == ""
+    assert "Usage: mailraft certs" in result.stdout
 
 
 @pytest.mark.parametrize(
@@ -487,12 +487,12 @@ def test_shell_completion_imports_only_the_typed_command(
     typed: str, imported: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Shell completion imports only one subcommand, unless its name is still being typed."""
-    found: list[object] = []
-    monkeypatch.setattr(cli, "_made", lambda names: lambda: found.append(names))
+    calls: list[object] = []
+    monkeypatch.setattr(cli, "_build_app", lambda names: lambda: calls.append(names))
     monkeypatch.setattr(sys, "argv", ["mailraft"])
     monkeypatch.setenv("COMP_WORDS", typed)
     cli.main()
-    assert found == [imported]
+    assert calls == [imported]
 
 
 def test_ctrl_c_while_a_command_is_imported(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -501,10 +501,10 @@ def test_ctrl_c_while_a_command_is_imported(monkeypatch: pytest.MonkeyPatch) -> 
     def interrupt(_: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(cli, "_made", interrupt)
-    with pytest.raises(SystemExit) as ended:
+    monkeypatch.setattr(cli, "_build_app", interrupt)
+    with pytest.raises(SystemExit) as raised:
         cli.main()
-    assert ended.value.code == ExitCode.INTERRUPTED
+    assert raised.value.code == ExitCode.INTERRUPTED
 
 
 def test_ctrl_c_in_a_command_that_needs_no_cluster(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,7 +12,7 @@ from mailraft.cluster.cli import app
 # These commands run a process until it is stopped, and their output is a log.
 PROCESSES = {"gateway", "node", "router"}
 # These commands need no dry run, because they are read-only.
-LOOK = {
+READ_ONLY = {
     *("locate", "top", "hot", "slow-log", "version", "node list", "node status", "account show"),
     *("account log-name", "mail export", "mail list", "mail fetch", "cluster status", "shard list"),
     *("shard show", "rebalance plan", "job list", "job show", "alarm list", "check hash"),
@@ -22,41 +22,45 @@ LOOK = {
 }
 # These commands need no dry run, because they only add mail or files and do not reconfigure a
 # cluster.
-ADD = {
+ADDITIVE = {
     *("up", "account create", "mail import", "mail deliver", "backup stream", "config map"),
     *("certs init", "account password", "alias set"),
 }
 
 
-def verbs(group: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[str, Any]]:
+def iter_commands(group: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[str, Any]]:
     """Yield the full name and object of every runnable command, including runnable groups."""
     for name, each in group.commands.items():
-        below = hasattr(each, "commands")
-        if not below or each.invoke_without_command:
+        is_group = hasattr(each, "commands")
+        if not is_group or each.invoke_without_command:
             yield " ".join((*path, name)), each
-        if below:
-            yield from verbs(each, (*path, name))
+        if is_group:
+            yield from iter_commands(each, (*path, name))
 
 
-def _options(command: Any) -> set[str]:
+def _get_options(command: Any) -> set[str]:
     return {option for parameter in command.params for option in parameter.opts}
 
 
-VERBS = dict(verbs(typer.main.get_command(app)))
+ALL_COMMANDS = dict(iter_commands(typer.main.get_command(app)))
 
 
 def test_each_command_has_an_example() -> None:
     """The help of every command contains an example that invokes that command."""
-    assert len(VERBS) > 50
+    assert len(ALL_COMMANDS) > 50
     without = [
-        name for name, each in VERBS.items() if f"Example: mailraft {name}" not in (each.help or "")
+        name
+        for name, each in ALL_COMMANDS.items()
+        if f"Example: mailraft {name}" not in (each.help or "")
     ]
     assert not without
 
 
 def test_each_command_has_json_output() -> None:
     """Every command accepts --output, except those that run a process."""
-    without = {name for name, each in VERBS.items() if not _options(each) >= {"-o", "--output"}}
+    without = {
+        name for name, each in ALL_COMMANDS.items() if not _get_options(each) >= {"-o", "--output"}
+    }
     assert without <= PROCESSES
 
 
@@ -64,5 +68,5 @@ def test_each_modifying_command_has_a_dry_run() -> None:
     """Every command has --dry-run unless it is listed here as harmless, and those lists are
     exact.
     """
-    without = {name for name, each in VERBS.items() if "--dry-run" not in _options(each)}
-    assert without - PROCESSES == LOOK | ADD
+    without = {name for name, each in ALL_COMMANDS.items() if "--dry-run" not in _get_options(each)}
+    assert without - PROCESSES == READ_ONLY | ADDITIVE

@@ -37,7 +37,7 @@ def node(tmp_path: Path) -> Path:
     ]
     mapfile.save(tmp_path / "map.json", mapfile.make(nodes, 2))
     authority.ensure(tmp_path / "certs", authority.names_of([1, 3]))
-    return _written(tmp_path / "node.toml")
+    return _write_settings(tmp_path / "node.toml")
 
 
 NODE = {
@@ -49,7 +49,7 @@ NODE = {
 }
 
 
-def _written(path: Path, **changes: str | int | bool) -> Path:
+def _write_settings(path: Path, **changes: str | int | bool) -> Path:
     settings.dump(path, {**NODE, **changes})  # type: ignore[dict-item]  # inferred as object
     return path
 
@@ -61,9 +61,9 @@ def _check(path: Path, *options: str) -> Result:
 def test_good_settings(node: Path) -> None:
     """Valid settings produce one line and exit status 0, and no file is created."""
     before = sorted(node.parent.rglob("*"))
-    told = _check(node)
-    assert (told.exit_code, told.stderr) == (ExitCode.OK, "")
-    assert told.stdout == f"OK node n=3 listen 127.0.0.1:7403 data {node.parent / 'data'}\n"
+    result = _check(node)
+    assert (result.exit_code, result.stderr) == (ExitCode.OK, "")
+    assert result.stdout == f"OK node n=3 listen 127.0.0.1:7403 data {node.parent / 'data'}\n"
     assert sorted(node.parent.rglob("*")) == before
 
 
@@ -73,11 +73,11 @@ def test_a_router(node: Path) -> None:
     """
     path = node.with_name("router.toml")
     path.write_text('listen_address = "127.0.0.1:0"\nmap_file = "map.json"\ninsecure = true\n')
-    told = _check(path)
-    assert told.stdout == f"OK router listen 127.0.0.1:0 map {node.parent / 'map.json'}\n"
-    told = _check(path, "--kind", "node")
-    assert told.exit_code == ExitCode.USAGE
-    assert "bad setting node" in told.stderr
+    result = _check(path)
+    assert result.stdout == f"OK router listen 127.0.0.1:0 map {node.parent / 'map.json'}\n"
+    result = _check(path, "--kind", "node")
+    assert result.exit_code == ExitCode.USAGE
+    assert "bad setting node" in result.stderr
 
 
 def _damage(file: str) -> Callable[[Path], object]:
@@ -98,42 +98,57 @@ def _a_file_where_the_data_goes(folder: Path) -> None:
     (folder / "data").write_text("")
 
 
-def _leave(_: Path) -> None:
+def _do_nothing(_: Path) -> None:
     pass
 
 
 @pytest.mark.parametrize(
     ("changes", "spoil", "setting", "told"),
     [
-        ({"listen_address": "7403"}, _leave, "listen_address", "must be HOST:PORT"),
-        ({"listen_address": "127.0.0.1:x"}, _leave, "listen_address", "the port must be a number"),
-        ({"listen_address": "192.0.2.7:1"}, _leave, "listen_address", "not an address of this"),
-        ({"metrics_address": "192.0.2.7:1"}, _leave, "metrics_address", "not an address of this"),
+        ({"listen_address": "7403"}, _do_nothing, "listen_address", "must be HOST:PORT"),
+        (
+            {"listen_address": "127.0.0.1:x"},
+            _do_nothing,
+            "listen_address",
+            "the port must be a number",
+        ),
+        (
+            {"listen_address": "192.0.2.7:1"},
+            _do_nothing,
+            "listen_address",
+            "not an address of this",
+        ),
+        (
+            {"metrics_address": "192.0.2.7:1"},
+            _do_nothing,
+            "metrics_address",
+            "not an address of this",
+        ),
         (
             {"metrics_address": "127.0.0.1:7403"},
-            _leave,
+            _do_nothing,
             "metrics_address",
             "same as listen_address",
         ),
         (
             {"insecure": True, "listen_address": "192.0.2.7:1"},
-            _leave,
+            _do_nothing,
             "insecure",
             "allowed only if listen_address is a loopback address",
         ),
-        ({"node": 4}, _leave, "node", "has no node 4"),
-        ({"map_file": "no.json"}, _leave, "map_file", "cannot read the cluster map"),
+        ({"node": 4}, _do_nothing, "node", "has no node 4"),
+        ({"map_file": "no.json"}, _do_nothing, "map_file", "cannot read the cluster map"),
         ({}, _damage("map.json"), "map_file", "is not valid"),
-        ({"node": 2}, _leave, "certs_folder", "node-2.pem does not exist"),
-        ({"certs_folder": "no"}, _leave, "certs_folder", "ca.pem does not exist"),
+        ({"node": 2}, _do_nothing, "certs_folder", "node-2.pem does not exist"),
+        ({"certs_folder": "no"}, _do_nothing, "certs_folder", "ca.pem does not exist"),
         ({}, _damage("certs/node-3.key"), "certs_folder", "is not a private key"),
         ({}, _damage("certs/node-3.pem"), "certs_folder", "is not a certificate"),
         ({}, _swap_certificates, "certs_folder", "is the certificate of node-1, but peers expect"),
         ({}, _another_authority, "certs_folder", "was not signed by"),
         ({}, _a_file_where_the_data_goes, "data_dir", "is not a directory"),
-        ({"data_dir": "map.json/data"}, _leave, "data_dir", "is not a directory"),
-        ({"audit_file": "map.json/audit.jsonl"}, _leave, "audit_file", "is not a directory"),
-        ({"log_key_file": "absent.key"}, _leave, "log_key_file", "No such file"),
+        ({"data_dir": "map.json/data"}, _do_nothing, "data_dir", "is not a directory"),
+        ({"audit_file": "map.json/audit.jsonl"}, _do_nothing, "audit_file", "is not a directory"),
+        ({"log_key_file": "absent.key"}, _do_nothing, "log_key_file", "No such file"),
     ],
 )
 def test_an_error_names_its_setting(
@@ -144,7 +159,7 @@ def test_an_error_names_its_setting(
     told: str,
 ) -> None:
     """Each problem produces one error line that names the setting, and exit status 2."""
-    _written(node, **changes)
+    _write_settings(node, **changes)
     spoil(node.parent)
     result = _check(node)
     assert result.exit_code == ExitCode.USAGE, result.output
@@ -169,10 +184,10 @@ def test_a_certificate_outside_its_validity_period(
         datetime, UTC = Clock, dt.UTC
 
     monkeypatch.setattr(preflight, "dt", Module)
-    told = _check(node)
-    assert told.exit_code == ExitCode.USAGE
-    assert "bad setting certs_folder" in told.stderr
-    assert "is not currently valid" in told.stderr
+    result = _check(node)
+    assert result.exit_code == ExitCode.USAGE
+    assert "bad setting certs_folder" in result.stderr
+    assert "is not currently valid" in result.stderr
 
 
 def test_a_certificate_that_callers_do_not_accept(
@@ -190,31 +205,31 @@ def test_a_certificate_that_callers_do_not_accept(
 def test_an_unwritable_data_directory(node: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A data directory that cannot be created or written is reported."""
     monkeypatch.setattr(os, "access", lambda path, _: path != node.parent)
-    told = _check(node)
-    assert told.exit_code == ExitCode.USAGE
-    assert f"bad setting data_dir: {node.parent} is not writable" in told.stderr
+    result = _check(node)
+    assert result.exit_code == ExitCode.USAGE
+    assert f"bad setting data_dir: {node.parent} is not writable" in result.stderr
 
 
 def test_an_unreadable_key(node: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A key file that this user cannot read is reported in one line."""
 
-    def refuse(folder: Path, name: str) -> None:
+    def deny(folder: Path, name: str) -> None:
         raise PermissionError(13, "Permission denied", str(folder / f"{name}.key"))
 
-    monkeypatch.setattr(authority, "check", refuse)
-    told = _check(node)
-    assert told.exit_code == ExitCode.USAGE
-    assert "bad setting certs_folder: cannot read" in told.stderr
-    assert "node-3.key: Permission denied" in told.stderr
+    monkeypatch.setattr(authority, "check", deny)
+    result = _check(node)
+    assert result.exit_code == ExitCode.USAGE
+    assert "bad setting certs_folder: cannot read" in result.stderr
+    assert "node-3.key: Permission denied" in result.stderr
 
 
 def test_show_prints_values_and_their_sources(node: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """--show prints the effective value and the source of each setting."""
     monkeypatch.setenv("MAILRAFT_LOG_LEVEL", "debug")
     monkeypatch.setenv("mailraft_stop_grace_s", "7")
-    told = _check(node, "--show")
-    assert told.exit_code == ExitCode.OK
-    lines = [line.split(maxsplit=2) for line in told.stdout.splitlines()]
+    result = _check(node, "--show")
+    assert result.exit_code == ExitCode.OK
+    lines = [line.split(maxsplit=2) for line in result.stdout.splitlines()]
     assert ["SETTING", "FROM", "VALUE"] in lines
     assert ["node", "file", "3"] in lines
     assert ["map_file", "file", str(node.parent / "map.json")] in lines
@@ -222,10 +237,10 @@ def test_show_prints_values_and_their_sources(node: Path, monkeypatch: pytest.Mo
     assert ["stop_grace_s", "environment", "7.0"] in lines
     assert ["log_format", "default", "auto"] in lines
     assert ["insecure", "default", "false"] in lines
-    told = _check(node, "--show", "-o", "json")
-    answer = json.loads(told.stdout)
-    assert answer["status"] == "OK"
-    assert answer["settings"]["log_level"] == {"value": "debug", "from": "environment"}
+    result = _check(node, "--show", "-o", "json")
+    document = json.loads(result.stdout)
+    assert document["status"] == "OK"
+    assert document["settings"]["log_level"] == {"value": "debug", "from": "environment"}
 
 
 def test_no_secret_is_shown(node: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -239,7 +254,7 @@ def test_no_secret_is_shown(node: Path, monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setenv("MAILRAFT_TOKEN", "hush-hush")
     path = node.with_name("router.toml")
     path.write_text('listen_address = "127.0.0.1:0"\nmap_file = "map.json"\ninsecure = true\n')
-    values = settings.effective(settings.load(WithSecret, path), path)
+    values = settings.list_effective(settings.load(WithSecret, path), path)
     assert ("token", "environment") in [(each.name, each.origin) for each in values]
     assert "hush" not in repr(values)
 
@@ -248,9 +263,9 @@ def test_probable_mistakes_are_notes(node: Path, monkeypatch: pytest.MonkeyPatch
     """Settings that are probably mistakes but allow a start produce notes and exit status 0."""
     monkeypatch.setenv("MAILRAFT_LISTEN_ADRESS", "127.0.0.1:1")
     monkeypatch.setenv("MAILRAFT_SERVER", "127.0.0.1:7400")
-    told = _check(_written(node, listen_address="127.0.0.1:7409"))
-    assert told.exit_code == ExitCode.OK
-    assert told.stderr.splitlines() == [
+    result = _check(_write_settings(node, listen_address="127.0.0.1:7409"))
+    assert result.exit_code == ExitCode.OK
+    assert result.stderr.splitlines() == [
         (
             "note: the environment variable MAILRAFT_LISTEN_ADRESS is not a setting of this "
             "process and is ignored"
@@ -270,7 +285,7 @@ def test_the_saved_copy_of_the_map_takes_precedence(node: Path) -> None:
     newer.nodes.add(id=7, name="n7", address="127.0.0.1:7407", weight_milli=1000)
     newer.epoch += 1
     authority.ensure(node.parent / "certs", authority.names_of([7]))
-    _written(node, node=7, listen_address="127.0.0.1:7407")
+    _write_settings(node, node=7, listen_address="127.0.0.1:7407")
     assert "bad setting node: the cluster map has no node 7" in _check(node).stderr
     (node.parent / "data").mkdir()
     mapfile.save(node.parent / "data" / FILE_NAME, newer)
@@ -285,21 +300,25 @@ def test_a_map_is_created_once(tmp_path: Path) -> None:
     path = tmp_path / "map.json"
     nodes = [f"--node={id_}=10.0.0.{1 + id_ // 3}:740{id_}@z" for id_ in (1, 2, 3, 4)]
     arguments = ["config", "map", str(path), *nodes, "--shards", "16"]
-    told = CliRunner().invoke(app, [*arguments, "-o", "json"])
-    made = mapfile.load(path)
-    assert json.loads(told.stdout) == {"cluster_id": made.cluster_id, "nodes": 4, "shards": 16}
-    assert [(each.id, each.host, each.zone) for each in made.nodes] == [
+    result = CliRunner().invoke(app, [*arguments, "-o", "json"])
+    cluster_map = mapfile.load(path)
+    assert json.loads(result.stdout) == {
+        "cluster_id": cluster_map.cluster_id,
+        "nodes": 4,
+        "shards": 16,
+    }
+    assert [(each.id, each.host, each.zone) for each in cluster_map.nodes] == [
         (1, "10.0.0.1", "z"),
         (2, "10.0.0.1", "z"),
         (3, "10.0.0.2", "z"),
         (4, "10.0.0.2", "z"),
     ]
-    for shard in made.shards:
+    for shard in cluster_map.shards:
         assert len({replica.node_id > 2 for replica in shard.replicas}) == 2
     before = path.read_bytes()
-    told = CliRunner().invoke(app, arguments)
-    assert told.exit_code == ExitCode.USAGE
-    assert "already exists" in told.stderr
+    result = CliRunner().invoke(app, arguments)
+    assert result.exit_code == ExitCode.USAGE
+    assert "already exists" in result.stderr
     assert path.read_bytes() == before
 
 
@@ -308,9 +327,9 @@ def test_a_map_of_bad_nodes(tmp_path: Path, bad: str) -> None:
     """An invalid --node option produces one error line and no map file."""
     path = tmp_path / "map.json"
     nodes = [part for each in bad.split(" --node ") for part in ("--node", each)]
-    told = CliRunner().invoke(app, ["config", "map", str(path), *nodes])
-    assert told.exit_code == ExitCode.USAGE
-    assert told.stderr.count("\n") == 1
+    result = CliRunner().invoke(app, ["config", "map", str(path), *nodes])
+    assert result.exit_code == ExitCode.USAGE
+    assert result.stderr.count("\n") == 1
     assert not path.exists()
 
 
@@ -319,7 +338,7 @@ def test_a_running_process_does_not_fail_the_check(node: Path) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen(1)
-        _written(node, listen_address=f"127.0.0.1:{taken.getsockname()[1]}")
+        _write_settings(node, listen_address=f"127.0.0.1:{taken.getsockname()[1]}")
         assert _check(node).exit_code == ExitCode.OK
 
 
@@ -328,8 +347,8 @@ def test_a_byte_order_mark(node: Path, file: str) -> None:
     """Files with a byte-order mark and CRLF line endings are accepted."""
     path = node.with_name(file)
     path.write_bytes(codecs.BOM_UTF8 + path.read_bytes().replace(b"\n", b"\r\n"))
-    told = _check(node)
-    assert told.exit_code == ExitCode.OK, told.output
+    result = _check(node)
+    assert result.exit_code == ExitCode.OK, result.output
 
 
 @pytest.mark.parametrize("file", ["node.toml", "map.json"])
@@ -349,7 +368,8 @@ def test_another_encoding(node: Path, file: str, encoding: str, told: str) -> No
 def test_log_levels_are_case_insensitive(node: Path, level: str) -> None:
     """Log level names are accepted in any case."""
     assert (
-        settings.load(settings.NodeSettings, _written(node, log_level=level)).log_level == "warning"
+        settings.load(settings.NodeSettings, _write_settings(node, log_level=level)).log_level
+        == "warning"
     )
 
 
@@ -358,6 +378,6 @@ def test_a_misspelt_setting(node: Path) -> None:
     missing.
     """
     node.write_text(node.read_text("utf-8").replace("listen_address", "lisen_adress"), "utf-8")
-    told = _check(node)
-    assert "bad setting lisen_adress" in told.stderr
-    assert "unknown setting: did you mean listen_address?" in told.stderr
+    result = _check(node)
+    assert "bad setting lisen_adress" in result.stderr
+    assert "unknown setting: did you mean listen_address?" in result.stderr

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from mailraft.cluster.cli.mail.choose import uid_set
-from mailraft.cluster.cli.mail.query import Query, keyword, parse
+from mailraft.cluster.cli.mail.choose import build_uid_set
+from mailraft.cluster.cli.mail.query import MessageQuery, normalize_keyword, parse
 from mailraft.cluster.errors import SettingsError
 from mailraft.v1 import search_pb2
 from mailraft.v1.search_pb2 import FilterList, HeaderMatch, MessageFilter, TextMatch, TimeRange
@@ -88,14 +88,14 @@ def test_conditions(words: list[str], conditions: list[MessageFilter]) -> None:
 @pytest.mark.parametrize(
     ("words", "query"),
     [
-        ([], Query()),
-        (["all"], Query(everything=True)),
-        (["M1v", "M2"], Query(ids=["M1v", "M2"])),
-        (["17", "20:25,30:*"], Query(uids=[(17, 17), (20, 25), (30, 2**32 - 1)])),
-        (["uid", "25:20", "in", "Work"], Query(mailbox="Work", uids=[(20, 25)])),
+        ([], MessageQuery()),
+        (["all"], MessageQuery(everything=True)),
+        (["M1v", "M2"], MessageQuery(ids=["M1v", "M2"])),
+        (["17", "20:25,30:*"], MessageQuery(uids=[(17, 17), (20, 25), (30, 2**32 - 1)])),
+        (["uid", "25:20", "in", "Work"], MessageQuery(mailbox="Work", uids=[(20, 25)])),
     ],
 )
-def test_ids_and_uids(words: list[str], query: Query) -> None:
+def test_ids_and_uids(words: list[str], query: MessageQuery) -> None:
     """Message IDs and UID sets are parsed without a keyword."""
     assert parse(words) == query
 
@@ -104,16 +104,16 @@ def test_mailboxes_by_name() -> None:
     """The first mailbox term selects the mailbox to search, and later ones become conditions."""
     query = parse(["mailbox", "A", "not", "mailbox", "B"])
     assert query.mailbox == "A"
-    found = query.filter({"B": "F2"}.__getitem__)
-    assert found is not None
-    assert found.all_of.filters[0].none_of.filters[0].in_mailbox_id == "F2"
+    condition = query.build_filter({"B": "F2"}.__getitem__)
+    assert condition is not None
+    assert condition.all_of.filters[0].none_of.filters[0].in_mailbox_id == "F2"
 
 
 def test_a_relative_date(monkeypatch: pytest.MonkeyPatch) -> None:
     """The date 30d means thirty days before now."""
     monkeypatch.setattr(time, "time", lambda: ms(2026, 1, 31) / 1000)
-    [found] = parse(["before", "30d"]).conditions
-    assert found.received.below_ms == ms(2026, 1, 1)
+    [condition] = parse(["before", "30d"]).conditions
+    assert condition.received.below_ms == ms(2026, 1, 1)
 
 
 @pytest.mark.parametrize(
@@ -142,12 +142,12 @@ def test_an_invalid_query_is_rejected(words: list[str], told: str) -> None:
 @pytest.mark.parametrize("word", ["seen", "Seen", "$seen", "\\Seen", "read"])
 def test_one_flag_has_many_names(word: str) -> None:
     """The IMAP, JMAP and colloquial names of a flag all map to the same keyword."""
-    assert keyword(word) == "$seen"
+    assert normalize_keyword(word) == "$seen"
 
 
 def test_other_keywords_are_only_lowercased() -> None:
     """Keywords that are not known flags are only converted to lower case."""
-    assert [keyword(each) for each in ("Work", "$Junk", "\\deleted")] == [
+    assert [normalize_keyword(each) for each in ("Work", "$Junk", "\\deleted")] == [
         "work",
         "$junk",
         "deleted",
@@ -157,4 +157,4 @@ def test_other_keywords_are_only_lowercased() -> None:
 def test_uid_ranges_are_sorted_and_merged() -> None:
     """UID ranges are sorted and merged, as the API requires."""
     pairs: Any = [(9, 9), (1, 3), (2, 5), (6, 7)]
-    assert list(uid_set("F1", 1, pairs).ranges) == [1, 7, 9, 9]
+    assert list(build_uid_set("F1", 1, pairs).ranges) == [1, 7, 9, 9]

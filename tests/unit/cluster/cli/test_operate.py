@@ -14,13 +14,13 @@ from typer.testing import CliRunner, Result
 from mailraft.cluster.cli import app
 from mailraft.cluster.cli.operate import rebalance
 from mailraft.cluster.control.meta.settings import DEFAULTS
-from mailraft.cluster.control.overview import overview
+from mailraft.cluster.control.overview import build_overview
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.errors import ExitCode
 from mailraft.cluster.ops.status import ClusterStatus
 from mailraft.v1 import admin_pb2, cluster_pb2, job_pb2
 from mailraft.wire import errors
-from seen_cluster import GIB, seen, silent
+from seen_cluster import GIB, make_observation, with_silent_node
 
 SERVER = ("--server", "127.0.0.1:1", "--insecure")
 RUNNING, SUCCEEDED = job_pb2.JOB_STATE_RUNNING, job_pb2.JOB_STATE_SUCCEEDED
@@ -30,17 +30,17 @@ DRAIN = job_pb2.JobSpec(drain=job_pb2.DrainSpec(node_id=3))
 REBALANCE = job_pb2.JobSpec(rebalance=job_pb2.RebalanceSpec())
 
 
-def job(
+def build_job(
     spec: job_pb2.JobSpec, number: int = 1, state: job_pb2.JobState.ValueType = RUNNING
 ) -> job_pb2.Job:
     """Return a job at step 1 of 3. If it is finished, it took two seconds."""
-    told = job_pb2.Job(
+    result = job_pb2.Job(
         id=f"j{number}", spec=spec, state=state, created_time_ms=1_000, activity="moving replicas"
     )
-    told.progress.steps_done, told.progress.steps_total = 1, 3
+    result.progress.steps_done, result.progress.steps_total = 1, 3
     if state != RUNNING:
-        told.finished_time_ms = 3_000
-    return told
+        result.finished_time_ms = 3_000
+    return result
 
 
 class FakeCluster:
@@ -48,9 +48,9 @@ class FakeCluster:
 
     def __init__(self) -> None:
         self.changed: list[tuple[str, Any]] = []
-        self.seen = seen()
+        self.observation = make_observation()
         self.all_jobs: list[job_pb2.Job] = []
-        self.ends = SUCCEEDED
+        self.final_state = SUCCEEDED
         self.conflict = False
 
     def __call__(self, *_: object, **__: object) -> Self:
@@ -63,53 +63,55 @@ class FakeCluster:
         pass
 
     async def status(self) -> admin_pb2.GetClusterStatusResponse:
-        return overview(self.seen)
+        return build_overview(self.observation)
 
     async def newest_map(self) -> cluster_pb2.ClusterMap:
-        return self.seen.map
+        return self.observation.map
 
     async def add_node(self, node: cluster_pb2.Node, *, validate: bool = False) -> cluster_pb2.Node:
-        self._note("add", node.name, validate=validate)
-        told = cluster_pb2.Node()
-        told.CopyFrom(node)
-        told.id = 4
-        if not validate and len(self.seen.map.nodes) < told.id:
-            self.seen.map.nodes.append(told)
-        return told
+        self._record("add", node.name, validate=validate)
+        result = cluster_pb2.Node()
+        result.CopyFrom(node)
+        result.id = 4
+        if not validate and len(self.observation.map.nodes) < result.id:
+            self.observation.map.nodes.append(result)
+        return result
 
     async def drain(self, node: int, *, validate: bool = False) -> job_pb2.Job:
         if self.conflict:
             raise errors.JobConflictError("job j7 does the same")
-        self._note("drain", node, validate=validate)
-        return job(DRAIN)
+        self._record("drain", node, validate=validate)
+        return build_job(DRAIN)
 
     async def remove(self, node: int, *, validate: bool = False) -> cluster_pb2.Node:
-        self._note("remove", node, validate=validate)
+        self._record("remove", node, validate=validate)
         decommission = job_pb2.DecommissionSpec(node_id=node)
-        self.all_jobs.insert(0, job(job_pb2.JobSpec(decommission=decommission)))
+        self.all_jobs.insert(0, build_job(job_pb2.JobSpec(decommission=decommission)))
         return cluster_pb2.Node(id=node)
 
     async def rebalance(
         self, *, concurrent: int = 0, validate: bool = False
     ) -> admin_pb2.RebalanceResponse:
-        self._note("rebalance", concurrent, validate=validate)
+        self._record("rebalance", concurrent, validate=validate)
         moves = [job_pb2.MoveSpec(shard=1, from_node_id=1, to_node_id=4)]
-        return admin_pb2.RebalanceResponse(job=job(REBALANCE), moves=moves)
+        return admin_pb2.RebalanceResponse(job=build_job(REBALANCE), moves=moves)
 
     async def settings(self) -> admin_pb2.Settings:
-        told = admin_pb2.Settings()
-        told.CopyFrom(DEFAULTS)
-        told.etag = "s1"
-        return told
+        result = admin_pb2.Settings()
+        result.CopyFrom(DEFAULTS)
+        result.etag = "s1"
+        return result
 
     async def change_settings(
         self, wanted: admin_pb2.Settings, fields: list[str], *, validate: bool = False
     ) -> admin_pb2.Settings:
-        self._note("settings", {each: getattr(wanted, each) for each in fields}, validate=validate)
-        told = await self.settings()
+        self._record(
+            "settings", {each: getattr(wanted, each) for each in fields}, validate=validate
+        )
+        result = await self.settings()
         for each in fields:
-            setattr(told, each, getattr(wanted, each))
-        return told
+            setattr(result, each, getattr(wanted, each))
+        return result
 
     async def job(self, job_id: str) -> job_pb2.Job:
         return next(each for each in self.all_jobs if each.id == job_id)
@@ -122,27 +124,27 @@ class FakeCluster:
         ]
 
     async def cancel(self, job_id: str) -> job_pb2.Job:
-        self._note("cancel", job_id, validate=False)
+        self._record("cancel", job_id, validate=False)
         return await self.job(job_id)
 
     async def watch(self, job_id: str, *, deadline_s: float) -> AsyncIterator[job_pb2.Job]:
         assert deadline_s > 0
-        yield job(DRAIN, int(job_id[1:]))
-        yield job(DRAIN, int(job_id[1:]), self.ends)
+        yield build_job(DRAIN, int(job_id[1:]))
+        yield build_job(DRAIN, int(job_id[1:]), self.final_state)
 
-    def _note(self, what: str, value: Any, *, validate: bool) -> None:
+    def _record(self, operation: str, value: Any, *, validate: bool) -> None:
         if not validate:
-            self.changed.append((what, value))
+            self.changed.append((operation, value))
 
 
 @pytest.fixture
 def fake(monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
     """Return the fake cluster that every command connects to."""
-    made = FakeCluster()
+    cluster = FakeCluster()
     monkeypatch.setattr("mailraft.cluster.cli.reach.check", lambda *_: None)  # No server listens.
-    monkeypatch.setattr("mailraft.cluster.ops.operator.Operator", made)
-    monkeypatch.setattr("mailraft.cluster.ops.status.Operator", made)
-    return made
+    monkeypatch.setattr("mailraft.cluster.ops.operator.AdminClient", cluster)
+    monkeypatch.setattr("mailraft.cluster.ops.status.AdminClient", cluster)
+    return cluster
 
 
 def run(*words: str) -> Result:
@@ -150,37 +152,37 @@ def run(*words: str) -> Result:
     return CliRunner().invoke(app, [*words, *SERVER])
 
 
-def lines(*words: str) -> list[str]:
+def run_for_lines(*words: str) -> list[str]:
     """Run a command that must succeed, and return the lines of its output."""
-    told = run(*words)
-    assert told.exit_code == ExitCode.OK, told.output
-    return told.stdout.splitlines()
+    result = run(*words)
+    assert result.exit_code == ExitCode.OK, result.output
+    return result.stdout.splitlines()
 
 
 def test_a_drain_is_waited_for(fake: FakeCluster) -> None:
     """`node drain` waits for its job, printing progress on standard error and one result line."""
-    told = run("node", "drain", "n3")
-    assert told.stdout == "n3 leaders 0→0 in 2.0 s\n"
-    assert told.stderr.splitlines()[0] == "drain n3: 1/3 moving replicas"
+    result = run("node", "drain", "n3")
+    assert result.stdout == "n3 leaders 0→0 in 2.0 s\n"
+    assert result.stderr.splitlines()[0] == "drain n3: 1/3 moving replicas"
     assert fake.changed == [("drain", 3)]
 
 
 def test_a_running_drain_is_joined(fake: FakeCluster) -> None:
     """Repeating `node drain` attaches to the drain job that is already running."""
-    fake.conflict, fake.all_jobs = True, [job(REBALANCE, 8), job(DRAIN, 7)]
-    assert lines("node", "drain", "n3", "--no-wait") == ["n3 is draining: job j7"]
+    fake.conflict, fake.all_jobs = True, [build_job(REBALANCE, 8), build_job(DRAIN, 7)]
+    assert run_for_lines("node", "drain", "n3", "--no-wait") == ["n3 is draining: job j7"]
     fake.all_jobs = []
-    told = run("node", "drain", "n3")
-    assert (told.exit_code, told.stdout) == (ExitCode.FAILED, "")
-    assert "(JOB_CONFLICT): list the running jobs: mailraft job list --open" in told.stderr
+    result = run("node", "drain", "n3")
+    assert (result.exit_code, result.stdout) == (ExitCode.FAILED, "")
+    assert "(JOB_CONFLICT): list the running jobs: mailraft job list --open" in result.stderr
 
 
 def test_a_job_that_does_not_succeed(fake: FakeCluster) -> None:
     """A cancelled job makes the command fail with a hint to `job show`."""
-    fake.ends = job_pb2.JOB_STATE_CANCELLED
-    told = run("node", "drain", "n3")
-    assert (told.exit_code, told.stdout) == (ExitCode.FAILED, "")
-    last = told.stderr.splitlines()[-1]
+    fake.final_state = job_pb2.JOB_STATE_CANCELLED
+    result = run("node", "drain", "n3")
+    assert (result.exit_code, result.stdout) == (ExitCode.FAILED, "")
+    last = result.stderr.splitlines()[-1]
     assert last.startswith("error: job j1 (drain n3) ended as cancelled")
     assert last.endswith("(JOB_CANCELLED): see: mailraft job show j1")
 
@@ -205,25 +207,25 @@ def test_a_dry_run_changes_nothing(
     does.
     """
     monkeypatch.chdir(tmp_path)
-    fake.all_jobs = [job(REBALANCE)]
-    told = lines(*words, "--dry-run")
-    assert told[0].startswith(("dry run: ", "plan: "))
+    fake.all_jobs = [build_job(REBALANCE)]
+    result = run_for_lines(*words, "--dry-run")
+    assert result[0].startswith(("dry run: ", "plan: "))
     assert fake.changed == []
     assert list(tmp_path.iterdir()) == []
-    lines(*words)
+    run_for_lines(*words)
     assert fake.changed
 
 
 def test_node_add_writes_a_usable_configuration(fake: FakeCluster, tmp_path: Path) -> None:
     """`node add` writes settings and a map that pass `config check`, and prints the next steps."""
     folder = tmp_path / "n4"
-    told = lines("node", "add", "n4", "127.0.0.1:7404", "--write-config", str(folder))
-    assert told[0] == "n4 is node 4 at 127.0.0.1:7404"
-    assert any(f"mailraft node --config {folder / 'node.toml'}" in line for line in told)
-    assert told[-1].endswith("mailraft rebalance start")
+    result = run_for_lines("node", "add", "n4", "127.0.0.1:7404", "--write-config", str(folder))
+    assert result[0] == "n4 is node 4 at 127.0.0.1:7404"
+    assert any(f"mailraft node --config {folder / 'node.toml'}" in line for line in result)
+    assert result[-1].endswith("mailraft rebalance start")
     values = tomllib.loads((folder / "node.toml").read_text())
     assert (values["node"], values["listen_address"]) == (4, "127.0.0.1:7404")
-    assert mapfile.load(folder / "map.json") == fake.seen.map
+    assert mapfile.load(folder / "map.json") == fake.observation.map
     checked = CliRunner().invoke(app, ["config", "check", str(folder / "node.toml")])
     assert checked.stdout.startswith("OK node n=4 listen 127.0.0.1:7404"), checked.stderr
     again = run("node", "add", "n4", "127.0.0.1:7404", "--write-config", str(folder))
@@ -234,22 +236,22 @@ def test_node_add_writes_a_usable_configuration(fake: FakeCluster, tmp_path: Pat
 @pytest.mark.parametrize("options", [(), ("--yes",), ("--force",)])
 def test_a_node_is_not_removed_by_mistake(fake: FakeCluster, options: tuple[str, ...]) -> None:
     """`node remove` requires --force, and also --yes if there is no terminal."""
-    told = run("node", "remove", "n3", *options)
-    assert (told.exit_code, told.stdout) == (ExitCode.USAGE, "")
-    assert "(NOT_CONFIRMED)" in told.stderr
+    result = run("node", "remove", "n3", *options)
+    assert (result.exit_code, result.stdout) == (ExitCode.USAGE, "")
+    assert "(NOT_CONFIRMED)" in result.stderr
     assert fake.changed == []
-    assert lines("node", "remove", "n3", "--force", "--yes") == [
+    assert run_for_lines("node", "remove", "n3", "--force", "--yes") == [
         "n3 replicas 2→0 in 2.0 s; the node was removed"
     ]
 
 
 def test_a_plan(fake: FakeCluster) -> None:
     """`rebalance plan` shows the moves, their size and their effect on the skew."""
-    told = run("rebalance", "plan", "-o", "json")
-    planned = json.loads(told.stdout)
+    result = run("rebalance", "plan", "-o", "json")
+    planned = json.loads(result.stdout)
     assert planned["moves"] == [{"shard": 1, "from": 1, "to": 4}]
     assert planned["bytes"] == (3 << 30) // 6
-    assert lines("rebalance", "plan")[0] == "plan: 1 moves, about 512.0 MiB, skew 1.00→1.00"
+    assert run_for_lines("rebalance", "plan")[0] == "plan: 1 moves, about 512.0 MiB, skew 1.00→1.00"
     assert fake.changed == []
 
 
@@ -257,24 +259,24 @@ def test_a_plan_counts_the_bytes_of_the_shards_that_move() -> None:
     """A plan sums the actual sizes of the copied shards, and ignores replicas that are only
     removed.
     """
-    told = overview(seen())
-    assert [each.size_bytes for each in told.shards] == [0, GIB // 2, GIB]
+    result = build_overview(make_observation())
+    assert [each.size_bytes for each in result.shards] == [0, GIB // 2, GIB]
     moves = [job_pb2.MoveSpec(shard=2, from_node_id=1, to_node_id=4)]
     moves.append(job_pb2.MoveSpec(shard=1, from_node_id=1))
-    assert rebalance._bytes(ClusterStatus(told), moves) == GIB
+    assert rebalance._estimate_bytes(ClusterStatus(result), moves) == GIB
 
 
 def test_settings(fake: FakeCluster) -> None:
     """Durations in settings have units in input and text output, and are milliseconds in JSON."""
-    assert lines("settings", "get", "replace_after") == ["10m"]
-    told = run("settings", "get", "-o", "json")
-    assert json.loads(told.stdout)["replace_after_ms"] == 600_000
-    assert lines("settings", "set", "replace_after=90s", "concurrent_moves=4") == [
+    assert run_for_lines("settings", "get", "replace_after") == ["10m"]
+    result = run("settings", "get", "-o", "json")
+    assert json.loads(result.stdout)["replace_after_ms"] == 600_000
+    assert run_for_lines("settings", "set", "replace_after=90s", "concurrent_moves=4") == [
         "concurrent_moves 2→4, replace_after 10m→90s"
     ]
     assert fake.changed == [("settings", {"replace_after_ms": 90_000, "concurrent_moves": 4})]
     levels = ("default_consistency=local", "default_ack=each_zone", "allow_accepted=yes")
-    assert lines("settings", "set", *levels) == [
+    assert run_for_lines("settings", "set", *levels) == [
         "default_consistency session→local, default_ack quorum→each_zone, allow_accepted no→yes"
     ]
 
@@ -304,12 +306,12 @@ def test_cluster_health_determines_the_exit_status(fake: FakeCluster) -> None:
     checks = [("cluster", "status"), ("check", "health"), ("alarm", "list"), ("shard", "show", "1")]
     for words in (*checks, ("node", "status", "n3")):
         assert run(*words).exit_code == ExitCode.OK
-    fake.seen = silent(seen(), 3)
+    fake.observation = with_silent_node(make_observation(), 3)
     for words in checks:
         assert run(*words).exit_code == ExitCode.FAILED
     assert run("node", "status", "n3").exit_code == ExitCode.UNAVAILABLE
     assert run("node", "status", "n2").exit_code == ExitCode.OK
-    fake.seen = silent(seen(), 1)
+    fake.observation = with_silent_node(make_observation(), 1)
     for words in (("cluster", "status"), ("check", "health"), ("shard", "show", "1")):
         assert run(*words).exit_code == ExitCode.UNAVAILABLE
 
@@ -320,9 +322,9 @@ def test_cluster_health_determines_the_exit_status(fake: FakeCluster) -> None:
 )
 def test_an_unknown_node_or_shard(fake: FakeCluster, words: tuple[str, ...]) -> None:
     """An unknown node or shard exits with status 4."""
-    told = run(*words)
-    assert (told.exit_code, told.stdout) == (ExitCode.NOT_FOUND, "")
-    assert "(NOT_FOUND)" in told.stderr
+    result = run(*words)
+    assert (result.exit_code, result.stdout) == (ExitCode.NOT_FOUND, "")
+    assert "(NOT_FOUND)" in result.stderr
     assert fake.changed == []
 
 
@@ -330,16 +332,16 @@ def test_an_unknown_node_or_shard(fake: FakeCluster, words: tuple[str, ...]) -> 
 def test_a_shard_argument_accepts_names_and_numbers() -> None:
     """A shard can be given by its name in tables (s1, meta) or by its number."""
     for name in ("s1", "1"):
-        assert lines("shard", "show", name)[0].startswith("s1 ok leader=n1 term=1 ")
-    assert lines("shard", "show", "meta")[0].startswith("meta ok leader=n1 ")
+        assert run_for_lines("shard", "show", name)[0].startswith("s1 ok leader=n1 term=1 ")
+    assert run_for_lines("shard", "show", "meta")[0].startswith("meta ok leader=n1 ")
     for name in ("s", "x1", "-1", "1" * 10, "s\N{ARABIC-INDIC DIGIT ONE}"):
         assert run("shard", "show", name).exit_code == ExitCode.USAGE
 
 
 def test_tables_fit_a_terminal(fake: FakeCluster) -> None:
     """Tables fit into 80 columns, even when the cluster has alarms."""
-    fake.seen = silent(seen(), 3)
-    fake.all_jobs = [job(REBALANCE), job(DRAIN, 2)]
+    fake.observation = with_silent_node(make_observation(), 3)
+    fake.all_jobs = [build_job(REBALANCE), build_job(DRAIN, 2)]
     for words in (
         ("cluster", "status"),
         ("node", "list"),
@@ -355,5 +357,5 @@ def test_tables_fit_a_terminal(fake: FakeCluster) -> None:
 
 def test_node_config_cannot_be_combined_with_a_subcommand() -> None:
     """`mailraft node --config` is a usage error if a subcommand follows."""
-    told = run("node", "--config", "node.toml", "list")
-    assert told.exit_code == ExitCode.USAGE
+    result = run("node", "--config", "node.toml", "list")
+    assert result.exit_code == ExitCode.USAGE

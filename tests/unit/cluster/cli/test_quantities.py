@@ -7,7 +7,7 @@ import time
 import pytest
 import typer
 
-from mailraft.cluster.cli.quantities import duration, size_bytes, time_ms
+from mailraft.cluster.cli.quantities import parse_duration_argument, parse_size_bytes, parse_time_ms
 
 
 @pytest.mark.parametrize(
@@ -22,27 +22,35 @@ from mailraft.cluster.cli.quantities import duration, size_bytes, time_ms
 )
 def test_sizes(text: str, size: int) -> None:
     """A size is a number of bytes, optionally with a case-insensitive unit."""
-    assert size_bytes(text) == size
+    assert parse_size_bytes(text) == size
 
 
 @pytest.mark.parametrize("text", ["", "-1", "5 G", "5iB", "1.5G", "much"])
 def test_an_invalid_size(text: str) -> None:
     """An invalid size is a usage error."""
     with pytest.raises(typer.BadParameter, match="is not a size"):
-        size_bytes(text)
+        parse_size_bytes(text)
 
 
 def test_durations() -> None:
     """A nonzero duration requires a unit, because a bare number would be ambiguous."""
-    assert (duration("0"), duration("90s"), duration("2w")) == (0, 90_000, 1_209_600_000)
+    assert (
+        parse_duration_argument("0"),
+        parse_duration_argument("90s"),
+        parse_duration_argument("2w"),
+    ) == (0, 90_000, 1_209_600_000)
     with pytest.raises(typer.BadParameter, match="expected a duration with a unit"):
-        duration("30")
+        parse_duration_argument("30")
 
 
 def test_times(monkeypatch: pytest.MonkeyPatch) -> None:
     """A time is a date, an ISO 8601 time with or without a zone, or an age."""
-    assert time_ms("2026-01-01") == time_ms("2026-01-01T01:00:00+01:00") == 1_767_225_600_000
+    assert (
+        parse_time_ms("2026-01-01")
+        == parse_time_ms("2026-01-01T01:00:00+01:00")
+        == 1_767_225_600_000
+    )
     monkeypatch.setattr(time, "time", lambda: 10_000.0)
-    assert time_ms("2h") == 10_000_000 - 7_200_000
+    assert parse_time_ms("2h") == 10_000_000 - 7_200_000
     with pytest.raises(typer.BadParameter, match="is not a time"):
-        time_ms("soon")
+        parse_time_ms("soon")

@@ -15,14 +15,14 @@ from mailraft.cluster.errors import CertificateError, ExitCode, UnreachableError
 from mailraft.cluster.ops import status
 from mailraft.cluster.ops.certs import authority
 from mailraft.cluster.ops.local import ports
-from mailraft.cluster.ops.operator import Operator
+from mailraft.cluster.ops.operator import AdminClient
 from mailraft.wire import credentials, errors
 from mailraft.wire.credentials import AnyCredentials, Credentials, Insecure
 
 
 @pytest.fixture(autouse=True)
-def _soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reach, "CONNECT_S", 0.5)
+def _shorten_connect_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reach, "CONNECT_TIMEOUT_S", 0.5)
 
 
 @pytest.fixture(scope="module")
@@ -34,7 +34,7 @@ def certs(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-def _served(identity: AnyCredentials) -> Iterator[str]:
+def _serve(identity: AnyCredentials) -> Iterator[str]:
     server = grpc.server(ThreadPoolExecutor(1), options=credentials.SERVER_OPTIONS)
     port = credentials.add_port(server, "127.0.0.1:0", identity)
     server.start()
@@ -45,13 +45,13 @@ def _served(identity: AnyCredentials) -> Iterator[str]:
 @pytest.fixture(scope="module")
 def secure(certs: Path) -> Iterator[str]:
     """Yield the address of a server that uses TLS."""
-    yield from _served(Credentials(certs, "node-1"))
+    yield from _serve(Credentials(certs, "node-1"))
 
 
 @pytest.fixture(scope="module")
 def plain() -> Iterator[str]:
     """Yield the address of a server that does not use TLS."""
-    yield from _served(Insecure())
+    yield from _serve(Insecure())
 
 
 def test_a_reachable_server(certs: Path, secure: str, plain: str) -> None:
@@ -64,10 +64,10 @@ def test_certificates_of_another_cluster(certs: Path, secure: str) -> None:
     """Certificates of another cluster are reported as such, with exit status 3."""
     options = ("--server", secure, "--certs", str(certs / "others"))
     for command in (("cluster", "status"), ("account", "show", "alice")):
-        told = CliRunner().invoke(app, [*command, *options])
-        assert told.exit_code == ExitCode.UNAVAILABLE
-        assert told.stderr.startswith(f"error: {secure} belongs to a different cluster than your")
-        assert told.stderr.count("\n") == 1
+        result = CliRunner().invoke(app, [*command, *options])
+        assert result.exit_code == ExitCode.UNAVAILABLE
+        assert result.stderr.startswith(f"error: {secure} belongs to a different cluster than your")
+        assert result.stderr.count("\n") == 1
 
 
 def test_a_wrong_port(certs: Path) -> None:
@@ -99,9 +99,9 @@ async def test_a_permission_error_is_not_reported_as_degraded(
 ) -> None:
     """If the caller may not read the status, that error is raised instead of reporting DEGRADED."""
 
-    async def refuse(_: Operator) -> None:
+    async def deny(_: AdminClient) -> None:
         raise errors.MethodNotAllowedError
 
-    monkeypatch.setattr(Operator, "status", refuse)
+    monkeypatch.setattr(AdminClient, "status", deny)
     with pytest.raises(errors.MethodNotAllowedError):
-        await status.cluster_status("127.0.0.1:1", Insecure())
+        await status.fetch_cluster_status("127.0.0.1:1", Insecure())

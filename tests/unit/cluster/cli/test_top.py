@@ -16,14 +16,14 @@ from typer.testing import CliRunner
 
 from mailraft.cluster.cli import app
 from mailraft.cluster.cli.observe import top_view
-from mailraft.cluster.cli.observe.top_view import Moment, drawn
-from mailraft.cluster.control.overview import overview
-from mailraft.cluster.ops.metrics import Between, Scrape, parse, scrape
+from mailraft.cluster.cli.observe.top_view import TopSnapshot, render
+from mailraft.cluster.control.overview import build_overview
+from mailraft.cluster.ops.metrics import Scrape, ScrapeInterval, parse, scrape
 from mailraft.cluster.ops.status import ClusterStatus
-from mailraft.cluster.process.probes import Probes
+from mailraft.cluster.process.probes import ProbeServer
 from mailraft.v1 import job_pb2
 from mailraft.wire.credentials import Insecure
-from seen_cluster import seen, silent
+from seen_cluster import make_observation, with_silent_node
 
 JOB = job_pb2.Job(
     id="j1",
@@ -39,65 +39,67 @@ mailraft_rpc_seconds_bucket{method="M",level="none",le="+Inf"} 100
 AFTER = BEFORE.replace(" 100", " 150")
 
 
-def moment(*, down: int = 0) -> Moment:
+def build_snapshot(*, down: int = 0) -> TopSnapshot:
     """Return a snapshot of three nodes, in which the node `down`, if given, is unreachable."""
-    told = silent(seen(), down) if down else seen()
-    load = Between(Scrape(1.0, parse(BEFORE)), Scrape(3.0, parse(AFTER)))
-    return Moment(
-        ClusterStatus(overview(told)), (JOB,), {"n1": load, "n2": Between(Scrape(), Scrape())}
+    observed = with_silent_node(make_observation(), down) if down else make_observation()
+    load = ScrapeInterval(Scrape(1.0, parse(BEFORE)), Scrape(3.0, parse(AFTER)))
+    return TopSnapshot(
+        ClusterStatus(build_overview(observed)),
+        (JOB,),
+        {"n1": load, "n2": ScrapeInterval(Scrape(), Scrape())},
     )
 
 
-def screen(shown: Moment, columns: int = 80) -> str:
+def render_text(snapshot: TopSnapshot, columns: int = 80) -> str:
     """Render a snapshot as plain text."""
     console = Console(width=columns, file=io.StringIO())
-    console.print(drawn(shown))
+    console.print(render(snapshot))
     assert isinstance(console.file, io.StringIO)
     return console.file.getvalue()
 
 
 def test_a_healthy_cluster() -> None:
     """A healthy cluster shows nodes, load, shards and jobs but no alarms, within 80 columns."""
-    shown = screen(moment())
-    assert shown.startswith(" OK   epoch=")
-    (n1,) = [line for line in shown.splitlines() if line.startswith("│ n1")]
+    text = render_text(build_snapshot())
+    assert text.startswith(" OK   epoch=")
+    (n1,) = [line for line in text.splitlines() if line.startswith("│ n1")]
     assert n1.split()[-7:-1] == ["25", "0", "10", "10", "0", "0"]
-    assert "drain n3" in shown
-    assert "\x1b" not in shown
-    assert "alarms" not in shown
-    assert "…" not in shown
+    assert "drain n3" in text
+    assert "\x1b" not in text
+    assert "alarms" not in text
+    assert "…" not in text
 
 
 def test_an_unreachable_node() -> None:
     """An unreachable node appears in the status line, the node table, the shards and the alarms."""
-    shown = screen(moment(down=3))
-    assert shown.startswith(" DEGRADED ")
-    assert "UNREACHABLE" in shown
-    assert "under-replicated" in shown
-    assert "node-silent/3" in shown
+    text = render_text(build_snapshot(down=3))
+    assert text.startswith(" DEGRADED ")
+    assert "UNREACHABLE" in text
+    assert "under-replicated" in text
+    assert "node-silent/3" in text
 
 
 def test_as_json() -> None:
     """The JSON output has the documented fields, with null for unknown load."""
-    told = json.loads(json.dumps(top_view.described(moment())))
+    result = json.loads(json.dumps(top_view.to_json(build_snapshot())))
     page = (Path(__file__).parents[4] / "docs/json.md").read_text("utf-8")
-    found = re.search(r"^## mailraft top$.*?^```json$(.*?)^```$", page, re.MULTILINE | re.DOTALL)
-    assert found is not None
-    documented = json.loads(found[1])
-    assert told.keys() == documented.keys()
-    assert told["nodes"][0]["load"].keys() == documented["router"].keys()
-    assert told["status"] == "OK"
-    load = told["nodes"][0]["load"]
+    match = re.search(r"^## mailraft top$.*?^```json$(.*?)^```$", page, re.MULTILINE | re.DOTALL)
+    assert match is not None
+    documented = json.loads(match[1])
+    assert result.keys() == documented.keys()
+    assert result["nodes"][0]["load"].keys() == documented["router"].keys()
+    assert result["status"] == "OK"
+    load = result["nodes"][0]["load"]
     assert (load["calls_per_s"], load["p99_ms"]) == (25.0, 10.0)
-    assert told["nodes"][1]["load"] is None
-    assert told["jobs"][0]["what"] == "drain n3"
-    assert {each["shard"] for each in told["shards"]} > {1}
+    assert result["nodes"][1]["load"] is None
+    assert result["jobs"][0]["what"] == "drain n3"
+    assert {each["shard"] for each in result["shards"]} > {1}
 
 
 @pytest.fixture
 async def metrics_port() -> AsyncIterator[str]:
     """Yield the address of this process's metrics endpoint."""
-    probes = Probes(dict)
+    probes = ProbeServer(dict)
     await probes.start("127.0.0.1:0", Insecure())
     yield f"127.0.0.1:{probes.port}"
     await probes.stop()
@@ -105,10 +107,10 @@ async def metrics_port() -> AsyncIterator[str]:
 
 async def test_metrics_are_scraped_over_http(metrics_port: str) -> None:
     """Metrics are scraped over HTTP, and an unreachable process yields an empty scrape."""
-    told = await scrape(metrics_port)
+    result = await scrape(metrics_port)
     cpu_s = REGISTRY.get_sample_value("process_cpu_seconds_total")
     assert cpu_s is not None
-    assert 0 < told.total("process_cpu_seconds_total") <= cpu_s
+    assert 0 < result.total("process_cpu_seconds_total") <= cpu_s
     assert (await scrape("127.0.0.1:1")).samples == {}
 
 
@@ -136,8 +138,8 @@ def test_invalid_addresses_are_reported(tmp_path: Path, monkeypatch: pytest.Monk
     """An invalid --metrics address and a missing cluster are each reported as an error."""
     monkeypatch.chdir(tmp_path)
     server = ("--server", "127.0.0.1:1", "--insecure")
-    told = CliRunner().invoke(app, ["top", "--once", *server, "--metrics", "n1"])
-    assert told.exit_code == 2
-    assert "invalid --metrics 'n1'" in told.stderr
-    told = CliRunner().invoke(app, ["top", "--once"])
-    assert "no cluster is running in .mailraft" in told.stderr
+    result = CliRunner().invoke(app, ["top", "--once", *server, "--metrics", "n1"])
+    assert result.exit_code == 2
+    assert "invalid --metrics 'n1'" in result.stderr
+    result = CliRunner().invoke(app, ["top", "--once"])
+    assert "no cluster is running in .mailraft" in result.stderr

@@ -6,88 +6,90 @@ from typing import cast
 
 import pytest
 
-from mailraft.cluster.control.admin import Admin
+from mailraft.cluster.control.admin import AdminHandlers
 from mailraft.cluster.control.controller import Controller
-from mailraft.cluster.control.jobs import Jobs
+from mailraft.cluster.control.jobs import JobHandlers
 from mailraft.cluster.control.metagroup import MetaGroup
-from mailraft.cluster.control.observed import Observed
+from mailraft.cluster.control.observed import ClusterObservation
 from mailraft.internal.v1 import control_pb2, meta_pb2
 from mailraft.node.common.interfaces import replica_id
 from mailraft.node.engine import keys
-from mailraft.node.services.base import Call
+from mailraft.node.services.base import HandlerCall
 from mailraft.v1 import admin_pb2, cluster_pb2
 from mailraft.wire import errors
 
 
-class _Meta:
+class _FakeMetaGroup:
     """A fake meta group with one node, which counts the commands proposed to it."""
 
     deadline_s = 1.0  # This object also serves as the call context.
-    decided = 0
+    proposals = 0
 
     def __init__(self, state: cluster_pb2.NodeState.ValueType) -> None:
         node = meta_pb2.MetaNodeRecord(node=cluster_pb2.Node(id=3, name="n3", state=state))
         self._rows = {keys.cluster_node(3): node.SerializeToString()}
 
-    async def read(self, *, deadline_s: float) -> _Meta:
+    async def read(self, *, deadline_s: float) -> _FakeMetaGroup:
         return self
 
     def get(self, key: object) -> bytes | None:
         return self._rows.get(key)  # type: ignore[call-overload, no-any-return]
 
     async def propose(self, command: object, *, deadline_s: float) -> meta_pb2.MetaReply:
-        self.decided += 1
+        self.proposals += 1
         return meta_pb2.MetaReply()
 
 
-async def _undrain(meta: _Meta) -> None:
-    admin = Admin(cast(MetaGroup, meta), cast(Controller, None), cast(Jobs, None))
-    await admin.UndrainNode(admin_pb2.UndrainNodeRequest(node_id=3), cast(Call, meta))
+async def _undrain(meta: _FakeMetaGroup) -> None:
+    admin = AdminHandlers(cast(MetaGroup, meta), cast(Controller, None), cast(JobHandlers, None))
+    await admin.UndrainNode(admin_pb2.UndrainNodeRequest(node_id=3), cast(HandlerCall, meta))
 
 
-class _Led:
+class _FakeController:
     """A fake controller that observes one shard led by node 1 and records leadership transfers."""
 
     deadline_s = 1.0  # This object also serves as the meta group and the call context.
 
     def __init__(self) -> None:
         voters = [replica_id(number, 1) for number in (1, 2, 3)]
-        told = control_pb2.ReplicaReport(group=1, replica_id=voters[0], leading=True)
-        told.configuration.voters.extend(voters)
-        shown = cluster_pb2.ClusterMap(shards=[cluster_pb2.Shard(id=1)])
-        reports = {1: control_pb2.ReportResponse(node_id=1, replicas=[told])}
-        self.seen = Observed(shown, admin_pb2.Settings(), [], reports, {})
-        self.asked: list[int] = []
+        report = control_pb2.ReplicaReport(group=1, replica_id=voters[0], leading=True)
+        report.configuration.voters.extend(voters)
+        cluster_map = cluster_pb2.ClusterMap(shards=[cluster_pb2.Shard(id=1)])
+        reports = {1: control_pb2.ReportResponse(node_id=1, replicas=[report])}
+        self.observation = ClusterObservation(cluster_map, admin_pb2.Settings(), [], reports, {})
+        self.transfers: list[int] = []
 
-    def check_leads(self) -> None:
+    def check_leader(self) -> None:
         """Accept the call, because this fake is always the leader."""
 
-    def stub(self, _: int) -> _Led:
+    def stub(self, _: int) -> _FakeController:
         return self
 
     async def HandOver(self, request: control_pb2.HandOverRequest, *, timeout: float) -> None:
-        self.asked.append(request.replica_id)
+        self.transfers.append(request.replica_id)
 
 
 async def test_a_transfer_reports_a_leader_only_if_one_was_requested() -> None:
     """If the shard's leader chooses the transfer target, the response contains no leader hint."""
-    led = _Led()
-    admin = Admin(cast(MetaGroup, led), cast(Controller, led), cast(Jobs, None))
-    named = admin_pb2.TransferLeadershipRequest(shard=1, to_replica_id=replica_id(2, 1))
-    answer = await admin.TransferLeadership(named, cast(Call, led))
-    assert answer.leader.node_id == 2
-    anybody = admin_pb2.TransferLeadershipRequest(shard=1)
-    answer = await admin.TransferLeadership(anybody, cast(Call, led))
-    assert not answer.HasField("leader")
-    assert led.asked == [replica_id(2, 1), 0]
+    controller = _FakeController()
+    admin = AdminHandlers(
+        cast(MetaGroup, controller), cast(Controller, controller), cast(JobHandlers, None)
+    )
+    explicit = admin_pb2.TransferLeadershipRequest(shard=1, to_replica_id=replica_id(2, 1))
+    response = await admin.TransferLeadership(explicit, cast(HandlerCall, controller))
+    assert response.leader.node_id == 2
+    automatic = admin_pb2.TransferLeadershipRequest(shard=1)
+    response = await admin.TransferLeadership(automatic, cast(HandlerCall, controller))
+    assert not response.HasField("leader")
+    assert controller.transfers == [replica_id(2, 1), 0]
 
 
 async def test_undrain_does_not_cancel_a_decommission() -> None:
     """Undrain is rejected for a decommissioning node and accepted for a drained one."""
-    leaving = _Meta(cluster_pb2.NODE_STATE_DECOMMISSIONING)
+    leaving = _FakeMetaGroup(cluster_pb2.NODE_STATE_DECOMMISSIONING)
     with pytest.raises(errors.JobConflictError, match="decommissioned"):
         await _undrain(leaving)
-    assert leaving.decided == 0
-    drained = _Meta(cluster_pb2.NODE_STATE_DRAINED)
+    assert leaving.proposals == 0
+    drained = _FakeMetaGroup(cluster_pb2.NODE_STATE_DRAINED)
     await _undrain(drained)
-    assert drained.decided == 1
+    assert drained.proposals == 1

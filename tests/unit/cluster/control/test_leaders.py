@@ -6,13 +6,17 @@ from collections.abc import Callable
 
 import pytest
 
-from mailraft.cluster.control.observed import FLUSH_SLOW_MS, HandOver, Observed
+from mailraft.cluster.control.observed import (
+    FLUSH_SLOW_MS,
+    ClusterObservation,
+    TransferLeaderAction,
+)
 from mailraft.cluster.control.plan import plan
 from mailraft.internal.v1 import control_pb2
 from mailraft.node.peers.clocks import SKEW_MS_MAX
-from seen_cluster import seen
+from seen_cluster import make_observation
 
-LEADS = 1
+LEADER_NODE = 1
 
 
 def _slow_disk(report: control_pb2.ReportResponse) -> None:
@@ -27,11 +31,13 @@ def _clock_off(report: control_pb2.ReportResponse) -> None:
     report.clock_ahead_ms = SKEW_MS_MAX + 1
 
 
-def _settled(trouble: Callable[[control_pb2.ReportResponse], None], *nodes: int) -> Observed:
+def _build_observation(
+    problem: Callable[[control_pb2.ReportResponse], None], *nodes: int
+) -> ClusterObservation:
     """Return an observation in which node 1 leads every group and the given nodes have the
     problem.
     """
-    before = seen()
+    before = make_observation()
     for report in before.reports.values():
         for replica in report.replicas:
             replica.configuration_committed = True
@@ -40,12 +46,12 @@ def _settled(trouble: Callable[[control_pb2.ReportResponse], None], *nodes: int)
             members = [replica.replica_id, *(each.replica_id for each in replica.progress)]
             replica.configuration.voters.extend(sorted(members))
     for node in nodes:
-        trouble(before.reports[node])
+        problem(before.reports[node])
     return before
 
 
-def _hand_overs(observed: Observed) -> list[HandOver]:
-    return [each for each in plan(observed) if isinstance(each, HandOver)]
+def _plan_transfers(observed: ClusterObservation) -> list[TransferLeaderAction]:
+    return [each for each in plan(observed) if isinstance(each, TransferLeaderAction)]
 
 
 @pytest.mark.parametrize("trouble", [_slow_disk, _full_disk, _clock_off])
@@ -55,10 +61,10 @@ def test_an_unhealthy_node_transfers_all_leaderships(
     """An unhealthy node transfers every leadership, including the meta group's, to healthy
     nodes.
     """
-    before = _settled(trouble, LEADS)
-    made = _hand_overs(before)
-    assert {each.group for each in made} == {group.id for group in before.groups}
-    assert all(each.node == LEADS and each.to >> 32 != LEADS for each in made)
+    before = _build_observation(trouble, LEADER_NODE)
+    transfers = _plan_transfers(before)
+    assert {each.group for each in transfers} == {group.id for group in before.groups}
+    assert all(each.node == LEADER_NODE and each.to >> 32 != LEADER_NODE for each in transfers)
 
 
 @pytest.mark.parametrize("trouble", [_slow_disk, _full_disk, _clock_off])
@@ -66,11 +72,11 @@ def test_an_unhealthy_node_receives_no_leadership(
     trouble: Callable[[control_pb2.ReportResponse], None],
 ) -> None:
     """Leaderships are balanced only among the healthy nodes."""
-    made = _hand_overs(_settled(trouble, 2))
-    assert made
-    assert all(each.to >> 32 == 3 for each in made)
+    transfers = _plan_transfers(_build_observation(trouble, 2))
+    assert transfers
+    assert all(each.to >> 32 == 3 for each in transfers)
 
 
 def test_leaders_stay_if_all_nodes_are_slow() -> None:
     """No leadership moves if every node is slow, because a slow leader is better than none."""
-    assert _hand_overs(_settled(_slow_disk, 1, 2, 3)) == []
+    assert _plan_transfers(_build_observation(_slow_disk, 1, 2, 3)) == []

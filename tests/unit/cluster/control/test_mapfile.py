@@ -15,7 +15,7 @@ from mailraft.v1 import cluster_pb2
 from mailraft.wire.slots import SLOTS
 
 
-def _nodes(count: int) -> list[cluster_pb2.Node]:
+def _build_nodes(count: int) -> list[cluster_pb2.Node]:
     return [
         cluster_pb2.Node(
             id=number, name=f"n{number}", address=f"127.0.0.1:{7400 + number}", weight_milli=1000
@@ -27,7 +27,7 @@ def _nodes(count: int) -> list[cluster_pb2.Node]:
 @pytest.mark.parametrize(("count", "shards"), [(1, 1), (2, 3), (3, 8), (5, 64), (12, 7)])
 def test_a_map_covers_everything(count: int, shards: int) -> None:
     """Every slot is in one shard; every shard has three replicas on different nodes if it can."""
-    cluster_map = mapfile.make(_nodes(count), shards)
+    cluster_map = mapfile.make(_build_nodes(count), shards)
     assert [shard.id for shard in cluster_map.shards] == list(range(1, shards + 1))
     assert sum(part.last_slot - part.first_slot + 1 for part in cluster_map.slots) == SLOTS
     for shard in cluster_map.shards:
@@ -40,7 +40,7 @@ def test_a_map_covers_everything(count: int, shards: int) -> None:
 
 def test_a_file_is_read_as_it_was_written(tmp_path: Path) -> None:
     """Saving and loading a map preserves it exactly, and leaves no other file."""
-    cluster_map = mapfile.make(_nodes(3), 8)
+    cluster_map = mapfile.make(_build_nodes(3), 8)
     mapfile.save(tmp_path / "map.json", cluster_map)
     assert mapfile.load(tmp_path / "map.json") == cluster_map
     assert [path.name for path in tmp_path.iterdir()] == ["map.json"]
@@ -48,70 +48,72 @@ def test_a_file_is_read_as_it_was_written(tmp_path: Path) -> None:
 
 def test_each_cluster_has_its_own_id() -> None:
     """Each new map gets a different cluster ID."""
-    assert mapfile.make(_nodes(1), 1).cluster_id != mapfile.make(_nodes(1), 1).cluster_id
+    assert (
+        mapfile.make(_build_nodes(1), 1).cluster_id != mapfile.make(_build_nodes(1), 1).cluster_id
+    )
 
 
-Change = Callable[[cluster_pb2.ClusterMap], None]
+MapChange = Callable[[cluster_pb2.ClusterMap], None]
 
 
-def _no_epoch(told: cluster_pb2.ClusterMap) -> None:
-    told.epoch = 0
+def _no_epoch(cluster_map: cluster_pb2.ClusterMap) -> None:
+    cluster_map.epoch = 0
 
 
-def _no_cluster(told: cluster_pb2.ClusterMap) -> None:
-    told.cluster_id = ""
+def _no_cluster(cluster_map: cluster_pb2.ClusterMap) -> None:
+    cluster_map.cluster_id = ""
 
 
-def _other_slots(told: cluster_pb2.ClusterMap) -> None:
-    told.slot_count = 1024
+def _other_slots(cluster_map: cluster_pb2.ClusterMap) -> None:
+    cluster_map.slot_count = 1024
 
 
-def _gap(told: cluster_pb2.ClusterMap) -> None:
-    told.slots[1].first_slot += 1
+def _gap(cluster_map: cluster_pb2.ClusterMap) -> None:
+    cluster_map.slots[1].first_slot += 1
 
 
-def _overlap(told: cluster_pb2.ClusterMap) -> None:
-    told.slots[0].last_slot += 1
+def _overlap(cluster_map: cluster_pb2.ClusterMap) -> None:
+    cluster_map.slots[0].last_slot += 1
 
 
-def _short(told: cluster_pb2.ClusterMap) -> None:
-    del told.slots[-1]
+def _short(cluster_map: cluster_pb2.ClusterMap) -> None:
+    del cluster_map.slots[-1]
 
 
-def _unknown_shard(told: cluster_pb2.ClusterMap) -> None:
-    told.slots[0].shard = 99
+def _unknown_shard(cluster_map: cluster_pb2.ClusterMap) -> None:
+    cluster_map.slots[0].shard = 99
 
 
-def _no_replicas(told: cluster_pb2.ClusterMap) -> None:
-    del told.shards[0].replicas[:]
+def _no_replicas(cluster_map: cluster_pb2.ClusterMap) -> None:
+    del cluster_map.shards[0].replicas[:]
 
 
-def _unknown_node(told: cluster_pb2.ClusterMap) -> None:
-    del told.nodes[0]
+def _unknown_node(cluster_map: cluster_pb2.ClusterMap) -> None:
+    del cluster_map.nodes[0]
 
 
-def _twice_on_a_node(told: cluster_pb2.ClusterMap) -> None:
-    told.shards[0].replicas[1].CopyFrom(told.shards[0].replicas[0])
+def _twice_on_a_node(cluster_map: cluster_pb2.ClusterMap) -> None:
+    cluster_map.shards[0].replicas[1].CopyFrom(cluster_map.shards[0].replicas[0])
 
 
-def _foreign_replica(told: cluster_pb2.ClusterMap) -> None:
-    told.shards[0].replicas[0].replica_id += 1 << 32
+def _foreign_replica(cluster_map: cluster_pb2.ClusterMap) -> None:
+    cluster_map.shards[0].replicas[0].replica_id += 1 << 32
 
 
-def _same_address(told: cluster_pb2.ClusterMap) -> None:
-    told.nodes[0].address = told.nodes[1].address
+def _same_address(cluster_map: cluster_pb2.ClusterMap) -> None:
+    cluster_map.nodes[0].address = cluster_map.nodes[1].address
 
 
-def _bad_address(told: cluster_pb2.ClusterMap) -> None:
-    told.nodes[0].address = "nowhere"
+def _bad_address(cluster_map: cluster_pb2.ClusterMap) -> None:
+    cluster_map.nodes[0].address = "nowhere"
 
 
-def _unsorted_nodes(told: cluster_pb2.ClusterMap) -> None:
-    told.nodes.reverse()
+def _unsorted_nodes(cluster_map: cluster_pb2.ClusterMap) -> None:
+    cluster_map.nodes.reverse()
 
 
-def _no_shards(told: cluster_pb2.ClusterMap) -> None:
-    del told.shards[:]
+def _no_shards(cluster_map: cluster_pb2.ClusterMap) -> None:
+    del cluster_map.shards[:]
 
 
 @pytest.mark.parametrize(
@@ -134,9 +136,9 @@ def _no_shards(told: cluster_pb2.ClusterMap) -> None:
         (_no_shards, "its shard numbers must be unique and ascending"),
     ],
 )
-def test_an_invalid_map_is_rejected(tmp_path: Path, change: Change, told: str) -> None:
+def test_an_invalid_map_is_rejected(tmp_path: Path, change: MapChange, told: str) -> None:
     """Any defect that would make an account unroutable is detected when the map is loaded."""
-    cluster_map = mapfile.make(_nodes(3), 4)
+    cluster_map = mapfile.make(_build_nodes(3), 4)
     change(cluster_map)
     path = tmp_path / "map.json"
     mapfile.save(path, cluster_map)
@@ -162,7 +164,7 @@ def test_no_file(tmp_path: Path) -> None:
 
 def test_the_view_of_a_node() -> None:
     """A node sees its peers, the groups it hosts with their configuration, and every slot."""
-    cluster_map = mapfile.make(_nodes(5), 8)
+    cluster_map = mapfile.make(_build_nodes(5), 8)
     view = ClusterMaps(cluster_map, 2)
     assert (view.cluster_id, view.node, view.epoch) == (cluster_map.cluster_id, 2, 1)
     assert [peer.node for peer in view.peers()] == [1, 2, 3, 4, 5]
@@ -183,7 +185,7 @@ def test_the_view_of_a_node() -> None:
 def test_a_node_that_is_not_in_the_map() -> None:
     """A node that is not in the cluster map cannot start."""
     with pytest.raises(MapFileError, match="no node 9"):
-        ClusterMaps(mapfile.make(_nodes(3), 1), 9)
+        ClusterMaps(mapfile.make(_build_nodes(3), 1), 9)
 
 
 def test_every_flipped_bit_of_a_saved_map_is_detected(tmp_path: Path) -> None:
@@ -191,13 +193,15 @@ def test_every_flipped_bit_of_a_saved_map_is_detected(tmp_path: Path) -> None:
     releases.
     """
     path = tmp_path / "copy.json"
-    written = mapfile.make(_nodes(3), 2)
+    written = mapfile.make(_build_nodes(3), 2)
     mapfile.save(path, written, sealed=True)
     assert mapfile.load(path, sealed=True) == mapfile.load(path) == written
     data = path.read_bytes()
-    for at in range(len(data)):
+    for position in range(len(data)):
         for bit in range(8):
-            path.write_bytes(data[:at] + bytes((data[at] ^ 1 << bit,)) + data[at + 1 :])
+            path.write_bytes(
+                data[:position] + bytes((data[position] ^ 1 << bit,)) + data[position + 1 :]
+            )
             with pytest.raises(MapFileError):
                 mapfile.load(path, sealed=True)
 
@@ -205,7 +209,7 @@ def test_every_flipped_bit_of_a_saved_map_is_detected(tmp_path: Path) -> None:
 def test_a_saved_map_of_an_older_release_is_accepted(tmp_path: Path) -> None:
     """A saved map without a checksum, as older releases wrote it, is accepted."""
     path = tmp_path / "copy.json"
-    written = mapfile.make(_nodes(3), 2)
+    written = mapfile.make(_build_nodes(3), 2)
     mapfile.save(path, written)
     assert mapfile.load(path, sealed=True) == written
 
@@ -215,7 +219,7 @@ def test_a_saved_map_of_0_3_0_has_a_trailing_checksum(tmp_path: Path) -> None:
     again.
     """
     path = tmp_path / "copy.json"
-    written = mapfile.make(_nodes(3), 2)
+    written = mapfile.make(_build_nodes(3), 2)
     mapfile.save(path, written, sealed=True)
     written.epoch += 1
     text = MessageToJson(written, preserving_proto_field_name=True, indent=1)
@@ -223,8 +227,8 @@ def test_a_saved_map_of_0_3_0_has_a_trailing_checksum(tmp_path: Path) -> None:
     data = f"{text}\n{bits.replace('0', ' ').replace('1', chr(9))}\n".encode()
     path.write_bytes(data)
     assert mapfile.load(path, sealed=True) == written
-    for at in range(len(data)):
-        path.write_bytes(data[:at] + bytes((data[at] ^ 4,)) + data[at + 1 :])
+    for position in range(len(data)):
+        path.write_bytes(data[:position] + bytes((data[position] ^ 4,)) + data[position + 1 :])
         with pytest.raises(MapFileError):
             mapfile.load(path, sealed=True)
     path.write_bytes(data)
@@ -239,9 +243,9 @@ def test_a_crash_between_the_checksum_and_the_copy(
     repeated.
     """
     path = tmp_path / "copy.json"
-    written = mapfile.make(_nodes(3), 2)
+    written = mapfile.make(_build_nodes(3), 2)
     mapfile.save(path, written, sealed=True)
-    newer = mapfile.make(_nodes(4), 2)
+    newer = mapfile.make(_build_nodes(4), 2)
     replace = Path.replace
 
     def crash(self: Path, target: Path) -> Path:
@@ -261,11 +265,11 @@ def test_a_node_starts_despite_a_damaged_saved_map(tmp_path: Path) -> None:
     saves an intact copy.
     """
     first, copy = tmp_path / "map.json", tmp_path / FILE_NAME
-    mapfile.save(first, mapfile.make(_nodes(3), 2))
-    ClusterMaps.open(first, 1, tmp_path).adopted()
+    mapfile.save(first, mapfile.make(_build_nodes(3), 2))
+    ClusterMaps.open(first, 1, tmp_path).mark_adopted()
     replica = ClusterMaps.open(first, 1, tmp_path).groups()[0][1].voters[0]
     copy.write_text(copy.read_text("utf-8").replace("node", "mode", 1), "utf-8")
     maps = ClusterMaps.open(first, 1, tmp_path)
     assert not maps.is_new(replica)
-    maps.adopted()
+    maps.mark_adopted()
     mapfile.load(copy, sealed=True)

@@ -8,7 +8,7 @@ import pytest
 
 from dict_view import DictView
 from mailraft.cluster.control.meta import machine, nodes, state
-from mailraft.cluster.control.metagroup import fingerprint
+from mailraft.cluster.control.metagroup import compute_fingerprint
 from mailraft.cluster.control.topology import mapfile
 from mailraft.internal.v1 import command_pb2, meta_pb2
 from mailraft.node.common.interfaces import Entry, EntryKind, Proposal, replica_id
@@ -24,10 +24,10 @@ from meta_driver import (
     REMOVED,
     START_MS,
     VOTER,
-    Meta,
-    first_map,
+    MetaDriver,
+    get_rejection_reason,
+    make_initial_map,
     node,
-    refused,
     request_id,
 )
 
@@ -39,25 +39,25 @@ def test_the_initial_map_bootstraps_the_state_once() -> None:
 
     A second is a no-op.
     """
-    first = first_map()
+    first = make_initial_map()
     first.nodes[0].state = cluster_pb2.NODE_STATE_UNSPECIFIED
-    meta = Meta(first)
+    meta = MetaDriver(first)
     assert [each.state for each in meta.map.nodes] == [ACTIVE] * 4
     assert meta.map.shards == first.shards
     assert meta.map.slots == first.slots
     assert meta.map.meta == first.meta
     rows = dict(meta.views[0].rows)
-    assert meta.run(bootstrap=meta_pb2.BootstrapMeta(map=first_map(5))).HasField("done")
+    assert meta.run(bootstrap=meta_pb2.BootstrapMeta(map=make_initial_map(5))).HasField("done")
     assert meta.views[0].rows == rows
 
 
 def test_commands_before_the_bootstrap_are_rejected() -> None:
     """Before the bootstrap, commands fail with the retryable error NO_LEADER."""
-    meta = Meta()
-    assert state.cluster_map(meta.views[0]) is None
-    assert refused(meta.admit(node(1))) == "NO_LEADER"
-    assert refused(meta.change("concurrent_moves", concurrent_moves=3)) == "NO_LEADER"
-    assert refused(meta.begin(rebalance=job_pb2.RebalanceSpec())) == "NO_LEADER"
+    meta = MetaDriver()
+    assert state.build_cluster_map(meta.views[0]) is None
+    assert get_rejection_reason(meta.admit(node(1))) == "NO_LEADER"
+    assert get_rejection_reason(meta.change("concurrent_moves", concurrent_moves=3)) == "NO_LEADER"
+    assert get_rejection_reason(meta.begin(rebalance=job_pb2.RebalanceSpec())) == "NO_LEADER"
 
 
 @pytest.mark.parametrize(
@@ -89,7 +89,7 @@ def test_only_valid_commands_are_encoded() -> None:
 
 def test_a_retry_returns_the_same_reply_and_changes_nothing() -> None:
     """A retried request gets its original reply, even if the state has changed since."""
-    meta = Meta(first_map())
+    meta = MetaDriver(make_initial_map())
     first = meta.admit(node(5), request_id=request_id())
     meta.set_state(5, DRAINING)
     rows = dict(meta.views[0].rows)
@@ -101,7 +101,7 @@ def test_a_request_id_identifies_one_request() -> None:
     """A request ID is rejected if it is reused for other content, is not a UUIDv7, or is too
     old.
     """
-    meta = Meta(first_map())
+    meta = MetaDriver(make_initial_map())
     meta.admit(node(5), request_id=request_id())
     other = meta_pb2.MetaCommand(
         time_ms=START_MS,
@@ -109,29 +109,38 @@ def test_a_request_id_identifies_one_request() -> None:
         fingerprint=b"other",
         admit_node=meta_pb2.AdmitNode(node=node(6)),
     )
-    assert refused(meta.apply(other)[0]) == "REQUEST_ID_REUSED"
-    assert refused(meta.admit(node(6), request_id=uuid.UUID(int=4).bytes)) == "BAD_FIELD"
+    assert get_rejection_reason(meta.apply(other)[0]) == "REQUEST_ID_REUSED"
+    assert (
+        get_rejection_reason(meta.admit(node(6), request_id=uuid.UUID(int=4).bytes)) == "BAD_FIELD"
+    )
     old = request_id(START_MS - rules.REQUEST_ID_WINDOW_MS - 1)
-    assert refused(meta.admit(node(6), request_id=old)) == "REQUEST_ID_TOO_OLD"
+    assert get_rejection_reason(meta.admit(node(6), request_id=old)) == "REQUEST_ID_TOO_OLD"
 
 
 def test_a_rejection_is_not_remembered() -> None:
     """A rejected request can be retried under the same ID, because it changed nothing."""
-    meta = Meta(first_map())
-    assert refused(meta.admit(node(5, name="n1"), request_id=request_id())) == "NODE_EXISTS"
-    assert refused(meta.admit(node(5), request_id=request_id())) == ""
+    meta = MetaDriver(make_initial_map())
+    assert (
+        get_rejection_reason(meta.admit(node(5, name="n1"), request_id=request_id()))
+        == "NODE_EXISTS"
+    )
+    assert get_rejection_reason(meta.admit(node(5), request_id=request_id())) == ""
 
 
 def test_a_fingerprint_covers_only_the_content_of_a_request() -> None:
     """A request's fingerprint ignores request_id and validate_only."""
-    asked = admin_pb2.DrainNodeRequest(node_id=1, request_id=b"1", validate_only=True)
-    assert fingerprint(asked) == fingerprint(admin_pb2.DrainNodeRequest(node_id=1))
-    assert fingerprint(asked) != fingerprint(admin_pb2.DrainNodeRequest(node_id=2))
+    request = admin_pb2.DrainNodeRequest(node_id=1, request_id=b"1", validate_only=True)
+    assert compute_fingerprint(request) == compute_fingerprint(
+        admin_pb2.DrainNodeRequest(node_id=1)
+    )
+    assert compute_fingerprint(request) != compute_fingerprint(
+        admin_pb2.DrainNodeRequest(node_id=2)
+    )
 
 
 def test_a_preview_returns_the_reply_without_changing_anything() -> None:
     """A validate_only request runs the same code on a transaction that is discarded."""
-    meta = Meta(first_map())
+    meta = MetaDriver(make_initial_map())
     rows = dict(meta.views[0].rows)
     command = meta_pb2.MetaCommand(
         time_ms=START_MS, request_id=request_id(), admit_node=meta_pb2.AdmitNode(node=node(5))
@@ -144,24 +153,27 @@ def test_a_preview_returns_the_reply_without_changing_anything() -> None:
 
 def test_if_epoch_makes_a_command_conditional() -> None:
     """A command with an outdated if_epoch is rejected, and the error reports the current epoch."""
-    meta = Meta(first_map())
+    meta = MetaDriver(make_initial_map())
     epoch = meta.map.epoch
     stale = meta.run(if_epoch=epoch + 1, admit_node=meta_pb2.AdmitNode(node=node(5)))
-    assert refused(stale) == "EPOCH_MISMATCH"
+    assert get_rejection_reason(stale) == "EPOCH_MISMATCH"
     assert [(each.key, each.value) for each in stale.refusal.metadata] == [("epoch", str(epoch))]
-    assert refused(meta.run(if_epoch=epoch, admit_node=meta_pb2.AdmitNode(node=node(5)))) == ""
+    assert (
+        get_rejection_reason(meta.run(if_epoch=epoch, admit_node=meta_pb2.AdmitNode(node=node(5))))
+        == ""
+    )
 
 
 def test_commands_of_one_entry_see_each_other() -> None:
     """Each command of an entry sees the effects of earlier ones, and a rejected one has none."""
-    meta = Meta(first_map())
+    meta = MetaDriver(make_initial_map())
     replies = meta.apply(
         *(
-            meta_pb2.MetaCommand(time_ms=START_MS, admit_node=meta_pb2.AdmitNode(node=told))
-            for told in (node(5), node(6, address="n5:1"), node(7))
+            meta_pb2.MetaCommand(time_ms=START_MS, admit_node=meta_pb2.AdmitNode(node=given))
+            for given in (node(5), node(6, address="n5:1"), node(7))
         )
     )
-    assert [refused(each) for each in replies] == ["", "NODE_EXISTS", ""]
+    assert [get_rejection_reason(each) for each in replies] == ["", "NODE_EXISTS", ""]
     assert [each.node.id for each in replies] == [5, 0, 6]
     assert meta.map.epoch == replies[-1].epoch
 
@@ -171,7 +183,7 @@ def test_commands_of_one_entry_see_each_other() -> None:
 
 def test_node_numbers_are_never_reused() -> None:
     """Adding the same node again is idempotent, but a removed node gets a new number."""
-    meta = Meta(first_map())
+    meta = MetaDriver(make_initial_map())
     assert meta.admit(node(5)).node.id == 5
     epoch = meta.map.epoch
     assert meta.admit(node(5)).node.id == 5
@@ -203,32 +215,32 @@ def test_node_numbers_are_never_reused() -> None:
 )
 def test_an_invalid_node_is_rejected(told: cluster_pb2.Node, why: str) -> None:
     """An invalid or duplicate node is rejected without consuming a node number."""
-    meta = Meta(first_map())
+    meta = MetaDriver(make_initial_map())
     before = meta.head
-    assert refused(meta.admit(told)) == why
+    assert get_rejection_reason(meta.admit(told)) == why
     assert meta.head == before
 
 
 def test_the_number_of_nodes_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     """The node limit is enforced, and removed nodes do not count toward it."""
     monkeypatch.setattr(nodes, "NODES_MAX", 5)
-    meta = Meta(first_map())
+    meta = MetaDriver(make_initial_map())
     meta.admit(node(5))
-    assert refused(meta.admit(node(6))) == "LIMIT_REACHED"
+    assert get_rejection_reason(meta.admit(node(6))) == "LIMIT_REACHED"
     meta.set_state(5, REMOVED)
-    assert refused(meta.admit(node(6))) == ""
+    assert get_rejection_reason(meta.admit(node(6))) == ""
 
 
 def test_a_node_updates_its_version_and_address() -> None:
     """Only a real change increases the epoch, and an invalid or duplicate address is rejected."""
-    meta = Meta(first_map())
+    meta = MetaDriver(make_initial_map())
     epoch = meta.map.epoch
     assert meta.describe(1, "0.2.0").epoch == epoch + 1
     assert meta.describe(1, "0.2.0").epoch == epoch + 1
     assert meta.describe(1, "0.2.0", "n9:9").node.address == "n9:9"
-    assert refused(meta.describe(1, "0.2.0", "n2:1")) == "NODE_EXISTS"
-    assert refused(meta.describe(1, "0.2.0", "n2:x")) == "BAD_FIELD"
-    assert refused(meta.describe(9, "0.2.0")) == "NODE_NOT_FOUND"
+    assert get_rejection_reason(meta.describe(1, "0.2.0", "n2:1")) == "NODE_EXISTS"
+    assert get_rejection_reason(meta.describe(1, "0.2.0", "n2:x")) == "BAD_FIELD"
+    assert get_rejection_reason(meta.describe(9, "0.2.0")) == "NODE_NOT_FOUND"
     assert meta.map.epoch == epoch + 2
 
 
@@ -240,13 +252,13 @@ def test_node_state_transitions() -> None:
         DRAINED: {ACTIVE, DRAINING, LEAVING, REMOVED},
         LEAVING: {ACTIVE, REMOVED},
     }
-    ways = {ACTIVE: [], DRAINING: [DRAINING], DRAINED: [DRAINING, DRAINED], LEAVING: [LEAVING]}
-    for before, way in ways.items():
+    paths = {ACTIVE: [], DRAINING: [DRAINING], DRAINED: [DRAINING, DRAINED], LEAVING: [LEAVING]}
+    for before, path in paths.items():
         for after in (ACTIVE, DRAINING, DRAINED, LEAVING, REMOVED):
-            meta = Meta(first_map())
+            meta = MetaDriver(make_initial_map())
             meta.admit(node(5))
-            for step in way:
-                assert refused(meta.set_state(5, step)) == ""
+            for step in path:
+                assert get_rejection_reason(meta.set_state(5, step)) == ""
             epoch = meta.map.epoch
             reply = meta.set_state(5, after)
             if after == before:
@@ -255,10 +267,13 @@ def test_node_state_transitions() -> None:
                 assert reply.node.state == after
                 assert reply.epoch == epoch + 1
             else:
-                assert refused(reply) == "BAD_FIELD"
+                assert get_rejection_reason(reply) == "BAD_FIELD"
                 assert meta.map.epoch == epoch
     assert (
-        refused(Meta(first_map()).set_state(1, cluster_pb2.NODE_STATE_UNSPECIFIED)) == "BAD_FIELD"
+        get_rejection_reason(
+            MetaDriver(make_initial_map()).set_state(1, cluster_pb2.NODE_STATE_UNSPECIFIED)
+        )
+        == "BAD_FIELD"
     )
 
 
@@ -266,14 +281,17 @@ def test_only_an_empty_node_can_be_removed() -> None:
     """A node can be removed only if it has no replica and no incoming move, and removal is
     final.
     """
-    meta = Meta(first_map())
-    assert refused(meta.set_state(meta.on(1)[0], REMOVED)) == "JOB_CONFLICT"
+    meta = MetaDriver(make_initial_map())
+    assert (
+        get_rejection_reason(meta.set_state(meta.list_hosting_nodes(1)[0], REMOVED))
+        == "JOB_CONFLICT"
+    )
     new = meta.admit(node(5)).node.id
-    moving = meta.move(1, meta.on(1)[0], new)
-    assert refused(meta.set_state(new, REMOVED)) == "JOB_CONFLICT"
+    moving = meta.move(1, meta.list_hosting_nodes(1)[0], new)
+    assert get_rejection_reason(meta.set_state(new, REMOVED)) == "JOB_CONFLICT"
     meta.advance(moving.job.job, job_pb2.JOB_STATE_CANCELLED)
-    assert refused(meta.set_state(new, REMOVED)) == ""
-    assert refused(meta.set_state(new, ACTIVE)) == "NODE_NOT_FOUND"
+    assert get_rejection_reason(meta.set_state(new, REMOVED)) == ""
+    assert get_rejection_reason(meta.set_state(new, ACTIVE)) == "NODE_NOT_FOUND"
 
 
 # ---- shards
@@ -281,16 +299,16 @@ def test_only_an_empty_node_can_be_removed() -> None:
 
 def test_a_newer_configuration_is_recorded_and_an_older_one_is_not() -> None:
     """Recording an outdated or already known configuration changes nothing."""
-    meta = Meta(first_map())
+    meta = MetaDriver(make_initial_map())
     epoch = meta.map.epoch
     meta.record(1, 5, 1, 2, 3, learners=(4,))
     assert meta.map.epoch == epoch + 1
     for version in (4, 5):
         meta.record(1, version, 1, 2)
-        assert meta.on(1) == [1, 2, 3, 4]
+        assert meta.list_hosting_nodes(1) == [1, 2, 3, 4]
     assert meta.map.epoch == epoch + 1
     meta.record(1, 6, 1, 2, 4)
-    assert meta.on(1) == [1, 2, 4]
+    assert meta.list_hosting_nodes(1) == [1, 2, 4]
     mapfile.check(meta.map)
 
 
@@ -298,24 +316,24 @@ def test_an_invalid_replica_list_is_rejected() -> None:
     """A replica list is rejected if it is empty, repeats a node, or names an unknown or wrong
     node.
     """
-    meta = Meta(first_map())
+    meta = MetaDriver(make_initial_map())
     before = meta.map
-    assert refused(meta.record(1, 9, 1, 2, 77)) == "NODE_NOT_FOUND"  # type: ignore[arg-type]
-    assert refused(meta.record(1, 9, 1, 2, 2)) == "BAD_FIELD"  # type: ignore[arg-type]
-    assert refused(meta.record(1, 9)) == "BAD_FIELD"  # type: ignore[arg-type]
-    assert refused(meta.record(9, 9, 1)) == "SHARD_NOT_FOUND"  # type: ignore[arg-type]
+    assert get_rejection_reason(meta.record(1, 9, 1, 2, 77)) == "NODE_NOT_FOUND"  # type: ignore[arg-type]
+    assert get_rejection_reason(meta.record(1, 9, 1, 2, 2)) == "BAD_FIELD"  # type: ignore[arg-type]
+    assert get_rejection_reason(meta.record(1, 9)) == "BAD_FIELD"  # type: ignore[arg-type]
+    assert get_rejection_reason(meta.record(9, 9, 1)) == "SHARD_NOT_FOUND"  # type: ignore[arg-type]
     foreign = cluster_pb2.Shard(id=1, configuration_version=9)
     foreign.replicas.add(replica_id=replica_id(2, 1), node_id=1, role=VOTER)
     reply = meta.run(record_shard=meta_pb2.RecordShard(shard=foreign))
-    assert refused(reply) == "BAD_FIELD"
+    assert get_rejection_reason(reply) == "BAD_FIELD"
     assert meta.map == before
 
 
 def test_leader_hints_are_not_kept() -> None:
     """Leader hints are not stored in the meta state, because they are transient."""
-    meta = Meta(first_map())
-    told = cluster_pb2.Shard(id=1, configuration_version=9)
-    told.leader.node_id = 1
-    told.replicas.add(replica_id=replica_id(1, 1), node_id=1, role=VOTER)
-    meta.run(record_shard=meta_pb2.RecordShard(shard=told))
+    meta = MetaDriver(make_initial_map())
+    given = cluster_pb2.Shard(id=1, configuration_version=9)
+    given.leader.node_id = 1
+    given.replicas.add(replica_id=replica_id(1, 1), node_id=1, role=VOTER)
+    meta.run(record_shard=meta_pb2.RecordShard(shard=given))
     assert not meta.map.shards[0].HasField("leader")

@@ -5,25 +5,25 @@ from __future__ import annotations
 import pytest
 
 from mailraft.cluster.cli import describe
-from mailraft.cluster.control.overview import CLOCK_OFF_MS_MAX, overview
+from mailraft.cluster.control.overview import CLOCK_OFF_MS_MAX, build_overview
 from mailraft.cluster.errors import ExitCode
 from mailraft.cluster.ops.status import ClusterStatus, NoSuchThingError
 from mailraft.v1 import admin_pb2, cluster_pb2
-from seen_cluster import GIB, SHARDS, seen, silent
+from seen_cluster import GIB, SHARDS, make_observation, with_silent_node
 
 
-def ids(told: admin_pb2.GetClusterStatusResponse) -> list[str]:
+def list_alarm_ids(status: admin_pb2.GetClusterStatusResponse) -> list[str]:
     """Return the IDs of all alarms, in order."""
-    return [alarm.id for alarm in told.alarms]
+    return [alarm.id for alarm in status.alarms]
 
 
 def test_a_healthy_cluster() -> None:
     """A healthy cluster has no alarms and exit status 0, and its counts exclude the meta group."""
-    cluster = ClusterStatus(overview(seen()))
+    cluster = ClusterStatus(build_overview(make_observation()))
     assert cluster.summary == "OK epoch=1 nodes=3/3 shards=2 under_replicated=0 no_leader=0"
     assert cluster.exit_code == ExitCode.OK
     assert [(each.replicas, each.leaders) for each in cluster.nodes] == [(2, 2), (2, 0), (2, 0)]
-    assert [describe.shard_name(each.shard.id) for each in cluster.reply.shards] == [
+    assert [describe.format_shard_name(each.shard.id) for each in cluster.reply.shards] == [
         "meta",
         "s1",
         "s2",
@@ -32,15 +32,15 @@ def test_a_healthy_cluster() -> None:
 
 def test_replicas_of_one_node_in_several_shards_are_distinguished() -> None:
     """Each shard reports its own indexes, although replica IDs are unique only within a shard."""
-    told = overview(seen())
-    assert [{at.applied_index for at in each.replicas} for each in told.shards] == [
+    status = build_overview(make_observation())
+    assert [{at.applied_index for at in each.replicas} for each in status.shards] == [
         {10},
         {11},
         {12},
     ]
     behind = {
-        each.node_id: describe.behind(told.shards[1])[each.replica_id]
-        for each in told.shards[1].shard.replicas
+        each.node_id: describe.compute_replica_lag(status.shards[1])[each.replica_id]
+        for each in status.shards[1].shard.replicas
     }
     assert behind == {1: 0, 2: 2, 3: 2}
 
@@ -49,42 +49,42 @@ def test_an_unreachable_follower() -> None:
     """An unreachable follower makes the cluster DEGRADED, with warnings that name it and its
     shards.
     """
-    cluster = ClusterStatus(overview(silent(seen(), 3)))
+    cluster = ClusterStatus(build_overview(with_silent_node(make_observation(), 3)))
     assert cluster.summary == "DEGRADED epoch=1 nodes=2/3 shards=2 under_replicated=2 no_leader=0"
     assert cluster.exit_code == ExitCode.FAILED
-    assert ids(cluster.reply) == ["under-replicated", "node-silent/3"]
+    assert list_alarm_ids(cluster.reply) == ["under-replicated", "node-silent/3"]
     assert cluster.reply.alarms[0].shards == [0, 1, 2]
     assert cluster.reply.alarms[1].message == "n3 has not responded for 12 s"
-    assert describe.live(cluster.shard(1)) == "2/3"
+    assert describe.format_live_replicas(cluster.shard(1)) == "2/3"
 
 
 def test_an_unreachable_leader() -> None:
     """An unreachable leader makes the cluster UNAVAILABLE, and the no-leader alarm comes first."""
-    cluster = ClusterStatus(overview(silent(seen(), 1)))
-    assert cluster.word == "UNAVAILABLE"
+    cluster = ClusterStatus(build_overview(with_silent_node(make_observation(), 1)))
+    assert cluster.health == "UNAVAILABLE"
     assert cluster.exit_code == ExitCode.UNAVAILABLE
-    assert ids(cluster.reply) == ["no-leader", "under-replicated", "node-silent/1"]
-    assert [describe.shard_state(each) for each in cluster.shards] == ["NO LEADER"] * SHARDS
+    assert list_alarm_ids(cluster.reply) == ["no-leader", "under-replicated", "node-silent/1"]
+    assert [describe.format_shard_state(each) for each in cluster.shards] == ["NO LEADER"] * SHARDS
 
 
 def test_a_leader_without_a_majority() -> None:
     """A leader without a reachable majority raises the no-leader alarm, because it cannot
     commit.
     """
-    told = overview(silent(silent(seen(), 2), 3))
-    assert ids(told)[0] == "no-leader"
+    status = build_overview(with_silent_node(with_silent_node(make_observation(), 2), 3))
+    assert list_alarm_ids(status)[0] == "no-leader"
 
 
 def test_a_removed_node_raises_no_alarm() -> None:
     """A removed node raises no alarm and is not counted, but its name can still be looked up."""
-    before = seen(4)
+    before = make_observation(4)
     before.map.nodes[3].state = cluster_pb2.NODE_STATE_REMOVED
     for group in (before.map.meta, *before.map.shards):
         kept = [each for each in group.replicas if each.node_id != 4]
         del group.replicas[:]
         group.replicas.extend(kept)
-    cluster = ClusterStatus(overview(silent(before, 4)))
-    assert not any("/4" in alarm for alarm in ids(cluster.reply))
+    cluster = ClusterStatus(build_overview(with_silent_node(before, 4)))
+    assert not any("/4" in alarm for alarm in list_alarm_ids(cluster.reply))
     assert len(cluster.nodes) == 3
     assert cluster.name(4) == "n4"
     with pytest.raises(NoSuchThingError, match="no such node 'n4'"):
@@ -95,7 +95,7 @@ def test_fewer_hosts_than_replicas() -> None:
     """A single-node cluster is not under-replicated, because it can hold only one replica per
     shard.
     """
-    assert overview(seen(1)).alarms == []
+    assert build_overview(make_observation(1)).alarms == []
 
 
 @pytest.mark.parametrize(
@@ -114,7 +114,7 @@ def test_fewer_hosts_than_replicas() -> None:
 )
 def test_a_node_that_reports_a_problem(alarm: str, message: str) -> None:
     """Each kind of problem raises its own alarm, only for the node that reports it."""
-    before = seen()
+    before = make_observation()
     report = before.reports[2]
     replica = next(each for each in report.replicas if each.group == 1)
     match alarm.partition("/")[0]:
@@ -137,19 +137,19 @@ def test_a_node_that_reports_a_problem(alarm: str, message: str) -> None:
             report.loop_lag_ms = 2_000
         case _:
             report.clock_ahead_ms = -CLOCK_OFF_MS_MAX - 1_000
-    told = overview(before)
-    [found] = [each for each in told.alarms if each.node_id]
-    assert (found.id, found.message) == (alarm, message)
-    assert found.severity == admin_pb2.ALARM_SEVERITY_WARNING
+    status = build_overview(before)
+    [node_alarm] = [each for each in status.alarms if each.node_id]
+    assert (node_alarm.id, node_alarm.message) == (alarm, message)
+    assert node_alarm.severity == admin_pb2.ALARM_SEVERITY_WARNING
 
 
 def test_many_shards_are_not_all_named() -> None:
     """An alarm's message names only a few shards, but its `shards` field lists all of them."""
-    before = seen()
+    before = make_observation()
     for number in range(3, 20):
         before.map.shards.add().CopyFrom(before.map.shards[0])
         before.map.shards[-1].id = number
-    [alarm] = [each for each in overview(before).alarms if each.id == "no-leader"]
+    [alarm] = [each for each in build_overview(before).alarms if each.id == "no-leader"]
     assert alarm.message == "17 shards have no leader with a quorum: s3 s4 s5 s6 s7 and 12 more"
     assert len(alarm.shards) == 17
 
@@ -158,7 +158,7 @@ def test_nodes_are_found_by_name_or_number() -> None:
     """A node is found by name or number, and the error for an unknown one lists the existing
     nodes.
     """
-    cluster = ClusterStatus(overview(seen()))
+    cluster = ClusterStatus(build_overview(make_observation()))
     assert cluster.node("n2").node.id == cluster.node("2").node.id == 2
     with pytest.raises(NoSuchThingError) as caught:
         cluster.node("n9")
@@ -182,4 +182,4 @@ def test_nodes_are_found_by_name_or_number() -> None:
 )
 def test_sizes(count: int, told: str) -> None:
     """Sizes are formatted with the largest binary unit that fits."""
-    assert describe.size(count) == told
+    assert describe.format_size(count) == told

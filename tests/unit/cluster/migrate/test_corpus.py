@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 import zstandard
-from examples.demo.delivery import Plan
+from examples.demo.delivery import DeliveryPlan
 
 from mailraft.cluster.errors import CorpusError
 from mailraft.cluster.migrate import corpus
@@ -20,7 +20,7 @@ MESSAGES = {
 }
 
 
-def _packed(path: Path, members: dict[str, bytes]) -> None:
+def _write_archive(path: Path, members: dict[str, bytes]) -> None:
     raw = io.BytesIO()
     with tarfile.open(fileobj=raw, mode="w") as archive:
         for name, content in members.items():
@@ -30,16 +30,16 @@ def _packed(path: Path, members: dict[str, bytes]) -> None:
     path.write_bytes(zstandard.ZstdCompressor().compress(raw.getvalue()))
 
 
-def _found(path: Path) -> dict[str, bytes]:
+def _read_corpus(path: Path) -> dict[str, bytes]:
     return {message.name: message.raw for message in Corpus(path)}
 
 
 def test_directory_of_archives(tmp_path: Path) -> None:
     """The .eml members of all archives are read unchanged, and mbox members are skipped."""
-    _packed(tmp_path / "one.tar.zst", {**MESSAGES, "mbox/9.mbox": b"From x\n\n"})
-    _packed(tmp_path / "two.tar.zst", {"c/4.eml": b"x"})
-    assert _found(tmp_path) == {**MESSAGES, "c/4.eml": b"x"}
-    assert _found(tmp_path / "two.tar.zst") == {"c/4.eml": b"x"}
+    _write_archive(tmp_path / "one.tar.zst", {**MESSAGES, "mbox/9.mbox": b"From x\n\n"})
+    _write_archive(tmp_path / "two.tar.zst", {"c/4.eml": b"x"})
+    assert _read_corpus(tmp_path) == {**MESSAGES, "c/4.eml": b"x"}
+    assert _read_corpus(tmp_path / "two.tar.zst") == {"c/4.eml": b"x"}
 
 
 def test_directory_tree_of_eml_files(tmp_path: Path) -> None:
@@ -47,7 +47,7 @@ def test_directory_tree_of_eml_files(tmp_path: Path) -> None:
     for name, content in {**MESSAGES, "a/readme.txt": b"no mail"}.items():
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_bytes(content)
-    assert _found(tmp_path) == MESSAGES
+    assert _read_corpus(tmp_path) == MESSAGES
     assert [message.name for message in Corpus(tmp_path)] == list(MESSAGES)
 
 
@@ -61,7 +61,7 @@ def test_maildir(tmp_path: Path) -> None:
     }.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_bytes(content)
-    assert sorted(_found(tmp_path).values()) == [b"one", b"three", b"two"]
+    assert sorted(_read_corpus(tmp_path).values()) == [b"one", b"three", b"two"]
 
 
 MBOX = (
@@ -79,7 +79,7 @@ def test_mbox_file(tmp_path: Path) -> None:
     """
     path = tmp_path / "saved"
     path.write_bytes(MBOX)
-    assert list(_found(path).items()) == [
+    assert list(_read_corpus(path).items()) == [
         (
             "saved#1",
             b"Subject: one\n\nbody\n\nFrom the text, not a separator\n>From quoted stays quoted\n",
@@ -94,7 +94,7 @@ def test_mbox_written_by_python(tmp_path: Path) -> None:
     with contextlib.closing(mailbox.mbox(path)) as box:
         for content in (b"Subject: a\n\nx\n", b"Subject: b\n\ny\n"):
             box.add(content)
-    assert list(_found(path).values()) == [b"Subject: a\n\nx\n", b"Subject: b\n\ny\n"]
+    assert list(_read_corpus(path).values()) == [b"Subject: a\n\nx\n", b"Subject: b\n\ny\n"]
 
 
 def test_path_without_mail_is_rejected(tmp_path: Path) -> None:
@@ -114,16 +114,16 @@ def test_corrupt_archive_is_rejected(tmp_path: Path, content: bytes) -> None:
     """A corrupt archive raises an error instead of being read as an empty corpus."""
     (tmp_path / "x.tar.zst").write_bytes(content)
     with pytest.raises(CorpusError, match="cannot read the corpus"):
-        _found(tmp_path)
+        _read_corpus(tmp_path)
 
 
 def test_truncated_archive_is_rejected(tmp_path: Path) -> None:
     """A truncated archive raises an error instead of being read as a shorter corpus."""
-    _packed(tmp_path / "x.tar.zst", {"a.eml": bytes(range(256)) * 4000})
+    _write_archive(tmp_path / "x.tar.zst", {"a.eml": bytes(range(256)) * 4000})
     whole = (tmp_path / "x.tar.zst").read_bytes()
     (tmp_path / "x.tar.zst").write_bytes(whole[: len(whole) // 2])
     with pytest.raises(CorpusError, match="cannot read the corpus"):
-        _found(tmp_path)
+        _read_corpus(tmp_path)
 
 
 def test_demo_plan_skips_undeliverable_messages(tmp_path: Path) -> None:
@@ -131,9 +131,9 @@ def test_demo_plan_skips_undeliverable_messages(tmp_path: Path) -> None:
     sizes = {"ok": 3, "empty": 0, "limit": MESSAGE_MAX_BYTES, "large": MESSAGE_MAX_BYTES + 1}
     for name, size in sizes.items():
         (tmp_path / f"{name}.eml").write_bytes(b"x" * size)
-    plan = Plan.of(Corpus(tmp_path), 5)
+    plan = DeliveryPlan.from_corpus(Corpus(tmp_path), 5)
     assert (plan.messages, plan.repeats) == (6, 3)
-    assert plan.left_out == ("empty.eml (0 bytes)", f"large.eml ({MESSAGE_MAX_BYTES + 1} bytes)")
+    assert plan.skipped == ("empty.eml (0 bytes)", f"large.eml ({MESSAGE_MAX_BYTES + 1} bytes)")
     assert [message.name for message in plan] == ["limit.eml", "ok.eml"] * 3
 
 
@@ -141,7 +141,7 @@ def test_demo_plan_rejects_corpus_of_empty_messages(tmp_path: Path) -> None:
     """The demo rejects a corpus that contains only empty messages."""
     (tmp_path / "empty.eml").write_bytes(b"")
     with pytest.raises(CorpusError, match="no message"):
-        Plan.of(Corpus(tmp_path), 1)
+        DeliveryPlan.from_corpus(Corpus(tmp_path), 1)
 
 
 def test_sample_messages_are_varied() -> None:

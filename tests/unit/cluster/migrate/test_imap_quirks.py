@@ -4,10 +4,10 @@ import contextlib
 
 import pytest
 
-from imap_server import PASSWORD, Box, ImapServer, Mail
+from imap_server import PASSWORD, ScriptedImapServer, ScriptedMailbox, ScriptedMessage
 from mailraft.cluster.errors import UnreachableError
 from mailraft.cluster.migrate.sources import imap, imap_throttling
-from mailraft.cluster.migrate.sources.source import LeftOut, Message
+from mailraft.cluster.migrate.sources.source import SkippedItem, SourceMessage
 
 THROTTLED = "BAD Request is throttled. Suggested Backoff Time: 9500 milliseconds"
 
@@ -20,14 +20,16 @@ def delays(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     return recorded
 
 
-def download(server: ImapServer) -> tuple[list[tuple[Message, bytes | None]], list[LeftOut]]:
+def download(
+    server: ScriptedImapServer,
+) -> tuple[list[tuple[SourceMessage, bytes | None]], list[SkippedItem]]:
     """Return each message with its content, and everything that was skipped."""
-    with server.running():
-        source = imap.ImapServer("127.0.0.1", server.port, "ann@example.org", PASSWORD, tls=False)
+    with server.run():
+        source = imap.ImapSource("127.0.0.1", server.port, "ann@example.org", PASSWORD, tls=False)
         with contextlib.closing(source):
             items = list(source)
-            messages = [(each, each.read()) for each in items if isinstance(each, Message)]
-    return messages, [each for each in items if isinstance(each, LeftOut)]
+            messages = [(each, each.read()) for each in items if isinstance(each, SourceMessage)]
+    return messages, [each for each in items if isinstance(each, SkippedItem)]
 
 
 def test_unusual_folder_names() -> None:
@@ -44,10 +46,13 @@ def test_unusual_folder_names() -> None:
         (b'"K\xf6ln"', "K\udcf6ln", "Köln"),
     ]
     boxes = {
-        stored: Box({1: Mail(imported.encode())}, subscribed=False) for _, stored, imported in names
+        stored: ScriptedMailbox({1: ScriptedMessage(imported.encode())}, subscribed=False)
+        for _, stored, imported in names
     }
     lines = [b'* LIST () "/" ' + wire for wire, _, _ in (*names, names[0])]
-    messages, skipped = download(ImapServer(boxes, raw_list=b"\r\n".join([*lines, b"* LIST odd"])))
+    messages, skipped = download(
+        ScriptedImapServer(boxes, raw_list=b"\r\n".join([*lines, b"* LIST odd"]))
+    )
     assert sorted((each.folder.path, raw) for each, raw in messages) == sorted(
         ((imported,), imported.encode()) for _, _, imported in names
     )
@@ -64,8 +69,8 @@ def test_unusual_folder_names() -> None:
 )
 def test_unsolicited_fetch_responses(response: str) -> None:
     """The sequence number in an unsolicited FETCH response is never mistaken for a UID."""
-    boxes = {"INBOX": Box({2: Mail(b"two"), 5: Mail(b"five")})}
-    messages, skipped = download(ImapServer(boxes, unsolicited=response))
+    boxes = {"INBOX": ScriptedMailbox({2: ScriptedMessage(b"two"), 5: ScriptedMessage(b"five")})}
+    messages, skipped = download(ScriptedImapServer(boxes, unsolicited=response))
     assert [(each.deleted, raw) for each, raw in messages] == [(False, b"two"), (False, b"five")]
     assert not skipped
 
@@ -74,14 +79,21 @@ def test_unsolicited_fetch_responses(response: str) -> None:
 def test_a_throttled_command_is_retried(verb: str, delays: list[float]) -> None:
     """The client waits as long as the server suggests, or else backs off exponentially."""
     failures = {verb: [THROTTLED, "NO [UNAVAILABLE] busy", "NO [LIMIT] slow down"]}
-    messages, skipped = download(ImapServer({"INBOX": Box({2: Mail(b"two")})}, failures=failures))
+    messages, skipped = download(
+        ScriptedImapServer(
+            {"INBOX": ScriptedMailbox({2: ScriptedMessage(b"two")})}, failures=failures
+        )
+    )
     assert ([raw for _, raw in messages], skipped) == ([b"two"], [])
     assert delays == [9.5, 2.0, 4.0]
 
 
 def test_persistent_throttling_ends_the_import(delays: list[float]) -> None:
     """The import fails with the cause instead of skipping messages or waiting for ever."""
-    server = ImapServer({"INBOX": Box({2: Mail(b"two")})}, failures={"FETCH": [THROTTLED] * 100})
+    server = ScriptedImapServer(
+        {"INBOX": ScriptedMailbox({2: ScriptedMessage(b"two")})},
+        failures={"FETCH": [THROTTLED] * 100},
+    )
     with pytest.raises(UnreachableError, match="throttling"):
         download(server)
     assert sum(delays) <= imap_throttling.TOTAL_WAIT_MAX_S
@@ -89,6 +101,6 @@ def test_persistent_throttling_ends_the_import(delays: list[float]) -> None:
 
 def test_highest_modseq_is_requested() -> None:
     """The source reports HIGHESTMODSEQ, so that MODSEQ never decreases for existing clients."""
-    boxes = {"INBOX": Box({2: Mail(b"two")}, highest_modseq=2**60)}
-    messages, _ = download(ImapServer(boxes, "IMAP4rev1 AUTH=PLAIN ENABLE CONDSTORE"))
+    boxes = {"INBOX": ScriptedMailbox({2: ScriptedMessage(b"two")}, highest_modseq=2**60)}
+    messages, _ = download(ScriptedImapServer(boxes, "IMAP4rev1 AUTH=PLAIN ENABLE CONDSTORE"))
     assert [each.folder.highest_modseq for each, _ in messages] == [2**60]

@@ -7,22 +7,29 @@ from pathlib import Path
 import pytest
 from tests.unit.cluster.migrate.test_mailfiles import (
     CAROL,
-    Silent,
-    client_of,
-    interrupted,
-    port_of,
-    take_out,
+    SilentProgress,
+    connect_to,
+    raise_interrupt,
+    run_export,
+    sync_clock_and_get_port,
 )
-from tests.unit.cluster.migrate.test_reading import ASCTIME, MAX, boxed, deliver, mail, write
-from tests.unit.node.services.test_node import ALICE, BOB, running
+from tests.unit.cluster.migrate.test_reading import (
+    ASCTIME,
+    MAX,
+    deliver,
+    make_mbox,
+    make_message,
+    write,
+)
+from tests.unit.node.services.test_node import ALICE, BOB, start_fake_node
 
 from mailraft.client import AsyncClient, MailboxRole
 from mailraft.cluster.errors import SettingsError
-from mailraft.cluster.migrate.files import Format
+from mailraft.cluster.migrate.files import ExportFormat
 from mailraft.cluster.migrate.imports.importer import Importer
-from mailraft.cluster.migrate.imports.report import Report
-from mailraft.cluster.migrate.imports.state import State, state_path
-from mailraft.cluster.migrate.sources.reading import Files
+from mailraft.cluster.migrate.imports.report import ImportReport
+from mailraft.cluster.migrate.imports.state import ImportState, choose_state_path
+from mailraft.cluster.migrate.sources.reading import FileSource
 
 NAME = "118353780{}.M{}P1.host"
 
@@ -30,20 +37,22 @@ NAME = "118353780{}.M{}P1.host"
 @pytest.fixture
 async def client() -> AsyncIterator[AsyncClient]:
     """Run a node with the account ALICE, and yield a client for it."""
-    async with running() as (node, _), client_of(port_of(node)) as client:
+    async with start_fake_node() as (node, _), connect_to(sync_clock_and_get_port(node)) as client:
         await client.create_account(ALICE)
         yield client
 
 
-async def run(client: AsyncClient, source: Path, mailbox: str = "", **options: bool) -> Report:
+async def run(
+    client: AsyncClient, source: Path, mailbox: str = "", **options: bool
+) -> ImportReport:
     """Run the equivalent of `mailraft mail import ALICE SOURCE`."""
-    with State.open(state_path(source, ALICE), ALICE) as state:
-        files = Files(source, MAX)
-        importer = Importer(client, ALICE, files, state, mailbox, Silent())
+    with ImportState.open(choose_state_path(source, ALICE), ALICE) as state:
+        files = FileSource(source, MAX)
+        importer = Importer(client, ALICE, files, state, mailbox, SilentProgress())
         return await importer.run(**options)
 
 
-async def mail_of(client: AsyncClient) -> dict[str, dict[str, str]]:
+async def read_account(client: AsyncClient) -> dict[str, dict[str, str]]:
     """Return the keywords of ALICE's messages by mailbox and subject, with Deleted as "deleted"."""
     found: dict[str, dict[str, str]] = {}
     for mailbox in await client.list_mailboxes(ALICE):
@@ -81,11 +90,11 @@ async def test_repeated_import_applies_maildir_changes(client: AsyncClient, tmp_
         "INBOX": {"two": "$flagged $seen deleted", "five": ""},
         "Work": {"three": "", "one": ""},
     }
-    assert await mail_of(client) == expected
+    assert await read_account(client) == expected
     third = await run(client, source, expunge=True)
     assert (third.imported, third.changed, third.gone, third.expunged) == (0, 0, 1, 1)
     del expected["Work"]["three"]
-    assert await mail_of(client) == expected
+    assert await read_account(client) == expected
     assert (await run(client, source, expunge=True)).gone == 0
 
 
@@ -95,13 +104,13 @@ async def test_rewritten_mbox_is_not_imported_twice(client: AsyncClient, tmp_pat
     A second copy of the same message is imported as a separate message.
     """
     path = tmp_path / "in.mbox"
-    write(path, boxed(mail("one", "Status: O\n"), mail("two", "Status: O\n")))
+    write(path, make_mbox(make_message("one", "Status: O\n"), make_message("two", "Status: O\n")))
     assert (await run(client, path)).imported == 2
-    write(path, boxed(mail("zero"), mail("two", "Status: RO\nX-Status: F\n")))
+    write(path, make_mbox(make_message("zero"), make_message("two", "Status: RO\nX-Status: F\n")))
     again = await run(client, path)
     assert (again.imported, again.before, again.gone) == (1, 1, 1)
-    assert await mail_of(client) == {"INBOX": {"one": "", "two": "$flagged $seen", "zero": ""}}
-    write(path, boxed(mail("two"), mail("two")))
+    assert await read_account(client) == {"INBOX": {"one": "", "two": "$flagged $seen", "zero": ""}}
+    write(path, make_mbox(make_message("two"), make_message("two")))
     assert (await run(client, path)).imported == 1
 
 
@@ -118,12 +127,12 @@ async def test_changes_in_the_account_are_kept(client: AsyncClient, tmp_path: Pa
     await client.move_messages(ALICE, [message.id], trash.id, source="INBOX")
     path.rename(path.with_name(f"{NAME.format(1, 1)}:2,RS"))
     await run(client, source)
-    assert await mail_of(client) == {"INBOX": {}, "Bin": {"one": "$answered here"}}
+    assert await read_account(client) == {"INBOX": {}, "Bin": {"one": "$answered here"}}
 
 
 async def test_recreated_account_is_imported_again(client: AsyncClient, tmp_path: Path) -> None:
     """After an account is deleted and created again, all messages are imported again."""
-    path = write(tmp_path / "in.mbox", boxed(mail("one")))
+    path = write(tmp_path / "in.mbox", make_mbox(make_message("one")))
     await run(client, path)
     await client.delete_account(ALICE, force=True)
     await client.create_account(ALICE)
@@ -135,13 +144,13 @@ async def test_each_target_mailbox_is_tracked_separately(
     client: AsyncClient, tmp_path: Path
 ) -> None:
     """Each --mailbox, given by ID or path, receives every message exactly once."""
-    path = write(tmp_path / "Sent.mbox", boxed(mail("one")))
+    path = write(tmp_path / "Sent.mbox", make_mbox(make_message("one")))
     work = await client.create_mailbox(ALICE, "Work")
     await client.create_mailbox(ALICE, "Old", parent_id=work.id)
     for mailbox in ("inbox", work.id, "Work/Old"):
         assert (await run(client, path, mailbox)).imported == 1
         assert (await run(client, path, mailbox)).imported == 0
-    assert await mail_of(client) == {name: {"one": ""} for name in ("INBOX", "Work", "Old")}
+    assert await read_account(client) == {name: {"one": ""} for name in ("INBOX", "Work", "Old")}
 
 
 async def test_roles_and_empty_mailboxes(client: AsyncClient, tmp_path: Path) -> None:
@@ -150,8 +159,8 @@ async def test_roles_and_empty_mailboxes(client: AsyncClient, tmp_path: Path) ->
     If two names imply one role, the first folder gets it.
     """
     write(tmp_path / "in" / "Gesendet.mbox", "")
-    write(tmp_path / "in" / "Sent.mbox", boxed(mail("one")))
-    write(tmp_path / "in" / "Inbox.mbox", boxed(mail("two")))
+    write(tmp_path / "in" / "Sent.mbox", make_mbox(make_message("one")))
+    write(tmp_path / "in" / "Inbox.mbox", make_mbox(make_message("two")))
     await run(client, tmp_path / "in")
     found = {each.name: each.role for each in await client.list_mailboxes(ALICE)}
     assert found == {"INBOX": MailboxRole.INBOX, "Gesendet": MailboxRole.SENT, "Sent": 0}
@@ -159,11 +168,13 @@ async def test_roles_and_empty_mailboxes(client: AsyncClient, tmp_path: Path) ->
 
 async def test_message_with_two_labels_is_stored_once(client: AsyncClient, tmp_path: Path) -> None:
     """A message with two Gmail labels is stored once and appears in both mailboxes."""
-    messages = [f"X-Gmail-Labels: Work,Inbox,Opened\n{mail(name)}" for name in ("one", "two")]
-    report = await run(client, write(tmp_path / "All mail.mbox", boxed(*messages)))
+    messages = [
+        f"X-Gmail-Labels: Work,Inbox,Opened\n{make_message(name)}" for name in ("one", "two")
+    ]
+    report = await run(client, write(tmp_path / "All mail.mbox", make_mbox(*messages)))
     assert (report.imported, report.skipped) == (4, [])
     seen = {"one": "$seen", "two": "$seen"}
-    assert await mail_of(client) == {"INBOX": seen, "Work": seen}
+    assert await read_account(client) == {"INBOX": seen, "Work": seen}
     assert (await client.get_account(ALICE)).usage.messages == 2
 
 
@@ -172,8 +183,8 @@ async def test_nothing_is_expunged_if_source_is_partly_unreadable(
 ) -> None:
     """A temporarily unreadable folder does not cause its messages to be expunged."""
     source = tmp_path / "in"
-    write(source / "a.mbox", boxed(mail("one")))
-    write(source / "b.mbox", boxed(mail("two")))
+    write(source / "a.mbox", make_mbox(make_message("one")))
+    write(source / "b.mbox", make_mbox(make_message("two")))
     await run(client, source)
     write(source / "b.mbox", "damaged")
     report = await run(client, source, expunge=True)
@@ -196,9 +207,9 @@ async def test_state_file_of_version_030(client: AsyncClient, tmp_path: Path) ->
         "ids": [each.message_id for each in stored],
         "problems": [],
     }
-    path = state_path(source, ALICE).with_suffix(".jsonl")
+    path = choose_state_path(source, ALICE).with_suffix(".jsonl")
     path.write_text(f'{json.dumps(head)}\n{json.dumps(step)}\n{{"names": ["cut of')
-    assert state_path(source, ALICE) == path
+    assert choose_state_path(source, ALICE) == path
     files[0].rename(files[0].with_name(f"{files[0].name}:2,S"))
     for imported, before in ((1, 2), (0, 3)):
         report = await run(client, source)
@@ -212,29 +223,29 @@ async def test_state_file_is_locked_and_validated(
     client: AsyncClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A state file is locked only while an import runs, and a file of another kind is rejected."""
-    path = write(tmp_path / "in.mbox", boxed(mail("one")))
-    state = state_path(path, ALICE)
-    with State.open(state, ALICE), pytest.raises(SettingsError, match="cannot be used"):
-        State.open(state, ALICE)
-    monkeypatch.setattr(State, "answered", interrupted)
+    path = write(tmp_path / "in.mbox", make_mbox(make_message("one")))
+    state = choose_state_path(path, ALICE)
+    with ImportState.open(state, ALICE), pytest.raises(SettingsError, match="cannot be used"):
+        ImportState.open(state, ALICE)
+    monkeypatch.setattr(ImportState, "record_response", raise_interrupt)
     with pytest.raises(KeyboardInterrupt):
         await run(client, path)
     monkeypatch.undo()
     assert (await run(client, path)).before == 1
     with pytest.raises(SettingsError, match="not an import state file"):
-        State.open(write(tmp_path / "other", f"{ASCTIME}\n" * 100), ALICE)
+        ImportState.open(write(tmp_path / "other", f"{ASCTIME}\n" * 100), ALICE)
 
 
 async def test_mail_removed_from_the_account(client: AsyncClient, tmp_path: Path) -> None:
     """A deleted mailbox is imported again. An expunged message is reported, and needs --again."""
     source = tmp_path / "in"
-    write(source / "Inbox", boxed(mail("one")))
-    write(source / "Work", boxed(mail("two")))
+    write(source / "Inbox", make_mbox(make_message("one")))
+    write(source / "Work", make_mbox(make_message("two")))
     await run(client, source)
     await client.delete_mailbox(ALICE, (await client.find_mailbox(ALICE, "Work")).id, force=True)
     await client.expunge_messages(ALICE, [each.id async for each in client.iter_messages(ALICE)])
     assert "--again" in (await run(client, source)).notes[0]
-    assert await mail_of(client) == {"INBOX": {}, "Work": {"two": ""}}
+    assert await read_account(client) == {"INBOX": {}, "Work": {"two": ""}}
     assert (await run(client, source, again=True)).imported == 1
 
 
@@ -246,14 +257,14 @@ async def test_move_across_two_runs(copy_stays: bool, client: AsyncClient, tmp_p
     """
     source = tmp_path / "in"
     for name in ("Inbox", "Work"):
-        write(source / f"{name}.mbox", boxed(mail("one")))
+        write(source / f"{name}.mbox", make_mbox(make_message("one")))
     await run(client, source)
     if not copy_stays:
         await client.expunge_messages(ALICE, [it.id async for it in client.iter_messages(ALICE)])
     write(source / "Work.mbox", "")
     await run(client, source)
-    has, other = ("INBOX", "Work") if copy_stays else ("Work", "INBOX")
-    assert await mail_of(client) == {has: {"one": ""}, other: {}}
+    occupied, other = ("INBOX", "Work") if copy_stays else ("Work", "INBOX")
+    assert await read_account(client) == {occupied: {"one": ""}, other: {}}
 
 
 async def test_renamed_folder(client: AsyncClient, tmp_path: Path) -> None:
@@ -261,12 +272,12 @@ async def test_renamed_folder(client: AsyncClient, tmp_path: Path) -> None:
 
     A mailbox that the user created is kept.
     """
-    path = write(tmp_path / "in" / "Old", boxed(mail("one")))
+    path = write(tmp_path / "in" / "Old", make_mbox(make_message("one")))
     await client.create_mailbox(ALICE, "Mine")
     await run(client, path.parent)
     path.rename(path.with_name("New"))
     await run(client, path.parent)
-    assert await mail_of(client) == {"INBOX": {}, "Mine": {}, "New": {"one": ""}}
+    assert await read_account(client) == {"INBOX": {}, "Mine": {}, "New": {"one": ""}}
     assert (await client.find_mailbox(ALICE, "New")).subscribed
 
 
@@ -275,7 +286,7 @@ async def test_new_message_under_reused_file_name(client: AsyncClient, tmp_path:
     not.
     """
     for subject, imported in (("one", 1), ("another", 1), ("another", 0)):
-        path = write(tmp_path / "in" / "1.eml", mail(subject))
+        path = write(tmp_path / "in" / "1.eml", make_message(subject))
         assert (await run(client, path.parent)).imported == imported
 
 
@@ -284,24 +295,26 @@ async def test_removed_label_keeps_message_in_single_mailbox(
 ) -> None:
     """With --mailbox, a message is kept as long as it has at least one Gmail label."""
     for labels in ("Unread,A,B", "Unread,A"):
-        path = write(tmp_path / "in.mbox", boxed(mail("one", f"X-Gmail-Labels: {labels}\n")))
+        path = write(
+            tmp_path / "in.mbox", make_mbox(make_message("one", f"X-Gmail-Labels: {labels}\n"))
+        )
         await run(client, path, "INBOX", expunge=True)
-        assert await mail_of(client) == {"INBOX": {"one": ""}}
+        assert await read_account(client) == {"INBOX": {"one": ""}}
 
 
 async def test_items_beyond_store_limits_are_reported(client: AsyncClient, tmp_path: Path) -> None:
     """Too many mailbox levels or keywords are reported, and do not stop the import."""
     keywords = " ".join(f"k{number}" for number in range(200))
-    text = boxed(mail("one", f"X-Keywords: {keywords}\n"), mail("two"))
+    text = make_mbox(make_message("one", f"X-Keywords: {keywords}\n"), make_message("two"))
     write(tmp_path.joinpath("in", *"abcdefghijklmnopqr"), text)
     report = await run(client, tmp_path / "in")
     assert (len(report.skipped), len(report.notes)) == (1, 1)
-    assert (await mail_of(client))["p.q.r"] == {"two": ""}
+    assert (await read_account(client))["p.q.r"] == {"two": ""}
 
 
-@pytest.mark.parametrize("format_", list(Format))
+@pytest.mark.parametrize("format_", list(ExportFormat))
 async def test_exports_of_several_accounts(
-    format_: Format, client: AsyncClient, tmp_path: Path
+    format_: ExportFormat, client: AsyncClient, tmp_path: Path
 ) -> None:
     """Importing the exports of several accounts keeps them separate and restores exact bytes.
 
@@ -311,7 +324,7 @@ async def test_exports_of_several_accounts(
     for account, raw in raws.items():
         await client.create_account(account)
         await client.append(account, [raw])
-        await take_out(client, account, tmp_path / "all" / account, format_)
+        await run_export(client, account, tmp_path / "all" / account, format_)
     assert not (await run(client, tmp_path / "all")).skipped
     for account, raw in raws.items():
         box = await client.find_mailbox(ALICE, f"{account}/INBOX")
@@ -323,7 +336,7 @@ async def test_incomplete_export_is_reported(client: AsyncClient, tmp_path: Path
     """A message that is in the index of an export but has no file is reported as skipped."""
     await client.create_account(BOB)
     await client.append(BOB, [b"one", b"two"])
-    await take_out(client, BOB, tmp_path / "out", Format.EML)
+    await run_export(client, BOB, tmp_path / "out", ExportFormat.EML)
     next((tmp_path / "out").rglob("*.eml")).unlink()
-    [told] = (await run(client, tmp_path / "out")).skipped
-    assert "but missing" in told
+    [problem] = (await run(client, tmp_path / "out")).skipped
+    assert "but missing" in problem

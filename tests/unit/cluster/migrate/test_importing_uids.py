@@ -4,17 +4,17 @@ from pathlib import Path
 
 import pytest
 from tests.unit.cluster.migrate.test_importing import NAME, client, run
-from tests.unit.cluster.migrate.test_mailfiles import interrupted
-from tests.unit.cluster.migrate.test_reading import boxed, deliver, mail, write
+from tests.unit.cluster.migrate.test_mailfiles import raise_interrupt
+from tests.unit.cluster.migrate.test_reading import deliver, make_mbox, make_message, write
 from tests.unit.node.services.test_node import ALICE
 
 from mailraft.client import AsyncClient, MessageView, NewMessage, errors
-from mailraft.cluster.migrate.imports.state import State
+from mailraft.cluster.migrate.imports.state import ImportState
 
 __all__ = ["client"]
 
 
-def fill(folder: Path, head: str, uids: dict[int, int]) -> None:
+def fill_maildir(folder: Path, head: str, uids: dict[int, int]) -> None:
     """Replace the content of a Dovecot Maildir folder.
 
     `head` is the header of its UID list. `uids` maps each message number to its UID, or to 0 if it
@@ -28,28 +28,30 @@ def fill(folder: Path, head: str, uids: dict[int, int]) -> None:
     write(folder / "dovecot-uidlist", f"3 {head}\n{lines}")
 
 
-async def uids_of(client: AsyncClient, path: str = "INBOX") -> tuple[str, dict[int, int]]:
+async def read_uids(client: AsyncClient, path: str = "INBOX") -> tuple[str, dict[int, int]]:
     """Return the UIDVALIDITY, UIDNEXT and UIDs of a mailbox in the form that `fill_maildir`
     takes.
     """
     box = await client.find_mailbox(ALICE, path)
     listed = client.iter_messages(ALICE, box.id, view=MessageView.ENVELOPE)
-    found = {int(it.derived.envelope.subject): it.memberships[0].uid async for it in listed}
-    assert len(found) == box.total_messages
-    return f"V{box.uid_validity} N{box.uid_next}", found
+    uids_by_message = {
+        int(it.derived.envelope.subject): it.memberships[0].uid async for it in listed
+    }
+    assert len(uids_by_message) == box.total_messages
+    return f"V{box.uid_validity} N{box.uid_next}", uids_by_message
 
 
 async def test_uids_are_kept_across_runs(client: AsyncClient, tmp_path: Path) -> None:
     """Later runs keep UIDs without --keep-uids, including gaps and the UIDs of moved messages."""
     source = tmp_path / "Maildir"
-    fill(source, "V77 N20", {1: 3, 2: 4, 3: 9, 4: 10, 6: 0})
+    fill_maildir(source, "V77 N20", {1: 3, 2: 4, 3: 9, 4: 10, 6: 0})
     assert not (await run(client, source, keep_uids=True)).skipped
-    assert await uids_of(client) == ("V77 N21", {1: 3, 2: 4, 3: 9, 4: 10, 6: 20})
+    assert await read_uids(client) == ("V77 N21", {1: 3, 2: 4, 3: 9, 4: 10, 6: 20})
     inbox, work = ("V77 N40", {4: 10, 6: 20, 3: 30}), ("V78 N9", {2: 2, 5: 3, 1: 7})
-    fill(source, *inbox)
-    fill(source / ".Work", *work)
+    fill_maildir(source, *inbox)
+    fill_maildir(source / ".Work", *work)
     assert not (await run(client, source)).skipped
-    assert (await uids_of(client), await uids_of(client, "Work")) == (inbox, work)
+    assert (await read_uids(client), await read_uids(client, "Work")) == (inbox, work)
 
 
 async def test_taken_uid_is_replaced(client: AsyncClient, tmp_path: Path) -> None:
@@ -58,22 +60,22 @@ async def test_taken_uid_is_replaced(client: AsyncClient, tmp_path: Path) -> Non
     The following messages keep their UIDs.
     """
     source = tmp_path / "Maildir"
-    fill(source, "V77 N2", {1: 1})
+    fill_maildir(source, "V77 N2", {1: 1})
     await run(client, source, keep_uids=True)
-    await client.append(ALICE, [mail("9").encode()])
-    fill(source, "V77 N8", {1: 1, 2: 2, 3: 3})
-    [told] = (await run(client, source)).skipped
-    assert "UIDs of 1 messages in INBOX" in told
-    assert await uids_of(client) == ("V77 N9", {1: 1, 9: 2, 3: 3, 2: 8})
+    await client.append(ALICE, [make_message("9").encode()])
+    fill_maildir(source, "V77 N8", {1: 1, 2: 2, 3: 3})
+    [problem] = (await run(client, source)).skipped
+    assert "UIDs of 1 messages in INBOX" in problem
+    assert await read_uids(client) == ("V77 N9", {1: 1, 9: 2, 3: 3, 2: 8})
 
 
 async def test_used_mailbox_keeps_its_uid_validity(client: AsyncClient, tmp_path: Path) -> None:
     """A mailbox that has held mail keeps its UIDVALIDITY. The import proceeds and reports that."""
-    await client.append(ALICE, [mail("9").encode()])
-    fill(tmp_path / "Maildir", "V77 N8", {1: 5})
-    [told] = (await run(client, tmp_path / "Maildir", keep_uids=True)).skipped
-    assert "has already held mail" in told
-    assert (await uids_of(client))[1] == {9: 1, 1: 2}
+    await client.append(ALICE, [make_message("9").encode()])
+    fill_maildir(tmp_path / "Maildir", "V77 N8", {1: 5})
+    [problem] = (await run(client, tmp_path / "Maildir", keep_uids=True)).skipped
+    assert "has already held mail" in problem
+    assert (await read_uids(client))[1] == {9: 1, 1: 2}
 
 
 @pytest.mark.parametrize("step", ["sending", "answered", "forget"])
@@ -82,24 +84,26 @@ async def test_interrupted_import_keeps_uids(
 ) -> None:
     """After an interruption around an append or a move, each message exists once with its UID."""
     source = tmp_path / "Maildir"
-    fill(source, "V77 N3", {1: 1, 2: 2})
+    fill_maildir(source, "V77 N3", {1: 1, 2: 2})
     await run(client, source, keep_uids=True)
     inbox, work = ("V77 N3", {2: 2}), ("V78 N9", {3: 2, 1: 5, 4: 7})
-    fill(source, *inbox)
-    fill(source / ".Work", *work)
+    fill_maildir(source, *inbox)
+    fill_maildir(source / ".Work", *work)
     with monkeypatch.context() as broken:
-        broken.setattr(State, step, interrupted)
+        broken.setattr(ImportState, step, raise_interrupt)
         with pytest.raises(KeyboardInterrupt):
             await run(client, source)
     assert not (await run(client, source)).skipped
-    assert (await uids_of(client), await uids_of(client, "Work")) == (inbox, work)
+    assert (await read_uids(client), await read_uids(client, "Work")) == (inbox, work)
 
 
 async def test_uids_in_mbox_headers_are_kept(client: AsyncClient, tmp_path: Path) -> None:
     """An import keeps the UIDs that Dovecot and Pine store in the headers of an mbox file."""
-    text = boxed(mail("1", "X-IMAPbase: 77 0000000008\nX-UID: 3\n"), mail("2", "X-UID: 6\n"))
+    text = make_mbox(
+        make_message("1", "X-IMAPbase: 77 0000000008\nX-UID: 3\n"), make_message("2", "X-UID: 6\n")
+    )
     await run(client, write(tmp_path / "inbox", text), keep_uids=True)
-    assert await uids_of(client) == ("V77 N9", {1: 3, 2: 6})
+    assert await read_uids(client) == ("V77 N9", {1: 3, 2: 6})
 
 
 async def test_store_never_reuses_a_uid(client: AsyncClient) -> None:
@@ -108,14 +112,14 @@ async def test_store_never_reuses_a_uid(client: AsyncClient) -> None:
     Later mailboxes get a higher UIDVALIDITY.
     """
     await client.update_mailbox(ALICE, "INBOX", uid_validity=4_000_000_000)
-    await client.append(ALICE, [NewMessage(mail("1", text="x" * 2**20).encode(), uid=5)])
+    await client.append(ALICE, [NewMessage(make_message("1", text="x" * 2**20).encode(), uid=5)])
     for uids in ([5], [9, 8]):
         with pytest.raises(errors.BadFieldError, match="uid: must be at least"):
             await client.append(ALICE, [NewMessage(b"x", uid=uid) for uid in uids])
     with pytest.raises(errors.MailboxNotEmptyError):
         await client.update_mailbox(ALICE, "INBOX", uid_validity=7)
     await client.update_mailbox(ALICE, "INBOX", uid_next=2)
-    assert await uids_of(client) == ("V4000000000 N6", {1: 5})
+    assert await read_uids(client) == ("V4000000000 N6", {1: 5})
     later = await client.create_mailbox(ALICE, "Later")
     assert later.uid_validity > 4_000_000_000
     await client.update_mailbox(ALICE, later.id, uid_validity=2**32 - 1)

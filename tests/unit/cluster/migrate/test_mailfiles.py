@@ -15,7 +15,7 @@ import pytest
 import zstandard
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.unit.node.services.test_node import ALICE, BOB, FakeNode, account_in, running
+from tests.unit.node.services.test_node import ALICE, BOB, FakeNode, account_in, start_fake_node
 
 from mailbox_audit import audit
 from mailraft.client import AsyncClient, MailboxRole, NewMessage, errors
@@ -23,36 +23,36 @@ from mailraft.cluster.errors import CorpusError, SettingsError
 from mailraft.cluster.migrate import files as mailfiles
 from mailraft.cluster.migrate.corpus import Corpus, default_path
 from mailraft.cluster.migrate.exports.exporter import Exporter, open_target
-from mailraft.cluster.migrate.exports.exporter import Report as Exported
-from mailraft.cluster.migrate.files import Entry, Format
+from mailraft.cluster.migrate.exports.exporter import ExportReport as Exported
+from mailraft.cluster.migrate.files import ExportFormat, IndexEntry
 from mailraft.cluster.migrate.imports import writer as mail_import
-from mailraft.cluster.migrate.imports.importer import Importer, checked
-from mailraft.cluster.migrate.imports.report import Report
-from mailraft.cluster.migrate.imports.state import Done, State
+from mailraft.cluster.migrate.imports.importer import Importer, check_size
+from mailraft.cluster.migrate.imports.report import ImportReport
+from mailraft.cluster.migrate.imports.state import ImportRecord, ImportState
 from mailraft.cluster.migrate.sources import maildir, mbox
-from mailraft.cluster.migrate.sources.reading import Files
-from mailraft.cluster.migrate.sources.source import LeftOut, Message
+from mailraft.cluster.migrate.sources.reading import FileSource
+from mailraft.cluster.migrate.sources.source import SkippedItem, SourceMessage
 from mailraft.wire.limits import MESSAGE_MAX_BYTES
-from readable import readable_by_others
+from readable import list_accessible_to_others
 
 MAX = 1_000_000
 CAROL = account_in(0, "carol")
 
 
-def corpora() -> list[Path]:
+def list_corpora() -> list[Path]:
     """Return the paths of the bundled sample messages and, if it is available, the large corpus."""
     named = os.environ.get("MAILRAFT_CORPUS", "")
     beside = Path(named) if named else default_path().parents[2] / "shared" / "corpus"
     return [default_path(), *([beside] if beside.exists() else [])]
 
 
-def hashes(raws: Iterator[bytes] | list[bytes]) -> list[str]:
+def hash_messages(raws: Iterator[bytes] | list[bytes]) -> list[str]:
     """Return the sorted SHA-256 digests of messages, for comparisons that ignore their order."""
     return sorted(hashlib.sha256(raw).hexdigest() for raw in raws)
 
 
 @dataclass(frozen=True)
-class Record:
+class ReadResult:
     """A message that an import source yields, or the problem that prevented reading it."""
 
     raw: bytes
@@ -61,28 +61,28 @@ class Record:
     keywords: tuple[str, ...] = ()
 
 
-def records(path: Path, max_bytes: int) -> list[Record]:
+def read_results(path: Path, max_bytes: int) -> list[ReadResult]:
     """Return the messages and problems that an import finds at a path."""
-    found = []
-    for each in Files(path, max_bytes):
-        if isinstance(each, LeftOut) and each.lost and "index" not in each.name:
-            found.append(Record(b"", each.why))
-        elif isinstance(each, Message):
+    results = []
+    for each in FileSource(path, max_bytes):
+        if isinstance(each, SkippedItem) and each.lost and "index" not in each.name:
+            results.append(ReadResult(b"", each.reason))
+        elif isinstance(each, SourceMessage):
             try:
-                raw = checked(each.read() or b"", max_bytes)
+                raw = check_size(each.read() or b"", max_bytes)
             except CorpusError as error:
-                found.append(Record(b"", error.message))
+                results.append(ReadResult(b"", error.message))
             else:
-                found.append(Record(raw, "", each.folder.path, each.keywords))
-    return found
+                results.append(ReadResult(raw, "", each.folder.path, each.keywords))
+    return results
 
 
-def in_mbox(written: bytes, max_bytes: int = MAX) -> list[bytes | str]:
+def read_mbox(written: bytes, max_bytes: int = MAX) -> list[bytes | str]:
     """Return each message of an mbox file, or the problem that prevented reading it."""
     return [each.problem or each.raw for each in mbox.read(io.BytesIO(written), max_bytes)]
 
 
-class Silent:
+class SilentProgress:
     """A progress bar that displays nothing."""
 
     def advance(self, done: int) -> None:
@@ -102,26 +102,26 @@ RAW = st.lists(st.tuples(LINES, st.sampled_from([b"\n", b"\r\n", b"\r", b"", b"\
 @given(st.lists(RAW, min_size=1, max_size=5))
 def test_mbox_round_trip(raws: list[bytes]) -> None:
     """Any messages that are written to an mbox file are read back byte for byte."""
-    written = b"".join(mailfiles.mbox_message(raw, 1_700_000_000_000) for raw in raws)
-    assert in_mbox(written) == raws
+    written = b"".join(mailfiles.format_mbox_message(raw, 1_700_000_000_000) for raw in raws)
+    assert read_mbox(written) == raws
 
 
 @given(RAW)
 def test_quoting_can_be_undone(raw: bytes) -> None:
     """The mboxrd quoting is reversible, and leaves no line that starts with "From "."""
-    quoted = mailfiles.quoted(raw)
-    assert mailfiles.unquoted(quoted) == raw
+    quoted = mailfiles.quote_from_lines(raw)
+    assert mailfiles.unquote_from_lines(quoted) == raw
     assert not any(line.startswith(b"From ") for line in quoted.split(b"\n"))
 
 
-@pytest.mark.parametrize("path", corpora(), ids=lambda path: path.name)
+@pytest.mark.parametrize("path", list_corpora(), ids=lambda path: path.name)
 def test_mbox_round_trip_of_corpus(path: Path, tmp_path: Path) -> None:
     """Every corpus message is read back from an mbox file with the same bytes and in order."""
     raws = [message.raw for message in Corpus(path)]
     written = tmp_path / "all.mbox"
     with written.open("wb") as file:
         for raw in raws:
-            file.write(mailfiles.mbox_message(raw, 0))
+            file.write(mailfiles.format_mbox_message(raw, 0))
     with written.open("rb") as file:
         assert [each.raw for each in mbox.read(file, 4 * MAX)] == raws
 
@@ -133,7 +133,7 @@ def test_mbox_written_by_other_software() -> None:
         b"From here on it is text\n>From quoted\n\n"
         b"From bob Sat Jan  3 01:05:34 1996 +0100\nSubject: b\n\nb\n\n"
     )
-    assert in_mbox(other) == [
+    assert read_mbox(other) == [
         b"Subject: a\n\nFrom here on it is text\nFrom quoted\n",
         b"Subject: b\n\nb\n",
     ]
@@ -142,9 +142,9 @@ def test_mbox_written_by_other_software() -> None:
 def test_oversized_message_does_not_stop_the_reader() -> None:
     """An oversized message in an mbox file is reported, and the next message is still read."""
     raws = [b"small", b"x\n" * 5_000, b"next"]
-    written = b"".join(mailfiles.mbox_message(raw, 0) for raw in raws)
-    found = in_mbox(written, 1_000)
-    assert found == [b"small", "larger than 1000 bytes", b"next"]
+    written = b"".join(mailfiles.format_mbox_message(raw, 0) for raw in raws)
+    results = read_mbox(written, 1_000)
+    assert results == [b"small", "larger than 1000 bytes", b"next"]
 
 
 NAMES = st.text(st.characters(exclude_categories=["Cs", "Cc"]), min_size=1, max_size=20)
@@ -155,19 +155,19 @@ def test_mailbox_paths_become_valid_file_names(path: tuple[str, ...]) -> None:
     """File names of mailboxes have no slash, are not hidden, are reversible and are short
     enough.
     """
-    name = mailfiles.file_name(path)
+    name = mailfiles.format_file_name(path)
     assert "/" not in name
     assert not name.startswith(".")
     assert len(name) <= mailfiles.NAME_MAX_CHARS
-    folder = mailfiles.maildir_folder(path)
+    folder = mailfiles.format_maildir_directory(path)
     if len("".join(path).encode()) < 40 and path != ("INBOX",):
-        assert maildir.mailbox(folder) == path
-    assert len(mailfiles.file_name(("ä" * 85,) * 16)) <= mailfiles.NAME_MAX_CHARS
+        assert maildir.parse_directory_name(folder) == path
+    assert len(mailfiles.format_file_name(("ä" * 85,) * 16)) <= mailfiles.NAME_MAX_CHARS
 
 
 def test_flags_in_maildir_file_names(tmp_path: Path) -> None:
     """A Maildir file name encodes the standard flags, and omits keywords that have no letter."""
-    name = mailfiles.maildir_name("M1", 1_700_000_000_000, ("$seen", "$flagged", "x"), True)
+    name = mailfiles.format_maildir_name("M1", 1_700_000_000_000, ("$seen", "$flagged", "x"), True)
     assert name == "1700000000.M1.mailraft:2,FST"
     (tmp_path / "cur").mkdir()
     (tmp_path / "cur" / name).touch()
@@ -179,11 +179,11 @@ def test_flags_in_maildir_file_names(tmp_path: Path) -> None:
 
 def test_invalid_index_lines_are_reported(tmp_path: Path) -> None:
     """Invalid index lines are reported, valid ones are read, and unknown fields are ignored."""
-    good = Entry("a.eml", 1, "00", ("INBOX",), keywords=("$seen",))
+    good = IndexEntry("a.eml", 1, "00", ("INBOX",), keywords=("$seen",))
     path = tmp_path / mailfiles.INDEX_NAME
     later = json.dumps({**json.loads(good.to_line()), "file": "b.eml", "shape": "round"})
     path.write_text(f'{good.to_line()}[]\n{{"file": 1}}\n{later}\n{{"file"', "utf-8")
-    index = mailfiles.Index.read(path)
+    index = mailfiles.ExportIndex.read(path)
     assert index.entries["a.eml", 0] == good
     assert ("b.eml", 0) in index.entries
     assert [problem.partition(": ")[0] for problem in index.problems] == [
@@ -196,7 +196,7 @@ def test_invalid_index_lines_are_reported(tmp_path: Path) -> None:
 def test_source_formats_are_detected(tmp_path: Path) -> None:
     """Each file format is detected, and corrupt or empty messages are reported without raising."""
     (tmp_path / "box").mkdir()
-    (tmp_path / "box" / "a.mbox").write_bytes(mailfiles.mbox_message(b"1", 0))
+    (tmp_path / "box" / "a.mbox").write_bytes(mailfiles.format_mbox_message(b"1", 0))
     (tmp_path / "md" / "cur").mkdir(parents=True)
     (tmp_path / "md" / "cur" / "1.x:2,SR").write_bytes(b"2")
     (tmp_path / "md" / ".Work.Lists" / "new").mkdir(parents=True)
@@ -206,11 +206,11 @@ def test_source_formats_are_detected(tmp_path: Path) -> None:
     (tmp_path / "tree" / "empty.eml").write_bytes(b"")
     (tmp_path / "tree" / "large.eml").write_bytes(b"x" * 100)
     (tmp_path / "tree" / "other.eml").write_bytes(b"5")
-    entry = Entry("other.eml", 1, "beef", ("INBOX",))
+    entry = IndexEntry("other.eml", 1, "beef", ("INBOX",))
     (tmp_path / "tree" / "index.jsonl").write_text(entry.to_line(), "utf-8")
 
-    def read(name: str) -> list[Record]:
-        return records(tmp_path / name, 50)
+    def read(name: str) -> list[ReadResult]:
+        return read_results(tmp_path / name, 50)
 
     assert [each.raw for each in read("box")] == [b"1"]
     assert [each.raw for each in read("box/a.mbox")] == [b"1"]
@@ -236,8 +236,10 @@ def test_symlinks_out_of_the_source_are_not_followed(tmp_path: Path) -> None:
     """
     secret = tmp_path / "secret"
     secret.mkdir()
-    (secret / "a").write_bytes(mailfiles.mbox_message(b"secret", 0))
-    (secret / "index.jsonl").write_text(Entry("x.eml", 1, "beef", ("INBOX",)).to_line(), "utf-8")
+    (secret / "a").write_bytes(mailfiles.format_mbox_message(b"secret", 0))
+    (secret / "index.jsonl").write_text(
+        IndexEntry("x.eml", 1, "beef", ("INBOX",)).to_line(), "utf-8"
+    )
     (secret / "cur").mkdir()
     (secret / "cur" / "1.x").write_bytes(b"secret")
     for name in ("tree", "box", "md/cur", "md/.Work", "packed"):
@@ -247,23 +249,23 @@ def test_symlinks_out_of_the_source_are_not_followed(tmp_path: Path) -> None:
     (tmp_path / "tree" / "z.eml").symlink_to(secret / "a")
     (tmp_path / "tree" / "index.jsonl").symlink_to(secret / "index.jsonl")
     (tmp_path / "box" / "a.mbox").symlink_to(secret / "a")
-    (tmp_path / "box" / "b.mbox").write_bytes(mailfiles.mbox_message(b"2", 0))
+    (tmp_path / "box" / "b.mbox").write_bytes(mailfiles.format_mbox_message(b"2", 0))
     (tmp_path / "md" / "cur" / "1.x").symlink_to("../../secret/a")
     (tmp_path / "md" / ".Work" / "cur").symlink_to(secret / "cur")
     (tmp_path / "packed" / "a.tar.zst").symlink_to(secret / "a")
     (tmp_path / "link").symlink_to(tmp_path / "tree")
 
     def read(name: str) -> list[tuple[bytes, str]]:
-        return [(each.raw, each.problem) for each in records(tmp_path / name, 50)]
+        return [(each.raw, each.problem) for each in read_results(tmp_path / name, 50)]
 
-    told = (b"", "is a symbolic link that points outside its directory")
-    assert read("tree") == read("link") == [(b"1", ""), (b"1", ""), told]
-    assert LeftOut("index.jsonl", told[1]) in list(Files(tmp_path / "tree", 50))
-    assert read("box") == [told, (b"2", "")]
-    assert read("md") == [told, told]
+    skipped_link = (b"", "is a symbolic link that points outside its directory")
+    assert read("tree") == read("link") == [(b"1", ""), (b"1", ""), skipped_link]
+    assert SkippedItem("index.jsonl", skipped_link[1]) in list(FileSource(tmp_path / "tree", 50))
+    assert read("box") == [skipped_link, (b"2", "")]
+    assert read("md") == [skipped_link, skipped_link]
     [(raw, problem)] = read("packed")
     assert not raw
-    assert told[1] in problem
+    assert skipped_link[1] in problem
 
 
 @pytest.mark.parametrize("where", ["message", "name"])
@@ -279,26 +281,26 @@ def test_small_archive_does_not_exhaust_memory(tmp_path: Path, where: str) -> No
         member.size = large
         if where == "name":
             member.type = tarfile.GNUTYPE_LONGNAME
-        archive.addfile(member, Zeros())
+        archive.addfile(member, ZeroStream())
         member = tarfile.TarInfo("next.eml")
         member.size = 4
         archive.addfile(member, io.BytesIO(b"next"))
     assert path.stat().st_size < 20_000
     tracemalloc.start()
     try:
-        found = [(each.raw, each.problem) for each in records(path, MAX)]
+        results = [(each.raw, each.problem) for each in read_results(path, MAX)]
         _, peak_bytes = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
     assert peak_bytes < 10 * MAX
     if where == "message":
-        assert found == [(b"", f"larger than {MAX} bytes"), (b"next", "")]
+        assert results == [(b"", f"larger than {MAX} bytes"), (b"next", "")]
     else:
-        [(raw, problem)] = found
+        [(raw, problem)] = results
         assert (raw, "a tar header in it is larger than 1 MiB" in problem) == (b"", True)
 
 
-class Zeros(io.RawIOBase):
+class ZeroStream(io.RawIOBase):
     """An endless stream of zero bytes."""
 
     def read(self, size: int = -1) -> bytes:
@@ -308,24 +310,26 @@ class Zeros(io.RawIOBase):
 # ---- Round trips through the store ---------------------------------------------------------------
 
 
-def client_of(port: int) -> AsyncClient:
+def connect_to(port: int) -> AsyncClient:
     """Return a client for the in-process node that listens on a port."""
     return AsyncClient(f"127.0.0.1:{port}", insecure=True, direct=False)
 
 
-async def bring_in(mail: AsyncClient, account: str, source: Path, state: Path) -> Report:
+async def run_import(mail: AsyncClient, account: str, source: Path, state: Path) -> ImportReport:
     """Run the equivalent of `mailraft mail import` once."""
-    with State.open(state, account) as done:
-        found = Files(source, done.max_bytes)
-        return await Importer(mail, account, found, done, "", Silent()).run()
+    with ImportState.open(state, account) as done:
+        results = FileSource(source, done.max_bytes)
+        return await Importer(mail, account, results, done, "", SilentProgress()).run()
 
 
-async def take_out(mail: AsyncClient, account: str, folder: Path, format_: Format) -> Exported:
+async def run_export(
+    mail: AsyncClient, account: str, folder: Path, format_: ExportFormat
+) -> Exported:
     """Run the equivalent of `mailraft mail export` once."""
     return await Exporter(mail, account, open_target(folder, format_), "").run()
 
 
-async def stored(mail: AsyncClient, account: str) -> list[bytes]:
+async def fetch_all_bodies(mail: AsyncClient, account: str) -> list[bytes]:
     """Return the bytes of each message in each mailbox of an account."""
     return [
         await mail.fetch_body(account, message.id)
@@ -334,7 +338,7 @@ async def stored(mail: AsyncClient, account: str) -> list[bytes]:
     ]
 
 
-def port_of(node: FakeNode) -> int:
+def sync_clock_and_get_port(node: FakeNode) -> int:
     """Set a fake node's clock to the present, and return its port.
 
     Request IDs contain the client's time, so the clocks must agree.
@@ -344,51 +348,51 @@ def port_of(node: FakeNode) -> int:
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("path", corpora(), ids=lambda path: path.name)
+@pytest.mark.parametrize("path", list_corpora(), ids=lambda path: path.name)
 async def test_corpus_round_trip(path: Path, tmp_path: Path) -> None:
     """A corpus keeps its bytes through an import, an mbox or Maildir export and another import."""
-    async with running() as (node, _), client_of(port_of(node)) as mail:
-        expected = hashes(message.raw for message in Corpus(path) if message.raw)
+    async with start_fake_node() as (node, _), connect_to(sync_clock_and_get_port(node)) as mail:
+        expected = hash_messages(message.raw for message in Corpus(path) if message.raw)
         for account in (ALICE, BOB, CAROL):
             await mail.create_account(account)
-        report = await bring_in(mail, ALICE, path, tmp_path / "state")
+        report = await run_import(mail, ALICE, path, tmp_path / "state")
         assert report.imported == len(expected)
-        assert hashes(await stored(mail, ALICE)) == expected
-        for account, format_ in ((BOB, Format.MBOX), (CAROL, Format.MAILDIR)):
+        assert hash_messages(await fetch_all_bodies(mail, ALICE)) == expected
+        for account, format_ in ((BOB, ExportFormat.MBOX), (CAROL, ExportFormat.MAILDIR)):
             folder = tmp_path / format_
-            out = await take_out(mail, ALICE, folder, format_)
+            out = await run_export(mail, ALICE, folder, format_)
             assert (out.exported, out.skipped) == (len(expected), [])
-            back = await bring_in(mail, account, folder, tmp_path / f"state-{format_}")
+            back = await run_import(mail, account, folder, tmp_path / f"state-{format_}")
             assert (back.imported, back.skipped) == (len(expected), [])
-            assert hashes(await stored(mail, account)) == expected
+            assert hash_messages(await fetch_all_bodies(mail, account)) == expected
 
 
-@pytest.mark.parametrize("format_", list(Format))
-async def test_metadata_survives_round_trip(format_: Format, tmp_path: Path) -> None:
+@pytest.mark.parametrize("format_", list(ExportFormat))
+async def test_metadata_survives_round_trip(format_: ExportFormat, tmp_path: Path) -> None:
     """Export and import preserve paths, roles, flags, dates, order and shared messages."""
-    async with running() as (node, _), client_of(port_of(node)) as mail:
+    async with start_fake_node() as (node, _), connect_to(sync_clock_and_get_port(node)) as mail:
         await mail.create_account(ALICE)
         await mail.create_account(BOB)
         work = await mail.create_mailbox(ALICE, "Work. / ü")
         lists = await mail.create_mailbox(ALICE, "Lists", parent_id=work.id)
         junk = await mail.create_mailbox(ALICE, "Spam", role=MailboxRole.JUNK)
-        when = mail_import._time(1_600_000_123_456)
+        when = mail_import._to_datetime(1_600_000_123_456)
         [first] = await mail.append(
             ALICE, [NewMessage(b"one", keywords=["$seen", "Work!"], internal_time=when)]
         )
         await mail.append(ALICE, [NewMessage(b"two", deleted=True), b"three\n"], lists.id)
         await mail.append(ALICE, [b"four\r\n"], junk.id)
         await mail.copy_messages(ALICE, [first.message_id], lists.id)
-        await take_out(mail, ALICE, tmp_path / "out", format_)
-        back = await bring_in(mail, BOB, tmp_path / "out", tmp_path / "state")
+        await run_export(mail, ALICE, tmp_path / "out", format_)
+        back = await run_import(mail, BOB, tmp_path / "out", tmp_path / "state")
         assert back.skipped == []
 
-        async def seen(account: str) -> dict[str, object]:
-            found: dict[str, object] = {}
+        async def describe_account(account: str) -> dict[str, object]:
+            results: dict[str, object] = {}
             mailboxes = {each.id: each for each in await mail.list_mailboxes(account)}
             for mailbox in mailboxes.values():
                 parent = mailboxes[mailbox.parent_id].name if mailbox.parent_id else ""
-                found[f"{parent}/{mailbox.name}"] = [
+                results[f"{parent}/{mailbox.name}"] = [
                     mailbox.role,
                     [
                         (
@@ -405,9 +409,9 @@ async def test_metadata_survives_round_trip(format_: Format, tmp_path: Path) -> 
                         async for message in mail.iter_messages(account, mailbox.id)
                     ],
                 ]
-            return found
+            return results
 
-        before, after = await seen(ALICE), await seen(BOB)
+        before, after = await describe_account(ALICE), await describe_account(BOB)
         assert after == before
         usage = (await mail.get_account(BOB)).usage
         assert usage.messages == 4
@@ -424,34 +428,36 @@ async def test_interrupted_import_resumes(tmp_path: Path, monkeypatch: pytest.Mo
     source.mkdir()
     for number in range(10):
         (source / f"{number}.eml").write_bytes(b"mail %d" % number)
-    async with running() as (node, _), client_of(port_of(node)) as mail:
+    async with start_fake_node() as (node, _), connect_to(sync_clock_and_get_port(node)) as mail:
         await mail.create_account(ALICE)
         state = tmp_path / "state"
         for step in ("sending", "answered", "answered"):
             with monkeypatch.context() as broken:
-                broken.setattr(State, step, interrupted)
+                broken.setattr(ImportState, step, raise_interrupt)
                 with pytest.raises(KeyboardInterrupt):
-                    await bring_in(mail, ALICE, source, state)
-        report = await bring_in(mail, ALICE, source, state)
+                    await run_import(mail, ALICE, source, state)
+        report = await run_import(mail, ALICE, source, state)
         assert report.imported + report.before == 10
-        assert hashes(await stored(mail, ALICE)) == hashes([b"mail %d" % n for n in range(10)])
-        again = await bring_in(mail, ALICE, source, state)
+        assert hash_messages(await fetch_all_bodies(mail, ALICE)) == hash_messages(
+            [b"mail %d" % n for n in range(10)]
+        )
+        again = await run_import(mail, ALICE, source, state)
         assert (again.imported, again.before) == (0, 10)
         (source / "0.eml").rename(source / "99.eml")
-        renamed = await bring_in(mail, ALICE, source, state)
+        renamed = await run_import(mail, ALICE, source, state)
         assert (renamed.imported, renamed.before, renamed.gone) == (0, 10, 0)
         with pytest.raises(SettingsError, match="a different account"):
-            State.open(state, BOB)
+            ImportState.open(state, BOB)
 
 
-def interrupted(*_: object) -> None:
+def raise_interrupt(*_: object) -> None:
     """Raise KeyboardInterrupt, to simulate Ctrl-C."""
     raise KeyboardInterrupt
 
 
-@pytest.mark.parametrize("format_", [Format.MBOX, Format.MAILDIR])
+@pytest.mark.parametrize("format_", [ExportFormat.MBOX, ExportFormat.MAILDIR])
 async def test_large_message_round_trip(
-    format_: Format, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    format_: ExportFormat, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Messages above the RPC size limit are uploaded in order, and once despite an interruption."""
     large = b"Subject: large\r\n\r\nFrom x\n" + hashlib.shake_128(b"x").digest(5 * 1024 * 1024)
@@ -460,28 +466,30 @@ async def test_large_message_round_trip(
     source.mkdir()
     for number, raw in enumerate(raws):
         (source / f"{number}.eml").write_bytes(raw)
-    async with running() as (node, _), client_of(port_of(node)) as mail:
+    async with start_fake_node() as (node, _), connect_to(sync_clock_and_get_port(node)) as mail:
         for account in (ALICE, BOB):
             await mail.create_account(account)
         state = tmp_path / "state"
-        answered = State.answered
+        answered = ImportState.record_response
 
-        def broken(state: State, messages: list[Done], ids: list[tuple[str, int]]) -> None:
+        def broken(
+            state: ImportState, messages: list[ImportRecord], ids: list[tuple[str, int]]
+        ) -> None:
             if messages[0].size_bytes == len(large):
                 raise KeyboardInterrupt
             answered(state, messages, ids)
 
         with monkeypatch.context() as patched:
-            patched.setattr(State, "answered", broken)
+            patched.setattr(ImportState, "record_response", broken)
             with pytest.raises(KeyboardInterrupt):
-                await bring_in(mail, ALICE, source, state)
-        again = await bring_in(mail, ALICE, source, state)
+                await run_import(mail, ALICE, source, state)
+        again = await run_import(mail, ALICE, source, state)
         assert (again.imported, again.before, again.skipped) == (1, 2, [])
-        assert await stored(mail, ALICE) == raws
-        await take_out(mail, ALICE, tmp_path / "out", format_)
-        back = await bring_in(mail, BOB, tmp_path / "out", tmp_path / "back")
+        assert await fetch_all_bodies(mail, ALICE) == raws
+        await run_export(mail, ALICE, tmp_path / "out", format_)
+        back = await run_import(mail, BOB, tmp_path / "out", tmp_path / "back")
         assert (back.imported, back.skipped) == (3, [])
-        assert await stored(mail, BOB) == raws
+        assert await fetch_all_bodies(mail, BOB) == raws
         shard = node.shard_of(ALICE)
         audit(shard.view, shard.bodies)
 
@@ -492,12 +500,12 @@ async def test_import_by_version_010_keeps_its_size_limit(tmp_path: Path) -> Non
     source.mkdir()
     for number, size_bytes in enumerate((3, MESSAGE_MAX_BYTES + 1, 4)):
         (source / f"{number}.eml").write_bytes(b"x" * size_bytes)
-    async with running() as (node, _), client_of(port_of(node)) as mail:
+    async with start_fake_node() as (node, _), connect_to(sync_clock_and_get_port(node)) as mail:
         await mail.create_account(ALICE)
         state = tmp_path / "state"
         state.write_text(json.dumps({"run": bytes(16).hex(), "account": ALICE}) + "\n")
         for imported, before in ((2, 0), (0, 2)):
-            report = await bring_in(mail, ALICE, source, state)
+            report = await run_import(mail, ALICE, source, state)
             assert (report.imported, report.before) == (imported, before)
             assert report.skipped == [f"1.eml: larger than {MESSAGE_MAX_BYTES} bytes"]
 
@@ -512,74 +520,76 @@ async def test_rejected_message_is_skipped(tmp_path: Path) -> None:
     for name, keywords in (("a", ("ok",)), ("b", ("no good",)), ("c", ())):
         (source / f"{name}.eml").write_bytes(name.encode())
         digest = hashlib.sha256(name.encode()).hexdigest()
-        entry = Entry(f"{name}.eml", 1, digest, ("INBOX",), keywords=keywords)
+        entry = IndexEntry(f"{name}.eml", 1, digest, ("INBOX",), keywords=keywords)
         lines.append(entry.to_line())
     (source / "index.jsonl").write_text("".join(lines), "utf-8")
-    async with running() as (node, _), client_of(port_of(node)) as mail:
+    async with start_fake_node() as (node, _), connect_to(sync_clock_and_get_port(node)) as mail:
         await mail.create_account(ALICE)
-        report = await bring_in(mail, ALICE, source, tmp_path / "state")
+        report = await run_import(mail, ALICE, source, tmp_path / "state")
         assert report.imported == 2
         [skipped] = report.skipped
         assert skipped.startswith("b.eml: ")
-        assert hashes(await stored(mail, ALICE)) == hashes([b"a", b"c"])
+        assert hash_messages(await fetch_all_bodies(mail, ALICE)) == hash_messages([b"a", b"c"])
 
 
-@pytest.mark.parametrize("format_", list(Format))
-async def test_interrupted_export_resumes(format_: Format, tmp_path: Path) -> None:
+@pytest.mark.parametrize("format_", list(ExportFormat))
+async def test_interrupted_export_resumes(format_: ExportFormat, tmp_path: Path) -> None:
     """An interrupted export resumes, writes each message once and adds newer messages.
 
     The interruption may leave a truncated index or a half-written message.
     """
-    async with running() as (node, _), client_of(port_of(node)) as mail:
+    async with start_fake_node() as (node, _), connect_to(sync_clock_and_get_port(node)) as mail:
         await mail.create_account(ALICE)
         await mail.append(ALICE, [b"mail %d" % number for number in range(20)])
         folder = tmp_path / "out"
-        await take_out(mail, ALICE, folder, format_)
+        await run_export(mail, ALICE, folder, format_)
         index = next(folder.glob("*index.jsonl"))
         lines = index.read_text().splitlines(keepends=True)
         index.write_text("".join(lines[:7]) + lines[7][:30])
-        if format_ is Format.MBOX:
+        if format_ is ExportFormat.MBOX:
             with (folder / "INBOX.mbox").open("ab") as file:
                 file.write(b"From x half a mess")
         await mail.append(ALICE, [b"later"])
-        report = await take_out(mail, ALICE, folder, format_)
+        report = await run_export(mail, ALICE, folder, format_)
         assert (report.exported, report.before) == (14, 7)
-        raws = [record.raw for record in records(folder, MAX)]
-        assert hashes(raws) == hashes([*(b"mail %d" % number for number in range(20)), b"later"])
-        assert not any(record.problem for record in records(folder, MAX))
-        other = Format.EML if format_ is Format.MBOX else Format.MBOX
+        raws = [record.raw for record in read_results(folder, MAX)]
+        assert hash_messages(raws) == hash_messages(
+            [*(b"mail %d" % number for number in range(20)), b"later"]
+        )
+        assert not any(record.problem for record in read_results(folder, MAX))
+        other = ExportFormat.EML if format_ is ExportFormat.MBOX else ExportFormat.MBOX
         with pytest.raises(SettingsError, match="another format"):
             open_target(folder, other)
         with pytest.raises(SettingsError, match="not empty"):
             open_target(default_path(), format_)
 
 
-@pytest.mark.parametrize("format_", list(Format))
-async def test_export_is_readable_only_by_its_owner(format_: Format, tmp_path: Path) -> None:
+@pytest.mark.parametrize("format_", list(ExportFormat))
+async def test_export_is_readable_only_by_its_owner(format_: ExportFormat, tmp_path: Path) -> None:
     """The files of an export, and the state file of an import, are readable only by their owner."""
-    async with running() as (node, _), client_of(port_of(node)) as mail:
+    async with start_fake_node() as (node, _), connect_to(sync_clock_and_get_port(node)) as mail:
         await mail.create_account(ALICE)
         work = await mail.create_mailbox(ALICE, "Work")
         await mail.append(ALICE, [b"one"])
         await mail.append(ALICE, [b"two"], work.id)
         (tmp_path / "in").mkdir(mode=0o700)
-        await take_out(mail, ALICE, tmp_path / "in" / "deep" / "out", format_)
+        await run_export(mail, ALICE, tmp_path / "in" / "deep" / "out", format_)
         await mail.create_account(BOB)
-        await bring_in(mail, BOB, tmp_path / "in" / "deep" / "out", tmp_path / "in" / "state")
-    assert not readable_by_others(tmp_path / "in")
+        await run_import(mail, BOB, tmp_path / "in" / "deep" / "out", tmp_path / "in" / "state")
+    assert not list_accessible_to_others(tmp_path / "in")
 
 
 async def test_corrupt_message_is_skipped_in_an_export(tmp_path: Path) -> None:
     """An export reports a corrupt message by its ID and exports the others."""
-    async with running() as (node, _), client_of(port_of(node)) as mail:
+    async with start_fake_node() as (node, _), connect_to(sync_clock_and_get_port(node)) as mail:
         await mail.create_account(ALICE)
         stored_now = await mail.append(ALICE, [b"good", b"bad", b"good too"])
         shard = node.shard_of(ALICE)
         position = sorted(shard.bodies)[1]
         shard.bodies[position] = b"damaged"
-        report = await take_out(mail, ALICE, tmp_path / "out", Format.EML)
+        report = await run_export(mail, ALICE, tmp_path / "out", ExportFormat.EML)
         assert report.exported == 2
         [skipped] = report.skipped
         assert skipped.startswith(f"{stored_now[1].message_id}: ")
         with pytest.raises(errors.MailboxNotFoundError):
-            await Exporter(mail, ALICE, open_target(tmp_path / "x", Format.EML), "Fzz").run()
+            await Exporter(mail, ALICE, open_target(tmp_path / "x", ExportFormat.EML), "Fzz").run()

@@ -8,7 +8,7 @@ import pytest
 from tests.unit.cluster.migrate.test_importing import client, run
 from tests.unit.node.services.test_node import ALICE
 
-from imap_gateway import one_node
+from imap_gateway import run_single_node
 from mailraft.client import AsyncClient, NewMessage
 from mailraft.cluster.migrate.files import write_file
 
@@ -18,7 +18,7 @@ EPOCH = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
 MAIL = b"From: a@example.org\nDate: Mon, 2 Feb 2015 10:00:00 +0000\nSubject: old\n\ntext\n"
 
 
-async def dates_of(mail: AsyncClient) -> list[int]:
+async def read_dates(mail: AsyncClient) -> list[int]:
     """Return the internal dates of the messages in the INBOX."""
     return [each.internal_time_ms async for each in mail.iter_messages(ALICE)]
 
@@ -27,14 +27,14 @@ async def dates_of(mail: AsyncClient) -> list[int]:
 async def test_client_stores_epoch_date(tmp_path: Path, level: int, stored_ms: int) -> None:
     """Deliveries and appends keep an internal date of 0, or 1 ms below feature level 4."""
     async with (
-        one_node(tmp_path, level) as address,
+        run_single_node(tmp_path, level) as address,
         AsyncClient(address, insecure=True) as mail,
     ):
         await mail.create_account(ALICE)
         for raw in (MAIL, MAIL + b"0123456789abcde\n" * 70_000):
             await mail.deliver(raw, [ALICE], internal_time=EPOCH)
             await mail.append(ALICE, [NewMessage(raw, internal_time=EPOCH)])
-        assert await dates_of(mail) == [stored_ms] * 4
+        assert await read_dates(mail) == [stored_ms] * 4
 
 
 async def test_import_keeps_epoch_date(client: AsyncClient, tmp_path: Path) -> None:
@@ -48,7 +48,7 @@ async def test_import_keeps_epoch_date(client: AsyncClient, tmp_path: Path) -> N
     (tmp_path / "one.eml").write_bytes(MAIL.replace(b"Mon, 2 Feb 2015 10", b"1 Jan 1970 00"))
     for name in ("Maildir", "INBOX", "one.eml"):
         await run(client, tmp_path / name)
-    assert await dates_of(client) == [0, 0, 0]
+    assert await read_dates(client) == [0, 0, 0]
 
 
 def test_exported_file_has_epoch_mtime(tmp_path: Path) -> None:

@@ -20,14 +20,14 @@ def folder(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def _trusted(folder: Path) -> list[x509.Certificate]:
+def _load_trusted(folder: Path) -> list[x509.Certificate]:
     return x509.load_pem_x509_certificates((folder / "ca.pem").read_bytes())
 
 
-def _signer(folder: Path, name: str) -> x509.Certificate:
+def _find_signer(folder: Path, name: str) -> x509.Certificate:
     """Return the trusted CA that signed the certificate, or fail the test if there is none."""
     (certificate,) = x509.load_pem_x509_certificates((folder / f"{name}.pem").read_bytes())
-    for each in _trusted(folder):
+    for each in _load_trusted(folder):
         try:
             certificate.verify_directly_issued_by(each)
         except Exception:  # noqa: BLE001, S112  # another authority signed it
@@ -36,26 +36,26 @@ def _signer(folder: Path, name: str) -> x509.Certificate:
     pytest.fail(f"no trusted authority signed {name}")
 
 
-def _contents(folder: Path) -> dict[str, bytes]:
+def _read_files(folder: Path) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in folder.iterdir()}
 
 
 def test_three_steps_lead_to_a_new_authority(folder: Path) -> None:
     """Both CAs are trusted until the last step, and the second step reissues every certificate."""
-    (old,) = _trusted(folder)
+    (old,) = _load_trusted(folder)
     assert authority.roll(folder, Step.TRUST) == ["ca-next"]
-    first, new = _trusted(folder)
-    assert first == old == _signer(folder, "node-1")
+    first, new = _load_trusted(folder)
+    assert first == old == _find_signer(folder, "node-1")
     assert sorted(authority.roll(folder, Step.SIGN)) == sorted(
         n for n, _ in authority.names_of([1])
     )
-    assert _trusted(folder) == [new, old]
-    assert _signer(folder, "node-1") == _signer(folder, "admin") == new
+    assert _load_trusted(folder) == [new, old]
+    assert _find_signer(folder, "node-1") == _find_signer(folder, "admin") == new
     assert authority.ensure(folder, authority.names_of([1])) == []
     assert authority.roll(folder, Step.FORGET) == ["ca"]
-    assert _trusted(folder) == [new]
+    assert _load_trusted(folder) == [new]
     assert authority.ensure(folder, [("late", Role.SERVICE)]) == ["late"]
-    assert _signer(folder, "late") == new
+    assert _find_signer(folder, "late") == new
     assert not list(folder.glob("ca-next*"))
 
 
@@ -76,11 +76,11 @@ def test_a_step_out_of_order_changes_nothing(
     """A step that is out of order changes no file, and the hint names the correct next step."""
     for each in taken:
         authority.roll(folder, each)
-    before = _contents(folder)
-    with pytest.raises(CertificateError) as refused:
+    before = _read_files(folder)
+    with pytest.raises(CertificateError) as raised:
         authority.roll(folder, step)
-    assert refused.value.hint == hint
-    assert _contents(folder) == before
+    assert raised.value.hint == hint
+    assert _read_files(folder) == before
 
 
 def test_an_authority_is_not_forgotten_while_it_is_needed(folder: Path) -> None:
@@ -98,11 +98,11 @@ def test_an_authority_is_not_forgotten_while_it_is_needed(folder: Path) -> None:
 def test_dry_runs_change_nothing(folder: Path) -> None:
     """A dry run changes no file and reports the same certificates as the real run."""
     for step in Step:
-        before = _contents(folder)
-        told = authority.roll(folder, step, dry_run=True)
+        before = _read_files(folder)
+        previewed = authority.roll(folder, step, dry_run=True)
         assert authority.rotate(folder, dry_run=True)
-        assert _contents(folder) == before
-        assert authority.roll(folder, step) == told
+        assert _read_files(folder) == before
+        assert authority.roll(folder, step) == previewed
 
 
 def test_nothing_is_issued_without_the_key_of_the_authority(folder: Path) -> None:
@@ -118,13 +118,13 @@ def test_nothing_is_issued_without_the_key_of_the_authority(folder: Path) -> Non
 @pytest.mark.parametrize("name", ["ca", "ca-next", "", "../x", "a/b", "a\nb", "ü", ".hidden"])
 def test_invalid_certificate_names_are_rejected(folder: Path, name: str) -> None:
     """The CA's own names, and names that are not plain file names, are rejected."""
-    before = _contents(folder)
+    before = _read_files(folder)
     with pytest.raises(CertificateError, match="is not a valid certificate name"):
         authority.issue(folder, name, Role.SERVICE)
-    assert _contents(folder) == before
+    assert _read_files(folder) == before
 
 
-class _CutOffError(Exception):
+class _SimulatedCrashError(Exception):
     pass
 
 
@@ -142,43 +142,43 @@ def test_an_interrupted_step_can_be_repeated(
         authority.ensure(folder, authority.names_of([1]))
         for before in taken[: taken.index(step)]:
             authority.roll(folder, before)
-        with monkeypatch.context() as dies:
-            _die_after(dies, survives)
+        with monkeypatch.context() as patch:
+            _crash_after(patch, survives)
             try:
                 authority.roll(folder, step)
-            except _CutOffError:
+            except _SimulatedCrashError:
                 crashes += 1
             else:
                 break
         for name, _ in authority.names_of([1]):
             if (folder / f"{name}.pem").exists():
-                _signer(folder, name)
+                _find_signer(folder, name)
         try:
             authority.roll(folder, step)
         except CertificateError:  # The step had completed except for removing its last file.
             assert not (folder / "ca-next.pem").exists()
         for after in taken[taken.index(step) + 1 :]:
             authority.roll(folder, after)
-        (new,) = _trusted(folder)
-        assert {_signer(folder, name) for name, _ in authority.names_of([1])} == {new}
+        (new,) = _load_trusted(folder)
+        assert {_find_signer(folder, name) for name, _ in authority.names_of([1])} == {new}
         assert not [path for path in folder.iterdir() if path.suffix not in (".pem", ".key")]
     assert crashes >= {Step.TRUST: 3, Step.SIGN: 10, Step.FORGET: 1}[step]
 
 
-def _die_after(dies: pytest.MonkeyPatch, changes: int) -> None:
+def _crash_after(patch: pytest.MonkeyPatch, changes: int) -> None:
     """Make file replacements and deletions raise after the given number of them, simulating a
     crash.
     """
-    left = changes
+    remaining = changes
     for kind in ("replace", "unlink"):
         real = getattr(Path, kind)
 
-        def change(path: Path, *given: object, real: object = real, **named: object) -> object:
-            nonlocal left
+        def change(path: Path, *args: object, real: object = real, **kwargs: object) -> object:
+            nonlocal remaining
             if path.exists():
-                if not left:
-                    raise _CutOffError
-                left -= 1
-            return real(path, *given, **named)  # type: ignore[operator]
+                if not remaining:
+                    raise _SimulatedCrashError
+                remaining -= 1
+            return real(path, *args, **kwargs)  # type: ignore[operator]
 
-        dies.setattr(Path, kind, change)
+        patch.setattr(Path, kind, change)

@@ -20,17 +20,17 @@ from mailraft.wire.server.access import Role
 NAMES = authority.names_of([1])
 
 
-def _loaded(folder: Path, name: str) -> x509.Certificate:
+def _load_certificate(folder: Path, name: str) -> x509.Certificate:
     return x509.load_pem_x509_certificate((folder / f"{name}.pem").read_bytes())
 
 
 def test_a_cluster_gets_an_authority_and_its_certificates(tmp_path: Path) -> None:
     """Each certificate is signed by the authority, names its role, and is valid for localhost."""
-    made = authority.ensure(tmp_path, NAMES, hosts=["mail.example.org"])
-    assert made == ["ca", "node-1", "router", "client", "admin", "auditor", "gateway"]
-    root = _loaded(tmp_path, "ca")
+    created = authority.ensure(tmp_path, NAMES, hosts=["mail.example.org"])
+    assert created == ["ca", "node-1", "router", "client", "admin", "auditor", "gateway"]
+    root = _load_certificate(tmp_path, "ca")
     for name, role in NAMES:
-        certificate = _loaded(tmp_path, name)
+        certificate = _load_certificate(tmp_path, name)
         certificate.verify_directly_issued_by(root)
         (unit,) = certificate.subject.get_attributes_for_oid(NameOID.ORGANIZATIONAL_UNIT_NAME)
         (common,) = certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
@@ -152,14 +152,14 @@ def test_the_certificates_work_for_mutual_tls(tmp_path: Path) -> None:
     server.verify_mode = ssl.CERT_REQUIRED
 
     def exchange(client: ssl.SSLContext) -> bytes:
-        ours, theirs = socket.socketpair()
-        with ours, theirs:
-            ours.settimeout(10)
-            theirs.settimeout(10)
+        client_socket, server_socket = socket.socketpair()
+        with client_socket, server_socket:
+            client_socket.settimeout(10)
+            server_socket.settimeout(10)
 
             def serve() -> None:
                 try:
-                    with server.wrap_socket(theirs, server_side=True) as secured:
+                    with server.wrap_socket(server_socket, server_side=True) as secured:
                         secured.sendall(b"hello")
                 except ssl.SSLError:
                     pass
@@ -167,7 +167,7 @@ def test_the_certificates_work_for_mutual_tls(tmp_path: Path) -> None:
             thread = threading.Thread(target=serve)
             thread.start()
             try:
-                with client.wrap_socket(ours, server_hostname="mailraft") as secured:
+                with client.wrap_socket(client_socket, server_hostname="mailraft") as secured:
                     return secured.recv(5)
             finally:
                 thread.join()
@@ -188,8 +188,8 @@ def test_a_flipped_bit_is_detected_before_use(tmp_path: Path, file: str) -> None
     authority.ensure(tmp_path, NAMES)
     path, seed = tmp_path / file, 7
     data = path.read_bytes()
-    for at in Random(seed).sample(range(len(data) * 8), 150):
-        byte, bit = divmod(at, 8)
+    for position in Random(seed).sample(range(len(data) * 8), 150):
+        byte, bit = divmod(position, 8)
         changed = data[:byte] + bytes((data[byte] ^ 1 << bit,)) + data[byte + 1 :]
         path.write_bytes(changed)
         try:
@@ -197,17 +197,17 @@ def test_a_flipped_bit_is_detected_before_use(tmp_path: Path, file: str) -> None
         except CertificateError as error:
             assert str(tmp_path) in str(error)  # noqa: PT017  # not every flip raises
         else:
-            told = _authority if file == "ca.pem" else _meaning
-            assert told(changed) == told(data), f"byte {byte}, bit {bit}"
+            extract = _get_trust_anchor if file == "ca.pem" else _decode_pem
+            assert extract(changed) == extract(data), f"byte {byte}, bit {bit}"
 
 
-def _authority(pem: bytes) -> tuple[x509.Name, object]:
+def _get_trust_anchor(pem: bytes) -> tuple[x509.Name, object]:
     """Return the subject and public key of a CA, against which other certificates are verified."""
     certificate = x509.load_pem_x509_certificate(pem)
     return certificate.subject, certificate.public_key()
 
 
-def _meaning(pem: bytes) -> bytes:
+def _decode_pem(pem: bytes) -> bytes:
     """Return the decoded content of a PEM file."""
     lines = pem.replace(b"\r", b"\n").splitlines()
     body = b"".join(line for line in lines if not line.startswith(b"-----"))

@@ -18,10 +18,10 @@ REDACTOR = Redactor({"10.0.0.1": "host-of-n1", "mx1.example.org": "host-of-n2"},
 SLOW = {"event": EVENT, "method": "MessageService/GetMessage", "took_ms": 12.5, "account": "a1b2"}
 
 
-def redacted(line: object) -> Any:
+def redact_line(line: object) -> Any:
     """Return a JSON log line after redaction."""
-    [told] = REDACTOR.lines([json.dumps(line)])
-    return json.loads(told)
+    [result] = REDACTOR.redact_log([json.dumps(line)])
+    return json.loads(result)
 
 
 @pytest.mark.parametrize(
@@ -37,37 +37,37 @@ def redacted(line: object) -> Any:
 )
 def test_addresses_become_pseudonyms(text: str, gone: str) -> None:
     """Each address gets its own pseudonym, consistently, and the rest of the line is kept."""
-    told = REDACTOR.text(text)
-    assert gone not in told
-    assert told == REDACTOR.text(text)
-    assert set(told.split()) & set(text.split())
-    assert REDACTOR.text("1.2.3.4") != REDACTOR.text("1.2.3.5")
+    result = REDACTOR.redact_text(text)
+    assert gone not in result
+    assert result == REDACTOR.redact_text(text)
+    assert set(result.split()) & set(text.split())
+    assert REDACTOR.redact_text("1.2.3.4") != REDACTOR.redact_text("1.2.3.5")
     # Each bundle has its own key.
-    assert Redactor({}).text("1.2.3.4") != Redactor({}).text("1.2.3.4")
+    assert Redactor({}).redact_text("1.2.3.4") != Redactor({}).redact_text("1.2.3.4")
 
 
 def test_numbers_and_code_names_are_kept() -> None:
     """Versions, times, method names and account hashes survive redaction unchanged."""
     line = {**SLOW, "timestamp": "2026-11-24T12:00:00.123456Z", "version": "0.3.0", "index": 1234}
-    assert redacted(line) == line
+    assert redact_line(line) == line
 
 
 def test_an_exception_keeps_its_location_but_not_its_message() -> None:
     """An exception's message is removed, because it may quote mail."""
     frame = {"filename": "x.py", "lineno": 7, "name": "apply", "line": "raise E(secretword)"}
     error = {"exc_type": "ValueError", "exc_value": "secretword", "frames": [frame]}
-    told = redacted({"event": "failed", "exception": [error]})
-    assert "secretword" not in json.dumps(told)
-    assert told["exception"][0]["exc_type"] == "ValueError"
-    assert told["exception"][0]["frames"] == [{"filename": "x.py", "lineno": 7, "name": "apply"}]
-    assert redacted({"exception": "Traceback: secretword"})["exception"] == "left out"
+    result = redact_line({"event": "failed", "exception": [error]})
+    assert "secretword" not in json.dumps(result)
+    assert result["exception"][0]["exc_type"] == "ValueError"
+    assert result["exception"][0]["frames"] == [{"filename": "x.py", "lineno": 7, "name": "apply"}]
+    assert redact_line({"exception": "Traceback: secretword"})["exception"] == "left out"
 
 
 def test_lines_that_are_not_json_are_only_counted() -> None:
     """Lines that are not JSON are omitted and counted, because their content is unknown."""
-    told = list(REDACTOR.lines(["Traceback (most recent call last):", "", '{"event": "x"}']))
-    assert json.loads(told[-1])["left_out"] == 1
-    assert "Traceback" not in "".join(told)
+    result = list(REDACTOR.redact_log(["Traceback (most recent call last):", "", '{"event": "x"}']))
+    assert json.loads(result[-1])["left_out"] == 1
+    assert "Traceback" not in "".join(result)
 
 
 def test_an_audit_line_keeps_only_the_role_of_the_caller() -> None:
@@ -82,14 +82,14 @@ def test_an_audit_line_keeps_only_the_role_of_the_caller() -> None:
         "peer": "ipv4:192.168.7.9:4711",
         "reason": "webmail-of-ada may not",
     }
-    [told] = map(json.loads, REDACTOR.audit([json.dumps(line)]))
-    assert told["caller"].startswith("service/")
-    assert told["method"] == line["method"]
-    assert "ada" not in json.dumps(told)
-    assert "192.168" not in json.dumps(told)
+    [result] = map(json.loads, REDACTOR.redact_audit_log([json.dumps(line)]))
+    assert result["caller"].startswith("service/")
+    assert result["method"] == line["method"]
+    assert "ada" not in json.dumps(result)
+    assert "192.168" not in json.dumps(result)
 
 
-def site(folder: Path) -> tuple[str, ...]:
+def write_node_files(folder: Path) -> tuple[str, ...]:
     """Write the settings and logs of a stopped node, and return the CLI options that refer to
     them.
     """
@@ -105,7 +105,7 @@ def site(folder: Path) -> tuple[str, ...]:
     return ("--config", str(config), "--log", str(log), "--server", "127.0.0.1:1", "--insecure")
 
 
-def unpacked(path: Path) -> dict[str, str]:
+def read_bundle(path: Path) -> dict[str, str]:
     """Return the files of a bundle by name, without the top-level directory."""
     with tarfile.open(path) as archive:
         entries = {each.name: archive.extractfile(each) for each in archive.getmembers()}
@@ -120,17 +120,17 @@ def test_a_bundle_is_created_while_the_cluster_is_down(
     """Without a cluster, the bundle contains the local files and lists what could not be
     collected.
     """
-    monkeypatch.setattr("mailraft.cluster.cli.observe.debug.ASK_S_MAX", 0.5)
-    options, path = site(tmp_path), tmp_path / "x.tar.gz"
-    tried = CliRunner().invoke(app, ["debug", "bundle", str(path), *options, "--dry-run"])
-    assert tried.exit_code == 0, tried.output
-    assert "dry run: " in tried.stdout
+    monkeypatch.setattr("mailraft.cluster.cli.observe.debug.QUERY_TIMEOUT_S", 0.5)
+    options, path = write_node_files(tmp_path), tmp_path / "x.tar.gz"
+    dry_run = CliRunner().invoke(app, ["debug", "bundle", str(path), *options, "--dry-run"])
+    assert dry_run.exit_code == 0, dry_run.output
+    assert "dry run: " in dry_run.stdout
     assert not path.exists()
-    told = CliRunner().invoke(app, ["debug", "bundle", str(path), *options])
-    assert told.exit_code == 0, told.output
-    assert "redacted" in told.stdout
-    assert "missing status.json" in told.stdout
-    files = unpacked(path)
+    result = CliRunner().invoke(app, ["debug", "bundle", str(path), *options])
+    assert result.exit_code == 0, result.output
+    assert "redacted" in result.stdout
+    assert "missing status.json" in result.stdout
+    files = read_bundle(path)
     assert {"versions.json", "configuration/node-1.json", "logs/node-1.log"} <= files.keys()
     assert json.loads(files["slow-log/node-1.log"]) == SLOW
     assert json.loads(files["missing.json"]).keys() >= {"status.json", "map.json"}
@@ -142,11 +142,11 @@ def test_a_bundle_is_created_while_the_cluster_is_down(
 
 def test_an_unredacted_bundle_is_labelled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """With --no-redact, the bundle keeps all lines unchanged and the command says so."""
-    monkeypatch.setattr("mailraft.cluster.cli.observe.debug.ASK_S_MAX", 0.5)
+    monkeypatch.setattr("mailraft.cluster.cli.observe.debug.QUERY_TIMEOUT_S", 0.5)
     path = tmp_path / "x.tar.gz"
-    options = (*site(tmp_path), "--no-redact")
-    told = CliRunner().invoke(app, ["debug", "bundle", str(path), *options])
-    assert "NOT redacted" in told.stdout
-    files = unpacked(path)
+    options = (*write_node_files(tmp_path), "--no-redact")
+    result = CliRunner().invoke(app, ["debug", "bundle", str(path), *options])
+    assert "NOT redacted" in result.stdout
+    files = read_bundle(path)
     assert "not json" in files["logs/node-1.log"]
     assert "/srv/of-ada/node-1" in files["configuration/node-1.json"]

@@ -21,7 +21,7 @@ sys.stdin.read()
 
 def test_no_two_processes_choose_the_same_ports() -> None:
     """Processes get disjoint ports even with the same random seed and before any port is bound."""
-    found: list[bytes] = []
+    allocated: list[bytes] = []
     with ExitStack() as running:
         for _ in range(3):
             each = running.enter_context(
@@ -32,8 +32,8 @@ def test_no_two_processes_choose_the_same_ports() -> None:
                 )
             )
             assert each.stdout is not None
-            found += each.stdout.readline().split()
-    assert len(set(found)) == len(found) == 60
+            allocated += each.stdout.readline().split()
+    assert len(set(allocated)) == len(allocated) == 60
 
 
 def test_the_port_of_a_stopped_node_is_not_reused_soon() -> None:

@@ -19,7 +19,7 @@ SETTINGS = cast(
 )
 
 
-class _Refusing:
+class _FailingServer:
     def __init__(self, error: Exception) -> None:
         self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._error = error
@@ -28,26 +28,26 @@ class _Refusing:
         raise self._error
 
 
-async def _starts(error: Exception) -> None:
-    await compose._serve(lambda: cast(compose.Server, _Refusing(error)), SETTINGS)
+async def _start_failing_server(error: Exception) -> None:
+    await compose._serve(lambda: cast(compose.ManagedServer, _FailingServer(error)), SETTINGS)
 
 
 async def test_a_port_in_use_is_blamed_on_listen_address() -> None:
     """The error names the address, and its exit status lets systemd retry the start."""
     expected = r"listen_address: cannot listen on 127\.0\.0\.1:7401"
     with pytest.raises(ListenError, match=expected) as raised:
-        await _starts(CannotListenError("cannot listen"))
+        await _start_failing_server(CannotListenError("cannot listen"))
     assert raised.value.exit_code == ExitCode.UNAVAILABLE
 
 
 async def test_an_unreadable_file_is_not_blamed_on_listen_address() -> None:
     """A file error during startup names the file, not the listen address."""
-    with pytest.raises(ClusterError, match=r"cannot start: .*audit\.jsonl") as told:
-        await _starts(PermissionError(13, "Permission denied", "audit.jsonl"))
-    assert "listen_address" not in str(told.value)
+    with pytest.raises(ClusterError, match=r"cannot start: .*audit\.jsonl") as raised:
+        await _start_failing_server(PermissionError(13, "Permission denied", "audit.jsonl"))
+    assert "listen_address" not in str(raised.value)
 
 
 async def test_a_bug_keeps_its_traceback() -> None:
     """An unexpected exception during startup propagates instead of becoming an error line."""
     with pytest.raises(RuntimeError, match="a bug"):
-        await _starts(RuntimeError("a bug"))
+        await _start_failing_server(RuntimeError("a bug"))

@@ -24,30 +24,30 @@ ln -sf /bin/true "$3/bin/python" && ln -sf /bin/true "$3/bin/mailraft"
 """
 
 
-def gateway_settings(**values: Any) -> GatewaySettings:
+def build_gateway_settings(**values: Any) -> GatewaySettings:
     """Return valid settings with these values."""
     return GatewaySettings(server="127.0.0.1:7400", name="mx", **values)
 
 
 def test_a_gateway_prefers_its_own_certificate(tmp_path: Path) -> None:
     """A gateway uses `client`, with a note, until `certs init` creates a gateway certificate."""
-    loaded = gateway_settings(certs_folder=tmp_path)
+    loaded = build_gateway_settings(certs_folder=tmp_path)
     authority.ensure(tmp_path, [("client", Role.SERVICE)])
-    assert compose.gateway_certificate(loaded) == "client"
-    assert any("gateway role" in note for note in preflight.doubts(loaded))
+    assert compose.choose_gateway_certificate(loaded) == "client"
+    assert any("gateway role" in note for note in preflight.collect_warnings(loaded))
     authority.ensure(tmp_path, authority.names_of([]))
-    assert compose.gateway_certificate(loaded) == "gateway"
-    assert not any("gateway role" in note for note in preflight.doubts(loaded))
+    assert compose.choose_gateway_certificate(loaded) == "gateway"
+    assert not any("gateway role" in note for note in preflight.collect_warnings(loaded))
     preflight.check(loaded)
-    named = gateway_settings(certs_folder=tmp_path, certificate="client")
-    assert compose.gateway_certificate(named) == "client"
+    named = build_gateway_settings(certs_folder=tmp_path, certificate="client")
+    assert compose.choose_gateway_certificate(named) == "client"
 
 
 def test_a_service_certificate_named_gateway_keeps_its_role(tmp_path: Path) -> None:
     """`certs init` does not take rights away from an existing certificate."""
     authority.ensure(tmp_path, [("gateway", Role.SERVICE)])
     assert "gateway" not in authority.ensure(tmp_path, authority.names_of([]))
-    assert authority.role_in(tmp_path, "gateway") is Role.SERVICE
+    assert authority.read_role(tmp_path, "gateway") is Role.SERVICE
 
 
 @pytest.mark.parametrize("domain", ["a.org, b.org", "a.org b.org", "@a.org", ".a.org", "*.org", ""])
@@ -68,11 +68,11 @@ def test_socket_paths_are_checked(tmp_path: Path) -> None:
         ("/" + "x" * 120, "limited to 107 bytes"),
     ):
         with pytest.raises(SettingsError, match=f"lmtp_address: .*{reason}"):
-            preflight.check(gateway_settings(insecure=True, lmtp_address=path))
+            preflight.check(build_gateway_settings(insecure=True, lmtp_address=path))
     path = f"{tmp_path}/s"
-    preflight.check(gateway_settings(insecure=True, lmtp_address=path))
+    preflight.check(build_gateway_settings(insecure=True, lmtp_address=path))
     with pytest.raises(SettingsError, match="the same as imap_address"):
-        preflight.check(gateway_settings(insecure=True, lmtp_address=path, imap_address=path))
+        preflight.check(build_gateway_settings(insecure=True, lmtp_address=path, imap_address=path))
 
 
 def install(tmp_path: Path, name: str) -> subprocess.CompletedProcess[str]:

@@ -14,64 +14,71 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from mailraft.node import server as node_server
 from mailraft.router.server import service
 from mailraft.wire.credentials import Insecure
-from three_nodes import SHARD, Nodes, until
+from three_nodes import SHARD, ThreeNodes, wait_until
 
 SERVING = health_pb2.HealthCheckResponse.SERVING
 NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
 
 
 @pytest.fixture
-async def nodes(tmp_path: Path) -> AsyncIterator[Nodes]:
+async def nodes(tmp_path: Path) -> AsyncIterator[ThreeNodes]:
     """Yield three running nodes that all pass their readiness checks."""
-    found = Nodes(tmp_path)
+    cluster = ThreeNodes(tmp_path)
     for number in (1, 2, 3):
-        await found.start(number)
-    await until(lambda: all(not wrong(found, number) for number in (1, 2, 3)))
-    yield found
-    for number in list(found.running):
-        await found.stop(number)
+        await cluster.start(number)
+    await wait_until(lambda: all(not get_failing_checks(cluster, number) for number in (1, 2, 3)))
+    yield cluster
+    for number in list(cluster.running):
+        await cluster.stop(number)
 
 
-def wrong(nodes: Nodes, number: int) -> dict[str, str]:
+def get_failing_checks(nodes: ThreeNodes, number: int) -> dict[str, str]:
     """Return a node's failing readiness checks with their reasons."""
-    return {name: why for name, why in nodes.running[number].checks().items() if why}
+    return {name: reason for name, reason in nodes.running[number].checks().items() if reason}
 
 
-async def test_without_a_majority(nodes: Nodes) -> None:
+async def test_without_a_majority(nodes: ThreeNodes) -> None:
     """Without a majority, the remaining node reports the leaderless shard until a leader is
     elected.
     """
-    left, *others = [*sorted({1, 2, 3} - {nodes.leader}), nodes.leader]
+    survivor, *others = [*sorted({1, 2, 3} - {nodes.leader}), nodes.leader]
     for number in others:
         await nodes.stop(number)
-    await until(lambda: wrong(nodes, left) == {"leaders": f"no leader is known for shard {SHARD}"})
+    await wait_until(
+        lambda: (
+            get_failing_checks(nodes, survivor)
+            == {"leaders": f"no leader is known for shard {SHARD}"}
+        )
+    )
     await nodes.start(others[0])
-    await until(lambda: not wrong(nodes, left))
+    await wait_until(lambda: not get_failing_checks(nodes, survivor))
 
 
-async def test_a_node_that_is_still_fetching_its_data(nodes: Nodes) -> None:
+async def test_a_node_that_is_still_fetching_its_data(nodes: ThreeNodes) -> None:
     """A node that lost its data directory is not ready until it has fetched its replicas again."""
     async with nodes.client() as mail:
         await mail.create_account("alice")
         await mail.deliver(b"Subject: one\r\n\r\n1\r\n", to=["alice"])
         [empty, *_] = {1, 2, 3} - {nodes.leader}
-        [held] = nodes.running[nodes.leader].replicas()
+        [leader_replica] = nodes.running[nodes.leader].replicas()
         await nodes.stop(empty)
         shutil.rmtree(nodes.folder(empty))
         await nodes.start(empty)
-        assert wrong(nodes, empty)["data"] == f"still catching up on shard {SHARD}"
-        await until(lambda: not wrong(nodes, empty))
+        assert get_failing_checks(nodes, empty)["data"] == f"still catching up on shard {SHARD}"
+        await wait_until(lambda: not get_failing_checks(nodes, empty))
         [fetched] = nodes.running[empty].replicas()
-        assert fetched.applied_index >= held.applied_index
+        assert fetched.applied_index >= leader_replica.applied_index
 
 
-async def test_a_stopped_replica(nodes: Nodes) -> None:
+async def test_a_stopped_replica(nodes: ThreeNodes) -> None:
     """A node with a stopped replica is not ready."""
     next(iter(nodes.running[1].replicas())).stop("simulated damage")
-    assert wrong(nodes, 1) == {"replicas": f"the replica has stopped for shard {SHARD}"}
+    assert get_failing_checks(nodes, 1) == {
+        "replicas": f"the replica has stopped for shard {SHARD}"
+    }
 
 
-async def test_a_disk_that_hangs(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_disk_that_hangs(nodes: ThreeNodes, monkeypatch: pytest.MonkeyPatch) -> None:
     """A node is not ready while a disk flush hangs, and becomes ready again afterwards."""
     monkeypatch.setattr(node_server, "FLUSH_HUNG_S", 0.1)
     store = nodes.store(nodes.leader)
@@ -86,28 +93,30 @@ async def test_a_disk_that_hangs(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(store, "flush", hang)
     async with nodes.client() as mail:
         await mail.create_account("alice")
-        await until(
+        await wait_until(
             lambda: (
-                wrong(nodes, leader).get("disk", "").startswith("a flush has been running for 0.")
+                get_failing_checks(nodes, leader)
+                .get("disk", "")
+                .startswith("a flush has been running for 0.")
             )
         )
-        await until(lambda: "disk" not in wrong(nodes, leader))
+        await wait_until(lambda: "disk" not in get_failing_checks(nodes, leader))
 
 
-async def test_a_router(nodes: Nodes) -> None:
+async def test_a_router(nodes: ThreeNodes) -> None:
     """A router is ready unless it knows that no node responds."""
     router = await service.serve(nodes.map, Insecure(), "127.0.0.1:0")
     try:
         assert router.checks() == {"serving": "", "nodes": ""}
         balancer = router.dispatcher.nodes.balancer
-        for place in balancer.table.topology.cluster_places:
-            balancer.loads.lost(place.address)
+        for endpoint in balancer.table.topology.cluster_endpoints:
+            balancer.loads.mark_suspect(endpoint.address)
         assert router.checks()["nodes"] == "no node responds"
     finally:
         await router.stop(drain_s=0, grace_s=0.1)
 
 
-async def test_grpc_health_of_a_node_that_stops(nodes: Nodes) -> None:
+async def test_grpc_health_of_a_node_that_stops(nodes: ThreeNodes) -> None:
     """Watchers of gRPC health see NOT_SERVING before a stopping node ends their calls."""
     stopping = next(number for number in (1, 2, 3) if number != nodes.leader)
     address = nodes.map.nodes[stopping - 1].address

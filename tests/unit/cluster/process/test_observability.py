@@ -16,10 +16,10 @@ from prometheus_client import CollectorRegistry, generate_latest
 import dashboard
 import metrics_page
 from mailraft.client import AsyncClient, Consistency, errors, metrics
-from mailraft.cluster.ops.metrics import Between, Scrape, parse
+from mailraft.cluster.ops.metrics import Scrape, ScrapeInterval, parse
 from mailraft.router.server import service
 from mailraft.wire.credentials import Insecure
-from three_nodes import Nodes, all_up, until
+from three_nodes import ThreeNodes, run_three_nodes, wait_until
 
 ROOT = Path(__file__).parents[4]
 DEPLOY = ROOT / "deploy/observability"
@@ -36,7 +36,7 @@ LABELS = {"door", "command", "method", "item", "level", "code", "reason"} | {
 FOREIGN = {"process_resident_memory_bytes"}
 
 
-def names_in(text: str) -> set[str]:
+def extract_metric_names(text: str) -> set[str]:
     """Return the names of all metrics that a query refers to."""
     return set(re.findall(r"\b(?:mailraft|process)_[a-z0-9_]+", text))
 
@@ -44,20 +44,25 @@ def names_in(text: str) -> set[str]:
 def test_queries_name_only_metrics_that_exist() -> None:
     """The dashboard and the alerts refer only to metrics that exist."""
     expressions = "\n".join(line for line in ALERTS.splitlines() if "summary:" not in line)
-    assert len(names_in(expressions)) > 10
-    for text in (*dashboard.queries(), expressions):
-        assert names_in(text) - metrics_page.names() - FOREIGN == set(), text
+    assert len(extract_metric_names(expressions)) > 10
+    for text in (*dashboard.list_queries(), expressions):
+        assert extract_metric_names(text) - metrics_page.list_series_names() - FOREIGN == set(), (
+            text
+        )
 
 
 def test_an_unknown_metric_name_is_detected() -> None:
     """A misspelled metric name is detected, which shows that the check of the queries works."""
-    assert names_in("rate(mailraft_flush_secs_count[1m])") - metrics_page.names()
+    assert (
+        extract_metric_names("rate(mailraft_flush_secs_count[1m])")
+        - metrics_page.list_series_names()
+    )
 
 
 def test_names_follow_the_conventions() -> None:
     """Metrics use base units, only counters end in `total`, and all labels are bounded."""
-    for registry in metrics_page.chapters():
-        for name, kind, labels, meaning in metrics_page.table(registry):
+    for registry in metrics_page.build_registries():
+        for name, kind, labels, meaning in metrics_page.list_rows(registry):
             assert not re.search(r"_(ms|millis|kib|mib|percent)\b", name), name
             assert name.strip("`").endswith("_total") == (kind == "counter"), name
             assert set(re.findall(r"\w+", labels)) <= LABELS, name
@@ -70,12 +75,12 @@ def test_every_alert_is_documented() -> None:
     alerts = re.findall(r"- alert: (\w+)", ALERTS)
     assert len(alerts) == len(set(alerts)) > 10
     for alert in alerts:
-        found = re.search(
+        section = re.search(
             rf"^### {alert}\n\n(.+?)(?=^### |^## |\Z)", page, re.MULTILINE | re.DOTALL
         )
-        assert found is not None, f"docs/observability.md lacks {alert}"
+        assert section is not None, f"docs/observability.md lacks {alert}"
         for part in ("**Means**", "**Look at**", "**Do**"):
-            assert part in found[1], f"{alert} lacks {part}"
+            assert part in section[1], f"{alert} lacks {part}"
 
 
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool (Debian: prometheus)")
@@ -90,25 +95,25 @@ def test_every_alert_is_documented() -> None:
 )
 def test_promtool(arguments: tuple[str, ...]) -> None:
     """The rules are well formed, and each fires on its cause."""
-    told = subprocess.run(
+    result = subprocess.run(
         ["promtool", *arguments], cwd=DEPLOY, capture_output=True, text=True, check=False
     )
-    assert told.returncode == 0, told.stdout + told.stderr
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
 @pytest.fixture
-async def nodes(tmp_path: Path) -> AsyncIterator[Nodes]:
+async def nodes(tmp_path: Path) -> AsyncIterator[ThreeNodes]:
     """Yield three running nodes with a leader."""
-    async with all_up(tmp_path) as found:
-        yield found
+    async with run_three_nodes(tmp_path) as cluster:
+        yield cluster
 
 
-def read(registry: CollectorRegistry) -> Scrape:
+def scrape_registry(registry: CollectorRegistry) -> Scrape:
     """Scrape a registry through the text format, as Prometheus would."""
     return Scrape(1.0, parse(generate_latest(registry).decode()))
 
 
-async def test_the_metrics_of_a_node_and_a_router(nodes: Nodes) -> None:
+async def test_the_metrics_of_a_node_and_a_router(nodes: ThreeNodes) -> None:
     """Nodes, routers and clients export calls, errors, waits and storage metrics, all of them
     documented.
     """
@@ -118,42 +123,44 @@ async def test_the_metrics_of_a_node_and_a_router(nodes: Nodes) -> None:
     try:
         async with AsyncClient(f"127.0.0.1:{router.port}", insecure=True, direct=False) as mail:
             metrics.register(mail, calling)
-            assert read(calling).total("mailraft_client_batch_calls_total") == 0
+            assert scrape_registry(calling).total("mailraft_client_batch_calls_total") == 0
             await mail.create_account("alice")
             for _ in range(3):
                 await mail.deliver(b"Subject: counted\r\n\r\n", to=["alice"])
             await mail.get_account("alice", consistency=Consistency.LINEARIZABLE)
             with pytest.raises(errors.AccountNotFoundError):
                 await mail.get_account("nobody")
-            await until(nodes.alike)
-            refused = "mailraft_rpc_errors_total"
-            await until(lambda: read(routing).total(refused, code="NOT_FOUND") == 1)
-            at_router, at_client = read(routing), read(calling)
+            await wait_until(nodes.is_converged)
+            errors_metric = "mailraft_rpc_errors_total"
+            await wait_until(
+                lambda: scrape_registry(routing).total(errors_metric, code="NOT_FOUND") == 1
+            )
+            at_router, at_client = scrape_registry(routing), scrape_registry(calling)
     finally:
         await router.stop(drain_s=0, grace_s=0.1)
-    leader = read(nodes.registries[nodes.leader])
-    for told in (leader, at_router):
-        assert told.total("mailraft_rpc_seconds_count", **deliver, level="default") == 3
+    leader = scrape_registry(nodes.registries[nodes.leader])
+    for scrape in (leader, at_router):
+        assert scrape.total("mailraft_rpc_seconds_count", **deliver, level="default") == 3
     assert at_router.total("mailraft_router_batch_items_total") >= 3
     assert at_client.total("mailraft_client_batch_items_total") >= 3
     assert leader.total("mailraft_rpc_items_total", item="recipient", code="OK") == 3
-    waits = leader.by("mailraft_rpc_wait_seconds_total", "reason")
+    waits = leader.sum_by("mailraft_rpc_wait_seconds_total", "reason")
     assert {"queue", "flush", "replication", "apply", "read index"} <= waits.keys()
     assert leader.total("mailraft_shard_leader", shard="1") == 1
-    assert leader.by("mailraft_shard_follower_lag_entries", "node").keys() == {
+    assert leader.sum_by("mailraft_shard_follower_lag_entries", "node").keys() == {
         str(number) for number in (1, 2, 3) if number != nodes.leader
     }
     assert leader.total("mailraft_shard_log_bytes", shard="1") > 0
     assert leader.total("mailraft_disk_free_bytes") > 0
     assert leader.total("mailraft_rpc_streams_open") >= 4  # Two from each peer.
-    for told in (leader, at_router, at_client):
-        made = {name for name in told.samples if not name.endswith("_created")}
-        assert made <= metrics_page.names()
-        for series in told.samples.values():
+    for scrape in (leader, at_router, at_client):
+        exported = {name for name in scrape.samples if not name.endswith("_created")}
+        assert exported <= metrics_page.list_series_names()
+        for series in scrape.samples.values():
             assert {label for labels in series for label, _ in labels} <= LABELS
 
 
-async def test_batch_items_have_their_own_status_codes(nodes: Nodes) -> None:
+async def test_batch_items_have_their_own_status_codes(nodes: ThreeNodes) -> None:
     """Each recipient and each read in a batch is counted with its own code, even if the call
     succeeds.
     """
@@ -162,18 +169,18 @@ async def test_batch_items_have_their_own_status_codes(nodes: Nodes) -> None:
         await mail.create_account("alice")
         with pytest.raises(errors.AccountNotFoundError):
             await mail.deliver(b"Subject: lost\r\n\r\n", to=["nobody"])
-        asked = ("alice", "nobody", "alice")
-        reads = [mail.get_account(name, consistency=Consistency.LINEARIZABLE) for name in asked]
+        accounts = ("alice", "nobody", "alice")
+        reads = [mail.get_account(name, consistency=Consistency.LINEARIZABLE) for name in accounts]
         await asyncio.gather(*reads, return_exceptions=True)
     item, registry = "mailraft_rpc_items_total", nodes.registries[leader]
-    await until(lambda: read(registry).total(item) == 4)
-    told = read(registry)
-    assert told.total(item, item="recipient", level="default", code="NOT_FOUND") == 1
-    assert told.total(item, item="get_account", level="linearizable", code="OK") == 2
-    assert told.total(item, item="get_account", level="linearizable", code="NOT_FOUND") == 1
+    await wait_until(lambda: scrape_registry(registry).total(item) == 4)
+    scrape = scrape_registry(registry)
+    assert scrape.total(item, item="recipient", level="default", code="NOT_FOUND") == 1
+    assert scrape.total(item, item="get_account", level="linearizable", code="OK") == 2
+    assert scrape.total(item, item="get_account", level="linearizable", code="NOT_FOUND") == 1
 
 
-async def test_an_unknown_method_creates_no_series(nodes: Nodes) -> None:
+async def test_an_unknown_method_creates_no_series(nodes: ThreeNodes) -> None:
     """Unknown method names and consistency levels from a caller never become label values."""
     address = nodes.map.nodes[0].address
     async with grpc.aio.insecure_channel(address) as channel:
@@ -189,11 +196,11 @@ async def test_an_unknown_method_creates_no_series(nodes: Nodes) -> None:
                 await call(b"\x0a\x01a\x12\x02\x08" + bytes((number,)))
     # A call is counted when its handler ends, which is after the caller has received the response.
     registry, name = nodes.registries[1], "mailraft_rpc_seconds_count"
-    await until(lambda: read(registry).total(name, level="unknown") == 2)
-    told = read(registry)
-    assert "MadeUp" not in str(told.samples)
-    assert "made.Up" not in str(told.samples)
-    assert not {"77", "78"} & told.by(name, "level").keys()
+    await wait_until(lambda: scrape_registry(registry).total(name, level="unknown") == 2)
+    scrape = scrape_registry(registry)
+    assert "MadeUp" not in str(scrape.samples)
+    assert "made.Up" not in str(scrape.samples)
+    assert not {"77", "78"} & scrape.sum_by(name, "level").keys()
 
 
 def test_rates_and_quantiles_between_two_scrapes() -> None:
@@ -202,9 +209,11 @@ def test_rates_and_quantiles_between_two_scrapes() -> None:
     """
     one = 'x_total{a="1"} 5\nx_total{a="2"} 5\nt_bucket{le="0.1"} 0\nt_bucket{le="+Inf"} 0\n'
     two = 'x_total{a="1"} 9\nx_total{a="2"} 11\nt_bucket{le="0.1"} 9\nt_bucket{le="+Inf"} 10\n'
-    between = Between(Scrape(10.0, parse(one)), Scrape(12.0, parse(two)))
-    assert between.rate("x_total") == 5.0
-    assert between.quantile_s("t", 0.5) == 0.1
-    assert between.quantile_s("t", 0.99) == 0.1  # The highest finite bucket bound is used.
-    assert Between(between.after, Scrape(13.0, between.before.samples)).rate("x_total") == 0
-    assert not Between(Scrape(), between.after).known
+    interval = ScrapeInterval(Scrape(10.0, parse(one)), Scrape(12.0, parse(two)))
+    assert interval.rate("x_total") == 5.0
+    assert interval.quantile_s("t", 0.5) == 0.1
+    assert interval.quantile_s("t", 0.99) == 0.1  # The highest finite bucket bound is used.
+    assert (
+        ScrapeInterval(interval.after, Scrape(13.0, interval.before.samples)).rate("x_total") == 0
+    )
+    assert not ScrapeInterval(Scrape(), interval.after).is_complete

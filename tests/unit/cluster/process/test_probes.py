@@ -7,21 +7,21 @@ from pathlib import Path
 
 import pytest
 
-from hostile_ports import tls
+from hostile_ports import create_tls_context
 from mailraft.cluster.ops.certs import authority
 from mailraft.cluster.process import probes
-from mailraft.cluster.process.probes import REQUEST_MAX_BYTES, Probes
+from mailraft.cluster.process.probes import REQUEST_MAX_BYTES, ProbeServer
 from mailraft.wire.credentials import Credentials, Insecure, InsecureAddressError
 
 
-class _Process:
+class _FakeProcess:
     """A fake process with a probe server and adjustable readiness checks."""
 
     def __init__(self) -> None:
         self.checks = {"serving": "starting", "disk": ""}
-        self.probes = Probes(lambda: self.checks)
+        self.probes = ProbeServer(lambda: self.checks)
 
-    async def ask(self, request: bytes) -> tuple[str, bytes]:
+    async def send(self, request: bytes) -> tuple[str, bytes]:
         """Send a raw request and return the status line and the body of the response."""
         reader, writer = await asyncio.open_connection("127.0.0.1", self.probes.port)
         try:
@@ -34,44 +34,44 @@ class _Process:
 
     async def get(self, path: str) -> tuple[str, bytes]:
         """Send a GET request as a scraper would."""
-        return await self.ask(f"GET {path} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
+        return await self.send(f"GET {path} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
 
 
 @pytest.fixture
-async def process() -> AsyncIterator[_Process]:
+async def process() -> AsyncIterator[_FakeProcess]:
     """Yield a fake process whose probe server is listening."""
-    process = _Process()
+    process = _FakeProcess()
     await process.probes.start("127.0.0.1:0", Insecure())
     yield process
     await process.probes.stop()
 
 
-async def test_readiness_follows_the_checks(process: _Process) -> None:
+async def test_readiness_follows_the_checks(process: _FakeProcess) -> None:
     """/readyz reflects the checks and lists them with ?verbose, while /livez always succeeds."""
     unready = "HTTP/1.1 503 Service Unavailable"
     assert await process.get("/livez") == ("HTTP/1.1 200 OK", b"alive\n")
     assert await process.get("/readyz") == (unready, b"not ready\n")
-    told = b"serving: starting\ndisk: ok\nnot ready\n"
-    assert await process.get("/readyz?verbose") == (unready, told)
+    expected = b"serving: starting\ndisk: ok\nnot ready\n"
+    assert await process.get("/readyz?verbose") == (unready, expected)
     process.checks["serving"] = ""
     assert await process.get("/readyz") == ("HTTP/1.1 200 OK", b"ready\n")
-    told = b"serving: ok\ndisk: ok\nready\n"
-    assert await process.get("/readyz?verbose") == ("HTTP/1.1 200 OK", told)
+    expected = b"serving: ok\ndisk: ok\nready\n"
+    assert await process.get("/readyz?verbose") == ("HTTP/1.1 200 OK", expected)
 
 
-async def test_metrics(process: _Process) -> None:
+async def test_metrics(process: _FakeProcess) -> None:
     """/metrics serves the Prometheus text format."""
     status, body = await process.get("/metrics")
     assert status == "HTTP/1.1 200 OK"
     assert b"# TYPE process_cpu_seconds_total counter" in body
 
 
-async def test_other_requests_are_rejected(process: _Process) -> None:
+async def test_other_requests_are_rejected(process: _FakeProcess) -> None:
     """Other paths and methods are rejected, and input that is not HTTP gets no response."""
     assert (await process.get("/"))[0] == "HTTP/1.1 404 Not Found"
-    assert (await process.ask(b"POST /metrics HTTP/1.1\r\n\r\n"))[0].startswith("HTTP/1.1 405")
-    assert await process.ask(b"hello") == ("", b"")
-    assert await process.ask(b"GET /livez" + b"x" * 2 * REQUEST_MAX_BYTES) == ("", b"")
+    assert (await process.send(b"POST /metrics HTTP/1.1\r\n\r\n"))[0].startswith("HTTP/1.1 405")
+    assert await process.send(b"hello") == ("", b"")
+    assert await process.send(b"GET /livez" + b"x" * 2 * REQUEST_MAX_BYTES) == ("", b"")
     assert (await process.get("/livez"))[0] == "HTTP/1.1 200 OK"
 
 
@@ -83,10 +83,10 @@ async def test_a_non_loopback_address_requires_a_cluster_certificate(
     """
     monkeypatch.setattr(probes, "is_loopback", lambda _: False)
     with pytest.raises(InsecureAddressError):
-        await Probes(dict).start("127.0.0.1:0", Insecure())
+        await ProbeServer(dict).start("127.0.0.1:0", Insecure())
     for folder in (tmp_path / "ours", tmp_path / "foreign"):
         authority.ensure(folder, authority.names_of([1]))
-    port = Probes(dict)
+    port = ProbeServer(dict)
     await port.start("127.0.0.1:0", Credentials(tmp_path / "ours", "node-1"))
 
     async def get(session: ssl.SSLContext | None) -> bytes:
@@ -101,17 +101,17 @@ async def test_a_non_loopback_address_requires_a_cluster_certificate(
             writer.transport.abort()
 
     ours = tmp_path / "ours"
-    assert (await get(tls(ours, "auditor"))).endswith(b"alive\n")
-    nobody = ssl.create_default_context(cafile=str(ours / "ca.pem"))
-    for stranger in (None, nobody):
+    assert (await get(create_tls_context(ours, "auditor"))).endswith(b"alive\n")
+    anonymous = ssl.create_default_context(cafile=str(ours / "ca.pem"))
+    for stranger in (None, anonymous):
         # The server resets or silently closes the connection.
         with pytest.raises((OSError, AssertionError)):
             assert await get(stranger)
-    foreign = tls(tmp_path / "foreign", "auditor")
+    foreign = create_tls_context(tmp_path / "foreign", "auditor")
     foreign.load_verify_locations(ours / "ca.pem")
     with pytest.raises((OSError, AssertionError)):
         assert await get(foreign)
     for step in authority.Step:
         authority.roll(ours, step)
-    assert (await get(tls(ours, "auditor"))).endswith(b"alive\n")
+    assert (await get(create_tls_context(ours, "auditor"))).endswith(b"alive\n")
     await port.stop()

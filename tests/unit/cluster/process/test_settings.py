@@ -12,7 +12,7 @@ from mailraft.cluster.process.settings import NodeSettings, RouterSettings
 NODE = {"node": 1, "data_dir": "data", "listen_address": "127.0.0.1:7401", "map_file": "map.json"}
 
 
-def _written(folder: Path, **changes: object) -> Path:
+def _write_settings(folder: Path, **changes: object) -> Path:
     values = {**NODE, "insecure": True, **changes}
     path = folder / "node.toml"
     settings.dump(path, {name: value for name, value in values.items() if value is not None})  # type: ignore[misc]
@@ -23,7 +23,7 @@ def test_a_file_is_read(tmp_path: Path) -> None:
     """Paths in a settings file are relative to that file, and omitted settings have their
     defaults.
     """
-    loaded = settings.load(NodeSettings, _written(tmp_path))
+    loaded = settings.load(NodeSettings, _write_settings(tmp_path))
     assert loaded.node == 1
     assert loaded.data_dir == tmp_path / "data"
     assert loaded.map_file == tmp_path / "map.json"
@@ -36,7 +36,7 @@ def test_the_environment_overrides_the_file(
     """A MAILRAFT_* environment variable takes precedence over the file."""
     monkeypatch.setenv("MAILRAFT_LISTEN_ADDRESS", "127.0.0.1:9")
     monkeypatch.setenv("MAILRAFT_LOG_LEVEL", "debug")
-    loaded = settings.load(NodeSettings, _written(tmp_path))
+    loaded = settings.load(NodeSettings, _write_settings(tmp_path))
     assert (loaded.listen_address, loaded.log_level) == ("127.0.0.1:9", "debug")
 
 
@@ -66,7 +66,7 @@ def test_settings_can_come_only_from_the_environment(monkeypatch: pytest.MonkeyP
 )
 def test_a_bad_setting_is_named(tmp_path: Path, changes: dict[str, object], told: str) -> None:
     """The error is one line that names the setting, the file and the problem."""
-    path = _written(tmp_path, **changes)
+    path = _write_settings(tmp_path, **changes)
     with pytest.raises(SettingsError) as caught:
         settings.load(NodeSettings, path)
     assert caught.value.message.startswith(told.format(path))
@@ -94,7 +94,7 @@ def test_a_missing_file(tmp_path: Path) -> None:
 def test_dumped_settings_can_be_loaded(tmp_path: Path) -> None:
     """Quotes, backslashes, control characters and non-ASCII in paths survive the file."""
     odd = 'a "quoted" \\ path\twith é'
-    path = _written(tmp_path, data_dir=odd)
+    path = _write_settings(tmp_path, data_dir=odd)
     assert settings.load(NodeSettings, path).data_dir == tmp_path / odd
 
 

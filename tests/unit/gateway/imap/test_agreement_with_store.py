@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from imap_talk import Talk
+from imap_talk import ImapTestClient
 from mailraft.client import AsyncClient
 from mailraft.gateway.imap.message import content
 from mailraft.node.mailstore.queries.search import base_subject
@@ -22,14 +22,14 @@ async def store(node: str) -> AsyncIterator[AsyncClient]:
         yield client
 
 
-async def store_and_select(store: AsyncClient, talk: Talk, *messages: bytes) -> None:
+async def store_and_select(store: AsyncClient, talk: ImapTestClient, *messages: bytes) -> None:
     """Store the messages in the INBOX, and select it."""
     for message in messages:
         await store.append("alice", [message])
     await talk.ok("SELECT INBOX")
 
 
-async def fetch_literal(talk: Talk, item: str) -> bytes:
+async def fetch_literal(talk: ImapTestClient, item: str) -> bytes:
     """Return the literal that FETCH sends for one item of the first message."""
     talk.send(f"raw FETCH 1 ({item})\r\n")
     size = re.search(rb"\{(\d+)\}\r\n\Z", await talk.reader.readline())
@@ -41,7 +41,7 @@ async def fetch_literal(talk: Talk, item: str) -> bytes:
 
 
 async def test_accented_subjects_sort_with_their_base_letter(
-    store: AsyncClient, talk: Talk
+    store: AsyncClient, talk: ImapTestClient
 ) -> None:
     """SORT and the store's sort key both put "Äpfel" before "Birne" and "Zebra"."""
     subjects = ["Zebra", "Re: Äpfel", "Birne"]
@@ -50,7 +50,9 @@ async def test_accented_subjects_sort_with_their_base_letter(
     assert sorted(subjects, key=base_subject) == ["Re: Äpfel", "Birne", "Zebra"]
 
 
-async def test_sent_date_searches_accept_nonstandard_dates(store: AsyncClient, talk: Talk) -> None:
+async def test_sent_date_searches_accept_nonstandard_dates(
+    store: AsyncClient, talk: ImapTestClient
+) -> None:
     """SENTON, SENTSINCE and SENTBEFORE match ISO 8601 and asctime dates, as the store does."""
     dates = (b"2026-12-01T10:00:00Z", b"Tue Dec  1 10:00:00 2026")
     messages = [b"Date: %b\r\n\r\n" % each for each in dates]
@@ -61,7 +63,7 @@ async def test_sent_date_searches_accept_nonstandard_dates(store: AsyncClient, t
 
 
 async def test_envelope_separates_name_from_unbracketed_address(
-    store: AsyncClient, talk: Talk
+    store: AsyncClient, talk: ImapTestClient
 ) -> None:
     """ENVELOPE and the store read "Ann ann@example.org" as a name followed by an address."""
     message = b"From: Ann ann@example.org\r\n\r\n"
@@ -77,7 +79,7 @@ async def test_envelope_separates_name_from_unbracketed_address(
 @pytest.mark.parametrize("fields", [1, 6_000])
 async def test_body_starts_after_last_field_if_empty_line_is_missing(
     store: AsyncClient,
-    talk: Talk,
+    talk: ImapTestClient,
     monkeypatch: pytest.MonkeyPatch,
     fields: int,
     line_end: bytes,
@@ -85,7 +87,7 @@ async def test_body_starts_after_last_field_if_empty_line_is_missing(
 ) -> None:
     """BODY[HEADER], BODY[TEXT] and BODYSTRUCTURE split a malformed message at the same offset."""
     if is_large:
-        monkeypatch.setattr(content, "WHOLE_BYTES", 10)
+        monkeypatch.setattr(content, "SINGLE_READ_MAX_BYTES", 10)
     header, body = b"Subject: text\r\n" * fields, b"first line\r\n\r\nsecond paragraph\r\n"
     assert parts.parse(header + body).root.body_offset_bytes == len(header)
     await store_and_select(store, talk, (header + body).replace(b"\r\n", line_end))

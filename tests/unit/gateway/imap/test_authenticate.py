@@ -6,8 +6,8 @@ from base64 import b64encode
 
 import pytest
 
-from imap_gateway import PASSWORD, gateway
-from imap_talk import Talk, connected
+from imap_gateway import PASSWORD, run_gateway
+from imap_talk import ImapTestClient, connect_client
 from mailraft.gateway.imap import ImapSettings
 
 
@@ -42,22 +42,22 @@ async def test_exchange(
     port: int, arguments: str, exchange: list[tuple[str, str]], result: str
 ) -> None:
     """After a SASL exchange the connection stays usable, and is authenticated only after OK."""
-    async with connected(port, "") as talk:
+    async with connect_client(port, "") as talk:
         talk.send(f"a AUTHENTICATE {arguments}\r\n")
         for challenge, response in exchange:
-            assert await talk.line() == challenge
+            assert await talk.read_line() == challenge
             talk.send(f"{response}\r\n")
-        assert (await talk.line()).startswith(f"a {result} ")
+        assert (await talk.read_line()).startswith(f"a {result} ")
         assert (await talk("NAMESPACE"))[-1].startswith("OK" if result == "OK" else "BAD")
 
 
 async def test_no_challenge_without_tls(node: str) -> None:
     """Without TLS, AUTHENTICATE sends no challenge that would invite a plaintext password."""
-    async with gateway(node, ImapSettings()) as port, connected(port, "") as talk:
+    async with run_gateway(node, ImapSettings()) as port, connect_client(port, "") as talk:
         for mechanism in ("PLAIN", "LOGIN"):
             assert (await talk(f"AUTHENTICATE {mechanism}"))[0].startswith("NO [PRIVACYREQUIRED]")
 
 
-async def test_no_challenge_after_login(talk: Talk) -> None:
+async def test_no_challenge_after_login(talk: ImapTestClient) -> None:
     """AUTHENTICATE is rejected without a challenge in the authenticated state."""
     assert await talk("AUTHENTICATE LOGIN") == ["BAD Already logged in"]

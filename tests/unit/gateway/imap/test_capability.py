@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from imap_gateway import PASSWORD, gateway
-from imap_talk import connected
+from imap_gateway import PASSWORD, run_gateway
+from imap_talk import connect_client
 from mailraft.gateway.imap import ImapSettings
 
 
 async def test_capabilities_follow_the_state(port: int) -> None:
     """Mechanisms are listed before the login, and extensions after it, each exactly once."""
-    async with connected(port, "") as talk:
+    async with connect_client(port, "") as talk:
         before = (await talk.ok("CAPABILITY"))[0].split()[2:]
         [result] = await talk(f"LOGIN alice {PASSWORD}")
         after = (await talk.ok("CAPABILITY"))[0].split()[2:]
@@ -23,7 +23,7 @@ async def test_capabilities_follow_the_state(port: int) -> None:
 
 async def test_no_mechanism_is_offered_without_tls(node: str) -> None:
     """Without TLS, CAPABILITY lists LOGINDISABLED instead of authentication mechanisms."""
-    async with gateway(node, ImapSettings()) as port, connected(port, "") as talk:
+    async with run_gateway(node, ImapSettings()) as port, connect_client(port, "") as talk:
         [listed] = await talk.ok("CAPABILITY")
     assert "LOGINDISABLED" in listed.split()
     assert "AUTH=" not in listed

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from imap_talk import Talk, connected
+from imap_talk import ImapTestClient, connect_client
 
 MAIL = b"Subject: one\r\n\r\ntext\r\n"
 
 
-async def test_close_expunges_silently_unless_the_mailbox_is_read_only(talk: Talk) -> None:
+async def test_close_expunges_silently_unless_the_mailbox_is_read_only(
+    talk: ImapTestClient,
+) -> None:
     """CLOSE silently expunges a writable mailbox, and leaves no mailbox selected."""
     await talk.append("INBOX", MAIL, flags="\\Deleted")
     for command, left in (("EXAMINE", 1), ("SELECT", 0)):
@@ -17,11 +19,11 @@ async def test_close_expunges_silently_unless_the_mailbox_is_read_only(talk: Tal
         assert (await talk("CLOSE"))[-1].startswith("BAD")
 
 
-async def test_a_deleted_mailbox_can_be_closed(port: int, talk: Talk) -> None:
+async def test_a_deleted_mailbox_can_be_closed(port: int, talk: ImapTestClient) -> None:
     """CLOSE succeeds and keeps the connection open if the selected mailbox was deleted."""
     await talk.ok("CREATE Work")
     await talk.ok("SELECT Work")
-    async with connected(port) as other:
+    async with connect_client(port) as other:
         await other.ok("DELETE Work")
     await talk.ok("CLOSE")
     await talk.ok("NOOP")

@@ -6,7 +6,7 @@ import asyncio
 import base64
 
 import imap_gateway
-from imap_talk import Talk, connected
+from imap_talk import ImapTestClient, connect_client
 from mailraft.client import AsyncClient
 from mailraft.gateway.imap import ImapSettings
 
@@ -22,7 +22,7 @@ NESTED = (
 
 async def test_commands_require_a_login(port: int) -> None:
     """SELECT needs a login, and the fifth wrong password closes the connection."""
-    async with connected(port, "") as talk:
+    async with connect_client(port, "") as talk:
         assert (await talk("SELECT INBOX"))[-1] == "BAD Command is not allowed before login"
         for _ in range(4):
             assert (await talk("LOGIN alice x"))[-1].startswith("NO [AUTHENTICATIONFAILED]")
@@ -31,24 +31,27 @@ async def test_commands_require_a_login(port: int) -> None:
 
 async def test_authenticate_plain_with_and_without_an_initial_response(port: int) -> None:
     """AUTHENTICATE PLAIN works with an initial response (RFC 4959) and after a challenge."""
-    answer = base64.b64encode(b"\0alice\0secret").decode()
-    async with connected(port, "") as talk:
-        assert (await talk(f"AUTHENTICATE PLAIN {answer}"))[-1].startswith("OK [CAPABILITY ")
-    async with connected(port, "") as talk:
+    credentials = base64.b64encode(b"\0alice\0secret").decode()
+    async with connect_client(port, "") as talk:
+        assert (await talk(f"AUTHENTICATE PLAIN {credentials}"))[-1].startswith("OK [CAPABILITY ")
+    async with connect_client(port, "") as talk:
         talk.send("a AUTHENTICATE PLAIN\r\n")
-        assert await talk.line() == "+ "
-        talk.send(f"{answer}\r\n")
-        assert (await talk.until("a"))[-1].startswith("OK ")
+        assert await talk.read_line() == "+ "
+        talk.send(f"{credentials}\r\n")
+        assert (await talk.read_until_tag("a"))[-1].startswith("OK ")
 
 
 async def test_no_password_without_tls(node: str) -> None:
     """With the default settings, a login without TLS is rejected."""
-    async with imap_gateway.gateway(node, ImapSettings()) as port, connected(port, "") as talk:
+    async with (
+        imap_gateway.run_gateway(node, ImapSettings()) as port,
+        connect_client(port, "") as talk,
+    ):
         assert "LOGINDISABLED" in (await talk("CAPABILITY"))[0]
         assert (await talk("LOGIN alice secret"))[-1].startswith("NO [PRIVACYREQUIRED]")
 
 
-async def test_mailboxes_are_created_renamed_listed_and_deleted(talk: Talk) -> None:
+async def test_mailboxes_are_created_renamed_listed_and_deleted(talk: ImapTestClient) -> None:
     """CREATE adds superior mailboxes, RENAME moves inferior ones, and LIST matches patterns."""
     await talk.ok("CREATE Work/2026/Plans")
     await talk.ok("CREATE Sent (USE (\\Sent))")
@@ -67,7 +70,7 @@ async def test_mailboxes_are_created_renamed_listed_and_deleted(talk: Talk) -> N
     assert (await talk("DELETE inbox"))[-1].startswith("NO [CANNOT]")
 
 
-async def test_non_ascii_mailbox_names(talk: Talk) -> None:
+async def test_non_ascii_mailbox_names(talk: ImapTestClient) -> None:
     """Mailbox names are in modified UTF-7 until the client enables UTF-8."""
     await talk.ok("CREATE Entw&APw-rfe")
     assert '"Entw&APw-rfe"' in (await talk.ok('LIST "" E*'))[0]
@@ -76,28 +79,28 @@ async def test_non_ascii_mailbox_names(talk: Talk) -> None:
     await talk.ok('STATUS "Entwürfe" (MESSAGES)')
 
 
-async def test_subscriptions(talk: Talk) -> None:
+async def test_subscriptions(talk: ImapTestClient) -> None:
     """LSUB lists subscribed names, and their superiors only where the pattern stops at them."""
     await talk.ok("CREATE a/b")
     await talk.ok("SUBSCRIBE a/b")
     assert await talk.ok('LSUB "" a*') == ['* LSUB () "/" "a/b"']
     assert await talk.ok('LSUB "" a%') == ['* LSUB (\\Noselect) "/" "a"']
-    found = await talk.ok('LIST (SUBSCRIBED RECURSIVEMATCH) "" a%')
-    assert found == ['* LIST (\\HasChildren) "/" "a" ("CHILDINFO" ("SUBSCRIBED"))']
+    response = await talk.ok('LIST (SUBSCRIBED RECURSIVEMATCH) "" a%')
+    assert response == ['* LIST (\\HasChildren) "/" "a" ("CHILDINFO" ("SUBSCRIBED"))']
     await talk.ok("DELETE a/b")
-    found = await talk.ok('LIST (SUBSCRIBED) "" a*')
-    assert found == ['* LIST (\\Subscribed \\NonExistent) "/" "a/b"']
+    response = await talk.ok('LIST (SUBSCRIBED) "" a*')
+    assert response == ['* LIST (\\Subscribed \\NonExistent) "/" "a/b"']
     await talk.ok("UNSUBSCRIBE a/b")
     assert await talk.ok('LSUB "" a*') == []
 
 
-async def test_fetch_returns_the_appended_bytes(talk: Talk) -> None:
+async def test_fetch_returns_the_appended_bytes(talk: ImapTestClient) -> None:
     """FETCH returns the exact bytes of a message, of parts, of ranges and of header fields."""
     await talk.append("INBOX", PLAIN, NESTED)
     await talk.ok("SELECT INBOX")
-    [found] = await talk.ok("FETCH 1 BODY.PEEK[]")
-    assert found == f"* 1 FETCH (BODY[] {{{len(PLAIN)}}}\r\n{PLAIN.decode()})"
-    wanted = {
+    [response] = await talk.ok("FETCH 1 BODY.PEEK[]")
+    assert response == f"* 1 FETCH (BODY[] {{{len(PLAIN)}}}\r\n{PLAIN.decode()})"
+    cases = {
         "1 BODY.PEEK[TEXT]<6.4>": "BODY[TEXT]<6> {4}\r\nline",
         "1 BODY.PEEK[HEADER.FIELDS (SUBJECT)]": (
             "BODY[HEADER.FIELDS (SUBJECT)] {16}\r\nSubject: one\r\n\r\n"
@@ -108,12 +111,12 @@ async def test_fetch_returns_the_appended_bytes(talk: Talk) -> None:
         "2 BODY.PEEK[3]": "BODY[3] {8}\r\naGVsbG8=",
         "2 BODY.PEEK[4]": "BODY[4] NIL",
     }
-    for asked, told in wanted.items():
-        number = asked[0]
-        assert await talk.ok(f"FETCH {asked}") == [f"* {number} FETCH ({told})"]
+    for request, expected in cases.items():
+        number = request[0]
+        assert await talk.ok(f"FETCH {request}") == [f"* {number} FETCH ({expected})"]
 
 
-async def test_structure_and_envelope(talk: Talk) -> None:
+async def test_structure_and_envelope(talk: ImapTestClient) -> None:
     """ENVELOPE and BODY have the format of RFC 9051 section 7.5.2."""
     await talk.append("INBOX", PLAIN, NESTED)
     await talk.ok("SELECT INBOX")
@@ -121,9 +124,9 @@ async def test_structure_and_envelope(talk: Talk) -> None:
     assert await talk.ok("FETCH 1 ENVELOPE") == [
         f'* 1 FETCH (ENVELOPE (NIL "one" {ann} {ann} {ann} NIL NIL NIL NIL NIL))'
     ]
-    [found] = await talk.ok("FETCH 2 BODY")
+    [response] = await talk.ok("FETCH 2 BODY")
     inner = '((NIL NIL "i" "x"))'
-    assert found == (
+    assert response == (
         '* 2 FETCH (BODY (("text" "plain" ("charset" "us-ascii") NIL NIL "7bit" 4 1)'
         '("message" "rfc822" NIL NIL NIL "7bit" 35 '
         f'(NIL "inner" {inner} {inner} {inner} NIL NIL NIL NIL NIL) '
@@ -132,7 +135,7 @@ async def test_structure_and_envelope(talk: Talk) -> None:
     )
 
 
-async def test_fetching_a_body_sets_seen(talk: Talk) -> None:
+async def test_fetching_a_body_sets_seen(talk: ImapTestClient) -> None:
     """Fetching a body sets the Seen flag, except with PEEK or in a read-only mailbox."""
     await talk.append("INBOX", PLAIN)
     await talk.ok("EXAMINE INBOX")
@@ -145,17 +148,17 @@ async def test_fetching_a_body_sets_seen(talk: Talk) -> None:
     )
     assert await talk.ok("SEARCH SEEN") == ["* SEARCH 1"]
     await talk.ok("STORE 1 +FLAGS ($Junk)")
-    told = await talk.ok("SELECT INBOX")
-    assert "* FLAGS (\\Answered \\Flagged \\Draft \\Seen \\Deleted $Junk)" in told
+    expected = await talk.ok("SELECT INBOX")
+    assert "* FLAGS (\\Answered \\Flagged \\Draft \\Seen \\Deleted $Junk)" in expected
 
 
 async def test_two_clients_at_two_gateways(node: str) -> None:
     """A client sees another gateway's changes at its next command, but no EXPUNGE during FETCH."""
     async with (
-        imap_gateway.gateway(node) as one,
-        imap_gateway.gateway(node) as other,
-        connected(one) as ann,
-        connected(other) as ben,
+        imap_gateway.run_gateway(node) as one,
+        imap_gateway.run_gateway(node) as other,
+        connect_client(one) as ann,
+        connect_client(other) as ben,
     ):
         await ann.append("INBOX", PLAIN, PLAIN, PLAIN)
         await ann.ok("SELECT INBOX")
@@ -172,7 +175,7 @@ async def test_two_clients_at_two_gateways(node: str) -> None:
 
 async def test_a_silent_change_does_not_hide_another(port: int) -> None:
     """A silent STORE still reports a flag that another session has set on the same message."""
-    async with connected(port) as ann, connected(port) as ben:
+    async with connect_client(port) as ann, connect_client(port) as ben:
         await ann.append("INBOX", PLAIN)
         await ann.ok("SELECT INBOX")
         await ben.ok("SELECT INBOX")
@@ -184,24 +187,24 @@ async def test_a_silent_change_does_not_hide_another(port: int) -> None:
 
 async def test_idle(port: int) -> None:
     """A client in IDLE receives EXISTS for each new message without sending a command."""
-    async with connected(port) as ann, connected(port) as ben:
+    async with connect_client(port) as ann, connect_client(port) as ben:
         await ben.ok("SELECT INBOX")
         ben.send("i IDLE\r\n")
-        assert (await ben.line()).startswith("+ ")
+        assert (await ben.read_line()).startswith("+ ")
         await ann.append("INBOX", PLAIN)
-        assert [await ben.line(), await ben.line()] == ["* 1 EXISTS", "* 1 RECENT"]
+        assert [await ben.read_line(), await ben.read_line()] == ["* 1 EXISTS", "* 1 RECENT"]
         await ann.append("INBOX", PLAIN)
-        assert [await ben.line(), await ben.line()] == ["* 2 EXISTS", "* 2 RECENT"]
+        assert [await ben.read_line(), await ben.read_line()] == ["* 2 EXISTS", "* 2 RECENT"]
         ben.send("DONE\r\n")
-        assert (await ben.until("i"))[-1].startswith("OK ")
+        assert (await ben.read_until_tag("i"))[-1].startswith("OK ")
 
 
-async def test_searches(talk: Talk) -> None:
+async def test_searches(talk: ImapTestClient) -> None:
     """SEARCH and SORT accept keys that the store evaluates, sequence sets, and combinations."""
     old = b"Date: Thu, 15 Feb 2007 23:30:00 -0800\r\nSubject: old\r\n\r\nx\r\n"
     await talk.append("INBOX", PLAIN, NESTED, old)
     await talk.ok("SELECT INBOX")
-    wanted = {
+    cases = {
         "ALL": "1 2 3",
         "SUBJECT two": "2",
         "NOT SUBJECT two": "1 3",
@@ -213,16 +216,16 @@ async def test_searches(talk: Talk) -> None:
         "KEYWORD $Junk": "",
         'HEADER Subject ""': "1 2 3",
     }
-    for key, numbers in wanted.items():
+    for key, numbers in cases.items():
         assert await talk.ok(f"SEARCH {key}") == [f"* SEARCH {numbers}".rstrip()], key
-    [found] = await talk.ok("UID SEARCH RETURN (MIN MAX COUNT SAVE) ALL")
-    assert found.endswith("UID MIN 1 MAX 3 COUNT 3")
+    [response] = await talk.ok("UID SEARCH RETURN (MIN MAX COUNT SAVE) ALL")
+    assert response.endswith("UID MIN 1 MAX 3 COUNT 3")
     assert await talk.ok("SORT (REVERSE SUBJECT) UTF-8 ALL") == ["* SORT 2 1 3"]
-    [found] = await talk.ok("SORT RETURN (ALL) (REVERSE SUBJECT) UTF-8 2:3")
-    assert found.endswith(") ALL 2:3")
+    [response] = await talk.ok("SORT RETURN (ALL) (REVERSE SUBJECT) UTF-8 2:3")
+    assert response.endswith(") ALL 2:3")
 
 
-async def test_copies_and_moves(talk: Talk) -> None:
+async def test_copies_and_moves(talk: ImapTestClient) -> None:
     """COPY and MOVE report the new UIDs with COPYUID (RFC 4315, RFC 6851)."""
     await talk.append("INBOX", PLAIN, NESTED, flags="\\Flagged")
     await talk.ok("SELECT INBOX")
@@ -237,7 +240,7 @@ async def test_copies_and_moves(talk: Talk) -> None:
 
 async def test_changes_since_a_modseq(port: int) -> None:
     """A client that resynchronizes receives the expunges and flag changes it missed (RFC 7162)."""
-    async with connected(port) as ann, connected(port) as ben:
+    async with connect_client(port) as ann, connect_client(port) as ben:
         await ann.append("INBOX", PLAIN, PLAIN, PLAIN)
         selected = await ann.ok("SELECT INBOX")
         [validity] = [each.split()[3].rstrip("]") for each in selected if "UIDVALIDITY" in each]
@@ -251,69 +254,71 @@ async def test_changes_since_a_modseq(port: int) -> None:
         assert changed.startswith("* 1 FETCH (UID 2 FLAGS (\\Seen) MODSEQ (")
         last = (await ben(f"UID STORE 2:3 (UNCHANGEDSINCE {modseq}) +FLAGS (\\Flagged)"))[-1]
         assert last.startswith("OK [MODIFIED 2]")
-        found, *_ = await ben.ok(f"UID FETCH 1:* (FLAGS) (CHANGEDSINCE {modseq} VANISHED)")
-        assert found == "* VANISHED (EARLIER) 1"
+        response, *_ = await ben.ok(f"UID FETCH 1:* (FLAGS) (CHANGEDSINCE {modseq} VANISHED)")
+        assert response == "* VANISHED (EARLIER) 1"
 
 
-async def test_an_oversized_literal_is_rejected_before_it_is_sent(talk: Talk) -> None:
+async def test_an_oversized_literal_is_rejected_before_it_is_sent(talk: ImapTestClient) -> None:
     """An oversized synchronizing literal gets TOOBIG, and the connection stays usable."""
     assert "TOOBIG" in (await talk("APPEND INBOX {10000000000}"))[-1]
     await talk.ok("NOOP")
 
 
-async def test_a_large_message(talk: Talk) -> None:
+async def test_a_large_message(talk: ImapTestClient) -> None:
     """A message of several megabytes is appended and fetched in chunks without any change."""
     large = b"Subject: large\r\n\r\n" + b"0123456789abcdef\r\n" * 200_000
     await talk.append("INBOX", large)
     await talk.ok("SELECT INBOX")
-    [found] = await talk.ok("FETCH 1 BODY.PEEK[]")
-    assert found.encode() == b"* 1 FETCH (BODY[] {%d}\r\n%b)" % (len(large), large)
+    [response] = await talk.ok("FETCH 1 BODY.PEEK[]")
+    assert response.encode() == b"* 1 FETCH (BODY[] {%d}\r\n%b)" % (len(large), large)
 
 
 async def test_a_mailbox_that_is_deleted_ends_the_connection(node: str, port: int) -> None:
     """The server sends BYE if another client deletes the selected mailbox."""
-    async with connected(port) as talk, AsyncClient(node, insecure=True) as mail:
-        made = await mail.create_mailbox("alice", "Gone")
+    async with connect_client(port) as talk, AsyncClient(node, insecure=True) as mail:
+        mailbox = await mail.create_mailbox("alice", "Gone")
         await talk.ok("SELECT Gone")
-        await mail.delete_mailbox("alice", made.id)
+        await mail.delete_mailbox("alice", mailbox.id)
         assert (await talk("NOOP"))[-1].startswith("* BYE ")
         await asyncio.sleep(0)
 
 
-async def test_a_draft_is_replaced(talk: Talk) -> None:
+async def test_a_draft_is_replaced(talk: ImapTestClient) -> None:
     """REPLACE swaps a draft (RFC 8508), and CATENATE builds a message from parts (RFC 4469)."""
     await talk.append("INBOX", PLAIN, PLAIN)
     await talk.ok("SELECT INBOX")
-    code, *news = await talk.ok("REPLACE 1 INBOX (\\Draft) {}", b"Subject: new\r\n\r\nx\r\n")
+    code, *updates = await talk.ok("REPLACE 1 INBOX (\\Draft) {}", b"Subject: new\r\n\r\nx\r\n")
     assert code.endswith(" 3] APPEND completed")
-    assert news == ["* 1 EXPUNGE", "* 2 EXISTS", "* 1 RECENT"]
-    made = 'CATENATE (URL "/INBOX/;UID=3/;SECTION=HEADER" TEXT {} URL "/INBOX/;UID=3/;SECTION=1")'
-    await talk.ok(f"APPEND INBOX {made}", b"joined ")
-    [found] = await talk.ok("UID FETCH 4 BODY.PEEK[]")
-    assert "Subject: new\r\n\r\njoined x\r\n" in found
+    assert updates == ["* 1 EXPUNGE", "* 2 EXISTS", "* 1 RECENT"]
+    catenate = (
+        'CATENATE (URL "/INBOX/;UID=3/;SECTION=HEADER" TEXT {} URL "/INBOX/;UID=3/;SECTION=1")'
+    )
+    await talk.ok(f"APPEND INBOX {catenate}", b"joined ")
+    [response] = await talk.ok("UID FETCH 4 BODY.PEEK[]")
+    assert "Subject: new\r\n\r\njoined x\r\n" in response
     assert "BADURL" in (await talk('APPEND INBOX CATENATE (URL "/INBOX/;UID=99")'))[-1]
 
 
-async def test_quota(node: str, talk: Talk) -> None:
+async def test_quota(node: str, talk: ImapTestClient) -> None:
     """GETQUOTAROOT reports usage in KiB (RFC 9208), and an APPEND over the quota is rejected."""
     async with AsyncClient(node, insecure=True) as mail:
         await mail.update_account("alice", max_bytes=2048, max_messages=2)
     await talk.append("INBOX", PLAIN)
-    found = await talk.ok("GETQUOTAROOT INBOX")
-    assert found == ['* QUOTAROOT "INBOX" ""', '* QUOTA "" (STORAGE 1 2 MESSAGE 1 2)']
+    response = await talk.ok("GETQUOTAROOT INBOX")
+    assert response == ['* QUOTAROOT "INBOX" ""', '* QUOTA "" (STORAGE 1 2 MESSAGE 1 2)']
     assert "OVERQUOTA" in (await talk("APPEND INBOX {}", b"Subject: x\r\n\r\n" + b"x" * 3000))[-1]
 
 
-async def test_decoded_parts_and_previews(talk: Talk) -> None:
+async def test_decoded_parts_and_previews(talk: ImapTestClient) -> None:
     """BINARY decodes a part (RFC 3516), and PREVIEW returns the start of the text (RFC 8970)."""
     await talk.append("INBOX", PLAIN, NESTED)
     await talk.ok("SELECT INBOX")
-    found = await talk.ok("FETCH 2 (BINARY.PEEK[3] BINARY.SIZE[3])")
-    assert found == ["* 2 FETCH (BINARY[3] {5}\r\nhello BINARY.SIZE[3] 5)"]
+    response = await talk.ok("FETCH 2 (BINARY.PEEK[3] BINARY.SIZE[3])")
+    assert response == ["* 2 FETCH (BINARY[3] {5}\r\nhello BINARY.SIZE[3] 5)"]
     assert await talk.ok("FETCH 1 PREVIEW") == ['* 1 FETCH (PREVIEW "First line second")']
 
 
-async def test_binary_parts_are_stored_in_base64(talk: Talk) -> None:
+async def test_binary_parts_are_stored_in_base64(talk: ImapTestClient) -> None:
     """A part with NUL bytes that is appended as a literal8 is stored in base64."""
     binary = b"Content-Type: image/png\r\n\r\n\0\1\xff\r\n"
     await talk.ok("APPEND INBOX ~{}", binary)
@@ -327,7 +332,7 @@ async def test_binary_parts_are_stored_in_base64(talk: Talk) -> None:
 
 async def test_recent_messages(port: int) -> None:
     r"""New messages have \Recent only in the first session that selects their mailbox."""
-    async with connected(port) as ann, connected(port) as ben:
+    async with connect_client(port) as ann, connect_client(port) as ben:
         await ann.ok("CREATE Box")
         await ann.append("Box", PLAIN, PLAIN)
         assert await ann.ok("STATUS Box (RECENT)") == ['* STATUS "Box" (RECENT 2)']
@@ -341,7 +346,7 @@ async def test_recent_messages(port: int) -> None:
         assert await ben.ok("SEARCH RECENT") == ["* SEARCH 3"]
 
 
-async def test_searches_with_deep_nesting_and_extreme_dates(talk: Talk) -> None:
+async def test_searches_with_deep_nesting_and_extreme_dates(talk: ImapTestClient) -> None:
     """SEARCH handles keys nested deeper than a store filter allows, and the date 31-Dec-9999."""
     await talk.append("INBOX", PLAIN, NESTED)
     await talk.ok("SELECT INBOX")
@@ -351,7 +356,7 @@ async def test_searches_with_deep_nesting_and_extreme_dates(talk: Talk) -> None:
     assert (await talk("SEARCH KEYWORD \\Recent"))[-1].startswith("BAD")
 
 
-async def test_a_common_name_implies_a_special_use(talk: Talk) -> None:
+async def test_a_common_name_implies_a_special_use(talk: ImapTestClient) -> None:
     """Only the first mailbox with a common name gets the special use, so all clients use it."""
     await talk.ok("CREATE Sent")
     await talk.ok('CREATE "Sent Messages"')
@@ -360,7 +365,7 @@ async def test_a_common_name_implies_a_special_use(talk: Talk) -> None:
     ]
 
 
-async def test_out_of_range_dates_and_uids(talk: Talk) -> None:
+async def test_out_of_range_dates_and_uids(talk: ImapTestClient) -> None:
     """A date outside the years 1 to 9999 in UTC is clamped, and a huge UID gets BADURL."""
     for when in ("01-Jan-0001 00:00:00 +0100", "31-Dec-9999 23:59:00 -0900"):
         await talk.ok(f'APPEND INBOX "{when}" {{}}', PLAIN)

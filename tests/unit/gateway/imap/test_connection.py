@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 import imap_gateway
-from imap_talk import Talk, connected
+from imap_talk import ImapTestClient, connect_client
 from mailraft.client import AsyncClient
 from mailraft.gateway.imap import ImapSettings
-from mailraft.gateway.imap.connection import Connection
+from mailraft.gateway.imap.connection import ImapConnection
 from mailraft.gateway.imap.errors import NoError
 
 
@@ -19,21 +19,21 @@ from mailraft.gateway.imap.errors import NoError
 async def test_deleting_an_account_ends_its_connections(tmp_path: Path, level: int) -> None:
     """Deleting an account sends BYE on every gateway, and a new account of that name works."""
     async with (
-        imap_gateway.one_node(tmp_path, level) as node,
+        imap_gateway.run_single_node(tmp_path, level) as node,
         AsyncClient(node, insecure=True) as mail,
-        imap_gateway.gateway(node) as first,
-        imap_gateway.gateway(node) as second,
+        imap_gateway.run_gateway(node) as first,
+        imap_gateway.run_gateway(node) as second,
     ):
         await mail.create_account("alice")
-        async with connected(first) as quiet, connected(second) as idling:
+        async with connect_client(first) as quiet, connect_client(second) as idling:
             idling.send("i IDLE\r\n")
-            await idling.line()
+            await idling.read_line()
             await mail.delete_account("alice", force=True)
             await mail.create_account("alice")
             for talk in (quiet, idling):
-                assert await talk.line() == "* BYE The account was deleted"
-                assert await talk.line() == ""
-        async with connected(first) as talk:
+                assert await talk.read_line() == "* BYE The account was deleted"
+                assert await talk.read_line() == ""
+        async with connect_client(first) as talk:
             await talk.ok("SELECT INBOX")
 
 
@@ -41,8 +41,8 @@ async def test_a_connection_cannot_reach_the_next_account_of_its_name(
     node: str, port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A connection cannot access a re-created account, even before it learns of the deletion."""
-    monkeypatch.setattr(Connection, "account_deleted", lambda _: None)
-    async with connected(port) as talk, AsyncClient(node, insecure=True) as mail:
+    monkeypatch.setattr(ImapConnection, "account_deleted", lambda _: None)
+    async with connect_client(port) as talk, AsyncClient(node, insecure=True) as mail:
         await mail.delete_account("alice", force=True)
         await mail.create_account("alice")
         assert await talk("SELECT INBOX") == ["* BYE The account was deleted"]
@@ -54,14 +54,14 @@ async def test_a_login_over_a_limit_is_refused_until_a_connection_ends(
 ) -> None:
     """A login over a connection limit is rejected without closing the connection."""
     async with (
-        imap_gateway.gateway(node, ImapSettings(plain_login=True, **{setting: 1})) as port,
-        connected(port) as first,
-        connected(port, "") as second,
+        imap_gateway.run_gateway(node, ImapSettings(plain_login=True, **{setting: 1})) as port,
+        connect_client(port) as first,
+        connect_client(port, "") as second,
     ):
         login = f"LOGIN alice {imap_gateway.PASSWORD}"
         assert (await second(login))[-1].startswith("NO [LIMIT]")
         await first("LOGOUT")
-        while await first.line():
+        while await first.read_line():
             pass
         await second.ok(login)
 
@@ -69,9 +69,9 @@ async def test_a_login_over_a_limit_is_refused_until_a_connection_ends(
 async def test_connections_without_a_login_are_limited_per_address(node: str) -> None:
     """One host cannot occupy the whole gateway without a password."""
     settings = ImapSettings(plain_login=True, connections_per_address_max=1)
-    async with imap_gateway.gateway(node, settings) as port, connected(port, ""):
-        refused = Talk(*await asyncio.open_connection("127.0.0.1", port))
-        assert (await refused.line()).startswith("* BYE [LIMIT]")
+    async with imap_gateway.run_gateway(node, settings) as port, connect_client(port, ""):
+        refused = ImapTestClient(*await asyncio.open_connection("127.0.0.1", port))
+        assert (await refused.read_line()).startswith("* BYE [LIMIT]")
         refused.writer.close()
 
 
@@ -85,4 +85,4 @@ async def test_connections_without_a_login_are_limited_per_address(node: str) ->
 )
 def test_client_input_stays_text_in_an_error(text: str, code: str, expected: str) -> None:
     """Client input in an error text cannot add a line, a response code or a literal."""
-    assert NoError(text, code).response_text() == expected
+    assert NoError(text, code).format_response_text() == expected

@@ -6,14 +6,14 @@ import re
 
 import pytest
 
-from imap_talk import Talk, connected
+from imap_talk import ImapTestClient, connect_client
 from mailraft.client import AsyncClient
 from mailraft.wire import limits
 
 MAIL = b"Subject: one\r\n\r\ntext\r\n"
 
 
-async def test_copyuid_names_the_copies(talk: Talk) -> None:
+async def test_copyuid_names_the_copies(talk: ImapTestClient) -> None:
     """The copies have the flags of their originals, and a missing target gives TRYCREATE."""
     await talk.append("INBOX", MAIL, MAIL, MAIL, flags="\\Seen")
     await talk.ok("SELECT INBOX")
@@ -25,7 +25,7 @@ async def test_copyuid_names_the_copies(talk: Talk) -> None:
     assert await talk.ok("SEARCH SEEN") == ["* SEARCH 1 2"]
 
 
-async def test_a_full_account_can_copy_to_the_trash(node: str, talk: Talk) -> None:
+async def test_a_full_account_can_copy_to_the_trash(node: str, talk: ImapTestClient) -> None:
     """An account that is over its quota can copy to the trash, but to no other mailbox."""
     await talk.append("INBOX", MAIL)
     await talk("CREATE Trash")
@@ -37,7 +37,7 @@ async def test_a_full_account_can_copy_to_the_trash(node: str, talk: Talk) -> No
 
 
 async def test_a_copy_that_fails_halfway_leaves_no_copies(
-    node: str, talk: Talk, monkeypatch: pytest.MonkeyPatch
+    node: str, talk: ImapTestClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If the second batch of a COPY exceeds the quota, the first batch is removed again."""
     await talk.append("INBOX", MAIL, MAIL, MAIL, MAIL)
@@ -52,12 +52,12 @@ async def test_a_copy_that_fails_halfway_leaves_no_copies(
     ]
 
 
-async def test_copying_an_expunged_message_fails(port: int, talk: Talk) -> None:
+async def test_copying_an_expunged_message_fails(port: int, talk: ImapTestClient) -> None:
     """COPY of an expunged message fails, since OK would claim a complete copy (RFC 2180)."""
     await talk.append("INBOX", MAIL, MAIL, flags="\\Deleted")
     await talk.ok("CREATE Work")
     await talk.ok("SELECT INBOX")
-    async with connected(port) as other:
+    async with connect_client(port) as other:
         await other.ok("SELECT INBOX")
         await other.ok("UID EXPUNGE 1")
     assert (await talk("COPY 1:2 Work"))[-1].startswith("NO [EXPUNGEISSUED]")

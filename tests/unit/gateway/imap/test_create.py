@@ -2,13 +2,13 @@
 
 import asyncio
 
-from imap_talk import Talk, connected
+from imap_talk import ImapTestClient, connect_client
 from mailraft.client import AsyncClient
 
 INBOX = '* LIST (\\HasNoChildren) "/" "INBOX"'
 
 
-async def test_invalid_name_creates_nothing(talk: Talk) -> None:
+async def test_invalid_name_creates_nothing(talk: ImapTestClient) -> None:
     """CREATE with an invalid name leaves no superior mailboxes behind."""
     await talk.ok("ENABLE IMAP4rev2")
     for name, code in [
@@ -26,7 +26,7 @@ async def test_invalid_name_creates_nothing(talk: Talk) -> None:
     assert await talk.ok('LIST "" *') == [INBOX]
 
 
-async def test_names_are_normalized(talk: Talk) -> None:
+async def test_names_are_normalized(talk: ImapTestClient) -> None:
     """Both normalization forms name one mailbox, and the client learns the stored name."""
     await talk.ok("ENABLE IMAP4rev2")
     assert await talk.ok('CREATE "Cafe\u0301"') == [
@@ -38,7 +38,7 @@ async def test_names_are_normalized(talk: Talk) -> None:
         await talk.ok(f'STATUS "{name}" (MESSAGES)')
 
 
-async def test_stored_names_stay_reachable(node: str, talk: Talk) -> None:
+async def test_stored_names_stay_reachable(node: str, talk: ImapTestClient) -> None:
     """Mailboxes that were stored in both forms remain distinct."""
     async with AsyncClient(node, insecure=True) as mail:
         for name in ("e\u0301", "\u00e9"):
@@ -53,7 +53,7 @@ async def test_stored_names_stay_reachable(node: str, talk: Talk) -> None:
     ]
 
 
-async def test_special_use(talk: Talk) -> None:
+async def test_special_use(talk: ImapTestClient) -> None:
     """A common name gets its special use if that is free, and a use cannot be assigned twice."""
     for name in ('"Sent Items"', "Sent", "INBOX/spam", "Work/Drafts", "Old (USE (\\Archive))"):
         await talk.ok(f"CREATE {name}")
@@ -68,9 +68,9 @@ async def test_special_use(talk: Talk) -> None:
     ]
 
 
-async def test_concurrent_creation(port: int, talk: Talk) -> None:
+async def test_concurrent_creation(port: int, talk: ImapTestClient) -> None:
     """Two connections that need the same superior or imply the same use both succeed."""
-    async with connected(port) as other:
+    async with connect_client(port) as other:
         await asyncio.gather(talk.ok("CREATE a/b/one"), other.ok("CREATE a/b/two"))
         await asyncio.gather(talk.ok("CREATE Junk"), other.ok("CREATE Spam"))
     assert len(await talk.ok('LIST "" *')) == 7

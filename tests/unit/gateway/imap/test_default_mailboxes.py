@@ -12,11 +12,11 @@ from mailraft.gateway.imap.mailbox.defaults import DEFAULT_MAILBOXES, create_def
 @pytest.fixture
 async def client(node: str) -> AsyncIterator[AsyncClient]:
     """Return a client of the store."""
-    async with AsyncClient(node, insecure=True) as found:
-        yield found
+    async with AsyncClient(node, insecure=True) as store_client:
+        yield store_client
 
 
-async def subscribed(client: AsyncClient) -> dict[int, str]:
+async def read_subscribed_names(client: AsyncClient) -> dict[int, str]:
     """Return the names of the subscribed mailboxes by role."""
     mailboxes = await client.list_mailboxes("alice")
     return {it.role: it.name for it in mailboxes if it.subscribed and it.name != "INBOX"}
@@ -25,7 +25,7 @@ async def subscribed(client: AsyncClient) -> dict[int, str]:
 async def test_created_only_once(client: AsyncClient) -> None:
     """Concurrent first logins create one set, and a deleted mailbox does not come back."""
     await asyncio.gather(*(create_default_mailboxes(client, "alice") for _ in range(3)))
-    assert await subscribed(client) == DEFAULT_MAILBOXES
+    assert await read_subscribed_names(client) == DEFAULT_MAILBOXES
     junk = await client.get_mailbox("alice", MailboxRole.JUNK)
     await client.delete_mailbox("alice", junk.id)
     await create_default_mailboxes(client, "alice")
@@ -38,7 +38,7 @@ async def test_existing_mailboxes_are_used(client: AsyncClient) -> None:
     await client.create_mailbox("alice", "Unwanted", role=MailboxRole.JUNK)
     await create_default_mailboxes(client, "alice")
     reused = {MailboxRole.SENT: "Sent Items", MailboxRole.JUNK: "Unwanted"}
-    assert await subscribed(client) == DEFAULT_MAILBOXES | reused
+    assert await read_subscribed_names(client) == DEFAULT_MAILBOXES | reused
     assert len(await client.list_mailboxes("alice")) == 6
 
 
@@ -55,4 +55,4 @@ async def test_failure_is_repaired_later(
         await create_default_mailboxes(client, "alice")
     assert "injected" in caplog.text
     await create_default_mailboxes(client, "alice")
-    assert await subscribed(client) == DEFAULT_MAILBOXES
+    assert await read_subscribed_names(client) == DEFAULT_MAILBOXES

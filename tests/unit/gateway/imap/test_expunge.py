@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from imap_talk import Talk
+from imap_talk import ImapTestClient
 
 MAIL = b"Subject: one\r\n\r\ntext\r\n"
 
 
-async def test_only_deleted_messages_are_expunged(talk: Talk) -> None:
+async def test_only_deleted_messages_are_expunged(talk: ImapTestClient) -> None:
     """Only deleted messages in the UID set are expunged, with responses in descending order."""
     await talk.append("INBOX", *[MAIL] * 5)
     await talk.ok("SELECT INBOX")
@@ -17,7 +17,7 @@ async def test_only_deleted_messages_are_expunged(talk: Talk) -> None:
     assert await talk.ok("UID SEARCH ALL") == ["* SEARCH 3 5"]
 
 
-async def test_qresync_replaces_expunge_by_vanished(talk: Talk) -> None:
+async def test_qresync_replaces_expunge_by_vanished(talk: ImapTestClient) -> None:
     """With QRESYNC, EXPUNGE sends VANISHED and a tagged HIGHESTMODSEQ (RFC 7162 section 3.2.7)."""
     await talk.append("INBOX", MAIL, MAIL, flags="\\Deleted")
     await talk.ok("ENABLE QRESYNC")

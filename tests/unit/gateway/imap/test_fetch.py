@@ -16,10 +16,10 @@ from typing import Any
 import pytest
 
 import imap_gateway
-from imap_talk import Talk, connected
+from imap_talk import ImapTestClient, connect_client
 from mailraft.client import AsyncClient, errors
 from mailraft.client.aio import bodies
-from mailraft.gateway.imap.grammar.output import Output
+from mailraft.gateway.imap.grammar.output import ResponseWriter
 from mailraft.gateway.imap.message import content, decoded, envelope, header_fields
 from mailraft.mime.raw_fields import select_fields
 from mailraft.mime.transfer_streams import DECODERS
@@ -35,46 +35,46 @@ async def store(node: str) -> AsyncIterator[AsyncClient]:
         yield client
 
 
-def part(encoding: str, body: bytes, content_type: str = "application/pdf") -> bytes:
+def build_part(encoding: str, body: bytes, content_type: str = "application/pdf") -> bytes:
     """Build a message or a MIME part with the given transfer encoding and body."""
     header = f"Content-Type: {content_type}\r\nContent-Transfer-Encoding: {encoding}\r\n\r\n"
     return header.encode() + body
 
 
-def in_base64(data: bytes, content_type: str = "application/pdf") -> bytes:
+def build_base64_message(data: bytes, content_type: str = "application/pdf") -> bytes:
     """Return a message whose body decodes to the data."""
-    return part("base64", base64.encodebytes(data).replace(b"\n", b"\r\n"), content_type)
+    return build_part("base64", base64.encodebytes(data).replace(b"\n", b"\r\n"), content_type)
 
 
-async def load(store: AsyncClient, talk: Talk, *messages: bytes) -> None:
+async def load(store: AsyncClient, talk: ImapTestClient, *messages: bytes) -> None:
     """Store messages in the INBOX, and select it."""
     for message in messages:
         await store.append("alice", [message])
     await talk.ok("SELECT INBOX")
 
 
-async def literals(talk: Talk, arguments: str) -> list[tuple[bytes, bytes]]:
+async def fetch_literals(talk: ImapTestClient, arguments: str) -> list[tuple[bytes, bytes]]:
     """Return the marker (empty, or a tilde for a literal8) and the bytes of each literal."""
     talk.send(f"raw FETCH {arguments}\r\n")
-    found = []
+    fetched = []
     while not (line := await talk.reader.readline()).startswith(b"raw "):
         assert line, "the connection was closed"
         if prefix := re.search(rb"(~?)\{(\d+)\}\r\n\Z", line):
-            found.append((prefix[1], await talk.reader.readexactly(int(prefix[2]))))
+            fetched.append((prefix[1], await talk.reader.readexactly(int(prefix[2]))))
     assert line.startswith(b"raw OK"), line
-    return found
+    return fetched
 
 
 def count_reads(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """Return a list that receives the size of each read from the store."""
     sizes: list[int] = []
-    download = content.Content._download
+    download = content.MessageContent._download
 
-    async def counted(self: content.Content, begin: int, end: int) -> list[bytes]:
+    async def counted(self: content.MessageContent, begin: int, end: int) -> list[bytes]:
         sizes.append(end - begin)
         return await download(self, begin, end)
 
-    monkeypatch.setattr(content.Content, "_download", counted)
+    monkeypatch.setattr(content.MessageContent, "_download", counted)
     return sizes
 
 
@@ -82,7 +82,7 @@ async def no_checkpoint() -> None:
     """Do nothing, as a replacement for the checkpoint of a pacer."""
 
 
-async def test_seen_is_reported_with_the_body(store: AsyncClient, talk: Talk) -> None:
+async def test_seen_is_reported_with_the_body(store: AsyncClient, talk: ImapTestClient) -> None:
     """FETCH reports Seen in the response with the body, even if the item also appears with PEEK."""
     await load(store, talk, SMALL, SMALL)
     assert await talk.ok("FETCH 1 (BODY[TEXT] BODY.PEEK[TEXT])") == [
@@ -98,11 +98,11 @@ async def test_seen_is_reported_with_the_body(store: AsyncClient, talk: Talk) ->
 
 @pytest.mark.parametrize("enable", ["NOOP", "ENABLE CONDSTORE"])
 async def test_an_interrupted_fetch_leaves_unsent_messages_unseen(
-    store: AsyncClient, port: int, talk: Talk, enable: str
+    store: AsyncClient, port: int, talk: ImapTestClient, enable: str
 ) -> None:
     """An interrupted FETCH sets Seen neither on the truncated message nor on later ones."""
     await load(store, talk, SMALL + b"x" * (16 * MIB), SMALL, SMALL)
-    async with connected(port) as phone:
+    async with connect_client(port) as phone:
         await phone.ok(enable)
         await phone.ok("SELECT INBOX")
         phone.send("a FETCH 1:3 BODY[]\r\n")
@@ -112,9 +112,9 @@ async def test_an_interrupted_fetch_leaves_unsent_messages_unseen(
     assert await talk.ok("SEARCH SEEN") == ["* SEARCH"]
 
 
-async def test_a_refused_fetch_sets_no_flag(store: AsyncClient, talk: Talk) -> None:
+async def test_a_refused_fetch_sets_no_flag(store: AsyncClient, talk: ImapTestClient) -> None:
     """An unknown encoding gets UNKNOWN-CTE and no partial response (RFC 3516 section 4.3)."""
-    await load(store, talk, part("x-uuencode", b"begin"))
+    await load(store, talk, build_part("x-uuencode", b"begin"))
     [response] = await talk("FETCH 1 (BODY[] BINARY[1])")
     assert response.startswith("NO [UNKNOWN-CTE]")
     assert await talk.ok("SEARCH SEEN") == ["* SEARCH"]
@@ -122,7 +122,7 @@ async def test_a_refused_fetch_sets_no_flag(store: AsyncClient, talk: Talk) -> N
 
 @pytest.mark.parametrize("enable", ["NOOP", "ENABLE CONDSTORE"])
 async def test_seen_is_taken_back_if_it_cannot_be_stored(
-    store: AsyncClient, talk: Talk, monkeypatch: pytest.MonkeyPatch, enable: str
+    store: AsyncClient, talk: ImapTestClient, monkeypatch: pytest.MonkeyPatch, enable: str
 ) -> None:
     """If storing Seen fails, FETCH sends the stored flags again to correct the client."""
 
@@ -138,11 +138,11 @@ async def test_seen_is_taken_back_if_it_cannot_be_stored(
 
 
 async def test_the_requested_response_comes_first(
-    store: AsyncClient, port: int, talk: Talk
+    store: AsyncClient, port: int, talk: ImapTestClient
 ) -> None:
     """The requested FETCH response precedes unsolicited ones, because scripts read the first."""
     await load(store, talk, SMALL, SMALL)
-    async with connected(port) as other:
+    async with connect_client(port) as other:
         await other.ok("SELECT INBOX")
         await other.ok("STORE 2 +FLAGS (\\Flagged)")
     requested, unsolicited = await talk.ok("UID FETCH 1 BODY.PEEK[]")
@@ -152,15 +152,15 @@ async def test_the_requested_response_comes_first(
 
 @pytest.mark.parametrize("padding_bytes", [0, MIB])
 async def test_nul_appears_only_in_a_literal8(
-    store: AsyncClient, talk: Talk, padding_bytes: int
+    store: AsyncClient, talk: ImapTestClient, padding_bytes: int
 ) -> None:
     """A plain literal has 0x80 in place of NUL, so that sizes and offsets stay the same."""
     body = b"x" * padding_bytes + b"a\0b"
     message = b"Subject: c\0d\r\nContent-Description: =?utf-8?q?e=00=0D=0Af?=\r\n\r\n" + body
     await load(store, talk, message)
-    assert await literals(talk, "1 BODY.PEEK[]") == [(b"", message.replace(b"\0", b"\x80"))]
-    assert await literals(talk, "1 BINARY.PEEK[1]") == [(b"~", body)]
-    assert await literals(talk, "1 BINARY.PEEK[1]<0.1>") == [(b"", body[:1])]
+    assert await fetch_literals(talk, "1 BODY.PEEK[]") == [(b"", message.replace(b"\0", b"\x80"))]
+    assert await fetch_literals(talk, "1 BINARY.PEEK[1]") == [(b"~", body)]
+    assert await fetch_literals(talk, "1 BINARY.PEEK[1]<0.1>") == [(b"", body[:1])]
     [response] = await talk.ok(
         "FETCH 1 (ENVELOPE BODYSTRUCTURE BODY.PEEK[HEADER.FIELDS (Subject)])"
     )
@@ -186,67 +186,71 @@ def test_quoted_printable() -> None:
 
 
 async def test_any_range_of_a_decoded_part(
-    store: AsyncClient, talk: Talk, monkeypatch: pytest.MonkeyPatch
+    store: AsyncClient, talk: ImapTestClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Partial BINARY fetches in any order agree with the complete part and with BINARY.SIZE."""
     monkeypatch.setattr(decoded, "BLOCK_BYTES", 7)
     generator = random.Random(2)
     data = generator.randbytes(600)
     quoted = binascii.b2a_qp(data, istext=False)
-    await load(store, talk, in_base64(data), part("quoted-printable", quoted))
+    await load(store, talk, build_base64_message(data), build_part("quoted-printable", quoted))
     for number in (1, 2):
         for _ in range(30):
             start, count = generator.randrange(650), generator.randrange(1, 200)
-            [(_, found)] = await literals(talk, f"{number} BINARY.PEEK[1]<{start}.{count}>")
-            assert found == data[start : start + count]
+            [(_, fetched)] = await fetch_literals(talk, f"{number} BINARY.PEEK[1]<{start}.{count}>")
+            assert fetched == data[start : start + count]
         assert await talk.ok(f"FETCH {number} BINARY.SIZE[1]") == [
             f"* {number} FETCH (BINARY.SIZE[1] 600)"
         ]
 
 
-async def test_binary_ends_lines_of_text_with_crlf(store: AsyncClient, talk: Talk) -> None:
+async def test_binary_ends_lines_of_text_with_crlf(
+    store: AsyncClient, talk: ImapTestClient
+) -> None:
     """BINARY returns text with CRLF (RFC 3516), but leaves files, UTF-16 and base64 unchanged."""
     data = b"a\nb"
-    text = part("quoted-printable", b"a=0Ab", "text/plain")
+    text = build_part("quoted-printable", b"a=0Ab", "text/plain")
     attached = b"Content-Disposition: attachment\r\n" + text
-    nested = part("8bit", b"--b\r\n%b\r\n--b--\r\n", "multipart/mixed; boundary=b") % part(
-        "binary", data
-    )
-    wide = part("quoted-printable", b"a=0Ab", "text/plain; charset=UTF-16")
-    await load(store, talk, text, wide, attached, nested, in_base64(data, "text/plain"))
-    found = [value for _, value in await literals(talk, "1:5 BINARY.PEEK[1]")]
-    assert found == [b"a\r\nb", data, data, data, data]
-    assert await literals(talk, "4 BINARY.PEEK[]") == [(b"", nested)]
+    nested = build_part(
+        "8bit", b"--b\r\n%b\r\n--b--\r\n", "multipart/mixed; boundary=b"
+    ) % build_part("binary", data)
+    wide = build_part("quoted-printable", b"a=0Ab", "text/plain; charset=UTF-16")
+    await load(store, talk, text, wide, attached, nested, build_base64_message(data, "text/plain"))
+    fetched = [value for _, value in await fetch_literals(talk, "1:5 BINARY.PEEK[1]")]
+    assert fetched == [b"a\r\nb", data, data, data, data]
+    assert await fetch_literals(talk, "4 BINARY.PEEK[]") == [(b"", nested)]
 
 
-async def test_runs_of_blanks_are_decoded_in_linear_time(store: AsyncClient, talk: Talk) -> None:
+async def test_runs_of_blanks_are_decoded_in_linear_time(
+    store: AsyncClient, talk: ImapTestClient
+) -> None:
     """A megabyte of quoted-printable spaces decodes quickly; a quadratic decoder needs hours."""
     body = b" " * MIB + b"x"
-    await load(store, talk, part("quoted-printable", body))
-    began_s = time.process_time()
-    assert await literals(talk, "1 BINARY.PEEK[1]") == [(b"", body)]
-    assert time.process_time() - began_s < 10
+    await load(store, talk, build_part("quoted-printable", body))
+    start_s = time.process_time()
+    assert await fetch_literals(talk, "1 BINARY.PEEK[1]") == [(b"", body)]
+    assert time.process_time() - start_s < 10
 
 
 @pytest.mark.parametrize("item", ["BODY", "BINARY"])
 async def test_a_partial_fetch_reads_only_its_part(
-    store: AsyncClient, port: int, talk: Talk, monkeypatch: pytest.MonkeyPatch, item: str
+    store: AsyncClient, port: int, talk: ImapTestClient, monkeypatch: pytest.MonkeyPatch, item: str
 ) -> None:
     """After one pass over a part, a partial FETCH on any connection reads only near its range."""
-    await load(store, talk, in_base64(random.Random(3).randbytes(3 * MIB)))
+    await load(store, talk, build_base64_message(random.Random(3).randbytes(3 * MIB)))
     reads = count_reads(monkeypatch)
-    await literals(talk, f"1 {item}.PEEK[1]<0.1000>")
+    await fetch_literals(talk, f"1 {item}.PEEK[1]<0.1000>")
     assert 0 < sum(reads) <= 2 * decoded.BLOCK_BYTES
-    [(_, whole)] = await literals(talk, f"1 {item}.PEEK[1]")
+    [(_, whole)] = await fetch_literals(talk, f"1 {item}.PEEK[1]")
     reads.clear()
-    async with connected(port) as other:
+    async with connect_client(port) as other:
         await other.ok("EXAMINE INBOX")
-        [(_, found)] = await literals(other, f"1 {item}.PEEK[1]<3000000.1000>")
-    assert found == whole[3_000_000:3_001_000]
+        [(_, fetched)] = await fetch_literals(other, f"1 {item}.PEEK[1]<3000000.1000>")
+    assert fetched == whole[3_000_000:3_001_000]
     assert 0 < sum(reads) <= 2 * decoded.BLOCK_BYTES
 
 
-async def test_many_items_are_not_held_in_memory(store: AsyncClient, talk: Talk) -> None:
+async def test_many_items_are_not_held_in_memory(store: AsyncClient, talk: ImapTestClient) -> None:
     """A FETCH response of 24 MB is sent with only a few megabytes of memory."""
     await load(store, talk, b"X: " + b"h" * 240_000 + b"\r\n\r\n")
     kinds = ("BODY.PEEK[]", "BINARY.PEEK[]", "BODY.PEEK[HEADER.FIELDS (X)]")
@@ -287,8 +291,8 @@ async def test_a_huge_address_field_is_parsed_in_steps() -> None:
         steps.append(1)
 
     header = b"To: a@b, " + b"x " * 500_000 + b"<c@d>\r\nSubject:\r\n\r\n"
-    found = await envelope.paced_envelope(header, checkpoint)
-    assert found == b'(NIL "" NIL NIL NIL ((NIL NIL "a" "b")) NIL NIL NIL NIL)'
+    fetched = await envelope.format_envelope_paced(header, checkpoint)
+    assert fetched == b'(NIL "" NIL NIL NIL ((NIL NIL "a" "b")) NIL NIL NIL NIL)'
     assert len(steps) > 100
 
 
@@ -307,34 +311,34 @@ async def test_a_slow_download_outlasts_every_deadline(
             yield chunk
         open_calls.pop()
 
-    flush, waited_with_open_call = Output.flush, []
+    flush, waited_with_open_call = ResponseWriter.flush, []
 
-    async def checked_flush(self: Output) -> None:
+    async def checked_flush(self: ResponseWriter) -> None:
         waited_with_open_call.extend(open_calls)
         await flush(self)
 
     monkeypatch.setattr(bodies.BodyCalls, "download", tracked)
-    monkeypatch.setattr(Output, "flush", checked_flush)
-    async with imap_gateway.gateway(node) as port, connected(port) as talk:
+    monkeypatch.setattr(ResponseWriter, "flush", checked_flush)
+    async with imap_gateway.run_gateway(node) as port, connect_client(port) as talk:
         await talk.ok("EXAMINE INBOX")
-        assert await literals(talk, "1 (BODY[] BINARY[])") == [(b"", message)] * 2
+        assert await fetch_literals(talk, "1 (BODY[] BINARY[])") == [(b"", message)] * 2
     assert not waited_with_open_call
 
 
 async def test_an_expunge_does_not_cut_off_a_download(
-    store: AsyncClient, port: int, talk: Talk
+    store: AsyncClient, port: int, talk: ImapTestClient
 ) -> None:
     """A literal that is being sent is completed even if its message is expunged."""
     message = SMALL + b"x" * (16 * MIB)
     await load(store, talk, message)
     talk.send("a FETCH 1 BODY.PEEK[]\r\n")
     assert b"FETCH" in await talk.reader.readline()
-    async with connected(port) as other:
+    async with connect_client(port) as other:
         await other.ok("SELECT INBOX")
         await other.ok("STORE 1 +FLAGS (\\Deleted)")
         await other.ok("EXPUNGE")
     assert await talk.reader.readexactly(len(message)) == message
-    assert (await talk.until("a"))[-1].startswith("OK")
+    assert (await talk.read_until_tag("a"))[-1].startswith("OK")
 
 
 async def test_the_write_timeout_counts_from_the_last_progress() -> None:
@@ -342,8 +346,8 @@ async def test_the_write_timeout_counts_from_the_last_progress() -> None:
     ours, theirs = socket.socketpair()
     ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
     _, writer = await asyncio.open_connection(sock=ours)
-    out = Output(writer, timeout_s=0.5)
-    out.raw(bytes(MIB))
+    out = ResponseWriter(writer, timeout_s=0.5)
+    out.write_raw(bytes(MIB))
     flushing = asyncio.create_task(out.flush())
     with theirs:
         for _ in range(20):
@@ -356,13 +360,13 @@ async def test_the_write_timeout_counts_from_the_last_progress() -> None:
 
 
 async def test_message_global_has_an_envelope_in_rev2(
-    store: AsyncClient, port: int, talk: Talk
+    store: AsyncClient, port: int, talk: ImapTestClient
 ) -> None:
     """Only IMAP4rev2 clients see an envelope for message/global, although the index is shared."""
-    await load(store, talk, part("8bit", SMALL, "message/global"))
+    await load(store, talk, build_part("8bit", SMALL, "message/global"))
     basic = '* 1 FETCH (BODY ("message" "global" NIL NIL NIL "8bit" 20'
     assert await talk.ok("FETCH 1 BODY") == [basic + "))"]
-    async with connected(port) as modern:
+    async with connect_client(port) as modern:
         await modern.ok("ENABLE IMAP4rev2")
         await modern.ok("SELECT INBOX")
         [response] = await modern.ok("FETCH 1 BODY")
@@ -373,15 +377,19 @@ async def test_message_global_has_an_envelope_in_rev2(
     assert await talk.ok("FETCH 1 BODY") == [basic + "))"]
 
 
-async def test_decoded_header_text_is_encoded_again(store: AsyncClient, talk: Talk) -> None:
+async def test_decoded_header_text_is_encoded_again(
+    store: AsyncClient, talk: ImapTestClient
+) -> None:
     """BODYSTRUCTURE has no raw line breaks or 8-bit text where the header had none."""
     header = b"Content-Description: =?utf-8?q?=C3=A4?=\r\n"
-    await load(store, talk, header + part("7bit", b"", "a/b; name*=utf-8''x%01%22y"))
+    await load(store, talk, header + build_part("7bit", b"", "a/b; name*=utf-8''x%01%22y"))
     [response] = await talk.ok("FETCH 1 BODY")
     assert '("name*" "utf-8\'\'x%01%22y") NIL "=?utf-8?b?w6Q=?="' in response
 
 
-async def test_a_field_name_cannot_break_the_response(store: AsyncClient, talk: Talk) -> None:
+async def test_a_field_name_cannot_break_the_response(
+    store: AsyncClient, talk: ImapTestClient
+) -> None:
     """A special header field name is quoted in the FETCH response, or the command is rejected."""
     await load(store, talk, SMALL)
     [response] = await talk.ok('FETCH 1 BODY.PEEK[HEADER.FIELDS ("a)] \\"")]')
@@ -390,10 +398,10 @@ async def test_a_field_name_cannot_break_the_response(store: AsyncClient, talk: 
     assert response.startswith("BAD")
 
 
-async def test_preview(store: AsyncClient, talk: Talk) -> None:
+async def test_preview(store: AsyncClient, talk: ImapTestClient) -> None:
     """PREVIEW has at most 200 characters, and is an empty string for a message without text."""
-    text = part("8bit", "ä".encode() * 300, "text/plain; charset=utf-8")
-    await load(store, talk, text, in_base64(b"\1"))
+    text = build_part("8bit", "ä".encode() * 300, "text/plain; charset=utf-8")
+    await load(store, talk, text, build_base64_message(b"\1"))
     assert await talk.ok("FETCH 1:2 (PREVIEW (LAZY))") == [
         f"* 1 FETCH (PREVIEW {{400}}\r\n{'ä' * 200})",
         '* 2 FETCH (PREVIEW "")',

@@ -8,16 +8,16 @@ import random
 import pytest
 
 import fuzzing
-from mailraft.gateway.imap.commands.listing import matcher
+from mailraft.gateway.imap.commands.listing import compile_patterns
 from mailraft.gateway.imap.errors import BadError, ByeError, ImapError
 from mailraft.gateway.imap.grammar import commands as c
-from mailraft.gateway.imap.grammar.fetch import Section
-from mailraft.gateway.imap.grammar.output import string
+from mailraft.gateway.imap.grammar.fetch import SectionSpec
+from mailraft.gateway.imap.grammar.output import format_string
 from mailraft.gateway.imap.grammar.parser import parse
-from mailraft.gateway.imap.grammar.reader import CommandReader, LiteralRefusedError
+from mailraft.gateway.imap.grammar.reader import CommandReader, CommandTooLargeError
 from mailraft.gateway.imap.grammar.scanner import STAR
-from mailraft.gateway.imap.grammar.search import Key
-from mailraft.gateway.imap.message.envelope import addresses, envelope
+from mailraft.gateway.imap.grammar.search import SearchKey
+from mailraft.gateway.imap.message.envelope import format_envelope, parse_envelope_addresses
 from mailraft.mime import utf7
 
 COMMANDS = [
@@ -39,35 +39,37 @@ HEADERS = [
 ]
 
 
-async def read(data: bytes, most: int = 1000) -> list[bytes]:
+async def read_command(data: bytes, max_bytes: int = 1000) -> list[bytes]:
     """Read one command from the given bytes, granting every request to send a literal."""
     stream = asyncio.StreamReader()
     stream.feed_data(data)
     stream.feed_eof()
 
-    async def go_on() -> None:
+    async def request_literal() -> None:
         return
 
-    return await CommandReader(stream).command(most, most, 10 * most, go_on)
+    return await CommandReader(stream).read_command(
+        max_bytes, max_bytes, 10 * max_bytes, request_literal
+    )
 
 
 def test_commands_are_parsed() -> None:
     """Quoted strings, sets, lists and sections are parsed as RFC 9051 section 9 defines them."""
-    assert parse([COMMANDS[0]]) == c.Login('al"ice', "secret")
-    assert parse([COMMANDS[1]]) == c.Authenticate("PLAIN", b"\0alice\0secret")
+    assert parse([COMMANDS[0]]) == c.LoginCommand('al"ice', "secret")
+    assert parse([COMMANDS[1]]) == c.AuthenticateCommand("PLAIN", b"\0alice\0secret")
     fetch = parse([COMMANDS[5]])
-    assert isinstance(fetch, c.Fetch)
+    assert isinstance(fetch, c.FetchCommand)
     assert (fetch.numbers.ranges, fetch.numbers.by_uid) == (((1, STAR), (7, 7)), True)
-    assert fetch.items[1].section == Section((1, 2), "HEADER.FIELDS", ("From", "To"))
+    assert fetch.items[1].section == SectionSpec((1, 2), "HEADER.FIELDS", ("From", "To"))
     assert (fetch.items[1].start, fetch.items[1].count, fetch.items[1].peek) == (0, 100, True)
     assert fetch.changed_since == 5
     store = parse([COMMANDS[6]])
-    assert isinstance(store, c.Store)
+    assert isinstance(store, c.StoreCommand)
     assert (store.mode, store.silent, store.unchanged_since) == ("+", True, 9)
     search = parse([COMMANDS[4]])
-    assert isinstance(search, c.Search)
+    assert isinstance(search, c.SearchCommand)
     assert [each.name for each in search.key.keys] == ["OR", "SINCE"]
-    assert search.key.keys[0].keys[1] == Key("NOT", (Key("FROM", text="Smith"),))
+    assert search.key.keys[0].keys[1] == SearchKey("NOT", (SearchKey("FROM", text="Smith"),))
 
 
 @pytest.mark.parametrize(
@@ -96,21 +98,21 @@ def test_invalid_commands_are_rejected_with_a_reason(line: bytes) -> None:
 
 async def test_a_literal_is_a_part_of_its_command() -> None:
     """A literal in a command may contain any bytes, including line endings."""
-    pieces = await read(b"a1 LOGIN {5}\r\nal\r\ne {6+}\r\nsecret\r\nnext")
+    pieces = await read_command(b"a1 LOGIN {5}\r\nal\r\ne {6+}\r\nsecret\r\nnext")
     assert pieces == [b"a1 LOGIN {5}", b"al\r\ne", b" {6+}", b"secret", b""]
-    assert parse(pieces) == c.Login("al\r\ne", "secret")
+    assert parse(pieces) == c.LoginCommand("al\r\ne", "secret")
 
 
 async def test_oversized_input_is_rejected_before_it_is_read() -> None:
     """A literal of 10 GB or an overlong line is rejected with the reason, without buffering it."""
-    with pytest.raises(LiteralRefusedError, match="too large"):
-        await read(b"a1 APPEND INBOX {10000000000}\r\n")
+    with pytest.raises(CommandTooLargeError, match="too large"):
+        await read_command(b"a1 APPEND INBOX {10000000000}\r\n")
     with pytest.raises(ByeError, match="too large"):
-        await read(b"a1 APPEND INBOX {10000000000+}\r\n")
-    with pytest.raises(LiteralRefusedError, match="1000 bytes"):
-        await read(b"a" * 2000 + b"\r\n")
-    with pytest.raises(LiteralRefusedError, match="1000 bytes"):
-        await read(b"a1 LOGIN " + b"{0+}\r\n " * 1000 + b"\r\n")
+        await read_command(b"a1 APPEND INBOX {10000000000+}\r\n")
+    with pytest.raises(CommandTooLargeError, match="1000 bytes"):
+        await read_command(b"a" * 2000 + b"\r\n")
+    with pytest.raises(CommandTooLargeError, match="1000 bytes"):
+        await read_command(b"a1 LOGIN " + b"{0+}\r\n " * 1000 + b"\r\n")
 
 
 def test_fuzzed_commands_raise_only_imap_errors() -> None:
@@ -122,21 +124,21 @@ def test_fuzzed_commands_raise_only_imap_errors() -> None:
         except ImapError:
             return
 
-    rng = random.Random(fuzzing.seed())
-    for _ in range(fuzzing.inputs()):
-        data = fuzzing.changed(rng, COMMANDS)
+    rng = random.Random(fuzzing.get_seed())
+    for _ in range(fuzzing.get_input_count()):
+        data = fuzzing.mutate_bytes(rng, COMMANDS)
         try:
             feed(data)
         except Exception as error:
-            raise AssertionError(f"seed {fuzzing.seed()}: {data!r}") from error
+            raise AssertionError(f"seed {fuzzing.get_seed()}: {data!r}") from error
 
 
 def test_any_header_has_an_envelope() -> None:
     """ENVELOPE can be formatted for any mutated header without an error."""
-    rng = random.Random(fuzzing.seed())
-    for _ in range(fuzzing.inputs()):
-        data = fuzzing.changed(rng, HEADERS)[:20_000]
-        assert envelope(data).startswith(b"(")
+    rng = random.Random(fuzzing.get_seed())
+    for _ in range(fuzzing.get_input_count()):
+        data = fuzzing.mutate_bytes(rng, HEADERS)[:20_000]
+        assert format_envelope(data).startswith(b"(")
 
 
 @pytest.mark.parametrize(
@@ -163,7 +165,7 @@ def test_addresses(written: bytes, meant: list[tuple[bytes, ...]]) -> None:
     """Addresses are split into name, route, mailbox and host, and groups have start and end
     marks.
     """
-    assert addresses(written) == meant
+    assert parse_envelope_addresses(written) == meant
 
 
 @pytest.mark.parametrize(
@@ -178,9 +180,9 @@ def test_names_in_utf_7(name: str, encoded: str) -> None:
 
 def test_strings_are_quoted_where_they_can_be() -> None:
     """Short ASCII strings are quoted, and strings with line breaks or 8-bit bytes are literals."""
-    assert string(b'a "b" \\') == b'"a \\"b\\" \\\\"'
-    assert string(b"a\r\nb") == b"{4}\r\na\r\nb"
-    assert string("ü".encode()) == "{2}\r\nü".encode()
+    assert format_string(b'a "b" \\') == b'"a \\"b\\" \\\\"'
+    assert format_string(b"a\r\nb") == b"{4}\r\na\r\nb"
+    assert format_string("ü".encode()) == "{2}\r\nü".encode()
 
 
 def matches(pattern: str, name: str) -> bool:
@@ -189,15 +191,15 @@ def matches(pattern: str, name: str) -> bool:
         return not name
     if pattern[0] not in "*%":
         return name[:1] == pattern[0] and matches(pattern[1:], name[1:])
-    ends = len(name) if pattern[0] == "*" else (name + "/").index("/")
-    return any(matches(pattern[1:], name[at:]) for at in range(ends + 1))
+    wildcard_end = len(name) if pattern[0] == "*" else (name + "/").index("/")
+    return any(matches(pattern[1:], name[offset:]) for offset in range(wildcard_end + 1))
 
 
 def test_patterns_of_names() -> None:
     """Random LIST patterns match the same names as the reference implementation."""
-    rng = random.Random(fuzzing.seed())
+    rng = random.Random(fuzzing.get_seed())
     for _ in range(5000):
         pattern = "".join(rng.choices("ab/*%", k=rng.randrange(1, 8)))
         name = "".join(rng.choices("aab/", k=rng.randrange(1, 9)))
-        found = matcher("", (pattern,)).match(name) is not None
-        assert found == matches(pattern, name), (pattern, name)
+        matched = compile_patterns("", (pattern,)).match(name) is not None
+        assert matched == matches(pattern, name), (pattern, name)

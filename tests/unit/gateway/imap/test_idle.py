@@ -5,39 +5,41 @@ from __future__ import annotations
 import asyncio
 
 import imap_gateway
-from doors import open_door
-from imap_talk import Talk, connected
+from doors import run_listener
+from imap_talk import ImapTestClient, connect_client
 from mailraft.client import AsyncClient
 from mailraft.gateway.imap import ImapServer, ImapSettings
 
 MAIL = b"Subject: one\r\n\r\ntext\r\n"
 
 
-async def start_idle(talk: Talk) -> None:
+async def start_idle(talk: ImapTestClient) -> None:
     """Send IDLE and wait for the continuation request."""
     talk.send("i IDLE\r\n")
-    assert (await talk.line()).startswith("+")
+    assert (await talk.read_line()).startswith("+")
 
 
-async def test_changes_arrive_until_done(port: int, talk: Talk) -> None:
+async def test_changes_arrive_until_done(port: int, talk: ImapTestClient) -> None:
     """IDLE sends changes until the client sends DONE, and any other line ends it with BAD."""
     await talk.ok("SELECT INBOX")
     await start_idle(talk)
-    async with connected(port) as other:
+    async with connect_client(port) as other:
         await other.append("INBOX", MAIL)
-    assert await talk.line() == "* 1 EXISTS"
+    assert await talk.read_line() == "* 1 EXISTS"
     talk.send("done\r\n")
-    assert (await talk.until("i"))[-1].startswith("OK")
+    assert (await talk.read_until_tag("i"))[-1].startswith("OK")
     await start_idle(talk)
     talk.send("x NOOP\r\n")
-    assert (await talk.until("i"))[-1].startswith("BAD")
+    assert (await talk.read_until_tag("i"))[-1].startswith("BAD")
 
 
 async def test_a_bye_during_idle_leaves_no_read_pending(node: str) -> None:
     """After BYE during IDLE no read is pending, so the listener can read the stream to close it."""
     outcome: asyncio.Future[bytes] = asyncio.Future()
     async with AsyncClient(node, insecure=True) as mail:
-        server = ImapServer(mail, imap_gateway.OnePassword(mail), ImapSettings(plain_login=True))
+        server = ImapServer(
+            mail, imap_gateway.SharedPasswordLogins(mail), ImapSettings(plain_login=True)
+        )
 
         async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             await server.serve(reader, writer)
@@ -47,11 +49,11 @@ async def test_a_bye_during_idle_leaves_no_read_pending(node: str) -> None:
                 outcome.set_exception(error)
 
         work = await mail.create_mailbox("alice", "Work")
-        async with open_door(serve) as port:
-            async with connected(port) as talk:
+        async with run_listener(serve) as port:
+            async with connect_client(port) as talk:
                 await talk.ok("SELECT Work")
                 await start_idle(talk)
                 await mail.delete_mailbox("alice", work.id)
-                assert (await talk.line()).startswith("* BYE")
+                assert (await talk.read_line()).startswith("* BYE")
             assert await outcome == b""
         await server.close()

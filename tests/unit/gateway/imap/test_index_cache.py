@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from imap_gateway import gateway
-from imap_talk import Talk, connected
+from imap_gateway import run_gateway
+from imap_talk import ImapTestClient, connect_client
 from mailraft.client import AsyncClient
 from mailraft.gateway.imap import ImapSettings
 from mailraft.gateway.imap.mailbox import indexes, opening, tables
@@ -19,42 +19,48 @@ from mailraft.wire import limits
 MAIL = b"Subject: one\r\n\r\ntext\r\n"
 
 
-async def look(talk: Talk, select: bool) -> list[str]:
+async def read_cached_responses(talk: ImapTestClient, select: bool) -> list[str]:
     """Return the responses that the index can serve, without the gateway-local Recent flag."""
-    opened = await talk.ok("SELECT INBOX (CONDSTORE)" if select else "NOOP")
-    told = [each for each in opened if select and ("UNSEEN" in each or "EXISTS" in each)]
+    select_responses = await talk.ok("SELECT INBOX (CONDSTORE)" if select else "NOOP")
+    responses = [
+        each for each in select_responses if select and ("UNSEEN" in each or "EXISTS" in each)
+    ]
     for command in ("FETCH 1:* (UID FLAGS MODSEQ ENVELOPE)", "SEARCH UNSEEN SUBJECT 1"):
-        told += await talk.ok(command)
-    return [each.replace(" \\Recent", "").replace("\\Recent", "") for each in told]
+        responses += await talk.ok(command)
+    return [each.replace(" \\Recent", "").replace("\\Recent", "") for each in responses]
 
 
 @pytest.mark.parametrize("page_size", [1, 1000])
 async def test_responses_are_the_same_with_and_without_the_cache(
-    node: str, talk: Talk, page_size: int, monkeypatch: pytest.MonkeyPatch
+    node: str, talk: ImapTestClient, page_size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Gateways with and without a cache agree, whichever made the changes and after any lag."""
     monkeypatch.setattr(limits, "PAGE_SIZE_MAX", page_size)
     monkeypatch.setattr(indexes, "PAGES_MAX", 2)
     monkeypatch.setattr(tables, "ROWS_OF_CONTENT_MAX", 3)
-    chance = random.Random(page_size)
-    forgetful = ImapSettings(plain_login=True, cache_bytes=0)
-    async with gateway(node, forgetful) as port, connected(port) as other:
-        assert await look(talk, True) == await look(other, True)
+    rng = random.Random(page_size)
+    uncached = ImapSettings(plain_login=True, cache_bytes=0)
+    async with run_gateway(node, uncached) as port, connect_client(port) as other:
+        assert await read_cached_responses(talk, True) == await read_cached_responses(other, True)
         for last in range(1, 16):
             new = b"Subject: %d\r\n\r\n" % last
-            flags = chance.choice(["", "work \\Seen"])
-            await chance.choice([talk, other]).append("INBOX", new, flags=flags)
-            for _ in range(chance.randrange(4)):
-                who = chance.choice([talk, other, other])
-                change = chance.choice(["+FLAGS \\Seen", "FLAGS ()", "FLAGS \\Deleted"])
-                await who.ok(f"UID STORE {chance.randint(1, last)} {change}")
+            flags = rng.choice(["", "work \\Seen"])
+            await rng.choice([talk, other]).append("INBOX", new, flags=flags)
+            for _ in range(rng.randrange(4)):
+                client = rng.choice([talk, other, other])
+                change = rng.choice(["+FLAGS \\Seen", "FLAGS ()", "FLAGS \\Deleted"])
+                await client.ok(f"UID STORE {rng.randint(1, last)} {change}")
                 if "Deleted" in change:
-                    await who.ok("EXPUNGE")
-            select = chance.random() < 0.7
-            assert await look(talk, select) == await look(other, select)
+                    await client.ok("EXPUNGE")
+            select = rng.random() < 0.7
+            assert await read_cached_responses(talk, select) == await read_cached_responses(
+                other, select
+            )
 
 
-async def test_a_command_needs_one_request(talk: Talk, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_command_needs_one_request(
+    talk: ImapTestClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """With a warm index, each command needs one request to the store, even after changes."""
     await talk.append("INBOX", MAIL, flags="\\Seen")
     # The first use of a keyword in an account also stores its spelling.
@@ -64,11 +70,11 @@ async def test_a_command_needs_one_request(talk: Talk, monkeypatch: pytest.Monke
         await talk.ok(command)
     calls, call = [], AsyncClient._call
 
-    def counted(client: AsyncClient, request: Any, *more: Any) -> Any:
+    def count_call(client: AsyncClient, request: Any, *more: Any) -> Any:
         calls.append(request)
         return call(client, request, *more)
 
-    monkeypatch.setattr(AsyncClient, "_call", counted)
+    monkeypatch.setattr(AsyncClient, "_call", count_call)
     for command in ("STORE 1 +FLAGS (work)", *reads, "APPEND INBOX {1+}\r\nx", "FETCH 1:* FLAGS"):
         calls.clear()
         await talk.ok(command)
@@ -76,19 +82,19 @@ async def test_a_command_needs_one_request(talk: Talk, monkeypatch: pytest.Monke
 
 
 async def test_a_redundant_store_does_not_hide_the_changes_of_another_session(
-    port: int, talk: Talk
+    port: int, talk: ImapTestClient
 ) -> None:
     """A STORE that sees the next MODSEQ from another session's write reports all its changes."""
     await talk.append("INBOX", MAIL, MAIL)
     await talk.ok("SELECT INBOX")
-    async with connected(port) as other:
+    async with connect_client(port) as other:
         await other.ok("SELECT INBOX")
         await other.ok("STORE 1:2 +FLAGS (\\Seen)")
     assert "* 2 FETCH (FLAGS (\\Seen))" in await talk.ok("STORE 1 +FLAGS (\\Seen)")
 
 
 async def test_the_index_finds_what_the_store_finds(
-    talk: Talk, monkeypatch: pytest.MonkeyPatch
+    talk: ImapTestClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """SEARCH gives the same results from the index and from the store, also for truncated
     fields.
@@ -104,14 +110,14 @@ async def test_the_index_finds_what_the_store_finds(
         'OR KEYWORD $JUNK SUBJECT "one "': " 1 3",
         "2:3 UNDELETED NOT TO absent": " 2 3",
     }
-    for most in (100, 0):
-        monkeypatch.setattr(indexed, "MESSAGES_MAX", most)
-        for words, found in searches.items():
-            assert await talk.ok(f"SEARCH {words}") == [f"* SEARCH{found}"], words
+    for messages_max in (100, 0):
+        monkeypatch.setattr(indexed, "MESSAGES_MAX", messages_max)
+        for keys, expected in searches.items():
+            assert await talk.ok(f"SEARCH {keys}") == [f"* SEARCH{expected}"], keys
 
 
 async def test_the_first_unseen_message_is_searched_at_both_ends(
-    talk: Talk, monkeypatch: pytest.MonkeyPatch
+    talk: ImapTestClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """SELECT omits UNSEEN if the first unseen message is far from both ends of the mailbox."""
     monkeypatch.setattr(opening, "SEEN_MAX", 1)
@@ -125,20 +131,22 @@ async def test_the_first_unseen_message_is_searched_at_both_ends(
 
 def test_stale_values_do_not_enter_the_index() -> None:
     """The index ignores flags read before a change, and changes that are late or leave a gap."""
-    index = indexes.Indexes(10**6).of("alice", mailbox_pb2.Mailbox(highest_modseq=5))
+    index = indexes.MailboxIndexCache(10**6).get_or_create(
+        "alice", mailbox_pb2.Mailbox(highest_modseq=5)
+    )
     for since, until in ((5, 7), (5, 6), (8, 9)):
-        index.take_in(since, until, [], [])
+        index.apply_changes(since, until, [], [])
         assert index.modseq == 7
-    index.keep({"FLAGS": {1: b"()"}, "RFC822.SIZE": {1: b"9"}}, 5)
-    index.keep_uids([(1, 1)], 1, 5)
-    assert (index.column("FLAGS"), index.ranges) == ({}, None)
-    assert index.column("RFC822.SIZE") == {1: b"9"}
+    index.store_columns({"FLAGS": {1: b"()"}, "RFC822.SIZE": {1: b"9"}}, 5)
+    index.store_uids([(1, 1)], 1, 5)
+    assert (index.get_column("FLAGS"), index.ranges) == ({}, None)
+    assert index.get_column("RFC822.SIZE") == {1: b"9"}
 
 
 def test_memory_is_bounded() -> None:
     """The least recently used index is evicted, and an oversized index evicts no other."""
-    every = indexes.Indexes(100_000)
-    some = [every.of(account, mailbox_pb2.Mailbox()) for account in "abcd"]
-    for index, size in zip(some, (40_000, 40_000, 40_000, 60_000), strict=True):
-        index.keep({"ENVELOPE": {1: bytes(size)}}, 0)
-    assert [len(each.column("ENVELOPE")) for each in some] == [0, 1, 1, 0]
+    cache = indexes.MailboxIndexCache(100_000)
+    cached_indexes = [cache.get_or_create(account, mailbox_pb2.Mailbox()) for account in "abcd"]
+    for index, size in zip(cached_indexes, (40_000, 40_000, 40_000, 60_000), strict=True):
+        index.store_columns({"ENVELOPE": {1: bytes(size)}}, 0)
+    assert [len(each.get_column("ENVELOPE")) for each in cached_indexes] == [0, 1, 1, 0]

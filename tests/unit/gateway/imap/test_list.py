@@ -2,15 +2,15 @@
 
 import time
 
-from imap_talk import Talk
+from imap_talk import ImapTestClient
 from mailraft.client import AsyncClient
-from mailraft.gateway.imap.mailbox.patterns import Patterns
+from mailraft.gateway.imap.mailbox.patterns import MailboxPatterns
 from mailraft.mime import utf7
 
 CHILDINFO = '("CHILDINFO" ("SUBSCRIBED"))'
 
 
-async def test_patterns(talk: Talk) -> None:
+async def test_patterns(talk: ImapTestClient) -> None:
     """INBOX matches in any case, and a name that matches several patterns is listed once."""
     await talk.ok("CREATE a/b")
     assert await talk.ok('LIST "" inb%') == ['* LIST (\\HasNoChildren) "/" "INBOX"']
@@ -20,7 +20,7 @@ async def test_patterns(talk: Talk) -> None:
     assert await talk.ok('LIST a "" RETURN (CHILDREN)') == []
 
 
-async def test_recursive_match(talk: Talk) -> None:
+async def test_recursive_match(talk: ImapTestClient) -> None:
     """CHILDINFO marks superiors of subscribed names, and only selected mailboxes get STATUS."""
     await talk.ok("UNSUBSCRIBE INBOX")
     for command in ("CREATE a/x", "CREATE b/x"):
@@ -36,7 +36,7 @@ async def test_recursive_match(talk: Talk) -> None:
     assert (await talk('LIST (SPECIAL-USE RECURSIVEMATCH) "" %'))[-1].startswith("BAD")
 
 
-async def test_stored_name_with_separator(node: str, talk: Talk) -> None:
+async def test_stored_name_with_separator(node: str, talk: ImapTestClient) -> None:
     """A client that descends level by level finds a mailbox whose stored name has a slash."""
     async with AsyncClient(node, insecure=True) as mail:
         await mail.create_mailbox("alice", "a/b")
@@ -45,7 +45,7 @@ async def test_stored_name_with_separator(node: str, talk: Talk) -> None:
     assert await talk.ok('LIST "" a/%') == ['* LIST (\\HasNoChildren) "/" "a/b"']
 
 
-async def test_pattern_limit(talk: Talk) -> None:
+async def test_pattern_limit(talk: ImapTestClient) -> None:
     """LIST silently ignores a pattern over the length limit, and applies the other patterns."""
     inbox = '* LIST (\\HasNoChildren) "/" "INBOX"'
     assert await talk.ok('LIST "" {}', b"%*" * 5000) == []
@@ -57,12 +57,12 @@ def test_worst_cases_are_cheap() -> None:
     """Input that makes a regular expression backtrack costs little CPU time."""
     path = "/".join(["a" * 255] * 16)
     start_s = time.thread_time()
-    assert not Patterns("", ["*a%" + "a" * 100 + "b", "*a%a" * 200 + "b"]).match(path)
+    assert not MailboxPatterns("", ["*a%" + "a" * 100 + "b", "*a%a" * 200 + "b"]).match(path)
     assert utf7.decode("&-" * 8000) == "&" * 8000
     assert time.thread_time() - start_s < 0.2
 
 
-async def test_inferiors_of_inbox(talk: Talk) -> None:
+async def test_inferiors_of_inbox(talk: ImapTestClient) -> None:
     """Only the INBOX level of a name is case-insensitive."""
     for name in ("INBOX/a", "INBOXa"):
         await talk.ok(f"CREATE {name}")
@@ -70,7 +70,7 @@ async def test_inferiors_of_inbox(talk: Talk) -> None:
     assert await talk.ok('LIST "" inb*A') == []
 
 
-async def test_children_of_a_missing_mailbox(talk: Talk) -> None:
+async def test_children_of_a_missing_mailbox(talk: ImapTestClient) -> None:
     """RETURN (CHILDREN) also applies to a subscribed name without a mailbox."""
     await talk.ok("SUBSCRIBE a")
     assert await talk.ok('LIST (SUBSCRIBED) "" a RETURN (CHILDREN)') == [
@@ -78,7 +78,7 @@ async def test_children_of_a_missing_mailbox(talk: Talk) -> None:
     ]
 
 
-async def test_an_extended_list_does_not_return_the_delimiter(talk: Talk) -> None:
+async def test_an_extended_list_does_not_return_the_delimiter(talk: ImapTestClient) -> None:
     """In every extended form of LIST, an empty pattern matches nothing (RFC 5258 section 3)."""
     for command in ('LIST () "" ""', 'LIST "" ("")', 'LIST "" "" RETURN ()'):
         assert await talk.ok(command) == [], command

@@ -6,28 +6,28 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from imap_gateway import PASSWORD, gateway
-from imap_talk import Talk, connected
+from imap_gateway import PASSWORD, run_gateway
+from imap_talk import ImapTestClient, connect_client
 from mailraft.client import AsyncClient
 from mailraft.gateway.auth import logins
 from mailraft.gateway.imap import ImapSettings
-from mailraft.gateway.imap.settings import LOGINS_MAX
+from mailraft.gateway.imap.settings import FAILED_LOGINS_MAX
 from mailraft.wire import passwords
 
 
 @pytest.fixture
 async def port(node: str, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[int]:
     """Yield the port of a gateway that checks passwords in the store."""
-    monkeypatch.setattr(logins, "SLOW_FIRST_S", 0.0)
+    monkeypatch.setattr(logins, "FAILURE_DELAY_MIN_S", 0.0)
     async with AsyncClient(node, insecure=True) as client:
-        await client.set_password("alice", passwords.hashed(PASSWORD))
-    async with gateway(node, real_logins=True) as found:
-        yield found
+        await client.set_password("alice", passwords.hash_password(PASSWORD))
+    async with run_gateway(node, real_logins=True) as gateway_port:
+        yield gateway_port
 
 
 async def test_literals_are_accepted(port: int) -> None:
     """LOGIN accepts literals, and its response lists the capabilities for a logged-in client."""
-    async with connected(port, "") as talk:
+    async with connect_client(port, "") as talk:
         [result] = await talk("LOGIN {} {}", b"alice", PASSWORD.encode())
         assert result.startswith("OK [CAPABILITY IMAP4rev1 ")
 
@@ -35,7 +35,7 @@ async def test_literals_are_accepted(port: int) -> None:
 async def test_refusals_do_not_reveal_accounts(port: int) -> None:
     """A wrong password, an empty password and an unknown user get the same response."""
     for arguments in ("alice wrong", 'alice ""', f"nobody {PASSWORD}", '"" x'):
-        async with connected(port, "") as talk:
+        async with connect_client(port, "") as talk:
             assert await talk(f"LOGIN {arguments}") == [
                 "NO [AUTHENTICATIONFAILED] Authentication failed"
             ]
@@ -45,20 +45,22 @@ async def test_a_throttled_login_fails_temporarily(
     port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A throttled login gets a temporary error, so the client does not discard its password."""
-    monkeypatch.setattr(logins, "FOR_ACCOUNT_MAX", 1)
-    async with connected(port, "") as talk:
+    monkeypatch.setattr(logins, "FAILURES_PER_ACCOUNT_MAX", 1)
+    async with connect_client(port, "") as talk:
         await talk("LOGIN alice wrong")
         assert (await talk(f"LOGIN alice {PASSWORD}"))[0].startswith("NO [UNAVAILABLE]")
 
 
 async def test_repeated_failures_close_the_connection(port: int) -> None:
     """The server responds with BYE when a connection reaches the limit of failed logins."""
-    async with connected(port, "") as talk:
-        responses = [(await talk("LOGIN alice wrong"))[0] for _ in range(LOGINS_MAX)]
-    assert [each.startswith("* BYE") for each in responses] == [False] * (LOGINS_MAX - 1) + [True]
+    async with connect_client(port, "") as talk:
+        responses = [(await talk("LOGIN alice wrong"))[0] for _ in range(FAILED_LOGINS_MAX)]
+    assert [each.startswith("* BYE") for each in responses] == [False] * (FAILED_LOGINS_MAX - 1) + [
+        True
+    ]
 
 
-async def test_a_second_login_is_invalid(talk: Talk) -> None:
+async def test_a_second_login_is_invalid(talk: ImapTestClient) -> None:
     """A second LOGIN gets BAD, and the connection stays authenticated."""
     assert await talk(f"LOGIN alice {PASSWORD}") == ["BAD Already logged in"]
     await talk.ok("SELECT INBOX")
@@ -66,5 +68,5 @@ async def test_a_second_login_is_invalid(talk: Talk) -> None:
 
 async def test_plaintext_needs_permission(node: str) -> None:
     """By default, LOGIN without TLS is rejected even with the correct password."""
-    async with gateway(node, ImapSettings()) as port, connected(port, "") as talk:
+    async with run_gateway(node, ImapSettings()) as port, connect_client(port, "") as talk:
         assert (await talk(f"LOGIN alice {PASSWORD}"))[0].startswith("NO [PRIVACYREQUIRED]")

@@ -1,9 +1,9 @@
 """LSUB (RFC 3501 section 6.3.9)."""
 
-from imap_talk import Talk
+from imap_talk import ImapTestClient
 
 
-async def test_unsubscribed_superior(talk: Talk) -> None:
+async def test_unsubscribed_superior(talk: ImapTestClient) -> None:
     """A superior is listed as Noselect only if the pattern stops above the subscribed name."""
     await talk.ok("UNSUBSCRIBE INBOX")
     await talk.ok("CREATE a/b/c")
@@ -15,6 +15,6 @@ async def test_unsubscribed_superior(talk: Talk) -> None:
     assert await talk.ok("LSUB a/ %") == ['* LSUB () "/" "a/b"']
 
 
-async def test_empty_pattern(talk: Talk) -> None:
+async def test_empty_pattern(talk: ImapTestClient) -> None:
     """In LSUB, unlike in LIST, the empty pattern has no special meaning."""
     assert await talk.ok('LSUB "" ""') == []

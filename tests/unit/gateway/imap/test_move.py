@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 
 import imap_gateway
-from imap_talk import Talk, connected
+from imap_talk import ImapTestClient, connect_client
 from mailraft.client import AsyncClient
 
 MAIL = b"Subject: one\r\n\r\ntext\r\n"
 
 
-async def test_copyuid_precedes_the_expunges(talk: Talk) -> None:
+async def test_copyuid_precedes_the_expunges(talk: ImapTestClient) -> None:
     """MOVE sends COPYUID before VANISHED, and then a tagged HIGHESTMODSEQ (RFC 6851)."""
     await talk.append("INBOX", MAIL, MAIL)
     await talk.ok("CREATE Work")
@@ -27,7 +27,7 @@ async def test_copyuid_precedes_the_expunges(talk: Talk) -> None:
     assert tagged.startswith(f"OK [{status.split('(')[1].rstrip(')')}]")
 
 
-async def test_a_move_within_a_mailbox_assigns_new_uids(talk: Talk) -> None:
+async def test_a_move_within_a_mailbox_assigns_new_uids(talk: ImapTestClient) -> None:
     """MOVE to the selected mailbox gives the message a new UID and leaves no duplicate."""
     await talk.append("INBOX", MAIL, MAIL)
     await talk.ok("SELECT INBOX")
@@ -41,15 +41,15 @@ async def test_a_move_to_a_mailbox_that_holds_the_message_loses_nothing(
 ) -> None:
     r"""COPYUID pairs correspond, and a \Deleted flag in the target does not destroy the mail."""
     async with (
-        imap_gateway.one_node(tmp_path, level) as node,
+        imap_gateway.run_single_node(tmp_path, level) as node,
         AsyncClient(node, insecure=True) as mail,
-        imap_gateway.gateway(node) as port,
+        imap_gateway.run_gateway(node) as port,
     ):
         await mail.create_account("alice")
         work = await mail.create_mailbox("alice", "Work")
         _, second = await mail.append("alice", [MAIL, MAIL + b"more\r\n"])
         await mail.copy_messages("alice", [second.message_id], work.id)
-        async with connected(port) as talk:
+        async with connect_client(port) as talk:
             await talk.ok("SELECT Work")
             await talk.ok("STORE 1 +FLAGS (\\Deleted)")
             await talk.ok("SELECT INBOX")

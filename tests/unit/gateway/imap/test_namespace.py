@@ -1,10 +1,10 @@
 """NAMESPACE (RFC 2342)."""
 
-from imap_talk import Talk, connected
+from imap_talk import ImapTestClient, connect_client
 
 
-async def test_one_personal_namespace(port: int, talk: Talk) -> None:
+async def test_one_personal_namespace(port: int, talk: ImapTestClient) -> None:
     """There is one personal namespace without a prefix, and it is reported only after login."""
     assert await talk.ok("NAMESPACE") == ['* NAMESPACE (("" "/")) NIL NIL']
-    async with connected(port, "") as anonymous:
+    async with connect_client(port, "") as anonymous:
         assert (await anonymous("NAMESPACE"))[-1].startswith("BAD")

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from imap_talk import Talk, connected
+from imap_talk import ImapTestClient, connect_client
 
 MAIL = b"Subject: one\r\n\r\ntext\r\n"
 
 
-async def test_noop_sends_what_fetch_had_to_hold_back(port: int, talk: Talk) -> None:
+async def test_noop_sends_what_fetch_had_to_hold_back(port: int, talk: ImapTestClient) -> None:
     """FETCH sends no EXPUNGE, and sends unsolicited flags after the requested response."""
     await talk.append("INBOX", MAIL, MAIL, MAIL)
     await talk.ok("SELECT INBOX")
-    async with connected(port) as other:
+    async with connect_client(port) as other:
         await other.ok("SELECT INBOX")
         await other.ok("STORE 1:2 +FLAGS (\\Deleted)")
         await other.ok("UID EXPUNGE 1")
@@ -20,13 +20,13 @@ async def test_noop_sends_what_fetch_had_to_hold_back(port: int, talk: Talk) -> 
     assert await talk.ok("NOOP") == []
 
 
-async def test_older_flags_do_not_follow_newer_ones(port: int, talk: Talk) -> None:
+async def test_older_flags_do_not_follow_newer_ones(port: int, talk: ImapTestClient) -> None:
     r"""A deferred flag update is dropped if it would undo the \Seen flag that FETCH has just
     set.
     """
     await talk.append("INBOX", MAIL)
     await talk.ok("SELECT INBOX")
-    async with connected(port) as other:
+    async with connect_client(port) as other:
         await other.ok("SELECT INBOX")
         await other.ok("STORE 1 +FLAGS (\\Flagged)")
     assert "FLAGS (\\Flagged \\Seen)" in (await talk.ok("FETCH 1 BODY[]"))[-1]

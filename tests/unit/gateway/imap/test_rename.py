@@ -1,11 +1,11 @@
 """RENAME (RFC 9051 section 6.3.6)."""
 
-from imap_talk import Talk
+from imap_talk import ImapTestClient
 
 TRASH = '* LIST (\\HasChildren \\Trash) "/" "Trash"'
 
 
-async def test_special_use_does_not_enter_the_trash(talk: Talk) -> None:
+async def test_special_use_does_not_enter_the_trash(talk: ImapTestClient) -> None:
     """Mailboxes lose their special use in the trash, and regain it from a common name outside."""
     for name in ("Trash", "Sent", "Sent/Old (USE (\\Archive))"):
         await talk.ok(f"CREATE {name}")
@@ -20,7 +20,7 @@ async def test_special_use_does_not_enter_the_trash(talk: Talk) -> None:
     ]
 
 
-async def test_refused_rename_changes_nothing(talk: Talk) -> None:
+async def test_refused_rename_changes_nothing(talk: ImapTestClient) -> None:
     """A RENAME that fails creates no superior mailbox of the new name."""
     await talk.ok("CREATE a")
     before = await talk.ok('LIST "" *')
@@ -35,7 +35,7 @@ async def test_refused_rename_changes_nothing(talk: Talk) -> None:
     assert await talk.ok('LIST "" *') == before
 
 
-async def test_rename_inbox(talk: Talk) -> None:
+async def test_rename_inbox(talk: ImapTestClient) -> None:
     """RENAME of INBOX moves its messages, while INBOX and its inferior mailboxes stay."""
     await talk.ok("CREATE INBOX/a")
     await talk.append("INBOX", b"Subject: x\r\n\r\n")
@@ -47,7 +47,7 @@ async def test_rename_inbox(talk: Talk) -> None:
     ]
 
 
-async def test_subscriptions(talk: Talk) -> None:
+async def test_subscriptions(talk: ImapTestClient) -> None:
     """RENAME subscribes the new name, and the old name stays subscribed until UNSUBSCRIBE."""
     await talk.ok("UNSUBSCRIBE INBOX")
     await talk.ok("CREATE a/x")
@@ -58,7 +58,7 @@ async def test_subscriptions(talk: Talk) -> None:
     assert await talk.ok('LSUB "" *') == ['* LSUB () "/" "b/x"']
 
 
-async def test_the_normalized_name_is_reported_as_subscribed(talk: Talk) -> None:
+async def test_the_normalized_name_is_reported_as_subscribed(talk: ImapTestClient) -> None:
     """The LIST response for a normalized new name shows its subscription (RFC 9051, 6.3.6)."""
     for command in ("ENABLE IMAP4rev2", "CREATE a", "SUBSCRIBE a"):
         await talk.ok(command)

@@ -6,13 +6,13 @@ from typing import Any
 
 import pytest
 
-from imap_talk import Talk, connected
+from imap_talk import ImapTestClient, connect_client
 from mailraft.client import AsyncClient, errors
 
 OLD, NEW = b"Subject: old\r\n\r\ntext\r\n", b"Subject: new\r\n\r\ntext\r\n"
 
 
-async def test_the_new_uid_comes_before_the_expunge(talk: Talk) -> None:
+async def test_the_new_uid_comes_before_the_expunge(talk: ImapTestClient) -> None:
     """REPLACE sends APPENDUID first, inherits no flags, and expunges no other deleted message."""
     await talk.append("INBOX", OLD, OLD, flags="\\Deleted \\Flagged")
     await talk.ok("SELECT INBOX")
@@ -23,7 +23,7 @@ async def test_the_new_uid_comes_before_the_expunge(talk: Talk) -> None:
     assert await talk.ok("UID SEARCH DRAFT UNFLAGGED UNDELETED SUBJECT new") == ["* SEARCH 3"]
 
 
-async def test_into_another_mailbox_from_parts_of_the_old_message(talk: Talk) -> None:
+async def test_into_another_mailbox_from_parts_of_the_old_message(talk: ImapTestClient) -> None:
     """CATENATE may refer to the message that is replaced, and QRESYNC reports VANISHED."""
     await talk.append("INBOX", OLD)
     await talk.ok("CREATE Other")
@@ -35,7 +35,7 @@ async def test_into_another_mailbox_from_parts_of_the_old_message(talk: Talk) ->
     assert (OLD + b"more").decode() in (await talk.ok("FETCH 1 BODY.PEEK[]"))[0]
 
 
-async def test_a_failure_changes_nothing(talk: Talk) -> None:
+async def test_a_failure_changes_nothing(talk: ImapTestClient) -> None:
     """After a failed REPLACE, the old message remains and no new one exists."""
     await talk.append("INBOX", OLD, OLD)
     assert (await talk("REPLACE 1 INBOX {}", NEW))[-1].startswith("BAD")
@@ -53,11 +53,11 @@ async def test_a_failure_changes_nothing(talk: Talk) -> None:
     assert await talk.ok("UID SEARCH ALL") == ["* SEARCH 1 2"]
 
 
-async def test_a_draft_is_replaced_once(port: int, talk: Talk) -> None:
+async def test_a_draft_is_replaced_once(port: int, talk: ImapTestClient) -> None:
     """A session that has not yet seen the expunge cannot create a second successor."""
     await talk.append("INBOX", OLD)
     await talk.ok("SELECT INBOX")
-    async with connected(port) as other:
+    async with connect_client(port) as other:
         await other.ok("SELECT INBOX")
         await other.ok("REPLACE 1 INBOX {}", NEW)
         assert (await talk("REPLACE 1 INBOX {}", NEW))[-1].startswith("NO")
@@ -69,7 +69,11 @@ async def test_a_draft_is_replaced_once(port: int, talk: Talk) -> None:
     ("error", "remaining"), [(errors.OverloadedError(), "1"), (errors.CommitUnknownError(), "1 2")]
 )
 async def test_a_failed_expunge_removes_the_new_message(
-    talk: Talk, monkeypatch: pytest.MonkeyPatch, command: str, error: Exception, remaining: str
+    talk: ImapTestClient,
+    monkeypatch: pytest.MonkeyPatch,
+    command: str,
+    error: Exception,
+    remaining: str,
 ) -> None:
     """A failed REPLACE or MOVE keeps the new message only if the old one may be expunged."""
     await talk.append("INBOX", OLD)

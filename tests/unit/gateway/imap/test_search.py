@@ -9,21 +9,21 @@ from types import SimpleNamespace
 
 import pytest
 
-from imap_talk import Talk
+from imap_talk import ImapTestClient
 from mailraft.gateway.imap.grammar.search import KEYS_MAX
 from mailraft.gateway.imap.search import matching, updates
 
 COUNT = 8
 
 
-async def search(talk: Talk, keys: str) -> list[int]:
+async def search(talk: ImapTestClient, keys: str) -> list[int]:
     """Return the sequence numbers that match."""
     *_, line = await talk.ok(f"SEARCH {keys}")
     return [int(each) for each in line.removeprefix("* SEARCH").split()]
 
 
 @pytest.fixture
-async def inbox(talk: Talk) -> Talk:
+async def inbox(talk: ImapTestClient) -> ImapTestClient:
     """Select a mailbox in which message n has the subject sn, and the even ones are seen."""
     for number in range(1, COUNT + 1):
         raw = f"Subject: s{number}\r\nIn-Reply-To: <m{number}@example.org>\r\n\r\nb{number}\r\n"
@@ -38,7 +38,7 @@ def random_key(generator: random.Random, size: int) -> tuple[str, set[int]]:
     if size == 1:
         number = generator.randint(1, COUNT)
         text = generator.choice(("{}", "UID {}", "SUBJECT s{}", "SUBJECT s{}", "BODY b{}", "SEEN"))
-        text, found = text.format(number), {2, 4, 6, 8} if text == "SEEN" else {number}
+        text, expected = text.format(number), {2, 4, 6, 8} if text == "SEEN" else {number}
     else:
         split = generator.choice((1, size - 1, generator.randrange(1, size)))
         (left, one), (right, other) = (
@@ -46,13 +46,13 @@ def random_key(generator: random.Random, size: int) -> tuple[str, set[int]]:
             random_key(generator, size - split),
         )
         is_or = generator.random() < 0.6
-        text, found = (
+        text, expected = (
             (f"OR {left} {right}", one | other) if is_or else (f"({left} {right})", one & other)
         )
-    return (f"NOT {text}", everything - found) if generator.random() < 0.3 else (text, found)
+    return (f"NOT {text}", everything - expected) if generator.random() < 0.3 else (text, expected)
 
 
-async def test_random_keys_match_as_sets_do(inbox: Talk) -> None:
+async def test_random_keys_match_as_sets_do(inbox: ImapTestClient) -> None:
     """The result does not depend on which parts the index, the store or the gateway evaluates."""
     generator = random.Random(1)
     for size in [*range(1, 30), 60, 120]:
@@ -60,7 +60,7 @@ async def test_random_keys_match_as_sets_do(inbox: Talk) -> None:
         assert await search(inbox, keys) == sorted(expected), keys
 
 
-async def test_deeply_nested_keys(inbox: Talk) -> None:
+async def test_deeply_nested_keys(inbox: ImapTestClient) -> None:
     """SEARCH handles keys nested beyond the store's filter limit and Python's recursion limit."""
     keys = [f"HEADER In-Reply-To <m{each}@example.org>" for each in range(506, 6, -1)]
     assert await search(inbox, "OR " + " OR ".join(keys[:-1]) + f" {keys[-1]}") == [7, 8]
@@ -74,7 +74,7 @@ async def test_deeply_nested_keys(inbox: Talk) -> None:
     assert await search(inbox, "OR SUBJECT s1 (UNSEEN " * 40 + "ALL" + ")" * 40) == [1, 3, 5, 7]
 
 
-async def test_invalid_keys_are_refused(inbox: Talk) -> None:
+async def test_invalid_keys_are_refused(inbox: ImapTestClient) -> None:
     """A malformed or oversized search gets BAD, and the connection stays usable."""
     invalid = ("()", "(ALL", "ALL)", "OR ALL", "(OR ALL) ALL", "NOT", "OLDER 0", 'EMAILID ""')
     for keys in (*invalid, "THREADID a.b", "ALL " * KEYS_MAX + "ALL"):
@@ -82,13 +82,13 @@ async def test_invalid_keys_are_refused(inbox: Talk) -> None:
     assert await search(inbox, 'HEADER "" x') == []
 
 
-async def test_keywords_compare_without_case(inbox: Talk) -> None:
+async def test_keywords_compare_without_case(inbox: ImapTestClient) -> None:
     """KEYWORD and UNKEYWORD match every spelling."""
     assert await search(inbox, "KEYWORD wORK") == [2, 4, 6, 8]
     assert await search(inbox, "UNKEYWORD WORK BODY b") == [1, 3, 5, 7]
 
 
-async def test_sent_dates_of_every_form(talk: Talk) -> None:
+async def test_sent_dates_of_every_form(talk: ImapTestClient) -> None:
     """SENTON and related keys compare the day as written in the Date field, in any zone or
     format.
     """
@@ -112,7 +112,7 @@ async def test_sent_dates_of_every_form(talk: Talk) -> None:
     assert await search(talk, "SENTON 1-Jan-1970") == [7]
 
 
-async def test_links_in_html(talk: Talk) -> None:
+async def test_links_in_html(talk: ImapTestClient) -> None:
     """BODY finds the target of a link, and a phrase that runs across the link."""
     html = b'Pay <A title="a > b" HREF="https://pay.example.org/?a=1&amp;b=2&copy=3">here</a> now'
     await talk.append("INBOX", b"Content-Type: text/html\r\n\r\n%b\r\n" % html)
@@ -122,7 +122,7 @@ async def test_links_in_html(talk: Talk) -> None:
     assert await search(talk, "BODY href") == []
 
 
-async def test_modseq_of_the_results(inbox: Talk) -> None:
+async def test_modseq_of_the_results(inbox: ImapTestClient) -> None:
     """Any MODSEQ key enables CONDSTORE, and adds the highest MODSEQ of what is returned."""
     enabled, line = await inbox.ok(f"SEARCH MODSEQ {2**62}")
     assert (enabled[:19], line) == ("* OK [HIGHESTMODSEQ", "* SEARCH")
@@ -136,7 +136,7 @@ async def test_modseq_of_the_results(inbox: Talk) -> None:
     assert line.endswith(f"MIN 4 MODSEQ {modseqs[3]}")
 
 
-async def test_saved_results(inbox: Talk) -> None:
+async def test_saved_results(inbox: ImapTestClient) -> None:
     """SAVE stores the returned results, and a command that gets BAD keeps them (RFC 5182)."""
     expected = {
         "": [2, 4, 6, 8],
@@ -149,11 +149,11 @@ async def test_saved_results(inbox: Talk) -> None:
         assert await search(inbox, "$") == saved
     for status in ("OK", "BAD"):
         inbox.send("same SEARCH RETURN (SAVE UPDATE) $ 1:5\r\n")
-        assert (await inbox.until("same"))[-1].startswith(status)
+        assert (await inbox.read_until_tag("same"))[-1].startswith(status)
         assert await search(inbox, "$") == [4]
 
 
-async def test_an_unsupported_charset_empties_the_saved_result(inbox: Talk) -> None:
+async def test_an_unsupported_charset_empties_the_saved_result(inbox: ImapTestClient) -> None:
     """NO [BADCHARSET] empties $ only if the command has SAVE (RFC 5182 section 2.1)."""
     await inbox.ok("SEARCH RETURN (SAVE) 4")
     for options, saved in (("ALL", [4]), ("SAVE", [])):
@@ -162,7 +162,7 @@ async def test_an_unsupported_charset_empties_the_saved_result(inbox: Talk) -> N
         assert await search(inbox, "$") == saved
 
 
-async def test_intervals(talk: Talk, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_intervals(talk: ImapTestClient, monkeypatch: pytest.MonkeyPatch) -> None:
     """OLDER and YOUNGER include their bound, and an update context follows the clock."""
     now_s = 1_767_225_600 + 60
     clock = SimpleNamespace(time=lambda: now_s, monotonic=time.monotonic)
@@ -179,7 +179,7 @@ async def test_intervals(talk: Talk, monkeypatch: pytest.MonkeyPatch) -> None:
     assert line.endswith("REMOVEFROM (0 1)")
 
 
-async def test_object_ids(inbox: Talk) -> None:
+async def test_object_ids(inbox: ImapTestClient) -> None:
     """EMAILID and THREADID find the messages for which FETCH returns them, copies too."""
     await inbox.ok("COPY 2 INBOX")
     lines = await inbox.ok("FETCH 1:* (EMAILID THREADID)")

@@ -7,13 +7,13 @@ import re
 import pytest
 
 import imap_gateway
-from imap_talk import Talk, connected
+from imap_talk import ImapTestClient, connect_client
 from mailraft.wire import limits
 
 MAIL = b"Subject: one\r\n\r\ntext\r\n"
 
 
-async def test_a_failed_select_closes_the_previous_mailbox(talk: Talk) -> None:
+async def test_a_failed_select_closes_the_previous_mailbox(talk: ImapTestClient) -> None:
     """After a failed SELECT, the connection is in the authenticated state without a mailbox."""
     assert (await talk("SELECT INBOX"))[-1].startswith("OK [READ-WRITE]")
     assert (await talk("EXAMINE INBOX"))[-1].startswith("OK [READ-ONLY]")
@@ -23,12 +23,14 @@ async def test_a_failed_select_closes_the_previous_mailbox(talk: Talk) -> None:
     assert (await talk("FETCH 1:* FLAGS"))[-1].startswith("BAD")
 
 
-async def test_qresync_reports_changes_of_the_known_uids(talk: Talk) -> None:
+async def test_qresync_reports_changes_of_the_known_uids(talk: ImapTestClient) -> None:
     """QRESYNC reports the changes to the known UIDs, and nothing if the UIDVALIDITY differs."""
     await talk.append("INBOX", *[MAIL] * 4)
     await talk.ok("ENABLE QRESYNC")
-    opened = " ".join(await talk.ok("SELECT INBOX"))
-    [validity], [modseq] = (re.findall(rf"{name} (\d+)", opened) for name in ("VALIDITY", "MODSEQ"))
+    select_responses = " ".join(await talk.ok("SELECT INBOX"))
+    [validity], [modseq] = (
+        re.findall(rf"{name} (\d+)", select_responses) for name in ("VALIDITY", "MODSEQ")
+    )
     await talk.ok("STORE 1:* +FLAGS (\\Deleted)")
     await talk.ok("UID EXPUNGE 1,3")
 
@@ -46,24 +48,26 @@ async def test_qresync_reports_changes_of_the_known_uids(talk: Talk) -> None:
 
 @pytest.mark.parametrize("command", ["UID SEARCH MODSEQ 1", "UID FETCH 1:* FLAGS (CHANGEDSINCE 0)"])
 async def test_a_listing_from_modseq_zero_does_not_corrupt_the_index(
-    node: str, port: int, talk: Talk, monkeypatch: pytest.MonkeyPatch, command: str
+    node: str, port: int, talk: ImapTestClient, monkeypatch: pytest.MonkeyPatch, command: str
 ) -> None:
     """A change listing from MODSEQ 0 has no expunges, so it must not update the shared index."""
     await talk.append("INBOX", *[MAIL] * 6)
     await talk.ok("SELECT INBOX")
     await talk.ok("FETCH 1:* FLAGS")
-    async with imap_gateway.gateway(node) as other_port, connected(other_port) as other:
+    async with imap_gateway.run_gateway(node) as other_port, connect_client(other_port) as other:
         await other.ok("SELECT INBOX")
         for uid in range(1, 6):
             await other.ok(f"UID STORE {uid} +FLAGS (\\Deleted)")
             await other.ok("EXPUNGE")
     monkeypatch.setattr(limits, "PAGE_SIZE_MAX", 2)
     await talk.ok(command)
-    async with connected(port) as later:
+    async with connect_client(port) as later:
         assert "* 1 EXISTS" in await later.ok("SELECT INBOX")
 
 
-async def test_the_list_response_has_the_stored_name_and_the_special_use(talk: Talk) -> None:
+async def test_the_list_response_has_the_stored_name_and_the_special_use(
+    talk: ImapTestClient,
+) -> None:
     """A name that is not normalized is reported as OLDNAME (RFC 9051 section 6.3.2)."""
     await talk.ok("ENABLE IMAP4rev2")
     await talk.ok('CREATE "Envoy\u00e9" (USE (\\Sent))')

@@ -7,10 +7,10 @@ import re
 
 import pytest
 
-from imap_talk import Talk
+from imap_talk import ImapTestClient
 from mailraft.gateway.imap.search import sorting
 from mailraft.mime.collation import collation_key
-from mailraft.mime.subjects import base_subject
+from mailraft.mime.subjects import extract_base_subject
 
 HEADERS = (
     "Subject: Zebra\r\nFrom: Émile <z@example.org>\r\nDate: 3 Mar 2025 10:00 +0000",
@@ -21,7 +21,7 @@ HEADERS = (
 
 
 @pytest.fixture
-async def inbox(talk: Talk) -> Talk:
+async def inbox(talk: ImapTestClient) -> ImapTestClient:
     """Select a mailbox with the four messages, all of which have the same internal date."""
     for header in HEADERS:
         await talk.ok('APPEND INBOX "01-Jan-2026 00:00:00 +0000" {}', f"{header}\r\n\r\n".encode())
@@ -29,7 +29,7 @@ async def inbox(talk: Talk) -> Talk:
     return talk
 
 
-async def test_criteria(inbox: Talk) -> None:
+async def test_criteria(inbox: ImapTestClient) -> None:
     """Each criterion orders as its RFC says, and REVERSE does not reverse ties."""
     expected = {
         "SUBJECT": "2 4 3 1",
@@ -48,7 +48,7 @@ async def test_criteria(inbox: Talk) -> None:
         assert await inbox.ok(f"SORT ({criteria}) UTF-8 ALL") == [f"* SORT {order}"], criteria
 
 
-async def test_return_options_follow_the_sort_order(inbox: Talk) -> None:
+async def test_return_options_follow_the_sort_order(inbox: ImapTestClient) -> None:
     """MIN, MAX, ALL and PARTIAL refer to positions in the order, and SAVE stores the same."""
     expected = {
         "MIN MAX COUNT": ("MIN 2 MAX 1 COUNT 4", "1 2 3 4"),
@@ -63,7 +63,7 @@ async def test_return_options_follow_the_sort_order(inbox: Talk) -> None:
     assert await inbox.ok("SORT RETURN (SAVE) (SUBJECT) UTF-8 ALL") == []
 
 
-async def test_modseq(inbox: Talk) -> None:
+async def test_modseq(inbox: ImapTestClient) -> None:
     """A MODSEQ key adds the highest MODSEQ of the results (RFC 7162 section 3.1.9)."""
     lines = await inbox.ok("FETCH 1:* (MODSEQ)")
     modseqs = re.findall(r"MODSEQ \((\d+)\)", " ".join(lines))
@@ -75,7 +75,7 @@ async def test_modseq(inbox: Talk) -> None:
     assert await inbox.ok(f"SORT (SUBJECT) UTF-8 MODSEQ {2**62}") == ["* SORT"]
 
 
-async def test_too_many_messages(inbox: Talk, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_too_many_messages(inbox: ImapTestClient, monkeypatch: pytest.MonkeyPatch) -> None:
     """A SORT of too many messages is rejected, and its SAVE empties the saved result."""
     monkeypatch.setattr(sorting, "MESSAGES_MAX", 3)
     await inbox.ok("SEARCH RETURN (SAVE) ALL")
@@ -87,8 +87,8 @@ async def test_too_many_messages(inbox: Talk, monkeypatch: pytest.MonkeyPatch) -
 async def test_the_paced_sort_is_stable(reverse: bool) -> None:
     """The incremental merge sort gives the same order as sorted(), also among equal keys."""
     items = random.Random(1).sample(range(7000), 7000)
-    found = await sorting.sort_paced(items, lambda each: each % 9, reverse=reverse)
-    assert found == sorted(items, key=lambda each: each % 9, reverse=reverse)
+    ordered = await sorting.sort_paced(items, lambda each: each % 9, reverse=reverse)
+    assert ordered == sorted(items, key=lambda each: each % 9, reverse=reverse)
 
 
 def test_the_collation_is_unicode_casemap() -> None:
@@ -116,4 +116,4 @@ def test_the_collation_is_unicode_casemap() -> None:
 )
 def test_base_subjects(subject: str, base: str, is_reply: bool) -> None:
     """Prefixes, list tags and trailers are removed as RFC 5256 section 2.1 says."""
-    assert base_subject(subject) == (base, is_reply)
+    assert extract_base_subject(subject) == (base, is_reply)

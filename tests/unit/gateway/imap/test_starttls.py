@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from imap_gateway import PASSWORD, gateway
-from imap_talk import connected
+from imap_gateway import PASSWORD, run_gateway
+from imap_talk import connect_client
 from mailraft.cluster.ops.certs import authority
 from mailraft.gateway.imap import ImapSettings
 
@@ -20,14 +20,14 @@ async def tls_port(node: str, tmp_path: Path) -> AsyncIterator[int]:
     authority.ensure(tmp_path / "certs", authority.names_of([1]), hosts=["127.0.0.1"])
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     context.load_cert_chain(tmp_path / "certs/node-1.pem", tmp_path / "certs/node-1.key")
-    async with gateway(node, ImapSettings(tls=context)) as port:
+    async with run_gateway(node, ImapSettings(tls=context)) as port:
         yield port
 
 
 async def test_tls_enables_logins(tls_port: int, tmp_path: Path) -> None:
     """STARTTLS changes the capabilities and enables logins, and cannot be used a second time."""
     context = ssl.create_default_context(cafile=str(tmp_path / "certs/ca.pem"))
-    async with connected(tls_port, "") as talk:
+    async with connect_client(tls_port, "") as talk:
         assert (await talk.ok("CAPABILITY"))[0].endswith(" STARTTLS LOGINDISABLED")
         await talk.ok("STARTTLS")
         await talk.writer.start_tls(context, server_hostname="127.0.0.1")
@@ -40,14 +40,14 @@ async def test_tls_enables_logins(tls_port: int, tmp_path: Path) -> None:
 
 async def test_pipelined_plaintext_is_not_run(tls_port: int) -> None:
     """Plaintext pipelined after STARTTLS is not run, because TLS has not protected it."""
-    async with connected(tls_port, "") as talk:
+    async with connect_client(tls_port, "") as talk:
         talk.send("a STARTTLS\r\nb NOOP\r\n")
-        assert (await talk.line()).startswith("* BYE ")
-        assert not await talk.line()
+        assert (await talk.read_line()).startswith("* BYE ")
+        assert not await talk.read_line()
 
 
 async def test_a_gateway_without_a_certificate_refuses(port: int) -> None:
     """Without a certificate, STARTTLS is rejected and the connection stays usable."""
-    async with connected(port, "") as talk:
+    async with connect_client(port, "") as talk:
         assert (await talk("STARTTLS"))[0].startswith("BAD")
         await talk.ok("NOOP")

@@ -1,11 +1,11 @@
 """STATUS (RFC 9051 section 6.3.11, RFC 8438, RFC 9208 section 4.1.4)."""
 
-from imap_talk import Talk
+from imap_talk import ImapTestClient
 
 MESSAGE = b"Subject: x\r\n\r\ntext\r\n"
 
 
-async def test_counts(talk: Talk) -> None:
+async def test_counts(talk: ImapTestClient) -> None:
     """STATUS reports each requested item once, in the order of the request."""
     await talk.append("INBOX", MESSAGE)
     await talk.append("INBOX", MESSAGE + b"more\r\n", flags="\\Seen \\Deleted")
@@ -15,7 +15,7 @@ async def test_counts(talk: Talk) -> None:
     ]
 
 
-async def test_invalid_requests_are_rejected(talk: Talk) -> None:
+async def test_invalid_requests_are_rejected(talk: ImapTestClient) -> None:
     """A missing mailbox gets NO without an echo of its name, and an unknown item gets BAD."""
     await talk.ok("ENABLE UTF8=ACCEPT")
     [response] = await talk("STATUS {} (MESSAGES)", b"a\r\n* BYE")
@@ -23,7 +23,7 @@ async def test_invalid_requests_are_rejected(talk: Talk) -> None:
     assert (await talk("STATUS INBOX (COLOUR)"))[-1].startswith("BAD")
 
 
-async def test_size_is_the_sum_of_the_message_sizes(talk: Talk) -> None:
+async def test_size_is_the_sum_of_the_message_sizes(talk: ImapTestClient) -> None:
     """SIZE counts the CR that FETCH adds to a bare LF, and follows expunges."""
     await talk.append("INBOX", MESSAGE.replace(b"\r", b""), MESSAGE, flags="\\Deleted")
     assert await talk.ok("STATUS INBOX (SIZE)") == [f'* STATUS "INBOX" (SIZE {2 * len(MESSAGE)})']

@@ -7,12 +7,12 @@ import re
 import pytest
 
 import imap_gateway
-from imap_talk import Talk, connected
+from imap_talk import ImapTestClient, connect_client
 
 MAIL = b"Subject: one\r\n\r\ntext\r\n"
 
 
-async def test_flags_are_added_removed_and_replaced(talk: Talk) -> None:
+async def test_flags_are_added_removed_and_replaced(talk: ImapTestClient) -> None:
     """FLAGS, +FLAGS and -FLAGS each respond with the resulting flags, unless they are silent."""
     await talk.append("INBOX", MAIL)
     await talk.ok("SELECT INBOX")
@@ -29,14 +29,16 @@ async def test_flags_are_added_removed_and_replaced(talk: Talk) -> None:
     "command", ["STORE 3 +FLAGS (\\Seen)", "FETCH 3 BODY[]", "SEARCH MODSEQ 1"]
 )
 async def test_a_modseq_above_an_unsent_expunge_is_corrected(
-    port: int, talk: Talk, command: str
+    port: int, talk: ImapTestClient, command: str
 ) -> None:
     """A client that resynchronizes from the last HIGHESTMODSEQ still learns of the expunge."""
     await talk.append("INBOX", MAIL, MAIL, MAIL)
     await talk.ok("ENABLE QRESYNC")
-    opened = " ".join(await talk.ok("SELECT INBOX"))
-    [validity], [before] = (re.findall(rf"{name} (\d+)", opened) for name in ("VALIDITY", "MODSEQ"))
-    async with connected(port) as other:
+    select_responses = " ".join(await talk.ok("SELECT INBOX"))
+    [validity], [before] = (
+        re.findall(rf"{name} (\d+)", select_responses) for name in ("VALIDITY", "MODSEQ")
+    )
+    async with connect_client(port) as other:
         await other.ok("SELECT INBOX")
         await other.ok("STORE 1 +FLAGS (\\Deleted)")
         await other.ok("EXPUNGE")
@@ -51,19 +53,19 @@ async def test_a_modseq_above_an_unsent_expunge_is_corrected(
 
 @pytest.mark.parametrize("condition", ["", "(UNCHANGEDSINCE 99999999) "])
 async def test_a_silent_store_reports_changes_of_others(
-    port: int, talk: Talk, condition: str
+    port: int, talk: ImapTestClient, condition: str
 ) -> None:
     """A silent STORE reports the flags if another session has changed them in the meantime."""
     await talk.append("INBOX", MAIL)
     await talk.ok("SELECT INBOX")
-    async with connected(port) as other:
+    async with connect_client(port) as other:
         await other.ok("SELECT INBOX")
         await other.ok("STORE 1 +FLAGS (\\Flagged)")
     lines = await talk.ok(f"STORE 1 {condition}+FLAGS.SILENT (\\Seen)")
     assert "FLAGS (\\Flagged \\Seen)" in lines[-1]
 
 
-async def test_a_failed_condition_names_the_messages(talk: Talk) -> None:
+async def test_a_failed_condition_names_the_messages(talk: ImapTestClient) -> None:
     """MODIFIED holds sequence numbers for STORE and UIDs for UID STORE."""
     await talk.append("INBOX", MAIL, MAIL, flags="\\Deleted")
     await talk.ok("SELECT INBOX")
@@ -74,11 +76,11 @@ async def test_a_failed_condition_names_the_messages(talk: Talk) -> None:
     assert await talk.ok("SEARCH SEEN") == ["* SEARCH"]
 
 
-async def test_keywords_keep_their_first_spelling(node: str, talk: Talk) -> None:
+async def test_keywords_keep_their_first_spelling(node: str, talk: ImapTestClient) -> None:
     """All gateways show the same spelling, and compare keywords without regard to case."""
     await talk.append("INBOX", MAIL, MAIL)
     await talk.ok("SELECT INBOX")
-    async with imap_gateway.gateway(node) as port, connected(port) as other:
+    async with imap_gateway.run_gateway(node) as port, connect_client(port) as other:
         await other.ok("SELECT INBOX")
         assert (await talk.ok("STORE 1 +FLAGS (ToDo)"))[-1] == "* 1 FETCH (FLAGS (ToDo))"
         assert "* 2 FETCH (FLAGS (ToDo))" in await other.ok("STORE 2 +FLAGS (toDO)")

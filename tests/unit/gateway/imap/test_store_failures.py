@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 
 from mailraft.client import LevelNotMetError, errors
-from mailraft.gateway.common.retry import once
-from mailraft.gateway.imap.errors import ByeError, of_store
+from mailraft.gateway.common.retry import write_once
+from mailraft.gateway.imap.errors import ByeError, from_store_error
 from mailraft.gateway.imap.mailbox import uids
-from mailraft.gateway.imap.mailbox.indexes import Indexes
-from mailraft.gateway.imap.mailbox.selected import Selected
+from mailraft.gateway.imap.mailbox.indexes import MailboxIndexCache
+from mailraft.gateway.imap.mailbox.selected import SelectedMailbox
 from mailraft.v1 import change_pb2, error_pb2, mailbox_pb2
 
 
@@ -26,21 +26,21 @@ from mailraft.v1 import change_pb2, error_pb2, mailbox_pb2
 )
 def test_errors_have_codes(error: errors.MailraftError, code: str) -> None:
     """Response codes let a client distinguish temporary from permanent errors (RFC 5530)."""
-    assert of_store(error).code == code
+    assert from_store_error(error).code == code
 
 
 async def test_a_write_of_unknown_outcome_is_applied_once() -> None:
     """A write of unknown outcome is retried under its request id, so it is not applied twice."""
-    seen: list[bytes] = []
+    request_ids: list[bytes] = []
 
     async def append(request_id: bytes = b"", **_: Any) -> str:
-        seen.append(request_id)
-        if len(seen) < 2:
+        request_ids.append(request_id)
+        if len(request_ids) < 2:
             raise errors.CommitUnknownError(detail=error_pb2.CommitUnknown(request_id=b"first"))
         raise LevelNotMetError(result="stored")
 
-    assert await once(append) == "stored"
-    assert seen == [b"", b"first"]
+    assert await write_once(append) == "stored"
+    assert request_ids == [b"", b"first"]
 
 
 async def test_an_unresolved_write_is_not_reported_as_failed() -> None:
@@ -52,10 +52,10 @@ async def test_an_unresolved_write_is_not_reported_as_failed() -> None:
         raise errors.CommitUnknownError(detail=error_pb2.CommitUnknown(request_id=b"first"))
 
     with pytest.raises(errors.CommitUnknownError):
-        await once(append)
+        await write_once(append)
 
 
-class Changing:
+class FakeChangeClient:
     """A fake store client that returns prepared pages of changes or raises prepared errors."""
 
     def __init__(self, *pages: change_pb2.ListMailboxChangesResponse | Exception) -> None:
@@ -68,19 +68,21 @@ class Changing:
         return page
 
 
-def opened(*ranges: tuple[int, int]) -> Selected:
+def make_selected(*ranges: tuple[int, int]) -> SelectedMailbox:
     """Return a selected mailbox in which the client knows the given UID ranges."""
     mailbox = mailbox_pb2.Mailbox(id="F1", uid_validity=1, uid_next=5, highest_modseq=10)
-    selected = Selected("alice", mailbox, Indexes(0).of("alice", mailbox), read_only=False)
-    selected.map = uids.UidMap(ranges)
+    selected = SelectedMailbox(
+        "alice", mailbox, MailboxIndexCache(0).get_or_create("alice", mailbox), read_only=False
+    )
+    selected.uid_map = uids.UidMap(ranges)
     return selected
 
 
-def page(*came: int, gone: tuple[int, ...] = (), more: bool = False) -> Any:
+def make_page(*added: int, expunged: tuple[int, ...] = (), more: bool = False) -> Any:
     """Build a page of changes from the added UIDs and the flat ranges of expunged UIDs."""
     return change_pb2.ListMailboxChangesResponse(
-        changed=[change_pb2.MailboxChange(uid=uid, modseq=11) for uid in came],
-        vanished_ranges=gone,
+        changed=[change_pb2.MailboxChange(uid=uid, modseq=11) for uid in added],
+        vanished_ranges=expunged,
         new_modseq=11,
         more=more,
     )
@@ -88,16 +90,20 @@ def page(*came: int, gone: tuple[int, ...] = (), more: bool = False) -> Any:
 
 async def test_a_failed_page_loses_no_changes() -> None:
     """If reading a page of changes fails, the next read starts again from the first page."""
-    selected = opened((1, 4))
+    selected = make_selected((1, 4))
     with pytest.raises(errors.NoLeaderError):
-        await selected.news(Changing(page(5, more=True), errors.NoLeaderError()))
+        await selected.read_changes(
+            FakeChangeClient(make_page(5, more=True), errors.NoLeaderError())
+        )
     assert selected.modseq == 10
-    news = await selected.news(Changing(page(5, 6, more=True), page(gone=(1, 1, 6, 6))))
-    assert (news.arrived, news.vanished) == ([(5, 5)], [(1, 1)])
+    changes = await selected.read_changes(
+        FakeChangeClient(make_page(5, 6, more=True), make_page(expunged=(1, 1, 6, 6)))
+    )
+    assert (changes.arrived, changes.vanished) == ([(5, 5)], [(1, 1)])
 
 
 @pytest.mark.parametrize("error", [errors.StateTooOldError(), errors.UidValidityMismatchError()])
 async def test_the_connection_ends_if_changes_are_unavailable(error: Exception) -> None:
     """An expired history or a new UIDVALIDITY causes BYE, so that the client resynchronizes."""
     with pytest.raises(ByeError):
-        await opened((1, 4)).news(Changing(error))
+        await make_selected((1, 4)).read_changes(FakeChangeClient(error))

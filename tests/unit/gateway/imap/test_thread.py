@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Callable, Iterable
 
 import pytest
 
-from imap_talk import Talk
+from imap_talk import ImapTestClient
 from mailraft.gateway.common.pacing import Pacer
 from mailraft.gateway.imap.search import threads
 from mailraft.gateway.imap.search.forest import Forest
@@ -61,7 +61,7 @@ async def test_references(messages: list[Message], expected: str) -> None:
     assert await thread(messages) == expected
 
 
-async def test_the_algorithms_differ_in_subjects_and_order(talk: Talk) -> None:
+async def test_the_algorithms_differ_in_subjects_and_order(talk: ImapTestClient) -> None:
     """REFS ignores subjects, and puts the thread with the latest arrival last."""
     headers = (
         "Subject: Trip\r\nMessage-ID: <trip@example.org>",

@@ -14,12 +14,14 @@ def test_ranges_behave_like_sets() -> None:
         one, other = (
             set(generator.sample(range(1, 200), generator.choice((0, 3, 60, 150)))) for _ in "ab"
         )
-        first, second = uids.of(one), uids.of(other)
-        assert list(uids.each(first)) == sorted(one)
-        assert uids.common(first, second) == uids.of(one & other)
-        assert uids.without(first, second) == uids.of(one - other)
-        assert uids.added(first, second) == uids.of(one | other)
+        first, second = uids.from_numbers(one), uids.from_numbers(other)
+        assert list(uids.iter_numbers(first)) == sorted(one)
+        assert uids.intersect(first, second) == uids.from_numbers(one & other)
+        assert uids.subtract(first, second) == uids.from_numbers(one - other)
+        assert uids.unite(first, second) == uids.from_numbers(one | other)
         numbers = [number for number, uid in enumerate(sorted(one), 1) if uid in other]
-        assert uids.UidMap(first).numbers(uids.of(one & other)) == uids.of(numbers)
-        batches = [list(uids.each(batch)) for batch in uids.batches(first, 7)]
+        assert uids.UidMap(first).to_sequence_ranges(
+            uids.from_numbers(one & other)
+        ) == uids.from_numbers(numbers)
+        batches = [list(uids.iter_numbers(batch)) for batch in uids.split_into_batches(first, 7)]
         assert batches == [sorted(one)[at : at + 7] for at in range(0, len(one), 7)]

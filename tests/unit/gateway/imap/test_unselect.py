@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from imap_talk import Talk
+from imap_talk import ImapTestClient
 
 MAIL = b"Subject: one\r\n\r\ntext\r\n"
 
 
-async def test_unselect_expunges_nothing(talk: Talk) -> None:
+async def test_unselect_expunges_nothing(talk: ImapTestClient) -> None:
     """UNSELECT expunges no message, and leaves no mailbox selected."""
     await talk.append("INBOX", MAIL, flags="\\Deleted")
     await talk.ok("SELECT INBOX")

@@ -4,57 +4,61 @@ from __future__ import annotations
 
 import random
 
-from imap_talk import Talk, connected
+from imap_talk import ImapTestClient, connect_client
 
 MAIL = b"Subject: one\r\n\r\ntext\r\n"
 
 
-async def told(talk: Talk, begin: str) -> str:
+async def read_until_prefix(talk: ImapTestClient, prefix: str) -> str:
     """Read responses until one starts with the given prefix, and return that response."""
-    while not (line := await talk.line()).startswith(begin):
+    while not (line := await talk.read_line()).startswith(prefix):
         assert line, "the connection ended"
     return line
 
 
-async def test_reselecting_a_mailbox_shows_its_current_state(port: int, talk: Talk) -> None:
+async def test_reselecting_a_mailbox_shows_its_current_state(
+    port: int, talk: ImapTestClient
+) -> None:
     """EXAMINE is accurate despite the cache, even if appends and expunges were equally many."""
-    chance, last = random.Random(1), 0
+    rng, last = random.Random(1), 0
     unseen: dict[int, bool] = {}
-    async with connected(port) as other:
+    async with connect_client(port) as other:
         await other.ok("SELECT INBOX")
         for _ in range(20):
-            for _ in range(chance.randrange(3)):
+            for _ in range(rng.randrange(3)):
                 last += 1
-                unseen[last] = chance.random() < 0.5
+                unseen[last] = rng.random() < 0.5
                 await other.append("INBOX", MAIL, flags="" if unseen[last] else "\\Seen")
-            for uid in chance.sample(sorted(unseen), min(len(unseen), chance.randrange(2))):
+            for uid in rng.sample(sorted(unseen), min(len(unseen), rng.randrange(2))):
                 await other.ok(f"UID STORE {uid} +FLAGS (\\Deleted)")
                 await other.ok("EXPUNGE")
                 del unseen[uid]
-            opened = " ".join(await talk.ok("EXAMINE INBOX"))
-            assert f"* {len(unseen)} EXISTS" in opened
+            select_responses = " ".join(await talk.ok("EXAMINE INBOX"))
+            assert f"* {len(unseen)} EXISTS" in select_responses
             if any(unseen.values()):
-                assert f"[UNSEEN {list(unseen.values()).index(True) + 1}]" in opened
+                assert f"[UNSEEN {list(unseen.values()).index(True) + 1}]" in select_responses
             assert await talk.ok("UID SEARCH ALL") == [" ".join(["* SEARCH", *map(str, unseen)])]
 
 
-async def test_store_reports_earlier_changes_of_other_sessions(port: int, talk: Talk) -> None:
+async def test_store_reports_earlier_changes_of_other_sessions(
+    port: int, talk: ImapTestClient
+) -> None:
     """STORE skips reading the mailbox changes only when no other session can have made any."""
     await talk.append("INBOX", MAIL)
     await talk.ok("SELECT INBOX")
     assert await talk.ok("STORE 1 +FLAGS.SILENT (\\Seen)") == []
-    async with connected(port) as other:
+    async with connect_client(port) as other:
         await other.append("INBOX", MAIL)
     assert "* 2 EXISTS" in await talk.ok("STORE 1 +FLAGS (\\Flagged)")
 
 
-async def test_a_search_is_kept_up_to_date(talk: Talk) -> None:
+async def test_a_search_is_kept_up_to_date(talk: ImapTestClient) -> None:
     """An update context reports changes until it is cancelled, with REMOVEFROM before EXPUNGE."""
     await talk.append("INBOX", MAIL, MAIL, MAIL)
     await talk.ok("SELECT INBOX")
     talk.send("s SEARCH RETURN (UPDATE PARTIAL 2:9) UNSEEN\r\n")
     search = '* ESEARCH (TAG "s")'
-    assert (await talk.until("s"))[0] == f"{search} PARTIAL (2:9 2:3)"
+    assert (await talk.read_until_tag("s"))[0] == f"{search} PARTIAL (2:9 2:3)"
     assert await talk.ok("STORE 1 +FLAGS.SILENT (\\Seen)") == [f"{search} REMOVEFROM (0 1)"]
     await talk.ok("STORE 2 +FLAGS (\\Deleted)")
     assert await talk.ok("EXPUNGE") == [f"{search} REMOVEFROM (0 2)", "* 2 EXPUNGE"]
@@ -63,7 +67,7 @@ async def test_a_search_is_kept_up_to_date(talk: Talk) -> None:
     assert await talk.ok("STORE 1 -FLAGS.SILENT (\\Seen)") == []
 
 
-async def test_notify_sends_events_between_commands(port: int, talk: Talk) -> None:
+async def test_notify_sends_events_between_commands(port: int, talk: ImapTestClient) -> None:
     """NOTIFY sends the requested events of any mailbox between commands, and no others."""
     await talk.ok("SELECT INBOX")
     assert "BADEVENT" in (await talk("NOTIFY SET (personal (AnnotationChange))"))[-1]
@@ -71,39 +75,41 @@ async def test_notify_sends_events_between_commands(port: int, talk: Talk) -> No
         "NOTIFY SET (selected (MessageNew (UID) MessageExpunge)) "
         "(subtree Lists (MessageNew MessageExpunge MailboxName))"
     )
-    async with connected(port) as other:
+    async with connect_client(port) as other:
         await other.ok("CREATE Quiet")
         await other.ok("CREATE Lists")
-        assert await talk.line() == '* LIST () "/" "Lists"'
+        assert await talk.read_line() == '* LIST () "/" "Lists"'
         await other.append("Lists", MAIL)
-        assert (await talk.line()).startswith('* STATUS "Lists" (MESSAGES 1 UIDNEXT 2 ')
+        assert (await talk.read_line()).startswith('* STATUS "Lists" (MESSAGES 1 UIDNEXT 2 ')
         await other.append("INBOX", MAIL)
-        assert await told(talk, "* 1 FETCH") == "* 1 FETCH (UID 1)"
+        assert await read_until_prefix(talk, "* 1 FETCH") == "* 1 FETCH (UID 1)"
         await other.ok("RENAME Lists Old")
-        assert await talk.line() == '* LIST () "/" "Old" ("OLDNAME" ("Lists"))'
+        assert await talk.read_line() == '* LIST () "/" "Old" ("OLDNAME" ("Lists"))'
     await talk.ok("NOTIFY NONE")
 
 
 async def test_a_disconnect_does_not_end_the_updates_of_another_session(
-    port: int, talk: Talk
+    port: int, talk: ImapTestClient
 ) -> None:
     """Two idle sessions share the watch of an account, which continues when one disconnects."""
-    async with connected(port) as other:
+    async with connect_client(port) as other:
         for each in (talk, other):
             await each.ok("SELECT INBOX")
             each.send("i IDLE\r\n")
-            await told(each, "+")
-    async with connected(port) as third:
+            await read_until_prefix(each, "+")
+    async with connect_client(port) as third:
         await third.append("INBOX", MAIL)
-    await told(talk, "* 1 EXISTS")
+    await read_until_prefix(talk, "* 1 EXISTS")
 
 
-async def test_all_sessions_of_a_mailbox_learn_the_same_keywords(port: int, talk: Talk) -> None:
+async def test_all_sessions_of_a_mailbox_learn_the_same_keywords(
+    port: int, talk: ImapTestClient
+) -> None:
     """A session learns a keyword even if it was set and removed between two of its commands."""
     # The command has two spaces between the literals, as imapclient sends it.
     await talk.ok("APPEND INBOX {}  {}", MAIL, MAIL)
     await talk.ok("SELECT INBOX")
-    async with connected(port) as other:
+    async with connect_client(port) as other:
         await other.ok("SELECT INBOX")
         for sign in "+-":
             await other.ok(f"STORE 1 {sign}FLAGS.SILENT (work)")

@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from mailraft.node.consensus.compaction import CompactionLimits, LogSizes, compact_through
+from mailraft.node.consensus.compaction import CompactionLimits, LogSizes, choose_compaction_index
 
 LIMITS = CompactionLimits(entries_max=1_000, bytes_max=100_000, follower_bytes_max=400_000)
 
@@ -21,7 +21,7 @@ def through(
     needed: Sequence[int] = (),
 ) -> int | None:
     """Return the index through which a log would be compacted under LIMITS."""
-    return compact_through(
+    return choose_compaction_index(
         sizes,
         base_index=base,
         applied_index=last if applied is None else applied,
@@ -31,7 +31,7 @@ def through(
     )
 
 
-def log_of(count: int, size_bytes: int) -> LogSizes:
+def make_log(count: int, size_bytes: int) -> LogSizes:
     """Return the sizes of a log with `count` entries of equal size, starting at index 2."""
     sizes = LogSizes(1, 1, 0)
     for index in range(2, count + 2):
@@ -41,41 +41,41 @@ def log_of(count: int, size_bytes: int) -> LogSizes:
 
 def test_a_log_within_its_limits_stays() -> None:
     """A log below both the entry limit and the byte limit is not compacted."""
-    assert through(log_of(1_000, 100), 1_001) is None
-    assert through(log_of(10, 10_000), 11) is None
+    assert through(make_log(1_000, 100), 1_001) is None
+    assert through(make_log(10, 10_000), 11) is None
 
 
 def test_many_entries_are_cut_to_half() -> None:
     """A log over the entry limit keeps its newer half, for followers that lag slightly."""
-    assert through(log_of(1_001, 10), 1_002) == 502
+    assert through(make_log(1_001, 10), 1_002) == 502
 
 
 def test_many_bytes_are_cut_to_half() -> None:
     """A log over the byte limit is compacted to at most half of that limit."""
-    found = through(log_of(200, 1_000), 201)
-    assert found is not None
-    assert 101 <= found <= 201
-    assert 201 - found <= 50
+    index = through(make_log(200, 1_000), 201)
+    assert index is not None
+    assert 101 <= index <= 201
+    assert 201 - index <= 50
 
 
 def test_unapplied_entries_are_kept() -> None:
     """An unapplied entry is never compacted, because it exists only in the log."""
-    assert through(log_of(2_000, 10), 2_001, applied=300) == 300
-    assert through(log_of(2_000, 10), 2_001, applied=1) is None
+    assert through(make_log(2_000, 10), 2_001, applied=300) == 300
+    assert through(make_log(2_000, 10), 2_001, applied=1) is None
 
 
 def test_a_connected_follower_keeps_what_it_lacks() -> None:
     """Entries that a connected follower needs are kept, up to a limit that bounds the log."""
-    assert through(log_of(2_000, 10), 2_001, needed=(2_001, 700)) == 700
-    assert through(log_of(2_000, 10), 2_001, needed=(2_001, 1)) is None
-    capped = through(log_of(2_000, 1_000), 2_001, needed=(1,))
+    assert through(make_log(2_000, 10), 2_001, needed=(2_001, 700)) == 700
+    assert through(make_log(2_000, 10), 2_001, needed=(2_001, 1)) is None
+    capped = through(make_log(2_000, 1_000), 2_001, needed=(1,))
     assert capped is not None
     assert 1_590 <= capped <= 1_670
 
 
 def test_a_small_compaction_is_skipped() -> None:
     """A follower that advances slowly does not cause one compaction per entry."""
-    sizes = log_of(2_000, 10)
+    sizes = make_log(2_000, 10)
     assert through(sizes, 2_001, needed=(100,)) is None
     assert through(sizes, 2_001, needed=(130,)) == 130
 
@@ -108,7 +108,7 @@ def test_sizes_follow_the_log(seed: int) -> None:
         if not kept:
             assert sizes.size_bytes == 0
         limit = draw.randrange(1, 50_000)
-        left = sizes.index_leaving(limit)
+        left = sizes.find_index_retaining(limit)
         above = sum(size for index, size in kept.items() if index > left)
         assert above <= limit + 2 * 64 * 2_000
 
@@ -117,9 +117,9 @@ def test_an_estimated_log_is_taken_to_be_even() -> None:
     """The total size known at startup is enough to find the middle of the log."""
     sizes = LogSizes(100, 1_100, 200_000)
     assert sizes.size_bytes == 200_000
-    assert 590 <= sizes.index_leaving(100_000) <= 670
+    assert 590 <= sizes.find_index_retaining(100_000) <= 670
     sizes.compact(600)
     assert 95_000 <= sizes.size_bytes <= 105_000
     sizes.compact(1_100)
     assert sizes.size_bytes == 0
-    assert sizes.index_leaving(0) == 0
+    assert sizes.find_index_retaining(0) == 0

@@ -21,17 +21,17 @@ from mailraft.node.common.interfaces import (
     StoredLog,
     TruncateLog,
 )
-from mailraft.node.consensus.journal import Draft, Journal
+from mailraft.node.consensus.journal import EntryDraft, Journal
 from mailraft.node.consensus.raft import (
     CANDIDATE,
     FOLLOWER,
     LEADER,
     REPLACED,
-    Node,
     Raft,
-    surroundings,
+    RaftNode,
+    environment,
 )
-from mailraft.node.consensus.settings import Settings
+from mailraft.node.consensus.settings import RaftSettings
 
 
 class NoLog:
@@ -44,14 +44,14 @@ class NoLog:
         return None
 
 
-class Bare(Raft):
+class BareRaft(Raft):
     """Replica 1 of a group of `voters` voters, with pysyncobj's original methods restored."""
 
     def __init__(self, voters: int) -> None:
-        surroundings.enter(0.0, Random(1))
+        environment.enter(0.0, Random(1))
         configuration = Configuration(1, tuple(range(1, voters + 1)))
         stored = StoredLog(1, LogBase(1, 0, configuration), HardState(), 1, 0, 1)
-        super().__init__(1, 1, Journal(1, stored, NoLog()), Settings())
+        super().__init__(1, 1, Journal(1, stored, NoLog()), RaftSettings())
         self.connected_nodes.update(self.peers)
 
     for name in REPLACED:
@@ -66,17 +66,17 @@ class Bare(Raft):
         for node in self.other_nodes:
             self.next_index[node] = self.journal.last_index + 1
 
-    def at(self, now_s: float) -> None:
-        surroundings.enter(now_s, Random(1))
+    def tick_at(self, now_s: float) -> None:
+        environment.enter(now_s, Random(1))
         self.doTick(0.0)
 
-    def hears(self, sender: int, kind: str, **message: object) -> None:
-        self.receive(Node(sender), {"type": kind, **message})
+    def receive_message(self, sender: int, kind: str, **message: object) -> None:
+        self.receive(RaftNode(sender), {"type": kind, **message})
 
     def become_leader(self) -> None:
-        self.at(10.0)
+        self.tick_at(10.0)
         for voter in range(2, len(self.configuration.voters) + 1):
-            self.hears(voter, "response_vote", term=self.term)
+            self.receive_message(voter, "response_vote", term=self.term)
         assert self.role == LEADER
 
 
@@ -87,7 +87,7 @@ def entry(index: int, term: int) -> tuple[Entry, int, int]:
 
 def test_an_append_removes_entries_that_match() -> None:
     """In pysyncobj, a duplicated append deletes everything after prevLogIdx, even if it matches."""
-    bare = Bare(3)
+    bare = BareRaft(3)
     append = {
         "term": 1,
         "commit_index": 1,
@@ -95,47 +95,47 @@ def test_an_append_removes_entries_that_match() -> None:
         "prevLogTerm": 0,
         "entries": [entry(2, 1)],
     }
-    bare.hears(2, "append_entries", **append)
-    bare.hears(
+    bare.receive_message(2, "append_entries", **append)
+    bare.receive_message(
         2,
         "append_entries",
         **{**append, "prevLogIdx": 2, "prevLogTerm": 1, "entries": [entry(3, 1)]},
     )
     bare.journal.take_writes()
-    bare.hears(2, "append_entries", **append)
+    bare.receive_message(2, "append_entries", **append)
     assert any(isinstance(write, TruncateLog) for write in bare.journal.take_writes())
     assert bare.journal.last_index == 2
 
 
 def test_an_acknowledgement_moves_next_index_back() -> None:
     """In pysyncobj, an acknowledgement causes the later entries in flight to be sent again."""
-    bare = Bare(3)
+    bare = BareRaft(3)
     bare.become_leader()
     for _ in range(5):
-        bare._applyCommand(Draft(EntryKind.COMMAND, b"x"), None)
+        bare._applyCommand(EntryDraft(EntryKind.COMMAND, b"x"), None)
     bare._checkCommandsToApply()
-    sent = bare.next_index[Node(2)]
+    sent = bare.next_index[RaftNode(2)]
     assert sent == bare.journal.last_index + 1
-    bare.hears(2, "next_node_idx", next_node_idx=3, reset=False, success=True)
-    assert bare.next_index[Node(2)] == 3 < sent
+    bare.receive_message(2, "next_node_idx", next_node_idx=3, reset=False, success=True)
+    assert bare.next_index[RaftNode(2)] == 3 < sent
 
 
 def test_an_acknowledgement_has_no_term() -> None:
     """In pysyncobj, an acknowledgement from any earlier term counts."""
-    bare = Bare(3)
+    bare = BareRaft(3)
     bare.become_leader()
-    bare.hears(2, "next_node_idx", next_node_idx=3, reset=False, success=True)
-    assert bare.match_index[Node(2)] == 2
+    bare.receive_message(2, "next_node_idx", next_node_idx=3, reset=False, success=True)
+    assert bare.match_index[RaftNode(2)] == 2
 
 
 def test_a_single_voter_commits_before_its_flush() -> None:
     """In pysyncobj, the leader's own log counts as durable immediately."""
-    bare = Bare(1)
+    bare = BareRaft(1)
     bare.election_deadline = -1.0
     bare._SyncObj__raftState = CANDIDATE  # connectedToAnyone() is never true for a single node.
     bare.set_term(1, 1)
     bare._SyncObj__onBecomeLeader()
-    bare.at(1.0)
+    bare.tick_at(1.0)
     assert bare.commit_index == bare.journal.last_index
     # These committed writes have not even been passed to the disk.
     assert bare.journal.take_writes()
@@ -143,26 +143,26 @@ def test_a_single_voter_commits_before_its_flush() -> None:
 
 def test_a_vote_counts_as_often_as_it_arrives() -> None:
     """In pysyncobj, one voter of five can elect a leader by replying twice."""
-    bare = Bare(5)
-    bare.at(10.0)
+    bare = BareRaft(5)
+    bare.tick_at(10.0)
     for _ in range(2):
-        bare.hears(2, "response_vote", term=bare.term)
+        bare.receive_message(2, "response_vote", term=bare.term)
     assert bare.role == LEADER
 
 
 def test_a_non_member_has_a_vote() -> None:
     """In pysyncobj, the vote of a node that is not a member counts."""
-    bare = Bare(3)
-    bare.at(10.0)
-    bare.hears(99, "response_vote", term=bare.term)
+    bare = BareRaft(3)
+    bare.tick_at(10.0)
+    bare.receive_message(99, "response_vote", term=bare.term)
     assert bare.role == LEADER
 
 
 def test_a_higher_term_deposes_a_healthy_leader() -> None:
     """In pysyncobj, one partitioned node that timed out can depose a healthy leader."""
-    bare = Bare(3)
+    bare = BareRaft(3)
     bare.become_leader()
-    bare.hears(3, "request_vote", term=bare.term + 5, last_log_index=1, last_log_term=0)
+    bare.receive_message(3, "request_vote", term=bare.term + 5, last_log_index=1, last_log_term=0)
     assert bare.role == FOLLOWER
 
 
@@ -170,10 +170,12 @@ def test_a_lower_term_gets_no_answer() -> None:
     """In pysyncobj, a leader with a stale term gets no reply, so it never learns of the new
     term.
     """
-    bare = Bare(3)
+    bare = BareRaft(3)
     bare.set_term(9, None)
     bare.outbox.take()
-    bare.hears(2, "append_entries", term=1, commit_index=1, prevLogIdx=1, prevLogTerm=0, entries=[])
+    bare.receive_message(
+        2, "append_entries", term=1, commit_index=1, prevLogIdx=1, prevLogTerm=0, entries=[]
+    )
     assert bare.outbox.take() == []
 
 
@@ -184,15 +186,15 @@ def test_a_leader_alone_leads_for_half_a_minute() -> None:
 
 def test_a_transfer_needs_an_idle_moment() -> None:
     """In pysyncobj, a leadership transfer is rejected while any entry is in flight."""
-    bare = Bare(3)
+    bare = BareRaft(3)
     bare.become_leader()
-    refused: list[object] = []
-    bare.transferLeadership(Node(2), lambda _, reason: refused.append(reason))
-    assert refused
+    rejections: list[object] = []
+    bare.transferLeadership(RaftNode(2), lambda _, reason: rejections.append(reason))
+    assert rejections
 
 
 @pytest.mark.parametrize("name", ["addNodeToCluster", "removeNodeFromCluster"])
 def test_membership_is_out_of_reach(name: str) -> None:
     """The membership commands of pysyncobj are pickles, so mailraft cannot create them."""
     with pytest.raises(Exception, match=r"disabled|which mailraft disables"):
-        getattr(Bare(3), name)(Node(4))
+        getattr(BareRaft(3), name)(RaftNode(4))

@@ -3,13 +3,13 @@
 from tests.sim.disk import SimDisk
 
 from mailraft.node.common.interfaces import Configuration, EntryKind, replica_id
-from mailraft.node.consensus.host import Host
-from mailraft.node.consensus.messages import PeerUp, Propose, Received
+from mailraft.node.consensus.host import RaftHost
+from mailraft.node.consensus.messages import FrameReceived, PeerUp, Propose
 
 GROUP, NODES = 1, (1, 2, 3)
 
 
-class Round:
+class ReplicationRound:
     """Three Raft hosts, at the moment when the leader has sent an entry that nobody has flushed."""
 
     def __init__(self):
@@ -18,11 +18,11 @@ class Round:
         self.inbox = {node: [PeerUp(each) for each in NODES if each != node] for node in NODES}
         voters = Configuration(1, tuple(replica_id(node, 1) for node in NODES))
         for node in NODES:
-            disk, self.hosts[node] = SimDisk(), Host(node, seed=node)
+            disk, self.hosts[node] = SimDisk(), RaftHost(node, seed=node)
             disk.create_group(GROUP, replica_id(node, 1), voters)
             self.hosts[node].add_group(self.now, GROUP, disk.load(GROUP), disk.log(GROUP))
-        for turn in range(110):
-            self.now += 0.02 * (turn < 100)
+        for iteration in range(110):
+            self.now += 0.02 * (iteration < 100)
             for node in NODES:
                 self.step(node)
                 self.durable[node] = self.written[node]
@@ -39,16 +39,18 @@ class Round:
         ready = self.hosts[node].step(self.now, inbox, self.durable[node])
         self.written[node] = ready.sequence
         for peer, frame in ready.messages:
-            self.inbox[peer].append(Received(node, 1, frame))
+            self.inbox[peer].append(FrameReceived(node, 1, frame))
 
     def flush(self, node):
         self.durable[node] = self.written[node]
-        return self.hosts[node].flushed(self.now, self.durable[node])
+        return self.hosts[node].on_flushed(self.now, self.durable[node])
 
     def acknowledgement(self, node):
-        assert self.hosts[node].flushed(self.now, self.durable[node]) == [], "not before the flush"
+        assert self.hosts[node].on_flushed(self.now, self.durable[node]) == [], (
+            "not before the flush"
+        )
         [(_, frame)] = self.flush(node)
-        return Received(node, 1, frame)
+        return FrameReceived(node, 1, frame)
 
     def is_committed(self):
         return self.status(self.leader).commit_index == self.status(self.leader).last_index
@@ -56,20 +58,20 @@ class Round:
 
 def test_an_entry_takes_four_steps():
     """An entry takes one step per replica to write it, and one on the leader to commit it."""
-    it = Round()
-    assert it.flush(it.leader) == []
-    first, second = map(it.acknowledgement, it.followers)
-    assert not it.hosts[it.leader].can_wait(first.frame)
-    it.step(it.leader, first)
-    assert it.is_committed()
-    assert it.hosts[it.leader].can_wait(second.frame)
+    group = ReplicationRound()
+    assert group.flush(group.leader) == []
+    first, second = map(group.acknowledgement, group.followers)
+    assert not group.hosts[group.leader].can_wait(first.frame)
+    group.step(group.leader, first)
+    assert group.is_committed()
+    assert group.hosts[group.leader].can_wait(second.frame)
 
 
 def test_a_flush_that_completes_the_majority_takes_a_step():
     """If the leader's flush is what commits an entry, a step follows it."""
-    it = Round()
-    it.step(it.leader, it.acknowledgement(it.followers[0]))
-    assert not it.is_committed()
-    assert it.flush(it.leader) is None
-    it.step(it.leader)
-    assert it.is_committed()
+    group = ReplicationRound()
+    group.step(group.leader, group.acknowledgement(group.followers[0]))
+    assert not group.is_committed()
+    assert group.flush(group.leader) is None
+    group.step(group.leader)
+    assert group.is_committed()

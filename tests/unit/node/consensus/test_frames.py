@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from mailraft.internal.v1 import raft_pb2
-from mailraft.node.consensus.frames import AwaitingFlush
+from mailraft.node.consensus.frames import PendingEnvelopes
 
 
 def test_the_pending_envelopes_of_a_removed_replica_are_dropped() -> None:
@@ -13,7 +13,7 @@ def test_the_pending_envelopes_of_a_removed_replica_are_dropped() -> None:
     A recreated replica has the same id and an empty log, so it must not acknowledge the old
     entries.
     """
-    awaiting = AwaitingFlush()
+    awaiting = PendingEnvelopes()
     for sequence, group in enumerate((7, 8, 7, 8, 9), 1):
         awaiting.put(raft_pb2.Envelope(group=group, term=sequence), sequence)
     awaiting.drop(8)

@@ -14,42 +14,44 @@ from mailraft.node.common.interfaces import (
     SaveHardState,
     replica_id,
 )
-from mailraft.node.consensus.host import Host
+from mailraft.node.consensus.host import RaftHost
 from mailraft.node.consensus.messages import (
     AppliedUpTo,
     ChangeConfiguration,
-    Committed,
+    CommittedEntries,
     Event,
-    Stopped,
+    ReplicaStopped,
 )
-from mailraft.node.consensus.settings import Settings
+from mailraft.node.consensus.settings import RaftSettings
 from mailraft.node.engine import keys
 
-DAMAGED, WHOLE = 1, 2
+DAMAGED, INTACT = 1, 2
 LAST = 6
 REPLICA = replica_id(1, 1)
 
 
-class Node:
+class TwoGroupNode:
     """A node that is the only voter of two groups, each with unapplied log entries."""
 
-    def __init__(self, settings: Settings | None = None) -> None:
-        self.disk, self.host = SimDisk(), Host(1, seed=1, settings=settings)
+    def __init__(self, settings: RaftSettings | None = None) -> None:
+        self.disk, self.host = SimDisk(), RaftHost(1, seed=1, settings=settings)
         self.now, self._durable = 100.0, 0
         self._inbox: list[Event] = []
-        self.applied: dict[int, list[int]] = {DAMAGED: [], WHOLE: []}
-        self.stopped: list[Stopped] = []
-        entries = tuple(Entry(at, 1, EntryKind.COMMAND, b"value") for at in range(2, LAST + 1))
-        for group in (DAMAGED, WHOLE):
+        self.applied: dict[int, list[int]] = {DAMAGED: [], INTACT: []}
+        self.stopped: list[ReplicaStopped] = []
+        entries = tuple(
+            Entry(index, 1, EntryKind.COMMAND, b"value") for index in range(2, LAST + 1)
+        )
+        for group in (DAMAGED, INTACT):
             self.disk.create_group(group, REPLICA, Configuration(1, (REPLICA,)))
             self.disk.write([SaveHardState(group, HardState(1)), AppendEntries(group, entries)])
 
     def start(self) -> None:
         """Start both replicas from their state on disk."""
-        for group in (DAMAGED, WHOLE):
+        for group in (DAMAGED, INTACT):
             self.host.add_group(self.now, group, self.disk.load(group), self.disk.log(group))
 
-    def live(self, *each_time: Event) -> None:
+    def run_steps(self, *each_time: Event) -> None:
         """Run enough steps for an election and for applying the committed entries."""
         for _ in range(30):
             self.now += 0.05
@@ -60,7 +62,7 @@ class Node:
             for committed in ready.committed:
                 self._apply(committed)
 
-    def _apply(self, committed: Committed) -> None:
+    def _apply(self, committed: CommittedEntries) -> None:
         for entry in committed.entries:
             self.disk.write([ApplyWrite(committed.group, entry.index, entry.term, ())])
             self.applied[committed.group].append(entry.index)
@@ -73,27 +75,27 @@ class Node:
         [stopped] = self.stopped
         assert stopped.group == DAMAGED
         assert "LogCorruptError" in stopped.reason
-        assert self.applied[WHOLE] == list(range(2, LAST + 2))
-        assert self.host.groups() == (WHOLE,)
+        assert self.applied[INTACT] == list(range(2, LAST + 2))
+        assert self.host.groups() == (INTACT,)
 
 
 def test_damage_found_while_reading_committed_entries_stops_one_replica() -> None:
     """A damaged entry in the middle of a log stops that replica before anything is applied."""
-    node = Node()
+    node = TwoGroupNode()
     node.disk.flip_bit(keys.LOG, keys.log_entry(DAMAGED, 4), bit=72)
     node.start()
-    node.live()
+    node.run_steps()
     node.check_neighbour()
     assert node.applied[DAMAGED] == []
 
 
 def test_damage_found_during_a_membership_change_stops_one_replica() -> None:
     """A membership change that reads a damaged, already applied entry stops only that replica."""
-    node = Node()
+    node = TwoGroupNode()
     node.disk.write([ApplyWrite(DAMAGED, 4, 1, ())])
     node.start()
     node.disk.damage(keys.LOG, keys.log_entry(DAMAGED, 4))
-    node.live(ChangeConfiguration(DAMAGED, 1, 1, (REPLICA,), (replica_id(2, 1),)))
+    node.run_steps(ChangeConfiguration(DAMAGED, 1, 1, (REPLICA,), (replica_id(2, 1),)))
     node.check_neighbour()
 
 
@@ -102,16 +104,16 @@ def test_the_applied_index_of_an_earlier_incarnation_is_ignored() -> None:
 
     It still releases no entry before the previous one has been applied.
     """
-    node = Node(Settings(apply_bytes=1))
+    node = TwoGroupNode(RaftSettings(apply_bytes=1))
     node.start()
-    handed_on = []
-    inbox: list[Event] = [AppliedUpTo(WHOLE, 1_000)]
+    released = []
+    inbox: list[Event] = [AppliedUpTo(INTACT, 1_000)]
     durable = 0
     for _ in range(30):
         node.now += 0.05
         ready = node.host.step(node.now, inbox, durable)
         node.disk.write(ready.writes)
         # This event makes the group take a step.
-        inbox, durable = [AppliedUpTo(WHOLE, 0)], ready.sequence
-        handed_on += [each.entries[0].index for each in ready.committed if each.group == WHOLE]
-    assert handed_on == [2]
+        inbox, durable = [AppliedUpTo(INTACT, 0)], ready.sequence
+        released += [each.entries[0].index for each in ready.committed if each.group == INTACT]
+    assert released == [2]

@@ -68,7 +68,7 @@ def test_replacement_entries_are_not_durable_before_their_own_flush() -> None:
         for index in indexes:
             journal.add(Entry(index, term, EntryKind.COMMAND, b""), index, term)
         journal.take_writes()
-        journal.written(sequence)
+        journal.record_write(sequence)
 
     append(range(2, 5), term=1, sequence=1)
     journal.on_durable(1)

@@ -48,7 +48,9 @@ def test_every_listed_method_is_replaced(name: str) -> None:
 def test_attributes_are_set_by_the_constructor() -> None:
     """Every private attribute that Raft exposes is set by pysyncobj's constructor."""
     source = inspect.getsource(syncobj.SyncObj.__init__)
-    aliases = [value for value in vars(raft.Raft).values() if isinstance(value, raft.Private)]
+    aliases = [
+        value for value in vars(raft.Raft).values() if isinstance(value, raft.PrivateAttribute)
+    ]
     assert len(aliases) > 10
     for alias in aliases:
         assert f"self.{alias.mangled.removeprefix('_SyncObj')} = " in source, alias.mangled
@@ -58,8 +60,8 @@ def test_attributes_are_set_by_the_constructor() -> None:
 def test_module_globals_are_replaced(name: str) -> None:
     """The clock, randomness, journal, poller and pickle module of pysyncobj are all replaced."""
     assert getattr(syncobj, name) in (
-        raft.surroundings,
-        raft.surroundings.monotonic,
+        raft.environment,
+        raft.environment.monotonic,
         False,
     ) or getattr(syncobj, name).__module__.startswith("mailraft")
 

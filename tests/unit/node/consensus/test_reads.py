@@ -9,7 +9,7 @@ from collections.abc import Sequence
 import pytest
 
 from dict_view import DictView
-from mailraft.node.common.interfaces import Applied, Entry, EntryKind, Proposal, View
+from mailraft.node.common.interfaces import ApplyResult, Entry, EntryKind, Proposal, View
 from mailraft.node.replica.shard import Leadership, ReadPoint, Replica
 from mailraft.v1 import common_pb2
 from mailraft.wire import errors, feature_levels
@@ -17,17 +17,17 @@ from mailraft.wire import errors, feature_levels
 LINEARIZABLE = common_pb2.CONSISTENCY_LINEARIZABLE
 
 
-class Machine:
+class NoopMachine:
     """A StateMachine that changes nothing."""
 
-    def apply(self, _view: View, _entry: Entry) -> Applied:
-        return Applied(())
+    def apply(self, _view: View, _entry: Entry) -> ApplyResult:
+        return ApplyResult(())
 
     def encode(self, commands: Sequence[Proposal]) -> tuple[bytes, tuple[bytes, ...]]:
         return b"", ()
 
 
-class Standing:
+class FakeConsensusStatus:
     """A fake ConsensusStatus for a single replica that has no contact with any other."""
 
     def leader_heard_s(self) -> float:
@@ -42,7 +42,7 @@ class Standing:
     def feature_level(self) -> int:
         return feature_levels.LEVEL
 
-    def watch_disks(self) -> None:
+    def watch_durability(self) -> None:
         return
 
 
@@ -51,14 +51,14 @@ def new_replica(*, leader: int = 7, leading: bool = True) -> Replica:
     replica = Replica(
         1,
         7,
-        Machine(),
+        NoopMachine(),
         DictView(),
         applied_index=10,
         wake=lambda: None,
         now=time.monotonic,
-        standing=Standing(),
+        consensus=FakeConsensusStatus(),
     )
-    replica.lead(Leadership(leader, 1, leading=leading))
+    replica.set_leadership(Leadership(leader, 1, leading=leading))
     return replica
 
 
@@ -70,12 +70,12 @@ def begin_read(replica: Replica, *, within_s: float = 5.0) -> asyncio.Task[ReadP
 
 def apply(replica: Replica, index: int) -> None:
     """Report an entry as applied, as the runtime does."""
-    replica.applied(Entry(index, 1, EntryKind.COMMAND), Applied(()))
+    replica.on_applied(Entry(index, 1, EntryKind.COMMAND), ApplyResult(()))
 
 
 def apply_with_reply(replica: Replica, index: int) -> None:
     """Report an entry with one command as applied, as the runtime does."""
-    replica.applied(Entry(index, 1, EntryKind.COMMAND), Applied((), ("reply",)))
+    replica.on_applied(Entry(index, 1, EntryKind.COMMAND), ApplyResult((), ("reply",)))
 
 
 async def test_waiting_reads_share_one_request() -> None:
@@ -89,10 +89,10 @@ async def test_waiting_reads_share_one_request() -> None:
     later = begin_read(replica)
     await asyncio.sleep(0)
     assert replica.next_read() == token + 1
-    replica.read_ready(token, 10)
+    replica.on_read_index(token, 10)
     assert {point.index for point in await asyncio.gather(*first)} == {10}
     assert not later.done()
-    replica.read_ready(token + 1, 10)
+    replica.on_read_index(token + 1, 10)
     await later
 
 
@@ -103,7 +103,7 @@ async def test_a_read_waits_until_its_index_is_applied() -> None:
     await asyncio.sleep(0)
     token = replica.next_read()
     assert token is not None
-    replica.read_ready(token, 12)
+    replica.on_read_index(token, 12)
     apply(replica, 11)
     await asyncio.sleep(0)
     assert not read.done()
@@ -118,7 +118,7 @@ async def test_a_follower_serves_a_read_too() -> None:
     await asyncio.sleep(0)
     token = replica.next_read()
     assert token is not None
-    replica.read_ready(token, 10)
+    replica.on_read_index(token, 10)
     assert (await read).index == 10
 
 
@@ -129,8 +129,8 @@ async def test_a_rejection_names_the_leader() -> None:
     await asyncio.sleep(0)
     token = replica.next_read()
     assert token is not None
-    replica.lead(Leadership(8, 2, leading=False))
-    replica.read_refused(token)
+    replica.set_leadership(Leadership(8, 2, leading=False))
+    replica.on_read_rejected(token)
     with pytest.raises(errors.NotLeaderError):
         await read
 
@@ -151,12 +151,12 @@ async def test_without_a_quorum_a_read_ends_at_its_deadline() -> None:
 async def test_a_stopped_replica_fails_its_pending_reads() -> None:
     """Stopping a replica fails its reads, whether or not their index was already requested."""
     replica = new_replica()
-    asked = begin_read(replica)
+    requested = begin_read(replica)
     await asyncio.sleep(0)
     assert replica.next_read() is not None
     waiting = begin_read(replica)
     await asyncio.sleep(0)
     replica.stop("shutting down")
-    for read in (asked, waiting):
+    for read in (requested, waiting):
         with pytest.raises(errors.ShuttingDownError):
             await read

@@ -4,20 +4,29 @@ from pathlib import Path
 
 import pytest
 
-from engine_machines import BIRTH, GROUP, KINDS, all_entries, append, apply, command, machine_on
+from engine_machines import (
+    GROUP,
+    INITIAL_CONFIGURATION,
+    KINDS,
+    all_entries,
+    append,
+    apply,
+    command,
+    create_machine,
+)
 from mailraft.node.common.interfaces import CompactLog, DeleteBody, LogBase, Put
 from mailraft.node.engine.files.checksum import chain_digest
 
 
 def base(index: int) -> CompactLog:
     """Return a write that compacts the log up to `index`."""
-    return CompactLog(GROUP, LogBase(index, 1, BIRTH))
+    return CompactLog(GROUP, LogBase(index, 1, INITIAL_CONFIGURATION))
 
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_body_in_the_log_stays_until_compaction(tmp_path: Path, kind: str) -> None:
     """A deleted body stays readable until its entry is compacted, and other bodies remain."""
-    store = machine_on(kind, tmp_path).store
+    store = create_machine(kind, tmp_path).store
     store.write([append(command(2, b"one", b"two"), command(3, b"three"))])
     store.write([apply(2, Put(b"k", b"v")), apply(3, DeleteBody(2, 0), DeleteBody(3, 0))])
     assert [entry.bodies for entry in all_entries(store)] == [(b"one", b"two"), (b"three",)]
@@ -31,7 +40,7 @@ def test_a_body_in_the_log_stays_until_compaction(tmp_path: Path, kind: str) -> 
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_body_whose_entry_is_compacted_is_removed_immediately(tmp_path: Path, kind: str) -> None:
     """A deleted body is removed immediately if its log entry was already compacted."""
-    store = machine_on(kind, tmp_path).store
+    store = create_machine(kind, tmp_path).store
     store.write([append(command(2, b"one"), command(3))])
     store.write([apply(2), base(2), apply(3, DeleteBody(2, 0))])
     assert store.body(GROUP, 2, 0) is None
@@ -40,7 +49,7 @@ def test_a_body_whose_entry_is_compacted_is_removed_immediately(tmp_path: Path, 
 @pytest.mark.parametrize("kind", KINDS)
 def test_waiting_bodies_outlive_a_restart(tmp_path: Path, kind: str) -> None:
     """The pending deletion of a body is stored on disk, and survives a restart."""
-    machine = machine_on(kind, tmp_path)
+    machine = create_machine(kind, tmp_path)
     machine.store.write([append(command(2, b"one"), command(3))])
     machine.store.write([apply(2), apply(3, DeleteBody(2, 0))])
     machine.store.flush()

@@ -15,9 +15,9 @@ import pytest
 from tests.sim.disk import SimDisk
 
 from engine_machines import (
-    BIRTH,
     EVERYTHING,
     GROUP,
+    INITIAL_CONFIGURATION,
     REPLICA,
     all_entries,
     append,
@@ -29,12 +29,12 @@ from mailraft.node.engine import keys, rocks
 from mailraft.node.engine.errors import (
     CorruptionError,
     DiskError,
-    DiskFullError,
     InvalidWriteError,
     LostWritesError,
+    NoSpaceError,
     StoreLockedError,
-    UnknownFormatError,
-    WrongClusterError,
+    UnknownRecordFormatError,
+    WrongClusterDirectoryError,
     WrongNodeError,
 )
 from mailraft.node.engine.files.watermark import FileWatermark
@@ -76,12 +76,12 @@ def path(tmp_path: Path) -> Path:
 def store(path: Path) -> Iterator[Store]:
     """Yield a new store that contains GROUP."""
     store = open_at(path)
-    store.create_group(GROUP, REPLICA, BIRTH)
+    store.create_group(GROUP, REPLICA, INITIAL_CONFIGURATION)
     yield store
     store.close()
 
 
-def image_of(path: Path) -> Path:
+def copy_image(path: Path) -> Path:
     """Copy an open data directory, which yields what a kill -9 at this moment would leave."""
     return Path(shutil.copytree(path, path.with_name(path.name + "-image")))
 
@@ -105,11 +105,11 @@ def test_what_was_flushed_survives_kill_9(path: Path) -> None:
     assert writer.returncode == -signal.SIGKILL
 
     store = open_at(path)
-    found = store.load(GROUP)
-    assert found.last_index >= flushed >= 300
-    assert found.applied_index == found.last_index == found.hard_state.term
-    assert store.view(GROUP).get(b"last") == b"%d" % found.last_index
-    assert [e.index for e in all_entries(store)] == list(range(2, found.last_index + 1))
+    reopened = store.load(GROUP)
+    assert reopened.last_index >= flushed >= 300
+    assert reopened.applied_index == reopened.last_index == reopened.hard_state.term
+    assert store.view(GROUP).get(b"last") == b"%d" % reopened.last_index
+    assert [e.index for e in all_entries(store)] == list(range(2, reopened.last_index + 1))
     store.close()
 
 
@@ -144,7 +144,7 @@ def test_writes_continue_during_a_flush(store: Store, path: Path) -> None:
     disk_thread.join()
     assert flushed == sorted(flushed)
     assert flushed[-1] <= store.flush() == written[-1]
-    image = open_at(image_of(path))
+    image = open_at(copy_image(path))
     assert image.load(GROUP).last_index == 999
     image.close()
 
@@ -159,14 +159,14 @@ def test_a_truncated_log_is_found_by_the_watermark(store: Store, path: Path) -> 
     for index in range(2, 50):
         store.write([append(command(index, bytes(100)))])
     store.flush()
-    image = image_of(path)
-    whole = image_of(image)
+    image = copy_image(path)
+    intact = copy_image(image)
     os.truncate(log_file(image), log_file(image).stat().st_size // 2)
     with pytest.raises(LostWritesError, match="must not vote"):
         open_at(image)
     with pytest.raises(LostWritesError):  # The second attempt fails too.
         open_at(image)
-    twin = open_at(whole)
+    twin = open_at(intact)
     assert twin.load(GROUP).last_index == 49
     twin.close()
 
@@ -177,7 +177,7 @@ def test_a_flipped_bit_in_the_log_is_found(store: Store, path: Path) -> None:
     for index in range(2, 50):
         store.write([append(command(index, bytes(100)))])
     store.flush()
-    image = image_of(path)
+    image = copy_image(path)
     data = bytearray(log_file(image).read_bytes())
     data[len(data) // 2] ^= 1
     log_file(image).write_bytes(data)
@@ -188,7 +188,7 @@ def test_a_flipped_bit_in_the_log_is_found(store: Store, path: Path) -> None:
 @pytest.mark.usefixtures("store")
 def test_a_directory_without_its_database_is_rejected(path: Path) -> None:
     """A missing database next to an old watermark never starts as a new node."""
-    image = image_of(path)
+    image = copy_image(path)
     shutil.rmtree(image / "db")
     with pytest.raises(LostWritesError, match="has lost writes"):
         open_at(image)
@@ -197,7 +197,7 @@ def test_a_directory_without_its_database_is_rejected(path: Path) -> None:
 @pytest.mark.usefixtures("store")
 def test_a_directory_without_its_watermark_is_rejected(path: Path) -> None:
     """A store without its watermark does not open, because it is unknown what was durable."""
-    image = image_of(path)
+    image = copy_image(path)
     (image / "watermark").unlink()
     with pytest.raises(LostWritesError, match="watermark file is missing"):
         open_at(image)
@@ -209,11 +209,11 @@ def test_losing_what_was_not_flushed_is_no_loss(store: Store, path: Path) -> Non
     store.flush()
     flushed_bytes = log_file(path).stat().st_size
     store.write([append(command(3))])
-    image = image_of(path)
+    image = copy_image(path)
     os.truncate(log_file(image), flushed_bytes)
-    found = open_at(image)
-    assert found.load(GROUP).last_index == 2
-    found.close()
+    reopened = open_at(image)
+    assert reopened.load(GROUP).last_index == 2
+    reopened.close()
 
 
 # ---- ownership of the data directory -------------------------------------------------------------
@@ -222,7 +222,7 @@ def test_losing_what_was_not_flushed_is_no_loss(store: Store, path: Path) -> Non
 def test_a_directory_of_another_cluster_is_rejected(store: Store, path: Path) -> None:
     """A node never opens the store of another cluster or node, and the error names its owner."""
     store.close()
-    with pytest.raises(WrongClusterError, match=r"belongs to cluster 'c1'.*not to 'c2'"):
+    with pytest.raises(WrongClusterDirectoryError, match=r"belongs to cluster 'c1'.*not to 'c2'"):
         open_at(path, cluster_id="c2")
     with pytest.raises(WrongNodeError, match=r"belongs to node 1 .*not to node 2"):
         open_at(path, node=2)
@@ -248,7 +248,7 @@ def test_a_newer_format_is_rejected(store: Store, path: Path) -> None:
     batch.put(keys.META, keys.NODE, newer)
     store._backend.write(batch)
     store.close()
-    with pytest.raises(UnknownFormatError, match="format 99"):
+    with pytest.raises(UnknownRecordFormatError, match="format 99"):
         open_at(path)
 
 
@@ -260,9 +260,9 @@ def flip_in_tables(path: Path, suffix: str, needle: bytes) -> int:
     count = 0
     for file in (path / "db").glob("*" + suffix):
         data = bytearray(file.read_bytes())
-        at = data.find(needle)
-        if at >= 0:
-            data[at + len(needle)] ^= 1
+        offset = data.find(needle)
+        if offset >= 0:
+            data[offset + len(needle)] ^= 1
             file.write_bytes(data)
             count += 1
     return count
@@ -277,8 +277,8 @@ def test_a_damaged_table_ends_no_scan_early(store: Store, path: Path) -> None:
     store.write([append(command(2)), apply(2, *(Put(b"k%04d" % i, noise[i]) for i in range(2000)))])
     store.close()
     assert flip_in_tables(path, ".sst", noise[1000][:32]) == 1
-    found = open_at(path)
-    view = found.view(GROUP)
+    reopened = open_at(path)
+    view = reopened.view(GROUP)
     with pytest.raises(CorruptionError):
         list(view.scan(*EVERYTHING))
     with pytest.raises(CorruptionError):
@@ -286,7 +286,7 @@ def test_a_damaged_table_ends_no_scan_early(store: Store, path: Path) -> None:
     with pytest.raises(CorruptionError):
         view.get(b"k1000")
     assert view.get(b"k0000") == noise[0]
-    found.close()
+    reopened.close()
 
 
 def test_a_damaged_blob_is_detected(store: Store, path: Path) -> None:
@@ -295,13 +295,13 @@ def test_a_damaged_blob_is_detected(store: Store, path: Path) -> None:
     store.write([append(command(2, body), command(3))])
     store.close()
     assert flip_in_tables(path, ".blob", body[:64]) == 1
-    found = open_at(path)
+    reopened = open_at(path)
     with pytest.raises(CorruptionError):
-        found.body(GROUP, 2, 0)
+        reopened.body(GROUP, 2, 0)
     with pytest.raises(LogCorruptError, match="group 7, log entry 2"):
-        all_entries(found)
-    assert found.load(GROUP).last_index == 3
-    found.close()
+        all_entries(reopened)
+    assert reopened.load(GROUP).last_index == 3
+    reopened.close()
 
 
 # ---- a failing disk ------------------------------------------------------------------------------
@@ -320,9 +320,9 @@ def test_a_failed_flush_is_never_retried(store: Store, monkeypatch: pytest.Monke
 
     with monkeypatch.context() as patch:
         patch.setattr(store._backend, "_db", Broken())
-        with pytest.raises(DiskFullError, match="No space left"):
+        with pytest.raises(NoSpaceError, match="No space left"):
             store.flush()
-    with pytest.raises(DiskFullError, match="an earlier write failed"):
+    with pytest.raises(NoSpaceError, match="an earlier write failed"):
         store.flush()
     with pytest.raises(DiskError):
         store.write([SaveHardState(GROUP, HardState(9))])
@@ -407,7 +407,7 @@ def test_a_torn_watermark_leaves_the_one_before(path: Path) -> None:
 def test_the_simulated_disk_forgets_what_was_not_flushed() -> None:
     """A simulated crash keeps the complete writes that survived, and drops a torn write."""
     disk = SimDisk()
-    disk.create_group(GROUP, REPLICA, BIRTH)
+    disk.create_group(GROUP, REPLICA, INITIAL_CONFIGURATION)
     at_begin = disk.write([append(command(2))])
     disk.write([append(command(3))])
     assert disk.flush(at_begin) == at_begin
@@ -430,8 +430,8 @@ def test_the_simulated_disk_forgets_what_was_not_flushed() -> None:
     disk.damage(keys.LOG, keys.log_entry(GROUP, 2))
     with pytest.raises(LogCorruptError, match="log entry 2"):
         all_entries(disk)
-    disk.fail_with(DiskFullError("full"))
-    with pytest.raises(DiskFullError):
+    disk.fail_with(NoSpaceError("full"))
+    with pytest.raises(NoSpaceError):
         disk.write([append(command(5))])
     disk.crash()
     disk.write([append(command(5))])

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from engine_machines import BIRTH, GROUP, REPLICA, append, apply, command
+from engine_machines import GROUP, INITIAL_CONFIGURATION, REPLICA, append, apply, command
 from mailraft.node.common.interfaces import CompactLog, DeleteBody, LogBase
 from mailraft.node.engine import keys, rocks
 from mailraft.node.engine.backend import DiskUsage
@@ -30,12 +30,12 @@ def open_at(path: Path) -> Store:
 @pytest.fixture
 def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Store]:
     """Yield a store full of messages with a compacted log. A collection step takes three files."""
-    monkeypatch.setattr(rocks, "FILES_A_STEP", 3)
+    monkeypatch.setattr(rocks, "FILES_PER_STEP", 3)
     store = open_at(tmp_path)
-    store.create_group(GROUP, REPLICA, BIRTH)
+    store.create_group(GROUP, REPLICA, INITIAL_CONFIGURATION)
     for index in INDEXES:
         store.write([append(command(index, os.urandom(BODY_BYTES))), apply(index)])
-    store.write([CompactLog(GROUP, LogBase(INDEXES[-1], 1, BIRTH))])
+    store.write([CompactLog(GROUP, LogBase(INDEXES[-1], 1, INITIAL_CONFIGURATION))])
     store.collect_garbage(1.0)  # There is no garbage, but this finishes all partly written files.
     yield store
     store.close()

@@ -32,17 +32,17 @@ def key(number: int) -> bytes:
 def test_a_get_reads_a_few_blocks_however_large_the_table(tmp_path: Path) -> None:
     """Filters and indexes are read in partitions, so a get does not slow down in a large table."""
     backend = RocksBackend(tmp_path / "db", OPTIONS)
-    chance = random.Random(1)
+    rng = random.Random(1)
     for start in range(0, ROWS, ROWS_PER_BATCH):
         batch = backend.batch()
         for number in range(start, start + ROWS_PER_BATCH):
-            batch.put(keys.STATE, key(number), chance.randbytes(8))
+            batch.put(keys.STATE, key(number), rng.randbytes(8))
         backend.write(batch)
     family = backend._families[keys.STATE]
     family.flush()
     family.compact_range(None, None)
     before = read_bytes()
     for _ in range(GETS):
-        assert backend.get(keys.STATE, key(chance.randrange(ROWS))) is not None
+        assert backend.get(keys.STATE, key(rng.randrange(ROWS))) is not None
     assert (read_bytes() - before) / GETS < READ_MAX_BYTES
     backend.close()

@@ -21,15 +21,15 @@ def test_flushes_and_compaction_are_nicer_than_the_loop(tmp_path: Path) -> None:
     own = os.nice(0)
     for name in "ab":
         RocksBackend(tmp_path / name, StoreOptions()).close()
-    found: dict[str, set[int]] = defaultdict(set)
+    nice_values: dict[str, set[int]] = defaultdict(set)
     for thread in Path("/proc/self/task").iterdir():
         # A thread of another test may have exited.
         with suppress(FileNotFoundError, ProcessLookupError):
             nice = os.getpriority(os.PRIO_PROCESS, int(thread.name))
-            found[(thread / "comm").read_text().strip()].add(nice)
-    assert found.pop("rocksdb:high") == {min(own + 5, NICE_MAX)}
-    assert found.pop("rocksdb:low") == {min(own + 10, NICE_MAX)}
-    assert set().union(*found.values()) == {own}
+            nice_values[(thread / "comm").read_text().strip()].add(nice)
+    assert nice_values.pop("rocksdb:high") == {min(own + 5, NICE_MAX)}
+    assert nice_values.pop("rocksdb:low") == {min(own + 10, NICE_MAX)}
+    assert set().union(*nice_values.values()) == {own}
 
 
 def test_a_store_opens_if_setpriority_is_forbidden(

@@ -7,7 +7,17 @@ from pathlib import Path
 
 import pytest
 
-from engine_machines import BIRTH, GROUP, KINDS, OTHER, REPLICA, Machine, append, apply, machine_on
+from engine_machines import (
+    GROUP,
+    INITIAL_CONFIGURATION,
+    KINDS,
+    OTHER,
+    REPLICA,
+    StoreMachine,
+    append,
+    apply,
+    create_machine,
+)
 from mailraft.node.common.interfaces import Entry, EntryKind, Put
 from mailraft.node.engine import keys
 from mailraft.node.engine.store import Store
@@ -16,16 +26,16 @@ KEY = b"\0key"
 
 
 @pytest.fixture(params=KINDS)
-def machine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Machine]:
+def machine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[StoreMachine]:
     """Yield each kind of disk, with two groups that each have an applied entry and a body."""
-    found = machine_on(request.param, tmp_path)
+    machine = create_machine(request.param, tmp_path)
     for group in (GROUP, OTHER):
-        found.store.create_group(group, REPLICA, BIRTH)
+        machine.store.create_group(group, REPLICA, INITIAL_CONFIGURATION)
         entry = Entry(2, 1, EntryKind.COMMAND, b"payload", (b"body",))
-        found.store.write([append(entry, group=group)])
-        found.store.write([apply(2, Put(KEY, b"value"), group=group)])
-    yield found
-    found.store.close()
+        machine.store.write([append(entry, group=group)])
+        machine.store.write([apply(2, Put(KEY, b"value"), group=group)])
+    yield machine
+    machine.store.close()
 
 
 def rows(store: Store, group: int) -> int:
@@ -38,7 +48,7 @@ def rows(store: Store, group: int) -> int:
     )
 
 
-def test_a_removed_replica_leaves_no_row_and_other_groups_intact(machine: Machine) -> None:
+def test_a_removed_replica_leaves_no_row_and_other_groups_intact(machine: StoreMachine) -> None:
     """Removing a replica deletes only its own rows, and removing it again has no effect."""
     store = machine.store
     store.remove_group(GROUP)
@@ -49,10 +59,10 @@ def test_a_removed_replica_leaves_no_row_and_other_groups_intact(machine: Machin
     assert store.body(OTHER, 2, 0) == b"body"
 
 
-def test_a_snapshot_that_comes_for_a_removed_replica_leaves_nothing(machine: Machine) -> None:
+def test_a_snapshot_that_comes_for_a_removed_replica_leaves_nothing(machine: StoreMachine) -> None:
     """Dropping the generation of a snapshot for a removed replica leaves no rows behind."""
     store = machine.store
-    generation = store.burn_generation(GROUP)
+    generation = store.reserve_generation(GROUP)
     sink = store.receive(GROUP, generation)
     store.remove_group(GROUP)
     store.drop_generation(GROUP, generation)
@@ -61,7 +71,7 @@ def test_a_snapshot_that_comes_for_a_removed_replica_leaves_nothing(machine: Mac
     assert store.view(OTHER).get(KEY) == b"value"
 
 
-def test_an_open_view_of_a_removed_replica_stays_readable(machine: Machine) -> None:
+def test_an_open_view_of_a_removed_replica_stays_readable(machine: StoreMachine) -> None:
     """A removed replica's rows are deleted after its last view, or at the next start."""
     view = machine.store.view(GROUP)
     machine.store.remove_group(GROUP)
@@ -73,7 +83,7 @@ def test_an_open_view_of_a_removed_replica_stays_readable(machine: Machine) -> N
 
 
 @pytest.mark.parametrize("restart", [True, False])
-def test_the_next_replica_of_the_group_begins_empty(machine: Machine, restart: bool) -> None:
+def test_the_next_replica_of_the_group_begins_empty(machine: StoreMachine, restart: bool) -> None:
     """A recreated replica uses a new generation, while old views can still read the old rows."""
     store = machine.store
     view = store.view(GROUP)
@@ -81,7 +91,7 @@ def test_the_next_replica_of_the_group_begins_empty(machine: Machine, restart: b
     store.flush()
     if restart:
         store = machine.restart()
-    store.create_group(GROUP, REPLICA + 1, BIRTH)
+    store.create_group(GROUP, REPLICA + 1, INITIAL_CONFIGURATION)
     assert store.view(GROUP).get(KEY) is None
     assert store.body(GROUP, 2, 0) is None
     assert store.load(GROUP).last_index == 1

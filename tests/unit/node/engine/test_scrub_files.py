@@ -10,44 +10,49 @@ from pathlib import Path
 
 import pytest
 
-from engine_machines import BIRTH, GROUP, REPLICA, append, apply, command
+from engine_machines import GROUP, INITIAL_CONFIGURATION, REPLICA, append, apply, command
 from mailraft.node.common.interfaces import Put
 from mailraft.node.engine import log_blocks
 from mailraft.node.engine.errors import CorruptionError, FileDamagedError, LostWritesError
-from mailraft.node.engine.files.scrub_files import UNREAD, FileLook, Seen, files_of
+from mailraft.node.engine.files.scrub_files import (
+    NEVER_READ,
+    FileCheck,
+    FileFingerprint,
+    list_files,
+)
 from mailraft.node.engine.store import Store
 
 SEED, FLIPS = 7, 40
-DRAWN = random.Random(SEED)
+RNG = random.Random(SEED)
 
 
 @pytest.fixture(scope="module")
 def image(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return a copy of a running node's data directory, with every kind of RocksDB file."""
-    folder = tmp_path_factory.mktemp("node")
-    store = Store.open(folder, cluster_id="c1", node=1)
-    store.create_group(GROUP, REPLICA, BIRTH)
+    directory = tmp_path_factory.mktemp("node")
+    store = Store.open(directory, cluster_id="c1", node=1)
+    store.create_group(GROUP, REPLICA, INITIAL_CONFIGURATION)
     for index in range(2, 300):
-        entry = command(index, DRAWN.randbytes(700))
+        entry = command(index, RNG.randbytes(700))
         store.write([append(entry), apply(index, Put(b"row-%d" % index, b"value"))])
         if index == 200:
             for family in store._backend._families.values():  # type: ignore[attr-defined]
                 family.flush()
     store.flush()
     store._watermark.record(store.sequence, force=True)  # Bypass the rate limit of the watermark.
-    copy = Path(shutil.copytree(folder, folder.with_name("image")))
+    copy = Path(shutil.copytree(directory, directory.with_name("image")))
     store.close()
     return copy
 
 
-def looked(path: Path, before: Seen | None = None) -> FileLook:
+def run_check(path: Path, before: FileFingerprint | None = None) -> FileCheck:
     """Run a complete check of one file, and return it."""
-    look = FileLook(path, before, settled_s=0.0)
-    list(look.steps())
-    return look
+    check = FileCheck(path, before, settled_s=0.0)
+    list(check.steps())
+    return check
 
 
-def flipped(path: Path, byte: int, bit: int) -> None:
+def flip_bit(path: Path, byte: int, bit: int) -> None:
     """Flip one bit of a file in place, as a failing disk would."""
     with path.open("r+b") as file:
         file.seek(byte)
@@ -56,50 +61,52 @@ def flipped(path: Path, byte: int, bit: int) -> None:
         file.write(bytes((value ^ 1 << bit,)))
 
 
-def bits_of(path: Path, count: int) -> Iterator[tuple[int, int]]:
+def sample_bits(path: Path, count: int) -> Iterator[tuple[int, int]]:
     """Yield the (byte, bit) positions of a file: all of them, or a sample of `count`."""
     bits = range(path.stat().st_size * 8)
-    for at in bits if len(bits) <= count else DRAWN.sample(bits, count):
-        yield divmod(at, 8)
+    for offset in bits if len(bits) <= count else RNG.sample(bits, count):
+        yield divmod(offset, 8)
 
 
 def test_every_kind_of_file_is_checked(image: Path) -> None:
     """Every file in the data directory is checked, except RocksDB's LOCK and diagnostic LOG."""
-    kinds = {path.name.rstrip("0123456789").removesuffix("-") for path in files_of(image)}
+    kinds = {path.name.rstrip("0123456789").removesuffix("-") for path in list_files(image)}
     kinds = {name.lstrip("0123456789") for name in kinds}
     unread = {"OPTIONS", "IDENTITY", "rocksdict-config.json"}
     assert kinds == {".sst", ".blob", ".log", "MANIFEST", "CURRENT", "watermark"} | unread
-    there = {path.name for path in (image / "db").iterdir()} | {"watermark"}
-    assert there - {path.name for path in files_of(image)} == {"LOCK", "LOG"}
+    present = {path.name for path in (image / "db").iterdir()} | {"watermark"}
+    assert present - {path.name for path in list_files(image)} == {"LOCK", "LOG"}
 
 
 def test_intact_files_pass(image: Path) -> None:
     """An intact file raises no false alarm, on its first check or on later ones."""
-    for path in files_of(image):
-        first = looked(path)
-        assert not first.wrong, path
-        assert not looked(path, first.seen).wrong, path
+    for path in list_files(image):
+        first = run_check(path)
+        assert not first.problem, path
+        assert not run_check(path, first.fingerprint).problem, path
 
 
 def test_every_flipped_bit_is_seen(image: Path) -> None:
     """A flipped bit is detected in any file: all bits of small files and a sample of large ones."""
-    for path in files_of(image):
-        seen = looked(path).seen
-        for byte, bit in bits_of(path, FLIPS if path.stat().st_size > 64 else 512):
-            flipped(path, byte, bit)
-            assert looked(path, seen).wrong, f"{path.name}: byte {byte}, bit {bit} (seed {SEED})"
-            flipped(path, byte, bit)
+    for path in list_files(image):
+        seen = run_check(path).fingerprint
+        for byte, bit in sample_bits(path, FLIPS if path.stat().st_size > 64 else 512):
+            flip_bit(path, byte, bit)
+            assert run_check(path, seen).problem, (
+                f"{path.name}: byte {byte}, bit {bit} (seed {SEED})"
+            )
+            flip_bit(path, byte, bit)
 
 
 def test_a_file_that_was_cut_is_seen(image: Path, tmp_path: Path) -> None:
     """The truncation of a table, a blob file or the watermark is detected."""
-    for path in files_of(image):
+    for path in list_files(image):
         if path.suffix not in {".sst", ".blob"} and path.name != "watermark":
             continue
         copy = Path(shutil.copy(path, tmp_path / path.name))
-        seen = looked(copy).seen
+        seen = run_check(copy).fingerprint
         os.truncate(copy, copy.stat().st_size - 1)
-        assert looked(copy, seen).wrong, path
+        assert run_check(copy, seen).problem, path
 
 
 def test_a_log_that_is_being_written_passes(image: Path, tmp_path: Path) -> None:
@@ -107,50 +114,50 @@ def test_a_log_that_is_being_written_passes(image: Path, tmp_path: Path) -> None
     [log] = (image / "db").glob("*.log")
     copy = Path(shutil.copy(log, tmp_path / log.name))
     os.truncate(copy, copy.stat().st_size - 100)
-    young = FileLook(copy, None)
+    young = FileCheck(copy, None)
     list(young.steps())
-    assert not young.wrong
-    assert looked(copy).wrong
+    assert not young.problem
+    assert run_check(copy).problem
 
 
 def test_a_table_that_is_being_written_is_not_remembered(image: Path, tmp_path: Path) -> None:
     """No hash is recorded for a table that is incomplete or was modified a moment ago."""
     table = next((image / "db").glob("*.sst"))
     copy = Path(shutil.copy(table, tmp_path / table.name))
-    young = FileLook(copy, None)
+    young = FileCheck(copy, None)
     list(young.steps())
-    assert young.seen is None
+    assert young.fingerprint is None
     os.truncate(copy, copy.stat().st_size // 2)
-    assert looked(copy).seen is None
+    assert run_check(copy).fingerprint is None
 
 
 def test_a_deleted_file_passes(tmp_path: Path) -> None:
     """A missing file is not damage, because compaction deletes files all the time."""
-    look = looked(tmp_path / "000007.sst", Seen(1, 1, "0"))
-    assert not look.wrong
-    assert look.seen is None
+    check = run_check(tmp_path / "000007.sst", FileFingerprint(1, 1, "0"))
+    assert not check.problem
+    assert check.fingerprint is None
 
 
 def test_another_file_under_the_same_name_passes(image: Path, tmp_path: Path) -> None:
     """A file that was replaced by a rename, as CURRENT is, does not count as modified."""
     copy = Path(shutil.copy(image / "db" / "CURRENT", tmp_path / "CURRENT"))
-    seen = looked(copy).seen
+    seen = run_check(copy).fingerprint
     fresh = tmp_path / "fresh"
     fresh.write_bytes(b"MANIFEST-000042\n")
     fresh.replace(copy)
-    again = looked(copy, seen)
-    assert not again.wrong
-    assert again.seen != seen
+    again = run_check(copy, seen)
+    assert not again.problem
+    assert again.fingerprint != seen
 
 
-@pytest.mark.parametrize("name", UNREAD)
+@pytest.mark.parametrize("name", NEVER_READ)
 def test_flips_in_files_that_are_never_read_are_harmless(
     image: Path, tmp_path: Path, name: str
 ) -> None:
     """A store opens with the same data if RocksDB's informational files are damaged."""
-    for byte, bit in list(bits_of(next((image / "db").glob(f"{name}*")), 12)):
+    for byte, bit in list(sample_bits(next((image / "db").glob(f"{name}*")), 12)):
         copy = Path(shutil.copytree(image, tmp_path / f"{byte}-{bit}"))
-        flipped(next((copy / "db").glob(f"{name}*")), byte, bit)
+        flip_bit(next((copy / "db").glob(f"{name}*")), byte, bit)
         store = Store.open(copy, cluster_id="c1", node=1)
         assert store.load(GROUP).last_index == 299
         assert store.view(GROUP).get(b"row-299") == b"value"
@@ -164,30 +171,30 @@ def test_a_start_sees_each_flipped_bit_of_the_manifest(image: Path) -> None:
     the last record, corruption cannot be distinguished from a partial write.
     """
     [manifest] = (image / "db").glob("MANIFEST-*")
-    data, at, last = manifest.read_bytes(), 0, 0
-    while at < len(data):
-        last, at = at, at + 7 + int.from_bytes(data[at + 4 : at + 6], "little")
+    data, offset, last = manifest.read_bytes(), 0, 0
+    while offset < len(data):
+        last, offset = offset, offset + 7 + int.from_bytes(data[offset + 4 : offset + 6], "little")
     assert last > 800
-    for place in range(last * 8):
-        byte, bit = divmod(place, 8)
+    for bit_offset in range(last * 8):
+        byte, bit = divmod(bit_offset, 8)
         changed = bytearray(data)
         changed[byte] ^= 1 << bit
-        assert log_blocks.damaged_block(bytes(changed)) == 0, f"byte {byte}, bit {bit}"
+        assert log_blocks.find_damaged_block(bytes(changed)) == 0, f"byte {byte}, bit {bit}"
     for cut in range(last, len(data) + 1):
-        assert log_blocks.damaged_block(data[:cut]) is None
+        assert log_blocks.find_damaged_block(data[:cut]) is None
 
 
 def test_a_store_whose_manifest_would_end_early_does_not_open(image: Path, tmp_path: Path) -> None:
     """A store does not open if one bit in the length of a manifest record is flipped."""
     copy = Path(shutil.copytree(image, tmp_path / "copy"))
     [manifest] = (copy / "db").glob("MANIFEST-*")
-    data, at = manifest.read_bytes(), 0
+    data, offset = manifest.read_bytes(), 0
     for _ in range(9):  # Skip to a record that adds a table.
-        at += 7 + int.from_bytes(data[at + 4 : at + 6], "little")
-    flipped(manifest, at + 5, 3)
+        offset += 7 + int.from_bytes(data[offset + 4 : offset + 6], "little")
+    flip_bit(manifest, offset + 5, 3)
     with pytest.raises(FileDamagedError):
         Store.open(copy, cluster_id="c1", node=1)
-    flipped(manifest, at + 5, 3)
+    flip_bit(manifest, offset + 5, 3)
     Store.open(copy, cluster_id="c1", node=1).close()
 
 
@@ -198,12 +205,12 @@ def test_flips_in_files_that_startup_reads_are_detected(
     """A store does not open with a flipped bit in CURRENT, the manifest or the write-ahead log."""
     pattern = "*.log" if name == "000" else f"{name}*"
     [path] = (image / "db").glob(pattern)
-    for byte, bit in bits_of(path, 128 if name == "CURRENT" else 12):
+    for byte, bit in sample_bits(path, 128 if name == "CURRENT" else 12):
         copy = tmp_path / f"{byte}-{bit}"
         shutil.copytree(image, copy, copy_function=os.link)
         target = copy / "db" / path.name
         target.unlink()  # Remove the hard link, so that the shared file is not modified.
         shutil.copy(path, target)
-        flipped(target, byte, bit)
+        flip_bit(target, byte, bit)
         with pytest.raises((CorruptionError, LostWritesError)):
             Store.open(copy, cluster_id="c1", node=1)

@@ -11,18 +11,18 @@ from pathlib import Path
 import pytest
 
 from engine_machines import (
-    BIRTH,
     EVERYTHING,
     GROUP,
+    INITIAL_CONFIGURATION,
     KINDS,
     REPLICA,
-    Machine,
+    StoreMachine,
     all_entries,
     append,
     apply,
     command,
-    lives,
-    machine_on,
+    create_machine,
+    iter_across_restart,
 )
 from mailraft.node.common.interfaces import (
     CompactLog,
@@ -36,29 +36,34 @@ from mailraft.node.common.interfaces import (
 from mailraft.node.engine import keys
 from mailraft.node.engine.errors import CorruptionError, InvalidWriteError
 from mailraft.node.engine.records import AppliedPosition
-from mailraft.node.engine.snapshot import Pack, SnapshotDamagedError, SnapshotSource, Totals
+from mailraft.node.engine.snapshot import (
+    SnapshotDamagedError,
+    SnapshotPack,
+    SnapshotSource,
+    SnapshotTotals,
+)
 from mailraft.node.engine.store import Store
 
-LATER = Configuration(2, BIRTH.voters)
+LATER = Configuration(2, INITIAL_CONFIGURATION.voters)
 
 
 @pytest.fixture(params=KINDS)
-def machine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Machine]:
+def machine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[StoreMachine]:
     """Yield a store on each kind of disk."""
-    found = machine_on(request.param, tmp_path / "one")
-    yield found
-    found.store.close()
+    result = create_machine(request.param, tmp_path / "one")
+    yield result
+    result.store.close()
 
 
 @pytest.fixture(params=KINDS)
-def follower(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Machine]:
+def follower(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[StoreMachine]:
     """Yield a second store on each kind of disk."""
-    found = machine_on(request.param, tmp_path / "two")
-    yield found
-    found.store.close()
+    result = create_machine(request.param, tmp_path / "two")
+    yield result
+    result.store.close()
 
 
-def filled(store: Store, last: int = 40, *, seed: int = 1) -> None:
+def fill(store: Store, last: int = 40, *, seed: int = 1) -> None:
     """Append and apply the entries up to `last`, each with one body."""
     draw = random.Random(seed)
     for index in range(2, last + 1):
@@ -76,17 +81,17 @@ def base(index: int, term: int = 1) -> LogBase:
     return LogBase(index, term, LATER)
 
 
-def packed(source: SnapshotSource) -> tuple[list[Pack], Totals]:
+def read_packs(source: SnapshotSource) -> tuple[list[SnapshotPack], SnapshotTotals]:
     """Return all packs of a snapshot and their totals."""
     packs = list(source.packs())
     assert source.totals is not None
     return packs, source.totals
 
 
-def received(store: Store, source: SnapshotSource) -> int:
+def receive(store: Store, source: SnapshotSource) -> int:
     """Receive a snapshot into a store, and return its generation, which is not live yet."""
-    packs, totals = packed(source)
-    generation = store.burn_generation(GROUP)
+    packs, totals = read_packs(source)
+    generation = store.reserve_generation(GROUP)
     store.flush()
     sink = store.receive(GROUP, generation)
     for pack in packs:
@@ -100,7 +105,7 @@ def install(generation: int, applied: AppliedPosition) -> InstallSnapshot:
     return InstallSnapshot(GROUP, generation, base(applied.index, applied.term), applied.digest)
 
 
-def state_of(store: Store) -> dict[bytes, bytes]:
+def read_state(store: Store) -> dict[bytes, bytes]:
     """Return all state rows of a store's group."""
     return dict(store.view(GROUP).scan(*EVERYTHING))
 
@@ -108,26 +113,26 @@ def state_of(store: Store) -> dict[bytes, bytes]:
 # ---- compaction ----------------------------------------------------------------------------------
 
 
-def test_compaction_moves_the_start_and_keeps_bodies(machine: Machine) -> None:
+def test_compaction_moves_the_start_and_keeps_bodies(machine: StoreMachine) -> None:
     """Compaction permanently removes the entries up to the new base, but keeps their bodies."""
-    filled(machine.store)
-    before = state_of(machine.store)
+    fill(machine.store)
+    before = read_state(machine.store)
     machine.store.write([CompactLog(GROUP, base(30))])
-    for store in lives(machine):
-        found = store.load(GROUP)
-        assert (found.base, found.last_index, found.applied_index) == (base(30), 40, 40)
+    for store in iter_across_restart(machine):
+        result = store.load(GROUP)
+        assert (result.base, result.last_index, result.applied_index) == (base(30), 40, 40)
         assert [entry.index for entry in all_entries(store)] == list(range(31, 41))
         assert store.log(GROUP).term(30) is None
         assert store.body(GROUP, 7, 0) is not None
-        assert state_of(store) == before
+        assert read_state(store) == before
         assert store._backend.get(keys.LOG, keys.log_entry(GROUP, 30)) is None
     machine.store.write([append(command(41)), CompactLog(GROUP, base(40))])
     assert [entry.index for entry in all_entries(machine.store)] == [41]
 
 
-def test_only_what_was_applied_is_compacted(machine: Machine) -> None:
+def test_only_what_was_applied_is_compacted(machine: StoreMachine) -> None:
     """Compacting an unapplied entry, or moving the base backwards, is an invalid write."""
-    filled(machine.store, 10)
+    fill(machine.store, 10)
     machine.store.write([append(command(11))])
     for index in (11, 0):
         with pytest.raises(InvalidWriteError, match="cannot compact to"):
@@ -137,34 +142,34 @@ def test_only_what_was_applied_is_compacted(machine: Machine) -> None:
         machine.store.write([CompactLog(GROUP, base(7))])
 
 
-def test_the_size_of_a_log_is_estimated(machine: Machine) -> None:
+def test_the_size_of_a_log_is_estimated(machine: StoreMachine) -> None:
     """Loading a replica estimates the size of its log without reading all of it."""
     assert machine.store.load(GROUP).log_bytes == 0
-    filled(machine.store, 200)
-    exact = sum(entry.skeleton_bytes for entry in all_entries(machine.store))
-    for store in lives(machine):
+    fill(machine.store, 200)
+    exact = sum(entry.bytes_without_bodies for entry in all_entries(machine.store))
+    for store in iter_across_restart(machine):
         assert exact * 0.8 < store.load(GROUP).log_bytes < exact * 1.5
 
 
 # ---- snapshots -----------------------------------------------------------------------------------
 
 
-def test_a_snapshot_makes_the_receiver_equal(machine: Machine, follower: Machine) -> None:
+def test_a_snapshot_makes_the_receiver_equal(machine: StoreMachine, follower: StoreMachine) -> None:
     """A snapshot transfers state, bodies, digest and configuration, and replaces the old data."""
-    filled(machine.store, 300)
-    filled(follower.store, 20, seed=2)
+    fill(machine.store, 300)
+    fill(follower.store, 20, seed=2)
     follower.store.write([append(command(21)), SaveHardState(GROUP, HardState(7, REPLICA))])
     source = machine.store.snapshot(GROUP)
-    generation = received(follower.store, source)
+    generation = receive(follower.store, source)
     assert follower.store.applied(GROUP)[0] == 20, "nothing shows before it is installed"
     follower.store.write([install(generation, source.applied)])
     follower.store.drop_retired()
-    for store in lives(follower):
-        found = store.load(GROUP)
-        assert (found.base, found.last_index, found.applied_index) == (base(300), 300, 300)
-        assert found.hard_state == HardState(7, REPLICA)
+    for store in iter_across_restart(follower):
+        result = store.load(GROUP)
+        assert (result.base, result.last_index, result.applied_index) == (base(300), 300, 300)
+        assert result.hard_state == HardState(7, REPLICA)
         assert store.applied(GROUP) == machine.store.applied(GROUP)
-        assert state_of(store) == state_of(machine.store)
+        assert read_state(store) == read_state(machine.store)
         assert not all_entries(store)
         assert {store.body(GROUP, i, 0) for i in range(2, 301)} == {
             machine.store.body(GROUP, i, 0) for i in range(2, 301)
@@ -178,38 +183,40 @@ def test_a_snapshot_makes_the_receiver_equal(machine: Machine, follower: Machine
     assert follower.restart().view(GROUP).get(b"new") == b"1"
 
 
-def test_a_snapshot_is_pinned_to_its_start(machine: Machine, follower: Machine) -> None:
+def test_a_snapshot_is_pinned_to_its_start(machine: StoreMachine, follower: StoreMachine) -> None:
     """A snapshot does not reflect writes or compaction that happen while it is being read."""
-    filled(machine.store, 200)
-    expected = state_of(machine.store)
+    fill(machine.store, 200)
+    expected = read_state(machine.store)
     source = machine.store.snapshot(GROUP)
     machine.store.write([append(command(201, b"late")), apply(201, Put(b"k00002", b"changed"))])
     machine.store.write([CompactLog(GROUP, base(201))])
-    generation = received(follower.store, source)
+    generation = receive(follower.store, source)
     follower.store.write([install(generation, source.applied)])
-    assert state_of(follower.store) == expected
+    assert read_state(follower.store) == expected
     assert follower.store.body(GROUP, 201, 0) is None
 
 
-def test_an_entry_that_is_not_applied_is_not_sent(machine: Machine, follower: Machine) -> None:
+def test_an_entry_that_is_not_applied_is_not_sent(
+    machine: StoreMachine, follower: StoreMachine
+) -> None:
     """A snapshot omits the bodies of unapplied entries, which may still be truncated."""
-    filled(machine.store, 10)
+    fill(machine.store, 10)
     machine.store.write([append(command(11, b"not committed"))])
     source = machine.store.snapshot(GROUP)
-    generation = received(follower.store, source)
+    generation = receive(follower.store, source)
     follower.store.write([install(generation, source.applied)])
     assert follower.store.body(GROUP, 10, 0) is not None
     assert follower.store.body(GROUP, 11, 0) is None
 
 
 def test_only_a_complete_and_newer_snapshot_is_installed(
-    machine: Machine, follower: Machine
+    machine: StoreMachine, follower: StoreMachine
 ) -> None:
     """A snapshot is installed only if it is ahead of the applied index and has all its rows."""
-    filled(machine.store, 10)
-    filled(follower.store, 10, seed=2)
+    fill(machine.store, 10)
+    fill(follower.store, 10, seed=2)
     source = machine.store.snapshot(GROUP)
-    generation = received(follower.store, source)
+    generation = receive(follower.store, source)
     with pytest.raises(InvalidWriteError, match="index 10 over applied index 10"):
         follower.store.write([install(generation, source.applied)])
     ahead = replace(source.applied, index=12)
@@ -217,17 +224,17 @@ def test_only_a_complete_and_newer_snapshot_is_installed(
         follower.store.write([install(generation, ahead)])
     with pytest.raises(InvalidWriteError, match="never reserved"):
         follower.store.write([install(generation + 1, ahead)])
-    burnt = follower.store.burn_generation(GROUP)
+    reserved = follower.store.reserve_generation(GROUP)
     with pytest.raises(InvalidWriteError, match="contains None"):
-        follower.store.write([install(burnt, ahead)])
+        follower.store.write([install(reserved, ahead)])
     assert follower.store.applied(GROUP)[0] == 10
 
 
-def test_damage_in_transit_is_detected(machine: Machine, follower: Machine) -> None:
+def test_damage_in_transit_is_detected(machine: StoreMachine, follower: StoreMachine) -> None:
     """A flipped bit, or a missing, duplicated or reordered pack, makes a snapshot fail."""
-    filled(machine.store, 400)
+    fill(machine.store, 400)
     source = machine.store.snapshot(GROUP)
-    packs, totals = packed(source)
+    packs, totals = read_packs(source)
     assert len(packs) >= 4
     flipped = replace(packs[1], rows=packs[1].rows[:-1] + bytes((packs[1].rows[-1] ^ 1,)))
     for bad in (
@@ -237,13 +244,13 @@ def test_damage_in_transit_is_detected(machine: Machine, follower: Machine) -> N
         [replace(packs[0], number=1)],
         [replace(packs[0], row_count=1)],
     ):
-        sink = follower.store.receive(GROUP, follower.store.burn_generation(GROUP))
+        sink = follower.store.receive(GROUP, follower.store.reserve_generation(GROUP))
         *good, last = bad
         for pack in good:
             sink.add(pack)
         with pytest.raises(SnapshotDamagedError):
             sink.add(last)
-    sink = follower.store.receive(GROUP, follower.store.burn_generation(GROUP))
+    sink = follower.store.receive(GROUP, follower.store.reserve_generation(GROUP))
     for pack in packs[:-1]:
         sink.add(pack)
     with pytest.raises(SnapshotDamagedError, match="arrived"):
@@ -255,8 +262,8 @@ def test_damage_in_transit_is_detected(machine: Machine, follower: Machine) -> N
 
 def test_a_damaged_sender_never_completes_a_snapshot(tmp_path: Path) -> None:
     """Reading a snapshot from a damaged store raises an error instead of ending early."""
-    machine = machine_on("simulated", tmp_path)
-    filled(machine.store, 50)
+    machine = create_machine("simulated", tmp_path)
+    fill(machine.store, 50)
     machine.store.damage(keys.STATE, keys.state_prefix(GROUP, 1) + b"k00030")  # type: ignore[attr-defined]
     source = machine.store.snapshot(GROUP)
     with pytest.raises(CorruptionError):
@@ -264,41 +271,45 @@ def test_a_damaged_sender_never_completes_a_snapshot(tmp_path: Path) -> None:
     assert source.totals is None
 
 
-def test_leftovers_are_removed_at_the_next_start(machine: Machine, follower: Machine) -> None:
+def test_leftovers_are_removed_at_the_next_start(
+    machine: StoreMachine, follower: StoreMachine
+) -> None:
     """A snapshot that was never installed is removed at startup, and its generation is not
     reused.
     """
-    filled(machine.store, 100)
-    filled(follower.store, 5, seed=2)
-    before = state_of(follower.store)
-    first = received(follower.store, machine.store.snapshot(GROUP))
+    fill(machine.store, 100)
+    fill(follower.store, 5, seed=2)
+    before = read_state(follower.store)
+    first = receive(follower.store, machine.store.snapshot(GROUP))
     follower.store.flush()
     store = follower.restart()
-    assert state_of(store) == before
+    assert read_state(store) == before
     for family, low, high in (
         (keys.STATE, keys.state_prefix(GROUP, first), keys.state_prefix(GROUP + 1, 0)),
         (keys.BODY, keys.body(GROUP, first, 0), keys.body(GROUP + 1, 0, 0)),
     ):
         assert not list(store._backend.scan(family, low, high))
-    assert store.burn_generation(GROUP) == first + 1
+    assert store.reserve_generation(GROUP) == first + 1
 
 
-def test_the_old_generation_stays_while_it_is_read(machine: Machine, follower: Machine) -> None:
+def test_the_old_generation_stays_while_it_is_read(
+    machine: StoreMachine, follower: StoreMachine
+) -> None:
     """A view keeps its replaced generation readable, and the rows are deleted after the last
     view.
     """
-    filled(machine.store, 50)
-    filled(follower.store, 5, seed=2)
+    fill(machine.store, 50)
+    fill(follower.store, 5, seed=2)
     reader = follower.store.view(GROUP)
     old = dict(reader.scan(*EVERYTHING))
     source = machine.store.snapshot(GROUP)
-    follower.store.write([install(received(follower.store, source), source.applied)])
+    follower.store.write([install(receive(follower.store, source), source.applied)])
     follower.store.drop_retired()
-    assert dict(reader.scan(*EVERYTHING)) == old != state_of(follower.store)
-    began = reader.scan(*EVERYTHING)
+    assert dict(reader.scan(*EVERYTHING)) == old != read_state(follower.store)
+    open_scan = reader.scan(*EVERYTHING)
     del reader
     gc.collect()
     follower.store.drop_retired()
-    assert dict(began) == old
+    assert dict(open_scan) == old
     low, high = keys.state_prefix(GROUP, 1), keys.state_prefix(GROUP, 2)
     assert not list(follower.store._backend.scan(keys.STATE, low, high))

@@ -11,19 +11,19 @@ import xxhash
 from tests.sim.disk import SimDisk
 
 from engine_machines import (
-    BIRTH,
     EVERYTHING,
     GROUP,
+    INITIAL_CONFIGURATION,
     KINDS,
     OTHER,
     REPLICA,
-    Machine,
+    StoreMachine,
     all_entries,
     append,
     apply,
     command,
-    lives,
-    machine_on,
+    create_machine,
+    iter_across_restart,
 )
 from mailraft.node.common.interfaces import (
     Delete,
@@ -43,15 +43,15 @@ from mailraft.node.engine.store import Store
 
 
 @pytest.fixture(params=KINDS)
-def machine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Machine]:
+def machine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[StoreMachine]:
     """Yield a store on each kind of disk."""
-    found = machine_on(request.param, tmp_path)
-    yield found
-    found.store.close()
+    result = create_machine(request.param, tmp_path)
+    yield result
+    result.store.close()
 
 
 @pytest.fixture
-def store(machine: Machine) -> Store:
+def store(machine: StoreMachine) -> Store:
     """Return the store, for a test that does not restart its machine."""
     return machine.store
 
@@ -59,7 +59,7 @@ def store(machine: Machine) -> Store:
 # ---- state ---------------------------------------------------------------------------------------
 
 
-def test_effects_and_applied_index_are_one_write(machine: Machine) -> None:
+def test_effects_and_applied_index_are_one_write(machine: StoreMachine) -> None:
     """The state, applied index and term are written together, and survive a restart together."""
     machine.store.write(
         [
@@ -68,7 +68,7 @@ def test_effects_and_applied_index_are_one_write(machine: Machine) -> None:
             apply(3, Put(b"a", b"2"), Delete(b"b"), Put(b"c\0\xff", bytes(range(256))), term=2),
         ]
     )
-    for store in lives(machine):
+    for store in iter_across_restart(machine):
         assert store.applied(GROUP)[:2] == (3, 2)
         assert store.load(GROUP).applied_index == 3
         view = store.view(GROUP)
@@ -90,13 +90,13 @@ def test_an_entry_is_applied_once(store: Store) -> None:
     assert store.view(GROUP).get(b"a") == b"1"
 
 
-def test_no_effect_can_cover_the_applied_index(machine: Machine) -> None:
+def test_no_effect_can_cover_the_applied_index(machine: StoreMachine) -> None:
     """The applied index survives even if the state machine deletes every key."""
     machine.store.write([append(command(2)), apply(2, DeleteRange(*EVERYTHING))])
     assert machine.restart().applied(GROUP)[0] == 2
 
 
-def test_effects_are_executed_in_order(machine: Machine) -> None:
+def test_effects_are_executed_in_order(machine: StoreMachine) -> None:
     """A range deletion removes the earlier puts of the same entry, but not the later ones."""
     machine.store.write([apply(2, *(Put(b"k%d" % i, b"old") for i in range(10)))])
     machine.store.write(
@@ -111,36 +111,36 @@ def test_effects_are_executed_in_order(machine: Machine) -> None:
             )
         ]
     )
-    for store in lives(machine):
+    for store in iter_across_restart(machine):
         rows = dict(store.view(GROUP).scan(b"k", b"l"))
         assert sorted(rows) == [b"k0", b"k1", b"k5", b"k7", b"k8", b"k9"]
         assert rows[b"k5"] == b"new"
 
 
-def test_scans_are_half_open_and_go_both_ways(machine: Machine) -> None:
+def test_scans_are_half_open_and_go_both_ways(machine: StoreMachine) -> None:
     """A scan yields start <= key < end in order, without the prefix or other groups' keys."""
-    machine.store.create_group(GROUP - 1, REPLICA, BIRTH)
-    machine.store.create_group(GROUP + 1, REPLICA, BIRTH)
+    machine.store.create_group(GROUP - 1, REPLICA, INITIAL_CONFIGURATION)
+    machine.store.create_group(GROUP + 1, REPLICA, INITIAL_CONFIGURATION)
     wanted = [b"\0", b"a", b"a\0", b"ab", b"b", b"\xff\xfe"]
     for group in (GROUP - 1, GROUP, GROUP + 1):
         puts = (Put(key, key + b"=%d" % group) for key in wanted)
         machine.store.write([append(command(2), group=group), apply(2, *puts, group=group)])
 
-    def found(start: bytes, end: bytes, *, back: bool = False) -> list[bytes]:
-        rows = list(machine.store.view(GROUP).scan(start, end, reverse=back))
+    def scan_keys(start: bytes, end: bytes, *, reverse: bool = False) -> list[bytes]:
+        rows = list(machine.store.view(GROUP).scan(start, end, reverse=reverse))
         assert all(value == key + b"=7" for key, value in rows)
         return [key for key, _ in rows]
 
-    for store in lives(machine):
-        assert found(b"", b"\xff\xff") == wanted
-        assert found(b"", b"\xff\xff", back=True) == wanted[::-1]
-        assert found(b"a", b"b") == [b"a", b"a\0", b"ab"]
-        assert found(b"a", b"b", back=True) == [b"ab", b"a\0", b"a"]
-        assert found(b"a\0", b"ab") == [b"a\0"]
-        assert found(b"a\0\0", b"aa", back=True) == []
-        assert found(b"b", b"a") == []
-        assert found(b"b", b"b", back=True) == []
-        assert found(b"c", b"d") == []
+    for store in iter_across_restart(machine):
+        assert scan_keys(b"", b"\xff\xff") == wanted
+        assert scan_keys(b"", b"\xff\xff", reverse=True) == wanted[::-1]
+        assert scan_keys(b"a", b"b") == [b"a", b"a\0", b"ab"]
+        assert scan_keys(b"a", b"b", reverse=True) == [b"ab", b"a\0", b"a"]
+        assert scan_keys(b"a\0", b"ab") == [b"a\0"]
+        assert scan_keys(b"a\0\0", b"aa", reverse=True) == []
+        assert scan_keys(b"b", b"a") == []
+        assert scan_keys(b"b", b"b", reverse=True) == []
+        assert scan_keys(b"c", b"d") == []
         assert [key for key, _ in store.view(GROUP).scan(*EVERYTHING)][-1] == keys.SHARD_RECORD
 
 
@@ -166,12 +166,12 @@ def test_many_scans_keep_their_own_ends(store: Store) -> None:
 # ---- digests -------------------------------------------------------------------------------------
 
 
-def test_equal_effects_give_equal_digests(machine: Machine) -> None:
+def test_equal_effects_give_equal_digests(machine: StoreMachine) -> None:
     """Replicas that applied the same entries have equal digests, on any disk and across
     restarts.
     """
     twin = SimDisk(node=2)
-    twin.create_group(OTHER, replica_id(2, 1), BIRTH)
+    twin.create_group(OTHER, replica_id(2, 1), INITIAL_CONFIGURATION)
     history: list[tuple[Effect, ...]] = [
         (Put(b"a", b"1"), Put(b"b", b"2")),
         (),
@@ -216,43 +216,43 @@ def test_the_digest_is_the_documented_one() -> None:
 @pytest.mark.parametrize("seed", range(3))
 def test_the_simulated_disk_behaves_like_rocksdb(tmp_path: Path, seed: int) -> None:
     """The same random writes, scans and restarts give the same results on both kinds of disk."""
-    chance = random.Random(seed)
-    machines = [machine_on(kind, tmp_path) for kind in KINDS]
+    rng = random.Random(seed)
+    machines = [create_machine(kind, tmp_path) for kind in KINDS]
 
     def key() -> bytes:
-        return bytes(chance.choices(b"\0a\xff", k=chance.randint(0, 4)))
+        return bytes(rng.choices(b"\0a\xff", k=rng.randint(0, 4)))
 
     def effect() -> Effect:
         kinds: list[Effect] = [
-            Put(key(), chance.randbytes(9)),
+            Put(key(), rng.randbytes(9)),
             Delete(key()),
             DeleteRange(key(), key()),
         ]
-        return chance.choices(kinds, weights=(6, 2, 1))[0]
+        return rng.choices(kinds, weights=(6, 2, 1))[0]
 
     for _ in range(150):
-        found = machines[0].store.load(GROUP)
+        result = machines[0].store.load(GROUP)
         writes: list[Write] = []
-        floor = found.last_index
-        if found.last_index > found.applied_index and chance.random() < 0.3:
-            floor = chance.randint(found.applied_index, found.last_index)
+        floor = result.last_index
+        if result.last_index > result.applied_index and rng.random() < 0.3:
+            floor = rng.randint(result.applied_index, result.last_index)
             writes.append(TruncateLog(GROUP, floor + 1))
-        entries = (command(floor + i, chance.randbytes(5)) for i in range(1, chance.randint(2, 5)))
+        entries = (command(floor + i, rng.randbytes(5)) for i in range(1, rng.randint(2, 5)))
         writes.append(append(*entries))
-        if chance.random() < 0.5:
-            effects = [effect() for _ in range(chance.randint(0, 9))]
-            writes.append(apply(found.applied_index + 1, *effects))
-        start, end, back = key(), key(), chance.random() < 0.5
-        restart = chance.random() < 0.05
-        answers = []
+        if rng.random() < 0.5:
+            effects = [effect() for _ in range(rng.randint(0, 9))]
+            writes.append(apply(result.applied_index + 1, *effects))
+        start, end, reverse = key(), key(), rng.random() < 0.5
+        restart = rng.random() < 0.05
+        results = []
         for machine in machines:
             machine.store.write(writes)
             store = machine.restart() if restart else machine.store
-            rows = list(store.view(GROUP).scan(start, end, reverse=back))
+            rows = list(store.view(GROUP).scan(start, end, reverse=reverse))
             everything = list(store.view(GROUP).scan(*EVERYTHING))
-            answers.append(
+            results.append(
                 (store.load(GROUP), store.applied(GROUP), all_entries(store), rows, everything)
             )
-        assert answers[0] == answers[1]
+        assert results[0] == results[1]
     for machine in machines:
         machine.store.close()

@@ -8,20 +8,20 @@ from pathlib import Path
 import pytest
 
 from engine_machines import (
-    BIRTH,
     EVERYTHING,
     GROUP,
+    INITIAL_CONFIGURATION,
     KINDS,
     NO_LIMIT,
     OTHER,
     REPLICA,
-    Machine,
+    StoreMachine,
     all_entries,
     append,
     apply,
     command,
-    lives,
-    machine_on,
+    create_machine,
+    iter_across_restart,
 )
 from mailraft.node.common.interfaces import (
     Configuration,
@@ -43,23 +43,23 @@ from mailraft.node.engine.errors import (
     GroupExistsError,
     InvalidWriteError,
     StoreClosedError,
-    UnknownFormatError,
     UnknownGroupError,
+    UnknownRecordFormatError,
 )
 from mailraft.node.engine.files.checksum import entry_checksum
 from mailraft.node.engine.store import Store
 
 
 @pytest.fixture(params=KINDS)
-def machine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Machine]:
+def machine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[StoreMachine]:
     """Yield a store on each kind of disk."""
-    found = machine_on(request.param, tmp_path)
-    yield found
-    found.store.close()
+    result = create_machine(request.param, tmp_path)
+    yield result
+    result.store.close()
 
 
 @pytest.fixture
-def store(machine: Machine) -> Store:
+def store(machine: StoreMachine) -> Store:
     """Return the store, for a test that does not restart its machine."""
     return machine.store
 
@@ -71,12 +71,12 @@ def test_a_new_group_has_an_empty_log(store: Store) -> None:
     """A new replica has an empty log after entry 1 of term 0, and has not voted."""
     assert store.load(GROUP) == StoredLog(
         replica=REPLICA,
-        base=LogBase(1, 0, BIRTH),
+        base=LogBase(1, 0, INITIAL_CONFIGURATION),
         hard_state=HardState(0, 0),
         last_index=1,
         last_term=0,
         applied_index=1,
-        burnt_generation=1,
+        reserved_generation=1,
     )
     assert store.applied(GROUP) == (1, 0, bytes(16))
     assert not all_entries(store)
@@ -85,7 +85,7 @@ def test_a_new_group_has_an_empty_log(store: Store) -> None:
 def test_creating_the_same_group_again_changes_nothing(store: Store) -> None:
     """Repeating create_group keeps the existing log."""
     store.write([append(command(2)), SaveHardState(GROUP, HardState(3, REPLICA))])
-    store.create_group(GROUP, REPLICA, BIRTH)
+    store.create_group(GROUP, REPLICA, INITIAL_CONFIGURATION)
     assert store.load(GROUP).last_index == 2
     assert store.load(GROUP).hard_state == HardState(3, REPLICA)
 
@@ -93,19 +93,19 @@ def test_creating_the_same_group_again_changes_nothing(store: Store) -> None:
 def test_another_replica_of_a_group_is_rejected(store: Store) -> None:
     """A group's replica cannot be replaced by one with another id or initial configuration."""
     with pytest.raises(GroupExistsError, match="group 7"):
-        store.create_group(GROUP, replica_id(1, 2), BIRTH)
+        store.create_group(GROUP, replica_id(1, 2), INITIAL_CONFIGURATION)
     with pytest.raises(GroupExistsError, match="configuration 2"):
-        store.create_group(GROUP, REPLICA, Configuration(2, BIRTH.voters))
+        store.create_group(GROUP, REPLICA, Configuration(2, INITIAL_CONFIGURATION.voters))
     assert store.groups() == [(GROUP, REPLICA)]
 
 
-def test_groups_are_listed_by_number(machine: Machine) -> None:
+def test_groups_are_listed_by_number(machine: StoreMachine) -> None:
     """Every group is listed after a restart, including the highest possible number."""
     for group in (2**32 - 1, 0, 300, 0x7B000000):
-        machine.store.create_group(group, replica_id(1, group + 1), BIRTH)
-    found = machine.restart().groups()
-    assert [group for group, _ in found] == [0, GROUP, 300, 0x7B000000, 2**32 - 1]
-    assert found[2] == (300, replica_id(1, 301))
+        machine.store.create_group(group, replica_id(1, group + 1), INITIAL_CONFIGURATION)
+    result = machine.restart().groups()
+    assert [group for group, _ in result] == [0, GROUP, 300, 0x7B000000, 2**32 - 1]
+    assert result[2] == (300, replica_id(1, 301))
 
 
 def test_a_group_that_is_not_here_is_an_error(store: Store) -> None:
@@ -123,7 +123,7 @@ def test_a_group_that_is_not_here_is_an_error(store: Store) -> None:
 
 def test_groups_do_not_see_each_other(store: Store) -> None:
     """The log, bodies, state and hard state of one group are isolated from other groups."""
-    store.create_group(OTHER, replica_id(1, 9), BIRTH)
+    store.create_group(OTHER, replica_id(1, 9), INITIAL_CONFIGURATION)
     for group in (GROUP, OTHER):
         name = b"%d" % group
         store.write(
@@ -147,7 +147,7 @@ def test_groups_do_not_see_each_other(store: Store) -> None:
 # ---- the log -------------------------------------------------------------------------------------
 
 
-def test_entries_come_back_as_they_were_written(machine: Machine) -> None:
+def test_entries_come_back_as_they_were_written(machine: StoreMachine) -> None:
     """Kind, term, payload and bodies survive a restart, byte for byte."""
     configuration = Configuration(2, (REPLICA,), (REPLICA + 1,))
     record = records.encode_configuration(configuration).SerializeToString()
@@ -166,7 +166,7 @@ def test_entries_come_back_as_they_were_written(machine: Machine) -> None:
     assert store.load(GROUP).configurations == ((4, configuration),)
 
 
-def test_bodies_of_three_mebibytes_are_stored_intact(machine: Machine) -> None:
+def test_bodies_of_three_mebibytes_are_stored_intact(machine: StoreMachine) -> None:
     """The largest allowed body can be read through the log and by its position."""
     body = bytes(i * i % 251 for i in range(1024)) * 3 * 1024
     machine.store.write([append(command(2, b"small", body), command(3, body))])
@@ -208,11 +208,11 @@ def test_a_reader_follows_the_log(store: Store) -> None:
     assert [e.index for e in log.entries(2, 9, NO_LIMIT)] == [2]
 
 
-def test_truncation_removes_entries_and_bodies_permanently(machine: Machine) -> None:
+def test_truncation_removes_entries_and_bodies_permanently(machine: StoreMachine) -> None:
     """Truncation removes the later entries and their bodies, and keeps the earlier ones."""
     machine.store.write([append(*(command(i, b"a%d" % i, b"b%d" % i) for i in range(2, 8)))])
     machine.store.write([TruncateLog(GROUP, 5)])
-    for store in lives(machine):
+    for store in iter_across_restart(machine):
         assert [e.index for e in all_entries(store)] == [2, 3, 4]
         assert store.load(GROUP).last_index == 4
         assert store.body(GROUP, 4, 1) == b"b4"
@@ -228,13 +228,13 @@ def test_truncating_beyond_the_end_changes_nothing(store: Store) -> None:
     assert store.load(GROUP).last_index == 3
 
 
-def test_entries_replaced_in_one_write_are_the_new_ones(machine: Machine) -> None:
+def test_entries_replaced_in_one_write_are_the_new_ones(machine: StoreMachine) -> None:
     """Truncating and appending the same indexes in one write leaves the appended entries."""
     machine.store.write([append(*(command(i, b"old", b"old too") for i in range(2, 6)))])
     machine.store.write(
         [TruncateLog(GROUP, 3), append(command(3, b"new", term=2), command(4, b"new", term=2))]
     )
-    for store in lives(machine):
+    for store in iter_across_restart(machine):
         assert [(e.index, e.term, e.bodies) for e in all_entries(store)] == [
             (2, 1, (b"old", b"old too")),
             (3, 2, (b"new",)),
@@ -264,16 +264,18 @@ def test_applied_entries_are_never_truncated(store: Store) -> None:
     assert store.load(GROUP).last_index == 2
 
 
-def test_a_changed_entry_is_detected(machine: Machine) -> None:
+def test_a_changed_entry_is_detected(machine: StoreMachine) -> None:
     """An entry whose stored term, payload or body was modified is never returned."""
     store = machine.store
     store.write([append(command(2), command(3, b"body"), command(4))])
     key = keys.log_entry(GROUP, 3)
     good = store._backend.get(keys.LOG, key)
     assert good is not None
-    for at in range(len(good)):
-        machine.overwrite(keys.LOG, key, good[:at] + bytes((good[at] ^ 4,)) + good[at + 1 :])
-        with pytest.raises((LogCorruptError, UnknownFormatError)):
+    for offset in range(len(good)):
+        machine.overwrite(
+            keys.LOG, key, good[:offset] + bytes((good[offset] ^ 4,)) + good[offset + 1 :]
+        )
+        with pytest.raises((LogCorruptError, UnknownRecordFormatError)):
             store.log(GROUP).entries(2, 4, NO_LIMIT)
     machine.overwrite(keys.LOG, key, good)
     assert len(all_entries(store)) == 3
@@ -282,7 +284,7 @@ def test_a_changed_entry_is_detected(machine: Machine) -> None:
         all_entries(store)
 
 
-def test_a_missing_entry_or_body_is_detected(machine: Machine) -> None:
+def test_a_missing_entry_or_body_is_detected(machine: StoreMachine) -> None:
     """A missing entry or body raises an error that names it, even at the end of the log."""
     store = machine.store
     store.write([append(command(2), command(3, b"one", b"two"), command(4))])
@@ -299,7 +301,7 @@ def test_a_missing_entry_or_body_is_detected(machine: Machine) -> None:
         store.log(GROUP).entries(4, 4, NO_LIMIT)
 
 
-def test_a_log_that_ends_before_the_applied_index_is_rejected(machine: Machine) -> None:
+def test_a_log_that_ends_before_the_applied_index_is_rejected(machine: StoreMachine) -> None:
     """A replica whose state is ahead of its log does not start."""
     machine.store.write([append(command(2), command(3)), apply(3)])
     machine.overwrite(keys.LOG, keys.log_entry(GROUP, 3), None)
@@ -307,7 +309,7 @@ def test_a_log_that_ends_before_the_applied_index_is_rejected(machine: Machine) 
         machine.restart().load(GROUP)
 
 
-def test_a_log_without_its_first_entry_is_rejected(machine: Machine) -> None:
+def test_a_log_without_its_first_entry_is_rejected(machine: StoreMachine) -> None:
     """A missing entry directly after the base is detected when the replica is loaded."""
     machine.store.write([append(command(2), command(3))])
     machine.overwrite(keys.LOG, keys.log_entry(GROUP, 2), None)
@@ -330,7 +332,7 @@ def test_the_checksum_is_the_documented_one() -> None:
 # ---- hard state ----------------------------------------------------------------------------------
 
 
-def test_term_and_vote_survive_a_restart(machine: Machine) -> None:
+def test_term_and_vote_survive_a_restart(machine: StoreMachine) -> None:
     """The last saved term and vote are restored after a restart."""
     machine.store.write([SaveHardState(GROUP, HardState(1, REPLICA))])
     machine.store.write([SaveHardState(GROUP, HardState(5)), SaveHardState(GROUP, HardState(5, 9))])
@@ -361,7 +363,7 @@ def test_flush_returns_the_durable_sequence_number(store: Store) -> None:
     assert store.write([]) == second
 
 
-def test_sequence_numbers_continue_after_a_restart(machine: Machine) -> None:
+def test_sequence_numbers_continue_after_a_restart(machine: StoreMachine) -> None:
     """After a restart, the sequence number is never below one that was durable."""
     machine.store.write([append(command(2))])
     durable = machine.store.flush()

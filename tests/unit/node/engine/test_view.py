@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from engine_machines import GROUP, KINDS, Machine, append, apply, command, machine_on
+from engine_machines import GROUP, KINDS, StoreMachine, append, apply, command, create_machine
 from mailraft.node.common.interfaces import Delete, DeleteRange, Effect, Put
 from mailraft.node.engine import keys, view
 
@@ -27,54 +27,56 @@ ROWS = [
 
 
 @pytest.fixture(params=KINDS)
-def machine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Machine]:
+def machine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[StoreMachine]:
     """Yield a store on each kind of disk."""
-    found = machine_on(request.param, tmp_path)
-    yield found
-    found.store.close()
+    result = create_machine(request.param, tmp_path)
+    yield result
+    result.store.close()
 
 
-def test_a_read_returns_the_latest_write(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_read_returns_the_latest_write(
+    machine: StoreMachine, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A view returns the latest value of a cached row after puts, deletes and range deletes."""
-    monkeypatch.setattr(view, "KEPT_ROWS_MAX", 7)
-    chance, rows, read = random.Random(1), dict[bytes, bytes](), machine.store.view(GROUP)
+    monkeypatch.setattr(view, "CACHED_ROWS_MAX", 7)
+    rng, rows, read = random.Random(1), dict[bytes, bytes](), machine.store.view(GROUP)
     for index in range(2, 200):
         effects: list[Effect] = []
-        for key in chance.sample(ROWS, 4):
-            if chance.random() < 0.7:
-                rows[key] = chance.randbytes(chance.choice((1, 400, view.KEPT_BYTES_MAX + 1)))
+        for key in rng.sample(ROWS, 4):
+            if rng.random() < 0.7:
+                rows[key] = rng.randbytes(rng.choice((1, 400, view.CACHED_ROW_BYTES_MAX + 1)))
                 effects.append(Put(key, rows[key]))
             else:
                 rows.pop(key, None)
                 effects.append(Delete(key))
-        if not chance.randrange(20):
+        if not rng.randrange(20):
             effects = [DeleteRange(*keys.account_rows(PREFIXES[0])), *effects]
             put = {effect.key for effect in effects if isinstance(effect, Put)}
             for key in [key for key in rows if key.startswith(PREFIXES[0]) and key not in put]:
                 del rows[key]
         machine.store.write([append(command(index)), apply(index, *effects)])
-        for key in chance.sample(ROWS, 8):
+        for key in rng.sample(ROWS, 8):
             assert read.get(key) == rows.get(key)
-    assert len(read._kept) <= 7
+    assert len(read._cache) <= 7
 
 
-def test_only_short_rows_of_accounts_and_mailboxes_are_cached(machine: Machine) -> None:
+def test_only_short_rows_of_accounts_and_mailboxes_are_cached(machine: StoreMachine) -> None:
     """The cache holds only short account and mailbox rows, so message reads evict nothing."""
     long = keys.mailbox_record(PREFIXES[0], 2)
     puts = [Put(key, b"x") for key in ROWS]
-    puts.append(Put(long, bytes(view.KEPT_BYTES_MAX + 1)))
+    puts.append(Put(long, bytes(view.CACHED_ROW_BYTES_MAX + 1)))
     machine.store.write([append(command(2)), apply(2, *puts)])
     read = machine.store.view(GROUP)
     for key in (*ROWS, long):
         assert read.get(key)
-    assert set(read._kept) == {key for key in ROWS if key[key[2] + 3] in {1, 2, 4}}
+    assert set(read._cache) == {key for key in ROWS if key[key[2] + 3] in {1, 2, 4}}
 
 
 def test_a_pinned_view_shows_nothing_that_is_written_later(
-    machine: Machine, monkeypatch: pytest.MonkeyPatch
+    machine: StoreMachine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A pinned view ignores later writes in gets and in scans, even when they are interleaved."""
-    monkeypatch.setattr(view, "ROWS_AT_ONCE", 3)
+    monkeypatch.setattr(view, "SCAN_BATCH_ROWS", 3)
     rows = {key: b"then" + key for key in sorted(ROWS)[1:-1]}
     machine.store.write([append(command(2)), apply(2, *map(Put, rows, rows.values()))])
     pinned = machine.store.view(GROUP).pin()

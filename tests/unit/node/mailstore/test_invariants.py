@@ -15,7 +15,7 @@ ROWS = {
 }
 
 
-def promises(file: str) -> dict[str, str]:
+def read_docstrings(file: str) -> dict[str, str]:
     """Return the docstring of each function in a test file, by function name."""
     tree = ast.parse((TESTS / file).read_text("utf-8"))
     functions = (
@@ -34,8 +34,8 @@ def test_all_invariants_have_a_row() -> None:
 def test_each_invariant_lists_existing_tests(number: int) -> None:
     """Each listed test exists and has a docstring, and the test of every mutant is listed."""
     for file, name in ROWS[number]:
-        assert promises(file).get(name), f"{file}::{name}"
-    named = {f"{file}::{name}" for file, name in ROWS[number]}
+        assert read_docstrings(file).get(name), f"{file}::{name}"
+    listed = {f"{file}::{name}" for file, name in ROWS[number]}
     for mutant in MUTANTS:
         if mutant.invariant == number:
-            assert "contract/test_{}.py::test_{}".format(*mutant.test.split("::")) in named
+            assert "contract/test_{}.py::test_{}".format(*mutant.test.split("::")) in listed

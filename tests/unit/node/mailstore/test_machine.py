@@ -40,8 +40,8 @@ def test_a_transaction_reads_its_own_writes(steps: list[tuple[str, bytes, bytes]
                 model.pop(key, None)
             case "range":
                 txn.delete_range(key, other)
-                for gone in [one for one in model if key <= one < other]:
-                    del model[gone]
+                for deleted_key in [one for one in model if key <= one < other]:
+                    del model[deleted_key]
             case "begin" if before is None:
                 txn.begin()
                 before = dict(model)
@@ -103,8 +103,10 @@ def test_limits_of_the_api_fit_what_apply_accepts() -> None:
 def apply(*commands: command_pb2.Command, bodies: tuple[bytes, ...] = ()) -> list[object]:
     """Apply the commands as one log entry to an empty shard, and return the replies."""
     machine = MailStateMachine()
-    payload, packed = machine.encode([Proposal(command, bodies) for command in commands])
-    return list(machine.apply(DictView(), Entry(2, 1, EntryKind.COMMAND, payload, packed)).replies)
+    payload, stored_bodies = machine.encode([Proposal(command, bodies) for command in commands])
+    return list(
+        machine.apply(DictView(), Entry(2, 1, EntryKind.COMMAND, payload, stored_bodies)).replies
+    )
 
 
 @pytest.mark.parametrize("kind", [EntryKind.NOOP, EntryKind.CONFIGURATION])
@@ -141,11 +143,11 @@ def test_bodies_are_numbered_through_the_entry() -> None:
     first, second = (
         command_pb2.Command(read_barrier=command_pb2.ReadBarrier(), time_ms=n) for n in (1, 2)
     )
-    payload, packed = MailStateMachine().encode(
+    payload, stored_bodies = MailStateMachine().encode(
         [Proposal(first, (b"a", b"b")), Proposal(second, (b"c",))]
     )
     batch = command_pb2.CommandBatch.FromString(payload)
-    assert packed == (b"a", b"b", b"c")
+    assert stored_bodies == (b"a", b"b", b"c")
     assert [(one.body_base, one.body_count) for one in batch.commands] == [(0, 2), (2, 1)]
 
 
@@ -239,7 +241,7 @@ TARGET = st.builds(command_pb2.Target, mailbox=NUMBERS) | st.builds(command_pb2.
 STATE = st.none() | st.builds(
     command_pb2.AccountState, restore_epoch=NUMBERS, creation_index=LONGS, modseq=LONGS
 )
-WORDS = st.lists(st.sampled_from(["a", "A", "", "b c", "é", "x" * 256]), max_size=2)
+KEYWORDS = st.lists(st.sampled_from(["a", "A", "", "b c", "é", "x" * 256]), max_size=2)
 RULE = st.none() | st.builds(
     record_pb2.RetentionRule,
     expunge_after_ms=LONGS,
@@ -251,10 +253,10 @@ CHANGES = st.one_of(
         command_pb2.ModifyKeywords,
         account_id=NAME,
         messages=SELECTION,
-        add=WORDS,
-        remove=WORDS,
+        add=KEYWORDS,
+        remove=KEYWORDS,
         replace=st.booleans(),
-        keywords=WORDS,
+        keywords=KEYWORDS,
         unchanged_since=st.none() | LONGS,
         deleted=st.none() | st.booleans(),
     ),
@@ -319,7 +321,7 @@ CHANGES = st.one_of(
 )
 
 
-def change(action: Message) -> command_pb2.Command:
+def to_command(action: Message) -> command_pb2.Command:
     """Wrap an action message in a Command."""
     command = command_pb2.Command(time_ms=1 << 41)
     fields = command_pb2.Command.DESCRIPTOR.oneofs_by_name["action"].fields
@@ -329,7 +331,7 @@ def change(action: Message) -> command_pb2.Command:
     return command
 
 
-@given(st.lists(st.one_of(COMMAND, CHANGES.map(change)), max_size=12))
+@given(st.lists(st.one_of(COMMAND, CHANGES.map(to_command)), max_size=12))
 def test_no_command_that_decodes_raises(commands: list[command_pb2.Command]) -> None:
     """Every decodable command gets a reply, even with extreme numbers and names."""
     creation = command_pb2.Command(create_account=command_pb2.CreateAccount(account_id="a"))

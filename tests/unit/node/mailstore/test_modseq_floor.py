@@ -25,7 +25,7 @@ def apply(view: DictView, time_ms: int, **action: object) -> None:
     view.apply(applied.effects)
 
 
-def raised() -> DictView:
+def make_raised_shard() -> DictView:
     """Return a shard in which the MODSEQ of an existing account has just been raised."""
     view = DictView({})
     apply(view, START_MS, create_account={"account_id": "alice"})
@@ -36,24 +36,24 @@ def raised() -> DictView:
 
 def test_trimming_older_changes_keeps_the_floor() -> None:
     """Trimming keeps the MODSEQ floor, so old clients never get an incomplete expunge list."""
-    view = raised()
-    due_ms = queries.account(view, "alice").trim_due_ms
-    chore = {"account_id": "alice", "kind": chores.TRIM_CHANGES, "due_ms": due_ms}
-    apply(view, due_ms + 1, do_chore={**chore, "keep_modseq_floor": True})
-    account = queries.account(view, "alice")
+    view = make_raised_shard()
+    due_ms = queries.get_account(view, "alice").trim_due_ms
+    task = {"account_id": "alice", "kind": chores.TRIM_CHANGES, "due_ms": due_ms}
+    apply(view, due_ms + 1, do_chore={**task, "keep_modseq_floor": True})
+    account = queries.get_account(view, "alice")
     assert account.trim_due_ms > due_ms
     assert account.trimmed_modseq == FLOOR
 
 
 def test_a_forced_recovery_does_not_lower_the_modseq() -> None:
     """A forced recovery raises a MODSEQ even if it is already above the recovery's floor."""
-    view = raised()
-    view.apply(renumber.effects(view, 2**40))
-    account = queries.account(view, "alice")
-    assert account.modseq == queries.mailbox(view, "alice", 1).highest_modseq > FLOOR + 2**39
+    view = make_raised_shard()
+    view.apply(renumber.compute_effects(view, 2**40))
+    account = queries.get_account(view, "alice")
+    assert account.modseq == queries.get_mailbox(view, "alice", 1).highest_modseq > FLOOR + 2**39
 
 
 def test_a_shard_watcher_gets_the_changes_before_the_jump() -> None:
     """The shard change feed includes the changes from before and after a MODSEQ jump."""
-    found, _ = changes_shard.changes_since(raised(), "alice", START_MS, 0)
-    assert {each.state.modseq for each in found} == {1, FLOOR + 1}
+    changes, _ = changes_shard.list_changes_since(make_raised_shard(), "alice", START_MS, 0)
+    assert {each.state.modseq for each in changes} == {1, FLOOR + 1}

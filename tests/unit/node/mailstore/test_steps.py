@@ -26,10 +26,10 @@ def test_a_deleted_mailbox_is_emptied_in_batches_of_the_given_size(messages, ste
     ]
     half = Proposal(Command(append={"account_id": "ann", "items": items}), (b"",) * len(items))
     mail.propose(half, half)
-    due, seen = [Command(delete_mailbox={"account_id": "ann", "mailbox": 2, "force": True})], []
+    due, usage = [Command(delete_mailbox={"account_id": "ann", "mailbox": 2, "force": True})], []
     while due:
         due[0].step_messages = step
         mail.propose(Proposal(due[0]))
-        seen.append(mail.account("ann").used_messages)
-        due = chores.due_commands(mail.view, START_MS, 1)
-    assert seen == left
+        usage.append(mail.account("ann").used_messages)
+        due = chores.list_due_commands(mail.view, START_MS, 1)
+    assert usage == left

@@ -28,17 +28,17 @@ from mailraft.internal.v1 import record_pb2
 from mailraft.node.common.interfaces import Entry, EntryKind, Proposal, Put
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import native_run, rules
-from mailraft.node.mailstore.accounts.account_change import prefix_of
+from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.errors import UnknownFormatError
 from mailraft.node.mailstore.machine import MailStateMachine
 from mailraft.node.native.library import core
 
-pytestmark = [needs_core, pytest.mark.timeout(120 + fuzzing.inputs() // 10)]
+pytestmark = [needs_core, pytest.mark.timeout(120 + fuzzing.get_input_count() // 10)]
 
 ACCOUNTS = ("ann", "bob", "çé")
 
 
-class Shard:
+class RandomShard:
     """A shard with three accounts of three mailboxes each, and a generator of random commands."""
 
     def __init__(self, rng):
@@ -49,56 +49,63 @@ class Shard:
         mail.run(SetQuota("bob", quota_messages=rng.choice((9, 99)), quota_bytes=1_000_000))
         self.view = mail.view
 
-    def mostly(self, usual, *rare):
-        return self.rng.choice(rare) if self.rng.randrange(60) == 0 else usual
+    def pick_mostly(self, common, *rare):
+        return self.rng.choice(rare) if self.rng.randrange(60) == 0 else common
 
-    def some(self, values, most):
-        return self.rng.sample(values, self.rng.randrange(most + 1))
+    def pick_some(self, values, limit):
+        return self.rng.sample(values, self.rng.randrange(limit + 1))
 
     def keywords(self):
-        usual = sorted(self.some(["$flagged", "$seen", "a", "b", "c"], 2))
-        return self.mostly(
-            usual, ["B", "a"], ["a", "a"], ["b a d"], [f"k{n:03}" for n in range(128)]
+        common = sorted(self.pick_some(["$flagged", "$seen", "a", "b", "c"], 2))
+        return self.pick_mostly(
+            common, ["B", "a"], ["a", "a"], ["b a d"], [f"k{n:03}" for n in range(128)]
         )
 
     def target(self):
-        usual = self.rng.choice(({"mailbox": 1}, {"mailbox": 2}, {"mailbox": 3}, {"role": 1}))
-        return self.mostly(usual, {"mailbox": 9}, {"role": 4}, {})
+        common = self.rng.choice(({"mailbox": 1}, {"mailbox": 2}, {"mailbox": 3}, {"role": 1}))
+        return self.pick_mostly(common, {"mailbox": 9}, {"role": 4}, {})
 
-    def place(self):
+    def placement(self):
         targets = [self.target() for _ in range(self.rng.randrange(3))]
         return {"targets": targets, "keywords": self.keywords()}
 
     def mail(self, ordinal):
-        size = self.mostly(self.rng.choice((0, 128, 70_000)), 1 << 40, (1 << 40) + 1)
+        size = self.pick_mostly(self.rng.choice((0, 128, 70_000)), 1 << 40, (1 << 40) + 1)
         body = {"ordinal": ordinal, "size_bytes": size, "stored_bytes": 9, "sha256": b"s" * 32}
         return {
             "body": body,
             "internal_time_ms": self.rng.choice((0, 0, START_MS, -1, -(2**63), 2**63 - 1)),
             "derived": self.rng.choice((b"", b"d" * 300)),
-            "thread_keys": self.mostly(self.some(range(250, 270), 3), [1, 1], range(33)),
+            "thread_keys": self.pick_mostly(self.pick_some(range(250, 270), 3), [1, 1], range(33)),
         }
 
     def uids(self, account, mailbox, ranges):
-        stored = self.view.get(keys.mailbox_record(prefix_of(account), mailbox)) or b""
+        stored = self.view.get(keys.mailbox_record(account_key_prefix(account), mailbox)) or b""
         validity = record_pb2.MailboxRecord.FromString(stored).uid_validity
         return {"uids": {"mailbox": mailbox, "uid_validity": validity, "ranges": ranges}}
 
     def action(self):
-        rng, name = self.rng, self.mostly(self.rng.choice(ACCOUNTS), "nobody")
-        kind = self.mostly(rng.choice(sorted(NATIVE_ACTIONS)), "expunge_messages", "copy_messages")
+        rng, name = self.rng, self.pick_mostly(self.rng.choice(ACCOUNTS), "nobody")
+        kind = self.pick_mostly(
+            rng.choice(sorted(NATIVE_ACTIONS)), "expunge_messages", "copy_messages"
+        )
         if kind == "deliver":
-            names = [name, *self.some([each for each in ACCOUNTS if each != name], 2)]
-            to = [{"account_id": each, **self.place()} for each in self.mostly(names, names * 2)]
+            names = [name, *self.pick_some([each for each in ACCOUNTS if each != name], 2)]
+            to = [
+                {"account_id": each, **self.placement()}
+                for each in self.pick_mostly(names, names * 2)
+            ]
             return kind, {"recipients": to, **self.mail(0)}
         if kind == "append":
-            items = [self.mail(n) | self.place() for n in range(rng.randrange(1, 4))]
-            items[0].update(deleted=rng.random() < 0.3, uid=self.mostly(0, 1, 50, 2**32 - 2))
+            items = [self.mail(n) | self.placement() for n in range(rng.randrange(1, 4))]
+            items[0].update(deleted=rng.random() < 0.3, uid=self.pick_mostly(0, 1, 50, 2**32 - 2))
             return kind, {"account_id": name, "items": items}
         by_uid, mailbox = rng.random() < 0.5, rng.randrange(1, 4)
         ranges = sorted(rng.sample([*range(1, 12), 2**32 - 1], rng.choice((2, 4))))
         chosen = (
-            self.uids(name, mailbox, ranges) if by_uid else {"messages": self.some(range(20), 4)}
+            self.uids(name, mailbox, ranges)
+            if by_uid
+            else {"messages": self.pick_some(range(20), 4)}
         )
         action = {"account_id": name, "messages": chosen}
         if kind == "move_messages":
@@ -117,14 +124,16 @@ class Shard:
         return Proposal(command, (b"",) * (len(command.append.items) + (kind == "deliver")))
 
     def any_proposal(self):
-        self.now_ms += self.mostly(self.rng.randrange(-1, 2), DAY_MS)
-        made = self.proposal(*self.action())
+        self.now_ms += self.pick_mostly(self.rng.randrange(-1, 2), DAY_MS)
+        proposal = self.proposal(*self.action())
         old, future = (request_id(1, self.now_ms + days * DAY_MS) for days in (-8, 1))
-        made.command.request_id = self.mostly(made.command.request_id, b"", old, future)
+        proposal.command.request_id = self.pick_mostly(
+            proposal.command.request_id, b"", old, future
+        )
         if self.rng.randrange(8) == 0:
-            action = getattr(made.command, made.command.WhichOneof("action"))
-            fuzzing.altered(self.rng, action)
-        return made
+            action = getattr(proposal.command, proposal.command.WhichOneof("action"))
+            fuzzing.mutate_message(self.rng, action)
+        return proposal
 
     def entry(self, *proposals):
         self.index += 1
@@ -132,27 +141,27 @@ class Shard:
 
     def apply(self, entry):
         """Apply an entry, and return how many of its leading commands the native core ran."""
-        done = native_run.run(self.view, entry)
+        result = native_run.run(self.view, entry)
         self.view.apply(MailStateMachine().apply(self.view, entry).effects)
-        return len(done.replies) if done else 0
+        return len(result.replies) if result else 0
 
 
 def test_histories():
     """Both implementations agree on random histories of fast-path and fallback commands."""
-    rng, native = random.Random(fuzzing.seed()), Counter()
-    for _ in range(fuzzing.inputs() // 100):
-        shard = Shard(rng)
+    rng, native = random.Random(fuzzing.get_seed()), Counter()
+    for _ in range(fuzzing.get_input_count() // 100):
+        shard = RandomShard(rng)
         for _ in range(30):
             proposals = [shard.any_proposal() for _ in range(rng.choice((1, 1, 3, 8)))]
-            count = shard.apply(shard.entry(*shard.mostly(proposals, proposals * 2)))
+            count = shard.apply(shard.entry(*shard.pick_mostly(proposals, proposals * 2)))
             native.update(each.command.WhichOneof("action") for each in proposals[:count])
     print(f"commands that the native core ran: {dict(native)}")
-    assert all(native[each] > fuzzing.inputs() // 50 for each in NATIVE_ACTIONS)
+    assert all(native[each] > fuzzing.get_input_count() // 50 for each in NATIVE_ACTIONS)
 
 
-def lived_in():
+def make_populated_shard():
     """Return a shard that contains messages, and a list of entries not yet applied to it."""
-    shard = Shard(random.Random(fuzzing.seed()))
+    shard = RandomShard(random.Random(fuzzing.get_seed()))
     for _ in range(60):
         shard.apply(shard.entry(shard.any_proposal()))
     return shard, [shard.entry(shard.proposal(*shard.action())) for _ in range(60)]
@@ -160,7 +169,7 @@ def lived_in():
 
 def test_damaged_entries():
     """The native core does not apply a corrupt entry that Python cannot decode."""
-    shard, entries = lived_in()
+    shard, entries = make_populated_shard()
 
     def feed(payload):
         native_run.run(shard.view, entry := Entry(999, 1, EntryKind.COMMAND, payload))
@@ -176,22 +185,24 @@ def test_damaged_entries():
 
 def test_damaged_rows():
     """Corrupt stored rows make the native core neither crash nor report a failure."""
-    shard, entries = lived_in()
+    shard, entries = make_populated_shard()
     rows = list(shard.view.scan(b"", b"\xff\xff\xff"))
     ran = 0
-    for _ in range(fuzzing.inputs() // 4):
+    for _ in range(fuzzing.get_input_count() // 4):
         chosen = shard.rng.sample(rows, len(rows) // 20)
-        shard.view.apply([Put(key, fuzzing.changed(shard.rng, [value])) for key, value in chosen])
-        done = native_run.run(shard.view, shard.rng.choice(entries))
-        ran += bool(done and done.whole)
+        shard.view.apply(
+            [Put(key, fuzzing.mutate_bytes(shard.rng, [value])) for key, value in chosen]
+        )
+        result = native_run.run(shard.view, shard.rng.choice(entries))
+        ran += bool(result and result.whole)
         shard.view.apply([Put(*row) for row in chosen])
-    assert 0 < ran < fuzzing.inputs() // 4
+    assert 0 < ran < fuzzing.get_input_count() // 4
 
 
 def test_a_uid_selection_is_limited_to_one_thousand_messages():
     """The native core stops a UID selection after 1,000 messages, as Python does."""
-    shard, most = Shard(random.Random(1)), rules.MESSAGES_PER_COMMAND_MAX
-    items = [{"body": {"ordinal": n, "sha256": bytes(32)}} for n in range(most // 2 + 1)]
+    shard, limit = RandomShard(random.Random(1)), rules.MESSAGES_PER_COMMAND_MAX
+    items = [{"body": {"ordinal": n, "sha256": bytes(32)}} for n in range(limit // 2 + 1)]
     everything = {"messages": shard.uids("ann", 1, [1, 2**32 - 1])}
     for kind, action in (
         *[("append", {"items": items})] * 2,
@@ -203,8 +214,10 @@ def test_a_uid_selection_is_limited_to_one_thousand_messages():
 
 def test_only_the_unsupported_command_falls_back_to_python(monkeypatch):
     """The commands before and after an unsupported command still run in the native core."""
-    shard, ran, run = Shard(random.Random(1)), [], native_run.run
-    monkeypatch.setattr(native_run, "run", lambda *given: ran.append(run(*given)) or ran[-1])
+    shard, ran, run = RandomShard(random.Random(1)), [], native_run.run
+    monkeypatch.setattr(
+        native_run, "run", lambda *arguments: ran.append(run(*arguments)) or ran[-1]
+    )
     body = {"sha256": bytes(32)}
     proposals = [
         shard.proposal("deliver", {"body": body, "recipients": [{"account_id": name}]})
@@ -220,14 +233,14 @@ def test_results():
     seed = pb.DeliverReply(recipients=[{"message": stored, "state": {"modseq": 7}}])
 
     def feed(reply):
-        assert len(core.results(reply.SerializeToString()).results) == len(reply.recipients)
+        assert len(core.build_results(reply.SerializeToString()).results) == len(reply.recipients)
 
     fuzzing.run_messages("results", [seed], feed)
 
 
 def test_while_a_mailbox_is_being_cleared():
     """Commands fall back to Python while the account has a deleted mailbox being emptied."""
-    shard = Shard(random.Random(1))
+    shard = RandomShard(random.Random(1))
     into = {"targets": [{"mailbox": 2}]}
     items = [{"body": {"ordinal": n, "sha256": bytes(32)}, **into} for n in range(501)]
     for kind, action in (

@@ -12,7 +12,7 @@ from mailraft.mime import addresses, message_ids, preview
 from mailraft.node.mailstore import errors, rules
 from mailraft.node.mailstore.accounts import accounts
 from mailraft.node.native import build_id
-from mailraft.node.native.library import PATH, Core, core
+from mailraft.node.native.library import PATH, NativeCore, core
 from mailraft.node.services import validate
 from mailraft.node.services.mime import derive
 from mailraft.node.services.writing import content
@@ -22,7 +22,7 @@ from mailraft.wire import bodies
 @pytest.mark.skipif(not shutil.which(os.environ.get("CXX", "c++")), reason="no compiler")
 def test_it_is_built():
     """The native core is loaded if a compiler exists; otherwise its tests would silently skip."""
-    assert core.name == "native", core.why_not
+    assert core.name == "native", core.unavailable_reason
 
 
 def test_its_limits_are_those_of_python():
@@ -31,9 +31,11 @@ def test_its_limits_are_those_of_python():
     modules += (bodies, content, validate)
     python = {name.lstrip("_"): value for each in modules for name, value in vars(each).items()}
     source = "".join(each.read_text("utf-8") for each in PATH.parent.rglob("*.h"))
-    found = re.findall(r"^constexpr \w+ (?!FAST_)(\w+) = ([\d']+);", source, re.MULTILINE)
-    assert len(found) > 25
-    assert {name: int(value.replace("'", "")) for name, value in found}.items() <= python.items()
+    constants = re.findall(r"^constexpr \w+ (?!FAST_)(\w+) = ([\d']+);", source, re.MULTILINE)
+    assert len(constants) > 25
+    assert {
+        name: int(value.replace("'", "")) for name, value in constants
+    }.items() <= python.items()
 
 
 @pytest.mark.parametrize(("content", "why"), [(None, "compiler"), (b"rubbish", "cannot be loaded")])
@@ -41,9 +43,9 @@ def test_without_it(tmp_path, content, why):
     """If the library is missing or invalid, Python is used and the reason is reported."""
     if content:
         (tmp_path / "core.so").write_bytes(content)
-    missing = Core(tmp_path / "core.so")
+    missing = NativeCore(tmp_path / "core.so")
     assert (missing.name, missing.derive(b"To: a@b\n\n")) == ("python", None)
-    assert why in missing.why_not
+    assert why in missing.unavailable_reason
 
 
 @pytest.mark.skipif(not shutil.which("c++"), reason="no compiler")
@@ -56,9 +58,9 @@ def test_a_core_of_another_version_is_not_used(tmp_path, built):
     (tmp_path / "core.cpp").write_text(source)
     command = [shutil.which("c++"), "-shared", "-fPIC", "core.cpp", "-o", "core.so"]
     subprocess.run(command, cwd=tmp_path, check=True)
-    stale = Core(tmp_path / "core.so")
+    stale = NativeCore(tmp_path / "core.so")
     assert (stale.name, stale.derive(b"To: a@b\n\n")) == ("python", None)
-    assert "another version" in stale.why_not
+    assert "another version" in stale.unavailable_reason
 
 
 def test_without_sources_the_version_decides(tmp_path):

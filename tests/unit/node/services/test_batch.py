@@ -10,23 +10,23 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from tests.unit.node.services.test_node import (
     ALICE,
     BOB,
-    ELSEWHERE,
     MAIL,
     NODE,
     OTHER_NODE,
+    REMOTE_ACCOUNT,
     SHARDS,
     FakeShard,
     delivery,
+    expect_error,
     item,
-    refusal,
     request_id,
-    running,
+    start_fake_node,
 )
 
-from mailraft.node.common.interfaces import META_GROUP, node_of
+from mailraft.node.common.interfaces import META_GROUP, get_node_number
 from mailraft.node.replica.shard import ReadPoint, Replica
 from mailraft.node.services import batch, steps
-from mailraft.node.services.base import Call, Service
+from mailraft.node.services.base import BoundService, HandlerCall
 from mailraft.router.aio import dispatch
 from mailraft.v1 import (
     account_pb2,
@@ -39,20 +39,20 @@ from mailraft.v1 import (
     message_service_pb2,
 )
 from mailraft.wire import errors, limits
-from mailraft.wire.slots import slot_of
+from mailraft.wire.slots import compute_slot
 
 # ---- Batches -------------------------------------------------------------------------------------
 
 
 async def test_each_call_of_a_batch_has_its_own_outcome() -> None:
     """A batch returns results in item order, with the same errors as the individual calls."""
-    async with running() as (_, calls):
+    async with start_fake_node() as (_, calls):
         await calls.create(ALICE)
         get = account_pb2.GetAccountRequest
         items = [
             batch_pb2.BatchItem(get_account=get(account_id=ALICE)),
             batch_pb2.BatchItem(get_account=get(account_id=BOB)),
-            batch_pb2.BatchItem(get_account=get(account_id=ELSEWHERE)),
+            batch_pb2.BatchItem(get_account=get(account_id=REMOTE_ACCOUNT)),
             batch_pb2.BatchItem(
                 deliver_messages=delivery_pb2.DeliverMessagesRequest(
                     deliveries=[delivery(MAIL, ALICE)]
@@ -67,8 +67,8 @@ async def test_each_call_of_a_batch_has_its_own_outcome() -> None:
         one, two, three, four, five, six = response.results
         assert one.get_account.account.account_id == ALICE
         assert four.deliver_messages.results[0].recipients[0].code == 0
-        alone = await refusal(calls.accounts.GetAccount(get(account_id=BOB)))
-        assert two.error == alone.to_status()
+        individual_error = await expect_error(calls.accounts.GetAccount(get(account_id=BOB)))
+        assert two.error == individual_error.to_status()
         for result, kind in (
             (three, errors.StaleRouteError),
             (five, errors.BadFieldError),
@@ -80,7 +80,7 @@ async def test_each_call_of_a_batch_has_its_own_outcome() -> None:
 async def test_every_kind_of_item_has_a_handler() -> None:
     """An empty request of every batch item type gets a validation error, not an internal error."""
     kinds = batch_pb2.BatchItem.DESCRIPTOR.oneofs_by_name["request"].fields
-    async with running() as (_, calls):
+    async with start_fake_node() as (_, calls):
         await calls.create(ALICE)
         items = []
         for kind in kinds:
@@ -89,15 +89,15 @@ async def test_every_kind_of_item_has_a_handler() -> None:
             items.append(each)
         response = await calls.batch.Execute(batch_pb2.ExecuteRequest(items=items))
         for result in response.results:
-            told = errors.from_status(result.error)
-            assert isinstance(told, errors.BadFieldError | errors.UnimplementedError), told
+            error = errors.from_status(result.error)
+            assert isinstance(error, errors.BadFieldError | errors.UnimplementedError), error
 
 
 async def test_a_full_batch_marks_the_reads_to_retry(monkeypatch: pytest.MonkeyPatch) -> None:
     """Reads that exceed a batch's response limit get REPLY_FULL, and writes still get results."""
     monkeypatch.setattr(steps, "CALL_SLICE_S", 0.0)  # Make the batch span several loop iterations.
     noise = bytes(range(256)) * 4_000  # 1,024,000 bytes
-    async with running() as (_, calls):
+    async with start_fake_node() as (_, calls):
         await calls.create(ALICE)
         [[stored]] = await calls.deliver(delivery(noise, ALICE))
         get = blob_pb2.GetBlobRequest(account_id=ALICE, blob_id=stored.blob_id)
@@ -108,11 +108,11 @@ async def test_a_full_batch_marks_the_reads_to_retry(monkeypatch: pytest.MonkeyP
         items.append(batch_pb2.BatchItem(append_messages=append))
         response = await calls.batch.Execute(batch_pb2.ExecuteRequest(items=items))
         assert response.ByteSize() < limits.RPC_MAX_BYTES
-        told = [each.WhichOneof("result") for each in response.results]
+        result_kinds = [each.WhichOneof("result") for each in response.results]
         # Which reads fit depends on the order in which the decompression threads finish.
-        assert sorted(told[:6], key=str) == ["error"] * 3 + ["get_blob"] * 3
-        assert told[6] == "append_messages"
-        full = errors.from_status(response.results[told.index("error")].error)
+        assert sorted(result_kinds[:6], key=str) == ["error"] * 3 + ["get_blob"] * 3
+        assert result_kinds[6] == "append_messages"
+        full = errors.from_status(response.results[result_kinds.index("error")].error)
         assert isinstance(full, errors.ReplyFullError)
 
 
@@ -120,42 +120,42 @@ async def test_linearizable_reads_of_a_batch_share_a_read_index(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The LINEARIZABLE reads of a batch share one read index per shard, and also its failure."""
-    asked: list[int] = []
+    requested: list[int] = []
     fails = False
     read = Replica.read
 
     async def counted(replica: Replica, level: Any, **more: Any) -> ReadPoint:
-        asked.append(level)
+        requested.append(level)
         if fails:
             raise errors.NotLeaderError
         return await read(replica, level, **more)
 
     monkeypatch.setattr(Replica, "read", counted)
-    async with running() as (_, calls):
+    async with start_fake_node() as (_, calls):
         await calls.create(ALICE)
         options = common_pb2.ReadOptions(consistency=common_pb2.CONSISTENCY_LINEARIZABLE)
         request = batch_pb2.ExecuteRequest()
-        for account in (ALICE, BOB, ELSEWHERE, ALICE):
+        for account in (ALICE, BOB, REMOTE_ACCOUNT, ALICE):
             get = account_pb2.GetAccountRequest(account_id=account, read_options=options)
             request.items.add(get_account=get)
         kinds: Any = (None, errors.AccountNotFoundError, errors.StaleRouteError, None)
-        shards = len({slot_of(each) % SHARDS for each in (ALICE, BOB)})
+        shards = len({compute_slot(each) % SHARDS for each in (ALICE, BOB)})
         for fails in (False, True):
-            asked.clear()
+            requested.clear()
             found = (await calls.batch.Execute(request)).results
-            assert asked == [common_pb2.CONSISTENCY_LINEARIZABLE] * shards
+            assert requested == [common_pb2.CONSISTENCY_LINEARIZABLE] * shards
             for each, kind in zip(found, kinds, strict=True):
                 refused = fails and kind is not errors.StaleRouteError
                 expected = errors.NotLeaderError if refused else kind or type(None)
-                told = errors.from_status(each.error) if each.HasField("error") else None
-                assert isinstance(told, expected)
+                response = errors.from_status(each.error) if each.HasField("error") else None
+                assert isinstance(response, expected)
 
 
 async def test_a_waiting_read_does_not_block_the_rest_of_its_batch() -> None:
     """Later reads of a batch run while an earlier read is waiting."""
     ran, last = [], asyncio.Event()
 
-    async def get(request: account_pb2.GetAccountRequest, _: Call) -> Message:
+    async def get(request: account_pb2.GetAccountRequest, _: HandlerCall) -> Message:
         if request.account_id == "first":
             await last.wait()
         ran.append(request.account_id)
@@ -164,7 +164,7 @@ async def test_a_waiting_read_does_not_block_the_rest_of_its_batch() -> None:
         return account_pb2.GetAccountResponse(state=request.account_id)
 
     services = [
-        Service(each, dict.fromkeys(each.methods_by_name, get))
+        BoundService(each, dict.fromkeys(each.methods_by_name, get))
         for module in (account_pb2, mailbox_pb2, message_service_pb2, blob_pb2)
         for each in module.DESCRIPTOR.services_by_name.values()
     ]
@@ -172,9 +172,9 @@ async def test_a_waiting_read_does_not_block_the_rest_of_its_batch() -> None:
     names = ["first", "second", "last"]
     for name in names:
         request.items.add(get_account=account_pb2.GetAccountRequest(account_id=name))
-    nowhere: Any = None  # None of these reads needs a node.
+    no_node: Any = None  # None of these reads needs a node.
     async with asyncio.timeout(5):
-        ready = await batch.Batch(services).Execute(request, Call(nowhere, 0.0))
+        ready = await batch.BatchHandler(services).Execute(request, HandlerCall(no_node, 0.0))
     response = batch_pb2.ExecuteResponse.FromString(ready.SerializeToString())
     assert [each.get_account.state for each in response.results] == names
     assert ran == ["second", "last", "first"]
@@ -182,7 +182,7 @@ async def test_a_waiting_read_does_not_block_the_rest_of_its_batch() -> None:
 
 async def test_an_invalid_batch_is_rejected() -> None:
     """A batch with no items, too many items or too many recipients fails with BAD_FIELD."""
-    async with running() as (_, calls):
+    async with start_fake_node() as (_, calls):
         many = delivery_pb2.DeliverMessagesRequest(
             deliveries=[delivery(b"x", *(f"{n}" for n in range(1_000)))] * 4
         )
@@ -191,7 +191,7 @@ async def test_an_invalid_batch_is_rejected() -> None:
             [batch_pb2.BatchItem()] * 257,
             [batch_pb2.BatchItem(deliver_messages=many)] * 2,
         ):
-            error = await refusal(calls.batch.Execute(batch_pb2.ExecuteRequest(items=items)))
+            error = await expect_error(calls.batch.Execute(batch_pb2.ExecuteRequest(items=items)))
             assert isinstance(error, errors.BadFieldError)
 
 
@@ -200,11 +200,11 @@ async def test_an_invalid_batch_is_rejected() -> None:
 
 async def test_the_cluster_map_includes_leader_hints() -> None:
     """GetClusterMap returns the full map, or only leader hints if the client has its epoch."""
-    async with running() as (node, calls):
-        whole = (await calls.cluster.GetClusterMap(cluster_pb2.GetClusterMapRequest())).map
-        assert [shard.id for shard in whole.shards] == list(range(SHARDS))
-        assert whole.shards[1].leader.replica_id == node.shards[1].replica.replica
-        assert not whole.shards[2].HasField("leader")
+    async with start_fake_node() as (node, calls):
+        full_map = (await calls.cluster.GetClusterMap(cluster_pb2.GetClusterMapRequest())).map
+        assert [shard.id for shard in full_map.shards] == list(range(SHARDS))
+        assert full_map.shards[1].leader.replica_id == node.shards[1].replica.replica
+        assert not full_map.shards[2].HasField("leader")
         request = cluster_pb2.GetClusterMapRequest(known_epoch=5)
         hints = (await calls.cluster.GetClusterMap(request)).map
         assert (hints.epoch, len(hints.nodes), len(hints.shards)) == (5, 0, 2)
@@ -212,18 +212,18 @@ async def test_the_cluster_map_includes_leader_hints() -> None:
 
 async def test_the_cluster_map_includes_the_meta_group_leader() -> None:
     """Only a node that has a replica of the meta group reports that group's leader."""
-    async with running() as (node, calls):
+    async with start_fake_node() as (node, calls):
         request = cluster_pb2.GetClusterMapRequest()
         assert not (await calls.cluster.GetClusterMap(request)).map.meta.HasField("leader")
         node.meta_shard = FakeShard(META_GROUP)
-        told = (await calls.cluster.GetClusterMap(request)).map.meta.leader
+        response = (await calls.cluster.GetClusterMap(request)).map.meta.leader
         leader = node.meta_shard.replica.replica
-        assert (told.replica_id, told.node_id) == (leader, node_of(leader))
+        assert (response.replica_id, response.node_id) == (leader, get_node_number(leader))
 
 
 async def test_the_map_is_watched() -> None:
     """WatchClusterMap sends the current map, then leader changes, then each new map."""
-    async with running() as (node, calls):
+    async with start_fake_node() as (node, calls):
         stream = calls.cluster.WatchClusterMap(cluster_pb2.WatchClusterMapRequest())
         first = await stream.read()
         assert first.map.epoch == 5
@@ -244,16 +244,16 @@ async def test_the_map_is_watched() -> None:
 
 async def test_accounts_are_located() -> None:
     """Locate returns the shard of an account id and the nodes that have its replicas."""
-    async with running() as (_, calls):
-        for account_id, shard, node in ((ALICE, 0, NODE), (ELSEWHERE, 2, OTHER_NODE)):
+    async with start_fake_node() as (_, calls):
+        for account_id, shard, node in ((ALICE, 0, NODE), (REMOTE_ACCOUNT, 2, OTHER_NODE)):
             request = cluster_pb2.LocateRequest(account_id=account_id)
-            told = await calls.cluster.Locate(request)
-            assert (told.shard.id, [each.id for each in told.nodes]) == (shard, [node])
+            response = await calls.cluster.Locate(request)
+            assert (response.shard.id, [each.id for each in response.nodes]) == (shard, [node])
 
 
 async def test_nodes_and_shards_are_listed_from_local_knowledge() -> None:
     """ListNodes and ListShards report what this node knows and leave other fields empty."""
-    async with running() as (_, calls):
+    async with start_fake_node() as (_, calls):
         request: Any = cluster_pb2.ListNodesRequest(page_size=1)
         first = await calls.cluster.ListNodes(request)
         request.page_token = first.next_page_token
@@ -275,40 +275,40 @@ async def test_nodes_and_shards_are_listed_from_local_knowledge() -> None:
         assert first.shards[0].available
         only = cluster_pb2.ListShardsRequest(node_id=OTHER_NODE)
         assert [each.shard.id for each in (await calls.cluster.ListShards(only)).shards] == [2]
-        error = await refusal(calls.cluster.GetShard(cluster_pb2.GetShardRequest(shard=99)))
+        error = await expect_error(calls.cluster.GetShard(cluster_pb2.GetShardRequest(shard=99)))
         assert isinstance(error, errors.ShardNotFoundError)
 
 
 async def test_capabilities_are_what_is_served() -> None:
     """GetCapabilities reports the allowed levels, their defaults and the request limits."""
-    async with running() as (node, calls):
-        told = await calls.cluster.GetCapabilities(cluster_pb2.GetCapabilitiesRequest())
-        assert told.default_consistency in told.consistencies
-        assert told.default_ack == common_pb2.ACK_LEVEL_QUORUM
+    async with start_fake_node() as (node, calls):
+        response = await calls.cluster.GetCapabilities(cluster_pb2.GetCapabilitiesRequest())
+        assert response.default_consistency in response.consistencies
+        assert response.default_ack == common_pb2.ACK_LEVEL_QUORUM
         accepted = common_pb2.ACK_LEVEL_ACCEPTED
-        assert set(told.ack_levels) == set(common_pb2.AckLevel.values()) - {0, accepted}
+        assert set(response.ack_levels) == set(common_pb2.AckLevel.values()) - {0, accepted}
         node.map.policy.allow_accepted = True
         node.map.policy.default_consistency = common_pb2.CONSISTENCY_LOCAL
-        told = await calls.cluster.GetCapabilities(cluster_pb2.GetCapabilitiesRequest())
-        assert accepted in told.ack_levels
-        assert told.default_consistency == common_pb2.CONSISTENCY_LOCAL
-        assert told.limits.message_bytes == limits.MESSAGE_MAX_BYTES
-        assert told.limits.upload_bytes == limits.UPLOAD_MAX_BYTES
-        assert told.cluster_id == "test-cluster"
+        response = await calls.cluster.GetCapabilities(cluster_pb2.GetCapabilitiesRequest())
+        assert accepted in response.ack_levels
+        assert response.default_consistency == common_pb2.CONSISTENCY_LOCAL
+        assert response.limits.message_bytes == limits.MESSAGE_MAX_BYTES
+        assert response.limits.upload_bytes == limits.UPLOAD_MAX_BYTES
+        assert response.cluster_id == "test-cluster"
 
 
 async def test_health_has_a_name_per_service() -> None:
     """The health service reports each mailraft.v1 service under its full name."""
-    async with running() as (_, calls):
+    async with start_fake_node() as (_, calls):
         stub = health_pb2_grpc.HealthStub(calls.channel)
         for name in ("", "mailraft.v1.MessageService", "mailraft.v1.ClusterService"):
-            told = await stub.Check(health_pb2.HealthCheckRequest(service=name))
-            assert told.status == health_pb2.HealthCheckResponse.SERVING
+            response = await stub.Check(health_pb2.HealthCheckRequest(service=name))
+            assert response.status == health_pb2.HealthCheckResponse.SERVING
 
 
 async def test_calls_run_concurrently() -> None:
     """A call that waits for its commit does not block a call to another shard."""
-    async with running() as (node, calls):
+    async with start_fake_node() as (node, calls):
         await calls.create(ALICE)
         await calls.create(BOB)
         node.shard_of(ALICE).stalled = True
@@ -322,17 +322,17 @@ async def test_calls_run_concurrently() -> None:
         assert result.code == 0
 
 
-def results_of_node(asked: Sequence[tuple[str, bytes]]) -> list[batch_pb2.BatchResult]:
+def truncate_like_node(requested: Sequence[tuple[str, bytes]]) -> list[batch_pb2.BatchResult]:
     """Return the given batch results after a node has cut them to the response size limit."""
     items = [
-        batch._Item(name, None, "", reads=name == "get_blob", result=result)
-        for name, result in asked
+        batch._BatchItem(name, None, "", is_read=name == "get_blob", result=result)
+        for name, result in requested
     ]
-    batch._shorten(items)
+    batch._truncate_results(items)
     return [batch_pb2.BatchResult.FromString(each.result) for each in items]
 
 
-def results_of_router(asked: Sequence[tuple[str, bytes]]) -> list[batch_pb2.BatchResult]:
+def truncate_like_router(requested: Sequence[tuple[str, bytes]]) -> list[batch_pb2.BatchResult]:
     """Return the given batch results after a router has cut them to the response size limit."""
     requests = {
         "get_blob": batch_pb2.BatchItem(get_blob=blob_pb2.GetBlobRequest()),
@@ -340,11 +340,13 @@ def results_of_router(asked: Sequence[tuple[str, bytes]]) -> list[batch_pb2.Batc
             modify_keywords=message_service_pb2.ModifyKeywordsRequest()
         ),
     }
-    items = [requests[name] for name, _ in asked]
-    return dispatch.fitting(items, [batch_pb2.BatchResult.FromString(each) for _, each in asked])
+    items = [requests[name] for name, _ in requested]
+    return dispatch.fit_results(
+        items, [batch_pb2.BatchResult.FromString(each) for _, each in requested]
+    )
 
 
-@pytest.mark.parametrize("fit", [results_of_node, results_of_router], ids=["node", "router"])
+@pytest.mark.parametrize("fit", [truncate_like_node, truncate_like_router], ids=["node", "router"])
 @pytest.mark.parametrize(
     ("asked", "left"),
     [

@@ -10,12 +10,12 @@ import pytest
 from tests.unit.node.services.test_node import (
     ALICE,
     MAIL,
-    Calls,
     FakeNode,
+    ServiceStubs,
+    expect_error,
     item,
-    refusal,
     request_id,
-    running,
+    start_fake_node,
 )
 
 from mailraft.node.mailstore import rules
@@ -24,8 +24,8 @@ from mailraft.node.services.writing import selection
 from mailraft.v1 import account_pb2, common_pb2, mailbox_pb2, message_pb2, message_service_pb2
 from mailraft.wire import errors, tokens
 
-INBOX, OTHER = tokens.mailbox_id(1), tokens.mailbox_id(2)
-ONE, TWO, THREE = (tokens.message_id(number) for number in (1, 2, 3))
+INBOX, OTHER = tokens.format_mailbox_id(1), tokens.format_mailbox_id(2)
+ONE, TWO, THREE = (tokens.format_message_id(number) for number in (1, 2, 3))
 TO_OTHER = message_pb2.MailboxTarget(mailbox_id=OTHER)
 Modify = message_service_pb2.ModifyKeywordsRequest
 Memberships = message_service_pb2.UpdateMembershipsRequest
@@ -35,10 +35,10 @@ Expunge = message_service_pb2.ExpungeMessagesRequest
 Undelete = message_service_pb2.UndeleteMessagesRequest
 
 
-class Account:
+class AliceAccount:
     """Alice's account, which has an INBOX with three messages and one empty mailbox."""
 
-    def __init__(self, node: FakeNode, calls: Calls, uid_validity: int) -> None:
+    def __init__(self, node: FakeNode, calls: ServiceStubs, uid_validity: int) -> None:
         self.node, self.calls, self.uid_validity = node, calls, uid_validity
 
     def uids(self, *ranges: int) -> common_pb2.MessageSelector:
@@ -52,7 +52,7 @@ class Account:
         name = type(request).__name__.removesuffix("Request")
         return await getattr(self.calls.messages, name)(request)
 
-    async def listed(self, mailbox_id: str) -> list[Any]:
+    async def list_messages(self, mailbox_id: str) -> list[Any]:
         """Return the messages of a mailbox."""
         request = message_service_pb2.ListMessagesRequest(account_id=ALICE, mailbox_id=mailbox_id)
         return list((await self.calls.messages.ListMessages(request)).messages)
@@ -75,29 +75,29 @@ class Account:
 
 
 @asynccontextmanager
-async def opened() -> AsyncIterator[Account]:
+async def open_alice() -> AsyncIterator[AliceAccount]:
     """Start a node, and yield Alice's account with its messages and mailboxes."""
-    async with running() as (node, calls):
+    async with start_fake_node() as (node, calls):
         await calls.create(ALICE)
         create = mailbox_pb2.CreateMailboxRequest(
             account_id=ALICE, request_id=request_id(), mailbox=mailbox_pb2.Mailbox(name="Other")
         )
         await calls.mailboxes.CreateMailbox(create)
-        done = await calls.append(ALICE, *(item(MAIL) for _ in range(3)))
-        yield Account(node, calls, done.messages[0].memberships[0].uid_validity)
+        response = await calls.append(ALICE, *(item(MAIL) for _ in range(3)))
+        yield AliceAccount(node, calls, response.messages[0].memberships[0].uid_validity)
 
 
-def ids(*names: str) -> common_pb2.MessageSelector:
+def select_ids(*names: str) -> common_pb2.MessageSelector:
     """Return a selector for the given message ids."""
     return common_pb2.MessageSelector(ids=common_pb2.MessageIds(ids=names))
 
 
 async def test_keywords_change_by_uid() -> None:
     """ModifyKeywords reports changed messages in full, and failed conditions as UID ranges."""
-    async with opened() as alice:
-        known = (await alice.listed(INBOX))[0].modseq
-        await alice.call(Modify(messages=ids(TWO), add=["Late"]))
-        done = await alice.call(
+    async with open_alice() as alice:
+        known = (await alice.list_messages(INBOX))[0].modseq
+        await alice.call(Modify(messages=select_ids(TWO), add=["Late"]))
+        response = await alice.call(
             Modify(
                 messages=alice.uids(1, 4_294_967_295),
                 add=["$Flagged"],
@@ -105,79 +105,84 @@ async def test_keywords_change_by_uid() -> None:
                 deleted=True,
             )
         )
-        assert [(each.uid, list(each.keywords), each.deleted) for each in done.changed] == [
+        assert [(each.uid, list(each.keywords), each.deleted) for each in response.changed] == [
             (1, ["$flagged"], True),
             (3, ["$flagged"], True),
         ]
-        assert (list(done.modified_ids), list(done.modified_ranges)) == ([TWO], [2, 2])
-        assert not done.HasField("remaining")
+        assert (list(response.modified_ids), list(response.modified_ranges)) == ([TWO], [2, 2])
+        assert not response.HasField("remaining")
         inbox = await alice.mailbox(INBOX)
         assert (inbox.deleted_messages, inbox.unseen_messages) == (2, 3)
         assert list(inbox.keywords_in_use) == ["$flagged", "late"]
-        assert done.changed[0].modseq == inbox.highest_modseq
+        assert response.changed[0].modseq == inbox.highest_modseq
 
 
 async def test_unknown_ids_are_reported() -> None:
     """Both unknown and malformed message ids are reported in `not_found_ids`."""
-    async with opened() as alice:
-        nine = tokens.message_id(9)
-        done = await alice.call(Modify(messages=ids("junk", nine, ONE), add=["x"]))
-        assert set(done.not_found_ids) == {"junk", nine}
-        assert [each.message_id for each in done.changed] == [ONE]
+    async with open_alice() as alice:
+        nine = tokens.format_message_id(9)
+        response = await alice.call(Modify(messages=select_ids("junk", nine, ONE), add=["x"]))
+        assert set(response.not_found_ids) == {"junk", nine}
+        assert [each.message_id for each in response.changed] == [ONE]
 
 
 async def test_messages_move_and_copy() -> None:
     """Moves and copies report each message's new mailbox and UID (COPYUID)."""
-    async with opened() as alice:
+    async with open_alice() as alice:
         moved = await alice.call(Move(messages=alice.uids(2, 3), target=TO_OTHER))
         assert [(m.message_id, m.source_uid, m.mailbox_id, m.uid) for m in moved.moved] == [
             (TWO, 2, OTHER, 1),
             (THREE, 3, OTHER, 2),
         ]
         assert moved.moved[0].uid_validity == (await alice.mailbox(OTHER)).uid_validity
-        linked = await alice.call(Copy(messages=ids(ONE), target=TO_OTHER))
+        linked = await alice.call(Copy(messages=select_ids(ONE), target=TO_OTHER))
         assert (linked.copied[0].uid, linked.copied[0].new_message_id) == (3, "")
         mode = message_service_pb2.COPY_MODE_DUPLICATE
-        made = await alice.call(Copy(messages=ids(ONE), target=TO_OTHER, mode=mode))
-        assert made.copied[0].new_message_id == tokens.message_id(4)
-        assert [each.id for each in await alice.listed(OTHER)] == [
+        created = await alice.call(Copy(messages=select_ids(ONE), target=TO_OTHER, mode=mode))
+        assert created.copied[0].new_message_id == tokens.format_message_id(4)
+        assert [each.id for each in await alice.list_messages(OTHER)] == [
             TWO,
             THREE,
             ONE,
-            tokens.message_id(4),
+            tokens.format_message_id(4),
         ]
         inbox = message_pb2.MailboxTarget(role=common_pb2.MAILBOX_ROLE_INBOX)
-        back = Move(messages=ids(TWO, ONE), source_mailbox_id=OTHER, target=inbox)
-        assert [each.uid for each in (await alice.call(back)).moved] == [4, 1]
+        restored = Move(messages=select_ids(TWO, ONE), source_mailbox_id=OTHER, target=inbox)
+        assert [each.uid for each in (await alice.call(restored)).moved] == [4, 1]
 
 
 async def test_updated_memberships_are_reported_in_full() -> None:
     """UpdateMemberships returns all memberships of a message, as a listing would show them."""
-    async with opened() as alice:
+    async with open_alice() as alice:
         mark = message_service_pb2.DeletedMark(mailbox_id=OTHER, deleted=True)
-        done = await alice.call(Memberships(messages=ids(ONE), add=[TO_OTHER], deleted=[mark]))
-        (changed,) = done.changed
-        assert changed.memberships == (await alice.listed(INBOX))[0].memberships
+        response = await alice.call(
+            Memberships(messages=select_ids(ONE), add=[TO_OTHER], deleted=[mark])
+        )
+        (changed,) = response.changed
+        assert changed.memberships == (await alice.list_messages(INBOX))[0].memberships
         assert [each.deleted for each in changed.memberships] == [False, True]
         assert all(each.saved_time_ms for each in changed.memberships)
-        removed = Memberships(messages=ids(ONE, TWO), remove_mailbox_ids=[INBOX])
-        assert isinstance(await refusal(alice.call(removed)), errors.LastMembershipError)
+        removed = Memberships(messages=select_ids(ONE, TWO), remove_mailbox_ids=[INBOX])
+        assert isinstance(await expect_error(alice.call(removed)), errors.LastMembershipError)
 
 
 async def test_messages_are_expunged_and_undeleted() -> None:
     """An undelete preview changes nothing, and an undelete returns the restored messages."""
-    async with opened() as alice:
-        gone = await alice.call(Expunge(messages=alice.uids(1, 2)))
-        assert (list(gone.destroyed_ids), list(gone.vanished_ranges)) == ([ONE, TWO], [1, 2])
-        assert gone.highest_modseq == (await alice.mailbox(INBOX)).highest_modseq
+    async with open_alice() as alice:
+        expunged = await alice.call(Expunge(messages=alice.uids(1, 2)))
+        assert (list(expunged.destroyed_ids), list(expunged.vanished_ranges)) == (
+            [ONE, TWO],
+            [1, 2],
+        )
+        assert expunged.highest_modseq == (await alice.mailbox(INBOX)).highest_modseq
         since = message_service_pb2.ExpungedSince(mailbox_id=INBOX)
-        seen = await alice.call(Undelete(expunged=since, validate_only=True))
-        assert [(m.id, m.memberships[0].uid) for m in seen.messages] == [(TWO, 2), (ONE, 1)]
-        assert seen.state == gone.state
-        back = await alice.call(Undelete(ids=common_pb2.MessageIds(ids=[ONE, THREE, "junk"])))
-        assert [(m.id, m.memberships[0].uid) for m in back.messages] == [(ONE, 4)]
-        assert set(back.not_found_ids) == {THREE, "junk"}
-        assert back.messages[0] == (await alice.listed(INBOX))[-1]
+        preview = await alice.call(Undelete(expunged=since, validate_only=True))
+        assert [(m.id, m.memberships[0].uid) for m in preview.messages] == [(TWO, 2), (ONE, 1)]
+        assert preview.state == expunged.state
+        restored = await alice.call(Undelete(ids=common_pb2.MessageIds(ids=[ONE, THREE, "junk"])))
+        assert [(m.id, m.memberships[0].uid) for m in restored.messages] == [(ONE, 4)]
+        assert set(restored.not_found_ids) == {THREE, "junk"}
+        assert restored.messages[0] == (await alice.list_messages(INBOX))[-1]
         assert await alice.calls.fetch(ALICE, ONE) == MAIL
 
 
@@ -189,31 +194,35 @@ async def test_undelete_by_time_skips_expired_messages(
 
     A retry returns the same response.
     """
-    monkeypatch.setattr(undelete, "_WALKED_MAX", walked_max)
-    async with opened() as alice:
-        await alice.call(Expunge(messages=ids(ONE)))
+    monkeypatch.setattr(undelete, "_SCANNED_ROWS_MAX", walked_max)
+    async with open_alice() as alice:
+        await alice.call(Expunge(messages=select_ids(ONE)))
         inbox = await alice.mailbox(INBOX)
         inbox.retention.undelete_window_ms = 1_000
         await alice.update(inbox, "retention")
-        await alice.call(Expunge(messages=ids(TWO)))
-        await alice.call(Expunge(messages=ids(THREE)))
+        await alice.call(Expunge(messages=select_ids(TWO)))
+        await alice.call(Expunge(messages=select_ids(THREE)))
         alice.node.time_ms += 2_000
         since = message_service_pb2.ExpungedSince()
-        seen = await alice.call(Undelete(expunged=since, validate_only=True))
-        assert ([each.id for each in seen.messages], seen.more) == ([ONE], False)
+        preview = await alice.call(Undelete(expunged=since, validate_only=True))
+        assert ([each.id for each in preview.messages], preview.more) == ([ONE], False)
         request = Undelete(expunged=since)
-        back = await alice.call(request)
-        assert ([each.id for each in back.messages], back.more) == ([ONE], False)
-        assert not back.not_found_ids
+        restored = await alice.call(request)
+        assert ([each.id for each in restored.messages], restored.more) == ([ONE], False)
+        assert not restored.not_found_ids
         again = await alice.calls.messages.UndeleteMessages(request)
-        assert (again.messages, again.state, again.more) == (back.messages, back.state, False)
+        assert (again.messages, again.state, again.more) == (
+            restored.messages,
+            restored.state,
+            False,
+        )
         rest = await alice.call(Undelete(expunged=since))
         assert (list(rest.messages), rest.more) == ([], False)
 
 
 async def test_undelete_by_time_reports_more(monkeypatch: pytest.MonkeyPatch) -> None:
     """An undelete by time sets `more` if one command cannot restore everything, also on retry."""
-    async with opened() as alice:
+    async with open_alice() as alice:
         monkeypatch.setattr(rules, "MESSAGES_PER_COMMAND_MAX", 2)
         await alice.call(Expunge(messages=alice.uids(1, 2)))
         await alice.call(Expunge(messages=alice.uids(3, 3)))
@@ -229,39 +238,39 @@ async def test_undelete_by_time_reports_more(monkeypatch: pytest.MonkeyPatch) ->
 
 async def test_unprocessed_uids_are_returned_as_remaining() -> None:
     """UIDs beyond the limit of one command are returned, and can be sent in the next call."""
-    async with opened() as alice:
+    async with open_alice() as alice:
         odd = [uid for uid in range(1, 2 * selection.PAIRS_MAX + 3, 2) for _ in "12"]
-        done = await alice.call(Modify(messages=alice.uids(*odd), add=["x"]))
-        assert [each.uid for each in done.changed] == [1, 3]
-        assert list(done.remaining.ranges) == [2001, 2001]
-        assert (done.remaining.mailbox_id, done.remaining.uid_validity) == (
+        response = await alice.call(Modify(messages=alice.uids(*odd), add=["x"]))
+        assert [each.uid for each in response.changed] == [1, 3]
+        assert list(response.remaining.ranges) == [2001, 2001]
+        assert (response.remaining.mailbox_id, response.remaining.uid_validity) == (
             INBOX,
             alice.uid_validity,
         )
-        rest = Modify(messages=common_pb2.MessageSelector(uid_set=done.remaining), add=["x"])
+        rest = Modify(messages=common_pb2.MessageSelector(uid_set=response.remaining), add=["x"])
         assert not (await alice.call(rest)).HasField("remaining")
 
 
 def test_remaining_is_cut_where_the_command_ended() -> None:
     """The remaining UID set starts at the resume UID and includes all later ranges."""
     uid_set = common_pb2.UidSet(mailbox_id=INBOX, uid_validity=7, ranges=[1, 5, 8, 4_294_967_295])
-    chosen = selection.chosen(common_pb2.MessageSelector(uid_set=uid_set))
-    assert chosen.remaining(0) is None
+    selector = selection.parse_selector(common_pb2.MessageSelector(uid_set=uid_set))
+    assert selector.compute_remaining(0) is None
     for resume, ranges in ((3, [3, 5, 8, 4_294_967_295]), (9, [9, 4_294_967_295])):
-        rest = chosen.remaining(resume)
+        rest = selector.compute_remaining(resume)
         assert rest is not None
         assert list(rest.ranges) == ranges
 
 
 async def test_mailboxes_are_renamed_and_deleted() -> None:
     """UpdateMailbox changes only masked fields and checks the etag; DeleteMailbox removes it."""
-    async with opened() as alice:
+    async with open_alice() as alice:
         other = await alice.mailbox(OTHER)
         retention = mailbox_pb2.Retention(max_messages=9, undelete_window_ms=0)
-        asked = mailbox_pb2.Mailbox(
+        requested = mailbox_pb2.Mailbox(
             id=OTHER, name="New", parent_id=INBOX, retention=retention, etag=other.etag
         )
-        changed = await alice.update(asked, "name", "retention")
+        changed = await alice.update(requested, "name", "retention")
         assert (changed.name, changed.parent_id, changed.uid_validity) == (
             "New",
             "",
@@ -269,42 +278,44 @@ async def test_mailboxes_are_renamed_and_deleted() -> None:
         )
         assert changed.retention == retention
         assert changed == await alice.mailbox(OTHER)
-        stale = await refusal(alice.update(asked, "parent_id"))
+        stale = await expect_error(alice.update(requested, "parent_id"))
         assert isinstance(stale, errors.EtagMismatchError)
-        asked.etag = changed.etag
-        assert (await alice.update(asked, "parent_id")).parent_id == INBOX
+        requested.etag = changed.etag
+        assert (await alice.update(requested, "parent_id")).parent_id == INBOX
         await alice.call(Move(messages=alice.uids(1, 1), target=TO_OTHER))
         delete = mailbox_pb2.DeleteMailboxRequest(
             account_id=ALICE, request_id=request_id(), mailbox_id=OTHER
         )
-        full = await refusal(alice.calls.mailboxes.DeleteMailbox(delete))
+        full = await expect_error(alice.calls.mailboxes.DeleteMailbox(delete))
         assert isinstance(full, errors.MailboxNotEmptyError)
         delete.force = True
         first = await alice.calls.mailboxes.DeleteMailbox(delete)
         assert (await alice.calls.mailboxes.DeleteMailbox(delete)).state == first.state
-        assert isinstance(await refusal(alice.mailbox(OTHER)), errors.MailboxNotFoundError)
+        assert isinstance(await expect_error(alice.mailbox(OTHER)), errors.MailboxNotFoundError)
 
 
 async def test_the_inbox_name_is_case_insensitive() -> None:
     """No other top-level mailbox may be named INBOX in any case (RFC 9051 section 5.1)."""
-    async with opened() as alice:
+    async with open_alice() as alice:
 
         async def create(name: str, parent_id: str = "") -> mailbox_pb2.Mailbox:
-            asked = mailbox_pb2.Mailbox(name=name, parent_id=parent_id)
+            requested = mailbox_pb2.Mailbox(name=name, parent_id=parent_id)
             request = mailbox_pb2.CreateMailboxRequest(
-                account_id=ALICE, request_id=request_id(), mailbox=asked
+                account_id=ALICE, request_id=request_id(), mailbox=requested
             )
             response = await alice.calls.mailboxes.CreateMailbox(request)
-            made: mailbox_pb2.Mailbox = response.mailbox
-            return made
+            created: mailbox_pb2.Mailbox = response.mailbox
+            return created
 
-        assert isinstance(await refusal(create("Inbox")), errors.MailboxExistsError)
+        assert isinstance(await expect_error(create("Inbox")), errors.MailboxExistsError)
         below = await create("Inbox", OTHER)
         to_the_top = mailbox_pb2.Mailbox(id=below.id)
-        refused = await refusal(alice.update(to_the_top, "parent_id"))
-        assert isinstance(refused, errors.MailboxExistsError)
+        error = await expect_error(alice.update(to_the_top, "parent_id"))
+        assert isinstance(error, errors.MailboxExistsError)
         renamed = mailbox_pb2.Mailbox(id=OTHER, name="inbox")
-        assert isinstance(await refusal(alice.update(renamed, "name")), errors.MailboxExistsError)
+        assert isinstance(
+            await expect_error(alice.update(renamed, "name")), errors.MailboxExistsError
+        )
         itself = mailbox_pb2.Mailbox(id=INBOX, name="Inbox")
         assert (await alice.update(itself, "name")).name == "Inbox"
         await alice.update(mailbox_pb2.Mailbox(id=INBOX, name="Posteingang"), "name")
@@ -317,7 +328,7 @@ async def test_the_inbox_name_is_case_insensitive() -> None:
 
 async def test_an_inbox_below_another_mailbox_leaves_its_name_free() -> None:
     """After the INBOX is moved under another mailbox, a top-level "INBOX" can be created."""
-    async with opened() as alice:
+    async with open_alice() as alice:
         await alice.update(mailbox_pb2.Mailbox(id=INBOX, parent_id=OTHER), "parent_id")
         request = mailbox_pb2.CreateMailboxRequest(
             account_id=ALICE, request_id=request_id(), mailbox=mailbox_pb2.Mailbox(name="INBOX")
@@ -327,75 +338,77 @@ async def test_an_inbox_below_another_mailbox_leaves_its_name_free() -> None:
 
 async def test_accounts_are_updated_and_deleted() -> None:
     """UpdateAccount stores the undelete window, and a forced deletion returns the last state."""
-    async with opened() as alice:
+    async with open_alice() as alice:
         update = account_pb2.UpdateAccountRequest(account_id=ALICE, request_id=request_id())
         update.account.undelete_window_ms = 5
         update.update_mask.paths.append("undelete_window_ms")
         updated = await alice.calls.accounts.UpdateAccount(update)
         assert updated.account.undelete_window_ms == 5
         delete = account_pb2.DeleteAccountRequest(account_id=ALICE, request_id=request_id())
-        full = await refusal(alice.calls.accounts.DeleteAccount(delete))
+        full = await expect_error(alice.calls.accounts.DeleteAccount(delete))
         assert isinstance(full, errors.AccountNotEmptyError)
         delete.force, delete.etag = True, updated.account.etag
         assert (await alice.calls.accounts.DeleteAccount(delete)).state == updated.state
         get = account_pb2.GetAccountRequest(account_id=ALICE)
-        error = await refusal(alice.calls.accounts.GetAccount(get))
+        error = await expect_error(alice.calls.accounts.GetAccount(get))
         assert isinstance(error, errors.AccountNotFoundError)
         again = await alice.calls.create(ALICE)
         assert tokens.decode_state(again.state) > tokens.decode_state(updated.state)
         get.read_options.min_state = updated.state
-        error = await refusal(alice.calls.accounts.GetAccount(get))
+        error = await expect_error(alice.calls.accounts.GetAccount(get))
         assert isinstance(error, errors.StateTooOldError)
 
 
 async def test_appended_messages_can_be_marked() -> None:
     """AppendItem.deleted sets the Deleted flag on the new message's memberships."""
-    async with opened() as alice:
-        done = await alice.calls.append(ALICE, item(MAIL, deleted=True))
-        assert [each.deleted for each in done.messages[0].memberships] == [True]
-        assert done.messages[0].memberships == (await alice.listed(INBOX))[-1].memberships
+    async with open_alice() as alice:
+        response = await alice.calls.append(ALICE, item(MAIL, deleted=True))
+        assert [each.deleted for each in response.messages[0].memberships] == [True]
+        assert (
+            response.messages[0].memberships == (await alice.list_messages(INBOX))[-1].memberships
+        )
 
 
 async def test_a_change_can_be_retried() -> None:
     """A retried change returns its first response, and other content gets REQUEST_ID_REUSED."""
-    async with opened() as alice:
+    async with open_alice() as alice:
         request = Modify(
-            account_id=ALICE, request_id=request_id(), messages=ids(ONE), add=["a", "B"]
+            account_id=ALICE, request_id=request_id(), messages=select_ids(ONE), add=["a", "B"]
         )
         first = await alice.calls.messages.ModifyKeywords(request)
-        await alice.call(Modify(messages=ids(ONE), replace=message_service_pb2.KeywordSet()))
+        await alice.call(Modify(messages=select_ids(ONE), replace=message_service_pb2.KeywordSet()))
         request.add[:] = ["b", "A"]
         again = await alice.calls.messages.ModifyKeywords(request)
         assert (again.changed, again.state) == (first.changed, first.state)
         request.add.append("c")
-        error = await refusal(alice.calls.messages.ModifyKeywords(request))
+        error = await expect_error(alice.calls.messages.ModifyKeywords(request))
         assert isinstance(error, errors.RequestIdReusedError)
 
 
 async def test_a_state_guards_every_change() -> None:
     """Every kind of message change fails with STATE_MISMATCH if `if_in_state` is stale."""
-    async with opened() as alice:
+    async with open_alice() as alice:
         old = (await alice.calls.append(ALICE, item(MAIL))).state
         await alice.calls.append(ALICE, item(MAIL))
         options = common_pb2.WriteOptions(if_in_state=old)
         for request in (
-            Modify(messages=ids(ONE), add=["x"]),
-            Memberships(messages=ids(ONE), add=[TO_OTHER]),
-            Move(messages=ids(ONE), source_mailbox_id=INBOX, target=TO_OTHER),
-            Copy(messages=ids(ONE), target=TO_OTHER),
-            Expunge(messages=ids(ONE)),
+            Modify(messages=select_ids(ONE), add=["x"]),
+            Memberships(messages=select_ids(ONE), add=[TO_OTHER]),
+            Move(messages=select_ids(ONE), source_mailbox_id=INBOX, target=TO_OTHER),
+            Copy(messages=select_ids(ONE), target=TO_OTHER),
+            Expunge(messages=select_ids(ONE)),
             Undelete(expunged=message_service_pb2.ExpungedSince()),
         ):
             request.write_options.CopyFrom(options)
-            error = await refusal(alice.call(request))
+            error = await expect_error(alice.call(request))
             assert isinstance(error, errors.StateMismatchError), request
 
 
 async def test_an_accepted_change_reports_only_how_it_was_served() -> None:
     """A write at level ACCEPTED may still be lost, so its response has no field but `served`."""
-    async with opened() as alice:
+    async with open_alice() as alice:
         alice.node.map.policy.allow_accepted = True
-        stubs, unknown = alice.calls, ids("junk")
+        stubs, unknown = alice.calls, select_ids("junk")
         messages, mailboxes, accounts = stubs.messages, stubs.mailboxes, stubs.accounts
         account = account_pb2.UpdateAccountRequest(update_mask={"paths": ["quota"]})
         rename = mailbox_pb2.UpdateMailboxRequest(
@@ -428,42 +441,45 @@ async def test_an_accepted_change_reports_only_how_it_was_served() -> None:
 
 MALFORMED: list[tuple[Any, str]] = [
     (Modify(add=["x"]), "messages"),
-    (Modify(messages=ids(), add=["x"]), "messages.ids"),
-    (Modify(messages=ids(ONE, ONE)), "messages.ids"),
-    (Modify(messages=ids(ONE), add=["a"], remove=["A"]), "add"),
-    (Modify(messages=ids(ONE), add=["a"], replace=message_service_pb2.KeywordSet()), "replace"),
-    (Modify(messages=ids(ONE), deleted=True), "deleted"),
-    (Modify(messages=ids(ONE), add=["b a d"]), "add"),
-    (Move(messages=ids(ONE), target=TO_OTHER), "source_mailbox_id"),
-    (Move(messages=ids(ONE), source_mailbox_id=INBOX), "target"),
-    (Copy(messages=ids(ONE), target=TO_OTHER, mode=9), "mode"),  # type: ignore[arg-type]
+    (Modify(messages=select_ids(), add=["x"]), "messages.ids"),
+    (Modify(messages=select_ids(ONE, ONE)), "messages.ids"),
+    (Modify(messages=select_ids(ONE), add=["a"], remove=["A"]), "add"),
     (
-        Memberships(messages=ids(ONE), remove_mailbox_ids=[OTHER, OTHER]),
+        Modify(messages=select_ids(ONE), add=["a"], replace=message_service_pb2.KeywordSet()),
+        "replace",
+    ),
+    (Modify(messages=select_ids(ONE), deleted=True), "deleted"),
+    (Modify(messages=select_ids(ONE), add=["b a d"]), "add"),
+    (Move(messages=select_ids(ONE), target=TO_OTHER), "source_mailbox_id"),
+    (Move(messages=select_ids(ONE), source_mailbox_id=INBOX), "target"),
+    (Copy(messages=select_ids(ONE), target=TO_OTHER, mode=9), "mode"),  # type: ignore[arg-type]
+    (
+        Memberships(messages=select_ids(ONE), remove_mailbox_ids=[OTHER, OTHER]),
         "remove_mailbox_ids",
     ),
-    (Expunge(messages=ids(ONE), only_deleted=True), "only_deleted"),
+    (Expunge(messages=select_ids(ONE), only_deleted=True), "only_deleted"),
     (Undelete(), "ids"),
 ]
 
 
 async def test_a_malformed_request_names_the_invalid_field() -> None:
     """A malformed request fails with BAD_FIELD, names the field, and proposes nothing."""
-    async with opened() as alice:
+    async with open_alice() as alice:
         entries = alice.node.shard_of(ALICE).entries
-        for asked, field in MALFORMED:
-            error = await refusal(alice.call(asked))
-            assert isinstance(error, errors.BadFieldError), asked
-            assert field in error.fields, asked
+        for requested, field in MALFORMED:
+            error = await expect_error(alice.call(requested))
+            assert isinstance(error, errors.BadFieldError), requested
+            assert field in error.fields, requested
         assert alice.node.shard_of(ALICE).entries == entries
 
 
 async def test_uids_with_a_stale_uid_validity_are_rejected() -> None:
     """A stale UIDVALIDITY fails with UID_VALIDITY_MISMATCH, which reports the current value."""
-    async with opened() as alice:
+    async with open_alice() as alice:
         stale = alice.uids(1, 1)
         stale.uid_set.uid_validity += 1
         for request in (Modify(messages=stale), Move(messages=stale, target=TO_OTHER)):
-            error = await refusal(alice.call(request))
+            error = await expect_error(alice.call(request))
             assert isinstance(error, errors.UidValidityMismatchError)
             assert error.detail is not None
             assert error.detail.uid_validity == alice.uid_validity  # type: ignore[attr-defined]
@@ -471,7 +487,7 @@ async def test_uids_with_a_stale_uid_validity_are_rejected() -> None:
 
 async def test_the_cluster_undelete_window_is_the_default() -> None:
     """A change of the cluster's undelete window applies only to messages expunged afterwards."""
-    async with opened() as alice:
+    async with open_alice() as alice:
         node = alice.node
         await alice.call(Expunge(messages=alice.uids(1, 1)))
         node.map.policy.undelete_window_ms = 1_000

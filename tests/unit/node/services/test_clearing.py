@@ -17,13 +17,13 @@ import pytest
 from mailraft.client import Ack, AsyncClient, ObjectType, errors
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.mailstore import rules
-from mailraft.node.mailstore.accounts.account_change import prefix_of
+from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.maintenance import chores
 from mailraft.node.mailstore.queries import deleted_mailboxes
 from mailraft.node.runtime import housekeeper
 from mailraft.node.services.accounts import clearing
-from mailraft.node.services.accounts.usage import Usage
-from mailraft.node.services.base import Call
+from mailraft.node.services.accounts.usage import UsageCalculator
+from mailraft.node.services.base import HandlerCall
 from mailraft.v1 import cluster_pb2, error_pb2
 from mailraft.v1.message_service_pb2 import ExpungedSince
 from one_node import OneNode
@@ -31,7 +31,7 @@ from one_node import OneNode
 T = TypeVar("T")
 
 STEP = 3
-EVER = ExpungedSince(from_ms=0)
+ALL_TIME = ExpungedSince(from_ms=0)
 
 
 @pytest.fixture(scope="module")
@@ -48,7 +48,7 @@ def node(_running: OneNode, monkeypatch: pytest.MonkeyPatch) -> OneNode:
     """The shared node, configured with small maintenance steps."""
     monkeypatch.setattr(rules, "MESSAGES_PER_COMMAND_MAX", STEP)
     monkeypatch.setattr(deleted_mailboxes, "ROWS_MAX", 2)
-    monkeypatch.setattr(housekeeper, "STEPS_PER_TURN_MAX", 1)
+    monkeypatch.setattr(housekeeper, "STEPS_PER_ROUND_MAX", 1)
     return _running
 
 
@@ -61,7 +61,9 @@ async def append(mail: AsyncClient, name: str, box: str, sizes: Sequence[int]) -
     return ids
 
 
-async def large_and_deleted(mail: AsyncClient, name: str, linked: int = 0) -> list[str]:
+async def create_and_delete_large_mailbox(
+    mail: AsyncClient, name: str, linked: int = 0
+) -> list[str]:
     """Fill a new mailbox with twelve messages of 1 to 12 bytes, delete it, and return their ids.
 
     The first `linked` messages are also in the INBOX.
@@ -74,7 +76,7 @@ async def large_and_deleted(mail: AsyncClient, name: str, linked: int = 0) -> li
     return ids
 
 
-async def used(mail: AsyncClient, name: str) -> tuple[int, int]:
+async def get_usage(mail: AsyncClient, name: str) -> tuple[int, int]:
     """Return an account's message and byte usage, checking that GetAccount and listings agree."""
     one = (await mail.get_account(name)).usage
     listed = [each.usage async for each in mail.list_accounts() if each.account_id == name]
@@ -85,67 +87,67 @@ async def used(mail: AsyncClient, name: str) -> tuple[int, int]:
 # ---- Quota usage ---------------------------------------------------------------------------------
 
 
-class Model:
+class AccountModel:
     """A model of an account in which a user randomly changes messages and deletes mailboxes."""
 
     def __init__(self, mail: AsyncClient, seed: int) -> None:
-        self.mail, self.name, self.chance = mail, f"model{seed}", random.Random(seed)
+        self.mail, self.name, self.rng = mail, f"model{seed}", random.Random(seed)
         self.sizes: dict[str, int] = {}
-        self.places: dict[str, set[str]] = {}  # The mailboxes of each existing message.
-        self.gone: set[str] = set()
+        self.memberships: dict[str, set[str]] = {}  # The mailboxes of each existing message.
+        self.expunged: set[str] = set()
         self.boxes: list[str] = []
 
     async def act(self) -> None:
         """Perform one random operation on the account and on the model."""
-        chance, mail, name = self.chance, self.mail, self.name
-        box = chance.choice(self.boxes)
-        one = chance.choice(sorted(self.places)) if self.places else ""
-        match chance.randint(0, 9):
+        rng, mail, name = self.rng, self.mail, self.name
+        box = rng.choice(self.boxes)
+        one = rng.choice(sorted(self.memberships)) if self.memberships else ""
+        match rng.randint(0, 9):
             case 0:
                 await mail.delete_mailbox(name, box, force=True)
                 self.boxes.remove(box)
-                for each in sorted(self.places):
+                for each in sorted(self.memberships):
                     self._leave(each, {box})
                 await self.create()
             case 1 | 2 | 3:
-                sizes = [chance.randint(1, 99) for _ in range(chance.randint(1, 9))]
+                sizes = [rng.randint(1, 99) for _ in range(rng.randint(1, 9))]
                 ids = await append(mail, name, box, sizes)
                 self.sizes |= dict(zip(ids, sizes, strict=True))
-                self.places |= {each: {box} for each in ids}
+                self.memberships |= {each: {box} for each in ids}
             case 4 | 5 if one:
                 await mail.copy_messages(name, [one], box)
-                self.places[one].add(box)
+                self.memberships[one].add(box)
             case 6 if one:
-                source = chance.choice(sorted(self.places[one]))
+                source = rng.choice(sorted(self.memberships[one]))
                 await mail.move_messages(name, [one], box, source=source)
-                self.places[one] = self.places[one] - {source} | {box}
+                self.memberships[one] = self.memberships[one] - {source} | {box}
             case 7 if one:
                 await mail.expunge_messages(name, [one])
                 self._leave(one, set(self.boxes))
-            case 8 if self.gone:
-                ids = chance.sample(sorted(self.gone), min(len(self.gone), STEP))
+            case 8 if self.expunged:
+                ids = rng.sample(sorted(self.expunged), min(len(self.expunged), STEP))
                 await self.undelete(ids, box)
 
     async def create(self) -> None:
         """Create another mailbox."""
-        made = await self.mail.create_mailbox(self.name, f"box{self.chance.random()}")
-        self.boxes.append(made.id)
+        created = await self.mail.create_mailbox(self.name, f"box{self.rng.random()}")
+        self.boxes.append(created.id)
 
-    async def undelete(self, asked: Sequence[str] | ExpungedSince, box: str) -> bool:
+    async def undelete(self, selector: Sequence[str] | ExpungedSince, box: str) -> bool:
         """Undelete messages into a mailbox, and return whether more remain."""
-        reply = await self.mail.undelete_messages(self.name, asked, to=box)
+        reply = await self.mail.undelete_messages(self.name, selector, to=box)
         assert not reply.not_found_ids
-        back = {each.id for each in reply.messages}
-        assert back <= self.gone
-        self.gone -= back
-        self.places |= {each: {box} for each in back}
+        restored = {each.id for each in reply.messages}
+        assert restored <= self.expunged
+        self.expunged -= restored
+        self.memberships |= {each: {box} for each in restored}
         return reply.more
 
     def _leave(self, message: str, boxes: set[str]) -> None:
-        self.places[message] -= boxes
-        if not self.places[message]:
-            del self.places[message]
-            self.gone.add(message)
+        self.memberships[message] -= boxes
+        if not self.memberships[message]:
+            del self.memberships[message]
+            self.expunged.add(message)
 
 
 @pytest.mark.parametrize("seed", range(6))
@@ -153,19 +155,19 @@ def test_usage_and_undeletion_are_exact_at_any_moment(node: OneNode, seed: int) 
     """Usage and undelete are exact at every point during the removal of deleted mailboxes."""
 
     async def run() -> None:
-        model = Model(node.client, seed)
+        model = AccountModel(node.client, seed)
         await node.client.create_account(model.name)
         for _ in range(3):
             await model.create()
         for _ in range(60):
             await model.act()
-            if model.chance.random() < 0.3:
-                await node.turn()
-            total = sum(model.sizes[each] for each in model.places)
-            assert await used(node.client, model.name) == (len(model.places), total)
-        while await model.undelete(EVER, model.boxes[0]):
+            if model.rng.random() < 0.3:
+                await node.run_maintenance_pass()
+            total = sum(model.sizes[each] for each in model.memberships)
+            assert await get_usage(node.client, model.name) == (len(model.memberships), total)
+        while await model.undelete(ALL_TIME, model.boxes[0]):
             pass
-        assert not model.gone
+        assert not model.expunged
 
     node.wait(run())
     node.audit()
@@ -176,7 +178,7 @@ def test_update_account_reports_exact_usage(node: OneNode) -> None:
 
     async def run() -> None:
         await node.client.create_account("updated")
-        await large_and_deleted(node.client, "updated", linked=5)
+        await create_and_delete_large_mailbox(node.client, "updated", linked=5)
         changed = await node.client.update_account("updated", max_messages=7)
         assert (changed.usage.messages, changed.usage.bytes) == (5, 15)
 
@@ -199,12 +201,12 @@ def test_deleted_messages_do_not_cause_quota_errors(
     async def run() -> None:
         mail = node.client
         full = []
-        for how in ("append", "deliver", "accepted", "copy", "upload"):
-            name = f"full-{how}"
+        for method in ("append", "deliver", "accepted", "copy", "upload"):
+            name = f"full-{method}"
             await mail.create_account(name, max_messages=13, max_bytes=2_000_000)
             kept = await append(mail, name, "INBOX", [1])
-            await large_and_deleted(mail, name)
-            match how:
+            await create_and_delete_large_mailbox(mail, name)
+            match method:
                 case "append":
                     await append(mail, name, "INBOX", [1] * 12)
                 case "deliver":
@@ -216,10 +218,10 @@ def test_deleted_messages_do_not_cause_quota_errors(
                     await mail.copy_messages(name, kept, "INBOX", duplicate=True)
                 case "upload":
                     await mail.append(name, [b"x" * 1_999_990])
-        told = await mail.deliver(b"y", ["full-append", *full])
-        assert list(told.failed) == ["full-append"]
-        assert isinstance(told.failed["full-append"], errors.OverQuotaError)
-        assert [await used(mail, each) for each in full] == [(2, 2), (3, 3)]
+        result = await mail.deliver(b"y", ["full-append", *full])
+        assert list(result.failed) == ["full-append"]
+        assert isinstance(result.failed["full-append"], errors.OverQuotaError)
+        assert [await get_usage(mail, each) for each in full] == [(2, 2), (3, 3)]
 
     node.wait(run())
     node.audit()
@@ -231,9 +233,9 @@ def test_all_deliveries_of_a_call_can_use_the_freed_quota(node: OneNode) -> None
     async def run() -> None:
         mail = node.client
         await mail.create_account("together", max_messages=12)
-        await large_and_deleted(mail, "together")
+        await create_and_delete_large_mailbox(mail, "together")
         await asyncio.gather(*(mail.deliver(b"x", ["together"]) for _ in range(12)))
-        assert await used(mail, "together") == (12, 12)
+        assert await get_usage(mail, "together") == (12, 12)
 
     node.wait(run())
 
@@ -244,7 +246,7 @@ def test_an_account_with_only_deleted_messages_is_empty(node: OneNode) -> None:
     async def run() -> None:
         mail = node.client
         await mail.create_account("empty")
-        await large_and_deleted(mail, "empty")
+        await create_and_delete_large_mailbox(mail, "empty")
         await mail.delete_account("empty")
         await mail.create_account("empty")
         await append(mail, "empty", "INBOX", [1] * 12)
@@ -252,7 +254,7 @@ def test_an_account_with_only_deleted_messages_is_empty(node: OneNode) -> None:
             await mail.delete_account("empty")
         await mail.delete_account("empty", force=True)
         await mail.create_account("empty")
-        assert await used(mail, "empty") == (0, 0)
+        assert await get_usage(mail, "empty") == (0, 0)
 
     node.wait(run())
     node.audit()
@@ -267,23 +269,25 @@ def test_messages_can_be_undeleted_right_after_a_mailbox_deletion(node: OneNode)
     async def run() -> None:
         mail = node.client
         await mail.create_account("ids")
-        made = await large_and_deleted(mail, "ids")
-        first, last = made[:STEP], made[-STEP:]
+        created = await create_and_delete_large_mailbox(mail, "ids")
+        first, last = created[:STEP], created[-STEP:]
         done = await mail.undelete_messages("ids", first, to="INBOX")
         assert [each.id for each in done.messages] == first
-        assert chores.clearing(node._node.replica_for_account("ids").view, prefix_of("ids"))
-        could = await mail.undelete_messages("ids", last, validate_only=True)
-        assert ([each.id for each in could.messages], could.more) == (last, False)
+        assert chores.next_clearing_command(
+            node._node.replica_for_account("ids").view, account_key_prefix("ids")
+        )
+        preview = await mail.undelete_messages("ids", last, validate_only=True)
+        assert ([each.id for each in preview.messages], preview.more) == (last, False)
         await mail.create_account("time")
-        ids = await large_and_deleted(mail, "time", linked=2)
-        could = await mail.undelete_messages("time", EVER, validate_only=True)
-        assert ([each.id for each in could.messages], could.more) == (last[::-1], True)
-        back, more = [], True
+        ids = await create_and_delete_large_mailbox(mail, "time", linked=2)
+        preview = await mail.undelete_messages("time", ALL_TIME, validate_only=True)
+        assert ([each.id for each in preview.messages], preview.more) == (last[::-1], True)
+        restored, more = [], True
         while more:
-            reply = await mail.undelete_messages("time", EVER, to="INBOX")
-            back += [each.id for each in reply.messages]
+            reply = await mail.undelete_messages("time", ALL_TIME, to="INBOX")
+            restored += [each.id for each in reply.messages]
             more = reply.more
-        assert sorted(back) == sorted(ids[2:])
+        assert sorted(restored) == sorted(ids[2:])
 
     node.wait(run())
 
@@ -291,30 +295,34 @@ def test_messages_can_be_undeleted_right_after_a_mailbox_deletion(node: OneNode)
 def test_a_call_that_runs_out_of_time_is_retryable(node: OneNode) -> None:
     """A call that cannot finish a pending removal gets DEADLINE_EXCEEDED, and retries progress."""
 
-    async def tries(ask: Callable[[], Awaitable[T]]) -> tuple[int, T]:
+    async def retry(attempt: Callable[[], Awaitable[T]]) -> tuple[int, T]:
         for count in range(20):
             try:
-                return count, await ask()
+                return count, await attempt()
             except errors.DeadlineExceededError:
                 await asyncio.sleep(0.01)  # Let the proposed step commit.
         raise AssertionError("the retries make no progress")
 
     async def run() -> None:
         await node.client.create_account("late")
-        await large_and_deleted(node.client, "late", linked=1)
+        await create_and_delete_large_mailbox(node.client, "late", linked=1)
         shards = node._node
-        replica, usage, call = shards.replica_for_account("late"), Usage(), Call(shards, 0.0)
-        count, record = await tries(lambda: usage.account(replica, "late", call))
+        replica, usage, call = (
+            shards.replica_for_account("late"),
+            UsageCalculator(),
+            HandlerCall(shards, 0.0),
+        )
+        count, record = await retry(lambda: usage.read_account(replica, "late", call))
         assert (count, record.used_messages, record.used_bytes) == (4, 1, 1)
         refusal = command_pb2.Refusal(reason=error_pb2.ERROR_REASON_OVER_QUOTA)
-        assert not await clearing.removed(replica, {"late": refusal}, call)
+        assert not await clearing.finish_for_retry(replica, {"late": refusal}, call)
         assert refusal.reason == error_pb2.ERROR_REASON_DEADLINE_EXCEEDED
 
         def finish() -> Awaitable[bool]:
-            little = Call(shards, shards.now_s() + clearing.CALL_S + 0.005)
-            return clearing.finish(replica, "late", little)
+            short_call = HandlerCall(shards, shards.now_s() + clearing.CALL_RESERVE_S + 0.005)
+            return clearing.finish(replica, "late", short_call)
 
-        await tries(finish)
+        await retry(finish)
         assert not await clearing.finish(replica, "late", call)
 
     node.wait(run())
@@ -334,13 +342,13 @@ def test_the_change_feed_reports_each_removed_message(node: OneNode) -> None:
         return ids, state
 
     ids, state = node.wait(begin())
-    there = set(ids)
-    for upkeep in (lambda: node.wait(node.turn()), node.work, node.work):
+    existing = set(ids)
+    for run_maintenance in (lambda: node.wait(node.run_maintenance_pass()), node.work, node.work):
         page = node.wait(mail.list_changes("followed", state, types=[ObjectType.MESSAGE]))
         state = page.new_state
         for each in page.changes:
             assert not each.created
-            assert there.issuperset(each.updated)
-            there -= set(each.destroyed)
-        upkeep()
-    assert there == set(ids[:2])
+            assert existing.issuperset(each.updated)
+            existing -= set(each.destroyed)
+        run_maintenance()
+    assert existing == set(ids[:2])

@@ -16,7 +16,7 @@ from mailraft.v1 import message_pb2
 CORPUS = Path(os.environ.get("MAILRAFT_CORPUS", ""))
 
 
-def checked(raw: bytes) -> message_pb2.Derived:
+def derive_and_check(raw: bytes) -> message_pb2.Derived:
     """Derive the record of a message, and assert the limits that hold for any input."""
     derived = derive(raw)
     assert derived.parser_version == PARSER_VERSION
@@ -64,7 +64,7 @@ def test_header_with_any_line_ending(end: str) -> None:
         "",
         "Subject: not this one",
     ]
-    derived = checked(end.join(lines).encode())
+    derived = derive_and_check(end.join(lines).encode())
     envelope = derived.envelope
     assert [(a.name, a.mailbox, a.host) for a in envelope.from_addrs] == [
         ("Jörg", "joerg", "example.org")
@@ -85,9 +85,9 @@ def test_header_with_any_line_ending(end: str) -> None:
 
 def test_8bit_bytes_in_headers() -> None:
     """UTF-8 in a header is decoded (RFC 6532), invalid bytes become U+FFFD, and NUL is removed."""
-    derived = checked("Subject: Grüße\n\n".encode())
+    derived = derive_and_check("Subject: Grüße\n\n".encode())
     assert derived.envelope.subject == "Grüße"
-    assert checked(b"Subject: caf\xe9 a\x00b\n\n").envelope.subject == "caf\ufffd ab"
+    assert derive_and_check(b"Subject: caf\xe9 a\x00b\n\n").envelope.subject == "caf\ufffd ab"
 
 
 @pytest.mark.parametrize(
@@ -108,7 +108,7 @@ def test_8bit_bytes_in_headers() -> None:
 )
 def test_encoded_words(text: str, expected: str) -> None:
     """RFC 2047 encoded words and common variants are decoded, and undecodable ones are kept."""
-    assert encoded_words.decoded(text) == expected
+    assert encoded_words.decode_words(text) == expected
 
 
 @pytest.mark.parametrize(
@@ -132,7 +132,7 @@ def test_encoded_words(text: str, expected: str) -> None:
 )
 def test_addresses(text: str, expected: list[tuple[str, str, str]]) -> None:
     """Addresses are parsed as in RFC 5322 section 3.4, with groups marked as in RFC 9051."""
-    assert addresses.parse(text)[0] == expected
+    assert addresses.parse_addresses(text)[0] == expected
 
 
 @pytest.mark.parametrize(
@@ -150,7 +150,7 @@ def test_addresses(text: str, expected: list[tuple[str, str, str]]) -> None:
 )
 def test_dates(date: str, expected: int | None) -> None:
     """The envelope keeps the text of the Date field, and also its time if that can be parsed."""
-    envelope = checked(f"Date: {date}\n\n".encode()).envelope
+    envelope = derive_and_check(f"Date: {date}\n\n".encode()).envelope
     assert envelope.date == date
     assert (envelope.sent_time_ms if envelope.HasField("sent_time_ms") else None) == expected
 
@@ -168,7 +168,7 @@ def test_dates(date: str, expected: int | None) -> None:
 )
 def test_attachments_are_guessed(kind: str, expected: bool) -> None:
     """For a message without a body, the attachment flag follows from the Content-Type."""
-    assert checked(f"Content-Type: {kind}\n\n".encode()).has_attachment is expected
+    assert derive_and_check(f"Content-Type: {kind}\n\n".encode()).has_attachment is expected
 
 
 # ---- Malformed headers ---------------------------------------------------------------------------
@@ -202,25 +202,27 @@ def test_attachments_are_guessed(kind: str, expected: bool) -> None:
 )
 def test_malformed_headers_take_bounded_cpu_time(raw: bytes) -> None:
     """A malformed header never raises an exception and takes little CPU time."""
-    began = time.thread_time()
-    checked(raw)
-    assert time.thread_time() - began < 0.25
+    start_s = time.thread_time()
+    derive_and_check(raw)
+    assert time.thread_time() - start_s < 0.25
 
 
 def test_leading_mbox_separator_is_ignored() -> None:
     """An mbox separator line at the start of a message does not end its header."""
-    assert checked(b"From a@b Mon Jan  1\nSubject: x\n\n").envelope.subject == "x"
+    assert derive_and_check(b"From a@b Mon Jan  1\nSubject: x\n\n").envelope.subject == "x"
 
 
 def test_truncation_is_reported() -> None:
     """A record is marked as truncated if there are too many fields or IDs, or values are too
     long.
     """
-    assert checked(b"X: y\n" * 14_000 + b"\n").truncated
-    assert checked(b"References: " + b"<a@b>" * 101 + b"\n\n").truncated
-    assert checked(b"Subject: " + b"x" * 3_000 + b"\n\n").truncated
+    assert derive_and_check(b"X: y\n" * 14_000 + b"\n").truncated
+    assert derive_and_check(b"References: " + b"<a@b>" * 101 + b"\n\n").truncated
+    assert derive_and_check(b"Subject: " + b"x" * 3_000 + b"\n\n").truncated
     many = ",".join(f"{'n' * 200} <{'l' * 60}{n}@{'d' * 60}>" for n in range(100)).encode()
-    large = checked(b"".join(b"%s: %s\n" % (name, many) for name in (b"To", b"Cc", b"Bcc")))
+    large = derive_and_check(
+        b"".join(b"%s: %s\n" % (name, many) for name in (b"To", b"Cc", b"Bcc"))
+    )
     assert large.truncated
 
 
@@ -267,14 +269,14 @@ FRAGMENTS = st.sampled_from(
 @example(b"Date: 1 Jan 2020 00:00:00 +99999999999999999999\n")
 def test_any_bytes_are_accepted(raw: bytes) -> None:
     """Derivation never raises an exception, and gives the same result for the same bytes."""
-    assert checked(raw) == checked(raw)
-    assert checked(b"Subject: x\nFrom: " + raw).parser_version == PARSER_VERSION
+    assert derive_and_check(raw) == derive_and_check(raw)
+    assert derive_and_check(b"Subject: x\nFrom: " + raw).parser_version == PARSER_VERSION
 
 
 # ---- Real mail -----------------------------------------------------------------------------------
 
 
-def corpus() -> Iterator[bytes]:
+def iter_corpus() -> Iterator[bytes]:
     """Yield the messages of the archives in the directory that MAILRAFT_CORPUS names."""
     for archive in sorted(CORPUS.glob("*.tar.zst")):
         with (
@@ -282,9 +284,9 @@ def corpus() -> Iterator[bytes]:
             tarfile.open(fileobj=stream, mode="r|") as tar,
         ):
             for member in tar:
-                found = tar.extractfile(member)
-                if found is not None:
-                    yield found.read()
+                file = tar.extractfile(member)
+                if file is not None:
+                    yield file.read()
 
 
 @pytest.mark.skipif(
@@ -296,16 +298,16 @@ def test_real_mail_is_read() -> None:
     time.
     """
     costs_us = []
-    named = count = 0
-    for raw in corpus():
-        began = time.thread_time()
+    with_sender = count = 0
+    for raw in iter_corpus():
+        start_s = time.thread_time()
         derived = derive(raw)
-        costs_us.append((time.thread_time() - began) * 1e6)
-        checked(raw)
+        costs_us.append((time.thread_time() - start_s) * 1e6)
+        derive_and_check(raw)
         count += 1
-        named += bool(derived.envelope.from_addrs)
+        with_sender += bool(derived.envelope.from_addrs)
     assert count > 1_000
-    assert named > 0.9 * count
+    assert with_sender > 0.9 * count
     median_us = sorted(costs_us)[count // 2]
     print(f"{count} mails, median {median_us:.0f} us")
     assert median_us < 300

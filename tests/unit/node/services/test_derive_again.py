@@ -4,19 +4,19 @@ import itertools
 
 import pytest
 from prometheus_client import CollectorRegistry, Counter
-from tests.unit.node.services.test_node import ALICE, BOB, FakeNode, delivery, running
+from tests.unit.node.services.test_node import ALICE, BOB, FakeNode, delivery, start_fake_node
 
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.common.interfaces import Delete, Put
 from mailraft.node.common.throttle import Throttle
 from mailraft.node.engine import keys
-from mailraft.node.mailstore.accounts.account_change import prefix_of
+from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.maintenance import derivation
-from mailraft.node.services.derive_again import DeriveAgain
+from mailraft.node.services.derive_again import Reparser
 from mailraft.node.services.mime.derive import PARSER_LEVEL, PARSER_VERSION, derive
 from mailraft.v1 import delivery_pb2, message_pb2
 
-MAILS = [f"Subject: {number}\r\n\r\nHello {number}\r\n".encode() for number in range(5)]
+MESSAGES = [f"Subject: {number}\r\n\r\nHello {number}\r\n".encode() for number in range(5)]
 OLD = message_pb2.Derived(parser_version=1, envelope=message_pb2.Envelope(subject="old"))
 
 
@@ -25,25 +25,25 @@ def _small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(derivation, "MESSAGES_MAX", 2)
 
 
-def stored(node: FakeNode, account: str) -> list[record_pb2.MessageRecord]:
+def read_records(node: FakeNode, account: str) -> list[record_pb2.MessageRecord]:
     """Return the records of an account's messages, both existing and expunged."""
-    view, prefix = node.shard_of(account).view, prefix_of(account)
+    view, prefix = node.shard_of(account).view, account_key_prefix(account)
     first, kept = keys.message_record(prefix), keys.expunged(prefix)
     live = view.scan(first, keys.after(first[:-8]))
-    gone = view.scan(kept, keys.after(kept[:-8]))
+    expunged = view.scan(kept, keys.after(kept[:-8]))
     return [
         *(record_pb2.MessageRecord.FromString(value) for _, value in live),
-        *(record_pb2.ExpungedRecord.FromString(value).message for _, value in gone),
+        *(record_pb2.ExpungedRecord.FromString(value).message for _, value in expunged),
     ]
 
 
 def subjects(node: FakeNode, account: str) -> list[str]:
     """Return the subject in the stored metadata of each message of an account."""
-    derived = [message_pb2.Derived.FromString(each.derived) for each in stored(node, account)]
+    derived = [message_pb2.Derived.FromString(each.derived) for each in read_records(node, account)]
     return [each.envelope.subject for each in derived]
 
 
-class Derived:
+class ReparseHarness:
     """Creates the reparsing tasks of successive leaders, and counts their work."""
 
     def __init__(self, node: FakeNode) -> None:
@@ -52,9 +52,9 @@ class Derived:
         )
         self._node = node
 
-    def leader(self) -> DeriveAgain:
+    def leader(self) -> Reparser:
         """Return a new reparsing task, as a newly elected leader would start it."""
-        return DeriveAgain(self._node, self._node.replicas, Throttle(lambda: 0.0), self.count)
+        return Reparser(self._node, self._node.replicas, Throttle(lambda: 0.0), self.count)
 
     def messages(self) -> int:
         """Return the total number of messages that were reparsed."""
@@ -64,68 +64,74 @@ class Derived:
 
 async def test_stored_messages_are_reparsed() -> None:
     """Each outdated message, even an expunged one, is reparsed once despite leader changes."""
-    async with running() as (node, calls):
+    async with start_fake_node() as (node, calls):
         for account in (ALICE, BOB):
             await calls.create(account)
-            for raw in MAILS:
+            for raw in MESSAGES:
                 old = delivery(raw, account)
                 old.derived.CopyFrom(OLD)
                 await calls.deliver(old)
-        first, *_ = stored(node, ALICE)
+        first, *_ = read_records(node, ALICE)
         view = node.shard_of(ALICE).view
         row = record_pb2.ExpungedRecord(format=1, message=first)
-        gone = Put(keys.expunged(prefix_of(ALICE), first.message), row.SerializeToString())
-        view.apply((gone, Delete(keys.message_record(prefix_of(ALICE), first.message))))
+        expunged = Put(
+            keys.expunged(account_key_prefix(ALICE), first.message), row.SerializeToString()
+        )
+        view.apply(
+            (expunged, Delete(keys.message_record(account_key_prefix(ALICE), first.message)))
+        )
         others = {
             key: value
             for key, value in view.rows.items()
             if b"old" not in value and key < keys.SHARD_ROWS
         }
 
-        done = Derived(node)
+        harness = ReparseHarness(node)
         node.cluster.feature_level = PARSER_LEVEL - 1
-        assert not await done.leader().turn()
+        assert not await harness.leader().run_once()
         assert set(subjects(node, ALICE)) == {"old"}
 
         node.cluster.feature_level = PARSER_LEVEL
-        turns = list(itertools.takewhile(bool, [await done.leader().turn() for _ in range(9)]))
-        assert 3 <= len(turns) < 9
+        steps = list(
+            itertools.takewhile(bool, [await harness.leader().run_once() for _ in range(9)])
+        )
+        assert 3 <= len(steps) < 9
         assert subjects(node, ALICE) == ["1", "2", "3", "4", "0"]
         assert subjects(node, BOB) == ["0", "1", "2", "3", "4"]
-        assert done.messages() == 2 * len(MAILS)
-        for message in stored(node, ALICE):
-            raw = MAILS[int(message_pb2.Derived.FromString(message.derived).envelope.subject)]
+        assert harness.messages() == 2 * len(MESSAGES)
+        for message in read_records(node, ALICE):
+            raw = MESSAGES[int(message_pb2.Derived.FromString(message.derived).envelope.subject)]
             assert message.derived == derive(raw).SerializeToString(deterministic=True)
         assert others.items() <= view.rows.items()
 
 
 async def test_current_messages_are_not_reparsed() -> None:
     """A shard is scanned once per parser version, and up-to-date messages are left unchanged."""
-    async with running() as (node, calls):
+    async with start_fake_node() as (node, calls):
         await calls.create(ALICE)
-        await calls.deliver(delivery(MAILS[0], ALICE))
-        done = Derived(node)
-        while await done.leader().turn():
+        await calls.deliver(delivery(MESSAGES[0], ALICE))
+        harness = ReparseHarness(node)
+        while await harness.leader().run_once():
             pass
         entries = node.shard_of(ALICE).entries
-        assert not await done.leader().turn()
-        assert (done.messages(), node.shard_of(ALICE).entries) == (0, entries)
+        assert not await harness.leader().run_once()
+        assert (harness.messages(), node.shard_of(ALICE).entries) == (0, entries)
         view = node.shard_of(ALICE).view
-        assert derivation.done_before(view, PARSER_VERSION - 1) == derivation.END
-        assert derivation.done_before(view, PARSER_VERSION + 1) == b""
+        assert derivation.read_resume_key(view, PARSER_VERSION - 1) == derivation.END
+        assert derivation.read_resume_key(view, PARSER_VERSION + 1) == b""
 
 
 async def test_a_damaged_body_holds_up_nothing() -> None:
     """A message with a missing body keeps its old metadata, and the others are still reparsed."""
-    async with running() as (node, calls):
+    async with start_fake_node() as (node, calls):
         await calls.create(ALICE)
-        for raw in MAILS[:2]:
+        for raw in MESSAGES[:2]:
             old: delivery_pb2.Delivery = delivery(raw, ALICE)
             old.derived.CopyFrom(OLD)
             await calls.deliver(old)
         bodies = node.shard_of(ALICE).bodies
         del bodies[min(bodies)]
-        done = Derived(node)
-        while await done.leader().turn():
+        harness = ReparseHarness(node)
+        while await harness.leader().run_once():
             pass
         assert subjects(node, ALICE) == ["old", "1"]

@@ -2,7 +2,7 @@
 
 import pytest
 
-from imap_gateway import one_node
+from imap_gateway import run_single_node
 from mailraft.client import AsyncClient, errors
 
 RAW = b"Subject: one\r\n\r\ntext\r\n"
@@ -11,7 +11,7 @@ RAW = b"Subject: one\r\n\r\ntext\r\n"
 @pytest.fixture
 async def mail(tmp_path):
     """A client of a node on which alice has a quota of one message."""
-    async with one_node(tmp_path) as address, AsyncClient(address, insecure=True) as client:
+    async with run_single_node(tmp_path) as address, AsyncClient(address, insecure=True) as client:
         await client.create_account("alice", max_messages=1)
         yield client
 
@@ -58,7 +58,9 @@ async def test_a_move_can_add_a_duplicate_to_a_mailbox_that_holds_the_message(ma
     )
     assert [(each.source_uid, each.uid) for each in reply.moved] == [(1, 2)]
     listed = (await mail.list_messages("alice", other.id)).messages
-    found = {(place.uid, place.deleted) for each in listed for place in each.memberships}
+    found = {
+        (membership.uid, membership.deleted) for each in listed for membership in each.memberships
+    }
     assert found == {(1, True), (2, False)}
     assert not (await mail.list_messages("alice", "INBOX")).messages
     assert await mail.fetch_body("alice", reply.moved[0].new_message_id) == RAW

@@ -6,17 +6,17 @@ from typing import Any
 import pytest
 from tests.unit.node.services.test_node import (
     ALICE,
-    ELSEWHERE,
     MAIL,
-    Calls,
+    REMOTE_ACCOUNT,
+    ServiceStubs,
     account_in,
     delivery,
+    expect_error,
+    fetch_all_pages,
     item,
-    pages,
-    read_at,
-    refusal,
+    make_read_options,
     request_id,
-    running,
+    start_fake_node,
 )
 
 from mailraft.node.services import read_levels
@@ -35,7 +35,7 @@ INBOX = common_pb2.MAILBOX_ROLE_INBOX
 
 
 async def get_account(
-    calls: Calls, account_id: str, options: common_pb2.ReadOptions | None = None
+    calls: ServiceStubs, account_id: str, options: common_pb2.ReadOptions | None = None
 ) -> account_pb2.GetAccountResponse:
     """Call GetAccount, the simplest read, with the given read options."""
     request = account_pb2.GetAccountRequest(account_id=account_id, read_options=options)
@@ -46,7 +46,7 @@ async def get_account(
 
 async def test_a_response_reports_how_it_was_served() -> None:
     """A read reports its level, replica and log index, and LINEARIZABLE adds no log entry."""
-    async with running() as (node, calls):
+    async with start_fake_node() as (node, calls):
         await calls.create(ALICE)
         shard = node.shard_of(ALICE)
         served = (await get_account(calls, ALICE)).served
@@ -55,78 +55,82 @@ async def test_a_response_reports_how_it_was_served() -> None:
         assert (served.shard, served.replica_id) == (0, shard.replica.replica)
         assert (served.node, served.index, served.map_epoch) == ("node-7", 2, 5)
         assert served.complete
-        level = read_at(common_pb2.CONSISTENCY_LINEARIZABLE)
+        level = make_read_options(common_pb2.CONSISTENCY_LINEARIZABLE)
         served = (await get_account(calls, ALICE, level)).served
         assert (served.index, served.age_ms) == (2, 0)
         shard.follow(8 << 32)
-        assert isinstance(await refusal(get_account(calls, ALICE, level)), errors.NotLeaderError)
+        assert isinstance(
+            await expect_error(get_account(calls, ALICE, level)), errors.NotLeaderError
+        )
 
 
 async def test_invalid_read_options_are_rejected() -> None:
     """Invalid or contradictory read options fail with BAD_FIELD instead of being weakened."""
-    async with running() as (_, calls):
+    async with start_fake_node() as (_, calls):
         await calls.create(ALICE)
         for options in (
-            read_at(55),  # type: ignore[arg-type]
-            read_at(common_pb2.CONSISTENCY_LOCAL, replicas=2),
-            read_at(common_pb2.CONSISTENCY_LOCAL, max_staleness_ms=2),
-            read_at(common_pb2.CONSISTENCY_QUORUM, max_staleness_ms=2),
-            read_at(common_pb2.CONSISTENCY_QUORUM, replicas=2),  # The shard has one voter.
-            read_at(common_pb2.CONSISTENCY_BOUNDED),
-            read_at(common_pb2.CONSISTENCY_BOUNDED, max_staleness_ms=3_600_001),
+            make_read_options(55),  # type: ignore[arg-type]
+            make_read_options(common_pb2.CONSISTENCY_LOCAL, replicas=2),
+            make_read_options(common_pb2.CONSISTENCY_LOCAL, max_staleness_ms=2),
+            make_read_options(common_pb2.CONSISTENCY_QUORUM, max_staleness_ms=2),
+            make_read_options(
+                common_pb2.CONSISTENCY_QUORUM, replicas=2
+            ),  # The shard has one voter.
+            make_read_options(common_pb2.CONSISTENCY_BOUNDED),
+            make_read_options(common_pb2.CONSISTENCY_BOUNDED, max_staleness_ms=3_600_001),
             common_pb2.ReadOptions(min_state="?"),
         ):
-            error = await refusal(get_account(calls, ALICE, options))
+            error = await expect_error(get_account(calls, ALICE, options))
             assert isinstance(error, errors.BadFieldError)
 
 
 async def test_a_replica_can_be_demanded() -> None:
     """A read with `require_replica` is served only by that replica."""
-    async with running() as (node, calls):
+    async with start_fake_node() as (node, calls):
         await calls.create(ALICE)
         own = node.shard_of(ALICE).replica.replica
         await get_account(calls, ALICE, common_pb2.ReadOptions(require_replica=own))
-        for account_id, required in ((ALICE, own + 1), (ELSEWHERE, 8 << 32 | 3)):
+        for account_id, required in ((ALICE, own + 1), (REMOTE_ACCOUNT, 8 << 32 | 3)):
             options = common_pb2.ReadOptions(require_replica=required)
-            error = await refusal(get_account(calls, account_id, options))
+            error = await expect_error(get_account(calls, account_id, options))
             assert isinstance(error, errors.ReplicaNotFoundError)
 
 
 async def test_a_session_sees_its_own_writes() -> None:
     """A read with an unreached `min_state` fails with REPLICA_LAGGING or STATE_TOO_OLD."""
-    async with running() as (node, calls):
+    async with start_fake_node() as (node, calls):
         state = tokens.decode_state((await calls.create(ALICE)).state)
         shard = node.shard_of(ALICE)
 
         def session(modseq: int, creation_index: int = 0) -> common_pb2.ReadOptions:
-            life = creation_index or state.creation_index
-            wanted = tokens.State(state.restore_epoch, life, state.modseq + modseq)
-            return common_pb2.ReadOptions(min_state=tokens.encode_state(wanted))
+            incarnation = creation_index or state.creation_index
+            min_state = tokens.StateToken(state.restore_epoch, incarnation, state.modseq + modseq)
+            return common_pb2.ReadOptions(min_state=tokens.encode_state(min_state))
 
         await get_account(calls, ALICE, session(0))
         shard.follow(8 << 32)
-        error = await refusal(get_account(calls, ALICE, session(1)))
+        error = await expect_error(get_account(calls, ALICE, session(1)))
         assert isinstance(error.detail, error_pb2.ReplicaLagging)
         assert error.detail.replica_id == shard.replica.replica
-        error = await refusal(get_account(calls, ALICE, session(0, state.creation_index + 9)))
+        error = await expect_error(get_account(calls, ALICE, session(0, state.creation_index + 9)))
         assert isinstance(error, errors.ReplicaLaggingError)
-        error = await refusal(get_account(calls, ALICE, session(5, state.creation_index - 1)))
+        error = await expect_error(get_account(calls, ALICE, session(5, state.creation_index - 1)))
         assert isinstance(error, errors.StateTooOldError)
         shard.lead()
         for level in (common_pb2.CONSISTENCY_SESSION, common_pb2.CONSISTENCY_LINEARIZABLE):
             options = session(1)
             options.consistency = level
-            error = await refusal(get_account(calls, ALICE, options))
+            error = await expect_error(get_account(calls, ALICE, options))
             assert isinstance(error, errors.StateTooOldError)
 
 
 async def test_a_session_read_waits_for_min_state(monkeypatch: pytest.MonkeyPatch) -> None:
     """A read succeeds if the replica reaches `min_state` while the read is waiting."""
     monkeypatch.setattr(read_levels, "CATCH_UP_MS", 5_000)
-    async with running() as (_, calls):
+    async with start_fake_node() as (_, calls):
         state = tokens.decode_state((await calls.create(ALICE)).state)
-        wanted = tokens.State(state.restore_epoch, state.creation_index, state.modseq + 1)
-        options = common_pb2.ReadOptions(min_state=tokens.encode_state(wanted))
+        min_state = tokens.StateToken(state.restore_epoch, state.creation_index, state.modseq + 1)
+        options = common_pb2.ReadOptions(min_state=tokens.encode_state(min_state))
         reading = asyncio.ensure_future(get_account(calls, ALICE, options))
         await asyncio.sleep(0.05)
         [[result]] = await calls.deliver(delivery(MAIL, ALICE))
@@ -138,15 +142,15 @@ async def test_a_follower_confirms_that_an_account_is_missing() -> None:
 
     A LOCAL read reports it without confirmation.
     """
-    async with running() as (node, calls):
-        error = await refusal(get_account(calls, ALICE))
+    async with start_fake_node() as (node, calls):
+        error = await expect_error(get_account(calls, ALICE))
         assert isinstance(error, errors.AccountNotFoundError)
         shard = node.shard_of(ALICE)
         shard.follow(8 << 32)  # This leader is unreachable.
-        error = await refusal(get_account(calls, ALICE))
+        error = await expect_error(get_account(calls, ALICE))
         assert isinstance(error, errors.NotLeaderError)
         local = common_pb2.ReadOptions(consistency=common_pb2.CONSISTENCY_LOCAL)
-        error = await refusal(get_account(calls, ALICE, local))
+        error = await expect_error(get_account(calls, ALICE, local))
         assert isinstance(error, errors.AccountNotFoundError)
 
 
@@ -155,17 +159,17 @@ async def test_a_follower_confirms_that_an_account_is_missing() -> None:
 
 async def test_accounts_are_listed_shard_by_shard() -> None:
     """ListAccounts returns each account of the led shards once, and reports unreachable shards."""
-    async with running() as (node, calls):
+    async with start_fake_node() as (node, calls):
         names = sorted(account_in(shard, f"{n}-") for shard in (0, 1) for n in range(5))
         for name in names:
             await calls.create(name)
         for size in (1, 2, 3, 5, 100):
             request = account_pb2.ListAccountsRequest(page_size=size)
-            found = await pages(calls.accounts.ListAccounts, request)
-            told = [each.account_id for page in found for each in page.accounts]
-            assert sorted(told) == names
+            responses = await fetch_all_pages(calls.accounts.ListAccounts, request)
+            listed_ids = [each.account_id for page in responses for each in page.accounts]
+            assert sorted(listed_ids) == names
         request = account_pb2.ListAccountsRequest(shards=[1, 2])
-        error = await refusal(calls.accounts.ListAccounts(request))
+        error = await expect_error(calls.accounts.ListAccounts(request))
         assert isinstance(error.detail, error_pb2.StaleRoute)
         request.return_partial_success = True
         response = await calls.accounts.ListAccounts(request)
@@ -177,7 +181,7 @@ async def test_accounts_are_listed_shard_by_shard() -> None:
 
 async def test_mailboxes_are_listed_and_found() -> None:
     """Mailboxes are listed with their counters, and can be found by id and by role."""
-    async with running() as (_, calls):
+    async with start_fake_node() as (_, calls):
         await calls.create(ALICE)
         await calls.append(ALICE, item(MAIL), item(MAIL), item(MAIL))
         for name in ("b", "a"):
@@ -185,24 +189,24 @@ async def test_mailboxes_are_listed_and_found() -> None:
             created.mailbox.name = name
             await calls.mailboxes.CreateMailbox(created)
         request = mailbox_pb2.ListMailboxesRequest(account_id=ALICE, page_size=2)
-        found = await pages(calls.mailboxes.ListMailboxes, request)
-        mailboxes = [each for page in found for each in page.mailboxes]
+        responses = await fetch_all_pages(calls.mailboxes.ListMailboxes, request)
+        mailboxes = [each for page in responses for each in page.mailboxes]
         assert [each.name for each in mailboxes] == ["INBOX", "b", "a"]
         assert (mailboxes[0].total_messages, mailboxes[0].uid_next) == (3, 4)
         for which in ({"mailbox_id": mailboxes[0].id}, {"mailbox_role": INBOX}):
-            got = await calls.mailboxes.GetMailbox(
+            response = await calls.mailboxes.GetMailbox(
                 mailbox_pb2.GetMailboxRequest(account_id=ALICE, **which)
             )
-            assert got.mailbox == mailboxes[0]
+            assert response.mailbox == mailboxes[0]
         bad_ones: tuple[dict[str, Any], ...] = ({}, {"name": "a\nb"}, {"name": "c", "role": 99})
         for fields in bad_ones:
             created = mailbox_pb2.CreateMailboxRequest(
                 account_id=ALICE, request_id=request_id(), mailbox=mailbox_pb2.Mailbox(**fields)
             )
-            error = await refusal(calls.mailboxes.CreateMailbox(created))
+            error = await expect_error(calls.mailboxes.CreateMailbox(created))
             assert isinstance(error, errors.BadFieldError)
-        twin = mailbox_pb2.CreateMailboxRequest(
+        duplicate = mailbox_pb2.CreateMailboxRequest(
             account_id=ALICE, request_id=request_id(), mailbox=mailbox_pb2.Mailbox(name="a")
         )
-        error = await refusal(calls.mailboxes.CreateMailbox(twin))
+        error = await expect_error(calls.mailboxes.CreateMailbox(duplicate))
         assert isinstance(error, errors.MailboxExistsError)

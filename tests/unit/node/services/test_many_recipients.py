@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 
 import pytest
-from tests.unit.node.services.test_node import MAIL, account_in, delivery, running
+from tests.unit.node.services.test_node import MAIL, account_in, delivery, start_fake_node
 
 from mailraft.node.services.writing.parts import COPY_BYTES_MAX
 from mailraft.v1 import error_pb2
@@ -23,7 +23,7 @@ async def test_a_split_delivery_reaches_all_with_few_body_copies(
     sent = delivery(raw, *MANY)
     for recipient in sent.recipients:
         recipient.keywords.extend(keywords)
-    async with running() as (node, calls):
+    async with start_fake_node() as (node, calls):
         for account in MANY:
             await calls.create(account)
         [results] = await calls.deliver(sent)
@@ -38,12 +38,12 @@ async def test_a_retry_in_another_order_delivers_once() -> None:
     """A retry with reordered recipients delivers only to those that were rejected before."""
     late = MANY[150]
     first = delivery(MAIL, *MANY)
-    async with running() as (_, calls):
+    async with start_fake_node() as (_, calls):
         for account in sorted(set(MANY) - {late}):
             await calls.create(account)
         [before] = await calls.deliver(first)
-        refused = {MANY[place]: each.reason for place, each in enumerate(before) if each.code}
-        assert refused == {late: error_pb2.ERROR_REASON_ACCOUNT_NOT_FOUND}
+        rejected = {MANY[index]: each.reason for index, each in enumerate(before) if each.code}
+        assert rejected == {late: error_pb2.ERROR_REASON_ACCOUNT_NOT_FOUND}
         await calls.create(late)
         [after] = await calls.deliver(delivery(MAIL, *reversed(MANY), request=first.request_id))
         for account, one, other in zip(MANY, before, reversed(after), strict=True):

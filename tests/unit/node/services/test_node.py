@@ -24,7 +24,7 @@ from dict_view import DictView
 from mailraft.internal.v1 import command_pb2
 from mailraft.node import services
 from mailraft.node.common.interfaces import Configuration, DeleteBody, Entry, Peer, replica_id
-from mailraft.node.consensus.quorum_reads import Position
+from mailraft.node.consensus.quorum_reads import ReplicaPosition
 from mailraft.node.mailstore.machine import MailStateMachine
 from mailraft.node.replica.shard import Leadership, Replica
 from mailraft.node.services import steps
@@ -40,14 +40,14 @@ from mailraft.v1 import (
     message_service_pb2,
 )
 from mailraft.wire import errors, feature_levels, limits
-from mailraft.wire.server.callers import CallerLimits, Callers
+from mailraft.wire.server.callers import CallerLimiter, CallerLimits
 from mailraft.wire.server.interceptor import Interceptor
-from mailraft.wire.slots import SLOTS, slot_of
+from mailraft.wire.slots import SLOTS, compute_slot
 
 NODE = 7
 OTHER_NODE = 8
 SHARDS = 3  # The last shard has its only replica on the other node.
-HERE = (0, 1)
+LOCAL_SHARDS = (0, 1)
 START_MS = 1_750_000_000_000
 MAIL = (
     b"From: Bob <bob@example.org>\r\nSubject: hello\r\nMessage-ID: <1@example.org>\r\n\r\nBody\r\n"
@@ -72,7 +72,7 @@ class FakeShard:
         self.heard_s = 0.0
         self.others: dict[int, int] = {}  # The durable log index of each other voter.
         self.silent: set[int] = set()
-        self.positions: list[Position] = []  # The positions that the other voters report.
+        self.positions: list[ReplicaPosition] = []  # The positions that the other voters report.
         self.watched = False
         self._last = 1
         self.replica = Replica(
@@ -83,7 +83,7 @@ class FakeShard:
             1,
             wake=self._wake,
             now=time.monotonic,
-            standing=self,
+            consensus=self,
         )
         self.lead()
 
@@ -103,15 +103,15 @@ class FakeShard:
     def feature_level(self) -> int:
         return feature_levels.LEVEL
 
-    def watch_disks(self) -> None:
+    def watch_durability(self) -> None:
         self.watched = True
 
     # ---- Controls for tests ----------------------------------------------------------------------
 
-    def position(self, **changes: Any) -> Position:
+    def position(self, **changes: Any) -> ReplicaPosition:
         """Return this replica's log position, with the given fields replaced."""
         replica = self.replica
-        own = Position(
+        own = ReplicaPosition(
             replica.replica,
             replica.applied_index,
             self._last,
@@ -126,10 +126,10 @@ class FakeShard:
         self.watched = self.replica.on_durable(self.durable())
 
     def lead(self) -> None:
-        self.replica.lead(Leadership(self.replica.replica, 1, leading=True))
+        self.replica.set_leadership(Leadership(self.replica.replica, 1, leading=True))
 
     def follow(self, leader: int) -> None:
-        self.replica.lead(Leadership(leader, 2, leading=False))
+        self.replica.set_leadership(Leadership(leader, 2, leading=False))
         self.heard_s = time.monotonic()
 
     def _wake(self) -> None:
@@ -138,22 +138,22 @@ class FakeShard:
     def step(self) -> None:
         if not self.stalled and (read := self.replica.next_read()) is not None:
             if self.replica.leadership.leading:
-                self.replica.read_ready(read, self.replica.applied_index)
+                self.replica.on_read_index(read, self.replica.applied_index)
             else:  # Simulate an unreachable leader.
-                self.replica.read_refused(read)
+                self.replica.on_read_rejected(read)
         while not self.stalled and (proposed := self.replica.next_entry()) is not None:
             self._last += 1
             self.entries += 1
             entry = Entry(self._last, 1, proposed.kind, proposed.payload, proposed.bodies)
-            self.replica.placed(proposed.token, entry.index, entry.term)
-            done = self.replica.machine.apply(self.view, entry)
-            self.view.apply(done.effects)
-            for ordinal, packed in enumerate(entry.bodies):
-                self.bodies[entry.index, ordinal] = packed
-            for effect in done.effects:
+            self.replica.on_appended(proposed.token, entry.index, entry.term)
+            applied = self.replica.machine.apply(self.view, entry)
+            self.view.apply(applied.effects)
+            for ordinal, compressed in enumerate(entry.bodies):
+                self.bodies[entry.index, ordinal] = compressed
+            for effect in applied.effects:
                 if isinstance(effect, DeleteBody):
                     del self.bodies[effect.index, effect.ordinal]
-            self.replica.applied(entry, done)
+            self.replica.on_applied(entry, applied)
 
 
 class FakeCluster:
@@ -164,7 +164,7 @@ class FakeCluster:
     epoch = 5
     feature_level = feature_levels.LEVEL
 
-    def remember_level(self, level: int) -> None:
+    def restore_feature_level(self, level: int) -> None:
         """Do nothing, because the fake has no data directory."""
 
     def peers(self) -> list[Peer]:
@@ -185,7 +185,7 @@ class FakeCluster:
     def is_new(self, _: int) -> bool:
         return False
 
-    def adopted(self) -> None:
+    def mark_adopted(self) -> None:
         """Do nothing, because the fake's cluster map never changes."""
 
     async def wait_newer(self, _: int, timeout_s: float) -> None:
@@ -200,15 +200,15 @@ class FakeNode:
     def __init__(self) -> None:
         self.cluster = FakeCluster()
         self.digest_exchange = self
-        self.shards = {group: FakeShard(group) for group in HERE}
+        self.shards = {group: FakeShard(group) for group in LOCAL_SHARDS}
         self.meta_shard: FakeShard | None = None
-        self.map = _map()
+        self.map = _make_cluster_map()
         self.stopping: asyncio.Event | None = None
         self.port = 0
         self.time_ms = START_MS
 
     def replica_for_account(self, account_id: str) -> Replica:
-        group = self.cluster.shard_of_slot(slot_of(account_id))
+        group = self.cluster.shard_of_slot(compute_slot(account_id))
         if group not in self.shards:
             raise errors.StaleRouteError(f"shard {group} has no replica on this node")
         return self.shards[group].replica
@@ -229,12 +229,12 @@ class FakeNode:
     def differing(self, group: int) -> frozenset[int]:
         return frozenset()
 
-    def position(self, group: int) -> Position | None:
+    def position(self, group: int) -> ReplicaPosition | None:
         return self.shards[group].position()
 
     async def other_positions(
-        self, _own: Position, group: int, count: int, *, deadline_s: float
-    ) -> list[Position]:
+        self, _own: ReplicaPosition, group: int, count: int, *, deadline_s: float
+    ) -> list[ReplicaPosition]:
         assert deadline_s > self.now_s()
         return self.shards[group].positions[:count]
 
@@ -265,7 +265,7 @@ class FakeNode:
     # ---- Helpers for tests -----------------------------------------------------------------------
 
     def shard_of(self, account_id: str) -> FakeShard:
-        return self.shards[self.cluster.shard_of_slot(slot_of(account_id))]
+        return self.shards[self.cluster.shard_of_slot(compute_slot(account_id))]
 
     def rows(self) -> dict[int, dict[bytes, bytes]]:
         """Return a copy of all account rows by shard, to check that a call changed nothing."""
@@ -281,11 +281,11 @@ def account_in(shard: int, name: str = "user") -> str:
     return next(
         account_id
         for account_id in (f"{name}{number}" for number in range(10_000))
-        if slot_of(account_id) % SHARDS == shard
+        if compute_slot(account_id) % SHARDS == shard
     )
 
 
-ALICE, BOB, ELSEWHERE = account_in(0, "alice"), account_in(1, "bob"), account_in(2, "eve")
+ALICE, BOB, REMOTE_ACCOUNT = account_in(0, "alice"), account_in(1, "bob"), account_in(2, "eve")
 
 
 def stub(channel: grpc.aio.Channel, module: Any, name: str) -> Any:
@@ -308,7 +308,7 @@ def stub(channel: grpc.aio.Channel, module: Any, name: str) -> Any:
     return methods
 
 
-class Calls:
+class ServiceStubs:
     """The stubs of all services, with shortcuts for the calls that most tests need."""
 
     def __init__(self, channel: grpc.aio.Channel) -> None:
@@ -368,7 +368,7 @@ def item(raw: bytes, **fields: Any) -> delivery_pb2.AppendItem:
     return delivery_pb2.AppendItem(content=delivery_pb2.Content(raw=raw), **fields)
 
 
-async def refusal(call: Any) -> errors.MailraftError:
+async def expect_error(call: Any) -> errors.MailraftError:
     """Await a call that must fail, and return its API error, which must have an ErrorInfo."""
     try:
         await call
@@ -376,60 +376,66 @@ async def refusal(call: Any) -> errors.MailraftError:
         failed = error
     else:
         raise AssertionError("the call succeeded but was expected to fail")
-    told = errors.from_rpc_error(failed)
-    assert told.reason, f"no ErrorInfo: {failed}"
-    assert told.code is failed.code()
-    return told
+    api_error = errors.from_rpc_error(failed)
+    assert api_error.reason, f"no ErrorInfo: {failed}"
+    assert api_error.code is failed.code()
+    return api_error
 
 
-async def pages(call: Any, request: Any) -> list[Any]:
+async def fetch_all_pages(call: Any, request: Any) -> list[Any]:
     """Call a paginated RPC until its last page, and return all responses."""
-    found = []
+    responses = []
     while True:
         response = await call(request)
-        found.append(response)
+        responses.append(response)
         if not response.next_page_token:
-            return found
+            return responses
         request.page_token = response.next_page_token
 
 
 @asynccontextmanager
-async def running() -> AsyncIterator[tuple[FakeNode, Calls]]:
+async def start_fake_node() -> AsyncIterator[tuple[FakeNode, ServiceStubs]]:
     """Start a fake node, and yield it with its stubs.
 
     Time slices are made very long so that page boundaries do not depend on the machine's speed.
     """
-    with patch.object(steps, "STEP_S", 60.0):
+    with patch.object(steps, "READ_SLICE_S", 60.0):
         async with _running() as found:
             yield found
 
 
 @asynccontextmanager
-async def _running() -> AsyncIterator[tuple[FakeNode, Calls]]:
+async def _running() -> AsyncIterator[tuple[FakeNode, ServiceStubs]]:
     node = FakeNode()
     stopping = node.stopping = asyncio.Event()
     size = [(f"grpc.max_{way}_message_length", limits.RPC_MAX_BYTES) for way in ("send", "receive")]
     server = grpc.aio.server(
-        options=size, interceptors=[Interceptor(lambda _: None, Callers(CallerLimits()))]
+        options=size, interceptors=[Interceptor(lambda _: None, CallerLimiter(CallerLimits()))]
     )
     await services.register(server, node, node, "0.0.0", stopping)
     port = node.port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
     async with grpc.aio.insecure_channel(f"127.0.0.1:{port}", options=size) as channel:
-        yield node, Calls(channel)
+        yield node, ServiceStubs(channel)
     await server.stop(None)
 
 
-def read_at(level: common_pb2.Consistency.ValueType, **more: Any) -> common_pb2.ReadOptions:
+def make_read_options(
+    level: common_pb2.Consistency.ValueType, **more: Any
+) -> common_pb2.ReadOptions:
     """Return ReadOptions with the given consistency level, which may be an invalid value."""
     return common_pb2.ReadOptions(consistency=level, **more)
 
 
-def _map() -> cluster_pb2.ClusterMap:
-    told = cluster_pb2.ClusterMap(cluster_id=FakeCluster.cluster_id, epoch=5, slot_count=SLOTS)
+def _make_cluster_map() -> cluster_pb2.ClusterMap:
+    cluster_map = cluster_pb2.ClusterMap(
+        cluster_id=FakeCluster.cluster_id, epoch=5, slot_count=SLOTS
+    )
     for shard in range(SHARDS):
-        node = NODE if shard in HERE else OTHER_NODE
-        told.shards.add(id=shard).replicas.add(replica_id=replica_id(node, shard + 1), node_id=node)
-    told.nodes.add(id=NODE, name="node-7", address="127.0.0.1:1")
-    told.nodes.add(id=OTHER_NODE, name="node-8", address="127.0.0.1:2")
-    return told
+        node = NODE if shard in LOCAL_SHARDS else OTHER_NODE
+        cluster_map.shards.add(id=shard).replicas.add(
+            replica_id=replica_id(node, shard + 1), node_id=node
+        )
+    cluster_map.nodes.add(id=NODE, name="node-7", address="127.0.0.1:1")
+    cluster_map.nodes.add(id=OTHER_NODE, name="node-8", address="127.0.0.1:2")
+    return cluster_map

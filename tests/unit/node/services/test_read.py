@@ -4,16 +4,16 @@ import pytest
 from tests.unit.node.services.test_node import (
     ALICE,
     BOB,
-    ELSEWHERE,
     MAIL,
-    Calls,
+    REMOTE_ACCOUNT,
+    ServiceStubs,
     account_in,
     delivery,
+    expect_error,
+    fetch_all_pages,
     item,
-    pages,
-    read_at,
-    refusal,
-    running,
+    make_read_options,
+    start_fake_node,
 )
 
 from mailraft.node.services import base
@@ -36,15 +36,15 @@ INBOX = common_pb2.MAILBOX_ROLE_INBOX
 BIG = bytes(range(256)) * 3_000 + b"end"  # 768,003 bytes
 
 
-async def filled(calls: Calls, count: int) -> list[str]:
+async def create_with_messages(calls: ServiceStubs, count: int) -> list[str]:
     """Create an account with `count` messages, and return their ids in UID order.
 
     The received times descend as the UIDs ascend.
     """
     await calls.create(ALICE)
     items = [item(MAIL + b"%d" % n, internal_time_ms=1_000 * (count - n)) for n in range(count)]
-    done = await calls.append(ALICE, *items)
-    return [each.message_id for each in done.messages]
+    response = await calls.append(ALICE, *items)
+    return [each.message_id for each in response.messages]
 
 
 @pytest.mark.parametrize(
@@ -60,25 +60,25 @@ async def test_a_mailbox_is_listed_page_by_page(
     order: message_pb2.MessageOrder.ValueType, ascending: bool
 ) -> None:
     """A paged listing returns each message once and in order, even if messages arrive meanwhile."""
-    async with running() as (_, calls):
-        ids = await filled(calls, 7)
+    async with start_fake_node() as (_, calls):
+        ids = await create_with_messages(calls, 7)
         request = List(account_id=ALICE, mailbox_role=INBOX, order=order, page_size=3)
         first = await calls.messages.ListMessages(request)
         assert (len(first.messages), first.total_messages, first.uid_validity > 0) == (3, 7, True)
         await calls.append(ALICE, item(MAIL, internal_time_ms=1))
         request.page_token = first.next_page_token
-        rest = await pages(calls.messages.ListMessages, request)
-        told = [each.id for page in [first, *rest] for each in page.messages]
-        old = [each for each in told if each in ids]
+        rest = await fetch_all_pages(calls.messages.ListMessages, request)
+        listed_ids = [each.id for page in [first, *rest] for each in page.messages]
+        old = [each for each in listed_ids if each in ids]
         assert old == (ids if ascending else ids[::-1])
-        assert len(told) == len(set(told))
+        assert len(listed_ids) == len(set(listed_ids))
 
 
 async def test_a_listing_can_begin_anywhere() -> None:
     """`start_uid` and `start_time_ms` are inclusive and follow the direction of the sort order."""
-    async with running() as (_, calls):
+    async with start_fake_node() as (_, calls):
         # The UIDs are 1 to 5, and the received times are 5000 down to 1000.
-        ids = await filled(calls, 5)
+        ids = await create_with_messages(calls, 5)
         cases: tuple[tuple[Any, dict[str, Any], list[str]], ...] = (
             (message_pb2.MESSAGE_ORDER_UID_ASC, {"start_uid": 4}, ids[3:]),
             (message_pb2.MESSAGE_ORDER_UID_ASC, {"start_uid": 0}, ids),
@@ -96,7 +96,7 @@ async def test_a_listing_can_begin_anywhere() -> None:
 async def test_larger_views_include_more_metadata() -> None:
     """BASIC has no parsed metadata, ENVELOPE adds the envelope, and FULL adds `has_attachment`."""
     raw = MAIL.replace(b"\r\n\r\n", b"\r\nContent-Type: multipart/mixed; boundary=x\r\n\r\n")
-    async with running() as (_, calls):
+    async with start_fake_node() as (_, calls):
         await calls.create(ALICE)
         [[stored]] = await calls.deliver(delivery(raw, ALICE))
 
@@ -119,11 +119,11 @@ async def test_larger_views_include_more_metadata() -> None:
 
 async def test_many_messages_are_fetched_by_id_or_uid() -> None:
     """BatchGetMessages returns messages in the requested order and reports missing ids."""
-    async with running() as (_, calls):
-        ids = await filled(calls, 5)
-        asked = [ids[3], "Mzzzz", "nonsense", ids[0]]
+    async with start_fake_node() as (_, calls):
+        ids = await create_with_messages(calls, 5)
+        requested_ids = [ids[3], "Mzzzz", "nonsense", ids[0]]
         request = BatchGet(account_id=ALICE)
-        request.messages.ids.ids.extend(asked)
+        request.messages.ids.ids.extend(requested_ids)
         response = await calls.messages.BatchGetMessages(request)
         assert [each.id for each in response.messages] == [ids[3], ids[0]]
         assert list(response.not_found_ids) == ["Mzzzz", "nonsense"]
@@ -138,8 +138,8 @@ async def test_many_messages_are_fetched_by_id_or_uid() -> None:
 
 async def test_replies_stay_small(monkeypatch: pytest.MonkeyPatch) -> None:
     """A page ends early at the response size limit, and the next page continues from there."""
-    async with running() as (_, calls):
-        ids = await filled(calls, 9)
+    async with start_fake_node() as (_, calls):
+        ids = await create_with_messages(calls, 9)
         monkeypatch.setattr(base, "REPLY_MAX_BYTES", 150)
         by_id = BatchGet(account_id=ALICE)
         by_id.messages.ids.ids.extend(ids)
@@ -153,15 +153,15 @@ async def test_replies_stay_small(monkeypatch: pytest.MonkeyPatch) -> None:
             (calls.messages.BatchGetMessages, by_id, ids),
             (calls.messages.BatchGetMessages, by_uid, ids[:4] + ids[5:]),
         ):
-            found = await pages(call, request)
+            found = await fetch_all_pages(call, request)
             assert len(found) > 2
             assert [each.id for page in found for each in page.messages] == expected
 
 
 async def test_uids_are_listed_as_ranges() -> None:
     """ListUids returns a mailbox's UIDs as ranges, together with its UIDNEXT."""
-    async with running() as (_, calls):
-        await filled(calls, 4)
+    async with start_fake_node() as (_, calls):
+        await create_with_messages(calls, 4)
         request = message_service_pb2.ListUidsRequest(account_id=ALICE, mailbox_role=INBOX)
         response = await calls.messages.ListUids(request)
         assert list(response.ranges) == [1, 4]
@@ -184,10 +184,10 @@ async def test_uids_are_listed_as_ranges() -> None:
 async def test_a_range_is_a_slice(offset: int, length: int) -> None:
     """GetBlob and DownloadBlob return exactly the requested byte range of a message."""
     expected = BIG[offset:][: length or None]
-    async with running() as (_, calls):
+    async with start_fake_node() as (_, calls):
         await calls.create(ALICE)
         [[stored]] = await calls.deliver(delivery(BIG, ALICE))
-        got = await calls.blobs.GetBlob(
+        response = await calls.blobs.GetBlob(
             blob_pb2.GetBlobRequest(
                 account_id=ALICE,
                 blob_id=stored.blob_id,
@@ -195,7 +195,7 @@ async def test_a_range_is_a_slice(offset: int, length: int) -> None:
                 length_bytes=min(length, 2**31),
             )
         )
-        assert (got.content.raw, got.size_bytes) == (expected, len(BIG))
+        assert (response.content.raw, response.size_bytes) == (expected, len(BIG))
         stream = calls.blobs.DownloadBlob(
             blob_pb2.DownloadBlobRequest(
                 account_id=ALICE,
@@ -212,7 +212,7 @@ async def test_a_range_is_a_slice(offset: int, length: int) -> None:
 
 async def test_compressed_bytes_are_sent_as_stored() -> None:
     """With `accept_zstd`, GetBlob returns the stored frame if the client has its dictionary."""
-    async with running() as (_, calls):
+    async with start_fake_node() as (_, calls):
         await calls.create(ALICE)
         for raw, dictionary in ((MAIL * 10, 1), (MAIL * 1_000, 0)):
             [[stored]] = await calls.deliver(delivery(raw, ALICE))
@@ -224,7 +224,7 @@ async def test_compressed_bytes_are_sent_as_stored() -> None:
             request.accept_dictionary = 7  # A newer client may know more dictionaries.
             zstd = (await calls.blobs.GetBlob(request)).content.zstd
             assert zstd.dictionary == dictionary
-            assert bodies.open_zstd(zstd.data, zstd.size_bytes, dictionary) == raw
+            assert bodies.decompress(zstd.data, zstd.size_bytes, dictionary) == raw
             request.offset_bytes = 1
             assert (await calls.blobs.GetBlob(request)).content.raw == raw[1:]
 
@@ -232,45 +232,49 @@ async def test_compressed_bytes_are_sent_as_stored() -> None:
 @pytest.mark.parametrize("damage", ["bit", "cut", "gone"])
 async def test_corrupt_bytes_are_never_returned(damage: str) -> None:
     """A corrupt or missing body fails with BLOB_CORRUPT before any of its bytes are sent."""
-    async with running() as (node, calls):
+    async with start_fake_node() as (node, calls):
         await calls.create(ALICE)
         [[stored]] = await calls.deliver(delivery(MAIL * 100, ALICE))
         shard = node.shard_of(ALICE)
-        [(position, packed)] = shard.bodies.items()
-        shard.bodies[position] = packed[:-1] + bytes((packed[-1] ^ 1,))
+        [(position, compressed)] = shard.bodies.items()
+        shard.bodies[position] = compressed[:-1] + bytes((compressed[-1] ^ 1,))
         if damage == "cut":
-            shard.bodies[position] = packed[:-1]
+            shard.bodies[position] = compressed[:-1]
         elif damage == "gone":
             del shard.bodies[position]
         for accept in (False, True):
             request = blob_pb2.GetBlobRequest(
                 account_id=ALICE, blob_id=stored.blob_id, accept_zstd=accept
             )
-            error = await refusal(calls.blobs.GetBlob(request))
+            error = await expect_error(calls.blobs.GetBlob(request))
             assert isinstance(error.detail, error_pb2.BlobCorrupt)
             assert error.detail.replica_ids == [shard.replica.replica]
         download = blob_pb2.DownloadBlobRequest(account_id=ALICE, blob_id=stored.blob_id)
-        error = await refusal(calls.blobs.DownloadBlob(download).read())
+        error = await expect_error(calls.blobs.DownloadBlob(download).read())
         assert isinstance(error, errors.BlobCorruptError)
 
 
 async def test_no_call_returns_bytes_of_another_account() -> None:
     """The blob id or message id of another account is reported as not found."""
-    async with running() as (_, calls):
+    async with start_fake_node() as (_, calls):
         other = account_in(0, "other")
         await calls.create(ALICE)
         await calls.create(other)
         [[stored]] = await calls.deliver(delivery(MAIL, ALICE))
         by_blob = blob_pb2.GetBlobRequest(account_id=other, blob_id=stored.blob_id)
-        assert isinstance(await refusal(calls.blobs.GetBlob(by_blob)), errors.BlobNotFoundError)
+        assert isinstance(
+            await expect_error(calls.blobs.GetBlob(by_blob)), errors.BlobNotFoundError
+        )
         by_id = blob_pb2.GetBlobRequest(account_id=other, message_id=stored.message_id)
-        assert isinstance(await refusal(calls.blobs.GetBlob(by_id)), errors.MessageNotFoundError)
+        assert isinstance(
+            await expect_error(calls.blobs.GetBlob(by_id)), errors.MessageNotFoundError
+        )
 
 
 async def test_invalid_reads_are_rejected() -> None:
     """Each kind of invalid read request fails with its specific error."""
-    async with running() as (_, calls):
-        [message, *_] = await filled(calls, 3)
+    async with start_fake_node() as (_, calls):
+        [message, *_] = await create_with_messages(calls, 3)
         listed = await calls.messages.ListMessages(
             List(account_id=ALICE, mailbox_role=INBOX, page_size=1)
         )
@@ -287,7 +291,7 @@ async def test_invalid_reads_are_rejected() -> None:
         twice = BatchGet(account_id=ALICE)
         twice.messages.ids.ids.extend([message, message])
         descending = message_pb2.MESSAGE_ORDER_UID_DESC
-        level = read_at(common_pb2.CONSISTENCY_LOCAL)
+        level = make_read_options(common_pb2.CONSISTENCY_LOCAL)
         for call, request, kind in (
             (get, Get(account_id=ALICE), errors.MessageNotFoundError),
             (get, Get(account_id=ALICE, message_id="M0"), errors.MessageNotFoundError),
@@ -296,7 +300,7 @@ async def test_invalid_reads_are_rejected() -> None:
                 Get(account_id=account_in(1, "x"), message_id=message),
                 errors.AccountNotFoundError,
             ),
-            (get, Get(account_id=ELSEWHERE, message_id=message), errors.StaleRouteError),
+            (get, Get(account_id=REMOTE_ACCOUNT, message_id=message), errors.StaleRouteError),
             (get, Get(account_id="", message_id=message), errors.BadFieldError),
             (get, Get(account_id="ä" * 128, message_id=message), errors.BadFieldError),
             (get, Get(account_id=ALICE, message_id=message, view=9), errors.BadFieldError),  # type: ignore[arg-type]
@@ -353,13 +357,13 @@ async def test_invalid_reads_are_rejected() -> None:
                 errors.BadFieldError,
             ),
         ):
-            error = await refusal(call(request))
+            error = await expect_error(call(request))
             assert isinstance(error, kind), (request, error)
 
 
 async def test_metadata_must_name_the_account() -> None:
     """A request is rejected unless its x-mailraft-account metadata matches its account id."""
-    async with running() as (_, calls):
+    async with start_fake_node() as (_, calls):
         name = account_in(0, "a%ü ")
         await calls.create(name)
         request = account_pb2.GetAccountRequest(account_id=name)
@@ -368,22 +372,22 @@ async def test_metadata_must_name_the_account() -> None:
         assert response.account.account_id == name
         for wrong in ("bob", "%ff", ""):
             call = calls.accounts.GetAccount(request, metadata=((metadata.ACCOUNT_KEY, wrong),))
-            assert metadata.ACCOUNT_KEY in (await refusal(call)).fields
+            assert metadata.ACCOUNT_KEY in (await expect_error(call)).fields
         request_of_many = delivery_pb2.DeliverMessagesRequest(deliveries=[delivery(MAIL, name)])
         many = calls.messages.DeliverMessages(request_of_many, metadata=right)
-        assert isinstance(await refusal(many), errors.BadFieldError)
+        assert isinstance(await expect_error(many), errors.BadFieldError)
 
 
 async def test_a_long_page_ends_where_its_reply_is_full(monkeypatch):
     """A long page is cut exactly at the response size limit, within or between its chunks."""
-    async with running() as (_, calls):
-        await filled(calls, 250)
+    async with start_fake_node() as (_, calls):
+        await create_with_messages(calls, 250)
         request = List(account_id=ALICE, mailbox_role=INBOX, page_size=1_000)
-        whole = await calls.messages.ListMessages(request)
-        assert len(whole.messages) == 250
+        full_page = await calls.messages.ListMessages(request)
+        assert len(full_page.messages) == 250
         for count in (99, 100, 101, 200):
-            size_bytes = type(whole)(messages=whole.messages[:count]).ByteSize()
+            size_bytes = type(full_page)(messages=full_page.messages[:count]).ByteSize()
             monkeypatch.setattr(base, "REPLY_MAX_BYTES", size_bytes + 1)
             page = await calls.messages.ListMessages(request)
-            assert page.messages[:] == whole.messages[:count]
+            assert page.messages[:] == full_page.messages[:count]
             assert page.next_page_token

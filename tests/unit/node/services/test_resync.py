@@ -13,18 +13,18 @@ import pytest
 from google.protobuf import field_mask_pb2
 from tests.unit.node.services.test_node import (
     ALICE,
-    Calls,
     FakeNode,
+    ServiceStubs,
+    expect_error,
     item,
-    refusal,
     request_id,
-    running,
+    start_fake_node,
 )
-from tests.unit.node.services.test_watch import watching
+from tests.unit.node.services.test_watch import open_watch
 
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.engine import keys
-from mailraft.node.mailstore.accounts.account_change import prefix_of
+from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.v1 import (
     account_pb2,
     change_pb2,
@@ -38,12 +38,12 @@ from mailraft.wire import errors, tokens
 INBOX = common_pb2.MAILBOX_ROLE_INBOX
 
 
-def restored(node: FakeNode) -> None:
+def simulate_restore(node: FakeNode) -> None:
     """Simulate a restore into another cluster: a later incarnation with new UIDVALIDITY values.
 
     Everything else is left unchanged, so that only these values can reveal the restore.
     """
-    view, prefix = node.shard_of(ALICE).view, prefix_of(ALICE)
+    view, prefix = node.shard_of(ALICE).view, account_key_prefix(ALICE)
     account = record_pb2.AccountRecord.FromString(view.rows[keys.account_record(prefix)])
     account.restore_epoch += 1
     for key in [key for key in view.rows if key.startswith(keys.mailbox_record(prefix, 0)[:-4])]:
@@ -54,7 +54,7 @@ def restored(node: FakeNode) -> None:
     view.rows[keys.account_record(prefix)] = account.SerializeToString()
 
 
-class Known:
+class ClientCache:
     """The tokens, etags and mailbox data that a client has cached."""
 
     state: str
@@ -62,7 +62,7 @@ class Known:
     page_token: str
     account_etag: str
 
-    async def learn(self, calls: Calls) -> None:
+    async def learn(self, calls: ServiceStubs) -> None:
         get = mailbox_pb2.GetMailboxRequest(account_id=ALICE, mailbox_role=INBOX)
         self.mailbox = (await calls.mailboxes.GetMailbox(get)).mailbox
         listing = message_service_pb2.ListMessagesRequest(
@@ -73,7 +73,9 @@ class Known:
         account = await calls.accounts.GetAccount(account_pb2.GetAccountRequest(account_id=ALICE))
         self.account_etag = account.account.etag
 
-    def asked(self, calls: Calls) -> dict[str, tuple[Awaitable[Any], type[Exception]]]:
+    def make_stale_calls(
+        self, calls: ServiceStubs
+    ) -> dict[str, tuple[Awaitable[Any], type[Exception]]]:
         """Return, by description, each call that uses cached data and the error it must raise."""
         uid_set = common_pb2.UidSet(
             mailbox_id=self.mailbox.id, uid_validity=self.mailbox.uid_validity, ranges=[1, 2]
@@ -162,30 +164,30 @@ class Known:
 @pytest.mark.parametrize("more", [0, 5])
 async def test_a_client_of_the_old_cluster_must_resynchronize(more: int) -> None:
     """After a restore, all cached client state is rejected, even if it is newer than the backup."""
-    async with running() as (node, calls):
+    async with start_fake_node() as (node, calls):
         await calls.create(ALICE)
         await calls.append(ALICE, item(b"one"), item(b"two"))
         backup = dict(node.shard_of(ALICE).view.rows)
         for _ in range(more):
             await calls.append(ALICE, item(b"after the backup"))
-        known = Known()
-        await known.learn(calls)
+        cache = ClientCache()
+        await cache.learn(calls)
         view = node.shard_of(ALICE).view
         view.rows.clear()
         view.rows.update(backup)
         view.apply(())
-        restored(node)
+        simulate_restore(node)
         before = node.rows()
-        for what, (call, expected) in known.asked(calls).items():
-            error = await refusal(call)
-            assert isinstance(error, expected), (what, error)
+        for description, (call, expected) in cache.make_stale_calls(calls).items():
+            error = await expect_error(call)
+            assert isinstance(error, expected), (description, error)
         assert node.rows() == before, "a rejected call changed the state"
-        async with watching(calls) as stream:
-            await stream.subscribe(ALICE, known.state)
+        async with open_watch(calls) as stream:
+            await stream.subscribe(ALICE, cache.state)
             assert await stream.end() == (ALICE, errors.StateTooOldError.reason)
-        anew = Known()
-        await anew.learn(calls)
-        old, new = tokens.decode_state(known.state), tokens.decode_state(anew.state)
+        fresh_cache = ClientCache()
+        await fresh_cache.learn(calls)
+        old, new = tokens.decode_state(cache.state), tokens.decode_state(fresh_cache.state)
         assert new.incarnation > old.incarnation
-        assert anew.mailbox.uid_validity != known.mailbox.uid_validity
-        assert anew.mailbox.total_messages == 2
+        assert fresh_cache.mailbox.uid_validity != cache.mailbox.uid_validity
+        assert fresh_cache.mailbox.total_messages == 2

@@ -1,12 +1,12 @@
 import pytest
 from tests.unit.node.services.test_node import (
     ALICE,
-    Calls,
+    ServiceStubs,
+    expect_error,
+    fetch_all_pages,
     item,
-    pages,
-    refusal,
     request_id,
-    running,
+    start_fake_node,
 )
 
 from mailraft.node.mailstore.queries import filters, search, threads
@@ -26,7 +26,9 @@ INBOX = common_pb2.MAILBOX_ROLE_INBOX
 DAY_MS = 24 * 3600 * 1000
 
 
-def mail(number: int, subject: str, sender: str = "Ann <ann@example.org>", **more: str) -> bytes:
+def make_message(
+    number: int, subject: str, sender: str = "Ann <ann@example.org>", **more: str
+) -> bytes:
     """Return a message whose Date is `number` days after 2025-06-01."""
     fields = {"From": sender, "To": "bob@example.org", "Subject": subject, **more}
     fields["Date"] = f"Sun, {number + 1:02d} Jun 2025 12:00:00 +0000"
@@ -34,35 +36,39 @@ def mail(number: int, subject: str, sender: str = "Ann <ann@example.org>", **mor
     return header.encode() + b"\r\n" + b"x" * (100 * number)
 
 
-MAILS = {
+MESSAGES = {
     # Each value is the raw message, the day it was received, and its keywords.
-    "lunch": (mail(1, "Lunch on Friday"), 9, ["$seen"]),
-    "reply": (mail(2, "Re: [list] lunch on friday", "Zoe <zoe@example.org>"), 8, []),
-    "invoice": (mail(3, "Rechnung für Möbel", "<billing@shop.test>"), 7, ["$seen", "$flagged"]),
+    "lunch": (make_message(1, "Lunch on Friday"), 9, ["$seen"]),
+    "reply": (make_message(2, "Re: [list] lunch on friday", "Zoe <zoe@example.org>"), 8, []),
+    "invoice": (
+        make_message(3, "Rechnung für Möbel", "<billing@shop.test>"),
+        7,
+        ["$seen", "$flagged"],
+    ),
     "photos": (
-        mail(4, "photos", **{"Content-Type": "image/jpeg; name=photos.jpg"}),
+        make_message(4, "photos", **{"Content-Type": "image/jpeg; name=photos.jpg"}),
         6,
         ["$flagged"],
     ),
-    "lists": (mail(5, "weekly", "list <list@example.org>", Cc="carol@example.org"), 5, []),
+    "lists": (make_message(5, "weekly", "list <list@example.org>", Cc="carol@example.org"), 5, []),
 }
 
 
-async def filled(calls: Calls) -> tuple[dict[str, str], str, str]:
+async def create_sample_account(calls: ServiceStubs) -> tuple[dict[str, str], str, str]:
     """Create an account with the sample messages.
 
     Returns the message names by id, the id of the INBOX, and the id of a second mailbox that also
     contains "lists".
     """
     await calls.create(ALICE)
-    made = await calls.mailboxes.CreateMailbox(
+    created = await calls.mailboxes.CreateMailbox(
         mailbox_pb2.CreateMailboxRequest(
             account_id=ALICE, request_id=request_id(), mailbox=mailbox_pb2.Mailbox(name="Lists")
         )
     )
-    other = made.mailbox.id
+    other = created.mailbox.id
     names = {}
-    for name, (raw, day, keywords) in MAILS.items():
+    for name, (raw, day, keywords) in MESSAGES.items():
         targets = [message_pb2.MailboxTarget(role=INBOX)]
         if name == "lists":
             targets.append(message_pb2.MailboxTarget(mailbox_id=other))
@@ -87,20 +93,20 @@ def header(name: str, value: str = "") -> Filter:
     return Filter(header=search_pb2.HeaderMatch(name=name, value=value))
 
 
-def several(*asked: Filter) -> search_pb2.FilterList:
+def filter_list(*conditions: Filter) -> search_pb2.FilterList:
     """Combine filters into a FilterList."""
-    return search_pb2.FilterList(filters=asked)
+    return search_pb2.FilterList(filters=conditions)
 
 
 FLAGGED, SEEN = Filter(has_keyword="$Flagged"), Filter(has_keyword="$seen")
 CASES: list[tuple[Filter, str]] = [
     (SEEN, "lunch invoice"),
     (Filter(not_keyword="$SEEN"), "reply photos lists"),
-    (Filter(all_of=several(SEEN, FLAGGED)), "invoice"),
-    (Filter(any_of=several(SEEN, FLAGGED)), "lunch invoice photos"),
-    (Filter(none_of=several(SEEN, FLAGGED)), "reply lists"),
-    (Filter(size_min_bytes=len(MAILS["photos"][0])), "photos lists"),
-    (Filter(size_below_bytes=len(MAILS["reply"][0])), "lunch"),
+    (Filter(all_of=filter_list(SEEN, FLAGGED)), "invoice"),
+    (Filter(any_of=filter_list(SEEN, FLAGGED)), "lunch invoice photos"),
+    (Filter(none_of=filter_list(SEEN, FLAGGED)), "reply lists"),
+    (Filter(size_min_bytes=len(MESSAGES["photos"][0])), "photos lists"),
+    (Filter(size_below_bytes=len(MESSAGES["reply"][0])), "lunch"),
     (Filter(received=search_pb2.TimeRange(from_ms=8 * DAY_MS)), "lunch reply"),
     (Filter(received=search_pb2.TimeRange(below_ms=6 * DAY_MS)), "lists"),
     (Filter(saved=search_pb2.TimeRange(from_ms=1)), "lunch reply invoice photos lists"),
@@ -121,17 +127,17 @@ CASES: list[tuple[Filter, str]] = [
 ]
 
 
-async def found(calls: Calls, request: Request, names: dict[str, str]) -> list[str]:
+async def search_names(calls: ServiceStubs, request: Request, names: dict[str, str]) -> list[str]:
     """Run a search to its last page, and return the names of the results in order."""
-    told = await pages(calls.messages.SearchMessages, request)
-    return [names[each.id] for page in told for each in page.messages]
+    responses = await fetch_all_pages(calls.messages.SearchMessages, request)
+    return [names[each.id] for page in responses for each in page.messages]
 
 
 @pytest.mark.parametrize("page_size", [0, 1])
 async def test_every_condition(page_size: int) -> None:
     """Each search condition returns exactly its matches, newest first, for any page size."""
-    async with running() as (_, calls):
-        names, inbox, other = await filled(calls)
+    async with start_fake_node() as (_, calls):
+        names, inbox, other = await create_sample_account(calls)
         ids = {name: each for each, name in names.items()}
         message = message_service_pb2.GetMessageRequest(account_id=ALICE, message_id=ids["lists"])
         lists = (await calls.messages.GetMessage(message)).message
@@ -140,19 +146,19 @@ async def test_every_condition(page_size: int) -> None:
         )
         more = [
             (Filter(in_mailbox_id=other), "lists"),
-            (Filter(in_mailbox_id=inbox), " ".join(MAILS)),
+            (Filter(in_mailbox_id=inbox), " ".join(MESSAGES)),
             (Filter(in_other_than=search_pb2.MailboxIds(ids=[inbox])), "lists"),
             (Filter(thread_id=lists.thread_id), "lists"),
             (Filter(modseq_min=lists.modseq), "lists"),
             (Filter(uid_set=uid_set), "lunch reply lists"),
             (Filter(ids=common_pb2.MessageIds(ids=[ids["photos"], "Mzz", "no"])), "photos"),
         ]
-        for asked, expected in CASES + more:
+        for condition, expected in CASES + more:
             for mailbox_id in ("", inbox):
                 request = Request(
-                    account_id=ALICE, mailbox_id=mailbox_id, filter=asked, page_size=page_size
+                    account_id=ALICE, mailbox_id=mailbox_id, filter=condition, page_size=page_size
                 )
-                assert await found(calls, request, names) == expected.split(), asked
+                assert await search_names(calls, request, names) == expected.split(), condition
 
 
 @pytest.mark.parametrize(
@@ -182,72 +188,74 @@ async def test_every_order(sort: list[str], expected: str) -> None:
         )
         for each in sort
     ]
-    async with running() as (_, calls):
-        names, inbox, _ = await filled(calls)
+    async with start_fake_node() as (_, calls):
+        names, inbox, _ = await create_sample_account(calls)
         for mailbox_id in ("", inbox):
             request = Request(account_id=ALICE, mailbox_id=mailbox_id, sort=keys, page_size=2)
-            told = []
+            responses = []
             while True:
                 page = await calls.messages.SearchMessages(request)
-                told += [names[each.id] for each in page.messages if each.id in names]
-                await calls.append(ALICE, item(mail(6, "new"), internal_time_ms=3 * DAY_MS))
+                responses += [names[each.id] for each in page.messages if each.id in names]
+                await calls.append(ALICE, item(make_message(6, "new"), internal_time_ms=3 * DAY_MS))
                 request.page_token = page.next_page_token
                 if not page.next_page_token:
                     break
-            assert told == expected.split()
+            assert responses == expected.split()
 
 
 @pytest.mark.parametrize("descending", [True, False])
 async def test_messages_with_equal_times_in_many_mailboxes(descending: bool) -> None:
     """A page that ends among messages with the same received time continues with the next one."""
-    async with running() as (_, calls):
+    async with start_fake_node() as (_, calls):
         await calls.create(ALICE)
         ids = []
         for number in range(4):
-            made = await calls.mailboxes.CreateMailbox(
+            created = await calls.mailboxes.CreateMailbox(
                 mailbox_pb2.CreateMailboxRequest(
                     account_id=ALICE,
                     request_id=request_id(),
                     mailbox=mailbox_pb2.Mailbox(name=f"box{number}"),
                 )
             )
-            target = message_pb2.MailboxTarget(mailbox_id=made.mailbox.id)
-            items = [item(mail(1, "x"), internal_time_ms=7, targets=[target]) for _ in range(2)]
+            target = message_pb2.MailboxTarget(mailbox_id=created.mailbox.id)
+            items = [
+                item(make_message(1, "x"), internal_time_ms=7, targets=[target]) for _ in range(2)
+            ]
             stored = await calls.append(ALICE, *items)
             ids += [each.message_id for each in stored.messages]
         key = search_pb2.SortKey(descending=descending)
         request = Request(account_id=ALICE, sort=[key], page_size=1)
-        told = await pages(calls.messages.SearchMessages, request)
-        found = [each.id for page in told for each in page.messages]
+        responses = await fetch_all_pages(calls.messages.SearchMessages, request)
+        found = [each.id for page in responses for each in page.messages]
         assert found == (ids[::-1] if descending else ids)
 
 
 async def test_by_uid_in_a_mailbox() -> None:
     """Sorting by UID works within a mailbox and is rejected across mailboxes."""
-    async with running() as (_, calls):
-        names, inbox, _ = await filled(calls)
+    async with start_fake_node() as (_, calls):
+        names, inbox, _ = await create_sample_account(calls)
         key = search_pb2.SortKey(property=search_pb2.SORT_PROPERTY_UID, descending=True)
         request = Request(account_id=ALICE, mailbox_id=inbox, sort=[key], page_size=2)
-        assert await found(calls, request, names) == list(MAILS)[::-1]
+        assert await search_names(calls, request, names) == list(MESSAGES)[::-1]
         for sort in ([key], [search_pb2.SortKey(), key]):
             everywhere = Request(account_id=ALICE, sort=sort)
-            error = await refusal(calls.messages.SearchMessages(everywhere))
+            error = await expect_error(calls.messages.SearchMessages(everywhere))
             assert isinstance(error, errors.FilterUnsupportedError)
 
 
 async def test_a_page_has_a_budget(monkeypatch: pytest.MonkeyPatch) -> None:
     """A page ends after examining its limit of messages, even if empty, and can be continued."""
     monkeypatch.setattr(search, "EXAMINED_MAX", 2)
-    async with running() as (_, calls):
-        names, _, _ = await filled(calls)
+    async with start_fake_node() as (_, calls):
+        names, _, _ = await create_sample_account(calls)
         request = Request(account_id=ALICE, filter=text(search_pb2.TEXT_FIELD_SUBJECT, "weekly"))
-        told = await pages(calls.messages.SearchMessages, request)
-        assert [len(page.messages) for page in told] == [0, 0, 1]
-        assert all(page.examined_messages <= 2 for page in told)
-        assert names[told[-1].messages[0].id] == "lists"
+        responses = await fetch_all_pages(calls.messages.SearchMessages, request)
+        assert [len(page.messages) for page in responses] == [0, 0, 1]
+        assert all(page.examined_messages <= 2 for page in responses)
+        assert names[responses[-1].messages[0].id] == "lists"
         monkeypatch.setattr(search, "SORTED_MAX", 4)
         by_size = search_pb2.SortKey(property=search_pb2.SORT_PROPERTY_SIZE)
-        error = await refusal(
+        error = await expect_error(
             calls.messages.SearchMessages(Request(account_id=ALICE, sort=[by_size]))
         )
         assert isinstance(error, errors.FilterUnsupportedError)
@@ -256,8 +264,8 @@ async def test_a_page_has_a_budget(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_a_listing_with_a_filter(monkeypatch: pytest.MonkeyPatch) -> None:
     """ListMessages with a filter returns only matches, in every order and from any start."""
     monkeypatch.setattr(search, "EXAMINED_MAX", 2)
-    async with running() as (_, calls):
-        names, _, _ = await filled(calls)
+    async with start_fake_node() as (_, calls):
+        names, _, _ = await create_sample_account(calls)
         listing = message_service_pb2.ListMessagesRequest
         for order, expected in (
             (message_pb2.MESSAGE_ORDER_UID_ASC, "reply photos lists"),
@@ -272,9 +280,11 @@ async def test_a_listing_with_a_filter(monkeypatch: pytest.MonkeyPatch) -> None:
                 page_size=1,
                 filter=Filter(not_keyword="$seen"),
             )
-            told = await pages(calls.messages.ListMessages, request)
-            assert [names[each.id] for page in told for each in page.messages] == expected.split()
-            assert all(page.total_messages == len(MAILS) for page in told)
+            responses = await fetch_all_pages(calls.messages.ListMessages, request)
+            assert [
+                names[each.id] for page in responses for each in page.messages
+            ] == expected.split()
+            assert all(page.total_messages == len(MESSAGES) for page in responses)
         started = listing(
             account_id=ALICE, mailbox_role=INBOX, start_uid=3, filter=Filter(not_keyword="$seen")
         )
@@ -285,29 +295,29 @@ async def test_a_listing_with_a_filter(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def nested(levels: int) -> Filter:
     """Return a filter that is nested `levels` deep."""
-    asked = Filter(size_min_bytes=1)
+    condition = Filter(size_min_bytes=1)
     for _ in range(levels - 1):
-        asked = Filter(all_of=several(asked))
-    return asked
+        condition = Filter(all_of=filter_list(condition))
+    return condition
 
 
 async def test_invalid_searches_are_rejected() -> None:
     """An invalid search fails with its specific error; no condition is silently ignored."""
-    async with running() as (_, calls):
-        _, inbox, _ = await filled(calls)
+    async with start_fake_node() as (_, calls):
+        _, inbox, _ = await create_sample_account(calls)
         first = await calls.messages.SearchMessages(Request(account_id=ALICE, page_size=1))
         uids = common_pb2.UidSet(mailbox_id=inbox, uid_validity=1, ranges=[1, 1])
         for fields, kind in (
             ({"filter": text(99, "x")}, errors.BadFieldError),
             ({"filter": text(search_pb2.TEXT_FIELD_BODY, "")}, errors.BadFieldError),
             ({"filter": Filter()}, errors.BadFieldError),
-            ({"filter": Filter(any_of=several())}, errors.BadFieldError),
-            ({"filter": Filter(any_of=several(Filter()))}, errors.BadFieldError),
+            ({"filter": Filter(any_of=filter_list())}, errors.BadFieldError),
+            ({"filter": Filter(any_of=filter_list(Filter()))}, errors.BadFieldError),
             ({"filter": text(search_pb2.TEXT_FIELD_FROM, "")}, errors.BadFieldError),
             ({"filter": header("")}, errors.BadFieldError),
             ({"filter": nested(filters.LEVELS_MAX + 1)}, errors.BadFieldError),
             (
-                {"filter": Filter(any_of=several(*[SEEN] * filters.NODES_MAX))},
+                {"filter": Filter(any_of=filter_list(*[SEEN] * filters.NODES_MAX))},
                 errors.BadFieldError,
             ),
             ({"filter": Filter(has_keyword="k" * filters.FILTER_MAX_BYTES)}, errors.BadFieldError),
@@ -320,10 +330,10 @@ async def test_invalid_searches_are_rejected() -> None:
             ({"page_token": "1abc"}, errors.BadPageTokenError),
         ):
             request = Request(account_id=ALICE, **fields)
-            error = await refusal(calls.messages.SearchMessages(request))
+            error = await expect_error(calls.messages.SearchMessages(request))
             assert isinstance(error, kind), (fields, error)
         deep = Request(account_id=ALICE, filter=nested(filters.LEVELS_MAX))
-        assert len((await calls.messages.SearchMessages(deep)).messages) == len(MAILS)
+        assert len((await calls.messages.SearchMessages(deep)).messages) == len(MESSAGES)
 
 
 @pytest.mark.parametrize("sort", [[], [search_pb2.SortKey(property=search_pb2.SORT_PROPERTY_SIZE)]])
@@ -336,30 +346,32 @@ async def test_keywords_of_the_whole_thread(
     conditions.
     """
     monkeypatch.setattr(search, "EXAMINED_MAX", 3)
-    async with running() as (_, calls):
-        names, inbox, other = await filled(calls)
+    async with start_fake_node() as (_, calls):
+        names, inbox, other = await create_sample_account(calls)
         elsewhere = [message_pb2.MailboxTarget(mailbox_id=other)]
         for thread, keywords in {"mixed": [["$seen"], []], "read": [["$seen"], ["$seen"]]}.items():
             for number, (each, targets) in enumerate(zip(keywords, ([], elsewhere), strict=True)):
-                raw = mail(number, "x", **{"Message-ID": f"<{thread}{number}@x>"})
+                raw = make_message(number, "x", **{"Message-ID": f"<{thread}{number}@x>"})
                 if number:
-                    raw = mail(number, "x", References=f"<{thread}0@x>")
+                    raw = make_message(number, "x", References=f"<{thread}0@x>")
                 stored = await calls.append(
                     ALICE, item(raw, internal_time_ms=DAY_MS, keywords=each, targets=targets)
                 )
                 names[stored.messages[0].message_id] = f"{thread}{number}"
         weekly = text(search_pb2.TEXT_FIELD_BODY, "xxxx")
         unseen = Filter(none_in_thread_have_keyword="$seen")
-        for asked, expected in (
+        for condition, expected in (
             (Filter(all_in_thread_have_keyword="$SEEN"), "lunch invoice read0"),
             (Filter(some_in_thread_have_keyword="$seen"), "lunch invoice mixed0 read0"),
             (unseen, "reply photos lists"),
-            (Filter(all_of=several(weekly, unseen)), "reply lists"),
+            (Filter(all_of=filter_list(weekly, unseen)), "reply lists"),
         ):
-            request = Request(account_id=ALICE, mailbox_id=inbox, filter=asked, sort=sort)
-            assert sorted(await found(calls, request, names)) == sorted(expected.split()), asked
+            request = Request(account_id=ALICE, mailbox_id=inbox, filter=condition, sort=sort)
+            assert sorted(await search_names(calls, request, names)) == sorted(expected.split()), (
+                condition
+            )
         monkeypatch.setattr(threads, "READ_MAX", 1)
-        error = await refusal(
+        error = await expect_error(
             calls.messages.SearchMessages(Request(account_id=ALICE, filter=unseen))
         )
         assert isinstance(error, errors.FilterUnsupportedError)
@@ -395,27 +407,30 @@ def test_base_subject_of_what_was_made_to_be_slow(part: str) -> None:
 
 async def test_changes_and_threads_over_the_wire() -> None:
     """ListChanges, ListMailboxChanges and BatchGetThreads return the API's ids and state tokens."""
-    async with running() as (_, calls):
+    async with start_fake_node() as (_, calls):
         created = await calls.create(ALICE)
-        raws = [mail(1, "one", **{"Message-ID": "<1@x>"}), mail(2, "x", References="<1@x>")]
+        raws = [
+            make_message(1, "one", **{"Message-ID": "<1@x>"}),
+            make_message(2, "x", References="<1@x>"),
+        ]
         stored = await calls.append(ALICE, *map(item, raws))
         ids = [each.message_id for each in stored.messages]
         thread = stored.messages[0].thread_id
         request = change_pb2.ListChangesRequest(
             account_id=ALICE, since_state=created.state, page_size=2
         )
-        told: dict[int, list[str]] = {}
+        responses: dict[int, list[str]] = {}
         while True:
             page = await calls.messages.ListChanges(request)
             for each in page.changes:
-                told.setdefault(each.type, []).extend([*each.created, *each.updated])
+                responses.setdefault(each.type, []).extend([*each.created, *each.updated])
             request.since_state = page.new_state
             if not page.more:
                 break
         assert page.new_state == page.state == stored.state
-        assert told[common_pb2.OBJECT_TYPE_MESSAGE] == ids
-        assert set(told[common_pb2.OBJECT_TYPE_THREAD]) == {thread}
-        greatest = tokens.thread_id(2**64 - 1)
+        assert responses[common_pb2.OBJECT_TYPE_MESSAGE] == ids
+        assert set(responses[common_pb2.OBJECT_TYPE_THREAD]) == {thread}
+        greatest = tokens.format_thread_id(2**64 - 1)
         threads = await calls.messages.BatchGetThreads(
             message_service_pb2.BatchGetThreadsRequest(
                 account_id=ALICE, thread_ids=[thread, "Tzz", "nonsense", greatest]
@@ -438,7 +453,7 @@ async def test_changes_and_threads_over_the_wire() -> None:
         ]
         assert listed.new_modseq == listed.highest_modseq == inbox.highest_modseq
         in_mailbox.uid_validity += 1
-        error = await refusal(calls.messages.ListMailboxChanges(in_mailbox))
+        error = await expect_error(calls.messages.ListMailboxChanges(in_mailbox))
         assert isinstance(error, errors.UidValidityMismatchError)
         only_threads = change_pb2.ListChangesRequest(
             account_id=ALICE, since_state=created.state, types=[common_pb2.OBJECT_TYPE_ACCOUNT]
@@ -446,5 +461,5 @@ async def test_changes_and_threads_over_the_wire() -> None:
         assert not (await calls.messages.ListChanges(only_threads)).changes
         for since in ("", "what"):
             only_threads.since_state = since
-            error = await refusal(calls.messages.ListChanges(only_threads))
+            error = await expect_error(calls.messages.ListChanges(only_threads))
             assert isinstance(error, errors.BadFieldError)

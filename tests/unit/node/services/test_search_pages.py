@@ -7,7 +7,14 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 
 import pytest
-from tests.unit.node.services.test_node import ALICE, Calls, item, pages, request_id, running
+from tests.unit.node.services.test_node import (
+    ALICE,
+    ServiceStubs,
+    fetch_all_pages,
+    item,
+    request_id,
+    start_fake_node,
+)
 
 from apply_driver import ApplyDriver
 from mailbox_driver import (
@@ -24,29 +31,29 @@ from mailbox_driver import (
     Which,
 )
 from mailraft.node.mailstore.queries import search, search_walks
-from mailraft.node.mailstore.queries.search import Property, SortKey
-from mailraft.node.mailstore.queries.threads import Threads
+from mailraft.node.mailstore.queries.search import SortKey, SortProperty
+from mailraft.node.mailstore.queries.threads import ThreadReader
 from mailraft.v1 import mailbox_pb2, message_pb2, search_pb2
 from mailraft.wire import feature_levels
 
 BOXES = ("1", "2", "3", "4")
-RECEIVED, SIZE, UID = Property.RECEIVED, Property.SIZE, Property.UID
+RECEIVED, SIZE, UID = SortProperty.RECEIVED, SortProperty.SIZE, SortProperty.UID
 SEEDS = 12
 
 
-def finished(work: search.Work) -> search.Found:
+def run_to_completion(work: search.SearchTask) -> search.SearchPage:
     """Run a search that never yields, and return its result."""
     with pytest.raises(StopIteration) as done:
         next(work)
-    found: search.Found = done.value.value
+    found: search.SearchPage = done.value.value
     return found
 
 
-class Store:
+class RandomAccount:
     """An account with twenty random messages that share received times, sizes and threads."""
 
     def __init__(self, seed: int) -> None:
-        self.chance, self.mail = random.Random(seed), ApplyDriver()
+        self.rng, self.mail = random.Random(seed), ApplyDriver()
         self.mail.run(CreateAccount("ann"), *(CreateMailbox("ann", name) for name in "ABC"))
         self.ids: list[str] = []
         self.deliver(20)
@@ -56,11 +63,11 @@ class Store:
         self.mail.run(*(self._delivery() for _ in range(count)))
 
     def _delivery(self) -> Deliver:
-        number, chance = len(self.ids) + 1, self.chance
+        number, rng = len(self.ids) + 1, self.rng
         self.ids.append(f"{number}")
-        references = (f"{chance.randint(1, number)}",) if chance.random() < 0.5 else ()
-        boxes = tuple(chance.sample(BOXES, chance.choice((1, 1, 2))))
-        raw, received_ms = b"x" * chance.randint(1, 2), chance.randint(1, 3)
+        references = (f"{rng.randint(1, number)}",) if rng.random() < 0.5 else ()
+        boxes = tuple(rng.sample(BOXES, rng.choice((1, 1, 2))))
+        raw, received_ms = b"x" * rng.randint(1, 2), rng.randint(1, 3)
         to = (To("ann", boxes),)
         return Deliver(
             raw, to, received_ms=received_ms, message_id=f"{number}", references=references
@@ -68,9 +75,9 @@ class Store:
 
     def change(self) -> None:
         """Make one random change, as a user might between two pages of a search."""
-        which = Which((self.chance.choice(self.ids),))
-        source, target = self.chance.sample(BOXES, 2)
-        match self.chance.randint(0, 9):
+        which = Which((self.rng.choice(self.ids),))
+        source, target = self.rng.sample(BOXES, 2)
+        match self.rng.randint(0, 9):
             case 0:
                 self.deliver()
             case 1:
@@ -89,7 +96,7 @@ class Store:
         seen = {each: self.mail.message("ann", each) for each in self.ids}
         return {each: found.thread for each, found in seen.items() if hasattr(found, "thread")}
 
-    def listed(self, mailbox: int) -> set[str]:
+    def list_members(self, mailbox: int) -> set[str]:
         """Return the messages of a mailbox as "id/uid", or all message ids if `mailbox` is 0.
 
         The UID distinguishes a message that left the mailbox and came back.
@@ -104,13 +111,13 @@ class Store:
         """Yield the message ids on each page of a search that matches everything."""
         position = b""
         while True:
-            threads = Threads(self.mail.view, "ann")
-            query = search.Query(
+            threads = ThreadReader(self.mail.view, "ann")
+            query = search.SearchQuery(
                 "ann", mailbox, lambda _: True, sort, count, threads=threads, collapse=collapse
             )
-            found = finished(search.search(self.mail.view, query, position))
+            found = run_to_completion(search.search(self.mail.view, query, position))
             yield [str(each.message) for each in found.messages]
-            position = found.following
+            position = found.next_position
             if not position:
                 return
 
@@ -132,16 +139,16 @@ def test_a_message_that_stays_is_returned_exactly_once(mailbox: int, sort: list[
     if not mailbox and (UID, True) in sort:
         return
     for seed in range(SEEDS):
-        store = Store(seed)
-        stays = store.listed(mailbox)
-        told: Counter[str] = Counter()
-        for page in store.pages(mailbox, sort, store.chance.randint(1, 4)):
-            told.update(page)
-            for _ in range(store.chance.randint(0, 4)):
+        store = RandomAccount(seed)
+        stays = store.list_members(mailbox)
+        returned: Counter[str] = Counter()
+        for page in store.pages(mailbox, sort, store.rng.randint(1, 4)):
+            returned.update(page)
+            for _ in range(store.rng.randint(0, 4)):
                 store.change()
-                stays &= store.listed(mailbox)
+                stays &= store.list_members(mailbox)
         found = {each.partition("/")[0] for each in stays}
-        assert {each: told[each] for each in found} == dict.fromkeys(found, 1), seed
+        assert {each: returned[each] for each in found} == dict.fromkeys(found, 1), seed
 
 
 @pytest.mark.usefixtures("_ties")
@@ -149,39 +156,39 @@ def test_a_message_that_stays_is_returned_exactly_once(mailbox: int, sort: list[
 def test_a_thread_is_returned_once(sort: list[SortKey]) -> None:
     """A collapsed search returns each unchanged thread once, as its first message."""
     for seed in range(SEEDS):
-        store = Store(seed)
+        store = RandomAccount(seed)
         expected = [each for page in store.pages(0, sort, 100, collapse=True) for each in page]
         before = store.threads()
         threads, changed = dict(before), set[str]()
-        told: list[str] = []
-        for page in store.pages(0, sort, store.chance.randint(1, 3), collapse=True):
-            told += page
-            for _ in range(store.chance.randint(0, 4)):
+        returned: list[str] = []
+        for page in store.pages(0, sort, store.rng.randint(1, 3), collapse=True):
+            returned += page
+            for _ in range(store.rng.randint(0, 4)):
                 store.change()
                 now = store.threads()
                 threads |= now
                 changed |= {threads[each] for each in before.keys() ^ now.keys()}
         stay = [each for each in expected if before[each] not in changed]
-        assert [each for each in told if threads[each] not in changed] == stay, seed
+        assert [each for each in returned if threads[each] not in changed] == stay, seed
 
 
 def test_messages_of_a_deleted_mailbox_are_excluded(monkeypatch: pytest.MonkeyPatch) -> None:
     """Messages that await removal from a deleted mailbox are neither returned nor counted."""
     monkeypatch.setattr("mailraft.node.mailstore.rules.MESSAGES_PER_COMMAND_MAX", 2)
-    store = Store(1)
+    store = RandomAccount(1)
     store.mail.run(DeleteMailbox("ann", "4", force=True))
-    there = store.threads()
-    assert store.mail.account("ann").used_messages > len(there)  # type: ignore[union-attr]
-    monkeypatch.setattr(search, "SORTED_MAX", sum(map(len, map(store.listed, (1, 2, 3)))))
+    existing = store.threads()
+    assert store.mail.account("ann").used_messages > len(existing)  # type: ignore[union-attr]
+    monkeypatch.setattr(search, "SORTED_MAX", sum(map(len, map(store.list_members, (1, 2, 3)))))
     for sort in SORTS:
-        told = [each for page in store.pages(0, sort, 3) for each in page]
-        assert sorted(told) == sorted(there)
+        returned = [each for page in store.pages(0, sort, 3) for each in page]
+        assert sorted(returned) == sorted(existing)
 
 
 # ---- Page tokens of earlier releases -------------------------------------------------------------
 
 
-async def _two_boxes(calls: Calls) -> list[str]:
+async def _two_boxes(calls: ServiceStubs) -> list[str]:
     """Append messages with equal received times alternately to two mailboxes."""
     inbox = await calls.create(ALICE)
     created = await calls.mailboxes.CreateMailbox(
@@ -199,16 +206,16 @@ async def _two_boxes(calls: Calls) -> list[str]:
 
 async def test_a_page_token_of_0_3_0_is_accepted() -> None:
     """A node issues 0.3.0 page tokens below the feature level, and still accepts them at it."""
-    async with running() as (node, calls):
+    async with start_fake_node() as (node, calls):
         ids = await _two_boxes(calls)
         request = search_pb2.SearchMessagesRequest(account_id=ALICE, page_size=1)
         node.cluster.feature_level = feature_levels.SEARCH_PLACES - 1
         first = await calls.messages.SearchMessages(request)
         node.cluster.feature_level = feature_levels.SEARCH_PLACES
         request.page_token = first.next_page_token
-        rest = await pages(calls.messages.SearchMessages, request)
-        told = [each.id for page in (first, *rest) for each in page.messages]
-        assert told == [ids[2], ids[0], ids[3], ids[1]]  # Version 0.3.0 orders ties by mailbox.
+        rest = await fetch_all_pages(calls.messages.SearchMessages, request)
+        returned = [each.id for page in (first, *rest) for each in page.messages]
+        assert returned == [ids[2], ids[0], ids[3], ids[1]]  # Version 0.3.0 orders ties by mailbox.
         request.page_token = ""
-        again = await pages(calls.messages.SearchMessages, request)
+        again = await fetch_all_pages(calls.messages.SearchMessages, request)
         assert [each.id for page in again for each in page.messages] == ids[::-1]

@@ -10,8 +10,15 @@ from unittest.mock import patch
 
 import grpc
 import pytest
-from tests.unit.node.services.test_node import ALICE, pages, request_id, running
-from tests.unit.node.services.test_search import MAILS, Filter, Request, filled, several, text
+from tests.unit.node.services.test_node import ALICE, fetch_all_pages, request_id, start_fake_node
+from tests.unit.node.services.test_search import (
+    MESSAGES,
+    Filter,
+    Request,
+    create_sample_account,
+    filter_list,
+    text,
+)
 
 from mailraft.internal.v1 import record_pb2
 from mailraft.mime import folding
@@ -21,7 +28,7 @@ from mailraft.node.services import steps, validate
 from mailraft.v1 import delivery_pb2, message_service_pb2, search_pb2
 from mailraft.wire import errors
 from mailraft.wire.server.observed import ServedCall
-from mailraft.wire.slots import slot_of
+from mailraft.wire.slots import compute_slot
 
 BY_SIZE = search_pb2.SortKey(property=search_pb2.SORT_PROPERTY_SIZE)
 SUBJECT = search_pb2.TEXT_FIELD_SUBJECT
@@ -31,29 +38,33 @@ CONDITIONS = 250
 async def test_a_header_is_folded_once_per_message(monkeypatch: pytest.MonkeyPatch) -> None:
     """A header field is case-folded once per message, however many conditions use it."""
     folds: list[str] = []
-    real = folding.folded
-    async with running() as (_, calls):
-        await filled(calls)
-        monkeypatch.setattr(folding, "folded", lambda text: folds.append(text) or real(text))
-        odd = Filter(any_of=several(*(text(SUBJECT, f"none {n}") for n in range(CONDITIONS))))
-        told = await calls.messages.SearchMessages(Request(account_id=ALICE, filter=odd))
-        assert not told.messages
-        assert told.examined_messages == len(MAILS)
-    assert len(folds) == CONDITIONS + len(MAILS)
+    real = folding.fold_text
+    async with start_fake_node() as (_, calls):
+        await create_sample_account(calls)
+        monkeypatch.setattr(folding, "fold_text", lambda text: folds.append(text) or real(text))
+        many_conditions = Filter(
+            any_of=filter_list(*(text(SUBJECT, f"none {n}") for n in range(CONDITIONS)))
+        )
+        response = await calls.messages.SearchMessages(
+            Request(account_id=ALICE, filter=many_conditions)
+        )
+        assert not response.messages
+        assert response.examined_messages == len(MESSAGES)
+    assert len(folds) == CONDITIONS + len(MESSAGES)
 
 
 def test_nothing_is_found_across_two_values() -> None:
     """A search string cannot match across the boundary between two addresses of a field."""
     record = record_pb2.MessageRecord()
-    candidate = filters.Candidate(record)
+    candidate = filters.SearchCandidate(record)
     for name in ("ann", "bob"):
         candidate.derived.envelope.to_addrs.add(name=name, mailbox=name, host="x.org")
-    found = candidate.folded("to")
+    found = candidate.fold_field("to")
     assert found is not None
     assert "ann <ann@x.org>" in found
     assert "bob <bob@x.org>" in found
     assert "x.org>bob" not in found
-    assert candidate.folded("cc") is None
+    assert candidate.fold_field("cc") is None
 
 
 @pytest.mark.parametrize("sort", [[], [BY_SIZE]])
@@ -65,63 +76,66 @@ async def test_a_search_yields_after_each_message(
 
     A page of an index scan ends with a token, and a page that needs sorting pauses.
     """
-    turns = 0
+    iterations = 0
 
     async def others() -> None:
-        nonlocal turns
+        nonlocal iterations
         while True:
             await asyncio.sleep(0)
-            turns += 1
+            iterations += 1
 
     unseen = Filter(none_in_thread_have_keyword="$seen")
-    async with running() as (_, calls):
-        names, _, _ = await filled(calls)
+    async with start_fake_node() as (_, calls):
+        names, _, _ = await create_sample_account(calls)
         request = Request(account_id=ALICE, filter=unseen, sort=sort, collapse_threads=collapse)
-        whole = [each.id for each in (await calls.messages.SearchMessages(request)).messages]
+        expected_ids = [each.id for each in (await calls.messages.SearchMessages(request)).messages]
         paused = 0
-        pause = threads.Threads.pause
+        pause = threads.ThreadReader.pause
 
-        def counted(self: threads.Threads):  # type: ignore[no-untyped-def]
+        def counted(self: threads.ThreadReader):  # type: ignore[no-untyped-def]
             nonlocal paused
             for each in pause(self):
                 paused += 1
                 yield each
 
-        monkeypatch.setattr(threads.Threads, "pause", counted)
-        beside = asyncio.ensure_future(others())
-        with patch.object(steps, "STEP_S", 0.0):
-            told = await pages(calls.messages.SearchMessages, request)
-        beside.cancel()
-    assert [each.id for page in told for each in page.messages] == whole
-    assert sorted(names[each] for each in whole) == ["lists", "photos", "reply"]
-    assert paused >= len(MAILS)
-    assert turns > paused
+        monkeypatch.setattr(threads.ThreadReader, "pause", counted)
+        background = asyncio.ensure_future(others())
+        with patch.object(steps, "READ_SLICE_S", 0.0):
+            response = await fetch_all_pages(calls.messages.SearchMessages, request)
+        background.cancel()
+    assert [each.id for page in response for each in page.messages] == expected_ids
+    assert sorted(names[each] for each in expected_ids) == ["lists", "photos", "reply"]
+    assert paused >= len(MESSAGES)
+    assert iterations > paused
     if not sort:
-        assert len(told) == len(MAILS)
+        assert len(response) == len(MESSAGES)
 
 
 async def test_messages_expunged_while_a_search_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     """A search page reflects the state at its start, even if messages are expunged meanwhile."""
-    monkeypatch.setattr(search_walks, "ROWS_AT_ONCE", 1)  # Some rows are then read after a pause.
-    async with running() as (_, calls):
-        names, inbox, _ = await filled(calls)
+    monkeypatch.setattr(search_walks, "CHUNK_ROWS", 1)  # Some rows are then read after a pause.
+    async with start_fake_node() as (_, calls):
+        names, inbox, _ = await create_sample_account(calls)
         request = Request(account_id=ALICE, mailbox_id=inbox, sort=[BY_SIZE])
         before = await calls.messages.SearchMessages(request)
-        real, doomed = steps.Steps.turn, [*names, None]  # The first call comes before the read.
+        real, to_expunge = (
+            steps.ReadScheduler.wait_for_slice,
+            [*names, None],
+        )  # The first call comes before the read.
 
-        async def turn(self: steps.Steps, call: object) -> None:
-            if doomed and (message := doomed.pop()):
+        async def turn(self: steps.ReadScheduler, call: object) -> None:
+            if to_expunge and (message := to_expunge.pop()):
                 expunge = message_service_pb2.ExpungeMessagesRequest(account_id=ALICE)
                 expunge.request_id = request_id()
                 expunge.messages.ids.ids.append(message)
                 await calls.messages.ExpungeMessages(expunge)
             await real(self, call)  # type: ignore[arg-type]
 
-        monkeypatch.setattr(steps.Steps, "turn", turn)
-        with patch.object(steps, "STEP_S", 0.0):
+        monkeypatch.setattr(steps.ReadScheduler, "wait_for_slice", turn)
+        with patch.object(steps, "READ_SLICE_S", 0.0):
             found = await calls.messages.SearchMessages(request)
-        assert not doomed
-        assert len(found.messages) == len(MAILS)
+        assert not to_expunge
+        assert len(found.messages) == len(MESSAGES)
         assert (found.state, found.messages) == (before.state, before.messages)
         assert not (await calls.messages.SearchMessages(request)).messages
 
@@ -130,11 +144,14 @@ async def test_a_search_that_takes_too_long_ends_at_its_deadline(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A sorted search that cannot finish in time fails with DEADLINE_EXCEEDED."""
-    async with running() as (_, calls):
-        await filled(calls)
-        monkeypatch.setattr(steps, "SHARE", 1e-9)
+    async with start_fake_node() as (_, calls):
+        await create_sample_account(calls)
+        monkeypatch.setattr(steps, "READ_SHARE", 1e-9)
         request = Request(account_id=ALICE, sort=[BY_SIZE])
-        with patch.object(steps, "STEP_S", 0.0), pytest.raises(grpc.aio.AioRpcError) as caught:
+        with (
+            patch.object(steps, "READ_SLICE_S", 0.0),
+            pytest.raises(grpc.aio.AioRpcError) as caught,
+        ):
             await calls.messages.SearchMessages(request, timeout=1.0)
         assert isinstance(errors.from_rpc_error(caught.value), errors.DeadlineExceededError)
 
@@ -142,33 +159,35 @@ async def test_a_search_that_takes_too_long_ends_at_its_deadline(
 # ---- Memory retained by rejected requests --------------------------------------------------------
 
 
-def kept_bytes(ask: Callable[[int], None]) -> int:
+def measure_retained_bytes(send_request: Callable[[int], None]) -> int:
     """Send twenty rejected requests, and return the number of bytes that remain allocated."""
-    ask(0)
+    send_request(0)
     gc.collect()
     tracemalloc.start()
     try:
         for number in range(1, 21):
-            ask(number)
+            send_request(number)
         gc.collect()
         return tracemalloc.get_traced_memory()[0]
     finally:
         tracemalloc.stop()
 
 
-def refused_keywords(number: int) -> None:
+def send_oversized_keywords(number: int) -> None:
     """Validate oversized keywords, which must be rejected."""
     with pytest.raises(errors.BadFieldError):
-        validate.keywords([f"{number}-{each}".ljust(1_000_000, "k") for each in range(2)], "x")
+        validate.normalize_keywords(
+            [f"{number}-{each}".ljust(1_000_000, "k") for each in range(2)], "x"
+        )
 
 
-HOT = HotSpots(slot_of, lambda: 0.0)
+HOT = HotSpots(compute_slot, lambda: 0.0)
 
 
-def refused_account(number: int) -> None:
+def send_oversized_account_id(number: int) -> None:
     """Pass an oversized account id through slot hashing and the hot spot counters."""
     account_id = f"{number}".ljust(1_000_000, "a")
-    slot_of(account_id)
+    compute_slot(account_id)
     delivery = delivery_pb2.Delivery(recipients=[delivery_pb2.Recipient(account_id=account_id)])
     for request in (
         message_service_pb2.GetMessageRequest(account_id=account_id),
@@ -177,10 +196,10 @@ def refused_account(number: int) -> None:
         HOT.ended(ServedCall("S/M", request, code="INVALID_ARGUMENT"))
 
 
-@pytest.mark.parametrize("ask", [refused_keywords, refused_account])
+@pytest.mark.parametrize("ask", [send_oversized_keywords, send_oversized_account_id])
 def test_oversized_values_are_not_retained(ask: Callable[[int], None]) -> None:
     """Oversized keywords and account ids are not retained in caches or counters."""
-    assert kept_bytes(ask) < 100_000
+    assert measure_retained_bytes(ask) < 100_000
 
 
 def test_oversized_ids_are_not_logged() -> None:

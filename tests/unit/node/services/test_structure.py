@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.unit.node.services.test_node import ALICE, delivery, refusal, running
+from tests.unit.node.services.test_node import ALICE, delivery, expect_error, start_fake_node
 from tests.unit.node.services.test_upload import chunks, header, send
 
 from mailraft.cluster.migrate.corpus import Corpus, default_path
@@ -23,21 +23,21 @@ from mailraft.wire import errors
 IN_PLACE = ("7bit", "8bit", "binary")
 
 
-def corpora() -> list[Path]:
+def list_corpora() -> list[Path]:
     """Return the paths of the bundled sample messages and, if it is available, the large corpus."""
     named = os.environ.get("MAILRAFT_CORPUS", "")
     beside = Path(named) if named else default_path().parents[2] / "shared" / "corpus"
     return [default_path(), *([beside] if beside.exists() else [])]
 
 
-def flat(part: blob_pb2.BodyPart) -> Iterator[blob_pb2.BodyPart]:
+def walk_parts(part: blob_pb2.BodyPart) -> Iterator[blob_pb2.BodyPart]:
     """Yield a MIME part and all its descendants, depth first."""
     yield part
     for each in part.parts:
-        yield from flat(each)
+        yield from walk_parts(each)
 
 
-def flat_stdlib(message: email.message.Message) -> Iterator[email.message.Message]:
+def walk_stdlib_parts(message: email.message.Message) -> Iterator[email.message.Message]:
     """Yield the parts of a message parsed by the standard library that IMAP also treats as
     parts.
     """
@@ -51,12 +51,12 @@ def flat_stdlib(message: email.message.Message) -> Iterator[email.message.Messag
     if message.is_multipart():
         for each in message.get_payload():
             assert isinstance(each, email.message.Message)
-            yield from flat_stdlib(each)
+            yield from walk_stdlib_parts(each)
 
 
-def check_places(raw: bytes, told: mime.Structure) -> None:
+def check_offsets(raw: bytes, result: mime.MessageStructure) -> None:
     """Assert that each part lies within its parent, after its siblings, with body after header."""
-    parts = list(flat(told.root))
+    parts = list(walk_parts(result.root))
     assert len(parts) <= PARTS_MAX
     assert (
         parts[0].header_offset_bytes,
@@ -67,16 +67,16 @@ def check_places(raw: bytes, told: mime.Structure) -> None:
     )
     for part in parts:
         assert part.header_offset_bytes + part.header_size_bytes == part.body_offset_bytes
-        place = part.body_offset_bytes
+        offset = part.body_offset_bytes
         for each in part.parts:
-            assert each.header_offset_bytes >= place
-            place = each.body_offset_bytes + each.body_size_bytes
-        assert place <= part.body_offset_bytes + part.body_size_bytes
+            assert each.header_offset_bytes >= offset
+            offset = each.body_offset_bytes + each.body_size_bytes
+        assert offset <= part.body_offset_bytes + part.body_size_bytes
     assert len({part.part_id for part in parts if part.part_id}) <= len(parts)
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("path", corpora(), ids=lambda path: path.name)
+@pytest.mark.parametrize("path", list_corpora(), ids=lambda path: path.name)
 def test_parts_agree_with_the_standard_library(path: Path) -> None:
     """Well-formed messages have the same parts, types and bytes as in the standard library.
 
@@ -84,16 +84,16 @@ def test_parts_agree_with_the_standard_library(path: Path) -> None:
     """
     compared = 0
     for message in Corpus(path):
-        told = mime.parse(message.raw)
-        check_places(message.raw, told)
+        result = mime.parse(message.raw)
+        check_offsets(message.raw, result)
         other = email.message_from_bytes(message.raw)
-        if told.truncated or any(part.defects for part in other.walk()):
+        if result.truncated or any(part.defects for part in other.walk()):
             continue
-        ours, theirs = list(flat(told.root)), list(flat_stdlib(other))
-        kinds = [f"{part.type}/{part.subtype}" for part in ours]
-        assert kinds == [part.get_content_type() for part in theirs], message.name
-        for part, their in zip(ours, theirs, strict=True):
-            payload = their._payload  # type: ignore[attr-defined]  # as it is, not decoded
+        parsed_parts, stdlib_parts = list(walk_parts(result.root)), list(walk_stdlib_parts(other))
+        kinds = [f"{part.type}/{part.subtype}" for part in parsed_parts]
+        assert kinds == [part.get_content_type() for part in stdlib_parts], message.name
+        for part, stdlib_part in zip(parsed_parts, stdlib_parts, strict=True):
+            payload = stdlib_part._payload  # type: ignore[attr-defined]  # as it is, not decoded
             if isinstance(payload, str):
                 end = part.body_offset_bytes + part.body_size_bytes
                 body = message.raw[part.body_offset_bytes : end]
@@ -118,17 +118,21 @@ NESTED = (
 
 async def test_each_part_is_a_byte_range() -> None:
     """The offsets that GetStructure reports select the exact body of each part in GetBlob."""
-    async with running() as (_, calls):
+    async with start_fake_node() as (_, calls):
         await calls.create(ALICE)
         [[stored]] = await calls.deliver(delivery(NESTED, ALICE))
         request = blob_pb2.GetStructureRequest(account_id=ALICE, message_id=stored.message_id)
         for _ in range(2):  # The second response comes from the cache.
-            told = await calls.blobs.GetStructure(request)
-            assert (told.blob_id, told.truncated, bool(told.state)) == (stored.blob_id, False, True)
-            parts = {part.part_id: part for part in flat(told.root)}
+            result = await calls.blobs.GetStructure(request)
+            assert (result.blob_id, result.truncated, bool(result.state)) == (
+                stored.blob_id,
+                False,
+                True,
+            )
+            parts = {part.part_id: part for part in walk_parts(result.root)}
             bodies = {}
             for part_id, part in parts.items():
-                got = await calls.blobs.GetBlob(
+                response = await calls.blobs.GetBlob(
                     blob_pb2.GetBlobRequest(
                         account_id=ALICE,
                         message_id=stored.message_id,
@@ -136,7 +140,7 @@ async def test_each_part_is_a_byte_range() -> None:
                         length_bytes=part.body_size_bytes,
                     )
                 )
-                bodies[part_id] = got.content.raw
+                bodies[part_id] = response.content.raw
             assert bodies["1"] == b"first"
             assert bodies["2"].startswith(b"Subject: inner\r\n")
             assert bodies["2"].endswith(b"--in ner--\r\n")
@@ -177,7 +181,7 @@ def test_any_line_ending(end: bytes) -> None:
     raw = NESTED.replace(b"\r\n", end)
     bodies = [
         raw[part.body_offset_bytes :][: part.body_size_bytes]
-        for part in flat(mime.parse(raw).root)
+        for part in walk_parts(mime.parse(raw).root)
         if not part.parts
     ]
     assert bodies == [b"first", b"<p>", b"AAAA"]
@@ -238,8 +242,12 @@ def test_body_without_empty_line(end: bytes) -> None:
 def test_content_type_after_thousands_of_recipients() -> None:
     """A header of up to 1 MiB is read completely."""
     to = b",\n ".join(b"reader-%d@example.org" % number for number in range(20_000))
-    told = mime.parse(b"To: " + to + b"\nContent-Type: text/html\n\nx")
-    assert (told.root.subtype, told.root.body_size_bytes, told.truncated) == ("html", 1, False)
+    result = mime.parse(b"To: " + to + b"\nContent-Type: text/html\n\nx")
+    assert (result.root.subtype, result.root.body_size_bytes, result.truncated) == (
+        "html",
+        1,
+        False,
+    )
 
 
 PIECES = st.sampled_from(
@@ -270,27 +278,27 @@ PIECES = st.sampled_from(
 @given(st.lists(PIECES, max_size=60).map(b"".join))
 def test_any_bytes_have_a_structure(raw: bytes) -> None:
     """Parsing never fails, and the offsets of the parts are always properly nested."""
-    check_places(raw, mime.parse(raw))
+    check_offsets(raw, mime.parse(raw))
 
 
 @settings(max_examples=400, deadline=None)
 @given(st.lists(PIECES, max_size=60).map(b"".join), st.lists(st.integers(1, 9), max_size=400))
 def test_chunking_does_not_change_the_structure(raw: bytes, sizes: list[int]) -> None:
     """The structure of a message is the same wherever its bytes are split into chunks."""
-    assert mime.parse_chunked(cut(raw, sizes)) == mime.parse(raw)
+    assert mime.parse_chunked(split_into_chunks(raw, sizes)) == mime.parse(raw)
 
 
 def test_delimiters_across_chunks() -> None:
     """Delimiters and line endings are recognized when they span a chunk boundary."""
-    told = mime.parse(NESTED)
+    result = mime.parse(NESTED)
     for size in range(1, 100):
-        assert mime.parse_chunked(cut(NESTED, [size] * len(NESTED))) == told
+        assert mime.parse_chunked(split_into_chunks(NESTED, [size] * len(NESTED))) == result
 
 
-def cut(raw: bytes, sizes: list[int]) -> ChunkedBytes:
+def split_into_chunks(raw: bytes, sizes: list[int]) -> ChunkedBytes:
     """Split bytes into chunks of the given sizes, followed by one chunk with the rest."""
-    places = [min(place, len(raw)) for place in accumulate(sizes, initial=0)]
-    parts = [raw[begin:end] for begin, end in pairwise([*places, len(raw)]) if begin < end]
+    offsets = [min(offset, len(raw)) for offset in accumulate(sizes, initial=0)]
+    parts = [raw[begin:end] for begin, end in pairwise([*offsets, len(raw)]) if begin < end]
     return ChunkedBytes([len(part) for part in parts], parts.__getitem__)
 
 
@@ -301,34 +309,34 @@ def test_headers_longer_than_the_first_window(size: int, end: bytes) -> None:
     for more in range(4):
         field = b"X-Long: " + b"a" * (size + more - 8)
         raw = end.join([b"Content-Type: text/html", field, b"X: y", b"", b"body"])
-        told = mime.parse(raw)
-        assert told.root.body_offset_bytes == len(raw) - 4
-        assert mime.parse_chunked(cut(raw, [100] * 50)) == told
+        result = mime.parse(raw)
+        assert result.root.body_offset_bytes == len(raw) - 4
+        assert mime.parse_chunked(split_into_chunks(raw, [100] * 50)) == result
 
 
 def test_few_chunks_are_in_memory() -> None:
     """Parsing a nested message of 40 MiB in chunks of 1 MiB needs only a few MiB of memory."""
     part = b"x" * 997 + b"\r\n"
     inner = b"Content-Type: multipart/mixed; boundary=in\r\n\r\n--in\r\n\r\n"
-    ahead = b"Content-Type: multipart/mixed; boundary=out\r\n\r\n--out\r\n"
-    ahead += b"Content-Type: message/rfc822\r\n\r\n" + inner
-    behind = b"\r\n--in--\r\n--out--\r\n"
+    prefix = b"Content-Type: multipart/mixed; boundary=out\r\n\r\n--out\r\n"
+    prefix += b"Content-Type: message/rfc822\r\n\r\n" + inner
+    suffix = b"\r\n--in--\r\n--out--\r\n"
     size = 1024 * 1024
 
-    def opened(number: int) -> bytes:
-        text = (part * (size // len(part) + 1))[: size - len(ahead) - len(behind)]
+    def load_chunk(number: int) -> bytes:
+        text = (part * (size // len(part) + 1))[: size - len(prefix) - len(suffix)]
         return (
-            (ahead if number == 0 else b"." * len(ahead))
+            (prefix if number == 0 else b"." * len(prefix))
             + text
-            + (behind if number == 39 else b"." * len(behind))
+            + (suffix if number == 39 else b"." * len(suffix))
         )
 
     tracemalloc.start()
-    told = mime.parse_chunked(ChunkedBytes([size] * 40, opened))
+    result = mime.parse_chunked(ChunkedBytes([size] * 40, load_chunk))
     peak_bytes = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
-    (forwarded,) = told.root.parts
-    assert forwarded.parts[0].parts[0].body_size_bytes == 40 * size - len(ahead) - len(behind)
+    (forwarded,) = result.root.parts
+    assert forwarded.parts[0].parts[0].body_size_bytes == 40 * size - len(prefix) - len(suffix)
     assert peak_bytes < 8 * size
 
 
@@ -353,41 +361,41 @@ def test_few_chunks_are_in_memory() -> None:
 @pytest.mark.timeout(20)
 def test_worst_case_messages_are_bounded(raw: bytes) -> None:
     """Messages with many parts, deep nesting or huge fields give a structure of bounded size."""
-    told = mime.parse(raw)
-    check_places(raw, told)
-    assert told.root.ByteSize() < 3 * 1024 * 1024
+    result = mime.parse(raw)
+    check_offsets(raw, result)
+    assert result.root.ByteSize() < 3 * 1024 * 1024
 
 
 async def test_missing_or_corrupt_message() -> None:
     """GetStructure fails with the proper error for a missing message and for a missing body."""
-    async with running() as (node, calls):
+    async with start_fake_node() as (node, calls):
         await calls.create(ALICE)
         [[stored]] = await calls.deliver(delivery(NESTED, ALICE))
         request = blob_pb2.GetStructureRequest(account_id=ALICE, message_id="Mzz")
-        error = await refusal(calls.blobs.GetStructure(request))
+        error = await expect_error(calls.blobs.GetStructure(request))
         assert isinstance(error, errors.MessageNotFoundError)
         node.shard_of(ALICE).bodies.clear()
         request.message_id = stored.message_id
-        error = await refusal(calls.blobs.GetStructure(request))
+        error = await expect_error(calls.blobs.GetStructure(request))
         assert isinstance(error, errors.BlobCorruptError)
 
 
 async def test_missing_chunk_of_a_large_message() -> None:
     """GetStructure reports a missing chunk as corruption, and succeeds once it is restored."""
-    async with running() as (node, calls):
+    async with start_fake_node() as (node, calls):
         await calls.create(ALICE)
         raw = NESTED.replace(b"first", b"x" * 3 * 1024 * 1024)
-        done = await send(calls, header(raw), chunks(raw))
-        stored = await calls.append(ALICE, delivery_pb2.AppendItem(blob_id=done.blob_id))
+        upload = await send(calls, header(raw), chunks(raw))
+        stored = await calls.append(ALICE, delivery_pb2.AppendItem(blob_id=upload.blob_id))
         request = blob_pb2.GetStructureRequest(
             account_id=ALICE, message_id=stored.messages[0].message_id
         )
         bodies = node.shard_of(ALICE).bodies
-        whole = dict(bodies)
+        intact = dict(bodies)
         del bodies[max(bodies)]
-        error = await refusal(calls.blobs.GetStructure(request))
+        error = await expect_error(calls.blobs.GetStructure(request))
         assert isinstance(error, errors.BlobCorruptError)
-        bodies.update(whole)
+        bodies.update(intact)
         assert (await calls.blobs.GetStructure(request)).root == mime.parse(raw).root
 
 

@@ -1,8 +1,15 @@
 """SearchMessages with conditions that require reading a message: body text and any header field."""
 
 import pytest
-from tests.unit.node.services.test_node import ALICE, Calls, item, pages, refusal, running
-from tests.unit.node.services.test_search import Filter, Request, header, several, text
+from tests.unit.node.services.test_node import (
+    ALICE,
+    ServiceStubs,
+    expect_error,
+    fetch_all_pages,
+    item,
+    start_fake_node,
+)
+from tests.unit.node.services.test_search import Filter, Request, filter_list, header, text
 from tests.unit.node.services.test_upload import chunks, send
 from tests.unit.node.services.test_upload import header as upload_header
 
@@ -49,13 +56,13 @@ FOUND = [
     (header("x-mailer", "acme MAIL"), "parts"),
     (header("X-Mailer"), "parts"),
     (header("x-other"), ""),
-    (Filter(none_of=several(text(BODY, "forwarded"))), "plain"),
-    (Filter(all_of=several(Filter(has_keyword="$seen"), text(BODY, "words"))), "seen"),
-    (Filter(any_of=several(Filter(has_keyword="$seen"), text(BODY, "see"))), "plain seen"),
+    (Filter(none_of=filter_list(text(BODY, "forwarded"))), "plain"),
+    (Filter(all_of=filter_list(Filter(has_keyword="$seen"), text(BODY, "words"))), "seen"),
+    (Filter(any_of=filter_list(Filter(has_keyword="$seen"), text(BODY, "see"))), "plain seen"),
 ]
 
 
-async def filled(calls: Calls) -> dict[str, str]:
+async def create_sample_messages(calls: ServiceStubs) -> dict[str, str]:
     """Create the account ALICE with the sample messages, and return their names by message ID."""
     await calls.create(ALICE)
     stored = await calls.append(
@@ -72,16 +79,18 @@ async def test_search_by_body_and_header_text() -> None:
     """Text searches match decoded text regardless of case and line breaks, in any order and
     paging.
     """
-    async with running() as (_, calls):
-        names = await filled(calls)
+    async with start_fake_node() as (_, calls):
+        names = await create_sample_messages(calls)
         by_size = search_pb2.SortKey(property=search_pb2.SORT_PROPERTY_SIZE, descending=True)
-        for asked, expected in FOUND:
+        for message_filter, expected in FOUND:
             for sort, size in (([], 1), ([], 2), ([], 100), ([by_size], 1)):
-                request = Request(account_id=ALICE, filter=asked, sort=sort, page_size=size)
-                told = await pages(calls.messages.SearchMessages, request)
-                assert all(len(page.messages) <= size for page in told)
-                found = [names[each.id] for page in told for each in page.messages]
-                assert found == expected.split(), asked
+                request = Request(
+                    account_id=ALICE, filter=message_filter, sort=sort, page_size=size
+                )
+                responses = await fetch_all_pages(calls.messages.SearchMessages, request)
+                assert all(len(page.messages) <= size for page in responses)
+                found = [names[each.id] for page in responses for each in page.messages]
+                assert found == expected.split(), message_filter
 
 
 async def test_reading_per_page_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -89,31 +98,31 @@ async def test_reading_per_page_is_limited(monkeypatch: pytest.MonkeyPatch) -> N
 
     A message body is read only if no other condition decides the match.
     """
-    async with running() as (node, calls):
-        names = await filled(calls)
-        opened: list[int] = []
-        real = message_text.text_of
+    async with start_fake_node() as (node, calls):
+        names = await create_sample_messages(calls)
+        read_sizes: list[int] = []
+        original = message_text.extract_searchable_text
 
-        def counted(raw: bytes) -> message_text.SearchableText:
-            opened.append(len(raw))
-            return real(raw)
+        def count_reads(raw: bytes) -> message_text.SearchableText:
+            read_sizes.append(len(raw))
+            return original(raw)
 
-        monkeypatch.setattr(message_text, "text_of", counted)
-        both = Filter(all_of=several(Filter(has_keyword="$seen"), text(BODY, "words")))
+        monkeypatch.setattr(message_text, "extract_searchable_text", count_reads)
+        both = Filter(all_of=filter_list(Filter(has_keyword="$seen"), text(BODY, "words")))
         await calls.messages.SearchMessages(Request(account_id=ALICE, filter=both))
-        assert opened == [len(MAILS["seen"])]
+        assert read_sizes == [len(MAILS["seen"])]
         forwarded = text(BODY, "forwarded")
         for limit, value in (("TEXTS_MAX", 1), ("TEXTS_MAX_BYTES", 1), ("REPLY_S", 1e9)):
             with monkeypatch.context() as patch:
                 patch.setattr(search, limit, value)
                 request = Request(account_id=ALICE, filter=forwarded)
-                told = await pages(calls.messages.SearchMessages, request)
-            assert [len(page.messages) for page in told] == [1, 0, 1], limit
-            assert names[told[2].messages[0].id] == "seen"
+                responses = await fetch_all_pages(calls.messages.SearchMessages, request)
+            assert [len(page.messages) for page in responses] == [1, 0, 1], limit
+            assert names[responses[2].messages[0].id] == "seen"
         shard = node.shard_of(ALICE)
         shard.bodies[min(shard.bodies)] = b"damaged"
         first = Request(account_id=ALICE, filter=forwarded)
-        error = await refusal(calls.messages.SearchMessages(first))
+        error = await expect_error(calls.messages.SearchMessages(first))
         assert isinstance(error, errors.BlobCorruptError)
 
 
@@ -126,21 +135,23 @@ async def test_only_truncated_envelopes_are_read(
     The other messages do not count towards the page's read limit.
     """
     read: list[int] = []
-    real = message_text.text_of
-    monkeypatch.setattr(message_text, "text_of", lambda raw: read.append(len(raw)) or real(raw))
+    original = message_text.extract_searchable_text
+    monkeypatch.setattr(
+        message_text, "extract_searchable_text", lambda raw: read.append(len(raw)) or original(raw)
+    )
     monkeypatch.setattr(search, "TEXTS_MAX", 2)
     many = ", ".join(f"p{number}@example.org" for number in range(150))
     mails = [b"To: p149@example.org\r\n\r\n" + b"x" * size for size in range(1, 9)]
     mails.append(f"To: {many}\r\n\r\n".encode())
     mails.append(f"To: {many.replace('p149', 'q')}\r\n\r\n".encode())
-    async with running() as (_, calls):
+    async with start_fake_node() as (_, calls):
         await calls.create(ALICE)
-        told = await calls.append(ALICE, *map(item, mails))
-        asked = text(search_pb2.TEXT_FIELD_TO, "p149@example.org")
-        request = Request(account_id=ALICE, filter=asked, sort=sort, page_size=100)
-        found = await pages(calls.messages.SearchMessages, request)
+        responses = await calls.append(ALICE, *map(item, mails))
+        message_filter = text(search_pb2.TEXT_FIELD_TO, "p149@example.org")
+        request = Request(account_id=ALICE, filter=message_filter, sort=sort, page_size=100)
+        found = await fetch_all_pages(calls.messages.SearchMessages, request)
         assert sorted(each.id for page in found for each in page.messages) == sorted(
-            each.message_id for each in told.messages[:-1]
+            each.message_id for each in responses.messages[:-1]
         )
         assert len(found) <= 2
         assert sorted(read) == sorted(map(len, mails[-2:]))
@@ -156,24 +167,24 @@ async def test_all_stored_parts_of_a_large_message_are_searched(
     raw = b"Subject: x\r\nContent-Type: multipart/mixed; boundary=b\r\n\r\n"
     raw += b"".join(word % number + attached for number in range(4)) + b"--b--\r\n"
     read: list[int] = []
-    real = message_text.text_of
+    original = message_text.extract_searchable_text
 
-    def noted(raw: bytes) -> message_text.SearchableText:
+    def record_size(raw: bytes) -> message_text.SearchableText:
         read.append(len(raw))
-        return real(raw)
+        return original(raw)
 
-    monkeypatch.setattr(message_text, "text_of", noted)
-    async with running() as (_, calls):
+    monkeypatch.setattr(message_text, "extract_searchable_text", record_size)
+    async with start_fake_node() as (_, calls):
         await calls.create(ALICE)
-        done = await send(calls, upload_header(raw), chunks(raw))
-        await calls.append(ALICE, delivery_pb2.AppendItem(blob_id=done.blob_id))
+        upload = await send(calls, upload_header(raw), chunks(raw))
+        await calls.append(ALICE, delivery_pb2.AppendItem(blob_id=upload.blob_id))
         for number in range(4):
             request = Request(account_id=ALICE, filter=text(BODY, f"needle{number} here"))
             found = await calls.messages.SearchMessages(request)
-            begins = raw.index(b"needle%d" % number)
-            assert len(found.messages) == (begins < message_text.MESSAGE_MAX_BYTES), number
+            offset = raw.index(b"needle%d" % number)
+            assert len(found.messages) == (offset < message_text.MESSAGE_MAX_BYTES), number
     assert raw.index(b"needle3") > message_text.MESSAGE_MAX_BYTES > 3 * uploads.PART_BYTES
     assert set(read) == {message_text.MESSAGE_MAX_BYTES}
     long = b"Subject: x\r\n\r\n" + b"%015d\n" % 7 * (message_text.TEXT_MAX_CHARS // 16) + b"end\n"
-    assert len(real(long).body) == message_text.TEXT_MAX_CHARS - 1
-    assert "end" in real(long.replace(b"0" * 14, b"0" * 13)).body
+    assert len(original(long).body) == message_text.TEXT_MAX_CHARS - 1
+    assert "end" in original(long.replace(b"0" * 14, b"0" * 13)).body

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from tests.unit.node.services.test_node import ALICE, BOB, MAIL, delivery, item, running
+from tests.unit.node.services.test_node import ALICE, BOB, MAIL, delivery, item, start_fake_node
 
 from mailraft.node.services import steps
 from mailraft.v1 import batch_pb2, delivery_pb2
@@ -13,46 +13,48 @@ from mailraft.v1 import batch_pb2, delivery_pb2
 
 async def test_a_call_runs_until_its_time_slice_expires(monkeypatch: pytest.MonkeyPatch) -> None:
     """A call yields to the event loop only after its time slice has expired."""
-    turned = asyncio.Event()
+    other_work_ran = asyncio.Event()
     monkeypatch.setattr(steps, "CALL_SLICE_S", 60.0)
-    step = steps.Step()
-    asyncio.get_running_loop().call_soon(turned.set)
-    await step.give_way()
-    assert not turned.is_set()
+    step = steps.CallTimeSlice()
+    asyncio.get_running_loop().call_soon(other_work_ran.set)
+    await step.yield_if_expired()
+    assert not other_work_ran.is_set()
     monkeypatch.setattr(steps, "CALL_SLICE_S", 0.0)
-    await steps.Step().give_way()
-    assert turned.is_set()
+    await steps.CallTimeSlice().yield_if_expired()
+    assert other_work_ran.is_set()
 
 
 async def test_time_slices_of_several_calls_alternate(monkeypatch: pytest.MonkeyPatch) -> None:
     """Waiting calls get time slices in round-robin order, one per event loop iteration."""
     monkeypatch.setattr(steps, "CALL_SLICE_S", 0.0)
     ran: list[tuple[int, int]] = []
-    turn = 0
+    iteration = 0
 
     async def work(call: int) -> None:
-        step = steps.Step()
+        step = steps.CallTimeSlice()
         for _ in range(5):
-            await step.give_way()
-            ran.append((turn, call))
+            await step.yield_if_expired()
+            ran.append((iteration, call))
 
     works = [asyncio.create_task(work(call)) for call in range(3)]
     while not all(each.done() for each in works):
         await asyncio.sleep(0)
-        turn += 1
+        iteration += 1
     assert [call for _, call in ran] == [0, 1, 2] * 5
-    assert len({turn for turn, _ in ran}) == len(ran)
+    assert len({iteration for iteration, _ in ran}) == len(ran)
 
 
 async def test_a_cancelled_call_does_not_block_the_queue(monkeypatch: pytest.MonkeyPatch) -> None:
     """A call that is cancelled while it waits for a time slice does not block other calls."""
     monkeypatch.setattr(steps, "CALL_SLICE_S", 0.0)
-    gone, stays = (asyncio.create_task(steps.Step().give_way()) for _ in "12")
+    cancelled, remaining = (
+        asyncio.create_task(steps.CallTimeSlice().yield_if_expired()) for _ in "12"
+    )
     await asyncio.sleep(0)
-    gone.cancel()
+    cancelled.cancel()
     async with asyncio.timeout(5):
-        await stays
-    assert gone.cancelled()
+        await remaining
+    assert cancelled.cancelled()
 
 
 @pytest.mark.parametrize("batched", [False, True])
@@ -60,19 +62,19 @@ async def test_a_call_with_many_messages_yields_between_them(
     batched: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Appends, deliveries and batches check their time slice for each message."""
-    count, asked = 20, 0
-    real = steps.Step.give_way
+    count, checks = 20, 0
+    real = steps.CallTimeSlice.yield_if_expired
 
-    async def counted(step: steps.Step) -> None:
-        nonlocal asked
-        asked += 1
+    async def counted(step: steps.CallTimeSlice) -> None:
+        nonlocal checks
+        checks += 1
         await real(step)
 
     monkeypatch.setattr(steps, "CALL_SLICE_S", 0.0)
-    async with running() as (_, calls):
+    async with start_fake_node() as (_, calls):
         await calls.create(ALICE)
         await calls.create(BOB)
-        monkeypatch.setattr(steps.Step, "give_way", counted)
+        monkeypatch.setattr(steps.CallTimeSlice, "yield_if_expired", counted)
         deliveries = [delivery(MAIL, ALICE, BOB) for _ in range(count)]
         if batched:
             request = batch_pb2.ExecuteRequest()
@@ -83,6 +85,6 @@ async def test_a_call_with_many_messages_yields_between_them(
             assert all(each.HasField("deliver_messages") for each in results)
         else:
             assert all(not one.code for each in await calls.deliver(*deliveries) for one in each)
-            done = await calls.append(ALICE, *(item(MAIL) for _ in range(count)))
-            assert len(done.messages) == count
-        assert asked >= 2 * count
+            response = await calls.append(ALICE, *(item(MAIL) for _ in range(count)))
+            assert len(response.messages) == count
+        assert checks >= 2 * count

@@ -12,14 +12,14 @@ from tests.unit.node.services.test_node import (
     ALICE,
     BOB,
     START_MS,
-    Calls,
+    ServiceStubs,
     delivery,
+    expect_error,
     item,
-    refusal,
     request_id,
-    running,
+    start_fake_node,
 )
-from tests.unit.node.test_housekeeper import keeper
+from tests.unit.node.test_housekeeper import make_housekeeper
 
 from mailbox_audit import audit
 from mailraft.node.services.writing import uploads
@@ -40,14 +40,14 @@ DAY_MS = 24 * 3600 * 1000
 
 def header(raw: bytes, account: str = ALICE, **fields: Any) -> blob_pb2.UploadHeader:
     """Return the upload header for the given content."""
-    told: dict[str, Any] = {
+    values: dict[str, Any] = {
         "account_id": account,
         "request_id": request_id(),
         "size_bytes": len(raw),
         "sha256": hashlib.sha256(raw).digest(),
         **fields,
     }
-    return blob_pb2.UploadHeader(**told)
+    return blob_pb2.UploadHeader(**values)
 
 
 def chunks(raw: bytes, size_bytes: int = limits.CHUNK_BYTES) -> list[blob_pb2.BlobChunk]:
@@ -57,7 +57,7 @@ def chunks(raw: bytes, size_bytes: int = limits.CHUNK_BYTES) -> list[blob_pb2.Bl
 
 
 async def send(
-    calls: Calls, first: blob_pb2.UploadHeader, rest: Sequence[blob_pb2.BlobChunk]
+    calls: ServiceStubs, first: blob_pb2.UploadHeader, rest: Sequence[blob_pb2.BlobChunk]
 ) -> blob_pb2.UploadBlobResponse:
     """Send a header and chunks as one UploadBlob stream, and return the response."""
     parts = [blob_pb2.UploadBlobRequest(chunk=chunk) for chunk in rest]
@@ -65,7 +65,7 @@ async def send(
 
 
 async def _raw(
-    calls: Calls, requests: Sequence[blob_pb2.UploadBlobRequest]
+    calls: ServiceStubs, requests: Sequence[blob_pb2.UploadBlobRequest]
 ) -> blob_pb2.UploadBlobResponse:
     async def stream() -> AsyncIterator[blob_pb2.UploadBlobRequest]:
         for request in requests:
@@ -75,7 +75,7 @@ async def _raw(
 
 
 async def _stream(
-    calls: Calls, requests: AsyncIterator[blob_pb2.UploadBlobRequest]
+    calls: ServiceStubs, requests: AsyncIterator[blob_pb2.UploadBlobRequest]
 ) -> blob_pb2.UploadBlobResponse:
     call: Any = calls.channel.stream_unary(
         "/mailraft.v1.BlobService/UploadBlob",
@@ -86,7 +86,7 @@ async def _stream(
     return response
 
 
-async def read(calls: Calls, message_id: str, offset: int = 0, length: int = 0) -> bytes:
+async def read(calls: ServiceStubs, message_id: str, offset: int = 0, length: int = 0) -> bytes:
     """Download a byte range of a message with DownloadBlob."""
     request = blob_pb2.DownloadBlobRequest(
         account_id=ALICE, message_id=message_id, offset_bytes=offset, length_bytes=length
@@ -99,26 +99,26 @@ async def test_an_uploaded_message_is_returned_unchanged() -> None:
 
     No log entry is larger than one part, and the content is stored only once.
     """
-    async with running() as (node, calls):
+    async with start_fake_node() as (node, calls):
         await calls.create(ALICE)
-        done = await send(calls, header(LARGE), chunks(LARGE))
+        response = await send(calls, header(LARGE), chunks(LARGE))
         shard = node.shard_of(ALICE)
         stored = dict(shard.bodies)
         assert all(len(each) <= 1024 * 1024 for each in stored.values())
-        assert done.expires_time_ms == START_MS + limits.UPLOAD_WINDOW_MS
-        appended = await calls.append(ALICE, delivery_pb2.AppendItem(blob_id=done.blob_id))
-        asked = delivery(b"", ALICE)
-        asked.ClearField("content")
-        asked.recipients[0].blob_id = done.blob_id
-        [[result]] = await calls.deliver(asked)
+        assert response.expires_time_ms == START_MS + limits.UPLOAD_WINDOW_MS
+        appended = await calls.append(ALICE, delivery_pb2.AppendItem(blob_id=response.blob_id))
+        by_blob_id = delivery(b"", ALICE)
+        by_blob_id.ClearField("content")
+        by_blob_id.recipients[0].blob_id = response.blob_id
+        [[result]] = await calls.deliver(by_blob_id)
         assert not result.code, result
         message_id = appended.messages[0].message_id
         for each in (message_id, result.message_id):
             assert await calls.fetch(ALICE, each) == LARGE
         assert shard.bodies == stored
         for offset, length in ((0, 10), (600_000, 3_000_000), (len(LARGE) - 5, 0), (1_048_575, 2)):
-            wanted = LARGE[offset : offset + length if length else None]
-            assert await read(calls, message_id, offset, length) == wanted
+            expected = LARGE[offset : offset + length if length else None]
+            assert await read(calls, message_id, offset, length) == expected
             piece = await calls.blobs.GetBlob(
                 blob_pb2.GetBlobRequest(
                     account_id=ALICE,
@@ -127,13 +127,13 @@ async def test_an_uploaded_message_is_returned_unchanged() -> None:
                     length_bytes=length,
                 )
             )
-            assert piece.content.raw == wanted[: 1024 * 1024]
+            assert piece.content.raw == expected[: 1024 * 1024]
         view = message_pb2.MESSAGE_VIEW_FULL
         get = message_service_pb2.GetMessageRequest(
             account_id=ALICE, message_id=message_id, view=view
         )
-        told = (await calls.messages.GetMessage(get)).message
-        assert (told.size_bytes, told.derived.envelope.subject) == (len(LARGE), "large")
+        message = (await calls.messages.GetMessage(get)).message
+        assert (message.size_bytes, message.derived.envelope.subject) == (len(LARGE), "large")
         structure = await calls.blobs.GetStructure(
             blob_pb2.GetStructureRequest(account_id=ALICE, message_id=message_id)
         )
@@ -143,47 +143,51 @@ async def test_an_uploaded_message_is_returned_unchanged() -> None:
 
 async def test_an_interrupted_upload_can_be_resumed() -> None:
     """An interrupted upload keeps its complete parts and resumes at the reported offset."""
-    async with running() as (node, calls):
+    async with start_fake_node() as (node, calls):
         await calls.create(ALICE)
         first = header(LARGE)
-        broken = await refusal(send(calls, first, chunks(LARGE)[:7]))
+        broken = await expect_error(send(calls, first, chunks(LARGE)[:7]))
         assert isinstance(broken, errors.ContentMismatchError)
-        told = await refusal(send(calls, first, chunks(LARGE)))
-        assert isinstance(told.detail, error_pb2.UploadOffsetMismatch)
-        offset = told.detail.offset_bytes
+        result = await expect_error(send(calls, first, chunks(LARGE)))
+        assert isinstance(result.detail, error_pb2.UploadOffsetMismatch)
+        offset = result.detail.offset_bytes
         assert offset == 6 * limits.CHUNK_BYTES
         first.offset_bytes = offset
-        done = await send(calls, first, chunks(LARGE[offset:]))
+        response = await send(calls, first, chunks(LARGE[offset:]))
         again = await send(calls, first, [])
-        assert again.blob_id == done.blob_id
+        assert again.blob_id == response.blob_id
         other = header(LARGE + b"x", request_id=first.request_id)
-        assert isinstance(await refusal(send(calls, other, [])), errors.RequestIdReusedError)
+        assert isinstance(await expect_error(send(calls, other, [])), errors.RequestIdReusedError)
         audit(node.shard_of(ALICE).view, node.shard_of(ALICE).bodies)
 
 
 async def test_a_corrupted_upload_is_rejected() -> None:
     """An upload with a wrong checksum, hash, length or chunk size is rejected."""
-    async with running() as (node, calls):
+    async with start_fake_node() as (node, calls):
         await calls.create(ALICE)
         bad = chunks(LARGE)
         bad[3].crc32c ^= 1
         mismatch = errors.ContentMismatchError
-        assert isinstance(await refusal(send(calls, header(LARGE), bad)), mismatch)
+        assert isinstance(await expect_error(send(calls, header(LARGE), bad)), mismatch)
         wrong = header(LARGE, sha256=b"x" * 32)
-        assert isinstance(await refusal(send(calls, wrong, chunks(LARGE))), mismatch)
-        assert isinstance(await refusal(send(calls, header(LARGE), chunks(LARGE + b"x"))), mismatch)
+        assert isinstance(await expect_error(send(calls, wrong, chunks(LARGE))), mismatch)
+        assert isinstance(
+            await expect_error(send(calls, header(LARGE), chunks(LARGE + b"x"))), mismatch
+        )
         large = chunks(LARGE, limits.CHUNK_BYTES + 1)
-        assert isinstance(await refusal(send(calls, header(LARGE), large)), errors.BadFieldError)
+        assert isinstance(
+            await expect_error(send(calls, header(LARGE), large)), errors.BadFieldError
+        )
         shard = node.shard_of(ALICE)
-        late = keeper(node, START_MS + 3 * DAY_MS)
-        while await late.turn():
+        late = make_housekeeper(node, START_MS + 3 * DAY_MS)
+        while await late.run_round():
             pass
         audit(shard.view, shard.bodies)
 
 
 async def test_a_client_that_is_still_sending_receives_the_error() -> None:
     """The node drains a rejected upload, so the client sees the error and not a broken stream."""
-    async with running() as (_, calls):
+    async with start_fake_node() as (_, calls):
         await calls.create(ALICE)
         damaged = chunks(LARGE)
         damaged[0].crc32c ^= 1
@@ -196,83 +200,89 @@ async def test_a_client_that_is_still_sending_receives_the_error() -> None:
                 yield blob_pb2.UploadBlobRequest(chunk=chunk)
                 sent += 1
 
-        assert isinstance(await refusal(_stream(calls, stream())), errors.ContentMismatchError)
+        assert isinstance(await expect_error(_stream(calls, stream())), errors.ContentMismatchError)
         assert sent == len(damaged)
 
 
 @pytest.mark.parametrize("complete", [True, False])
 async def test_an_upload_without_a_message_is_collected(complete: bool) -> None:
     """An upload that no message references is removed after a day, whether complete or not."""
-    async with running() as (node, calls):
+    async with start_fake_node() as (node, calls):
         await calls.create(ALICE)
         first = header(LARGE)
         blob_id = ""
         if complete:
             blob_id = (await send(calls, first, chunks(LARGE))).blob_id
         else:
-            await refusal(send(calls, first, chunks(LARGE)[:7]))
+            await expect_error(send(calls, first, chunks(LARGE)[:7]))
         shard = node.shard_of(ALICE)
         for _ in range(2):  # The second round collects bodies whose grace period has ended.
             node.time_ms += limits.UPLOAD_WINDOW_MS + 1
-            while await keeper(node, node.time_ms).turn():
+            while await make_housekeeper(node, node.time_ms).run_round():
                 pass
         assert not shard.bodies
         audit(shard.view, ())
         if complete:
-            gone = await refusal(calls.append(ALICE, delivery_pb2.AppendItem(blob_id=blob_id)))
-            assert isinstance(gone, errors.BlobNotFoundError)
+            error = await expect_error(
+                calls.append(ALICE, delivery_pb2.AppendItem(blob_id=blob_id))
+            )
+            assert isinstance(error, errors.BlobNotFoundError)
 
 
 async def test_an_uploaded_blob_is_private_to_its_account() -> None:
     """Another account cannot append an uploaded blob by its id."""
-    async with running() as (_, calls):
+    async with start_fake_node() as (_, calls):
         await calls.create(ALICE)
         await calls.create(BOB)
-        done = await send(calls, header(LARGE), chunks(LARGE))
-        stolen = await refusal(calls.append(BOB, delivery_pb2.AppendItem(blob_id=done.blob_id)))
+        response = await send(calls, header(LARGE), chunks(LARGE))
+        stolen = await expect_error(
+            calls.append(BOB, delivery_pb2.AppendItem(blob_id=response.blob_id))
+        )
         assert isinstance(stolen, errors.BlobNotFoundError)
 
 
 async def test_uploads_have_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     """Uploads are limited by size, quota and concurrency, and errors report the size limits."""
-    async with running() as (_, calls):
+    async with start_fake_node() as (_, calls):
         await calls.create(ALICE, max_bytes=1_000_000)
-        quota = await refusal(send(calls, header(LARGE), chunks(LARGE)))
+        quota = await expect_error(send(calls, header(LARGE), chunks(LARGE)))
         assert isinstance(quota, errors.OverQuotaError)
         huge = header(LARGE, size_bytes=limits.UPLOAD_MAX_BYTES + 1)
-        assert isinstance(await refusal(send(calls, huge, [])), errors.MessageTooLargeError)
-        inline = await refusal(calls.append(ALICE, item(bytes(limits.MESSAGE_MAX_BYTES + 1))))
+        assert isinstance(await expect_error(send(calls, huge, [])), errors.MessageTooLargeError)
+        inline = await expect_error(calls.append(ALICE, item(bytes(limits.MESSAGE_MAX_BYTES + 1))))
         assert isinstance(inline.detail, error_pb2.MessageTooLarge)
         assert inline.detail.upload_max_bytes == limits.UPLOAD_MAX_BYTES
-        monkeypatch.setattr(uploads, "UPLOADS_AT_ONCE_MAX", 0)
-        full = await refusal(send(calls, header(LARGE), []))
+        monkeypatch.setattr(uploads, "CONCURRENT_UPLOADS_MAX", 0)
+        full = await expect_error(send(calls, header(LARGE), []))
         assert isinstance(full, errors.OverloadedError)
         assert full.retry_after_ms
 
 
 async def test_a_stream_begins_with_its_header() -> None:
     """An upload stream must have exactly one header, as its first message."""
-    async with running() as (_, calls):
+    async with start_fake_node() as (_, calls):
         await calls.create(ALICE)
-        twice = await refusal(_raw(calls, [blob_pb2.UploadBlobRequest(header=header(LARGE))] * 2))
+        twice = await expect_error(
+            _raw(calls, [blob_pb2.UploadBlobRequest(header=header(LARGE))] * 2)
+        )
         assert isinstance(twice, errors.BadFieldError)
-        none = await refusal(_raw(calls, [blob_pb2.UploadBlobRequest()]))
+        none = await expect_error(_raw(calls, [blob_pb2.UploadBlobRequest()]))
         assert isinstance(none, errors.BadFieldError)
 
 
 async def test_uploads_are_removed_with_their_account() -> None:
     """Deleting an account eventually frees all its uploads, whether complete or not."""
-    async with running() as (node, calls):
+    async with start_fake_node() as (node, calls):
         await calls.create(ALICE)
         await send(calls, header(LARGE), chunks(LARGE))
-        await refusal(send(calls, header(LARGE), chunks(LARGE)[:7]))
+        await expect_error(send(calls, header(LARGE), chunks(LARGE)[:7]))
         await calls.accounts.DeleteAccount(
             account_pb2.DeleteAccountRequest(account_id=ALICE, request_id=request_id())
         )
         shard = node.shard_of(ALICE)
         audit(shard.view, shard.bodies)
         node.time_ms += 2 * limits.UPLOAD_WINDOW_MS
-        while await keeper(node, node.time_ms).turn():
+        while await make_housekeeper(node, node.time_ms).run_round():
             pass
         assert not shard.bodies
         audit(shard.view, ())

@@ -10,15 +10,15 @@ import pytest
 from tests.unit.node.services.test_node import (
     ALICE,
     BOB,
-    ELSEWHERE,
     MAIL,
     OTHER_NODE,
-    Calls,
+    REMOTE_ACCOUNT,
+    ServiceStubs,
     account_in,
     delivery,
-    refusal,
+    expect_error,
     request_id,
-    running,
+    start_fake_node,
 )
 
 from mailraft.node.common.interfaces import replica_id
@@ -37,22 +37,22 @@ from mailraft.wire import errors, tokens
 Request = change_pb2.WatchRequest
 Response = change_pb2.WatchResponse
 Reason = error_pb2.ErrorReason
-NO_DELIVERY = error_pb2.ERROR_REASON_UNSPECIFIED
+NO_ERROR = error_pb2.ERROR_REASON_UNSPECIFIED
 
 
-class Stream:
+class WatchClient:
     """The client side of one Watch call, with a timeout on every read."""
 
     def __init__(self, call: Any) -> None:
         self.call = call
 
     async def subscribe(self, account_id: str, since: str = "", *types: Any) -> None:
-        asked = change_pb2.WatchSubscribe(since_state=since, types=types)
-        await self.call.write(Request(account_id=account_id, subscribe=asked))
+        action = change_pb2.WatchSubscribe(since_state=since, types=types)
+        await self.call.write(Request(account_id=account_id, subscribe=action))
 
     async def unsubscribe(self, account_id: str) -> None:
-        asked = change_pb2.WatchUnsubscribe()
-        await self.call.write(Request(account_id=account_id, unsubscribe=asked))
+        action = change_pb2.WatchUnsubscribe()
+        await self.call.write(Request(account_id=account_id, unsubscribe=action))
 
     async def next(self) -> Response:
         async with asyncio.timeout(5):
@@ -70,7 +70,7 @@ class Stream:
         assert response.WhichOneof("event") == "end", response
         return response.account_id, response.end.reason
 
-    async def silent(self) -> None:
+    async def expect_silence(self) -> None:
         """Assert that the stream sends nothing for a short time."""
         reading = asyncio.ensure_future(self.call.read())
         done, _ = await asyncio.wait([reading], timeout=0.15)
@@ -79,29 +79,29 @@ class Stream:
 
 
 @asynccontextmanager
-async def watching(calls: Calls) -> AsyncIterator[Stream]:
+async def open_watch(calls: ServiceStubs) -> AsyncIterator[WatchClient]:
     """Open a Watch call that is cancelled when the block ends."""
     call = calls.watch()
     try:
-        yield Stream(call)
+        yield WatchClient(call)
     finally:
         call.cancel()
 
 
 async def test_one_stream_reports_many_accounts() -> None:
     """One stream reports each account's initial state and then its changed types and mailboxes."""
-    async with running() as (_, calls), watching(calls) as stream:
+    async with start_fake_node() as (_, calls), open_watch(calls) as stream:
         states = {each: (await calls.create(each)).state for each in (ALICE, BOB)}
         for each in (ALICE, BOB):
             await stream.subscribe(each)
             account_id, first = await stream.change()
             assert (account_id, first.state, first.subscribed) == (each, states[each], True)
         [[to_bob, to_alice]] = await calls.deliver(delivery(MAIL, BOB, ALICE))
-        told = dict([await stream.change(), await stream.change()])
-        assert told[BOB].state == to_bob.state
-        assert told[ALICE].state == to_alice.state
-        assert common_pb2.OBJECT_TYPE_MESSAGE in told[ALICE].types
-        [inbox] = told[ALICE].mailboxes
+        changes = dict([await stream.change(), await stream.change()])
+        assert changes[BOB].state == to_bob.state
+        assert changes[ALICE].state == to_alice.state
+        assert common_pb2.OBJECT_TYPE_MESSAGE in changes[ALICE].types
+        [inbox] = changes[ALICE].mailboxes
         listed = await calls.mailboxes.ListMailboxes(
             mailbox_pb2.ListMailboxesRequest(account_id=ALICE)
         )
@@ -111,12 +111,12 @@ async def test_one_stream_reports_many_accounts() -> None:
 
 async def test_a_stream_resumes_where_it_was() -> None:
     """A subscription with `since_state` reports all missed changes as one event."""
-    async with running() as (_, calls):
+    async with start_fake_node() as (_, calls):
         before = (await calls.create(ALICE)).state
         last = delivery_pb2.RecipientResult()
         for _ in range(3):
             [[last]] = await calls.deliver(delivery(MAIL, ALICE))
-        async with watching(calls) as stream:
+        async with open_watch(calls) as stream:
             await stream.subscribe(ALICE, before)
             _, first = await stream.change()
             assert (first.state, first.subscribed) == (before, True)
@@ -125,19 +125,19 @@ async def test_a_stream_resumes_where_it_was() -> None:
             await stream.subscribe(ALICE, missed.state)
             _, again = await stream.change()
             assert again.subscribed
-            await stream.silent()
+            await stream.expect_silence()
 
 
 async def test_only_the_requested_object_types_are_reported() -> None:
     """A subscription reports only changes of the object types that it requested."""
-    async with running() as (_, calls), watching(calls) as stream:
+    async with start_fake_node() as (_, calls), open_watch(calls) as stream:
         await calls.create(ALICE)
         await stream.subscribe(ALICE, "", common_pb2.OBJECT_TYPE_ACCOUNT)
         await stream.change()
         await calls.deliver(delivery(MAIL, ALICE))
-        await stream.silent()
+        await stream.expect_silence()
         await stream.subscribe(ALICE, "", common_pb2.OBJECT_TYPE_MESSAGE)
-    async with running() as (_, calls), watching(calls) as stream:
+    async with start_fake_node() as (_, calls), open_watch(calls) as stream:
         await calls.create(ALICE)
         await stream.subscribe(ALICE, "", common_pb2.OBJECT_TYPE_MESSAGE)
         await stream.change()
@@ -149,17 +149,17 @@ async def test_only_the_requested_object_types_are_reported() -> None:
 
 async def test_an_unsubscribed_account_is_no_longer_reported() -> None:
     """Unsubscribing ends one account's events and removes its listener; other accounts continue."""
-    async with running() as (node, calls), watching(calls) as stream:
+    async with start_fake_node() as (node, calls), open_watch(calls) as stream:
         for each in (ALICE, BOB):
             await calls.create(each)
             await stream.subscribe(each)
             await stream.change()
         await stream.unsubscribe(ALICE)
-        assert await stream.end() == (ALICE, NO_DELIVERY)
+        assert await stream.end() == (ALICE, NO_ERROR)
         await calls.deliver(delivery(MAIL, ALICE, BOB))
         account_id, _ = await stream.change()
         assert account_id == BOB
-        await stream.silent()
+        await stream.expect_silence()
         assert not node.shard_of(ALICE).replica._listeners
     async with asyncio.timeout(5):
         while node.shard_of(BOB).replica._listeners:  # noqa: ASYNC110 - nothing tells
@@ -168,13 +168,13 @@ async def test_an_unsubscribed_account_is_no_longer_reported() -> None:
 
 async def test_a_failed_subscription_does_not_end_the_stream() -> None:
     """A failed subscription gets a WatchEnd with the reason, and the stream stays usable."""
-    async with running() as (_, calls), watching(calls) as stream:
+    async with start_fake_node() as (_, calls), open_watch(calls) as stream:
         state = tokens.decode_state((await calls.create(ALICE)).state)
-        older = tokens.encode_state(tokens.State(0, state.creation_index - 1, 1))
+        older = tokens.encode_state(tokens.StateToken(0, state.creation_index - 1, 1))
         cases = {
             ("nobody" * 50, ""): errors.BadFieldError.reason,
             (account_in(0, "nobody"), ""): errors.AccountNotFoundError.reason,
-            (ELSEWHERE, ""): errors.StaleRouteError.reason,
+            (REMOTE_ACCOUNT, ""): errors.StaleRouteError.reason,
             (ALICE, "what"): errors.BadFieldError.reason,
             (ALICE, older): errors.StateTooOldError.reason,
         }
@@ -189,7 +189,7 @@ async def test_a_failed_subscription_does_not_end_the_stream() -> None:
 
 async def test_trimmed_history_is_reported() -> None:
     """A subscription from a state whose changes were trimmed ends with STATE_TOO_OLD."""
-    async with running() as (node, calls), watching(calls) as stream:
+    async with start_fake_node() as (node, calls), open_watch(calls) as stream:
         before = (await calls.create(ALICE)).state
         await calls.deliver(delivery(MAIL, ALICE))
         rows = node.shard_of(ALICE).view.rows
@@ -204,7 +204,7 @@ async def test_trimmed_history_is_reported() -> None:
 
 async def test_a_follower_reports_changes() -> None:
     """A watch stream is notified of applied entries on a follower as well as on the leader."""
-    async with running() as (node, calls), watching(calls) as stream:
+    async with start_fake_node() as (node, calls), open_watch(calls) as stream:
         await calls.create(ALICE)
         shard = node.shard_of(ALICE)
         await stream.subscribe(ALICE)
@@ -224,8 +224,8 @@ async def test_a_follower_reports_changes() -> None:
 async def test_an_idle_stream_gets_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
     """A stream without events receives heartbeats."""
     monkeypatch.setattr(watch, "HEARTBEAT_S", 0.05)
-    monkeypatch.setattr(watch, "CHECK_S", 0.01)
-    async with running() as (_, calls), watching(calls) as stream:
+    monkeypatch.setattr(watch, "CHECK_INTERVAL_S", 0.01)
+    async with start_fake_node() as (_, calls), open_watch(calls) as stream:
         await stream.call.write(Request(account_id=BOB))
         await stream.end()
         response = await stream.next()
@@ -236,7 +236,7 @@ async def test_an_idle_stream_gets_heartbeats(monkeypatch: pytest.MonkeyPatch) -
 async def test_a_bounded_number_of_accounts(monkeypatch: pytest.MonkeyPatch) -> None:
     """A subscription beyond the stream's limit gets LIMIT_REACHED, but resubscribing is allowed."""
     monkeypatch.setattr(watch, "ACCOUNTS_PER_STREAM_MAX", 1)
-    async with running() as (_, calls), watching(calls) as stream:
+    async with start_fake_node() as (_, calls), open_watch(calls) as stream:
         for each in (ALICE, BOB):
             await calls.create(each)
         for _ in range(2):
@@ -248,38 +248,38 @@ async def test_a_bounded_number_of_accounts(monkeypatch: pytest.MonkeyPatch) -> 
 
 async def test_a_slow_reader_gets_fewer_changes_and_misses_none() -> None:
     """Changes that a slow reader has not received are coalesced into one event."""
-    async with running() as (node, calls):
+    async with start_fake_node() as (node, calls):
         before = (await calls.create(ALICE)).state
-        hub = watch._Hub()
-        stream = watch._Stream(node, hub)
+        hub = watch._WatchHub()
+        stream = watch._AccountWatchStream(node, hub)
 
         async def requests() -> AsyncIterator[Request]:
-            asked = change_pb2.WatchSubscribe(since_state=before)
-            yield Request(account_id=ALICE, subscribe=asked)
+            action = change_pb2.WatchSubscribe(since_state=before)
+            yield Request(account_id=ALICE, subscribe=action)
 
         await stream.read(requests())
         last = delivery_pb2.RecipientResult()
         for _ in range(50):
             [[last]] = await calls.deliver(delivery(MAIL, ALICE))
-        first, second = stream.next(), stream.next()
+        first, second = stream.next_response(), stream.next_response()
         assert first is not None
         assert first.change.subscribed
         assert second is not None
         assert second.change.state == last.state
-        assert stream.next() is None
+        assert stream.next_response() is None
         stream.close()
 
 
 async def test_a_stalled_reader_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
     """A stream whose client reads nothing ends with OVERLOADED."""
-    monkeypatch.setattr(base, "SLOW_READER_S", 0.2)
-    monkeypatch.setattr(watch, "ANSWERS_WAITING_MAX", 10_000)
+    monkeypatch.setattr(base, "SLOW_READER_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(watch, "PENDING_RESPONSES_MAX", 10_000)
 
-    async def read_all(stream: Stream) -> None:
+    async def read_all(stream: WatchClient) -> None:
         while True:
             await stream.next()
 
-    async with running() as (_, calls), watching(calls) as stream:
+    async with start_fake_node() as (_, calls), open_watch(calls) as stream:
         # WatchEnd responses cannot be coalesced, and the long account id makes them large. Many are
         # needed to fill gRPC's own buffers.
         for _ in range(8_000):
@@ -292,7 +292,7 @@ async def test_a_stalled_reader_is_disconnected(monkeypatch: pytest.MonkeyPatch)
 
 async def test_a_stopping_node_reports_shutting_down() -> None:
     """A stopped replica ends its subscriptions, and a stopping node ends the entire stream."""
-    async with running() as (node, calls), watching(calls) as stream:
+    async with start_fake_node() as (node, calls), open_watch(calls) as stream:
         for each in (ALICE, BOB):
             await calls.create(each)
             await stream.subscribe(each)
@@ -309,15 +309,15 @@ async def test_a_stopping_node_reports_shutting_down() -> None:
 # ---- WatchShard ----------------------------------------------------------------------------------
 
 
-class Shard:
+class WatchShardClient:
     """The client side of one WatchShard call."""
 
-    def __init__(self, calls: Calls, shard: int, cursor: str = "") -> None:
+    def __init__(self, calls: ServiceStubs, shard: int, cursor: str = "") -> None:
         request = change_pb2.WatchShardRequest(shard=shard, cursor=cursor)
         self.call = calls.messages.WatchShard(request)
         self.cursor = cursor
 
-    async def begun(self) -> None:
+    async def read_initial_cursor(self) -> None:
         """Read the first response, which contains the stream's initial cursor."""
         await self._next()
 
@@ -328,74 +328,74 @@ class Shard:
         self.cursor = response.cursor
         return response
 
-    async def round(self) -> list[tuple[str, str, int]]:
+    async def read_round(self) -> list[tuple[str, str, int]]:
         """Return the account, object id and kind of each change until the cursor advances."""
-        found: list[tuple[str, str, int]] = []
+        changes: list[tuple[str, str, int]] = []
         while True:
             response = await self._next()
-            found += [(each.account_id, each.id, each.kind) for each in response.changes]
+            changes += [(each.account_id, each.id, each.kind) for each in response.changes]
             if not response.changes:
-                return found
+                return changes
 
 
 async def test_an_indexer_receives_every_change_of_its_shard() -> None:
     """WatchShard reports all changes of its shard and no others, and resumes from a cursor."""
     other = account_in(0, "other")
-    async with running() as (node, calls):
+    async with start_fake_node() as (node, calls):
         await calls.create(ALICE)
-        shard = Shard(calls, 0)
-        await shard.begun()
+        shard = WatchShardClient(calls, 0)
+        await shard.read_initial_cursor()
         node.time_ms += 10
         await calls.create(other)
-        assert (other, other, change_pb2.CHANGE_KIND_CREATED) in await shard.round()
+        assert (other, other, change_pb2.CHANGE_KIND_CREATED) in await shard.read_round()
         node.time_ms += 10
         await calls.create(BOB)
         [[to_alice, _]] = await calls.deliver(delivery(MAIL, ALICE, BOB))
-        told = await shard.round()
-        assert (ALICE, to_alice.message_id, change_pb2.CHANGE_KIND_CREATED) in told
-        assert {account for account, _, _ in told} == {ALICE}
+        changes = await shard.read_round()
+        assert (ALICE, to_alice.message_id, change_pb2.CHANGE_KIND_CREATED) in changes
+        assert {account for account, _, _ in changes} == {ALICE}
         shard.call.cancel()
         node.time_ms += 10
         [[later]] = await calls.deliver(delivery(MAIL, other))
-        again = Shard(calls, 0, shard.cursor)
-        await again.begun()
-        told = await again.round()
-        assert (other, later.message_id, change_pb2.CHANGE_KIND_CREATED) in told
-        assert (other, other, change_pb2.CHANGE_KIND_CREATED) not in told
+        again = WatchShardClient(calls, 0, shard.cursor)
+        await again.read_initial_cursor()
+        changes = await again.read_round()
+        assert (other, later.message_id, change_pb2.CHANGE_KIND_CREATED) in changes
+        assert (other, other, change_pb2.CHANGE_KIND_CREATED) not in changes
         deleting = account_pb2.DeleteAccountRequest(
             account_id=other, request_id=request_id(), force=True
         )
         node.time_ms += 10
         await calls.accounts.DeleteAccount(deleting)
-        assert (other, other, change_pb2.CHANGE_KIND_DESTROYED) in await again.round()
+        assert (other, other, change_pb2.CHANGE_KIND_DESTROYED) in await again.read_round()
         again.call.cancel()
 
 
 async def test_an_indexer_that_began_before_the_first_account() -> None:
     """A cursor from an empty shard stays valid for as long as all later changes are retained."""
-    async with running() as (node, calls):
-        empty = Shard(calls, 0)
-        await empty.begun()
+    async with start_fake_node() as (node, calls):
+        empty = WatchShardClient(calls, 0)
+        await empty.read_initial_cursor()
         empty.call.cancel()
         await calls.create(ALICE)
-        resumed = Shard(calls, 0, empty.cursor)
-        await resumed.begun()
-        assert (ALICE, ALICE, change_pb2.CHANGE_KIND_CREATED) in await resumed.round()
+        resumed = WatchShardClient(calls, 0, empty.cursor)
+        await resumed.read_initial_cursor()
+        assert (ALICE, ALICE, change_pb2.CHANGE_KIND_CREATED) in await resumed.read_round()
         resumed.call.cancel()
         node.time_ms += 40 * 24 * 3600 * 1000
         await calls.deliver(delivery(MAIL, ALICE))  # This advances the shard's clock.
-        late = Shard(calls, 0, empty.cursor)
-        await late.begun()
-        assert isinstance(await refusal(late.round()), errors.StateTooOldError)
+        late = WatchShardClient(calls, 0, empty.cursor)
+        await late.read_initial_cursor()
+        assert isinstance(await expect_error(late.read_round()), errors.StateTooOldError)
 
 
 async def test_a_shard_that_cannot_be_watched() -> None:
     """WatchShard rejects a remote shard, a foreign or expired cursor, and `min_state`."""
     month_ms = 40 * 24 * 3600 * 1000
-    async with running() as (node, calls):
+    async with start_fake_node() as (node, calls):
         await calls.create(ALICE)
-        shard = Shard(calls, 0)
-        await shard.begun()
+        shard = WatchShardClient(calls, 0)
+        await shard.read_initial_cursor()
         shard.call.cancel()
         for request, kind in (
             (change_pb2.WatchShardRequest(shard=2), errors.ShardNotFoundError),
@@ -406,9 +406,9 @@ async def test_a_shard_that_cannot_be_watched() -> None:
                 errors.BadFieldError,
             ),
         ):
-            assert isinstance(await refusal(calls.messages.WatchShard(request).read()), kind)
+            assert isinstance(await expect_error(calls.messages.WatchShard(request).read()), kind)
         node.time_ms += month_ms
         await calls.deliver(delivery(MAIL, ALICE))
         old = change_pb2.WatchShardRequest(shard=0, cursor=shard.cursor)
-        error = await refusal(calls.messages.WatchShard(old).read())
+        error = await expect_error(calls.messages.WatchShard(old).read())
         assert isinstance(error, errors.StateTooOldError)

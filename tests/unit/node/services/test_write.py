@@ -6,20 +6,20 @@ import zstandard
 from tests.unit.node.services.test_node import (
     ALICE,
     BOB,
-    ELSEWHERE,
     MAIL,
+    REMOTE_ACCOUNT,
     START_MS,
-    Calls,
     FakeNode,
+    ServiceStubs,
     account_in,
     delivery,
+    expect_error,
     item,
-    refusal,
     request_id,
-    running,
+    start_fake_node,
 )
 
-from mailraft.client.content import Packing, encode
+from mailraft.client.content import BodyCompression, encode
 from mailraft.node.services.writing import content
 from mailraft.v1 import (
     account_pb2,
@@ -60,7 +60,7 @@ def zstd(raw: bytes, size_bytes: int | None = None, sha256: bytes = b"") -> deli
 )
 async def test_a_delivered_message_is_returned_unchanged(raw: bytes) -> None:
     """A fetched message equals the delivered bytes, whether or not they were sent compressed."""
-    async with running() as (_, calls):
+    async with start_fake_node() as (_, calls):
         await calls.create(ALICE)
         compressed = delivery(b"", ALICE)
         compressed.content.CopyFrom(zstd(raw))
@@ -78,25 +78,25 @@ async def test_bodies_are_stored_with_a_dictionary_that_every_node_has(
     enabled: int, sent: int | None
 ) -> None:
     """Bodies use the compression dictionary from feature level 2 on, whatever the client used."""
-    async with running() as (node, calls):
+    async with start_fake_node() as (node, calls):
         node.cluster.feature_level = enabled
         await calls.create(ALICE)
         one = delivery(MAIL * 10, ALICE)
         if sent is not None:
-            packing = Packing(True, sent)
+            packing = BodyCompression(True, sent)
             one.content.CopyFrom(encode(MAIL * 10, packing))
         [[result]] = await calls.deliver(one)
         assert await calls.fetch(ALICE, result.message_id) == MAIL * 10
-        [packed] = node.shard_of(ALICE).bodies.values()
-        assert bodies.unpack(packed, len(MAIL * 10)) == MAIL * 10
-        found = bodies.zstd_payload(packed, bodies.MAIL_DICTIONARY)
+        [compressed] = node.shard_of(ALICE).bodies.values()
+        assert bodies.decode(compressed, len(MAIL * 10)) == MAIL * 10
+        found = bodies.extract_zstd_frame(compressed, bodies.MAIL_DICTIONARY)
         assert found is not None
         assert found[1] == (bodies.MAIL_DICTIONARY if enabled == 2 else bodies.NO_DICTIONARY)
 
 
 async def test_an_unknown_dictionary_is_rejected() -> None:
     """Content with an unknown compression dictionary fails with BAD_FIELD, naming the field."""
-    async with running() as (_, calls):
+    async with start_fake_node() as (_, calls):
         await calls.create(ALICE)
         one = delivery(b"", ALICE)
         one.content.CopyFrom(zstd(MAIL))
@@ -108,11 +108,11 @@ async def test_an_unknown_dictionary_is_rejected() -> None:
 
 async def test_recipients_in_several_shards_have_independent_results() -> None:
     """Each failed recipient gets its own error, and the other recipients get the message."""
-    async with running() as (_, calls):
+    async with start_fake_node() as (_, calls):
         await calls.create(ALICE)
         await calls.create(BOB, max_bytes=10)
         missing = account_in(0, "nobody")
-        [results] = await calls.deliver(delivery(MAIL, ALICE, BOB, missing, ELSEWHERE))
+        [results] = await calls.deliver(delivery(MAIL, ALICE, BOB, missing, REMOTE_ACCOUNT))
         assert [each.reason for each in results] == [
             error_pb2.ERROR_REASON_UNSPECIFIED,
             error_pb2.ERROR_REASON_OVER_QUOTA,
@@ -126,7 +126,7 @@ async def test_recipients_in_several_shards_have_independent_results() -> None:
 
 async def test_deliveries_of_one_call_share_log_entries() -> None:
     """The 64 deliveries of one call to one shard are committed as a single log entry."""
-    async with running() as (node, calls):
+    async with start_fake_node() as (node, calls):
         await calls.create(ALICE)
         before = node.shard_of(ALICE).entries
         results = await calls.deliver(*(delivery(MAIL, ALICE) for _ in range(64)))
@@ -136,7 +136,7 @@ async def test_deliveries_of_one_call_share_log_entries() -> None:
 
 async def test_a_retry_returns_the_same_uid() -> None:
     """A retried delivery returns its first result, even with other compression or recipients."""
-    async with running() as (_, calls):
+    async with start_fake_node() as (_, calls):
         await calls.create(ALICE)
         await calls.create(BOB)
         request = request_id()
@@ -151,33 +151,33 @@ async def test_a_retry_returns_the_same_uid() -> None:
 
 async def test_an_append_is_all_or_nothing() -> None:
     """An append assigns UIDs in request order, and stores nothing if any message is invalid."""
-    async with running() as (node, calls):
+    async with start_fake_node() as (node, calls):
         state = (await calls.create(ALICE)).state
-        done = await calls.append(
+        response = await calls.append(
             ALICE,
             item(MAIL, keywords=["$Seen", "$seen"]),
             item(MAIL + b"2", internal_time_ms=-5),
             write_options=common_pb2.WriteOptions(if_in_state=state),
         )
-        assert [each.memberships[0].uid for each in done.messages] == [1, 2]
+        assert [each.memberships[0].uid for each in response.messages] == [1, 2]
         rows = node.rows()
         bad_target = item(MAIL, targets=[message_pb2.MailboxTarget(mailbox_id="Fzz")])
-        error = await refusal(calls.append(ALICE, item(MAIL), bad_target))
+        error = await expect_error(calls.append(ALICE, item(MAIL), bad_target))
         assert isinstance(error, errors.MailboxNotFoundError)
-        error = await refusal(
+        error = await expect_error(
             calls.append(
                 ALICE, item(MAIL), write_options=common_pb2.WriteOptions(if_in_state=state)
             )
         )
         assert isinstance(error, errors.StateMismatchError)
         assert isinstance(error.detail, error_pb2.StateMismatch)
-        assert error.detail.state == done.state
+        assert error.detail.state == response.state
         assert node.rows() == rows
 
 
 async def test_a_stored_blob_can_be_appended_by_id() -> None:
     """An account can add its own blob by id without storing it again, but not another's blob."""
-    async with running() as (node, calls):
+    async with start_fake_node() as (node, calls):
         await calls.create(ALICE)
         await calls.create(BOB)
         other = account_in(0, "other")
@@ -185,17 +185,17 @@ async def test_a_stored_blob_can_be_appended_by_id() -> None:
         [[stored]] = await calls.deliver(delivery(MAIL, ALICE))
         bodies = len(node.shard_of(ALICE).bodies)
         by_blob = delivery_pb2.AppendItem(blob_id=stored.blob_id)
-        done = await calls.append(ALICE, by_blob)
-        assert await calls.fetch(ALICE, done.messages[0].message_id) == MAIL
+        response = await calls.append(ALICE, by_blob)
+        assert await calls.fetch(ALICE, response.messages[0].message_id) == MAIL
         recipient = delivery_pb2.Recipient(account_id=ALICE, blob_id=stored.blob_id)
-        named = delivery_pb2.Delivery(request_id=request_id(), recipients=[recipient])
-        [[result]] = await calls.deliver(named)
+        by_blob_id = delivery_pb2.Delivery(request_id=request_id(), recipients=[recipient])
+        [[result]] = await calls.deliver(by_blob_id)
         assert await calls.fetch(ALICE, result.message_id) == MAIL
         assert len(node.shard_of(ALICE).bodies) == bodies
         for account_id in (BOB, other):
             rows = node.rows()
             assert isinstance(
-                await refusal(calls.append(account_id, by_blob)), errors.BlobNotFoundError
+                await expect_error(calls.append(account_id, by_blob)), errors.BlobNotFoundError
             )
             recipient.account_id = account_id
             [[result]] = await calls.deliver(
@@ -209,7 +209,7 @@ async def test_blobs_referenced_by_id_count_against_the_call_budget(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Blobs that a call references by id count against its decompression budget."""
-    async with running() as (_, calls):
+    async with start_fake_node() as (_, calls):
         await calls.create(ALICE)
         [[stored]] = await calls.deliver(delivery(MAIL, ALICE))
         monkeypatch.setattr(content, "CONTENT_PER_CALL_MAX_BYTES", 2 * len(MAIL) + 1)
@@ -227,7 +227,7 @@ async def test_blobs_referenced_by_id_count_against_the_call_budget(
 
 async def test_mailboxes_and_quota_can_be_set() -> None:
     """Creating a mailbox is idempotent, and updating an account's quota checks its etag."""
-    async with running() as (_, calls):
+    async with start_fake_node() as (_, calls):
         created = await calls.create(ALICE)
         request = mailbox_pb2.CreateMailboxRequest(
             account_id=ALICE,
@@ -261,7 +261,7 @@ async def test_mailboxes_and_quota_can_be_set() -> None:
         assert updated.account.quota.max_messages == 1
         assert updated.account.usage.messages == 1
         update.request_id = request_id()
-        error = await refusal(calls.accounts.UpdateAccount(update))
+        error = await expect_error(calls.accounts.UpdateAccount(update))
         assert isinstance(error.detail, error_pb2.EtagMismatch)
         assert error.detail.etag == updated.account.etag
 
@@ -271,7 +271,7 @@ async def test_mailboxes_and_quota_can_be_set() -> None:
 
 async def test_invalid_deliveries_are_rejected() -> None:
     """Each invalid delivery fails with its specific error, without affecting a valid one."""
-    async with running() as (node, calls):
+    async with start_fake_node() as (node, calls):
         await calls.create(ALICE)
         size = len(MAIL)
         bomb = b"\x00" * 3_000_000
@@ -301,19 +301,27 @@ async def test_invalid_deliveries_are_rejected() -> None:
             for bad in contents:
                 sent = delivery(b"", ALICE)
                 sent.content.CopyFrom(bad)
-                await expect(node, calls, sent, reason)
-        await expect(node, calls, bad_keyword, "BAD_FIELD")
-        await expect(node, calls, delivery(MAIL, ALICE, ALICE), "BAD_FIELD")
-        await expect(node, calls, delivery(MAIL, ALICE, request=b"0" * 16), "BAD_FIELD")
+                await expect_rejected_delivery(node, calls, sent, reason)
+        await expect_rejected_delivery(node, calls, bad_keyword, "BAD_FIELD")
+        await expect_rejected_delivery(node, calls, delivery(MAIL, ALICE, ALICE), "BAD_FIELD")
+        await expect_rejected_delivery(
+            node, calls, delivery(MAIL, ALICE, request=b"0" * 16), "BAD_FIELD"
+        )
         future = request_id(START_MS + 11 * 60_000)
-        await expect(node, calls, delivery(MAIL, ALICE, request=future), "BAD_FIELD")
+        await expect_rejected_delivery(
+            node, calls, delivery(MAIL, ALICE, request=future), "BAD_FIELD"
+        )
         old = request_id(START_MS - 8 * 24 * 3_600_000)
-        await expect(node, calls, delivery(MAIL, ALICE, request=old), "REQUEST_ID_TOO_OLD")
+        await expect_rejected_delivery(
+            node, calls, delivery(MAIL, ALICE, request=old), "REQUEST_ID_TOO_OLD"
+        )
         many = delivery(MAIL, *(f"{number}" for number in range(1_001)))
-        await expect(node, calls, many, "BAD_FIELD")
+        await expect_rejected_delivery(node, calls, many, "BAD_FIELD")
 
 
-async def expect(node: FakeNode, calls: Calls, bad: delivery_pb2.Delivery, reason: str) -> None:
+async def expect_rejected_delivery(
+    node: FakeNode, calls: ServiceStubs, bad: delivery_pb2.Delivery, reason: str
+) -> None:
     """Assert that a delivery fails with `reason`, stores nothing, and spares a valid delivery."""
     rows = node.rows()
     [results] = await calls.deliver(bad)
@@ -328,7 +336,7 @@ async def expect(node: FakeNode, calls: Calls, bad: delivery_pb2.Delivery, reaso
 
 async def test_an_invalid_delivery_call_is_rejected_entirely() -> None:
     """A call with no or too many deliveries or recipients, or with `if_in_state`, is rejected."""
-    async with running() as (node, calls):
+    async with start_fake_node() as (node, calls):
         await calls.create(ALICE)
         rows = node.rows()
         requests = [
@@ -343,7 +351,7 @@ async def test_an_invalid_delivery_call_is_rejected_entirely() -> None:
             ),
         ]
         for request in requests:
-            error = await refusal(calls.messages.DeliverMessages(request))
+            error = await expect_error(calls.messages.DeliverMessages(request))
             assert isinstance(error, errors.BadFieldError)
             assert error.fields
         assert node.rows() == rows
@@ -351,10 +359,10 @@ async def test_an_invalid_delivery_call_is_rejected_entirely() -> None:
 
 async def test_invalid_appends_are_rejected() -> None:
     """An invalid append fails with its specific error, names the field, and stores nothing."""
-    async with running() as (node, calls):
+    async with start_fake_node() as (node, calls):
         await calls.create(ALICE)
         rows = node.rows()
-        large = await refusal(calls.append(ALICE, item(b"x" * (limits.MESSAGE_MAX_BYTES + 1))))
+        large = await expect_error(calls.append(ALICE, item(b"x" * (limits.MESSAGE_MAX_BYTES + 1))))
         assert isinstance(large.detail, error_pb2.MessageTooLarge)
         assert large.detail.max_bytes == limits.MESSAGE_MAX_BYTES
         for kind, field, *items in (
@@ -369,19 +377,23 @@ async def test_invalid_appends_are_rejected() -> None:
             ),
             (errors.LimitReachedError, "", item(MAIL, keywords=[f"k{n}" for n in range(129)])),
             (errors.BlobNotFoundError, "", delivery_pb2.AppendItem(blob_id="not a blob")),
-            (errors.BlobNotFoundError, "", delivery_pb2.AppendItem(blob_id=tokens.blob_id(99, 0))),
+            (
+                errors.BlobNotFoundError,
+                "",
+                delivery_pb2.AppendItem(blob_id=tokens.format_blob_id(99, 0)),
+            ),
         ):
-            error = await refusal(calls.append(ALICE, *items))
+            error = await expect_error(calls.append(ALICE, *items))
             assert isinstance(error, kind), (field, error)
             assert not field or field in error.fields
         assert node.rows() == rows
-        unknown = await refusal(calls.append(account_in(0, "nobody"), item(MAIL)))
+        unknown = await expect_error(calls.append(account_in(0, "nobody"), item(MAIL)))
         assert isinstance(unknown, errors.AccountNotFoundError)
 
 
 async def test_a_request_id_stands_for_one_content() -> None:
     """Reusing a request id with other content, flags, time or RPC fails with REQUEST_ID_REUSED."""
-    async with running() as (node, calls):
+    async with start_fake_node() as (node, calls):
         await calls.create(ALICE)
         request = request_id()
         [[first]] = await calls.deliver(delivery(MAIL, ALICE, request=request))
@@ -397,14 +409,14 @@ async def test_a_request_id_stands_for_one_content() -> None:
         append = delivery_pb2.AppendMessagesRequest(
             account_id=ALICE, request_id=request, messages=[item(MAIL)]
         )
-        error = await refusal(calls.messages.AppendMessages(append))
+        error = await expect_error(calls.messages.AppendMessages(append))
         assert isinstance(error, errors.RequestIdReusedError)
         assert node.rows() == rows
 
 
 async def test_invalid_write_levels_are_rejected() -> None:
     """A disabled write level fails with LEVEL_NOT_ALLOWED, and an unknown one with BAD_FIELD."""
-    async with running() as (node, calls):
+    async with start_fake_node() as (node, calls):
         await calls.create(ALICE)
         rows = node.rows()
         for ack, kind in (
@@ -412,24 +424,24 @@ async def test_invalid_write_levels_are_rejected() -> None:
             (77, errors.BadFieldError),
         ):
             options = common_pb2.WriteOptions(ack=ack)  # type: ignore[arg-type]
-            error = await refusal(calls.append(ALICE, item(MAIL), write_options=options))
+            error = await expect_error(calls.append(ALICE, item(MAIL), write_options=options))
             assert isinstance(error, kind)
         for bad in (common_pb2.WriteOptions(replicas=2), common_pb2.WriteOptions(if_in_state="?")):
-            error = await refusal(calls.append(ALICE, item(MAIL), write_options=bad))
+            error = await expect_error(calls.append(ALICE, item(MAIL), write_options=bad))
             assert isinstance(error, errors.BadFieldError)
         assert node.rows() == rows
 
 
 async def test_a_follower_names_the_leader() -> None:
     """A write to a follower fails with NOT_LEADER; a delivery fails only for that shard."""
-    async with running() as (node, calls):
+    async with start_fake_node() as (node, calls):
         await calls.create(ALICE)
         await calls.create(BOB)
         node.shard_of(ALICE).follow(8 << 32 | 1)
         [[alice, bob]] = await calls.deliver(delivery(MAIL, ALICE, BOB))
         assert alice.reason == error_pb2.ERROR_REASON_NOT_LEADER
         assert bob.code == 0
-        error = await refusal(calls.append(ALICE, item(MAIL)))
+        error = await expect_error(calls.append(ALICE, item(MAIL)))
         assert isinstance(error.detail, error_pb2.NotLeader)
         assert error.detail.leader_node_id == 8
 
@@ -439,14 +451,14 @@ async def test_a_commit_that_is_not_seen_in_time_is_unknown(
 ) -> None:
     """A write that is not committed by its deadline gets COMMIT_UNKNOWN with its request id."""
     monkeypatch.setattr(limits, "DEADLINE_MAX_MS", 100)
-    async with running() as (node, calls):
+    async with start_fake_node() as (node, calls):
         await calls.create(ALICE)
         shard = node.shard_of(ALICE)
         shard.stalled = True
         request = delivery_pb2.AppendMessagesRequest(
             account_id=ALICE, request_id=request_id(), messages=[item(MAIL)]
         )
-        error = await refusal(calls.messages.AppendMessages(request))
+        error = await expect_error(calls.messages.AppendMessages(request))
         assert isinstance(error, errors.CommitUnknownError)
         assert isinstance(error.detail, error_pb2.CommitUnknown)
         assert error.detail.request_id == request.request_id
@@ -457,7 +469,7 @@ async def test_a_commit_that_is_not_seen_in_time_is_unknown(
 
 async def test_a_bug_in_one_shard_fails_only_its_recipients(monkeypatch) -> None:
     """An unexpected exception in one shard does not fail the recipients in other shards."""
-    async with running() as (node, calls):
+    async with start_fake_node() as (node, calls):
         await calls.create(ALICE)
         await calls.create(BOB)
         monkeypatch.setattr(node.replica_for_account(BOB), "propose_all", None)
@@ -474,11 +486,11 @@ async def test_a_bug_is_reported_with_an_incident_id(
     def broken(*_: object) -> None:
         raise KeyError(MAIL)
 
-    monkeypatch.setattr(content, "opened", broken)
-    async with running() as (_, calls):
+    monkeypatch.setattr(content, "verify_and_compress", broken)
+    async with start_fake_node() as (_, calls):
         await calls.create(ALICE)
         with caplog.at_level(logging.ERROR):
-            error = await refusal(calls.append(ALICE, item(MAIL)))
+            error = await expect_error(calls.append(ALICE, item(MAIL)))
         assert isinstance(error, errors.InternalError)
         assert error.metadata["incident"] in caplog.text
         assert "hello" not in caplog.text

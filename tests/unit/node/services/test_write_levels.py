@@ -12,18 +12,24 @@ from tests.unit.node.consensus.test_reads import apply_with_reply, new_replica
 from tests.unit.node.services.test_node import (
     ALICE,
     MAIL,
-    Calls,
     FakeNode,
     FakeShard,
+    ServiceStubs,
     delivery,
+    expect_error,
     item,
-    refusal,
     request_id,
-    running,
+    start_fake_node,
 )
 
 from mailraft.node.common.interfaces import Peer, replica_id
-from mailraft.node.replica.durability import Need, Shortfall, at_least, each_zone, everyone
+from mailraft.node.replica.durability import (
+    DurabilityRequirement,
+    Shortfall,
+    all_voters,
+    at_least,
+    each_zone,
+)
 from mailraft.node.replica.shard import Leadership
 from mailraft.v1 import common_pb2, delivery_pb2, error_pb2, message_service_pb2
 from mailraft.wire import errors
@@ -38,7 +44,7 @@ YES, NO, UNKNOWN = (
     common_pb2.LEVEL_MET_UNKNOWN,
 )
 OTHERS = tuple(replica_id(node, 1) for node in (8, 9))
-FAR = 1_000  # A log index that is beyond every write in these tests.
+FAR_AHEAD = 1_000  # A log index that is beyond every write in these tests.
 
 
 each_level = pytest.mark.parametrize(
@@ -57,23 +63,23 @@ ZONES = {1: "a", 2: "a", 3: "b"}
         (at_least(3), {1, 2, 3}, None),
         (at_least(3), {1, 2}, Shortfall(3, 2)),
         (at_least(1), {1}, Shortfall(2, 1)),  # A majority is always required.
-        (everyone, {1, 2, 3}, None),
-        (everyone, {1, 2}, Shortfall(3, 2)),
+        (all_voters, {1, 2, 3}, None),
+        (all_voters, {1, 2}, Shortfall(3, 2)),
         (each_zone(ZONES.__getitem__), {1, 3}, None),
         (each_zone(ZONES.__getitem__), {1, 2}, Shortfall(2, 1, ("b",))),
     ],
 )
 def test_the_requirement_of_each_level(
-    need: Need, there: set[int], short: Shortfall | None
+    need: DurabilityRequirement, there: set[int], short: Shortfall | None
 ) -> None:
     """Each level's requirement reports the right shortfall for three voters in two zones."""
     assert need(there, {1, 2, 3}) == short
 
 
 @pytest.mark.parametrize(
-    "need", [at_least(1), everyone, each_zone(str)], ids=["at least", "everyone", "each zone"]
+    "need", [at_least(1), all_voters, each_zone(str)], ids=["at least", "everyone", "each zone"]
 )
-def test_a_level_is_never_met_without_voters(need: Need) -> None:
+def test_a_level_is_never_met_without_voters(need: DurabilityRequirement) -> None:
     """No level is met if the set of voters is unknown, as it is without a leader."""
     assert need((), ()) is not None
 
@@ -82,12 +88,12 @@ def test_a_level_is_never_met_without_voters(need: Need) -> None:
 
 
 @asynccontextmanager
-async def three_voters() -> AsyncIterator[tuple[FakeNode, Calls, FakeShard]]:
+async def three_voters() -> AsyncIterator[tuple[FakeNode, ServiceStubs, FakeShard]]:
     """Yield a node on which ALICE's shard has three up-to-date voters in the zones a, a and b."""
-    async with running() as (node, calls):
+    async with start_fake_node() as (node, calls):
         await calls.create(ALICE)
         shard = node.shard_of(ALICE)
-        shard.others = dict.fromkeys(OTHERS, FAR)
+        shard.others = dict.fromkeys(OTHERS, FAR_AHEAD)
         node.cluster.peers = lambda: [  # type: ignore[method-assign]
             Peer(7, "node-7", "", "a"),
             Peer(8, "node-8", "", "a"),
@@ -104,7 +110,7 @@ async def test_an_unreachable_level_is_rejected_before_proposing(
     async with three_voters() as (node, calls, shard):
         shard.silent = {OTHERS[1]}
         rows = node.rows()
-        error = await refusal(calls.append(ALICE, item(MAIL), write_options=options))
+        error = await expect_error(calls.append(ALICE, item(MAIL), write_options=options))
         assert isinstance(error.detail, error_pb2.QuorumUnavailable)
         zones = ["b"] if options == EACH_ZONE else []
         assert list(error.detail.missing_zones) == zones
@@ -112,8 +118,8 @@ async def test_an_unreachable_level_is_rejected_before_proposing(
         request = delivery_pb2.DeliverMessagesRequest(
             deliveries=[delivery(MAIL, ALICE)], write_options=options
         )
-        answer = (await calls.messages.DeliverMessages(request)).results[0].recipients[0]
-        assert answer.reason == error_pb2.ERROR_REASON_QUORUM_UNAVAILABLE
+        result = (await calls.messages.DeliverMessages(request)).results[0].recipients[0]
+        assert result.reason == error_pb2.ERROR_REASON_QUORUM_UNAVAILABLE
         assert node.rows() == rows
 
 
@@ -147,7 +153,7 @@ async def test_a_level_that_is_not_met_in_time(options: common_pb2.WriteOptions)
         assert (served.level_met, served.committed, served.replicas) == (NO, True, 2)
         assert (served.ack_asked, served.ack_met) == (options.ack, common_pb2.ACK_LEVEL_QUORUM)
         assert reply.messages[0].message_id
-        shard.on_disk(OTHERS[1], FAR)
+        shard.on_disk(OTHERS[1], FAR_AHEAD)
         again = await calls.messages.AppendMessages(request)
         assert again.served.level_met == YES
         assert again.messages == reply.messages
@@ -169,7 +175,7 @@ async def test_replicas_is_required_only_with_its_level() -> None:
     async with three_voters() as (_, calls, _):
         for ack, replicas in ((common_pb2.ACK_LEVEL_REPLICAS, 0), (common_pb2.ACK_LEVEL_ALL, 3)):
             options = common_pb2.WriteOptions(ack=ack, replicas=replicas)
-            error = await refusal(calls.append(ALICE, item(MAIL), write_options=options))
+            error = await expect_error(calls.append(ALICE, item(MAIL), write_options=options))
             assert isinstance(error, errors.BadFieldError)
 
 
@@ -180,7 +186,7 @@ async def test_the_cluster_sets_the_default_level() -> None:
         served = (await calls.append(ALICE, item(MAIL))).served
         assert (served.ack_asked, served.ack_met) == (ALL.ack, ALL.ack)
         shard.silent = {OTHERS[1]}
-        await refusal(calls.append(ALICE, item(MAIL)))
+        await expect_error(calls.append(ALICE, item(MAIL)))
         quorum = common_pb2.WriteOptions(ack=common_pb2.ACK_LEVEL_QUORUM)
         assert (await calls.append(ALICE, item(MAIL), write_options=quorum)).served.committed
 
@@ -188,17 +194,19 @@ async def test_the_cluster_sets_the_default_level() -> None:
 # ---- ACCEPTED
 
 
-async def wait_committed(calls: Calls, request: bytes) -> message_service_pb2.WaitOutcome.ValueType:
+async def wait_committed(
+    calls: ServiceStubs, request: bytes
+) -> message_service_pb2.WaitOutcome.ValueType:
     """Return the WaitCommitted outcome of a request in ALICE's account."""
-    asked = message_service_pb2.WaitCommittedRequest(account_id=ALICE, request_id=request)
-    return (await calls.messages.WaitCommitted(asked)).outcome  # type: ignore[no-any-return]
+    wait_request = message_service_pb2.WaitCommittedRequest(account_id=ALICE, request_id=request)
+    return (await calls.messages.WaitCommitted(wait_request)).outcome  # type: ignore[no-any-return]
 
 
 async def test_accepted_has_to_be_allowed() -> None:
     """The level ACCEPTED is rejected unless the cluster's policy enables it."""
     async with three_voters() as (node, calls, _):
         rows = node.rows()
-        error = await refusal(calls.append(ALICE, item(MAIL), write_options=ACCEPTED))
+        error = await expect_error(calls.append(ALICE, item(MAIL), write_options=ACCEPTED))
         assert isinstance(error, errors.LevelNotAllowedError)
         assert node.rows() == rows
 
@@ -227,14 +235,16 @@ async def test_an_accepted_response_contains_only_served() -> None:
 async def test_wait_committed_reports_only_certain_outcomes() -> None:
     """WaitCommitted fails instead of guessing if it times out or the request id is too old."""
     async with three_voters() as (_, calls, shard):
-        asked = message_service_pb2.WaitCommittedRequest(account_id=ALICE, request_id=request_id(1))
-        error = await refusal(calls.messages.WaitCommitted(asked))
+        wait_request = message_service_pb2.WaitCommittedRequest(
+            account_id=ALICE, request_id=request_id(1)
+        )
+        error = await expect_error(calls.messages.WaitCommitted(wait_request))
         assert isinstance(error, errors.RequestIdTooOldError)
         shard.stalled = True
-        asked.request_id = request_id()
-        error = await refusal(calls.messages.WaitCommitted(asked, timeout=2.0))
+        wait_request.request_id = request_id()
+        error = await expect_error(calls.messages.WaitCommitted(wait_request, timeout=2.0))
         assert isinstance(error.detail, error_pb2.CommitUnknown)
-        assert error.detail.request_id == asked.request_id
+        assert error.detail.request_id == wait_request.request_id
 
 
 async def test_accepted_is_acknowledged_when_on_the_leader_disk() -> None:
@@ -244,7 +254,7 @@ async def test_accepted_is_acknowledged_when_on_the_leader_disk() -> None:
     await asyncio.sleep(0)
     entry = replica.next_entry()
     assert entry is not None
-    replica.placed(entry.token, 11, 1)
+    replica.on_appended(entry.token, 11, 1)
     assert replica.on_durable({7: 10, 8: 11})
     await asyncio.sleep(0)
     assert not accepting.done()
@@ -255,7 +265,7 @@ async def test_accepted_is_acknowledged_when_on_the_leader_disk() -> None:
     await asyncio.sleep(0)
     entry = replica.next_entry()
     assert entry is not None
-    replica.placed(entry.token, 12, 1)
-    replica.lead(Leadership(8, 2, leading=False))
+    replica.on_appended(entry.token, 12, 1)
+    replica.set_leadership(Leadership(8, 2, leading=False))
     with pytest.raises(errors.CommitUnknownError):
         await lost

@@ -11,10 +11,16 @@ from typing import Any
 
 import pytest
 from google.protobuf.message import Message
-from tests.unit.router.fakes import INSECURE, delivery_to, dispatching, fake_cluster, method
+from tests.unit.router.fakes import (
+    INSECURE,
+    fake_cluster,
+    find_method,
+    make_delivery,
+    open_dispatcher,
+)
 
 from mailraft.client import AsyncClient, Receipt, Recipient
-from mailraft.router.aio.batching import Lane
+from mailraft.router.aio.batching import BatchQueue
 from mailraft.router.aio.dispatch import Dispatcher
 from mailraft.router.core.failures import NoAnswerError
 from mailraft.router.server.service import serve
@@ -28,21 +34,21 @@ from mailraft.v1 import (
 from mailraft.wire import errors, limits, tokens
 from one_node import OneNode
 
-MAIL = b"Subject: hello\r\n\r\nbody"
+MESSAGE = b"Subject: hello\r\n\r\nbody"
 
 
-def soon(seconds: float) -> float:
+def deadline_in(seconds: float) -> float:
     """Return the deadline that is `seconds` from now on the event loop's clock."""
     return asyncio.get_running_loop().time() + seconds
 
 
 async def test_128_concurrent_deliveries_use_few_calls() -> None:
     """128 concurrent deliveries take at most four calls, and each gets its own message id."""
-    async with fake_cluster(shards=1) as cluster, dispatching(cluster) as dispatcher:
-        deliveries = [delivery_to(f"user{index}") for index in range(128)]
+    async with fake_cluster(shards=1) as cluster, open_dispatcher(cluster) as dispatcher:
+        deliveries = [make_delivery(f"user{index}") for index in range(128)]
         results = await asyncio.gather(*map(dispatcher.deliver, deliveries))
         assert len({result.recipients[0].message_id for result in results}) == 128
-        assert cluster.total("DeliverMessages") <= 4
+        assert cluster.count_calls("DeliverMessages") <= 4
         for delivery, result in zip(deliveries, results, strict=True):
             key = (delivery.request_id, delivery.recipients[0].account_id)
             assert cluster.delivered[key] == result.recipients[0].message_id
@@ -50,15 +56,15 @@ async def test_128_concurrent_deliveries_use_few_calls() -> None:
 
 async def test_an_idle_queue_sends_immediately() -> None:
     """Sequential deliveries are not held back for batching, so each one is a separate call."""
-    async with fake_cluster(shards=1) as cluster, dispatching(cluster) as dispatcher:
+    async with fake_cluster(shards=1) as cluster, open_dispatcher(cluster) as dispatcher:
         for _ in range(3):
-            await dispatcher.deliver(delivery_to("user1"))
-        assert cluster.total("DeliverMessages") == 3
+            await dispatcher.deliver(make_delivery("user1"))
+        assert cluster.count_calls("DeliverMessages") == 3
 
 
 async def test_items_queued_during_two_calls_form_the_next_batch() -> None:
     """At most two calls are in flight, and the third call carries all items queued meanwhile."""
-    async with fake_cluster(nodes=1, shards=1) as cluster, dispatching(cluster) as dispatcher:
+    async with fake_cluster(nodes=1, shards=1) as cluster, open_dispatcher(cluster) as dispatcher:
         node, gate = cluster.nodes[1], asyncio.Event()
 
         async def wait(_: Any) -> None:
@@ -67,7 +73,7 @@ async def test_items_queued_during_two_calls_form_the_next_batch() -> None:
         node.hooks["DeliverMessages"] = wait
         sent = []
         for index in range(8):
-            sent.append(asyncio.create_task(dispatcher.deliver(delivery_to(f"user{index}"))))
+            sent.append(asyncio.create_task(dispatcher.deliver(make_delivery(f"user{index}"))))
             await asyncio.sleep(0.01)
         assert node.most_in_flight == 2
         gate.set()
@@ -80,50 +86,50 @@ async def test_a_smaller_batch_waits_for_the_call_in_flight() -> None:
 
     The follow-up requests of the first callers then join the items that were waiting.
     """
-    taken: list[list[int]] = []
+    batches: list[list[int]] = []
     gate = asyncio.Event()
 
     async def send(items: Sequence[int], _: float) -> Sequence[int]:
-        taken.append(list(items))
+        batches.append(list(items))
         await gate.wait()
         return items
 
-    lane = Lane[int, int](send)
+    queue = BatchQueue[int, int](send)
 
-    async def ask(*items: int) -> None:
+    async def submit_all(*items: int) -> None:
         for item in items:
-            assert await lane.submit(item, 1, soon(5)) == item
+            assert await queue.submit(item, 1, deadline_in(5)) == item
 
-    asking = [asyncio.create_task(ask(*items)) for items in ((1, 11), (2, 12))]
+    tasks = [asyncio.create_task(submit_all(*items)) for items in ((1, 11), (2, 12))]
     await asyncio.sleep(0.01)
     for item in (3, 4, 5):
-        asking.append(asyncio.create_task(ask(item)))
+        tasks.append(asyncio.create_task(submit_all(item)))
         await asyncio.sleep(0.01)
-    assert taken == [[1, 2], [3, 4]]
+    assert batches == [[1, 2], [3, 4]]
     gate.set()
-    await asyncio.gather(*asking)
-    assert taken == [[1, 2], [3, 4], [5, 11, 12]]
+    await asyncio.gather(*tasks)
+    assert batches == [[1, 2], [3, 4], [5, 11, 12]]
 
 
 async def test_a_batch_is_bounded_in_bytes_and_in_number() -> None:
     """A batch holds at most about 1 MiB and 256 items, but always at least one item."""
-    taken: list[int] = []
+    batches: list[int] = []
 
     async def send(items: Sequence[int], _: float) -> Sequence[int]:
-        taken.append(len(items))
+        batches.append(len(items))
         await asyncio.sleep(0.01)
         return items
 
-    lane = Lane[int, int](send)
-    big = (lane.submit(index, 400_000, soon(5)) for index in range(6))
+    queue = BatchQueue[int, int](send)
+    big = (queue.submit(index, 400_000, deadline_in(5)) for index in range(6))
     assert await asyncio.gather(*big) == [0, 1, 2, 3, 4, 5]
-    assert taken == [2, 2, 2]
-    taken.clear()
-    assert await lane.submit(7, 3_000_000, soon(5)) == 7
-    assert taken == [1]
-    taken.clear()
-    await asyncio.gather(*(lane.submit(index, 1, soon(5)) for index in range(300)))
-    assert taken == [256, 44]
+    assert batches == [2, 2, 2]
+    batches.clear()
+    assert await queue.submit(7, 3_000_000, deadline_in(5)) == 7
+    assert batches == [1]
+    batches.clear()
+    await asyncio.gather(*(queue.submit(index, 1, deadline_in(5)) for index in range(300)))
+    assert batches == [256, 44]
 
 
 async def test_a_batch_queue_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -133,9 +139,9 @@ async def test_a_batch_queue_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None
     async def send(items: Sequence[int], _: float) -> Sequence[int]:
         return items
 
-    lane = Lane[int, int](send)
+    queue = BatchQueue[int, int](send)
     outcomes = await asyncio.gather(
-        *(lane.submit(index, 1, soon(5)) for index in range(15)), return_exceptions=True
+        *(queue.submit(index, 1, deadline_in(5)) for index in range(15)), return_exceptions=True
     )
     assert outcomes[:10] == list(range(10))
     assert all(isinstance(outcome, errors.OverloadedError) for outcome in outcomes[10:])
@@ -150,15 +156,15 @@ async def test_a_failed_call_fails_its_own_batch_only() -> None:
             raise errors.ShuttingDownError("x")
         return items
 
-    lane = Lane[int, int](send)
+    queue = BatchQueue[int, int](send)
     outcomes = await asyncio.gather(
-        *(lane.submit(index, 1, soon(5)) for index in range(3)), return_exceptions=True
+        *(queue.submit(index, 1, deadline_in(5)) for index in range(3)), return_exceptions=True
     )
     assert len({id(outcome) for outcome in outcomes}) == 3
     assert all(isinstance(outcome, errors.ShuttingDownError) for outcome in outcomes)
     failing = False
-    assert await lane.submit(1, 1, soon(5)) == 1
-    assert lane.idle
+    assert await queue.submit(1, 1, deadline_in(5)) == 1
+    assert queue.idle
 
 
 async def test_a_batch_rejected_for_one_item_is_resent_without_it() -> None:
@@ -171,32 +177,35 @@ async def test_a_batch_rejected_for_one_item_is_resent_without_it() -> None:
             raise errors.BadFieldError("item 7 is invalid")
         return items
 
-    lane = Lane[int, int](send)
+    queue = BatchQueue[int, int](send)
     outcomes: list[Any] = await asyncio.gather(
-        *(lane.submit(index, 1, soon(5)) for index in range(64)), return_exceptions=True
+        *(queue.submit(index, 1, deadline_in(5)) for index in range(64)), return_exceptions=True
     )
     assert isinstance(outcomes.pop(7), errors.BadFieldError)
     assert outcomes == [index for index in range(64) if index != 7]
     assert sorted(sent) == [1, 1, 2, 2, 4, 4, 8, 8, 16, 16, 32, 32, 64]
-    await lane.close()
-    assert lane.idle
+    await queue.close()
+    assert queue.idle
 
 
 async def test_a_batch_of_deliveries_stays_within_the_limits_of_a_node() -> None:
     """Batches respect a node's limit on targets, and only an oversized delivery is rejected."""
-    async with fake_cluster(nodes=1, shards=1) as cluster, dispatching(cluster) as dispatcher:
-        refused = 0
+    async with fake_cluster(nodes=1, shards=1) as cluster, open_dispatcher(cluster) as dispatcher:
+        rejections = 0
 
         async def check(request: delivery_pb2.DeliverMessagesRequest) -> None:
-            nonlocal refused
-            asked = [each for delivery in request.deliveries for each in delivery.recipients]
-            targets = sum(len(each.targets) for each in asked)
-            if targets > limits.TARGETS_PER_CALL_MAX or len(asked) > limits.RECIPIENTS_PER_CALL_MAX:
-                refused += 1
+            nonlocal rejections
+            requested = [each for delivery in request.deliveries for each in delivery.recipients]
+            targets = sum(len(each.targets) for each in requested)
+            if (
+                targets > limits.TARGETS_PER_CALL_MAX
+                or len(requested) > limits.RECIPIENTS_PER_CALL_MAX
+            ):
+                rejections += 1
                 raise errors.BadFieldError("too many targets")
 
         def to_many(recipients: int) -> delivery_pb2.Delivery:
-            delivery = delivery_to(*(f"user{index}" for index in range(recipients)))
+            delivery = make_delivery(*(f"user{index}" for index in range(recipients)))
             for each in delivery.recipients:
                 for number in range(limits.TARGETS_PER_MESSAGE_MAX):
                     each.targets.add(mailbox_id=f"M{number}")
@@ -206,11 +215,11 @@ async def test_a_batch_of_deliveries_stays_within_the_limits_of_a_node() -> None
         small = [to_many(1) for _ in range(300)]
         results = await asyncio.gather(*map(dispatcher.deliver, (*small, to_many(256), *small)))
         assert all(each.message_id for result in results for each in result.recipients)
-        assert not refused
+        assert not rejections
         results = await asyncio.gather(*map(dispatcher.deliver, (to_many(257), *small)))
         assert not any(each.message_id for each in results.pop(0).recipients)
         assert all(result.recipients[0].message_id for result in results)
-        assert refused == 1
+        assert rejections == 1
 
 
 def test_an_oversized_delivery_does_not_fail_others_at_a_router() -> None:
@@ -219,7 +228,9 @@ def test_an_oversized_delivery_does_not_fail_others_at_a_router() -> None:
     """
     node = OneNode()
     node.at(time.time_ns() // 1_000_000)  # The node's clock must match the request ids.
-    here = [tokens.mailbox_id(number) for number in range(limits.TARGETS_PER_MESSAGE_MAX)]
+    mailbox_ids = [
+        tokens.format_mailbox_id(number) for number in range(limits.TARGETS_PER_MESSAGE_MAX)
+    ]
 
     async def deliver() -> tuple[list[Receipt], Receipt, Receipt]:
         await node.client.create_account("alice")
@@ -231,9 +242,13 @@ def test_an_oversized_delivery_does_not_fail_others_at_a_router() -> None:
         ):
             to_alice = [Recipient("alice", ["INBOX"])]
             large, too_large, *small = await asyncio.gather(
-                one.deliver(MAIL, [Recipient(f"nobody{each}", here) for each in range(256)]),
-                one.deliver(MAIL, [Recipient(f"nobody{each}", here) for each in range(257)]),
-                *(other.deliver(MAIL, to_alice) for _ in range(60)),
+                one.deliver(
+                    MESSAGE, [Recipient(f"nobody{each}", mailbox_ids) for each in range(256)]
+                ),
+                one.deliver(
+                    MESSAGE, [Recipient(f"nobody{each}", mailbox_ids) for each in range(257)]
+                ),
+                *(other.deliver(MESSAGE, to_alice) for _ in range(60)),
             )
         await router.stop(drain_s=0, grace_s=0)
         return small, large, too_large
@@ -252,9 +267,9 @@ async def test_an_item_that_expires_in_the_queue_is_reported_as_not_executed() -
         await asyncio.sleep(0.5)
         return items
 
-    lane = Lane[int, int](send, calls_max=1, items_max=1)
+    queue = BatchQueue[int, int](send, calls_max=1, items_max=1)
     outcomes = await asyncio.gather(
-        *(lane.submit(index, 1, soon(0.1)) for index in range(2)), return_exceptions=True
+        *(queue.submit(index, 1, deadline_in(0.1)) for index in range(2)), return_exceptions=True
     )
     assert isinstance(outcomes[0], errors.UnavailableError)
     assert isinstance(outcomes[1], errors.DeadlineExceededError)
@@ -262,69 +277,73 @@ async def test_an_item_that_expires_in_the_queue_is_reported_as_not_executed() -
 
 async def test_each_item_ends_at_its_own_deadline() -> None:
     """Items fail in deadline order, not arrival order, although the queue has only one timer."""
-    told: list[str] = []
+    outcomes: list[str] = []
     gate = asyncio.Event()
 
     async def send(items: Sequence[str], _: float) -> Sequence[str]:
         await gate.wait()
         return items
 
-    lane = Lane[str, str](send)
+    queue = BatchQueue[str, str](send)
 
     async def submit(item: str, seconds: float) -> None:
         try:
-            told.append(await lane.submit(item, 1, soon(seconds)))
+            outcomes.append(await queue.submit(item, 1, deadline_in(seconds)))
         except NoAnswerError:
-            told.append(f"{item}: too late")
+            outcomes.append(f"{item}: too late")
 
     async with asyncio.TaskGroup() as group:
         for item, seconds in (("last", 0.3), ("patient", 30.0), ("first", 0.05), ("second", 0.15)):
             group.create_task(submit(item, seconds))
         await asyncio.sleep(0.5)
-        assert told == ["first: too late", "second: too late", "last: too late"]
+        assert outcomes == ["first: too late", "second: too late", "last: too late"]
         gate.set()
-    assert told[3:] == ["patient"]
-    await lane.close()
+    assert outcomes[3:] == ["patient"]
+    await queue.close()
 
 
 async def test_a_delivery_to_several_shards_is_split_and_joined() -> None:
     """The results of a delivery to several shards come in recipient order, under one request_id."""
-    async with fake_cluster(shards=4) as cluster, dispatching(cluster) as dispatcher:
-        accounts = [cluster.account_in(index % 4, index // 4) for index in range(12)]
-        delivery = delivery_to(*accounts)
+    async with fake_cluster(shards=4) as cluster, open_dispatcher(cluster) as dispatcher:
+        accounts = [cluster.find_account_in(index % 4, index // 4) for index in range(12)]
+        delivery = make_delivery(*accounts)
         result = await dispatcher.deliver(delivery)
         assert len(result.recipients) == 12
         for account, recipient in zip(accounts, result.recipients, strict=True):
             assert recipient.message_id == cluster.delivered[delivery.request_id, account]
         # Shards 0 and 3 have the same leader, so they share one call.
-        assert cluster.total("DeliverMessages") == 3
+        assert cluster.count_calls("DeliverMessages") == 3
 
 
 async def test_only_the_recipients_that_failed_are_retried() -> None:
     """A leader change in one shard does not resend the delivery to recipients in other shards."""
-    async with fake_cluster(shards=2) as cluster, dispatching(cluster) as dispatcher:
-        accounts = [cluster.account_in(0), cluster.account_in(1), cluster.account_in(0, 1)]
+    async with fake_cluster(shards=2) as cluster, open_dispatcher(cluster) as dispatcher:
+        accounts = [
+            cluster.find_account_in(0),
+            cluster.find_account_in(1),
+            cluster.find_account_in(0, 1),
+        ]
         cluster.elect(0, 3)
         seen: list[list[str]] = []
 
-        async def look(request: delivery_pb2.DeliverMessagesRequest) -> None:
+        async def record(request: delivery_pb2.DeliverMessagesRequest) -> None:
             seen.extend(
                 [recipient.account_id for recipient in delivery.recipients]
                 for delivery in request.deliveries
             )
 
         for node in cluster.nodes.values():
-            node.hooks["DeliverMessages"] = look
-        result = await dispatcher.deliver(delivery_to(*accounts))
+            node.hooks["DeliverMessages"] = record
+        result = await dispatcher.deliver(make_delivery(*accounts))
         assert all(recipient.message_id for recipient in result.recipients)
         assert seen.count([accounts[1]]) == 1
 
 
 async def test_a_rejected_recipient_keeps_its_own_result() -> None:
     """OVER_QUOTA for one recipient does not affect the other recipients and is not retried."""
-    async with fake_cluster(nodes=1, shards=1) as cluster, dispatching(cluster) as dispatcher:
+    async with fake_cluster(nodes=1, shards=1) as cluster, open_dispatcher(cluster) as dispatcher:
 
-        async def answer(_: Any) -> delivery_pb2.DeliverMessagesResponse:
+        async def respond(_: Any) -> delivery_pb2.DeliverMessagesResponse:
             results = [
                 delivery_pb2.RecipientResult(
                     code=8, reason=error_pb2.ERROR_REASON_OVER_QUOTA, message="full"
@@ -335,22 +354,22 @@ async def test_a_rejected_recipient_keeps_its_own_result() -> None:
                 results=[delivery_pb2.DeliveryResult(recipients=results)]
             )
 
-        cluster.nodes[1].hooks["DeliverMessages"] = answer
-        result = await dispatcher.deliver(delivery_to("full", "roomy"))
+        cluster.nodes[1].hooks["DeliverMessages"] = respond
+        result = await dispatcher.deliver(make_delivery("full", "roomy"))
         assert result.recipients[0].reason == error_pb2.ERROR_REASON_OVER_QUOTA
         assert result.recipients[1].message_id == "M1"
-        assert cluster.total("DeliverMessages") == 1
+        assert cluster.count_calls("DeliverMessages") == 1
 
 
 async def test_deliveries_with_different_ack_levels_are_batched_separately() -> None:
     """Deliveries share a call only if their WriteOptions are equal, because those apply per
     call.
     """
-    async with fake_cluster(nodes=1, shards=1) as cluster, dispatching(cluster) as dispatcher:
+    async with fake_cluster(nodes=1, shards=1) as cluster, open_dispatcher(cluster) as dispatcher:
         levels = [common_pb2.ACK_LEVEL_QUORUM, common_pb2.ACK_LEVEL_ALL] * 4
         await asyncio.gather(
             *(
-                dispatcher.deliver(delivery_to(f"u{i}"), common_pb2.WriteOptions(ack=level))
+                dispatcher.deliver(make_delivery(f"u{i}"), common_pb2.WriteOptions(ack=level))
                 for i, level in enumerate(levels)
             )
         )
@@ -359,12 +378,12 @@ async def test_deliveries_with_different_ack_levels_are_batched_separately() -> 
 
 async def test_an_unmet_ack_level_is_reported_before_each_deadline() -> None:
     """Writes that wait for replicas are batched by timeout, so each gets its result in time."""
-    async with fake_cluster(nodes=1, shards=1) as cluster, dispatching(cluster) as dispatcher:
+    async with fake_cluster(nodes=1, shards=1) as cluster, open_dispatcher(cluster) as dispatcher:
         node = cluster.nodes[1]
 
         batch_sizes: list[int] = []
 
-        async def replica_is_away(request: Any) -> Any:
+        async def wait_for_missing_replica(request: Any) -> Any:
             batch_sizes.append(len(getattr(request, "items", None) or request.deliveries))
             # The last recorded deadline is that of this call.
             await asyncio.sleep(node.deadlines_s[-1] * 0.7)
@@ -383,22 +402,26 @@ async def test_an_unmet_ack_level_is_reported_before_each_deadline() -> None:
             return message_service_pb2.ModifyKeywordsResponse(served=served)
 
         for name in ("DeliverMessages", "Execute", "ModifyKeywords"):
-            node.hooks[name] = replica_is_away
+            node.hooks[name] = wait_for_missing_replica
         options = common_pb2.WriteOptions(ack=common_pb2.ACK_LEVEL_ALL)
 
         async def deliver(number: int, seconds: float) -> common_pb2.Served:
-            result = await dispatcher.deliver(delivery_to(f"user{number}"), options, soon(seconds))
+            result = await dispatcher.deliver(
+                make_delivery(f"user{number}"), options, deadline_in(seconds)
+            )
             return result.recipients[0].served
 
         async def change(seconds: float) -> common_pb2.Served:
-            response: Any = await _change(dispatcher, ids=["M1"], ack=options.ack, seconds=seconds)
+            response: Any = await _modify_keywords(
+                dispatcher, ids=["M1"], ack=options.ack, seconds=seconds
+            )
             served: common_pb2.Served = response.served
             return served
 
         times_s = [4.0] * 6 + [1.0, 1.0] + [2.0] * 4
-        told = await asyncio.gather(*map(deliver, range(12), times_s), *map(change, times_s))
+        outcomes = await asyncio.gather(*map(deliver, range(12), times_s), *map(change, times_s))
         # A late response would be an error, and each of the three timeouts has its own batch.
-        assert [served.level_met for served in told] == [common_pb2.LEVEL_MET_NO] * 24
+        assert [served.level_met for served in outcomes] == [common_pb2.LEVEL_MET_NO] * 24
         assert sorted(batch_sizes) == [2, 2, 4, 4, 6, 6]
         assert node.calls == {"DeliverMessages": 3, "Execute": 3}
 
@@ -414,21 +437,21 @@ async def test_calls_that_wait_for_replicas_do_not_block_the_queue() -> None:
         await gate.wait()
         return items
 
-    lane = Lane[int, int](send, items_max=1, waits=True)
-    answers = asyncio.gather(*(lane.submit(item, 1, soon(30.0)) for item in range(5)))
+    queue = BatchQueue[int, int](send, items_max=1, waits_for_replicas=True)
+    results = asyncio.gather(*(queue.submit(item, 1, deadline_in(30.0)) for item in range(5)))
     async with asyncio.timeout(10.0):
         assert [await sent.get() for _ in range(5)] == [0, 1, 2, 3, 4]
-    assert not lane.idle
+    assert not queue.idle
     gate.set()
-    assert await answers == [0, 1, 2, 3, 4]
-    await lane.close()
-    assert lane.idle
+    assert await results == [0, 1, 2, 3, 4]
+    await queue.close()
+    assert queue.idle
 
 
 async def test_a_degraded_shard_does_not_delay_other_shards() -> None:
     """A delivery to a healthy shard completes while calls for another shard on its node hang."""
-    async with fake_cluster(nodes=1, shards=2) as cluster, dispatching(cluster) as dispatcher:
-        stuck, fine = cluster.account_in(0), cluster.account_in(1)
+    async with fake_cluster(nodes=1, shards=2) as cluster, open_dispatcher(cluster) as dispatcher:
+        stuck, fine = cluster.find_account_in(0), cluster.find_account_in(1)
         cluster.leaders = {0: 1, 1: 1}
 
         async def hang(request: delivery_pb2.DeliverMessagesRequest) -> None:
@@ -438,11 +461,11 @@ async def test_a_degraded_shard_does_not_delay_other_shards() -> None:
 
         cluster.nodes[1].hooks["DeliverMessages"] = hang
         hanging = [
-            asyncio.create_task(dispatcher.deliver(delivery_to(stuck), None, soon(50)))
+            asyncio.create_task(dispatcher.deliver(make_delivery(stuck), None, deadline_in(50)))
             for _ in range(8)
         ]
         await asyncio.sleep(1.7)
-        result = await dispatcher.deliver(delivery_to(fine))
+        result = await dispatcher.deliver(make_delivery(fine))
         assert result.recipients[0].message_id
         assert not any(task.done() for task in hanging)
         for task in hanging:
@@ -452,7 +475,7 @@ async def test_a_degraded_shard_does_not_delay_other_shards() -> None:
 
 async def test_concurrent_reads_are_batched() -> None:
     """100 concurrent reads of different accounts take few calls, and each gets its own outcome."""
-    async with fake_cluster(nodes=1, shards=4) as cluster, dispatching(cluster) as dispatcher:
+    async with fake_cluster(nodes=1, shards=4) as cluster, open_dispatcher(cluster) as dispatcher:
         cluster.leaders = dict.fromkeys(range(4), 1)
 
         async def some_fail(request: message_service_pb2.GetMessageRequest) -> None:
@@ -465,36 +488,36 @@ async def test_concurrent_reads_are_batched() -> None:
             for i in range(100)
         ]
         outcomes: list[Any] = await asyncio.gather(
-            *(dispatcher.unary(method("GetMessage"), read) for read in reads),
+            *(dispatcher.unary(find_method("GetMessage"), read) for read in reads),
             return_exceptions=True,
         )
         assert isinstance(outcomes.pop(7), errors.MessageNotFoundError)
         assert [each.message.id for each in outcomes] == [f"M{i}" for i in range(100) if i != 7]
-        assert cluster.total("Execute") + cluster.total("GetMessage") <= 4
-        single = await dispatcher.unary(method("GetMessage"), reads[0])
+        assert cluster.count_calls("Execute") + cluster.count_calls("GetMessage") <= 4
+        single = await dispatcher.unary(find_method("GetMessage"), reads[0])
         assert isinstance(single, message_service_pb2.GetMessageResponse)
         assert single.message.id == "M0"
-        assert cluster.total("GetMessage") == 1
+        assert cluster.count_calls("GetMessage") == 1
 
 
 async def test_a_batch_of_a_caller_is_routed_item_by_item() -> None:
     """Execute routes each item to its own node and returns the outcomes in order."""
-    async with fake_cluster(shards=4) as cluster, dispatching(cluster) as dispatcher:
+    async with fake_cluster(shards=4) as cluster, open_dispatcher(cluster) as dispatcher:
         items = [
             batch_pb2.BatchItem(
                 get_message=message_service_pb2.GetMessageRequest(
-                    account_id=cluster.account_in(0), message_id="M1"
+                    account_id=cluster.find_account_in(0), message_id="M1"
                 )
             ),
             batch_pb2.BatchItem(
                 deliver_messages=delivery_pb2.DeliverMessagesRequest(
-                    deliveries=[delivery_to(cluster.account_in(1))]
+                    deliveries=[make_delivery(cluster.find_account_in(1))]
                 )
             ),
             batch_pb2.BatchItem(),
         ]
         response: Any = await dispatcher.unary(
-            method("Execute"), batch_pb2.ExecuteRequest(items=items)
+            find_method("Execute"), batch_pb2.ExecuteRequest(items=items)
         )
         assert response.results[0].get_message.message.id == "M1"
         assert response.results[1].deliver_messages.results[0].recipients[0].message_id
@@ -504,13 +527,13 @@ async def test_a_batch_of_a_caller_is_routed_item_by_item() -> None:
 
 async def test_too_many_deliveries_are_rejected() -> None:
     """A request with more than 256 deliveries is rejected without calling a node."""
-    async with fake_cluster() as cluster, dispatching(cluster) as dispatcher:
+    async with fake_cluster() as cluster, open_dispatcher(cluster) as dispatcher:
         request = delivery_pb2.DeliverMessagesRequest(
-            deliveries=[delivery_to("u", request_id=uuid.uuid4().bytes)] * 257
+            deliveries=[make_delivery("u", request_id=uuid.uuid4().bytes)] * 257
         )
         with pytest.raises(errors.BadFieldError):
-            await dispatcher.unary(method("DeliverMessages"), request)
-        assert not cluster.total("DeliverMessages")
+            await dispatcher.unary(find_method("DeliverMessages"), request)
+        assert not cluster.count_calls("DeliverMessages")
 
 
 async def test_small_mutations_are_batched() -> None:
@@ -518,7 +541,7 @@ async def test_small_mutations_are_batched() -> None:
 
     A change that selects UIDs or many ids is sent separately.
     """
-    async with fake_cluster(nodes=1, shards=4) as cluster, dispatching(cluster) as dispatcher:
+    async with fake_cluster(nodes=1, shards=4) as cluster, open_dispatcher(cluster) as dispatcher:
         cluster.leaders = dict.fromkeys(range(4), 1)
 
         async def some_fail(request: message_service_pb2.ModifyKeywordsRequest) -> None:
@@ -527,25 +550,28 @@ async def test_small_mutations_are_batched() -> None:
 
         cluster.nodes[1].hooks["ModifyKeywords"] = some_fail
         outcomes = await asyncio.gather(
-            *(_change(dispatcher, ids=[f"M{number}"]) for number in range(100)),
-            *(_change(dispatcher, ids=["M1"], ack=common_pb2.ACK_LEVEL_ALL) for _ in range(4)),
+            *(_modify_keywords(dispatcher, ids=[f"M{number}"]) for number in range(100)),
+            *(
+                _modify_keywords(dispatcher, ids=["M1"], ack=common_pb2.ACK_LEVEL_ALL)
+                for _ in range(4)
+            ),
             return_exceptions=True,
         )
         assert isinstance(outcomes.pop(7), errors.MessageNotFoundError)
         assert not any(isinstance(each, BaseException) for each in outcomes)
-        assert cluster.total("ModifyKeywords") == 0
-        assert 2 <= cluster.total("Execute") <= 6
-        before = cluster.total("Execute")
+        assert cluster.count_calls("ModifyKeywords") == 0
+        assert 2 <= cluster.count_calls("Execute") <= 6
+        before = cluster.count_calls("Execute")
         await asyncio.gather(
-            _change(dispatcher, uids=(1, 9)),
-            _change(dispatcher, uids=(1, 9)),
-            _change(dispatcher, ids=[f"M{number}" for number in range(17)]),
+            _modify_keywords(dispatcher, uids=(1, 9)),
+            _modify_keywords(dispatcher, uids=(1, 9)),
+            _modify_keywords(dispatcher, ids=[f"M{number}" for number in range(17)]),
         )
-        assert cluster.total("ModifyKeywords") == 3
-        assert cluster.total("Execute") == before
+        assert cluster.count_calls("ModifyKeywords") == 3
+        assert cluster.count_calls("Execute") == before
 
 
-async def _change(
+async def _modify_keywords(
     dispatcher: Dispatcher,
     *,
     ids: list[str] | None = None,
@@ -563,4 +589,4 @@ async def _change(
         request.messages.ids.ids.extend(ids)
     if uids is not None:
         request.messages.uid_set.ranges.extend(uids)
-    return await dispatcher.unary(method("ModifyKeywords"), request, soon(seconds))
+    return await dispatcher.unary(find_method("ModifyKeywords"), request, deadline_in(seconds))

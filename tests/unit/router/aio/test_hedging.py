@@ -11,27 +11,27 @@ import pytest
 from tests.unit.router.fakes import (
     INSECURE,
     FakeNode,
-    delivery_to,
-    dispatching,
     fake_cluster,
-    method,
+    find_method,
+    make_delivery,
+    open_dispatcher,
 )
 
 from mailraft.router.aio.dispatch import Dispatcher
-from mailraft.router.core.attempts import Goal, Target
-from mailraft.router.core.call import Ask, Call
+from mailraft.router.core.attempts import Destination, ReplicaTarget
+from mailraft.router.core.call import AttemptPlan, RoutedCall
 from mailraft.router.core.failures import LostError
-from mailraft.router.core.goals import goal_of, read_anywhere
+from mailraft.router.core.goals import find_destination, is_hedgeable
 from mailraft.router.core.hedging import (
-    AFTER_MIN_S,
+    HEDGE_DELAY_MIN_S,
     HEDGE_RATIO,
     HEDGE_RESERVE,
     SAMPLES_MIN,
-    Hedging,
+    HedgingPolicy,
 )
-from mailraft.router.core.methods import METHODS, Method
-from mailraft.router.core.stand_in import stand_in_map
-from mailraft.router.core.table import Topology
+from mailraft.router.core.methods import METHODS, ApiMethod
+from mailraft.router.core.stand_in import make_placeholder_map
+from mailraft.router.core.table import ClusterTopology
 from mailraft.v1 import common_pb2, mailbox_pb2, message_service_pb2
 from mailraft.wire import errors
 
@@ -39,172 +39,174 @@ KIND = "GetMessage", int(common_pb2.CONSISTENCY_LOCAL)
 FAST_S = 0.05  # This is long enough for a busy machine.
 
 
-def experienced(hedging: Hedging, *kinds: Any) -> Hedging:
+def prime_latencies(hedging: HedgingPolicy, *kinds: Any) -> HedgingPolicy:
     """Record enough samples of latency FAST_S for each kind of call, and return the policy."""
     for kind in kinds:
         for _ in range(SAMPLES_MIN):
-            hedging.took(kind, FAST_S)
+            hedging.record_latency(kind, FAST_S)
     return hedging
 
 
-class Reads:
+class HedgedReads:
     """A dispatcher for reads that any replica may serve, which prefers the first replica."""
 
     def __init__(self, *replicas: str) -> None:
-        self.dispatcher = Dispatcher(stand_in_map(replicas or ("a", "b")), INSECURE)
+        self.dispatcher = Dispatcher(make_placeholder_map(replicas or ("a", "b")), INSECURE)
         self.nodes = self.dispatcher.nodes
-        self.hedging = experienced(self.nodes.balancer.hedging, KIND)
+        self.hedging = prime_latencies(self.nodes.balancer.hedging, KIND)
         for busy in ("b", "b", "b"):
-            self.nodes.balancer.loads.began(busy)
+            self.nodes.balancer.loads.start_attempt(busy)
 
-    async def ask(self, send: Any, kind: Any = KIND) -> str:
+    async def request_index(self, send: Any, kind: Any = KIND) -> str:
         """Make one attempt, hedged if the policy allows it, and return the address that
         responded.
         """
         end_s = time.monotonic() + 60
-        call = Call(self.nodes.balancer, Goal(0, Target.ANY), end_s, hedged=kind)
-        first = call.next()
-        assert isinstance(first, Ask)
-        if first.patience_s is None:
-            answer: str = await send(first)
-            return answer
-        return await self.dispatcher._ask_two(call, first, send)
+        call = RoutedCall(
+            self.nodes.balancer, Destination(0, ReplicaTarget.ANY), end_s, hedge_key=kind
+        )
+        first = call.next_step()
+        assert isinstance(first, AttemptPlan)
+        if first.slow_after_s is None:
+            address: str = await send(first)
+            return address
+        return await self.dispatcher._send_hedged(call, first, send)
 
 
-class Asking:
+class FakeReplicas:
     """A fake send function whose replicas respond or fail after configured delays."""
 
     def __init__(self, **after_s: float) -> None:
-        self.after_s, self.asked, self.left = after_s, [], []  # type: ignore[var-annotated]
+        self.after_s, self.called, self.cancelled = after_s, [], []  # type: ignore[var-annotated]
         self.failing: set[str] = set()
 
-    async def __call__(self, ask: Ask) -> str:
-        place = ask.place
-        self.asked.append(place.address)
+    async def __call__(self, ask: AttemptPlan) -> str:
+        endpoint = ask.endpoint
+        self.called.append(endpoint.address)
         try:
-            await asyncio.sleep(self.after_s[place.address])
+            await asyncio.sleep(self.after_s[endpoint.address])
         except asyncio.CancelledError:
-            self.left.append(place.address)
+            self.cancelled.append(endpoint.address)
             raise
-        if place.address in self.failing:
-            raise LostError(place.address)
-        return place.address
+        if endpoint.address in self.failing:
+            raise LostError(endpoint.address)
+        return endpoint.address
 
 
 async def test_a_slow_replica_is_not_waited_for() -> None:
     """If the second replica responds first, its response is used and the slow attempt is
     cancelled.
     """
-    reads, ask = Reads(), Asking(a=30, b=0)
+    reads, ask = HedgedReads(), FakeReplicas(a=30, b=0)
     async with asyncio.timeout(5):
-        assert await reads.ask(ask) == "b"
+        assert await reads.request_index(ask) == "b"
     await asyncio.sleep(0)
-    assert (ask.asked, ask.left) == (["a", "b"], ["a"])
+    assert (ask.called, ask.cancelled) == (["a", "b"], ["a"])
     assert (reads.hedging.budget.spent, reads.hedging.won) == (1, 1)
 
 
 async def test_a_timely_response_is_not_hedged() -> None:
     """A read is not hedged if it responds in time, or if the latency of its kind is unknown."""
-    reads, ask = Reads(), Asking(a=0, b=0)
-    assert await reads.ask(ask) == "a"
-    slow = Asking(a=5 * AFTER_MIN_S + FAST_S, b=0)
-    assert await reads.ask(slow, "another kind") == "a"
-    assert (ask.asked, slow.asked, reads.hedging.budget.spent) == (["a"], ["a"], 0)
+    reads, ask = HedgedReads(), FakeReplicas(a=0, b=0)
+    assert await reads.request_index(ask) == "a"
+    slow = FakeReplicas(a=5 * HEDGE_DELAY_MIN_S + FAST_S, b=0)
+    assert await reads.request_index(slow, "another kind") == "a"
+    assert (ask.called, slow.called, reads.hedging.budget.spent) == (["a"], ["a"], 0)
 
 
 async def test_simultaneous_responses_yield_one_result() -> None:
     """If both replicas respond at once, the caller gets one result and no stray cancellation."""
     loop = asyncio.get_running_loop()
     for order in ("ab", "ba"):
-        reads = Reads()
+        reads = HedgedReads()
         gates = {name: loop.create_future() for name in order}
         asked = asyncio.Semaphore(0)
 
         async def send(
-            ask: Ask, gates: dict[str, Any] = gates, asked: asyncio.Semaphore = asked
+            ask: AttemptPlan, gates: dict[str, Any] = gates, asked: asyncio.Semaphore = asked
         ) -> str:
             asked.release()
-            await gates[ask.place.address]
-            return ask.place.address
+            await gates[ask.endpoint.address]
+            return ask.endpoint.address
 
-        async def caller(reads: Reads = reads, send: Any = send) -> tuple[str, int]:
-            answer = await reads.ask(send)
+        async def caller(reads: HedgedReads = reads, send: Any = send) -> tuple[str, int]:
+            address = await reads.request_index(send)
             await asyncio.sleep(0.05)
             task = asyncio.current_task()
             assert task is not None
-            return answer, task.cancelling()
+            return address, task.cancelling()
 
         calling = asyncio.create_task(caller())
         for _ in order:
             await asked.acquire()
         for name in order:
             gates[name].set_result(None)
-        answer, cancelling = await calling
-        assert answer in order
+        address, cancelling = await calling
+        assert address in order
         assert cancelling == 0
 
 
 async def test_cancelling_the_caller_cancels_both_attempts() -> None:
     """Cancelling a hedged read raises CancelledError and cancels the attempts at both replicas."""
-    reads, ask = Reads(), Asking(a=30, b=30)
-    calling = asyncio.create_task(reads.ask(ask))
+    reads, ask = HedgedReads(), FakeReplicas(a=30, b=30)
+    calling = asyncio.create_task(reads.request_index(ask))
     await asyncio.sleep(6 * FAST_S)
-    assert ask.asked == ["a", "b"]
+    assert ask.called == ["a", "b"]
     calling.cancel()
     with pytest.raises(asyncio.CancelledError):
         await calling
     await asyncio.sleep(0)
-    assert sorted(ask.left) == ["a", "b"]
+    assert sorted(ask.cancelled) == ["a", "b"]
 
 
 async def test_a_hedged_read_fails_only_if_both_attempts_fail() -> None:
     """A success wins over a failure. If both attempts fail, the first attempt's error is raised."""
-    reads = Reads()
-    ask = Asking(a=6 * FAST_S, b=FAST_S)
+    reads = HedgedReads()
+    ask = FakeReplicas(a=6 * FAST_S, b=FAST_S)
     ask.failing = {"b"}
-    assert await reads.ask(ask) == "a"
+    assert await reads.request_index(ask) == "a"
     ask.failing = {"a", "b"}
     with pytest.raises(LostError, match="a"):
-        await reads.ask(ask)
-    ask = Asking(a=2 * FAST_S, b=4 * FAST_S)
+        await reads.request_index(ask)
+    ask = FakeReplicas(a=2 * FAST_S, b=4 * FAST_S)
     ask.failing = {"a"}
-    assert await reads.ask(ask) == "b"
+    assert await reads.request_index(ask) == "b"
 
 
 async def test_without_a_spare_replica_the_first_is_waited_for() -> None:
     """With only one replica, a slow read is awaited and nothing is taken from the hedging
     budget.
     """
-    reads, ask = Reads("a"), Asking(a=2 * FAST_S)
-    assert await reads.ask(ask) == "a"
+    reads, ask = HedgedReads("a"), FakeReplicas(a=2 * FAST_S)
+    assert await reads.request_index(ask) == "a"
     assert not reads.hedging.budget.spent
 
 
 async def test_few_reads_are_hedged_when_all_replicas_are_slow() -> None:
     """At most one read in twenty is hedged, plus the reserve of the budget."""
-    reads, ask = Reads(), Asking(a=4 * FAST_S, b=4 * FAST_S)
+    reads, ask = HedgedReads(), FakeReplicas(a=4 * FAST_S, b=4 * FAST_S)
     calls = 200
-    await asyncio.gather(*(reads.ask(ask) for _ in range(calls)))
-    twice = len(ask.asked) - calls
-    assert 0 < twice <= HEDGE_RATIO * calls + HEDGE_RESERVE
-    assert reads.hedging.budget.refused == calls - twice
+    await asyncio.gather(*(reads.request_index(ask) for _ in range(calls)))
+    hedged = len(ask.called) - calls
+    assert 0 < hedged <= HEDGE_RATIO * calls + HEDGE_RESERVE
+    assert reads.hedging.budget.denied == calls - hedged
 
 
 async def test_a_cancelled_caller_leaves_no_attempt_running() -> None:
     """Both attempts of a hedged read are cancelled together with the caller's task."""
-    reads, ask = Reads(), Asking(a=30, b=30)
-    call = asyncio.create_task(reads.ask(ask))
+    reads, ask = HedgedReads(), FakeReplicas(a=30, b=30)
+    call = asyncio.create_task(reads.request_index(ask))
     await asyncio.sleep(FAST_S + 0.05)
     call.cancel()
     await asyncio.wait([call])
     await asyncio.sleep(0)
-    assert sorted(ask.left) == ["a", "b"]
+    assert sorted(ask.cancelled) == ["a", "b"]
 
 
 # ---- in the dispatcher ---------------------------------------------------------------------------
 
 
-def read(account: str, level: common_pb2.Consistency.ValueType) -> Any:
+def make_read(account: str, level: common_pb2.Consistency.ValueType) -> Any:
     """Return a request that reads one message at the given consistency level."""
     return message_service_pb2.GetMessageRequest(
         account_id=account,
@@ -216,35 +218,37 @@ def read(account: str, level: common_pb2.Consistency.ValueType) -> Any:
 def delay(node: FakeNode, name: str, delay_s: float) -> None:
     """Make a fake node delay its responses to the method `name`."""
 
-    async def late(_: Any) -> None:
+    async def respond_late(_: Any) -> None:
         await asyncio.sleep(delay_s)
 
-    node.hooks[name] = late
+    node.hooks[name] = respond_late
 
 
 async def test_one_slow_replica_delays_few_reads() -> None:
     """If one replica hangs on every read, the others serve its reads and it soon gets no more."""
-    async with fake_cluster() as cluster, dispatching(cluster) as dispatcher:
-        experienced(dispatcher.nodes.balancer.hedging, KIND)
-        account = cluster.account_in(0)
+    async with fake_cluster() as cluster, open_dispatcher(cluster) as dispatcher:
+        prime_latencies(dispatcher.nodes.balancer.hedging, KIND)
+        account = cluster.find_account_in(0)
         delay(cluster.nodes[2], "GetMessage", 30)
         for _ in range(60):
-            request = read(account, common_pb2.CONSISTENCY_LOCAL)
+            request = make_read(account, common_pb2.CONSISTENCY_LOCAL)
             async with asyncio.timeout(5):
-                await dispatcher.unary(method("GetMessage"), request)
+                await dispatcher.unary(find_method("GetMessage"), request)
         assert dispatcher.nodes.balancer.hedging.won >= cluster.nodes[2].calls["GetMessage"]
         assert 1 <= cluster.nodes[2].calls["GetMessage"] <= 10
 
 
 async def test_a_slow_replica_does_not_delay_batched_reads() -> None:
     """Reads that are batched to a slow node are hedged independently of each other."""
-    async with fake_cluster() as cluster, dispatching(cluster) as dispatcher:
-        experienced(dispatcher.nodes.balancer.hedging, KIND)
-        account = cluster.account_in(0)
+    async with fake_cluster() as cluster, open_dispatcher(cluster) as dispatcher:
+        prime_latencies(dispatcher.nodes.balancer.hedging, KIND)
+        account = cluster.find_account_in(0)
         for name in ("GetMessage", "Execute"):
             delay(cluster.nodes[2], name, 30)
         calls = [
-            dispatcher.unary(method("GetMessage"), read(account, common_pb2.CONSISTENCY_LOCAL))
+            dispatcher.unary(
+                find_method("GetMessage"), make_read(account, common_pb2.CONSISTENCY_LOCAL)
+            )
             for _ in range(HEDGE_RESERVE)
         ]
         async with asyncio.timeout(5):
@@ -255,43 +259,47 @@ async def test_writes_are_never_hedged() -> None:
     """A write is sent once per attempt, however slow the leader is and whatever latency is
     known.
     """
-    async with fake_cluster() as cluster, dispatching(cluster) as dispatcher:
-        account = cluster.account_in(0)
+    async with fake_cluster() as cluster, open_dispatcher(cluster) as dispatcher:
+        account = cluster.find_account_in(0)
         create = mailbox_pb2.CreateMailboxRequest(account_id=account, request_id=uuid.uuid4().bytes)
-        experienced(dispatcher.nodes.balancer.hedging, ("CreateMailbox", 0), ("DeliverMessages", 0))
+        prime_latencies(
+            dispatcher.nodes.balancer.hedging, ("CreateMailbox", 0), ("DeliverMessages", 0)
+        )
         for node in cluster.nodes.values():
             for name in ("CreateMailbox", "DeliverMessages"):
                 delay(node, name, 0.3)
-        await dispatcher.unary(method("CreateMailbox"), create)
-        await dispatcher.deliver(delivery_to(account))
-        assert cluster.total("CreateMailbox") == 1
-        assert cluster.total("DeliverMessages") == 1
+        await dispatcher.unary(find_method("CreateMailbox"), create)
+        await dispatcher.deliver(make_delivery(account))
+        assert cluster.count_calls("CreateMailbox") == 1
+        assert cluster.count_calls("DeliverMessages") == 1
         assert not dispatcher.nodes.balancer.hedging.budget.spent
 
 
 @pytest.mark.parametrize("each", METHODS.values(), ids=lambda each: each.name)
-def test_no_mutation_counts_as_a_read(each: Method) -> None:
+def test_no_mutation_counts_as_a_read(each: ApiMethod) -> None:
     """Among all API methods, only reads with read_options can be hedged, and no mutation can."""
     if each.client_streaming or each.name in {"ListAccounts", "WatchShard"}:
         return
     request = each.request()
-    twice = read_anywhere(goal_of(Topology(stand_in_map(["a", "b"])), each, request), each)
-    assert not (twice and (each.mutation or hasattr(request, "request_id")))
-    assert twice <= hasattr(request, "read_options")
+    hedged = is_hedgeable(
+        find_destination(ClusterTopology(make_placeholder_map(["a", "b"])), each, request), each
+    )
+    assert not (hedged and (each.mutation or hasattr(request, "request_id")))
+    assert hedged <= hasattr(request, "read_options")
 
 
 async def test_a_linearizable_read_goes_only_to_the_leader() -> None:
     """A linearizable read is not hedged, because a second replica would consult the same leader."""
-    async with fake_cluster() as cluster, dispatching(cluster) as dispatcher:
-        experienced(
+    async with fake_cluster() as cluster, open_dispatcher(cluster) as dispatcher:
+        prime_latencies(
             dispatcher.nodes.balancer.hedging,
             ("GetMessage", int(common_pb2.CONSISTENCY_LINEARIZABLE)),
         )
-        account = cluster.account_in(0)
-        delay(cluster.leader_of(account), "GetMessage", 0.3)
-        request = read(account, common_pb2.CONSISTENCY_LINEARIZABLE)
-        await dispatcher.unary(method("GetMessage"), request)
-        assert cluster.total("GetMessage") == 1
+        account = cluster.find_account_in(0)
+        delay(cluster.find_leader(account), "GetMessage", 0.3)
+        request = make_read(account, common_pb2.CONSISTENCY_LINEARIZABLE)
+        await dispatcher.unary(find_method("GetMessage"), request)
+        assert cluster.count_calls("GetMessage") == 1
 
 
 async def test_reads_are_spread_over_replicas_and_avoid_an_overloaded_one(
@@ -299,12 +307,12 @@ async def test_reads_are_spread_over_replicas_and_avoid_an_overloaded_one(
 ) -> None:
     """LOCAL reads use all replicas, and avoid an OVERLOADED replica for its retry delay."""
     monkeypatch.setattr("mailraft.router.aio.dispatch.SMALL_REQUEST_MAX_BYTES", 0)  # No batching.
-    async with fake_cluster() as cluster, dispatching(cluster) as dispatcher:
-        account = cluster.account_in(0)
-        request = read(account, common_pb2.CONSISTENCY_LOCAL)
+    async with fake_cluster() as cluster, open_dispatcher(cluster) as dispatcher:
+        account = cluster.find_account_in(0)
+        request = make_read(account, common_pb2.CONSISTENCY_LOCAL)
         for node in cluster.nodes.values():
             delay(node, "GetMessage", 0.002)
-        calls = [dispatcher.unary(method("GetMessage"), request) for _ in range(60)]
+        calls = [dispatcher.unary(find_method("GetMessage"), request) for _ in range(60)]
         await asyncio.gather(*calls)
         assert all(node.calls["GetMessage"] > 3 for node in cluster.nodes.values())
 
@@ -314,7 +322,7 @@ async def test_reads_are_spread_over_replicas_and_avoid_an_overloaded_one(
         cluster.nodes[3].hooks["GetMessage"] = full
         before = cluster.nodes[3].calls["GetMessage"]
         for _ in range(4):
-            calls = [dispatcher.unary(method("GetMessage"), request) for _ in range(10)]
+            calls = [dispatcher.unary(find_method("GetMessage"), request) for _ in range(10)]
             await asyncio.gather(*calls)
         assert before < cluster.nodes[3].calls["GetMessage"] <= before + 10
 
@@ -322,23 +330,23 @@ async def test_reads_are_spread_over_replicas_and_avoid_an_overloaded_one(
 async def test_reads_prefer_the_local_zone() -> None:
     """Reads go to the replica in the dispatcher's zone as long as that replica is not slow."""
     async with fake_cluster() as cluster:
-        told = cluster.map()
-        for node in told.nodes:
+        cluster_map = cluster.map()
+        for node in cluster_map.nodes:
             node.zone = f"zone-{node.id}"
-        cluster.map = lambda **_: told  # type: ignore[method-assign]
-        async with dispatching(cluster, zone="zone-2") as dispatcher:
-            request = read(cluster.account_in(0), common_pb2.CONSISTENCY_LOCAL)
+        cluster.map = lambda **_: cluster_map  # type: ignore[method-assign]
+        async with open_dispatcher(cluster, zone="zone-2") as dispatcher:
+            request = make_read(cluster.find_account_in(0), common_pb2.CONSISTENCY_LOCAL)
             for _ in range(30):
-                await dispatcher.unary(method("GetMessage"), request)
+                await dispatcher.unary(find_method("GetMessage"), request)
         assert cluster.nodes[2].calls["GetMessage"] >= 25
 
 
 async def test_an_attempt_never_outlasts_the_callers_deadline() -> None:
     """The deadline that a node sees is at most the time that the caller has left."""
-    async with fake_cluster() as cluster, dispatching(cluster) as dispatcher:
+    async with fake_cluster() as cluster, open_dispatcher(cluster) as dispatcher:
         until_s = asyncio.get_running_loop().time() + 0.5
-        request = read(cluster.account_in(0), common_pb2.CONSISTENCY_LOCAL)
-        await dispatcher.unary(method("GetMessage"), request, until_s)
+        request = make_read(cluster.find_account_in(0), common_pb2.CONSISTENCY_LOCAL)
+        await dispatcher.unary(find_method("GetMessage"), request, until_s)
         seen = [each for node in cluster.nodes.values() for each in node.deadlines_s]
         assert len(seen) == 1
         assert 0.3 < seen[0] <= 0.51  # gRPC rounds the deadline up.

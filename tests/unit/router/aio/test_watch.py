@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Generator
 from contextlib import aclosing, closing
 
 import pytest
-from tests.unit.router.fakes import FakeCluster, delivery_to, dispatching, fake_cluster
+from tests.unit.router.fakes import FakeCluster, fake_cluster, make_delivery, open_dispatcher
 
 from mailraft.client import Client
 from mailraft.router.aio import watch
@@ -24,15 +24,15 @@ def subscribe(account_id: str) -> change_pb2.WatchRequest:
     return change_pb2.WatchRequest(account_id=account_id, subscribe=change_pb2.WatchSubscribe())
 
 
-def watched(watches: Watches, *accounts: str) -> Events:
+def start_watch(watches: Watches, *accounts: str) -> Events:
     """Start one caller's watch of the given accounts, and return its events."""
 
-    async def asked() -> AsyncIterator[change_pb2.WatchRequest]:
+    async def generate_requests() -> AsyncIterator[change_pb2.WatchRequest]:
         for account_id in accounts:
             yield subscribe(account_id)
         await asyncio.get_running_loop().create_future()
 
-    return watches.watch(asked())
+    return watches.watch(generate_requests())
 
 
 @pytest.fixture
@@ -45,14 +45,18 @@ def one_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.usefixtures("one_at_a_time")
 async def test_watches_share_a_stream_and_do_not_block_calls() -> None:
     """Many watches use one stream per node, on a different connection from unary calls."""
-    async with asyncio.timeout(20), fake_cluster(1, 1) as cluster, dispatching(cluster) as ours:
-        watches = Watches(ours)
-        accounts = [cluster.account_in(0, number) for number in range(20)]
-        events = [watched(watches, account) for account in accounts]
+    async with (
+        asyncio.timeout(20),
+        fake_cluster(1, 1) as cluster,
+        open_dispatcher(cluster) as dispatcher,
+    ):
+        watches = Watches(dispatcher)
+        accounts = [cluster.find_account_in(0, number) for number in range(20)]
+        events = [start_watch(watches, account) for account in accounts]
         first = await asyncio.gather(*(anext(each) for each in events))
         assert [each.account_id for each in first] == accounts
-        assert cluster.total("Watch") == 1
-        result = await ours.deliver(delivery_to(accounts[0]))
+        assert cluster.count_calls("Watch") == 1
+        result = await dispatcher.deliver(make_delivery(accounts[0]))
         assert result.recipients[0].message_id
         await asyncio.gather(*(each.aclose() for each in events))
 
@@ -62,7 +66,7 @@ async def test_blocking_watches_share_a_stream_and_do_not_block_calls() -> None:
     """The watches of the blocking client also use one stream on a separate connection."""
 
     def scenario(cluster: FakeCluster) -> None:
-        accounts = [cluster.account_in(0, number) for number in range(5)]
+        accounts = [cluster.find_account_in(0, number) for number in range(5)]
         with Client(cluster.nodes[1].address, insecure=True) as mail:
             events: list[Generator[change_pb2.WatchResponse, None, None]]
             events = [mail.watch([account]) for account in accounts]
@@ -74,23 +78,27 @@ async def test_blocking_watches_share_a_stream_and_do_not_block_calls() -> None:
 
     async with asyncio.timeout(20), fake_cluster(1, 1) as cluster:
         await asyncio.to_thread(scenario, cluster)
-        assert cluster.total("Watch") == 1
+        assert cluster.count_calls("Watch") == 1
 
 
 async def test_two_watches_of_one_account_use_two_streams() -> None:
     """Two watches of the same account have separate subscriptions, each with its own start
     event.
     """
-    async with asyncio.timeout(20), fake_cluster(1, 1) as cluster, dispatching(cluster) as ours:
-        watches = Watches(ours)
-        account = cluster.account_in(0)
+    async with (
+        asyncio.timeout(20),
+        fake_cluster(1, 1) as cluster,
+        open_dispatcher(cluster) as dispatcher,
+    ):
+        watches = Watches(dispatcher)
+        account = cluster.find_account_in(0)
         async with (
-            aclosing(watched(watches, account)) as one,
-            aclosing(watched(watches, account)) as two,
+            aclosing(start_watch(watches, account)) as one,
+            aclosing(start_watch(watches, account)) as two,
         ):
             assert (await anext(one)).change.subscribed
             assert (await anext(two)).change.subscribed
-        assert cluster.total("Watch") == 2
+        assert cluster.count_calls("Watch") == 2
 
 
 async def test_oversized_account_ids_are_not_buffered() -> None:
@@ -98,26 +106,30 @@ async def test_oversized_account_ids_are_not_buffered() -> None:
 
     Otherwise a caller that reads no events could make the router buffer gigabytes.
     """
-    asked = 0
+    requests_read = 0
 
     async def requests(account: str) -> AsyncIterator[change_pb2.WatchRequest]:
-        nonlocal asked
+        nonlocal requests_read
         for number in range(20):
-            asked += 1
+            requests_read += 1
             yield subscribe(f"{number}" * 100_000)
         yield subscribe(account)
         await asyncio.get_running_loop().create_future()
 
-    async with asyncio.timeout(20), fake_cluster(1, 1) as cluster, dispatching(cluster) as ours:
-        account = cluster.account_in(0)
-        async with aclosing(Watches(ours).watch(requests(account))) as events:
+    async with (
+        asyncio.timeout(20),
+        fake_cluster(1, 1) as cluster,
+        open_dispatcher(cluster) as dispatcher,
+    ):
+        account = cluster.find_account_in(0)
+        async with aclosing(Watches(dispatcher).watch(requests(account))) as events:
             for number in range(20):
-                refused = await anext(events)
-                assert refused.account_id == f"{number}" * 100_000
-                assert refused.end.reason == error_pb2.ERROR_REASON_BAD_FIELD
+                rejection = await anext(events)
+                assert rejection.account_id == f"{number}" * 100_000
+                assert rejection.end.reason == error_pb2.ERROR_REASON_BAD_FIELD
                 await asyncio.sleep(0)
-                assert asked <= number + 2
-            assert cluster.total("Watch") == 0
+                assert requests_read <= number + 2
+            assert cluster.count_calls("Watch") == 0
             assert (await anext(events)).account_id == account
 
 
@@ -125,36 +137,40 @@ async def test_a_silent_node_is_abandoned(monkeypatch: pytest.MonkeyPatch) -> No
     """If a connected node sends no heartbeat, its subscriptions end and new ones go to another
     node.
     """
-    monkeypatch.setattr(watch, "SILENT_S", 0.3)
-    async with asyncio.timeout(20), fake_cluster(3, 1) as cluster, dispatching(cluster) as ours:
-        watches = Watches(ours)
-        account = cluster.account_in(0)
-        async with aclosing(watched(watches, account)) as events:
+    monkeypatch.setattr(watch, "STREAM_SILENT_S", 0.3)
+    async with (
+        asyncio.timeout(20),
+        fake_cluster(3, 1) as cluster,
+        open_dispatcher(cluster) as dispatcher,
+    ):
+        watches = Watches(dispatcher)
+        account = cluster.find_account_in(0)
+        async with aclosing(start_watch(watches, account)) as events:
             first = await anext(events)
             ended = await anext(events)
             assert "silent" in ended.end.message
-        async with aclosing(watched(watches, account)) as events:
+        async with aclosing(start_watch(watches, account)) as events:
             assert (await anext(events)).change.state != first.change.state
 
 
 def test_an_event_goes_only_to_the_current_subscriber() -> None:
     """After an unsubscribe, an account's events are dropped until the server confirms the end."""
 
-    def event(**told: object) -> change_pb2.WatchResponse:
-        return change_pb2.WatchResponse(account_id="a", **told)  # type: ignore[arg-type]
+    def event(**fields: object) -> change_pb2.WatchResponse:
+        return change_pb2.WatchResponse(account_id="a", **fields)  # type: ignore[arg-type]
 
     change = event(change=change_pb2.WatchChange())
     subscriptions: Subscriptions[str] = Subscriptions()
-    assert subscriptions.has_room("a")
+    assert subscriptions.can_subscribe("a")
     subscriptions.add("a", "first")
-    assert not subscriptions.has_room("a")
-    assert subscriptions.take(change) == "first"
+    assert not subscriptions.can_subscribe("a")
+    assert subscriptions.route_event(change) == "first"
     assert subscriptions.leave("a").HasField("unsubscribe")
-    assert subscriptions.take(change) is None
-    assert subscriptions.take(event(end=change_pb2.WatchEnd(code=14))) is None
-    assert not subscriptions.has_room("a")
-    assert subscriptions.take(event(end=change_pb2.WatchEnd())) is None
-    assert subscriptions.has_room("a")
+    assert subscriptions.route_event(change) is None
+    assert subscriptions.route_event(event(end=change_pb2.WatchEnd(code=14))) is None
+    assert not subscriptions.can_subscribe("a")
+    assert subscriptions.route_event(event(end=change_pb2.WatchEnd())) is None
+    assert subscriptions.can_subscribe("a")
     subscriptions.add("a", "second")
-    assert subscriptions.take(event(end=change_pb2.WatchEnd(code=14))) == "second"
-    assert subscriptions.has_room("a")
+    assert subscriptions.route_event(event(end=change_pb2.WatchEnd(code=14))) == "second"
+    assert subscriptions.can_subscribe("a")

@@ -12,12 +12,12 @@ from typing import Any, TypeVar
 
 import grpc
 import pytest
-from tests.unit.router.aio.test_hedging import FAST_S, KIND, delay, experienced, read
-from tests.unit.router.fakes import FakeCluster, delivery_to, fake_cluster
+from tests.unit.router.aio.test_hedging import FAST_S, KIND, delay, make_read, prime_latencies
+from tests.unit.router.fakes import FakeCluster, fake_cluster, make_delivery
 
 from mailraft.router.blocking.dispatch import BlockingDispatcher
 from mailraft.router.core.failures import LostError
-from mailraft.router.core.methods import method_of
+from mailraft.router.core.methods import get_method
 from mailraft.v1 import blob_pb2, common_pb2, error_pb2, mailbox_pb2
 from mailraft.wire import errors
 from mailraft.wire.credentials import Insecure
@@ -26,7 +26,7 @@ LOCAL = common_pb2.CONSISTENCY_LOCAL
 Result = TypeVar("Result")
 
 
-async def blocking(
+async def run_with_dispatcher(
     cluster: FakeCluster, work: Callable[[BlockingDispatcher], Result], *, zone: str = ""
 ) -> Result:
     """Run `work` in a thread with a new blocking dispatcher, and return its result."""
@@ -42,7 +42,7 @@ async def blocking(
 
 def call(dispatcher: BlockingDispatcher, request: Any, timeout_s: float) -> Any:
     """Send a unary request through the dispatcher and return the response."""
-    return dispatcher.unary(method_of(request), request, time.monotonic() + timeout_s)
+    return dispatcher.unary(get_method(request), request, time.monotonic() + timeout_s)
 
 
 def create_mailbox(account: str) -> mailbox_pb2.CreateMailboxRequest:
@@ -54,19 +54,19 @@ def create_mailbox(account: str) -> mailbox_pb2.CreateMailboxRequest:
 async def test_a_silent_leader_is_abandoned_once_another_is_known(kind: str) -> None:
     """A call leaves a silent leader before its timeout, as soon as a probe finds the successor."""
     async with fake_cluster() as cluster:
-        account = cluster.account_in(0)
+        account = cluster.find_account_in(0)
         for name in ("CreateMailbox", "DeliverMessages", "GetMessage"):
-            delay(cluster.leader_of(account), name, 30)
+            delay(cluster.find_leader(account), name, 30)
 
         def ask(dispatcher: BlockingDispatcher) -> None:
             if kind == "mutation":
                 call(dispatcher, create_mailbox(account), 60.0)
             elif kind == "delivery":
                 dispatcher.deliver(
-                    delivery_to(account), common_pb2.WriteOptions(), time.monotonic() + 60.0
+                    make_delivery(account), common_pb2.WriteOptions(), time.monotonic() + 60.0
                 )
             else:
-                call(dispatcher, read(account, common_pb2.CONSISTENCY_LINEARIZABLE), 60.0)
+                call(dispatcher, make_read(account, common_pb2.CONSISTENCY_LINEARIZABLE), 60.0)
 
         def work(dispatcher: BlockingDispatcher) -> None:
             assert dispatcher.nodes.balancer.table.epoch == 1  # This map predates the election.
@@ -76,56 +76,60 @@ async def test_a_silent_leader_is_abandoned_once_another_is_known(kind: str) -> 
         cluster.elect(0, 3)
         newer, told = cluster.map(), iter([cluster_map])
         cluster.map = lambda **_: next(told, newer)  # type: ignore[method-assign]
-        await blocking(cluster, work)
+        await run_with_dispatcher(cluster, work)
         # The old leader would have responded after 30 s, so only a probe leads to the new one.
         name = {"mutation": "CreateMailbox", "delivery": "DeliverMessages", "read": "GetMessage"}
         assert [node.calls[name[kind]] for node in cluster.nodes.values()] == [1, 0, 1]
-        assert cluster.total("GetClusterMap") >= 3
+        assert cluster.count_calls("GetClusterMap") >= 3
 
 
 async def test_a_leader_that_is_only_slow_is_waited_for() -> None:
     """A call waits for a slow leader that still leads, and the probes pause between rounds."""
     async with fake_cluster() as cluster:
-        account = cluster.account_in(0)
-        delay(cluster.leader_of(account), "CreateMailbox", 0.9)
-        await blocking(cluster, lambda it: call(it, create_mailbox(account), 8.0))
-        assert cluster.total("CreateMailbox") == 1
-        assert cluster.total("GetClusterMap") <= 7
+        account = cluster.find_account_in(0)
+        delay(cluster.find_leader(account), "CreateMailbox", 0.9)
+        await run_with_dispatcher(cluster, lambda it: call(it, create_mailbox(account), 8.0))
+        assert cluster.count_calls("CreateMailbox") == 1
+        assert cluster.count_calls("GetClusterMap") <= 7
 
 
 async def test_reads_are_spread() -> None:
     """Reads that any replica may serve are spread over all replicas."""
     async with fake_cluster() as cluster:
-        account = cluster.account_in(0)
+        account = cluster.find_account_in(0)
 
         def work(dispatcher: BlockingDispatcher) -> None:
             with ThreadPoolExecutor(8) as threads:
-                list(threads.map(lambda _: call(dispatcher, read(account, LOCAL), 8.0), range(80)))
+                list(
+                    threads.map(
+                        lambda _: call(dispatcher, make_read(account, LOCAL), 8.0), range(80)
+                    )
+                )
 
-        await blocking(cluster, work)
+        await run_with_dispatcher(cluster, work)
         assert all(node.calls["GetMessage"] > 3 for node in cluster.nodes.values())
 
 
 async def test_a_slow_replica_is_not_waited_for() -> None:
     """If one replica hangs, another replica serves its reads and it soon gets no more."""
     async with fake_cluster() as cluster:
-        account = cluster.account_in(0)
+        account = cluster.find_account_in(0)
         delay(cluster.nodes[2], "GetMessage", 30)
 
         def work(dispatcher: BlockingDispatcher) -> None:
-            hedger = experienced(dispatcher.nodes.balancer.hedging, KIND)
+            hedger = prime_latencies(dispatcher.nodes.balancer.hedging, KIND)
             for _ in range(40):
-                call(dispatcher, read(account, LOCAL), 8.0)
+                call(dispatcher, make_read(account, LOCAL), 8.0)
             assert hedger.won >= cluster.nodes[2].calls["GetMessage"]
             assert 1 <= cluster.nodes[2].calls["GetMessage"] <= 10
 
-        await blocking(cluster, work)
+        await run_with_dispatcher(cluster, work)
 
 
 async def test_a_hedged_read_is_retried_if_both_replicas_fail() -> None:
     """If both attempts of a hedged read fail, the read is retried at the third replica."""
     async with fake_cluster() as cluster:
-        account = cluster.account_in(0)
+        account = cluster.find_account_in(0)
         failed = 0
 
         async def fail(_: Any) -> None:
@@ -139,11 +143,11 @@ async def test_a_hedged_read_is_retried_if_both_replicas_fail() -> None:
             node.hooks["GetMessage"] = fail
 
         def work(dispatcher: BlockingDispatcher) -> None:
-            experienced(dispatcher.nodes.balancer.hedging, KIND)
-            call(dispatcher, read(account, LOCAL), 8.0)
+            prime_latencies(dispatcher.nodes.balancer.hedging, KIND)
+            call(dispatcher, make_read(account, LOCAL), 8.0)
             assert not dispatcher.nodes.balancer.hedging.won
 
-        await blocking(cluster, work)
+        await run_with_dispatcher(cluster, work)
         assert failed == 3
         assert all(node.calls["GetMessage"] == 1 for node in cluster.nodes.values())
 
@@ -151,43 +155,43 @@ async def test_a_hedged_read_is_retried_if_both_replicas_fail() -> None:
 async def test_writes_are_never_hedged() -> None:
     """A write is sent once per attempt, however slow the leader is."""
     async with fake_cluster() as cluster:
-        account = cluster.account_in(0)
+        account = cluster.find_account_in(0)
         for node in cluster.nodes.values():
             for name in ("CreateMailbox", "DeliverMessages"):
                 delay(node, name, 0.3)
 
         def work(dispatcher: BlockingDispatcher) -> None:
             kinds = ("CreateMailbox", 0), ("DeliverMessages", 0)
-            hedger = experienced(dispatcher.nodes.balancer.hedging, *kinds)
+            hedger = prime_latencies(dispatcher.nodes.balancer.hedging, *kinds)
             call(dispatcher, create_mailbox(account), 8.0)
             dispatcher.deliver(
-                delivery_to(account), common_pb2.WriteOptions(), time.monotonic() + 8.0
+                make_delivery(account), common_pb2.WriteOptions(), time.monotonic() + 8.0
             )
             assert not hedger.budget.spent
 
-        await blocking(cluster, work)
-        assert cluster.total("CreateMailbox") == 1
-        assert cluster.total("DeliverMessages") == 1
+        await run_with_dispatcher(cluster, work)
+        assert cluster.count_calls("CreateMailbox") == 1
+        assert cluster.count_calls("DeliverMessages") == 1
 
 
 async def test_a_stale_route_refreshes_the_map() -> None:
     """After STALE_ROUTE, the dispatcher fetches the new map and succeeds with one more attempt."""
     async with fake_cluster() as cluster:
-        account = cluster.account_in(0)
+        account = cluster.find_account_in(0)
 
         async def stale(_: Any) -> None:
             raise errors.StaleRouteError(detail=error_pb2.StaleRoute(epoch=7, shard=0))
 
         def work(dispatcher: BlockingDispatcher) -> int:
-            call(dispatcher, read(account, LOCAL), 8.0)
+            call(dispatcher, make_read(account, LOCAL), 8.0)
             cluster.epoch = 7
-            cluster.leader_of(account).hooks["CreateMailbox"] = stale
+            cluster.find_leader(account).hooks["CreateMailbox"] = stale
             cluster.elect(0, 2)
             call(dispatcher, create_mailbox(account), 8.0)
             return dispatcher.nodes.balancer.table.epoch
 
-        assert await blocking(cluster, work) == 7
-        assert cluster.total("CreateMailbox") == 2
+        assert await run_with_dispatcher(cluster, work) == 7
+        assert cluster.count_calls("CreateMailbox") == 2
 
 
 async def test_cancellation_by_a_stopping_server_has_an_unknown_outcome() -> None:
@@ -206,27 +210,27 @@ async def test_cancellation_by_a_stopping_server_has_an_unknown_outcome() -> Non
     async with fake_cluster() as cluster:
 
         def work(dispatcher: BlockingDispatcher) -> None:
-            told = dispatcher.nodes.classify_failure("host:1", Cancelled())
-            assert isinstance(told, LostError)
+            error = dispatcher.nodes.classify_failure("host:1", Cancelled())
+            assert isinstance(error, LostError)
 
-        await blocking(cluster, work)
+        await run_with_dispatcher(cluster, work)
 
 
 async def test_each_stream_attempt_gets_the_remaining_deadline() -> None:
     """Each attempt to open a stream gets only the time that earlier attempts have left."""
     async with fake_cluster() as cluster:
-        asked = 0
+        attempts = 0
 
-        async def answer(_: Any) -> list[Any]:
-            nonlocal asked
-            asked += 1
+        async def respond(_: Any) -> list[Any]:
+            nonlocal attempts
+            attempts += 1
             await asyncio.sleep(0.3)
-            return [errors.ReplicaLaggingError()] if asked < 3 else []
+            return [errors.ReplicaLaggingError()] if attempts < 3 else []
 
         for node in cluster.nodes.values():
-            node.hooks["DownloadBlob"] = answer
+            node.hooks["DownloadBlob"] = respond
         request = blob_pb2.DownloadBlobRequest(
-            account_id=cluster.account_in(0),
+            account_id=cluster.find_account_in(0),
             read_options=common_pb2.ReadOptions(consistency=LOCAL),
         )
 
@@ -234,9 +238,9 @@ async def test_each_stream_attempt_gets_the_remaining_deadline() -> None:
             assert dispatcher.nodes.balancer.table.epoch == 1
             for node in cluster.nodes.values():
                 node.deadlines_s.clear()
-            assert not list(dispatcher.stream(method_of(request), request, time.monotonic() + 2.0))
+            assert not list(dispatcher.stream(get_method(request), request, time.monotonic() + 2.0))
 
-        await blocking(cluster, work)
+        await run_with_dispatcher(cluster, work)
         seen_s = sorted(each for node in cluster.nodes.values() for each in node.deadlines_s)
         assert len(seen_s) == 3
         most_s = (1.4, 1.7, 2.0)
@@ -262,5 +266,5 @@ async def test_concurrent_refreshes_share_one_query_with_the_known_epoch() -> No
                 list(threads.map(dispatcher.nodes.refresh_map, [3.0] * 4))
             return balancer.table.epoch
 
-        assert await blocking(cluster, work) == 7
+        assert await run_with_dispatcher(cluster, work) == 7
         assert known_epochs == [0, 1]

@@ -1,11 +1,11 @@
 """Both drivers fetch the cluster map and probe silent leaders by the same rules."""
 
 import pytest
-from tests.unit.router.core.test_balancer import Clock, cluster_map
+from tests.unit.router.core.test_balancer import Clock, make_cluster_map
 
 from mailraft.router.core.balancer import Balancer
 from mailraft.router.core.leader_probe import PROBE_PAUSE_FIRST_S, PROBE_PAUSE_MAX_S, LeaderProbe
-from mailraft.router.core.loads import Loads
+from mailraft.router.core.loads import NodeLoads
 from mailraft.router.core.map_refresh import (
     FETCH_NODES_MAX,
     REFRESH_INTERVAL_S,
@@ -24,7 +24,7 @@ def make_response(epoch: int) -> cluster_pb2.GetClusterMapResponse:
 
 def make_balancer(clock: Clock) -> Balancer:
     """Return a balancer for one shard with three replicas."""
-    return Balancer(cluster_map(), Loads(clock), now=clock)
+    return Balancer(make_cluster_map(), NodeLoads(clock), now=clock)
 
 
 def test_a_map_query_is_bounded_and_ends_with_the_configured_addresses() -> None:
@@ -64,7 +64,7 @@ def test_refreshes_are_rate_limited_and_query_suspect_nodes_last() -> None:
     clock.now_s += 2 * REFRESH_INTERVAL_S
     assert refresh.try_start()
     first, *others = refresh.make_query().addresses
-    balancer.loads.lost(first)
+    balancer.loads.mark_suspect(first)
     assert refresh.make_query().addresses == [*others, first]
 
 
@@ -72,7 +72,7 @@ def test_a_leader_probe_runs_one_round_at_a_time_and_backs_off() -> None:
     """No round is due while one runs, and the pause between rounds doubles up to its limit."""
     clock = Clock()
     balancer = make_balancer(clock)
-    leader, *followers = balancer.table.topology.places(1)
+    leader, *followers = balancer.table.topology.get_endpoints(1)
     probe, pauses_s = LeaderProbe(balancer, 1, leader.address), []
     for _ in range(6):
         due_before = probe.is_round_due
@@ -83,5 +83,5 @@ def test_a_leader_probe_runs_one_round_at_a_time_and_backs_off() -> None:
         clock.now_s += pauses_s[-1]
     assert pauses_s[:2] == [PROBE_PAUSE_FIRST_S, 2 * PROBE_PAUSE_FIRST_S]
     assert pauses_s[-1] == PROBE_PAUSE_MAX_S
-    balancer.table.hint(1, term=99, node_id=followers[0].node_id)
+    balancer.table.record_hint(1, term=99, node_id=followers[0].node_id)
     assert probe.is_replaced

@@ -7,9 +7,9 @@ import asyncio
 import pytest
 from tests.unit.router.fakes import FakeCluster
 
-from mailraft.router.aio.nodes import Nodes
-from mailraft.router.aio.pool import Pool
-from mailraft.router.core.methods import METHODS, Route, account_of, method_of, repeatable
+from mailraft.router.aio.nodes import AsyncClusterView
+from mailraft.router.aio.pool import ConnectionPool
+from mailraft.router.core.methods import METHODS, Route, get_account_id, get_method, is_idempotent
 from mailraft.router.core.table import RoutingTable, WrongClusterError
 from mailraft.v1 import (
     batch_pb2,
@@ -22,7 +22,7 @@ from mailraft.wire import errors, method_policies
 from mailraft.wire.credentials import Insecure
 
 
-def table_of(nodes: int = 3, shards: int = 4) -> RoutingTable:
+def make_table(nodes: int = 3, shards: int = 4) -> RoutingTable:
     """Return a routing table whose nodes have the addresses a1, a2 and so on."""
     cluster = FakeCluster(nodes, shards)
     for node in cluster.nodes.values():
@@ -66,62 +66,64 @@ def test_a_request_identifies_its_method_and_account() -> None:
     account.
     """
     request = mailbox_pb2.GetMailboxRequest(account_id="alice")
-    assert method_of(request).name == "GetMailbox"
-    assert account_of(request) == "alice"
-    assert not account_of(cluster_pb2.ListNodesRequest())
+    assert get_method(request).name == "GetMailbox"
+    assert get_account_id(request) == "alice"
+    assert not get_account_id(cluster_pb2.ListNodesRequest())
 
 
 def test_only_mutations_with_request_ids_are_idempotent() -> None:
     """A mutation is safe to send again only if every part of it has a request_id."""
     deliver = METHODS["/mailraft.v1.MessageService/DeliverMessages"]
-    whole = [delivery_pb2.Delivery(request_id=b"1")]
+    with_id = [delivery_pb2.Delivery(request_id=b"1")]
     request = delivery_pb2.DeliverMessagesRequest
-    assert repeatable(deliver, request(deliveries=whole))
-    assert not repeatable(deliver, request(deliveries=[*whole, delivery_pb2.Delivery()]))
+    assert is_idempotent(deliver, request(deliveries=with_id))
+    assert not is_idempotent(deliver, request(deliveries=[*with_id, delivery_pb2.Delivery()]))
     create = METHODS["/mailraft.v1.MailboxService/CreateMailbox"]
-    assert repeatable(create, mailbox_pb2.CreateMailboxRequest(request_id=b"1"))
-    assert not repeatable(create, mailbox_pb2.CreateMailboxRequest())
+    assert is_idempotent(create, mailbox_pb2.CreateMailboxRequest(request_id=b"1"))
+    assert not is_idempotent(create, mailbox_pb2.CreateMailboxRequest())
 
 
 def test_the_higher_term_wins() -> None:
     """A leader hint with a lower term is ignored, in whatever order the hints arrive."""
-    table = table_of()
-    assert table.hint(0, term=5, node_id=2)
-    assert not table.hint(0, term=4, node_id=3)
-    assert table.leader(0).address == "a2"  # type: ignore[union-attr]  # asserted
-    table.doubt(0, "a3")
-    assert table.leader(0)
-    table.doubt(0, "a2")
-    assert table.leader(0) is None
-    assert not table.hint(0, term=4, node_id=3), (
+    table = make_table()
+    assert table.record_hint(0, term=5, node_id=2)
+    assert not table.record_hint(0, term=4, node_id=3)
+    assert table.get_leader(0).address == "a2"  # type: ignore[union-attr]  # asserted
+    table.forget_leader(0, "a3")
+    assert table.get_leader(0)
+    table.forget_leader(0, "a2")
+    assert table.get_leader(0) is None
+    assert not table.record_hint(0, term=4, node_id=3), (
         "the term must survive when the leader is forgotten"
     )
-    assert table.hint(0, term=5, node_id=2)
+    assert table.record_hint(0, term=5, node_id=2)
 
 
 def test_a_leader_that_the_map_does_not_know_is_reached_by_its_address() -> None:
     """A leader that is not yet in the cluster map is reached at the address from NOT_LEADER."""
-    table = table_of()
+    table = make_table()
     detail = error_pb2.NotLeader(shard=1, term=9, leader_node_id=77, leader_address="h:7")
-    assert table.learn(1, errors.NotLeaderError(detail=detail))
-    assert table.leader(1).address == "h:7"  # type: ignore[union-attr]  # asserted
-    assert not table.learn(2, errors.NotLeaderError(detail=detail)), "the hint is for another shard"
+    assert table.record_redirect(1, errors.NotLeaderError(detail=detail))
+    assert table.get_leader(1).address == "h:7"  # type: ignore[union-attr]  # asserted
+    assert not table.record_redirect(2, errors.NotLeaderError(detail=detail)), (
+        "the hint is for another shard"
+    )
 
 
 def test_only_a_newer_map_of_the_same_cluster_is_installed() -> None:
     """A map is installed only if its epoch is higher, and a map of another cluster raises an
     error.
     """
-    table = table_of()
+    table = make_table()
     newer = cluster_pb2.ClusterMap()
     newer.CopyFrom(table.topology.map)
     assert not table.install(newer)
     newer.epoch = 5
     newer.nodes[1].address = "moved"
-    table.hint(0, term=9, node_id=2)
+    table.record_hint(0, term=9, node_id=2)
     assert table.install(newer)
     assert table.epoch == 5
-    assert table.leader(0) is None, "the leader's address has changed"
+    assert table.get_leader(0) is None, "the leader's address has changed"
     newer.cluster_id = "other"
     with pytest.raises(WrongClusterError):
         table.install(newer)
@@ -130,7 +132,7 @@ def test_only_a_newer_map_of_the_same_cluster_is_installed() -> None:
 def test_a_map_with_a_gap_is_rejected() -> None:
     """A cluster map in which some slot has no shard is rejected."""
     broken = cluster_pb2.ClusterMap()
-    broken.CopyFrom(table_of().topology.map)
+    broken.CopyFrom(make_table().topology.map)
     del broken.slots[1]
     with pytest.raises(ValueError, match="slot 4096 has no shard"):
         RoutingTable(broken)
@@ -138,12 +140,12 @@ def test_a_map_with_a_gap_is_rejected() -> None:
 
 async def test_waiting_for_a_change() -> None:
     """wait_for_change returns when the routing table changes or when its timeout expires."""
-    nodes = Nodes(table_of().topology.map, Pool(Insecure()))
+    nodes = AsyncClusterView(make_table().topology.map, ConnectionPool(Insecure()))
     version = nodes.table.version
     await nodes.wait_for_change(version, 0.01)
     waiting = asyncio.create_task(nodes.wait_for_change(version, 5))
     await asyncio.sleep(0)
-    nodes.table.hint(0, term=9, node_id=3)
+    nodes.table.record_hint(0, term=9, node_id=3)
     async with asyncio.timeout(1):
         await waiting
     await nodes.wait_for_change(version, 5)

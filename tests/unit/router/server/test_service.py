@@ -13,7 +13,7 @@ from google.protobuf import any_pb2
 from google.rpc import error_details_pb2, status_pb2
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
-from tests.unit.router.fakes import INSECURE, FakeCluster, delivery_to, fake_cluster, method
+from tests.unit.router.fakes import INSECURE, FakeCluster, fake_cluster, find_method, make_delivery
 
 from mailraft.router.core.methods import SERVICES
 from mailraft.router.server.service import RouterServer, serve
@@ -33,7 +33,7 @@ from mailraft.wire.metadata import ACCOUNT_KEY
 
 
 @asynccontextmanager
-async def routed(
+async def run_router(
     nodes: int = 3, shards: int = 4, **options: Any
 ) -> AsyncIterator[tuple[FakeCluster, RouterServer, grpc.aio.Channel]]:
     """Yield a fake cluster, a router in front of it, and a channel to the router."""
@@ -49,7 +49,7 @@ async def routed(
 async def call(channel: grpc.aio.Channel, request: Any, **options: Any) -> Any:
     """Send a unary request to the method that its type names, and return the response."""
     name = type(request).__name__.removesuffix("Request")
-    each = method(name)
+    each = find_method(name)
     stub = channel.unary_unary(
         each.path,
         request_serializer=each.request.SerializeToString,
@@ -60,10 +60,10 @@ async def call(channel: grpc.aio.Channel, request: Any, **options: Any) -> Any:
 
 async def test_calls_reach_the_nodes() -> None:
     """The router forwards deliveries, reads, mutations and administrative calls to the nodes."""
-    async with routed() as (cluster, _, channel):
-        accounts = [cluster.account_in(shard) for shard in range(4)]
+    async with run_router() as (cluster, _, channel):
+        accounts = [cluster.find_account_in(shard) for shard in range(4)]
         request = delivery_pb2.DeliverMessagesRequest(
-            deliveries=[delivery_to(*accounts), delivery_to(accounts[0])]
+            deliveries=[make_delivery(*accounts), make_delivery(accounts[0])]
         )
         response = await call(channel, request)
         assert [len(result.recipients) for result in response.results] == [4, 1]
@@ -71,15 +71,15 @@ async def test_calls_reach_the_nodes() -> None:
         assert (await call(channel, read)).message.id == "M5"
         await call(channel, mailbox_pb2.CreateMailboxRequest(account_id="alice", request_id=b"1"))
         await call(channel, admin_pb2.GetSettingsRequest())
-        assert cluster.total("CreateMailbox") == 1
-        assert cluster.total("GetSettings") == 1
+        assert cluster.count_calls("CreateMailbox") == 1
+        assert cluster.count_calls("GetSettings") == 1
 
 
 async def test_the_account_in_the_metadata_must_match_the_request() -> None:
     """The router rejects a request whose account differs from the metadata, so proxies can trust
     it.
     """
-    async with routed() as (cluster, _, channel):
+    async with run_router() as (cluster, _, channel):
         read = message_service_pb2.GetMessageRequest(account_id="alïce", message_id="M5")
         await call(channel, read, metadata=((ACCOUNT_KEY, "al%C3%AFce"),))
         with pytest.raises(grpc.aio.AioRpcError) as caught:
@@ -87,24 +87,24 @@ async def test_the_account_in_the_metadata_must_match_the_request() -> None:
         error = errors.from_rpc_error(caught.value)
         assert isinstance(error, errors.BadFieldError)
         assert "account_id" in error.fields
-        assert cluster.total("GetMessage") == 1
+        assert cluster.count_calls("GetMessage") == 1
 
 
 async def test_an_error_of_a_node_is_forwarded_unchanged() -> None:
     """A node's error keeps its reason, message and details, even if the router does not know
     them.
     """
-    async with routed(nodes=1, shards=1) as (cluster, _, channel):
+    async with run_router(nodes=1, shards=1) as (cluster, _, channel):
         info = error_details_pb2.ErrorInfo(domain="mailraft", reason="FROM_THE_FUTURE")
         status = status_pb2.Status(code=9, message="not yet")
-        packed = any_pb2.Any()
-        packed.Pack(info)
-        status.details.append(packed)
+        detail = any_pb2.Any()
+        detail.Pack(info)
+        status.details.append(detail)
 
-        async def refuse(_: Any) -> None:
+        async def reject(_: Any) -> None:
             raise errors.from_status(status)
 
-        cluster.nodes[1].hooks["CreateMailbox"] = refuse
+        cluster.nodes[1].hooks["CreateMailbox"] = reject
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await call(channel, mailbox_pb2.CreateMailboxRequest(account_id="a", request_id=b"1"))
         assert caught.value.code() is grpc.StatusCode.FAILED_PRECONDITION
@@ -115,13 +115,13 @@ async def test_a_router_follows_the_map() -> None:
     """The router installs a newer map without any failed call, and ignores older or foreign
     maps.
     """
-    async with routed(nodes=1, shards=1) as (cluster, server, _):
+    async with run_router(nodes=1, shards=1) as (cluster, server, _):
         table = server.dispatcher.table
         known = table.epoch
         for epoch, cluster_id in ((known + 7, ""), (known + 3, ""), (known + 9, "another")):
-            told = cluster.map()
-            told.epoch, told.cluster_id = epoch, cluster_id or told.cluster_id
-            cluster.nodes[1].tell_map(told)
+            update = cluster.map()
+            update.epoch, update.cluster_id = epoch, cluster_id or update.cluster_id
+            cluster.nodes[1].publish_map(update)
         async with asyncio.timeout(5):
             while not cluster.nodes[1].maps.empty() or table.epoch == known:
                 await server.dispatcher.nodes.wait_for_change(table.version, 0.1)
@@ -130,7 +130,7 @@ async def test_a_router_follows_the_map() -> None:
 
 async def test_the_deadline_is_passed_on() -> None:
     """A node gets the remaining time of the caller's deadline, limited to the attempt timeout."""
-    async with routed(nodes=1, shards=1) as (cluster, _, channel):
+    async with run_router(nodes=1, shards=1) as (cluster, _, channel):
         request = mailbox_pb2.CreateMailboxRequest(account_id="a", request_id=b"1")
         await call(channel, request, timeout=0.8)
         await call(channel, request)
@@ -141,8 +141,8 @@ async def test_the_deadline_is_passed_on() -> None:
 
 async def test_streams_pass_through() -> None:
     """The router forwards download and upload streams, and serves the stream of cluster maps."""
-    async with routed() as (cluster, _, channel):
-        account = cluster.account_in(2)
+    async with run_router() as (cluster, _, channel):
+        account = cluster.find_account_in(2)
         parts = [blob_pb2.DownloadBlobResponse(chunk=blob_pb2.BlobChunk(data=b"x"))] * 2
 
         async def download(_: Any) -> list[Any]:
@@ -150,7 +150,7 @@ async def test_streams_pass_through() -> None:
 
         for node in cluster.nodes.values():
             node.hooks["DownloadBlob"] = download
-        each = method("DownloadBlob")
+        each = find_method("DownloadBlob")
         stream = channel.unary_stream(
             each.path,
             request_serializer=each.request.SerializeToString,
@@ -165,14 +165,14 @@ async def test_streams_pass_through() -> None:
                 data = bytes(256 * 1024)
                 yield blob_pb2.UploadBlobRequest(chunk=blob_pb2.BlobChunk(data=data))
 
-        each = method("UploadBlob")
+        each = find_method("UploadBlob")
         response = await channel.stream_unary(
             each.path,
             request_serializer=each.request.SerializeToString,
             response_deserializer=each.response.FromString,
         )(upload())
         assert response.size_bytes == 2 * 1024 * 1024
-        each = method("WatchClusterMap")
+        each = find_method("WatchClusterMap")
         watching = channel.unary_stream(
             each.path,
             request_serializer=each.request.SerializeToString,
@@ -186,16 +186,16 @@ async def test_streams_pass_through() -> None:
 
 async def test_a_watch_follows_accounts_of_several_nodes() -> None:
     """One watch covers accounts on several nodes, and can resubscribe after a node has failed."""
-    async with routed() as (cluster, _, channel):
-        each = method("Watch")
+    async with run_router() as (cluster, _, channel):
+        each = find_method("Watch")
         stub: Any = channel.stream_stream(
             each.path,
             request_serializer=each.request.SerializeToString,
             response_deserializer=each.response.FromString,
         )
         watch = stub()
-        accounts = [cluster.account_in(shard) for shard in range(3)]
-        told = {}
+        accounts = [cluster.find_account_in(shard) for shard in range(3)]
+        states = {}
         for account in accounts:
             await watch.write(
                 change_pb2.WatchRequest(
@@ -203,10 +203,10 @@ async def test_a_watch_follows_accounts_of_several_nodes() -> None:
                 )
             )
             event = await watch.read()
-            told[event.account_id] = event.change.state
-        assert set(told) == set(accounts)
-        assert len(set(told.values())) == 3
-        gone = told[accounts[0]]
+            states[event.account_id] = event.change.state
+        assert set(states) == set(accounts)
+        assert len(set(states.values())) == 3
+        gone = states[accounts[0]]
         await cluster.nodes[int(gone.removeprefix("node-"))].stop()
         event = await watch.read()
         assert event.account_id == accounts[0]
@@ -225,7 +225,7 @@ async def test_accounts_of_all_shards_are_listed_in_pages() -> None:
     """ListAccounts returns each account once, and names unreadable shards if the caller allows
     it.
     """
-    async with routed(nodes=1, shards=4) as (cluster, _, channel):
+    async with run_router(nodes=1, shards=4) as (cluster, _, channel):
 
         async def accounts(request: Any) -> account_pb2.ListAccountsResponse:
             (shard,) = request.shards
@@ -263,7 +263,7 @@ async def test_health_and_reflection_name_every_service() -> None:
     """Every service reports SERVING until the router stops, which notifies watchers and ends
     streams.
     """
-    async with routed() as (_, router, channel):
+    async with run_router() as (_, router, channel):
         health: Any = health_pb2_grpc.HealthStub(channel)
         for service in ("", *SERVICES):
             status = await health.Check(health_pb2.HealthCheckRequest(service=service))
@@ -271,13 +271,13 @@ async def test_health_and_reflection_name_every_service() -> None:
         with pytest.raises(grpc.aio.AioRpcError):
             await health.Check(health_pb2.HealthCheckRequest(service="nothing"))
         reflect: Any = reflection_pb2_grpc.ServerReflectionStub(channel)
-        asked = [reflection_pb2.ServerReflectionRequest(list_services="")]
-        async for answer in reflect.ServerReflectionInfo(iter(asked)):
-            names = {each.name for each in answer.list_services_response.service}
+        requests = [reflection_pb2.ServerReflectionRequest(list_services="")]
+        async for response in reflect.ServerReflectionInfo(iter(requests)):
+            names = {each.name for each in response.list_services_response.service}
             assert names >= set(SERVICES)
         watching = health.Watch(health_pb2.HealthCheckRequest())
         assert (await watching.read()).status == health_pb2.HealthCheckResponse.SERVING
-        each = method("WatchClusterMap")
+        each = find_method("WatchClusterMap")
         maps = channel.unary_stream(
             each.path,
             request_serializer=each.request.SerializeToString,
@@ -295,12 +295,12 @@ async def test_health_and_reflection_name_every_service() -> None:
 
 async def test_capabilities_come_from_a_node_or_from_the_routers_arguments() -> None:
     """The router returns the capabilities that it was started with, or otherwise asks a node."""
-    async with routed() as (cluster, _, channel):
+    async with run_router() as (cluster, _, channel):
         await call(channel, cluster_pb2.GetCapabilitiesRequest())
-        assert cluster.total("GetCapabilities") == 1
+        assert cluster.count_calls("GetCapabilities") == 1
     given = cluster_pb2.GetCapabilitiesResponse(cluster_id="fake", version="9")
-    async with routed(capabilities=given) as (cluster, _, channel):
+    async with run_router(capabilities=given) as (cluster, _, channel):
         response = await call(channel, cluster_pb2.GetCapabilitiesRequest())
         assert response.version == "9"
         assert response.time_ms
-        assert not cluster.total("GetCapabilities")
+        assert not cluster.count_calls("GetCapabilities")
