@@ -144,6 +144,7 @@ MOVED_MODULES = {
     "cluster.placement": "cluster.control.topology.placement",
     "cluster.ports": "cluster.ops.local.ports",
     "cluster.preflight": "cluster.process.preflight",
+    "cluster.private": "cluster.private_files",
     "cluster.probes": "cluster.process.probes",
     "cluster.recovery": "cluster.ops.recovery",
     "cluster.redaction": "cluster.ops.redaction",

@@ -23,7 +23,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from mailraft.cluster import private
+from mailraft.cluster import private_files
 from mailraft.cluster.migrate import folders, header, marks
 
 INDEX_NAME = "index.jsonl"
@@ -283,9 +283,9 @@ def write_file(path: Path, raw: bytes, temporary: Path, time_ms: int | None = No
 
     `time_ms` becomes the modification time, which Dovecot and others use as the received date.
     """
-    private.make_directory(temporary.parent)
-    private.make_directory(path.parent)
-    with open(temporary, "wb", opener=private.opener) as file:
+    private_files.make_directory(temporary.parent)
+    private_files.make_directory(path.parent)
+    with open(temporary, "wb", opener=private_files.opener) as file:
         file.write(raw)
     if time_ms is not None:
         set_time(temporary, time_ms)

@@ -18,7 +18,7 @@ from importlib import metadata
 from pathlib import Path
 from typing import Any
 
-from mailraft.cluster import private
+from mailraft.cluster import private_files
 from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.ops.redaction import Redactor
 from mailraft.cluster.process import settings
@@ -74,7 +74,7 @@ class DebugBundle:
         directory = path.name.removesuffix(".tar.gz")
         self.add_json("missing.json", self.missing)
         with (
-            open(path, "xb", opener=private.opener) as file,
+            open(path, "xb", opener=private_files.opener) as file,
             tarfile.open(fileobj=file, mode="w:gz") as archive,
         ):
             for name, add_text in sorted(self.files.items()):

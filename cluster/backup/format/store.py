@@ -13,7 +13,7 @@ from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import Protocol
 
-from mailraft.cluster import private
+from mailraft.cluster import private_files
 from mailraft.cluster.errors import ClusterError, ExitCode
 
 _HIDDEN = "."  # The name prefix of temporary files and of the lock file.
@@ -86,7 +86,7 @@ class DirectoryStore:
         _make_directory(path.parent)
         partial = path.parent / f"{_HIDDEN}{secrets.token_hex(8)}"
         try:
-            with open(partial, "wb", opener=private.opener) as file:
+            with open(partial, "wb", opener=private_files.opener) as file:
                 file.write(data)
                 file.flush()
                 os.fsync(file.fileno())

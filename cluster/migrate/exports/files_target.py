@@ -8,7 +8,7 @@ from dataclasses import replace
 from itertools import groupby
 from pathlib import Path
 
-from mailraft.cluster import private
+from mailraft.cluster import private_files
 from mailraft.cluster.migrate import files as mailfiles
 from mailraft.cluster.migrate.corpus import MESSAGE_SUFFIX
 from mailraft.cluster.migrate.exports.target import ExportTarget
@@ -43,7 +43,7 @@ class EmlTarget(ExportTarget):
         pairs: list[tuple[IndexEntry, IndexEntry]],
         wanted: list[IndexEntry],
     ) -> list[IndexEntry]:
-        private.make_directory(self.directory / mailbox.file)
+        private_files.make_directory(self.directory / mailbox.file)
         present = []
         for old, current in pairs:
             path = self.directory / old.file
@@ -127,7 +127,7 @@ class MaildirTarget(EmlTarget):
     ) -> list[IndexEntry]:
         directory = self.directory / mailbox.file
         for state in ("new", "tmp", "cur"):
-            private.make_directory(directory / state)
+            private_files.make_directory(directory / state)
         if directory != self.directory:
             mailfiles.write_file(directory / "maildirfolder", b"", directory / "tmp/maildirfolder")
         used = {name for each in wanted for name in each.keywords}

@@ -8,7 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import BinaryIO
 
-from mailraft.cluster import private
+from mailraft.cluster import private_files
 from mailraft.cluster.migrate import files as mailfiles
 from mailraft.cluster.migrate.exports.target import ExportTarget
 from mailraft.cluster.migrate.files import HIDDEN_INDEX_NAME, MBOX_SUFFIX, IndexEntry
@@ -53,9 +53,9 @@ class MboxTarget(ExportTarget):
                 replace(current, number=old.number, end_bytes=old.end_bytes)
                 for old, current in pairs
             ]
-        private.make_directory(path.parent)
+        private_files.make_directory(path.parent)
         temporary = self.directory / ".mbox.tmp"
-        with open(temporary, "wb", opener=private.opener) as file:
+        with open(temporary, "wb", opener=private_files.opener) as file:
             # A crash or another program may have altered the old file, so each message is verified.
             kept = (
                 (current, self._read_message(old, start_offsets[old.number]))
@@ -87,7 +87,7 @@ class MboxTarget(ExportTarget):
         last = self._messages[-1] if self._messages else None
         if last and last.mailbox_id != mailbox.mailbox_id:
             last = None
-        with open(self.directory / mailbox.file, "ab", opener=private.opener) as file:
+        with open(self.directory / mailbox.file, "ab", opener=private_files.opener) as file:
             return _append(file, mailbox, last, messages)
 
     def _remove(self, path: Path) -> None:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from pathlib import Path
 
-from mailraft.cluster import private
+from mailraft.cluster import private_files
 from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.migrate.files import (
     HIDDEN_INDEX_NAME,
@@ -47,7 +47,7 @@ class ExportTarget(ABC):
         for path in (directory, *directory.parents):
             if path.exists() and not path.is_dir():
                 raise SettingsError(f"{path} is not a directory", _OTHER_DIRECTORY_HINT)
-        private.make_directory(directory)
+        private_files.make_directory(directory)
         self._lock = os.open(directory, os.O_RDONLY)
         try:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -155,7 +155,7 @@ class ExportTarget(ABC):
         write_file(self._index, lines, self.directory / ".index.tmp")
 
     def _append_to_index(self, entries: Iterable[IndexEntry]) -> None:
-        with open(self._index, "a", encoding="utf-8", opener=private.opener) as file:
+        with open(self._index, "a", encoding="utf-8", opener=private_files.opener) as file:
             file.writelines(each.to_line() for each in entries)
 
     # ---- Methods that depend on the format -------------------------------------------------------

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, Self
 from urllib.parse import quote
 
-from mailraft.cluster import private
+from mailraft.cluster import private_files
 from mailraft.cluster.errors import FileError, SettingsError
 from mailraft.cluster.migrate.files import NAME_MAX_CHARS
 from mailraft.cluster.migrate.sources import maildir
@@ -309,7 +309,7 @@ def _create_state_file(
     """Create a state file atomically, converting the records of a legacy state file if given."""
     new = path.with_name(f"{path.name}.new")
     new.unlink(missing_ok=True)
-    with open(new, "wb", opener=private.opener):
+    with open(new, "wb", opener=private_files.opener):
         pass
     with closing(sqlite3.connect(new)) as db, db:
         db.executescript(_TABLES)

@@ -17,7 +17,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from mailraft.cluster import private
+from mailraft.cluster import private_files
 from mailraft.cluster.errors import NotReadyError
 
 # A log that is larger than this is rotated when its process starts.
@@ -64,7 +64,7 @@ class ChildProcess:
         environment = {
             name: value for name, value in os.environ.items() if not name.startswith(ENV_PREFIX)
         }
-        with open(self.log_path, "ab", opener=private.opener) as log:
+        with open(self.log_path, "ab", opener=private_files.opener) as log:
             self._process = subprocess.Popen(
                 self._command,
                 stdin=subprocess.PIPE,

@@ -24,7 +24,7 @@ from types import TracebackType
 from typing import Self
 
 from mailraft.client import AsyncClient
-from mailraft.cluster import private
+from mailraft.cluster import private_files
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.control.topology.addresses import split_address
 from mailraft.cluster.control.topology.maps import FILE_NAME
@@ -197,7 +197,7 @@ class LocalCluster:
         self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._take_lock()
         await self._wait_for_orphans()
-        private.make_directory(self.logs_folder)
+        private_files.make_directory(self.logs_folder)
         router_port = self._prepare_map()
         self.router_address = f"{ports.LOOPBACK}:{router_port}"
         if not self.options.insecure:

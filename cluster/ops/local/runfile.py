@@ -7,7 +7,7 @@ import os
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from mailraft.cluster import private
+from mailraft.cluster import private_files
 
 RUN_FILE = "run.json"
 VERSION = 1
@@ -39,7 +39,7 @@ class RunFile:
 def write(folder: Path, run: RunFile) -> None:
     """Replace run.json atomically."""
     temporary = folder / f".{RUN_FILE}.{os.getpid()}"
-    with open(temporary, "w", encoding="utf-8", opener=private.opener) as file:
+    with open(temporary, "w", encoding="utf-8", opener=private_files.opener) as file:
         file.write(json.dumps({"version": VERSION, **asdict(run)}, indent=1) + "\n")
     temporary.replace(folder / RUN_FILE)
 
