@@ -11,7 +11,7 @@ from typing import Annotated
 import typer
 
 from mailraft.client import MessageOrder, MessageView, Recipient, RecipientReceipt
-from mailraft.cluster.cli.mail import change, exporting, importing, shown, watch
+from mailraft.cluster.cli.mail import change, exporting, importing, message_format, watch
 from mailraft.cluster.cli.mail.account import AccountArgument
 from mailraft.cluster.cli.mail.choose import select_messages
 from mailraft.cluster.cli.mail.mailbox import MailboxArgument
@@ -109,13 +109,13 @@ async def list_(
             break
     document = {
         "total": total,
-        "messages": [shown.to_json(message, mailbox_id) for message in results],
+        "messages": [message_format.to_json(message, mailbox_id) for message in results],
     }
     emit(
         session.output,
         document,
-        shown.HEADERS,
-        [shown.format_row(each, mailbox_id) for each in results],
+        message_format.HEADERS,
+        [message_format.format_row(each, mailbox_id) for each in results],
     )
     if session.output is Output.TABLE and total > len(results):
         typer.echo(f"{len(results)} of {total} messages (more: --limit {total})", err=True)
@@ -162,10 +162,14 @@ async def search(
     more = len(results) > limit
     document, rows = [], []
     for each in results[:limit]:
-        mailbox_paths = shown.list_mailbox_paths(each, selection.paths)
-        document.append({**shown.to_json(each, selection.mailbox_id), "mailboxes": mailbox_paths})
-        rows.append((",".join(mailbox_paths), *shown.format_row(each, selection.mailbox_id)))
-    headers = ("MAILBOX", *shown.HEADERS)
+        mailbox_paths = message_format.list_mailbox_paths(each, selection.paths)
+        document.append(
+            {**message_format.to_json(each, selection.mailbox_id), "mailboxes": mailbox_paths}
+        )
+        rows.append(
+            (",".join(mailbox_paths), *message_format.format_row(each, selection.mailbox_id))
+        )
+    headers = ("MAILBOX", *message_format.HEADERS)
     emit(session.output, {"more": more, "messages": document}, headers, rows)
     if session.output is Output.TABLE and more:
         typer.echo(f"there are more than {limit} messages (more: --limit N)", err=True)

@@ -11,7 +11,7 @@ from typing import Annotated
 import typer
 
 from mailraft.client import AsyncClient, MessageView, ObjectType, paths
-from mailraft.cluster.cli.mail import shown
+from mailraft.cluster.cli.mail import message_format
 from mailraft.cluster.cli.output import Output, print_text
 from mailraft.cluster.cli.session import CommandSession, client_command
 from mailraft.v1 import message_pb2
@@ -47,13 +47,17 @@ async def watch(
             document = {
                 "account": account,
                 "change": kind,
-                **shown.to_json(message),
+                **message_format.to_json(message),
                 "mailboxes": mailboxes,
             }
             if session.output is Output.JSON:
                 typer.echo(json.dumps(document))
             else:
-                row = [*map(str, shown.format_row(message)[3:])] if kind != "destroyed" else []
+                row = (
+                    [*map(str, message_format.format_row(message)[3:])]
+                    if kind != "destroyed"
+                    else []
+                )
                 print_text(
                     "  ".join((account, kind, message.id, ",".join(mailboxes), *row)).rstrip()
                 )
@@ -93,7 +97,7 @@ async def _watch_changes(
                                 account,
                                 kind,
                                 message,
-                                shown.list_mailbox_paths(message, paths_by_id),
+                                message_format.list_mailbox_paths(message, paths_by_id),
                             )
                     for destroyed_id in each.destroyed:
                         yield account, "destroyed", message_pb2.Message(id=destroyed_id), []
