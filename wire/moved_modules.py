@@ -58,6 +58,7 @@ MOVED_MODULES = {
     "cluster.cli.mail_undelete": "cluster.cli.mail.mail",
     "cluster.cli.node": "cluster.cli.operate.node",
     "cluster.cli.operating": "cluster.cli.session",
+    "cluster.cli.panels": "cluster.cli.root_group",
     "cluster.cli.perf": "cluster.cli.observe.perf",
     "cluster.cli.processes": "cluster.cli.start.processes",
     "cluster.cli.progress": "cluster.progress",

@@ -95,7 +95,7 @@ def __getattr__(name: str) -> Any:
 def _build_app(names: Iterable[str]) -> typer.Typer:
     import typer
 
-    from mailraft.cluster.cli.panels import SectionedGroup, declare_root_options
+    from mailraft.cluster.cli.root_group import SectionedGroup, declare_root_options
 
     root = typer.Typer(
         name="mailraft",
