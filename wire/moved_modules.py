@@ -62,6 +62,7 @@ MOVED_MODULES = {
     "cluster.cli.perf": "cluster.cli.observe.perf",
     "cluster.cli.processes": "cluster.cli.start.processes",
     "cluster.cli.progress": "cluster.progress",
+    "cluster.cli.reach": "cluster.cli.reachability",
     "cluster.cli.rebalance": "cluster.cli.operate.rebalance",
     "cluster.cli.restore": "cluster.cli.backup.restore",
     "cluster.cli.settings": "cluster.cli.operate.settings",

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Concatenate, ParamSpec, cast, 
 
 import typer
 
-from mailraft.cluster.cli import reach
+from mailraft.cluster.cli import reachability
 from mailraft.cluster.cli.connect import (
     CertsOption,
     ClusterConnection,
@@ -103,7 +103,7 @@ class CommandSession:
 
         Raises ClusterError if it is not.
         """
-        reach.check(self.connection.target, self.connection.credentials)
+        reachability.check(self.connection.target, self.connection.credentials)
         return self.connection
 
     @cached_property

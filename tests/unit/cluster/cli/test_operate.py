@@ -141,7 +141,9 @@ class FakeCluster:
 def fake(monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
     """Return the fake cluster that every command connects to."""
     cluster = FakeCluster()
-    monkeypatch.setattr("mailraft.cluster.cli.reach.check", lambda *_: None)  # No server listens.
+    monkeypatch.setattr(
+        "mailraft.cluster.cli.reachability.check", lambda *_: None
+    )  # No server listens.
     monkeypatch.setattr("mailraft.cluster.ops.operator.AdminClient", cluster)
     monkeypatch.setattr("mailraft.cluster.ops.status.AdminClient", cluster)
     return cluster

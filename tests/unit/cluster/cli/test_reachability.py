@@ -10,7 +10,7 @@ import grpc
 import pytest
 from typer.testing import CliRunner
 
-from mailraft.cluster.cli import app, reach
+from mailraft.cluster.cli import app, reachability
 from mailraft.cluster.errors import CertificateError, ExitCode, UnreachableError
 from mailraft.cluster.ops import status
 from mailraft.cluster.ops.certs import authority
@@ -22,7 +22,7 @@ from mailraft.wire.credentials import AnyCredentials, Credentials, Insecure
 
 @pytest.fixture(autouse=True)
 def _shorten_connect_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reach, "CONNECT_TIMEOUT_S", 0.5)
+    monkeypatch.setattr(reachability, "CONNECT_TIMEOUT_S", 0.5)
 
 
 @pytest.fixture(scope="module")
@@ -56,8 +56,8 @@ def plain() -> Iterator[str]:
 
 def test_a_reachable_server(certs: Path, secure: str, plain: str) -> None:
     """The check passes for a reachable server, with or without TLS."""
-    reach.check(secure, Credentials(certs, "client"))
-    reach.check(plain, Insecure())
+    reachability.check(secure, Credentials(certs, "client"))
+    reachability.check(plain, Insecure())
 
 
 def test_certificates_of_another_cluster(certs: Path, secure: str) -> None:
@@ -75,15 +75,15 @@ def test_a_wrong_port(certs: Path) -> None:
     address = f"127.0.0.1:{ports.choose(1)[0]}"
     for identity in (Insecure(), Credentials(certs, "client")):
         with pytest.raises(UnreachableError, match=f"connection to {address} refused"):
-            reach.check(address, identity)
+            reachability.check(address, identity)
 
 
 def test_tls_and_plain_text(certs: Path, secure: str, plain: str) -> None:
     """Using plain text with a TLS server, or TLS with a plain text server, is reported as such."""
     with pytest.raises(UnreachableError, match="no mailraft server responds without TLS"):
-        reach.check(secure, Insecure())
+        reachability.check(secure, Insecure())
     with pytest.raises(UnreachableError, match="no mailraft server responds with TLS"):
-        reach.check(plain, Credentials(certs, "client"))
+        reachability.check(plain, Credentials(certs, "client"))
 
 
 def test_a_key_of_another_certificate(certs: Path, secure: str, tmp_path: Path) -> None:
@@ -91,7 +91,7 @@ def test_a_key_of_another_certificate(certs: Path, secure: str, tmp_path: Path) 
     for name, source in (("ca.pem", "ca.pem"), ("x.pem", "client.pem"), ("x.key", "admin.key")):
         (tmp_path / name).write_bytes((certs / source).read_bytes())
     with pytest.raises(CertificateError, match=r"cannot load .*x\.pem, its key or "):
-        reach.check(secure, Credentials(tmp_path, "x"))
+        reachability.check(secure, Credentials(tmp_path, "x"))
 
 
 async def test_a_permission_error_is_not_reported_as_degraded(
