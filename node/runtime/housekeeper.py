@@ -16,7 +16,7 @@ import logging
 from collections.abc import Callable, Iterable
 
 from mailraft.internal.v1 import command_pb2
-from mailraft.node.mailstore.maintenance import chores
+from mailraft.node.mailstore.maintenance import task_queue
 from mailraft.node.replica.shard import Replica
 from mailraft.wire import errors
 
@@ -66,7 +66,7 @@ class Housekeeper:
                     # The next task is looked up for each step, because the previous step may have
                     # changed it.
                     now_ms = self._stamp_ms()
-                    commands = chores.list_due_commands(replica.view, now_ms, 1)
+                    commands = task_queue.list_due_commands(replica.view, now_ms, 1)
                     if not commands:
                         return False
                     commands[0].time_ms = now_ms

@@ -22,7 +22,7 @@ from mailraft.node.mailstore import uid_sets
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.errors import MailstoreError
 from mailraft.node.mailstore.machine import MailStateMachine
-from mailraft.node.mailstore.maintenance import chores
+from mailraft.node.mailstore.maintenance import task_queue
 from mailraft.node.mailstore.queries import (
     changes,
     changes_mailbox,
@@ -288,7 +288,7 @@ def test_a_destroyed_mailbox_implies_the_removal_of_its_memberships() -> None:
             {message: current[message] for message in reported.updated if message in current}
         )
         assert copy == current == {numbers[0]: {1}, numbers[-1]: {1}}
-        due = list(chores.list_due_commands(store.view, START_MS + store.index + 1, 1))
+        due = list(task_queue.list_due_commands(store.view, START_MS + store.index + 1, 1))
         assert len(due) == (steps_left > 0)
         command = due[0] if due else command
 

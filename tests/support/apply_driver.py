@@ -21,7 +21,7 @@ from mailraft.node.engine import keys
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.errors import MailstoreError
 from mailraft.node.mailstore.machine import MailStateMachine
-from mailraft.node.mailstore.maintenance import chores
+from mailraft.node.mailstore.maintenance import task_queue
 from mailraft.node.mailstore.queries import queries
 from mailraft.wire import bodies
 
@@ -94,7 +94,7 @@ class ApplyDriver:
 
     def work(self) -> int:
         for steps in range(_MAINTENANCE_STEPS_MAX):
-            due = chores.list_due_commands(self.view, self.now_ms, 1)
+            due = task_queue.list_due_commands(self.view, self.now_ms, 1)
             if not due:
                 return steps
             self.step()
@@ -102,7 +102,7 @@ class ApplyDriver:
 
     def step(self) -> None:
         """Run one step of the scheduled maintenance tasks."""
-        (command,) = chores.list_due_commands(self.view, self.now_ms, 1)
+        (command,) = task_queue.list_due_commands(self.view, self.now_ms, 1)
         command.time_ms = self.now_ms
         (reply,) = self.propose(Proposal(command))
         assert reply.WhichOneof("outcome") == "chore", reply

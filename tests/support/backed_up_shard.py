@@ -29,7 +29,7 @@ from mailraft.node.engine.records import decode_configuration_entry
 from mailraft.node.engine.snapshot import decode_pack
 from mailraft.node.engine.store import Store
 from mailraft.node.mailstore.machine import MailStateMachine
-from mailraft.node.mailstore.maintenance import chores
+from mailraft.node.mailstore.maintenance import task_queue
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import bodies
 from mailraft.wire.slots import SLOTS
@@ -107,7 +107,7 @@ class BackedUpShard:
 
     def run_maintenance(self, now_ms: int) -> None:
         """Run the maintenance tasks scheduled up to `now_ms`, then garbage-collect bodies."""
-        for command in chores.list_due_commands(self.engine.view(GROUP), now_ms, 1_000):
+        for command in task_queue.list_due_commands(self.engine.view(GROUP), now_ms, 1_000):
             command.time_ms = now_ms
             self.execute(command)
         collect = command_pb2.CollectBodies()

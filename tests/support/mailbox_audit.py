@@ -13,7 +13,7 @@ from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
-from mailraft.node.mailstore.maintenance import chores
+from mailraft.node.mailstore.maintenance import task_queue
 from mailraft.node.mailstore.queries import queries
 
 _Position = tuple[int, int]
@@ -90,11 +90,11 @@ def _count_deleted_account_references(view: View) -> Counter[_Position]:
     references: Counter[_Position] = Counter()
     for key, _ in _scan_prefix(view, keys.maintenance_task(0)[:3]):
         due_ms, kind, name, _ = keys.parse_maintenance_task(key)
-        if kind != chores.CLEAR_ACCOUNT:
+        if kind != task_queue.CLEAR_ACCOUNT:
             continue
         prefix = account_key_prefix(name.decode())
         row = view.get(keys.tombstone(prefix))
-        assert due_ms == chores.NOW
+        assert due_ms == task_queue.NOW
         assert row is not None
         if not record_pb2.AccountTombstone.FromString(row).clearing:
             continue
@@ -142,7 +142,7 @@ class _AccountAudit:
     def rows(self, prefix: bytes) -> dict[bytes, bytes]:
         return dict(_scan_prefix(self.view, prefix))
 
-    def has_maintenance_task(self, due_ms: int, kind: chores.TaskKind, number: int = 0) -> bool:
+    def has_maintenance_task(self, due_ms: int, kind: task_queue.TaskKind, number: int = 0) -> bool:
         return self.view.get(keys.maintenance_task(due_ms, kind, self.prefix, number)) is not None
 
     def members(self) -> _Members:
@@ -167,7 +167,9 @@ class _AccountAudit:
             assert mailbox.mailbox < self.account.next_mailbox
             if mailbox.retention_due_ms:
                 due_ms = mailbox.retention_due_ms
-                assert self.has_maintenance_task(due_ms, chores.APPLY_RETENTION, mailbox.mailbox)
+                assert self.has_maintenance_task(
+                    due_ms, task_queue.APPLY_RETENTION, mailbox.mailbox
+                )
         names = {
             keys.mailbox_name(self.prefix, box.parent, box.name.encode()): box.mailbox
             for box in mailboxes
@@ -183,7 +185,7 @@ class _AccountAudit:
             "memberships refer to mailboxes that do not exist"
         )
         for number in self.deleted_mailboxes:
-            assert self.has_maintenance_task(chores.NOW, chores.CLEAR_MAILBOX, number)
+            assert self.has_maintenance_task(task_queue.NOW, task_queue.CLEAR_MAILBOX, number)
         alive = {box.mailbox for box in mailboxes} | self.deleted_mailboxes
         for family in (keys.uid, keys.received_mailbox, keys.touched, keys.vanished, keys.keyword):
             head = len(self.prefix) + 1
@@ -265,7 +267,7 @@ class _AccountAudit:
         assert modseqs == list(held), "the change records do not match the retained MODSEQs"
         assert bool(self.account.trim_due_ms) == bool(modseqs)
         if modseqs:
-            assert self.has_maintenance_task(self.account.trim_due_ms, chores.TRIM_CHANGES)
+            assert self.has_maintenance_task(self.account.trim_due_ms, task_queue.TRIM_CHANGES)
 
     def check_expunged(self) -> None:
         prefix = self.prefix
@@ -280,7 +282,7 @@ class _AccountAudit:
             boxes = {0, *(place.mailbox for place in row.message.memberships)}
             at |= {keys.expunged_at(prefix, box, row.modseq, number) for box in boxes}
             step = -(-row.expires_ms // rules.PURGE_INTERVAL_MS) * rules.PURGE_INTERVAL_MS
-            assert self.has_maintenance_task(step, chores.FORGET_EXPUNGED)
+            assert self.has_maintenance_task(step, task_queue.FORGET_EXPUNGED)
         assert set(self.rows(keys.expires(prefix)[:-16])) == expires
         assert set(self.rows(keys.expunged_at(prefix, 0)[:-20])) == at
 
@@ -305,7 +307,7 @@ class _AccountAudit:
             upload = record_pb2.UploadRecord.FromString(value)
             complete = upload.received_bytes == upload.size_bytes
             assert complete or self.has_maintenance_task(
-                upload.expires_ms, chores.EXPIRE_UPLOADS
+                upload.expires_ms, task_queue.EXPIRE_UPLOADS
             ), key
         return access
 

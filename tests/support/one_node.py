@@ -20,7 +20,7 @@ from mailraft.client import AsyncClient
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.control.topology.maps import ClusterMaps
 from mailraft.node.engine import keys
-from mailraft.node.mailstore.maintenance import chores
+from mailraft.node.mailstore.maintenance import task_queue
 from mailraft.node.replica.shard import Replica
 from mailraft.node.runtime.housekeeper import Housekeeper
 from mailraft.node.server import NodeOptions, NodeServer
@@ -137,6 +137,6 @@ class OneNode:
         for passes in range(MAINTENANCE_PASSES_MAX):
             await self.run_maintenance_pass()
             views = [replica.view for replica in node.replicas()]
-            if not any(chores.list_due_commands(view, node.wall_ms(), 1) for view in views):
+            if not any(task_queue.list_due_commands(view, node.wall_ms(), 1) for view in views):
                 return passes
         raise AssertionError("the scheduled maintenance tasks never finish")

@@ -9,7 +9,7 @@ from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.errors import MailstoreError, mailbox_not_found_error
-from mailraft.node.mailstore.maintenance import chores
+from mailraft.node.mailstore.maintenance import task_queue
 from mailraft.node.mailstore.queries.deleted_mailboxes import find_clearing_mailboxes
 from mailraft.node.mailstore.transaction import CommandContext
 from mailraft.v1 import error_pb2
@@ -227,7 +227,7 @@ class AccountChange:
             if not self.record.trim_due_ms:
                 due_ms = self.context.now_ms + rules.CHANGES_KEPT_MS
                 self.record.trim_due_ms = due_ms
-                chores.enqueue(self.txn, due_ms, chores.TRIM_CHANGES, self.prefix)
+                task_queue.enqueue(self.txn, due_ms, task_queue.TRIM_CHANGES, self.prefix)
         return to_account_state(self.record)
 
 

@@ -19,7 +19,7 @@ from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.accounts.account_change import open_account, to_account_state
 from mailraft.node.mailstore.errors import MailstoreError
-from mailraft.node.mailstore.maintenance import chores
+from mailraft.node.mailstore.maintenance import task_queue
 from mailraft.node.mailstore.messages import blobs, uploads
 from mailraft.node.mailstore.transaction import CommandContext, Transaction
 from mailraft.v1 import error_pb2
@@ -49,7 +49,7 @@ def delete(context: CommandContext, command: command_pb2.DeleteAccount) -> comma
     context.txn.put(keys.tombstone(prefix), tombstone)
     context.txn.delete(keys.account_record(prefix))
     if clear(context, prefix):
-        chores.enqueue(context.txn, chores.NOW, chores.CLEAR_ACCOUNT, prefix)
+        task_queue.enqueue(context.txn, task_queue.NOW, task_queue.CLEAR_ACCOUNT, prefix)
     return command_pb2.Reply(format=rules.FORMAT, deleted=command_pb2.DeleteOutcome(), state=state)
 
 

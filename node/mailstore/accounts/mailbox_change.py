@@ -19,7 +19,7 @@ from mailraft.node.mailstore.errors import (
     limit_reached_error,
     mailbox_not_found_error,
 )
-from mailraft.node.mailstore.maintenance import chores, retention
+from mailraft.node.mailstore.maintenance import retention, task_queue
 from mailraft.node.mailstore.messages import expunge, memberships
 from mailraft.node.mailstore.queries import changes_rows
 from mailraft.node.mailstore.transaction import CommandContext
@@ -217,7 +217,9 @@ def delete(context: CommandContext, command: command_pb2.DeleteMailbox) -> comma
     limit = rules.MESSAGES_PER_COMMAND_MAX
     step = limit if mailbox.total_messages <= limit else context.step_messages
     if clear(account, mailbox.mailbox, step):
-        chores.enqueue(context.txn, chores.NOW, chores.CLEAR_MAILBOX, prefix, mailbox.mailbox)
+        task_queue.enqueue(
+            context.txn, task_queue.NOW, task_queue.CLEAR_MAILBOX, prefix, mailbox.mailbox
+        )
     state = account.close()
     return command_pb2.Reply(format=rules.FORMAT, deleted=command_pb2.DeleteOutcome(), state=state)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.accounts.account_change import AccountChange
-from mailraft.node.mailstore.maintenance import chores
+from mailraft.node.mailstore.maintenance import task_queue
 from mailraft.node.mailstore.messages import expunge, memberships, selection
 from mailraft.node.mailstore.messages.selection import SelectedMessage
 from mailraft.node.mailstore.queries import queries
@@ -25,7 +25,7 @@ def set_rule(
     number = mailbox.mailbox
     if mailbox.retention_due_ms:
         due_ms = mailbox.retention_due_ms
-        chores.remove(account.txn, due_ms, chores.APPLY_RETENTION, account.prefix, number)
+        task_queue.remove(account.txn, due_ms, task_queue.APPLY_RETENTION, account.prefix, number)
         mailbox.retention_due_ms = 0
     if rule is not None:
         mailbox.retention.CopyFrom(rule)
@@ -71,10 +71,10 @@ def apply(account: AccountChange, number: int, due_ms: int) -> bool:
 
 def _schedule(account: AccountChange, mailbox: record_pb2.MailboxRecord, due_ms: int) -> None:
     mailbox.retention_due_ms = max(1, due_ms)  # Zero would mean that no task is scheduled.
-    chores.enqueue(
+    task_queue.enqueue(
         account.txn,
         mailbox.retention_due_ms,
-        chores.APPLY_RETENTION,
+        task_queue.APPLY_RETENTION,
         account.prefix,
         mailbox.mailbox,
     )

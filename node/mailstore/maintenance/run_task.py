@@ -15,7 +15,7 @@ from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.accounts import account_delete, mailbox_change
 from mailraft.node.mailstore.accounts.account_change import AccountChange, account_key_prefix
 from mailraft.node.mailstore.errors import bad_field_error
-from mailraft.node.mailstore.maintenance import chores, retention
+from mailraft.node.mailstore.maintenance import retention, task_queue
 from mailraft.node.mailstore.messages import expunge, uploads
 from mailraft.node.mailstore.queries import changes_rows
 from mailraft.node.mailstore.transaction import CommandContext
@@ -38,7 +38,7 @@ def run_step(context: CommandContext, command: command_pb2.Command) -> command_p
     if task.due_ms > context.now_ms or context.txn.get(key) is None:
         return reply
     context.txn.delete(key)  # The step may schedule the task again for a different time.
-    if task.kind == chores.CLEAR_ACCOUNT:
+    if task.kind == task_queue.CLEAR_ACCOUNT:
         reply.chore.more = _clear_account(context, prefix)
     elif context.txn.get(keys.account_record(prefix)) is not None:
         account = AccountChange(context, prefix)
@@ -92,18 +92,18 @@ def _trim_changes(account: AccountChange, task: command_pb2.DoChore) -> bool:
     record.trim_due_ms = 0
     if next_ms:
         record.trim_due_ms = next_ms + rules.CHANGES_KEPT_MS + rules.TRIM_INTERVAL_MS
-        chores.enqueue(txn, record.trim_due_ms, chores.TRIM_CHANGES, prefix)
+        task_queue.enqueue(txn, record.trim_due_ms, task_queue.TRIM_CHANGES, prefix)
     return False
 
 
 _STEP_HANDLERS: dict[int, _StepHandler] = {
-    chores.CLEAR_MAILBOX: _clear_mailbox,
-    chores.FORGET_EXPUNGED: lambda account, task: expunge.purge_expired(account, task.due_ms),
-    chores.APPLY_RETENTION: lambda account, task: retention.apply(
+    task_queue.CLEAR_MAILBOX: _clear_mailbox,
+    task_queue.FORGET_EXPUNGED: lambda account, task: expunge.purge_expired(account, task.due_ms),
+    task_queue.APPLY_RETENTION: lambda account, task: retention.apply(
         account, task.number, task.due_ms
     ),
-    chores.TRIM_CHANGES: _trim_changes,
-    chores.EXPIRE_UPLOADS: lambda account, task: uploads.expire(
+    task_queue.TRIM_CHANGES: _trim_changes,
+    task_queue.EXPIRE_UPLOADS: lambda account, task: uploads.expire(
         account.txn, account.prefix, task.due_ms, account.context.now_ms
     ),
 }

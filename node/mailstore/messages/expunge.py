@@ -16,7 +16,7 @@ from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules, uid_sets
 from mailraft.node.mailstore.accounts.account_change import AccountChange, open_account
 from mailraft.node.mailstore.errors import bad_field_error, check_reply_size
-from mailraft.node.mailstore.maintenance import chores
+from mailraft.node.mailstore.maintenance import task_queue
 from mailraft.node.mailstore.messages import blobs, memberships, selection, threads
 from mailraft.node.mailstore.messages.selection import SelectedMessage
 from mailraft.node.mailstore.transaction import CommandContext, Transaction
@@ -120,7 +120,7 @@ def _store_expunged(
     # One task covers all messages that expire in the same interval, because a task per message
     # would double the work.
     step = -(-row.expires_ms // rules.PURGE_INTERVAL_MS)
-    chores.enqueue(txn, step * rules.PURGE_INTERVAL_MS, chores.FORGET_EXPUNGED, prefix)
+    task_queue.enqueue(txn, step * rules.PURGE_INTERVAL_MS, task_queue.FORGET_EXPUNGED, prefix)
     account.record.kept_bytes += snapshot.size_bytes
     account.record.kept_messages += 1
 

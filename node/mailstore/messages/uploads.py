@@ -19,7 +19,7 @@ from mailraft.node.mailstore.accounts.account_change import (
     to_account_state,
 )
 from mailraft.node.mailstore.errors import MailstoreError, bad_field_error
-from mailraft.node.mailstore.maintenance import chores
+from mailraft.node.mailstore.maintenance import task_queue
 from mailraft.node.mailstore.messages import blobs
 from mailraft.node.mailstore.shard_clock import request_id_reused_error
 from mailraft.node.mailstore.transaction import CommandContext, Transaction
@@ -59,7 +59,7 @@ def begin(context: CommandContext, command: command_pb2.Command) -> command_pb2.
         expires_ms=context.now_ms + rules.UPLOAD_WINDOW_MS,
     )
     context.txn.put(key, upload)
-    chores.enqueue(context.txn, upload.expires_ms, chores.EXPIRE_UPLOADS, prefix)
+    task_queue.enqueue(context.txn, upload.expires_ms, task_queue.EXPIRE_UPLOADS, prefix)
     return _make_reply(account, upload)
 
 

@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
-from mailraft.node.mailstore.maintenance import chores
+from mailraft.node.mailstore.maintenance import task_queue
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services.base import HandlerCall
@@ -36,7 +36,7 @@ async def finish(
     DEADLINE_EXCEEDED if the call runs out of time. Completed steps are kept, so a retry makes
     further progress.
     """
-    if chores.next_clearing_command(replica.view, account_key_prefix(account_id)) is None:
+    if task_queue.next_clearing_command(replica.view, account_key_prefix(account_id)) is None:
         return False
     try:
         async with asyncio.timeout(call.deadline_s - CALL_RESERVE_S - call.node.now_s()):
@@ -52,7 +52,7 @@ async def finish(
 
 async def _run_step(replica: Replica, account_id: str, call: HandlerCall) -> bool:
     async with replica.maintenance_lock:
-        command = chores.next_clearing_command(replica.view, account_key_prefix(account_id))
+        command = task_queue.next_clearing_command(replica.view, account_key_prefix(account_id))
         if command is None:  # Another task finished the removal in the meantime.
             return False
         command.time_ms = call.node.stamp_ms()

@@ -15,7 +15,7 @@ from tests.unit.node.services.test_node import (
     start_fake_node,
 )
 
-from mailraft.node.mailstore.maintenance import chores
+from mailraft.node.mailstore.maintenance import task_queue
 from mailraft.node.runtime.housekeeper import STEPS_PER_ROUND_MAX, Housekeeper
 from mailraft.v1 import common_pb2, mailbox_pb2, message_pb2, message_service_pb2
 from mailraft.wire import tokens
@@ -46,10 +46,10 @@ async def test_a_large_mailbox_is_cleared_in_the_background() -> None:
             )
         )
         view = node.shard_of(ALICE).view
-        assert chores.list_due_commands(view, START_MS, 9)
+        assert task_queue.list_due_commands(view, START_MS, 9)
         while await make_housekeeper(node).run_round():
             pass
-        assert not chores.list_due_commands(view, START_MS, 9)
+        assert not task_queue.list_due_commands(view, START_MS, 9)
 
 
 async def test_a_round_is_bounded() -> None:
@@ -65,7 +65,7 @@ async def test_a_round_is_bounded() -> None:
         while await late.run_round():
             assert shard.entries - before <= STEPS_PER_ROUND_MAX
             before = shard.entries
-        assert not chores.list_due_commands(shard.view, START_MS + 400 * DAY_MS, 9)
+        assert not task_queue.list_due_commands(shard.view, START_MS + 400 * DAY_MS, 9)
 
 
 async def test_a_follower_proposes_nothing() -> None:

@@ -7,7 +7,7 @@ from mailraft.internal.v1 import command_pb2
 from mailraft.node.common.interfaces import Entry, EntryKind, Proposal
 from mailraft.node.mailstore import renumber, rules
 from mailraft.node.mailstore.machine import MailStateMachine
-from mailraft.node.mailstore.maintenance import chores
+from mailraft.node.mailstore.maintenance import task_queue
 from mailraft.node.mailstore.queries import changes_shard, queries
 
 FLOOR = 2**51
@@ -38,7 +38,7 @@ def test_trimming_older_changes_keeps_the_floor() -> None:
     """Trimming keeps the MODSEQ floor, so old clients never get an incomplete expunge list."""
     view = make_raised_shard()
     due_ms = queries.get_account(view, "alice").trim_due_ms
-    task = {"account_id": "alice", "kind": chores.TRIM_CHANGES, "due_ms": due_ms}
+    task = {"account_id": "alice", "kind": task_queue.TRIM_CHANGES, "due_ms": due_ms}
     apply(view, due_ms + 1, do_chore={**task, "keep_modseq_floor": True})
     account = queries.get_account(view, "alice")
     assert account.trim_due_ms > due_ms

@@ -6,7 +6,7 @@ from apply_driver import ApplyDriver
 from mailbox_driver import START_MS, CreateAccount, CreateMailbox
 from mailraft.internal.v1.command_pb2 import Command
 from mailraft.node.common.interfaces import Proposal
-from mailraft.node.mailstore.maintenance import chores
+from mailraft.node.mailstore.maintenance import task_queue
 
 
 @pytest.mark.parametrize(
@@ -31,5 +31,5 @@ def test_a_deleted_mailbox_is_emptied_in_batches_of_the_given_size(messages, ste
         due[0].step_messages = step
         mail.propose(Proposal(due[0]))
         usage.append(mail.account("ann").used_messages)
-        due = chores.list_due_commands(mail.view, START_MS, 1)
+        due = task_queue.list_due_commands(mail.view, START_MS, 1)
     assert usage == left

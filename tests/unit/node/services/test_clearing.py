@@ -18,7 +18,7 @@ from mailraft.client import Ack, AsyncClient, ObjectType, errors
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
-from mailraft.node.mailstore.maintenance import chores
+from mailraft.node.mailstore.maintenance import task_queue
 from mailraft.node.mailstore.queries import deleted_mailboxes
 from mailraft.node.runtime import housekeeper
 from mailraft.node.services.accounts import clearing
@@ -273,7 +273,7 @@ def test_messages_can_be_undeleted_right_after_a_mailbox_deletion(node: OneNode)
         first, last = created[:STEP], created[-STEP:]
         done = await mail.undelete_messages("ids", first, to="INBOX")
         assert [each.id for each in done.messages] == first
-        assert chores.next_clearing_command(
+        assert task_queue.next_clearing_command(
             node._node.replica_for_account("ids").view, account_key_prefix("ids")
         )
         preview = await mail.undelete_messages("ids", last, validate_only=True)
