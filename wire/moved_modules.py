@@ -227,6 +227,7 @@ MOVED_MODULES = {
     "node.mailstore.moves": "node.mailstore.messages.moves",
     "node.mailstore.overlay": "node.mailstore.transaction",
     "node.mailstore.plain": "node.mailstore.messages.delivery",
+    "node.mailstore.queries.search_walks": "node.mailstore.queries.search_scans",
     "node.mailstore.retention": "node.mailstore.maintenance.retention",
     "node.mailstore.search": "node.mailstore.queries.search",
     "node.mailstore.selection": "node.mailstore.messages.selection",

@@ -31,7 +31,7 @@ from mailraft.mime import subjects
 from mailraft.mime.collation import casefold_key
 from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
-from mailraft.node.mailstore.queries import deleted_mailboxes, queries, search_walks
+from mailraft.node.mailstore.queries import deleted_mailboxes, queries, search_scans
 from mailraft.node.mailstore.queries.filters import (
     MessagePredicate,
     SearchCandidate,
@@ -156,16 +156,16 @@ def search(view: View, query: SearchQuery, position: bytes = b"") -> SearchTask:
 # ---- Searching by index scan ---------------------------------------------------------------------
 
 
-def _choose_scan(query: SearchQuery, position: bytes) -> search_walks.IndexScan:
+def _choose_scan(query: SearchQuery, position: bytes) -> search_scans.IndexScan:
     sort_property, descending = query.sort[0]
     if query.mailbox:
         by_uid = sort_property is SortProperty.UID
         if by_uid and query.uids and not descending:
-            return search_walks.UidRangeScan(query.mailbox, query.uids)
-        return search_walks.MailboxScan(query.mailbox, by_uid=by_uid, descending=descending)
-    if search_walks.is_account_cursor(position) if position else query.by_number:
-        return search_walks.AccountScan(query.account_id, descending=descending)
-    return search_walks.LegacyAccountScan(query.account_id, descending=descending)
+            return search_scans.UidRangeScan(query.mailbox, query.uids)
+        return search_scans.MailboxScan(query.mailbox, by_uid=by_uid, descending=descending)
+    if search_scans.is_account_cursor(position) if position else query.by_number:
+        return search_scans.AccountScan(query.account_id, descending=descending)
+    return search_scans.LegacyAccountScan(query.account_id, descending=descending)
 
 
 def _search_by_scan(view: View, query: SearchQuery, position: bytes) -> SearchTask:
@@ -175,7 +175,7 @@ def _search_by_scan(view: View, query: SearchQuery, position: bytes) -> SearchTa
     page, last = SearchPage(), b""
     collapse = _make_collapser(query, lambda each: scan.sort_key(each.record))
     rows = scan.rows(view, prefix, position)
-    while chunk := list(islice(rows, search_walks.CHUNK_ROWS)):
+    while chunk := list(islice(rows, search_scans.CHUNK_ROWS)):
         stored = view.get_many(keys.message_records(prefix, [message for _, message in chunk]))
         for (cursor, _), each in zip(chunk, stored, strict=True):
             assert each is not None, "an index row refers to a missing message"
@@ -241,7 +241,7 @@ def _search_by_sort(view: View, query: SearchQuery, position: bytes) -> SearchTa
             earlier = (yield from collapse.find_earlier_candidates(candidate)) if collapse else []
             if earlier is not None:
                 rows.append((key, record, earlier, matches is True))
-        if len(rows) > limit + search_walks.CHUNK_ROWS:
+        if len(rows) > limit + search_scans.CHUNK_ROWS:
             rows = nsmallest(limit, rows, key=itemgetter(0))
     for key, record, earlier, is_decided in nsmallest(limit, rows, key=itemgetter(0)):
         if page.is_full(query):
@@ -261,7 +261,7 @@ def _check_scope(
     else:
         total = sum(
             each.total_messages
-            for each in search_walks.list_nonempty_mailboxes(view, query.account_id)
+            for each in search_scans.list_nonempty_mailboxes(view, query.account_id)
         )
     if total > SORTED_MAX:
         raise unsupported_error(f"sorting more than {SORTED_MAX} messages in this order")
@@ -275,7 +275,7 @@ def _scan_scope(
         return _scan_mailboxes(view, prefix, [query.mailbox], cleared)
     if cleared:  # Use the mailbox indexes, because deleted messages may far outnumber the others.
         nonempty = [
-            each.mailbox for each in search_walks.list_nonempty_mailboxes(view, query.account_id)
+            each.mailbox for each in search_scans.list_nonempty_mailboxes(view, query.account_id)
         ]
         return _scan_mailboxes(view, prefix, nonempty, cleared)
     return _scan_account(view, prefix)
@@ -298,8 +298,8 @@ def _scan_mailboxes(
             )
         )
     )
-    for offset in range(0, len(listed), search_walks.CHUNK_ROWS):
-        chunk = listed[offset : offset + search_walks.CHUNK_ROWS]
+    for offset in range(0, len(listed), search_scans.CHUNK_ROWS):
+        chunk = listed[offset : offset + search_scans.CHUNK_ROWS]
         records = []
         for stored in view.get_many(keys.message_records(prefix, chunk)):
             record = deleted_mailboxes.decode_visible_message(stored, cleared) if stored else None
@@ -311,7 +311,7 @@ def _scan_mailboxes(
 def _scan_account(view: View, prefix: bytes) -> Iterator[list[record_pb2.MessageRecord]]:
     start = keys.message_record(prefix)
     end = keys.after(start[:-8])
-    while chunk := list(islice(view.scan(start, end), search_walks.CHUNK_ROWS)):
+    while chunk := list(islice(view.scan(start, end), search_scans.CHUNK_ROWS)):
         yield [record_pb2.MessageRecord.FromString(stored) for _, stored in chunk]
         start = chunk[-1][0] + b"\0"
 

@@ -14,7 +14,7 @@ from itertools import chain
 
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.common.interfaces import View
-from mailraft.node.mailstore.queries import queries, search, search_walks, uid_gaps
+from mailraft.node.mailstore.queries import queries, search, search_scans, uid_gaps
 from mailraft.node.mailstore.queries.threads import ThreadReader
 from mailraft.node.services import convert, read_levels, validate
 from mailraft.node.services.accounts import mailboxes
@@ -300,15 +300,15 @@ def _list_filtered(
     if cursor is not None:
         queries.check_uid_validity(record, cursor.uid_validity)
         received_ms = 0 if order in _BY_UID else cursor.last_received_ms
-        position = search_walks.make_mailbox_cursor(record.mailbox, cursor.last_uid, received_ms)
+        position = search_scans.make_mailbox_cursor(record.mailbox, cursor.last_uid, received_ms)
     matches = yield from search.search(view, query, position)
     next_position = None
     if matches.next_position:
-        uid_and_time = search_walks.parse_mailbox_cursor(matches.next_position)
+        uid_and_time = search_scans.parse_mailbox_cursor(matches.next_position)
         next_position = queries.PageCursor(
             record.mailbox, record.uid_validity, order, *uid_and_time
         )
-    uids = tuple(search_walks.parse_mailbox_cursor(each)[0] for each in matches.positions)
+    uids = tuple(search_scans.parse_mailbox_cursor(each)[0] for each in matches.positions)
     stored = tuple(each.SerializeToString() for each in matches.messages)
     return queries.MessagePage(stored, uids, next_position)
 

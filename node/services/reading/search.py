@@ -18,7 +18,7 @@ from mailraft.mime import message_text
 from mailraft.node.common.interfaces import View
 from mailraft.node.mailstore import uid_sets
 from mailraft.node.mailstore.errors import MailstoreError
-from mailraft.node.mailstore.queries import filters, queries, search, search_walks
+from mailraft.node.mailstore.queries import filters, queries, search, search_scans
 from mailraft.node.mailstore.queries.threads import ThreadReader
 from mailraft.node.services import convert, read_levels, validate
 from mailraft.node.services.base import HandlerCall, ResponseBudget
@@ -262,7 +262,7 @@ def _has_text_condition(message_filter: pb.MessageFilter) -> bool:
 
 def _add_uids(results: search.SearchPage, into: MutableSequence[int]) -> bytes:
     """Add the UIDs of a page of results to a range list, and return the next page's position."""
-    uids = [search_walks.parse_mailbox_cursor(each)[0] for each in results.positions]
+    uids = [search_scans.parse_mailbox_cursor(each)[0] for each in results.positions]
     into.extend(uid_sets.to_range_list(uids))
     return results.next_position
 

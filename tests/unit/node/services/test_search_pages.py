@@ -30,7 +30,7 @@ from mailbox_driver import (
     UpdateMemberships,
     Which,
 )
-from mailraft.node.mailstore.queries import search, search_walks
+from mailraft.node.mailstore.queries import search, search_scans
 from mailraft.node.mailstore.queries.search import SortKey, SortProperty
 from mailraft.node.mailstore.queries.threads import ThreadReader
 from mailraft.v1 import mailbox_pb2, message_pb2, search_pb2
@@ -122,10 +122,10 @@ class RandomAccount:
                 return
 
 
-@pytest.fixture(params=[search_walks.TIED_MAX, 3], ids=["few", "many equal times"])
+@pytest.fixture(params=[search_scans.TIED_MAX, 3], ids=["few", "many equal times"])
 def _ties(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Run each test with both strategies for messages that have equal received times."""
-    monkeypatch.setattr(search_walks, "TIED_MAX", request.param)
+    monkeypatch.setattr(search_scans, "TIED_MAX", request.param)
 
 
 SORTS = [[(RECEIVED, True)], [(RECEIVED, False)], [(SIZE, True), (RECEIVED, False)]]

@@ -23,7 +23,7 @@ from tests.unit.node.services.test_search import (
 from mailraft.internal.v1 import record_pb2
 from mailraft.mime import folding
 from mailraft.node.admin.hot_spots import HotSpots
-from mailraft.node.mailstore.queries import filters, search_walks, threads
+from mailraft.node.mailstore.queries import filters, search_scans, threads
 from mailraft.node.services import steps, validate
 from mailraft.v1 import delivery_pb2, message_service_pb2, search_pb2
 from mailraft.wire import errors
@@ -113,7 +113,7 @@ async def test_a_search_yields_after_each_message(
 
 async def test_messages_expunged_while_a_search_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     """A search page reflects the state at its start, even if messages are expunged meanwhile."""
-    monkeypatch.setattr(search_walks, "CHUNK_ROWS", 1)  # Some rows are then read after a pause.
+    monkeypatch.setattr(search_scans, "CHUNK_ROWS", 1)  # Some rows are then read after a pause.
     async with start_fake_node() as (_, calls):
         names, inbox, _ = await create_sample_account(calls)
         request = Request(account_id=ALICE, mailbox_id=inbox, sort=[BY_SIZE])
