@@ -180,6 +180,7 @@ MOVED_MODULES = {
     "node.backup": "node.admin.backup",
     "node.body_audit": "node.repair.body_audit",
     "node.clocks": "node.peers.clocks",
+    "node.consensus.amnesia": "node.consensus.rejoin",
     "node.consensus.catchup": "node.consensus.snapshots",
     "node.consensus.held": "node.consensus.frames",
     "node.consensus.questions": "node.consensus.host",

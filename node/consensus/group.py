@@ -27,7 +27,6 @@ from mailraft.node.common.interfaces import (
     StoredLog,
     get_node_number,
 )
-from mailraft.node.consensus.amnesia import Rejoin
 from mailraft.node.consensus.election import Election
 from mailraft.node.consensus.heartbeat import PeerStates
 from mailraft.node.consensus.journal import EntryDraft, Journal
@@ -54,6 +53,7 @@ from mailraft.node.consensus.messages import (
 )
 from mailraft.node.consensus.raft import LEADER, Raft, RaftNode, environment
 from mailraft.node.consensus.reads import ReadIndexTracker
+from mailraft.node.consensus.rejoin import Rejoin
 from mailraft.node.consensus.replication import AppendReceiver, ProgressTracker
 from mailraft.node.consensus.settings import RaftSettings
 from mailraft.node.consensus.snapshots import Snapshots

@@ -6,7 +6,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 from mailraft.node.common.interfaces import replica_id
-from mailraft.node.consensus.amnesia import Rejoin
+from mailraft.node.consensus.rejoin import Rejoin
 from mailraft.node.runtime.loop import now_s
 from three_nodes import SHARD, run_three_nodes, wait_until
 
