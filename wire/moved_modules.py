@@ -167,6 +167,7 @@ MOVED_MODULES = {
     "cluster.versions": "cluster.ops.versions",
     "gateway.addresses": "gateway.common.addresses",
     "gateway.imap.grammar.utf7": "mime.utf7",
+    "gateway.imap.mailbox.opening": "gateway.imap.mailbox.initial_state",
     "gateway.imap.message.binary": "gateway.imap.message.decoded",
     "gateway.imap.once": "gateway.common.retry",
     "gateway.imap.search.records": "gateway.imap.search.sorting",

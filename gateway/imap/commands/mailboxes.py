@@ -13,7 +13,7 @@ from mailraft.gateway.common.retry import write_once
 from mailraft.gateway.imap.errors import ImapError, NoError
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar import output
-from mailraft.gateway.imap.mailbox import attributes, folders, names, opening, tables
+from mailraft.gateway.imap.mailbox import attributes, folders, initial_state, names, tables
 from mailraft.gateway.imap.mailbox.selected import SelectedMailbox
 from mailraft.v1 import common_pb2, mailbox_pb2, search_pb2
 
@@ -210,7 +210,7 @@ async def _sum_message_sizes(connection: ImapConnection, mailbox: mailbox_pb2.Ma
     mail, account = connection.mail, connection.account
     index = connection.shared.indexes.get_or_create(account, mailbox, connection.incarnation)
     view = SelectedMailbox(account, mailbox, index, read_only=True)
-    ranges, _ = await opening.read_uids(mail, view, mailbox)
+    ranges, _ = await initial_state.read_uids(mail, view, mailbox)
     total_bytes = 0
     async for table in tables.read(mail, view, ranges, ["RFC822.SIZE"]):
         total_bytes += sum(map(int, table.columns["RFC822.SIZE"]))

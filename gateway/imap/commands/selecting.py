@@ -11,7 +11,7 @@ from mailraft.gateway.imap.commands.changing import expunge_deleted
 from mailraft.gateway.imap.commands.mailboxes import send_list
 from mailraft.gateway.imap.errors import BadError
 from mailraft.gateway.imap.grammar import commands as c
-from mailraft.gateway.imap.mailbox import folders, opening, uids
+from mailraft.gateway.imap.mailbox import folders, initial_state, uids
 from mailraft.gateway.imap.mailbox.selected import SelectedMailbox
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ async def _handle_select(connection: ImapConnection, command: c.SelectCommand) -
     index = connection.shared.indexes.get_or_create(account, mailbox, connection.incarnation)
     selected = SelectedMailbox(account, mailbox, index, command.read_only)
     pacer = Pacer()
-    ranges, first_unseen = await opening.read_uids(mail, selected, mailbox)
+    ranges, first_unseen = await initial_state.read_uids(mail, selected, mailbox)
     await pacer.checkpoint()
     selected.uid_map = uids.UidMap(ranges)
     await pacer.checkpoint()

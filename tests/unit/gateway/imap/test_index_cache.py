@@ -11,7 +11,7 @@ from imap_gateway import run_gateway
 from imap_talk import ImapTestClient, connect_client
 from mailraft.client import AsyncClient
 from mailraft.gateway.imap import ImapSettings
-from mailraft.gateway.imap.mailbox import indexes, opening, tables
+from mailraft.gateway.imap.mailbox import indexes, initial_state, tables
 from mailraft.gateway.imap.search import indexed
 from mailraft.v1 import mailbox_pb2
 from mailraft.wire import limits
@@ -120,7 +120,7 @@ async def test_the_first_unseen_message_is_searched_at_both_ends(
     talk: ImapTestClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """SELECT omits UNSEEN if the first unseen message is far from both ends of the mailbox."""
-    monkeypatch.setattr(opening, "SEEN_MAX", 1)
+    monkeypatch.setattr(initial_state, "SEEN_MAX", 1)
     await talk.append("INBOX", *[MAIL] * 9)
     await talk.ok("SELECT INBOX")
     for unseen, first in (("7,9", ["7]"]), ("2,9", ["2]"]), ("5,9", [])):
