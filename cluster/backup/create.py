@@ -16,6 +16,7 @@ import grpc
 from google.protobuf.json_format import MessageToDict
 
 from mailraft.cluster.backup.format.chunks import ShardWriter
+from mailraft.cluster.backup.format.envelope import DamagedBackupError
 from mailraft.cluster.backup.format.history import compute_history
 from mailraft.cluster.backup.format.manifest import (
     BackupManifest,
@@ -23,7 +24,6 @@ from mailraft.cluster.backup.format.manifest import (
     find_reusable_shard,
     list_backups,
 )
-from mailraft.cluster.backup.format.sealed import DamagedBackupError
 from mailraft.cluster.backup.format.store import BackupStore
 from mailraft.cluster.backup.nodes import BackupNodeClient
 from mailraft.cluster.backup.together import run_concurrently

@@ -14,7 +14,7 @@ import google_crc32c
 import grpc
 
 from mailraft.cluster.backup.format.chunks import Row, decode_rows
-from mailraft.cluster.backup.format.sealed import DamagedBackupError
+from mailraft.cluster.backup.format.envelope import DamagedBackupError
 from mailraft.internal.v1 import backup_service_pb2 as pb
 from mailraft.internal.v1 import backup_service_pb2_grpc, raft_pb2, snapshot_pb2
 from mailraft.node.consensus.forcing import times_forced

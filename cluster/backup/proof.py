@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from google.protobuf.message import DecodeError
 
 from mailraft.cluster.backup.format.chunks import decode_rows
+from mailraft.cluster.backup.format.envelope import DamagedBackupError
 from mailraft.cluster.backup.format.manifest import ShardBackup
-from mailraft.cluster.backup.format.sealed import DamagedBackupError
 from mailraft.cluster.backup.restoring.account import iter_account_ids, read_account, read_body
 from mailraft.cluster.backup.restoring.replay import RestoredShard
 from mailraft.internal.v1 import command_pb2, record_pb2

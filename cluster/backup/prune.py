@@ -10,8 +10,8 @@ from mailraft.cluster.backup.format.archive import (
     list_segment_names,
     read_segment,
 )
+from mailraft.cluster.backup.format.envelope import DamagedBackupError
 from mailraft.cluster.backup.format.manifest import BackupManifest, list_backups
-from mailraft.cluster.backup.format.sealed import DamagedBackupError
 from mailraft.cluster.backup.format.store import BackupStore, NotStoredError
 from mailraft.internal.v1 import backup_service_pb2 as pb
 

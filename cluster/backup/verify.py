@@ -20,13 +20,13 @@ from mailraft.cluster.backup.format.archive import (
     read_segment,
     verify_entries,
 )
+from mailraft.cluster.backup.format.envelope import DamagedBackupError, NewerBackupError
 from mailraft.cluster.backup.format.manifest import (
     BackupManifest,
     ShardBackup,
     decode,
     list_manifest_names,
 )
-from mailraft.cluster.backup.format.sealed import DamagedBackupError, NewerBackupError
 from mailraft.cluster.backup.format.store import BackupStore, NotStoredError
 from mailraft.cluster.backup.proof import RowCounter, check_bodies, find_unreadable
 from mailraft.cluster.backup.restoring.archived_log import LogAfterBackup

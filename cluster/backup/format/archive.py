@@ -13,9 +13,9 @@ from dataclasses import dataclass, field, replace
 import zstandard
 from google.protobuf.message import DecodeError
 
+from mailraft.cluster.backup.format.envelope import BackupFileKind, DamagedBackupError, seal, unseal
 from mailraft.cluster.backup.format.history import compute_history
 from mailraft.cluster.backup.format.manifest import format_head_name, format_log_prefix
-from mailraft.cluster.backup.format.sealed import BackupFileKind, DamagedBackupError, seal, unseal
 from mailraft.cluster.backup.format.store import BackupStore
 from mailraft.internal.v1 import backup_service_pb2 as pb
 from mailraft.internal.v1 import raft_pb2

@@ -14,8 +14,8 @@ from collections.abc import Callable, Iterator
 import google_crc32c
 import zstandard
 
+from mailraft.cluster.backup.format.envelope import BackupFileKind, DamagedBackupError, seal, unseal
 from mailraft.cluster.backup.format.manifest import BackupChunk, ShardBackup
-from mailraft.cluster.backup.format.sealed import BackupFileKind, DamagedBackupError, seal, unseal
 from mailraft.cluster.backup.format.store import BackupStore
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.engine import keys

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
+from mailraft.cluster.backup.format.envelope import BackupFileKind, DamagedBackupError, seal, unseal
 from mailraft.cluster.backup.format.history import compute_history
-from mailraft.cluster.backup.format.sealed import BackupFileKind, DamagedBackupError, seal, unseal
 from mailraft.cluster.backup.format.store import BackupStore
 from mailraft.cluster.errors import ClusterError, ExitCode
 

@@ -6,7 +6,7 @@ import hashlib
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
-from mailraft.cluster.backup.format.sealed import DamagedBackupError
+from mailraft.cluster.backup.format.envelope import DamagedBackupError
 from mailraft.cluster.backup.restoring.replay import RestoredShard
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.engine import keys

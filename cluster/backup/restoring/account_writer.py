@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from mailraft.client import AsyncClient
 from mailraft.client.options import Consistency
 from mailraft.client.results import NewMessage
-from mailraft.cluster.backup.format.sealed import DamagedBackupError
+from mailraft.cluster.backup.format.envelope import DamagedBackupError
 from mailraft.cluster.backup.restoring import mailboxes
 from mailraft.cluster.backup.restoring.account import AccountSnapshot
 from mailraft.cluster.backup.restoring.contents import AccountContents

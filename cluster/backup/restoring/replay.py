@@ -15,8 +15,8 @@ from pathlib import Path
 import google_crc32c
 
 from mailraft.cluster.backup.format.chunks import iter_packs
+from mailraft.cluster.backup.format.envelope import DamagedBackupError
 from mailraft.cluster.backup.format.manifest import BackupManifest, ShardBackup, list_backups
-from mailraft.cluster.backup.format.sealed import DamagedBackupError
 from mailraft.cluster.backup.format.store import BackupStore
 from mailraft.cluster.backup.restoring.archived_log import LogAfterBackup
 from mailraft.cluster.backup.restoring.bases import BaseBackups

@@ -32,8 +32,8 @@ from tests.sim.disasters.pictures import (
 )
 from tests.sim.disasters.product import GROUP, Backups, force, has_quarantined_copy, plan
 
+from mailraft.cluster.backup.format.envelope import DamagedBackupError
 from mailraft.cluster.backup.format.manifest import BackupManifest
-from mailraft.cluster.backup.format.sealed import DamagedBackupError
 from mailraft.cluster.backup.restoring.replay import RestoredShard
 from mailraft.cluster.backup.stream import ArchiveProgress, LogArchiver
 from mailraft.internal.v1.recovery_service_pb2 import SurveyedReplica

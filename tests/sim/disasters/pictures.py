@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 
-from mailraft.cluster.backup.format.sealed import DamagedBackupError
+from mailraft.cluster.backup.format.envelope import DamagedBackupError
 from mailraft.cluster.backup.restoring.account import iter_account_ids, read_account
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.common.interfaces import View

@@ -13,17 +13,17 @@ import pytest
 from backed_up_shard import CLUSTER, GROUP, START_MS, BackedUpShard, delivery
 from mailraft.cluster.backup.format import chunks
 from mailraft.cluster.backup.format.archive import ArchivePosition, LogArchive
-from mailraft.cluster.backup.format.manifest import (
-    BackupNotFoundError,
-    find_only_cluster,
-    list_backups,
-)
-from mailraft.cluster.backup.format.sealed import (
+from mailraft.cluster.backup.format.envelope import (
     BackupFileKind,
     DamagedBackupError,
     NewerBackupError,
     seal,
     unseal,
+)
+from mailraft.cluster.backup.format.manifest import (
+    BackupNotFoundError,
+    find_only_cluster,
+    list_backups,
 )
 from mailraft.cluster.backup.format.store import (
     DirectoryStore,

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from backed_up_shard import CLUSTER, GROUP, START_MS, BackedUpShard, ShardNodes
+from mailraft.cluster.backup.format.envelope import DamagedBackupError
 from mailraft.cluster.backup.format.manifest import BackupManifest, list_backups
-from mailraft.cluster.backup.format.sealed import DamagedBackupError
 from mailraft.cluster.backup.format.store import DirectoryStore
 from mailraft.cluster.backup.prune import prune
 from mailraft.cluster.backup.restoring.account import read_account
