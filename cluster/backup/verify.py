@@ -28,10 +28,10 @@ from mailraft.cluster.backup.format.manifest import (
     list_manifest_names,
 )
 from mailraft.cluster.backup.format.store import BackupStore, NotStoredError
-from mailraft.cluster.backup.proof import RowCounter, check_bodies, find_unreadable
 from mailraft.cluster.backup.restoring.archived_log import LogAfterBackup
 from mailraft.cluster.backup.restoring.bases import BaseBackups
 from mailraft.cluster.backup.restoring.replay import RestoredShard, load_shard, replay_and_compare
+from mailraft.cluster.backup.shard_checks import RowCounter, check_bodies, find_unreadable
 from mailraft.cluster.backup.when import format_time
 from mailraft.v1 import cluster_pb2
 
