@@ -36,6 +36,7 @@ MOVED_MODULES = {
     "cluster.backup.proof": "cluster.backup.shard_checks",
     "cluster.backup.replay": "cluster.backup.restoring.replay",
     "cluster.backup.restore": "cluster.backup.restoring.restore",
+    "cluster.backup.restoring.bases": "cluster.backup.restoring.base_backups",
     "cluster.backup.sealed": "cluster.backup.format.envelope",
     "cluster.backup.store": "cluster.backup.format.store",
     "cluster.backup.writing": "cluster.backup.restoring.account_writer",

@@ -29,7 +29,7 @@ from mailraft.cluster.backup.format.manifest import (
 )
 from mailraft.cluster.backup.format.store import BackupStore, NotStoredError
 from mailraft.cluster.backup.restoring.archived_log import LogAfterBackup
-from mailraft.cluster.backup.restoring.bases import BaseBackups
+from mailraft.cluster.backup.restoring.base_backups import BaseBackups
 from mailraft.cluster.backup.restoring.replay import RestoredShard, load_shard, replay_and_compare
 from mailraft.cluster.backup.shard_checks import RowCounter, check_bodies, find_unreadable
 from mailraft.cluster.backup.when import format_time

@@ -19,7 +19,7 @@ from mailraft.cluster.backup.format.envelope import DamagedBackupError
 from mailraft.cluster.backup.format.manifest import BackupManifest, ShardBackup, list_backups
 from mailraft.cluster.backup.format.store import BackupStore
 from mailraft.cluster.backup.restoring.archived_log import LogAfterBackup
-from mailraft.cluster.backup.restoring.bases import BaseBackups
+from mailraft.cluster.backup.restoring.base_backups import BaseBackups
 from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.common.interfaces import (
     AppendEntries,

@@ -26,7 +26,7 @@ from mailraft.cluster.backup.restoring.account_writer import (
     AccountWriter,
     RestorePolicy,
 )
-from mailraft.cluster.backup.restoring.bases import NotArchivedError
+from mailraft.cluster.backup.restoring.base_backups import NotArchivedError
 from mailraft.cluster.backup.restoring.contents import AccountContents
 from mailraft.cluster.backup.restoring.logins import restore_aliases, restore_passwords
 from mailraft.cluster.backup.restoring.replay import RestoredShard, reconstruct_shard

@@ -17,7 +17,7 @@ from tests.sim.disasters.nodes import GROUP, SimulatedNode
 from mailraft.cluster.backup import create, nodes
 from mailraft.cluster.backup.format.manifest import BackupManifest, list_backups
 from mailraft.cluster.backup.format.store import DirectoryStore
-from mailraft.cluster.backup.restoring.bases import NotArchivedError
+from mailraft.cluster.backup.restoring.base_backups import NotArchivedError
 from mailraft.cluster.backup.restoring.replay import RestoredShard, reconstruct_shard
 from mailraft.cluster.backup.restoring.restore import (
     ClusterRestoreResult,

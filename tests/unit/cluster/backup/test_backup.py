@@ -34,7 +34,7 @@ from mailraft.cluster.backup.format.store import (
 from mailraft.cluster.backup.prune import prune
 from mailraft.cluster.backup.restoring.account import iter_account_ids, read_account
 from mailraft.cluster.backup.restoring.archived_log import LogAfterBackup
-from mailraft.cluster.backup.restoring.bases import NotArchivedError
+from mailraft.cluster.backup.restoring.base_backups import NotArchivedError
 from mailraft.cluster.backup.restoring.replay import reconstruct_shard
 from mailraft.cluster.backup.verify import verify
 from mailraft.cluster.errors import ClusterError

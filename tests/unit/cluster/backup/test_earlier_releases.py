@@ -17,7 +17,7 @@ from mailraft.cluster.backup.format.manifest import BackupManifest, list_backups
 from mailraft.cluster.backup.format.store import DirectoryStore
 from mailraft.cluster.backup.prune import prune
 from mailraft.cluster.backup.restoring.account import read_account
-from mailraft.cluster.backup.restoring.bases import NotArchivedError
+from mailraft.cluster.backup.restoring.base_backups import NotArchivedError
 from mailraft.cluster.backup.restoring.replay import reconstruct_shard
 from mailraft.cluster.backup.stream import FORCED, LogArchiver
 from mailraft.cluster.backup.verify import verify

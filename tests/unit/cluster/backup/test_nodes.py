@@ -17,7 +17,7 @@ from mailraft.cluster.backup.format.manifest import BackupManifest
 from mailraft.cluster.backup.format.store import DirectoryStore
 from mailraft.cluster.backup.nodes import BackupNodeClient
 from mailraft.cluster.backup.restoring.account import read_account
-from mailraft.cluster.backup.restoring.bases import NotArchivedError
+from mailraft.cluster.backup.restoring.base_backups import NotArchivedError
 from mailraft.cluster.backup.restoring.replay import reconstruct_shard
 from mailraft.cluster.backup.restoring.restore import (
     RestoreTarget,
