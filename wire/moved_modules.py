@@ -39,6 +39,7 @@ MOVED_MODULES = {
     "cluster.backup.restoring.bases": "cluster.backup.restoring.base_backups",
     "cluster.backup.sealed": "cluster.backup.format.envelope",
     "cluster.backup.store": "cluster.backup.format.store",
+    "cluster.backup.together": "cluster.backup.concurrency",
     "cluster.backup.writing": "cluster.backup.restoring.account_writer",
     "cluster.bundle": "cluster.ops.bundle",
     "cluster.certs": "cluster.ops.certs",

@@ -15,6 +15,7 @@ from importlib.metadata import version
 import grpc
 from google.protobuf.json_format import MessageToDict
 
+from mailraft.cluster.backup.concurrency import run_concurrently
 from mailraft.cluster.backup.format.chunks import ShardWriter
 from mailraft.cluster.backup.format.envelope import DamagedBackupError
 from mailraft.cluster.backup.format.history import compute_history
@@ -26,7 +27,6 @@ from mailraft.cluster.backup.format.manifest import (
 )
 from mailraft.cluster.backup.format.store import BackupStore
 from mailraft.cluster.backup.nodes import BackupNodeClient
-from mailraft.cluster.backup.together import run_concurrently
 from mailraft.internal.v1 import backup_service_pb2 as pb
 from mailraft.v1 import admin_pb2, cluster_pb2
 from mailraft.wire import errors

@@ -13,6 +13,7 @@ from google.protobuf.json_format import ParseDict
 
 from mailraft.client import AsyncClient
 from mailraft.client.ids import request_ids
+from mailraft.cluster.backup.concurrency import run_concurrently
 from mailraft.cluster.backup.format.manifest import BackupManifest, list_backups
 from mailraft.cluster.backup.format.store import BackupStore
 from mailraft.cluster.backup.nodes import BackupNodeClient
@@ -30,7 +31,6 @@ from mailraft.cluster.backup.restoring.base_backups import NotArchivedError
 from mailraft.cluster.backup.restoring.contents import AccountContents
 from mailraft.cluster.backup.restoring.logins import restore_aliases, restore_passwords
 from mailraft.cluster.backup.restoring.replay import RestoredShard, reconstruct_shard
-from mailraft.cluster.backup.together import run_concurrently
 from mailraft.cluster.errors import ClusterError, ExitCode
 from mailraft.internal.v1 import backup_service_pb2 as pb
 from mailraft.node.consensus.forcing import times_forced
