@@ -40,6 +40,7 @@ MOVED_MODULES = {
     "cluster.backup.sealed": "cluster.backup.format.envelope",
     "cluster.backup.store": "cluster.backup.format.store",
     "cluster.backup.together": "cluster.backup.concurrency",
+    "cluster.backup.when": "cluster.backup.time_format",
     "cluster.backup.writing": "cluster.backup.restoring.account_writer",
     "cluster.bundle": "cluster.ops.bundle",
     "cluster.certs": "cluster.ops.certs",

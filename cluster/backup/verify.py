@@ -32,7 +32,7 @@ from mailraft.cluster.backup.restoring.archived_log import LogAfterBackup
 from mailraft.cluster.backup.restoring.base_backups import BaseBackups
 from mailraft.cluster.backup.restoring.replay import RestoredShard, load_shard, replay_and_compare
 from mailraft.cluster.backup.shard_checks import RowCounter, check_bodies, find_unreadable
-from mailraft.cluster.backup.when import format_time
+from mailraft.cluster.backup.time_format import format_time
 from mailraft.v1 import cluster_pb2
 
 _DAMAGE_ERRORS = (DamagedBackupError, NewerBackupError, NotStoredError, DecodeError)

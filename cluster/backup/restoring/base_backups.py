@@ -8,7 +8,7 @@ from itertools import accumulate
 from mailraft.cluster.backup.format.manifest import BackupManifest
 from mailraft.cluster.backup.format.store import BackupStore
 from mailraft.cluster.backup.restoring.archived_log import LogAfterBackup
-from mailraft.cluster.backup.when import format_time
+from mailraft.cluster.backup.time_format import format_time
 from mailraft.cluster.errors import ClusterError
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.common.interfaces import Entry, EntryKind

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from mailraft.cluster.backup.when import format_time
+from mailraft.cluster.backup.time_format import format_time
 from mailraft.cluster.cli.output import (
     Output,
     OutputOption,

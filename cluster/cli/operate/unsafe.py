@@ -9,7 +9,7 @@ from typing import Annotated
 
 import typer
 
-from mailraft.cluster.backup.when import format_time
+from mailraft.cluster.backup.time_format import format_time
 from mailraft.cluster.cli import describe
 from mailraft.cluster.cli.output import Output, print_text
 from mailraft.cluster.cli.session import (

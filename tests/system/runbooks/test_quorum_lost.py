@@ -17,7 +17,7 @@ from tests.system.runbooks.mailing import (
 )
 
 import commands
-from mailraft.cluster.backup.when import format_time
+from mailraft.cluster.backup.time_format import format_time
 from mailraft.node.common.interfaces import replica_id
 from mailraft.node.engine.files import quarantine
 from mailraft.v1 import cluster_pb2
