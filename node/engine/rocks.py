@@ -44,7 +44,7 @@ from mailraft.node.engine.errors import (
     StoreClosedError,
     StoreLockedError,
 )
-from mailraft.node.engine.files.folder import check_manifest
+from mailraft.node.engine.files.data_directory import check_manifest
 from mailraft.node.engine.options import StoreOptions, database_options, family_options
 
 INCOMING_DIRECTORY = "incoming"  # Holds the tables of a snapshot that is being received.

@@ -35,7 +35,7 @@ from mailraft.node.engine.errors import (
     GroupExistsError,
     LostWritesError,
 )
-from mailraft.node.engine.files.folder import check_identity, make_directory
+from mailraft.node.engine.files.data_directory import check_identity, make_directory
 from mailraft.node.engine.files.reach import ReplicaExtent, measure_extent
 from mailraft.node.engine.files.watermark import FileWatermark
 from mailraft.node.engine.generations import Generations, sweep, sweep_all
