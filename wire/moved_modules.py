@@ -201,6 +201,7 @@ MOVED_MODULES = {
     "node.engine.checksum": "node.engine.files.checksum",
     "node.engine.dead_bodies": "node.engine.writes",
     "node.engine.files.folder": "node.engine.files.data_directory",
+    "node.engine.files.reach": "node.engine.files.extent",
     "node.engine.folder": "node.engine.files.data_directory",
     "node.engine.quarantine": "node.engine.files.quarantine",
     "node.engine.scrub_files": "node.engine.files.scrub_files",

@@ -36,7 +36,7 @@ from mailraft.node.engine.errors import (
     LostWritesError,
 )
 from mailraft.node.engine.files.data_directory import check_identity, make_directory
-from mailraft.node.engine.files.reach import ReplicaExtent, measure_extent
+from mailraft.node.engine.files.extent import ReplicaExtent, measure_extent
 from mailraft.node.engine.files.watermark import FileWatermark
 from mailraft.node.engine.generations import Generations, sweep, sweep_all
 from mailraft.node.engine.groups import FIRST_GENERATION, GroupState, initial_state, load_group

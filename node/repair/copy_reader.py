@@ -24,8 +24,8 @@ from mailraft.internal.v1 import recovery_service_pb2, snapshot_pb2
 from mailraft.node.common.interfaces import GroupId, LogCorruptError
 from mailraft.node.consensus.messages import entry_to_wire
 from mailraft.node.engine.errors import EngineError
+from mailraft.node.engine.files.extent import ReplicaExtent
 from mailraft.node.engine.files.kept_store import KeptStore
-from mailraft.node.engine.files.reach import ReplicaExtent
 from mailraft.node.engine.records import encode_configuration
 from mailraft.node.runtime.snapshot_frames import end_to_wire, pack_to_wire
 

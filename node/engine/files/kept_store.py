@@ -18,7 +18,7 @@ from mailraft.node.common.interfaces import Entry, GroupId
 from mailraft.node.engine import keys, records
 from mailraft.node.engine.backend import Backend
 from mailraft.node.engine.errors import CorruptionError
-from mailraft.node.engine.files.reach import READ_BYTES, ReplicaExtent, measure_extent
+from mailraft.node.engine.files.extent import READ_BYTES, ReplicaExtent, measure_extent
 from mailraft.node.engine.groups import GroupState, load_group
 from mailraft.node.engine.log import GroupLog
 from mailraft.node.engine.options import MIB, StoreOptions
