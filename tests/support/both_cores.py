@@ -17,7 +17,7 @@ from mailraft.node.mailstore.messages import threads
 from mailraft.node.native import library
 from mailraft.node.native.library import core
 from mailraft.node.services.mime import derive
-from mailraft.node.services.writing import content, native_parts, parts, results
+from mailraft.node.services.writing import content, native_commands, parts, results
 
 if "MAILRAFT_TEST_CORE" in os.environ:  # `make fuzz-native` supplies a build with sanitizers
     core.load(Path(os.environ["MAILRAFT_TEST_CORE"]), check_build=False)
@@ -28,7 +28,7 @@ needs_core = pytest.mark.skipif(
 )
 NATIVE_ACTIONS = {"deliver", "append", "modify_keywords", "move_messages"}
 
-_apply, _run = MailStateMachine.apply, native_parts.build_commands
+_apply, _run = MailStateMachine.apply, native_commands.build_commands
 
 
 def assert_same(native, python):
@@ -147,7 +147,7 @@ def compare_with_python():
         return count, actual
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(native_parts, "build_commands", run)
+        patch.setattr(native_commands, "build_commands", run)
         patch.setattr(library.log, "error", differences.append)
         for owner, name, check in (
             (MailStateMachine, "apply", _check_apply),

@@ -20,7 +20,8 @@ from mailraft.node.common.interfaces import Proposal
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services import convert, validate, write_levels
 from mailraft.node.services.base import HandlerCall, to_error
-from mailraft.node.services.writing import mutations, native_parts
+from mailraft.node.services.writing import mutations
+from mailraft.node.services.writing import native_commands as native_parts
 from mailraft.node.services.writing.content import DecompressionBudget
 from mailraft.node.services.writing.parts import (
     DeliveryCommand,

@@ -15,7 +15,7 @@ from mailraft.internal.v1 import command_pb2
 from mailraft.node.native.library import NativeCore, core
 from mailraft.node.services import validate
 from mailraft.node.services.base import HandlerCall
-from mailraft.node.services.writing import content, mutations, native_parts
+from mailraft.node.services.writing import content, mutations, native_commands
 from mailraft.node.services.writing.delivery import DeliverMessages
 from mailraft.v1 import delivery_pb2 as pb
 from mailraft.v1 import error_pb2
@@ -83,14 +83,14 @@ def make_random_request(rng, local_accounts):
 @pytest.fixture
 def runs(monkeypatch):
     """Record the number of deliveries in each run for which the native core built commands."""
-    counts, real = [], native_parts.build_commands
+    counts, real = [], native_commands.build_commands
 
     async def counted(*arguments):
         count, commands = await real(*arguments)
         counts.extend([count] if commands else [])
         return count, commands
 
-    monkeypatch.setattr(native_parts, "build_commands", counted)
+    monkeypatch.setattr(native_commands, "build_commands", counted)
     return counts
 
 
