@@ -32,7 +32,7 @@ from mailraft.node.common.interfaces import (
 )
 from mailraft.node.common.timing import EntryTimes
 from mailraft.node.consensus.messages import Propose
-from mailraft.node.replica import refusals
+from mailraft.node.replica import rejections
 from mailraft.node.replica.commands import is_retry, request_key
 from mailraft.node.replica.durability import (
     WAITS_MAX,
@@ -182,7 +182,7 @@ class Replica:
             )
         shortfall = requirement(self._consensus.in_contact(), self._consensus.durable())
         if shortfall is not None:
-            raise refusals.no_quorum(self.group, shortfall)
+            raise rejections.no_quorum(self.group, shortfall)
 
     async def wait_durable(
         self, index: int, requirement: DurabilityRequirement, *, deadline_s: float
@@ -366,7 +366,7 @@ class Replica:
     def not_leader_error(self) -> errors.MailraftError:
         """Return the error for a call that needs the leader when this replica is not the leader."""
         leader, term = self.leadership.leader, self.leadership.term
-        return refusals.not_leader(self.group, self.replica, leader, term)
+        return rejections.not_leader(self.group, self.replica, leader, term)
 
     # ---- internals -------------------------------------------------------------------------------
 
@@ -418,7 +418,7 @@ class Replica:
                 )
 
     def _commit_unknown(self, reason: str) -> errors.MailraftError:
-        return refusals.commit_unknown(self.group, reason)
+        return rejections.commit_unknown(self.group, reason)
 
     def _add_durability_wait(
         self, index: int, requirement: DurabilityRequirement, done: asyncio.Future[bool]
@@ -443,7 +443,7 @@ class Replica:
                 async with asyncio.timeout(max(0.0, deadline_s - self._now())):
                     await done
         except TimeoutError:
-            raise refusals.no_quorum(self.group) from None
+            raise rejections.no_quorum(self.group) from None
 
     # ---- for the runtime -------------------------------------------------------------------------
 
