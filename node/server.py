@@ -72,7 +72,7 @@ from mailraft.node.runtime.hosting import ReplicaManager
 from mailraft.node.runtime.housekeeper import STEP_MESSAGES, Housekeeper
 from mailraft.node.runtime.loop import Runtime, now_s
 from mailraft.node.services.base import BoundService
-from mailraft.node.services.derive_again import Reparser
+from mailraft.node.services.reparse import Reparser
 from mailraft.v1 import cluster_pb2, error_pb2
 from mailraft.wire import bodies, errors, feature_levels
 from mailraft.wire.channels import ChannelCache

@@ -6,7 +6,7 @@ import signal
 import pytest
 
 import both_cores
-from mailraft.node.services import derive_again
+from mailraft.node.services import reparse
 
 
 @pytest.fixture(autouse=True, scope="session")
@@ -16,7 +16,7 @@ def postpone_reparsing() -> None:
     Five seconds after it starts, a node records in each log that no message needs to be parsed
     again. Tests that compare log positions would otherwise depend on how long they take.
     """
-    derive_again.PAUSE_S = 3_600.0
+    reparse.PAUSE_S = 3_600.0
 
 
 @pytest.fixture(autouse=True)

@@ -290,6 +290,7 @@ MOVED_MODULES = {
     "node.services.content": "node.services.writing.content",
     "node.services.delivery": "node.services.writing.delivery",
     "node.services.derive": "node.services.mime.derive",
+    "node.services.derive_again": "node.services.reparse",
     "node.services.encoded_words": "mime.encoded_words",
     "node.services.expunge": "node.services.writing.expunge",
     "node.services.keywords": "node.services.writing.keywords",

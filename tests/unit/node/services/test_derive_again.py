@@ -12,8 +12,8 @@ from mailraft.node.common.throttle import Throttle
 from mailraft.node.engine import keys
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.maintenance import derivation
-from mailraft.node.services.derive_again import Reparser
 from mailraft.node.services.mime.derive import PARSER_LEVEL, PARSER_VERSION, derive
+from mailraft.node.services.reparse import Reparser
 from mailraft.v1 import delivery_pb2, message_pb2
 
 MESSAGES = [f"Subject: {number}\r\n\r\nHello {number}\r\n".encode() for number in range(5)]
