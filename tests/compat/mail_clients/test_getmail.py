@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import imap_gateway
-from imap_talk import connect_client
+from imap_client import connect_client
 from mailraft.client import AsyncClient
 from mailraft.gateway.imap import ImapSettings
 

@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 
 from tests.sim.imap_model.model import Flags, ModelReport
 
+from imap_client import ImapTestClient
 from imap_gateway import PASSWORD
-from imap_talk import ImapTestClient
 
 _NUMBERED = re.compile(r"\* (\d+) (EXISTS|EXPUNGE|FETCH)\b(.*)", re.DOTALL)
 _NO_EXPUNGES = ("FETCH", "STORE", "SEARCH", "SORT")

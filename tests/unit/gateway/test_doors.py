@@ -12,7 +12,7 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 import imap_gateway
-from imap_talk import connect_client
+from imap_client import connect_client
 from mailraft.client import AsyncClient
 from mailraft.gateway import server
 from mailraft.gateway.imap import ImapSettings

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from imap_talk import ImapTestClient
+from imap_client import ImapTestClient
 from mailraft.client import AsyncClient
 from mailraft.gateway.imap.message import content
 from mailraft.node.mailstore.queries.search import base_subject

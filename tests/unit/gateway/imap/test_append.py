@@ -10,7 +10,7 @@ import tracemalloc
 import pytest
 
 import imap_gateway
-from imap_talk import ImapTestClient, connect_client
+from imap_client import ImapTestClient, connect_client
 from mailraft.client import AsyncClient, Consistency
 from mailraft.gateway.imap import ImapSettings
 

@@ -6,8 +6,8 @@ from base64 import b64encode
 
 import pytest
 
+from imap_client import ImapTestClient, connect_client
 from imap_gateway import PASSWORD, run_gateway
-from imap_talk import ImapTestClient, connect_client
 from mailraft.gateway.imap import ImapSettings
 
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from imap_client import connect_client
 from imap_gateway import PASSWORD, run_gateway
-from imap_talk import connect_client
 from mailraft.gateway.imap import ImapSettings
 
 

@@ -6,7 +6,7 @@ import asyncio
 import zlib
 from unittest.mock import Mock
 
-from imap_talk import RESPONSE_TIMEOUT_S, ImapTestClient, connect_client
+from imap_client import RESPONSE_TIMEOUT_S, ImapTestClient, connect_client
 from mailraft.gateway.imap.grammar.output import ResponseWriter
 
 

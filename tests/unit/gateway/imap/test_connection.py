@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import imap_gateway
-from imap_talk import ImapTestClient, connect_client
+from imap_client import ImapTestClient, connect_client
 from mailraft.client import AsyncClient
 from mailraft.gateway.imap import ImapSettings
 from mailraft.gateway.imap.connection import ImapConnection

@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from imap_talk import ImapTestClient, connect_client
+from imap_client import ImapTestClient, connect_client
 from mailraft.client import AsyncClient
 from mailraft.wire import limits
 

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from imap_talk import ImapTestClient, connect_client
+from imap_client import ImapTestClient, connect_client
 from mailraft.client import AsyncClient
 
 INBOX = '* LIST (\\HasNoChildren) "/" "INBOX"'

@@ -1,6 +1,6 @@
 """DELETE (RFC 9051 section 6.3.5)."""
 
-from imap_talk import ImapTestClient
+from imap_client import ImapTestClient
 
 
 async def test_rejections_have_response_codes(talk: ImapTestClient) -> None:

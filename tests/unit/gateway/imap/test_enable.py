@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from imap_talk import ImapTestClient, connect_client
+from imap_client import ImapTestClient, connect_client
 
 
 async def test_only_supported_extensions_are_confirmed(talk: ImapTestClient) -> None:

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 import imap_gateway
-from imap_talk import ImapTestClient, connect_client
+from imap_client import ImapTestClient, connect_client
 from mailraft.client import AsyncClient, errors
 from mailraft.client.aio import bodies
 from mailraft.gateway.imap.grammar.output import ResponseWriter

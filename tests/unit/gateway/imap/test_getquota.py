@@ -1,6 +1,6 @@
 """GETQUOTA, GETQUOTAROOT and SETQUOTA (RFC 9208)."""
 
-from imap_talk import ImapTestClient
+from imap_client import ImapTestClient
 from mailraft.client import AsyncClient
 
 

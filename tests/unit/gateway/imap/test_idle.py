@@ -6,7 +6,7 @@ import asyncio
 
 import imap_gateway
 from doors import run_listener
-from imap_talk import ImapTestClient, connect_client
+from imap_client import ImapTestClient, connect_client
 from mailraft.client import AsyncClient
 from mailraft.gateway.imap import ImapServer, ImapSettings
 

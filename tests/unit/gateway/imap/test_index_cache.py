@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from imap_client import ImapTestClient, connect_client
 from imap_gateway import run_gateway
-from imap_talk import ImapTestClient, connect_client
 from mailraft.client import AsyncClient
 from mailraft.gateway.imap import ImapSettings
 from mailraft.gateway.imap.mailbox import indexes, initial_state, tables

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from imap_talk import ImapTestClient
+from imap_client import ImapTestClient
 from mailraft.client import AsyncClient
 from mailraft.gateway.imap.message import content
 from mailraft.node.services.reading import line_ends

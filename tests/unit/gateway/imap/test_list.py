@@ -2,7 +2,7 @@
 
 import time
 
-from imap_talk import ImapTestClient
+from imap_client import ImapTestClient
 from mailraft.client import AsyncClient
 from mailraft.gateway.imap.mailbox.patterns import MailboxPatterns
 from mailraft.mime import utf7

@@ -6,8 +6,8 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from imap_client import ImapTestClient, connect_client
 from imap_gateway import PASSWORD, run_gateway
-from imap_talk import ImapTestClient, connect_client
 from mailraft.client import AsyncClient
 from mailraft.gateway.auth import logins
 from mailraft.gateway.imap import ImapSettings

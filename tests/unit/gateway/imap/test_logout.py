@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from imap_talk import ImapTestClient, connect_client
+from imap_client import ImapTestClient, connect_client
 
 
 @pytest.mark.parametrize("user", ["", "alice"])

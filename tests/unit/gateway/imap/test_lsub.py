@@ -1,6 +1,6 @@
 """LSUB (RFC 3501 section 6.3.9)."""
 
-from imap_talk import ImapTestClient
+from imap_client import ImapTestClient
 
 
 async def test_unsubscribed_superior(talk: ImapTestClient) -> None:

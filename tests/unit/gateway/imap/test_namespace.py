@@ -1,6 +1,6 @@
 """NAMESPACE (RFC 2342)."""
 
-from imap_talk import ImapTestClient, connect_client
+from imap_client import ImapTestClient, connect_client
 
 
 async def test_one_personal_namespace(port: int, talk: ImapTestClient) -> None:

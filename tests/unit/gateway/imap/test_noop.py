@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from imap_talk import ImapTestClient, connect_client
+from imap_client import ImapTestClient, connect_client
 
 MAIL = b"Subject: one\r\n\r\ntext\r\n"
 

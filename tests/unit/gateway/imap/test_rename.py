@@ -1,6 +1,6 @@
 """RENAME (RFC 9051 section 6.3.6)."""
 
-from imap_talk import ImapTestClient
+from imap_client import ImapTestClient
 
 TRASH = '* LIST (\\HasChildren \\Trash) "/" "Trash"'
 

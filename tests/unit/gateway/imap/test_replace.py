@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from imap_talk import ImapTestClient, connect_client
+from imap_client import ImapTestClient, connect_client
 from mailraft.client import AsyncClient, errors
 
 OLD, NEW = b"Subject: old\r\n\r\ntext\r\n", b"Subject: new\r\n\r\ntext\r\n"

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from imap_talk import ImapTestClient
+from imap_client import ImapTestClient
 from mailraft.gateway.imap.grammar.search import KEYS_MAX
 from mailraft.gateway.imap.search import matching, updates
 

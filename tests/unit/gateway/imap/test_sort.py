@@ -7,7 +7,7 @@ import re
 
 import pytest
 
-from imap_talk import ImapTestClient
+from imap_client import ImapTestClient
 from mailraft.gateway.imap.search import sorting
 from mailraft.mime.collation import collation_key
 from mailraft.mime.subjects import extract_base_subject

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from imap_client import connect_client
 from imap_gateway import PASSWORD, run_gateway
-from imap_talk import connect_client
 from mailraft.cluster.ops.certs import authority
 from mailraft.gateway.imap import ImapSettings
 

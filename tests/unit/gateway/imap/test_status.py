@@ -1,6 +1,6 @@
 """STATUS (RFC 9051 section 6.3.11, RFC 8438, RFC 9208 section 4.1.4)."""
 
-from imap_talk import ImapTestClient
+from imap_client import ImapTestClient
 
 MESSAGE = b"Subject: x\r\n\r\ntext\r\n"
 

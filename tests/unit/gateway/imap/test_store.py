@@ -7,7 +7,7 @@ import re
 import pytest
 
 import imap_gateway
-from imap_talk import ImapTestClient, connect_client
+from imap_client import ImapTestClient, connect_client
 
 MAIL = b"Subject: one\r\n\r\ntext\r\n"
 

@@ -1,6 +1,6 @@
 """SUBSCRIBE and UNSUBSCRIBE (RFC 9051 sections 6.3.7 and 6.3.8)."""
 
-from imap_talk import ImapTestClient
+from imap_client import ImapTestClient
 
 
 async def test_subscription_belongs_to_the_name(talk: ImapTestClient) -> None:

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Callable, Iterable
 
 import pytest
 
-from imap_talk import ImapTestClient
+from imap_client import ImapTestClient
 from mailraft.gateway.common.pacing import Pacer
 from mailraft.gateway.imap.search import threads
 from mailraft.gateway.imap.search.forest import Forest
