@@ -23,8 +23,8 @@ from google.protobuf.message import Message
 
 from mailraft.router.aio.nodes import AsyncClusterView
 from mailraft.router.core.attempts import Destination
+from mailraft.router.core.destinations import classify_timeout
 from mailraft.router.core.failures import NoAnswerError
-from mailraft.router.core.goals import classify_timeout
 from mailraft.router.core.methods import METHODS, ApiMethod
 from mailraft.router.core.table import Endpoint
 from mailraft.v1 import batch_pb2, common_pb2, delivery_pb2

@@ -35,14 +35,14 @@ from mailraft.router.aio.pool import ConnectionPool
 from mailraft.router.core import own_map
 from mailraft.router.core.attempts import ReplicaTarget
 from mailraft.router.core.call import AttemptPlan, Backoff, FetchMap, RoutedCall
-from mailraft.router.core.failures import LostError, NoAnswerError, make_commit_unknown
-from mailraft.router.core.goals import (
+from mailraft.router.core.destinations import (
     encode_request_level,
     find_delivery_destination,
     find_destination,
     find_router_destination,
     is_hedgeable,
 )
+from mailraft.router.core.failures import LostError, NoAnswerError, make_commit_unknown
 from mailraft.router.core.listing import AccountListing
 from mailraft.router.core.map_refresh import CapabilitiesQuery, MapQuery
 from mailraft.router.core.methods import (

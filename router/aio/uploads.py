@@ -12,8 +12,8 @@ from mailraft.router.aio.dispatch import Dispatcher
 from mailraft.router.aio.nodes import AsyncClusterView
 from mailraft.router.aio.pool import NodeConnection
 from mailraft.router.core.call import AttemptPlan, RoutedCall
+from mailraft.router.core.destinations import make_upload_destination
 from mailraft.router.core.failures import LostError, make_commit_unknown
-from mailraft.router.core.goals import make_upload_destination
 from mailraft.router.core.methods import METHODS
 from mailraft.v1 import blob_pb2
 from mailraft.wire import errors

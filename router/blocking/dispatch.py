@@ -17,7 +17,7 @@ import grpc
 from mailraft.router.blocking.nodes import BlockingClusterView
 from mailraft.router.core.attempts import Destination, ReplicaTarget
 from mailraft.router.core.call import AttemptPlan, Backoff, FetchMap, RoutedCall
-from mailraft.router.core.goals import (
+from mailraft.router.core.destinations import (
     encode_request_level,
     find_delivery_destination,
     find_destination,

@@ -20,8 +20,8 @@ from tests.unit.router.fakes import (
 from mailraft.router.aio.dispatch import Dispatcher
 from mailraft.router.core.attempts import Destination, ReplicaTarget
 from mailraft.router.core.call import AttemptPlan, RoutedCall
+from mailraft.router.core.destinations import find_destination, is_hedgeable
 from mailraft.router.core.failures import LostError
-from mailraft.router.core.goals import find_destination, is_hedgeable
 from mailraft.router.core.hedging import (
     HEDGE_DELAY_MIN_S,
     HEDGE_RATIO,
