@@ -349,7 +349,7 @@ MOVED_MODULES = {
     "router.loads": "router.core.loads",
     "router.methods": "router.core.methods",
     "router.nodes": "router.aio.nodes",
-    "router.own_map": "router.core.own_map",
+    "router.own_map": "router.core.local_map",
     "router.places": "router.core.balancer",
     "router.pool": "router.aio.pool",
     "router.ring": "router.core.ring",

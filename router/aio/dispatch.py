@@ -32,7 +32,7 @@ from mailraft.router.aio.batching import (
 from mailraft.router.aio.interrupt import InterruptibleWait
 from mailraft.router.aio.nodes import AsyncClusterView, Refresh, run_query
 from mailraft.router.aio.pool import ConnectionPool
-from mailraft.router.core import own_map
+from mailraft.router.core import local_map
 from mailraft.router.core.attempts import ReplicaTarget
 from mailraft.router.core.call import AttemptPlan, Backoff, FetchMap, RoutedCall
 from mailraft.router.core.destinations import (
@@ -199,7 +199,7 @@ class Dispatcher:
             if method.route is Route.EVERY_SHARD:
                 return await self._list_accounts(method, request, end_s)
             if method.route is Route.MAP:
-                local_response = own_map.respond_locally(self.table, request, self._capabilities)
+                local_response = local_map.respond_locally(self.table, request, self._capabilities)
                 if local_response is not None:
                     return local_response
         try:
@@ -217,10 +217,10 @@ class Dispatcher:
         """
         nodes = self.nodes
         if isinstance(request, cluster_pb2.WatchClusterMapRequest):
-            for update in own_map.generate_updates(self.table, request):
+            for update in local_map.generate_updates(self.table, request):
                 version = self.table.version
                 yield update
-                await nodes.wait_for_change(version, own_map.HEARTBEAT_S)
+                await nodes.wait_for_change(version, local_map.HEARTBEAT_S)
         end_s = deadline_s or time.monotonic() + STREAM_START_S
 
         async def start_stream(
