@@ -51,8 +51,8 @@ from mailraft.router.core.methods import (
     get_batched_method,
     is_small_mutation,
 )
+from mailraft.router.core.placeholder_map import make_placeholder_map
 from mailraft.router.core.recipients import ShardDelivery, split_by_shard
-from mailraft.router.core.stand_in import make_placeholder_map
 from mailraft.v1 import batch_pb2, cluster_pb2, common_pb2, delivery_pb2
 from mailraft.wire import batch_limit, errors, limits, tracing
 from mailraft.wire import credentials as wire_credentials

@@ -28,7 +28,7 @@ from mailraft.router.core.map_refresh import (
     ServerQuery,
 )
 from mailraft.router.core.methods import ApiMethod
-from mailraft.router.core.stand_in import make_placeholder_map
+from mailraft.router.core.placeholder_map import make_placeholder_map
 from mailraft.router.core.table import ClusterTopology, WrongClusterError
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import credentials as wire_credentials

@@ -30,7 +30,7 @@ from mailraft.router.core.hedging import (
     HedgingPolicy,
 )
 from mailraft.router.core.methods import METHODS, ApiMethod
-from mailraft.router.core.stand_in import make_placeholder_map
+from mailraft.router.core.placeholder_map import make_placeholder_map
 from mailraft.router.core.table import ClusterTopology
 from mailraft.v1 import common_pb2, mailbox_pb2, message_service_pb2
 from mailraft.wire import errors
