@@ -384,6 +384,7 @@ MOVED_MODULES = {
     "wire.dates": "mime.dates",
     "wire.draining": "wire.server.incoming",
     "wire.folding": "mime.folding",
+    "wire.greeting": "wire.probe",
     "wire.guard": "wire.server.interceptor",
     "wire.handlers": "wire.server.incoming",
     "wire.incidents": "wire.server.observed",

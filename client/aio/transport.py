@@ -23,7 +23,7 @@ from mailraft.router.core.failures import CLIENT_CLOSED
 from mailraft.router.core.methods import get_method
 from mailraft.v1 import blob_pb2, change_pb2
 from mailraft.wire import bodies, errors, feature_levels, tracing
-from mailraft.wire.greeting import WrongServerError, probe_servers
+from mailraft.wire.probe import WrongServerError, probe_servers
 
 CONNECT_PAUSE_S = 0.1
 

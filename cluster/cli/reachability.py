@@ -10,7 +10,7 @@ import time
 from mailraft.cluster.errors import CertificateError, UnreachableError
 from mailraft.wire.credentials import AnyCredentials
 from mailraft.wire.errors import FailedPreconditionError
-from mailraft.wire.greeting import WrongServerError, probe_server
+from mailraft.wire.probe import WrongServerError, probe_server
 
 # How long to retry a connection. This is long enough for a server to restart.
 CONNECT_TIMEOUT_S = 2.0

@@ -33,8 +33,8 @@ from mailraft.router.core.table import ClusterTopology, WrongClusterError
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import credentials as wire_credentials
 from mailraft.wire import errors, tracing
-from mailraft.wire.greeting import probe_servers
 from mailraft.wire.metadata import EPOCH_KEY
+from mailraft.wire.probe import probe_servers
 
 Result = TypeVar("Result")
 
