@@ -377,7 +377,7 @@ MOVED_MODULES = {
     "router.watch": "router.aio.watch",
     "wire._error_base": "wire.errors",
     "wire.access": "wire.server.access",
-    "wire.accounts": "wire.server.accounts",
+    "wire.accounts": "wire.server.account_scope",
     "wire.admission": "wire.server.callers",
     "wire.audit": "wire.server.audit",
     "wire.callers": "wire.server.callers",
@@ -391,5 +391,6 @@ MOVED_MODULES = {
     "wire.observed": "wire.server.observed",
     "wire.ready": "wire.server.ready",
     "wire.rpc_metrics": "wire.server.rpc_metrics",
+    "wire.server.accounts": "wire.server.account_scope",
     "wire.slow_log": "wire.server.slow_log",
 }

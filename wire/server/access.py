@@ -19,8 +19,8 @@ from typing import Any
 from mailraft.v1 import batch_pb2
 from mailraft.v1.options_pb2 import MethodPolicy
 from mailraft.wire import errors, method_policies
-from mailraft.wire.server import accounts
-from mailraft.wire.server.accounts import AccountScope
+from mailraft.wire.server import account_scope as accounts
+from mailraft.wire.server.account_scope import AccountScope
 
 PRINCIPAL_KEY = "x-mailraft-principal"  # The value has the form role/name.
 

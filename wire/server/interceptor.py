@@ -25,7 +25,7 @@ from mailraft.wire import errors, limits, tracing
 from mailraft.wire.credentials import MESSAGE_OVERHEAD_BYTES
 from mailraft.wire.server import access, tunnel
 from mailraft.wire.server.access import AuditEntry, Principal, Role
-from mailraft.wire.server.accounts import filter_request
+from mailraft.wire.server.account_scope import filter_request
 from mailraft.wire.server.callers import AdmissionControl, CallerLimiter, CallerUsage, OpenCall
 from mailraft.wire.server.incoming import RequestStream, drain, read_raw_requests, receive_request
 from mailraft.wire.server.observed import (

@@ -28,7 +28,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from mailraft.cluster.errors import CertificateError
 from mailraft.cluster.ops.certs.signatures import check_chain
 from mailraft.wire.server.access import Role, parse_role
-from mailraft.wire.server.accounts import PATTERNS_MAX, from_uris, to_uri
+from mailraft.wire.server.account_scope import PATTERNS_MAX, from_uris, to_uri
 
 CA_NAME = "ca"
 _NEXT = "ca-next"  # A new CA that is already trusted but has not signed anything yet.
@@ -164,7 +164,7 @@ def issue(
         role: The role that determines which methods it may call.
         hosts: Additional host names and addresses for which it is valid.
         accounts: The account patterns that a service is restricted to (see
-            mailraft.wire.server.accounts); empty means all accounts.
+            mailraft.wire.server.account_scope); empty means all accounts.
         lasts: The validity period from now; CERTIFICATE_DAYS by default.
         into: The directory to write to; `folder` by default.
 

@@ -6,8 +6,8 @@ import pytest
 
 from mailraft.v1 import account_pb2, batch_pb2, cluster_pb2, delivery_pb2
 from mailraft.wire import errors
-from mailraft.wire.server import accounts
-from mailraft.wire.server.accounts import AccountScope
+from mailraft.wire.server import account_scope
+from mailraft.wire.server.account_scope import AccountScope
 
 
 @pytest.mark.parametrize(
@@ -24,7 +24,7 @@ from mailraft.wire.server.accounts import AccountScope
 )
 def test_star_matches_any_text(pattern: str, matching: list[str], others: list[str]) -> None:
     """In an account pattern only `*` is special, and every pattern survives encoding as a URI."""
-    scope = accounts.from_uris([accounts.to_uri(pattern), "spiffe://other/of/nobody"])
+    scope = account_scope.from_uris([account_scope.to_uri(pattern), "spiffe://other/of/nobody"])
     assert scope == AccountScope((pattern,))
     assert [each for each in matching if each not in scope] == []
     assert [each for each in others if each in scope] == []
@@ -32,7 +32,7 @@ def test_star_matches_any_text(pattern: str, matching: list[str], others: list[s
 
 def test_no_patterns_allow_all_accounts() -> None:
     """A certificate without account patterns allows all accounts, even if it has other URIs."""
-    unrestricted = accounts.from_uris(["https://example.org/x"])
+    unrestricted = account_scope.from_uris(["https://example.org/x"])
     assert not unrestricted.is_limited
     assert "anybody" in unrestricted
 
@@ -41,7 +41,7 @@ def test_no_patterns_allow_all_accounts() -> None:
 def test_invalid_pattern_is_rejected(uri: str) -> None:
     """An invalid account pattern raises an error instead of allowing all accounts."""
     with pytest.raises(ValueError, match=r"."):
-        accounts.from_uris([accounts.URI_PREFIX + uri])
+        account_scope.from_uris([account_scope.URI_PREFIX + uri])
 
 
 def test_request_without_account_must_be_account_independent() -> None:
@@ -49,9 +49,9 @@ def test_request_without_account_must_be_account_independent() -> None:
     scope = AccountScope(("a",))
     request = cluster_pb2.GetClusterMapRequest()
     path = "/mailraft.v1.ClusterService/GetClusterMap"
-    assert accounts.filter_request(path, request, scope).request is request
+    assert account_scope.filter_request(path, request, scope).request is request
     with pytest.raises(errors.AccountNotAllowedError):
-        accounts.filter_request(
+        account_scope.filter_request(
             "/mailraft.v1.AccountService/ListAccounts",
             account_pb2.ListAccountsRequest(),
             scope,
@@ -75,7 +75,7 @@ def test_forbidden_batch_items_are_removed() -> None:
         ]
     )
     before = request.SerializeToString()
-    filtered = accounts.filter_request("", request, scope)
+    filtered = account_scope.filter_request("", request, scope)
     assert filtered.denied_count == 1
     assert list(filtered.request.items) == list(request.items)[1:]
     response = batch_pb2.ExecuteResponse(results=[batch_pb2.BatchResult(), batch_pb2.BatchResult()])
