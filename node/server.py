@@ -83,8 +83,8 @@ from mailraft.wire.credentials import (
     build_server_options,
 )
 from mailraft.wire.server.audit import AuditLog
-from mailraft.wire.server.callers import AdmissionControl, CallerLimiter, CallerLimits
 from mailraft.wire.server.interceptor import Interceptor
+from mailraft.wire.server.rate_limits import AdmissionControl, CallerLimiter, CallerLimits
 from mailraft.wire.server.rpc_metrics import RpcMetrics
 from mailraft.wire.server.slow_log import SlowLog
 from mailraft.wire.slots import compute_slot

@@ -378,9 +378,9 @@ MOVED_MODULES = {
     "wire._error_base": "wire.errors",
     "wire.access": "wire.server.access",
     "wire.accounts": "wire.server.account_scope",
-    "wire.admission": "wire.server.callers",
+    "wire.admission": "wire.server.rate_limits",
     "wire.audit": "wire.server.audit",
-    "wire.callers": "wire.server.callers",
+    "wire.callers": "wire.server.rate_limits",
     "wire.dates": "mime.dates",
     "wire.draining": "wire.server.incoming",
     "wire.folding": "mime.folding",
@@ -392,5 +392,6 @@ MOVED_MODULES = {
     "wire.ready": "wire.server.ready",
     "wire.rpc_metrics": "wire.server.rpc_metrics",
     "wire.server.accounts": "wire.server.account_scope",
+    "wire.server.callers": "wire.server.rate_limits",
     "wire.slow_log": "wire.server.slow_log",
 }

@@ -20,8 +20,8 @@ from mailraft.router.server.service import make_handlers
 from mailraft.v1 import cluster_pb2, common_pb2, delivery_pb2
 from mailraft.wire import tokens
 from mailraft.wire.credentials import SERVER_OPTIONS, Insecure, add_port, open_channel
-from mailraft.wire.server.callers import AdmissionControl, CallerLimiter, CallerLimits
 from mailraft.wire.server.interceptor import Interceptor
+from mailraft.wire.server.rate_limits import AdmissionControl, CallerLimiter, CallerLimits
 from mailraft.wire.server.rpc_metrics import RpcMetrics
 from mailraft.wire.server.slow_log import SlowLog
 

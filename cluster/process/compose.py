@@ -32,7 +32,7 @@ from mailraft.cluster.process.settings import (
 from mailraft.wire import tracing
 from mailraft.wire.credentials import AnyCredentials, CannotListenError, Credentials, Insecure
 from mailraft.wire.server.access import Role
-from mailraft.wire.server.callers import CallerLimits
+from mailraft.wire.server.rate_limits import CallerLimits
 
 if TYPE_CHECKING:
     from mailraft.router.server.service import RouterServer

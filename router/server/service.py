@@ -29,9 +29,9 @@ from mailraft.wire import errors, metadata
 from mailraft.wire.deadlines import compute_time_budget
 from mailraft.wire.server import access, tunnel
 from mailraft.wire.server.audit import AuditLog
-from mailraft.wire.server.callers import AdmissionControl, CallerLimiter, CallerLimits
 from mailraft.wire.server.incoming import drain
 from mailraft.wire.server.interceptor import Interceptor
+from mailraft.wire.server.rate_limits import AdmissionControl, CallerLimiter, CallerLimits
 from mailraft.wire.server.rpc_metrics import RpcMetrics
 from mailraft.wire.server.slow_log import SlowLog
 

@@ -27,7 +27,7 @@ from mailraft.node.server import NodeOptions
 from mailraft.router.server import service
 from mailraft.v1 import cluster_pb2
 from mailraft.wire.credentials import CONNECTIONS_MAX, Credentials
-from mailraft.wire.server.callers import CallerLimits
+from mailraft.wire.server.rate_limits import CallerLimits
 
 RESPONSE_TIMEOUT_S = 1.5  # a streaming call may stay open indefinitely
 

@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Any
 
 from mailraft.wire import errors
-from mailraft.wire.server.callers import CallerLimiter, CallerUsage
+from mailraft.wire.server.rate_limits import CallerLimiter, CallerUsage
 
 # A unary request must arrive completely within this time.
 RECEIVE_TIMEOUT_S = 30.0

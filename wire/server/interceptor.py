@@ -26,7 +26,6 @@ from mailraft.wire.credentials import MESSAGE_OVERHEAD_BYTES
 from mailraft.wire.server import access, tunnel
 from mailraft.wire.server.access import AuditEntry, Principal, Role
 from mailraft.wire.server.account_scope import filter_request
-from mailraft.wire.server.callers import AdmissionControl, CallerLimiter, CallerUsage, OpenCall
 from mailraft.wire.server.incoming import RequestStream, drain, read_raw_requests, receive_request
 from mailraft.wire.server.observed import (
     ServedCall,
@@ -35,6 +34,7 @@ from mailraft.wire.server.observed import (
     set_current_call,
     to_error,
 )
+from mailraft.wire.server.rate_limits import AdmissionControl, CallerLimiter, CallerUsage, OpenCall
 
 if TYPE_CHECKING:
     _Interceptor = grpc.aio.ServerInterceptor[Any, Any]

@@ -28,7 +28,7 @@ from mailraft.wire import credentials, errors, limits
 from mailraft.wire.credentials import Credentials, open_channel
 from mailraft.wire.server import incoming
 from mailraft.wire.server.access import Role
-from mailraft.wire.server.callers import CallerLimits, TokenBucket
+from mailraft.wire.server.rate_limits import CallerLimits, TokenBucket
 from two_ports import ServingPorts, serve_node_and_router
 
 pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(180)]

@@ -14,7 +14,7 @@ from mailraft.v1 import batch_pb2, message_service_pb2, tunnel_pb2, tunnel_pb2_g
 from mailraft.wire import errors
 from mailraft.wire.credentials import Credentials, open_channel
 from mailraft.wire.server.access import TABLE, Role
-from mailraft.wire.server.callers import CallerLimits
+from mailraft.wire.server.rate_limits import CallerLimits
 from two_ports import ServingPorts, methods, serve_node_and_router
 
 pytestmark = [

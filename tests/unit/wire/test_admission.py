@@ -13,14 +13,14 @@ import pytest
 
 from mailraft.wire import errors
 from mailraft.wire.credentials import Insecure, add_port, open_channel
-from mailraft.wire.server.callers import (
+from mailraft.wire.server.interceptor import Interceptor
+from mailraft.wire.server.rate_limits import (
     RETRY_AFTER_MAX_MS,
     RETRY_AFTER_MIN_MS,
     AdmissionControl,
     CallerLimiter,
     CallerLimits,
 )
-from mailraft.wire.server.interceptor import Interceptor
 
 API, PEERS = "mailraft.v1.Test", "mailraft.internal.v1.Test"
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from mailraft.wire import errors
-from mailraft.wire.server import callers
+from mailraft.wire.server import rate_limits
 from mailraft.wire.server.access import Principal, Role
-from mailraft.wire.server.callers import CallerLimiter, CallerLimits
+from mailraft.wire.server.rate_limits import CallerLimiter, CallerLimits
 
 LIMITS = CallerLimits(
     calls_per_s=10, recipients_per_s=100, bytes_per_s=1_000, calls_max=3, streams_max=2
@@ -54,8 +54,8 @@ def test_rate_limit_allows_bursts_and_bounds_sustained_load(
         else:
             taken += per_s // 10
         clock.now_s += 0.01
-    assert min(delays_ms) >= callers.RETRY_AFTER_MIN_MS
-    assert max(delays_ms) <= 2 * callers.RETRY_AFTER_MAX_MS
+    assert min(delays_ms) >= rate_limits.RETRY_AFTER_MIN_MS
+    assert max(delays_ms) <= 2 * rate_limits.RETRY_AFTER_MAX_MS
     assert 60 * per_s <= taken <= 62 * per_s + per_s // 10
     limiter.take(limiter.get_usage(BOB), what, per_s)
 
@@ -95,8 +95,8 @@ def test_request_memory_is_limited_overall_and_per_caller(
     limiter: CallerLimiter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Request bytes in memory are limited per caller and in total, and are released on close."""
-    monkeypatch.setattr(callers, "HELD_BYTES_MAX", 100)
-    monkeypatch.setattr(callers, "HELD_BYTES_PER_CALLER_MAX", 60)
+    monkeypatch.setattr(rate_limits, "HELD_BYTES_MAX", 100)
+    monkeypatch.setattr(rate_limits, "HELD_BYTES_PER_CALLER_MAX", 60)
     ada, bob = limiter.get_usage(ADA), limiter.get_usage(BOB)
     calls = {share: limiter.open(share, streaming=False) for share in (ada, bob, None)}
     calls[ada].hold(50)
@@ -121,7 +121,7 @@ def test_nodes_and_routers_are_exempt(limiter: CallerLimiter) -> None:
 
 def test_idle_callers_are_evicted(limiter: CallerLimiter, monkeypatch: pytest.MonkeyPatch) -> None:
     """The table of callers evicts idle callers, but keeps those that have open calls."""
-    monkeypatch.setattr(callers, "TRACKED_CALLERS_MAX", 10)
+    monkeypatch.setattr(rate_limits, "TRACKED_CALLERS_MAX", 10)
     ada = limiter.get_usage(ADA)
     limiter.open(ada, streaming=False)
     for number in range(100):

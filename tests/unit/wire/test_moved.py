@@ -31,7 +31,7 @@ MOVED = {
     "mailraft.wire.guard": "mailraft.wire.server.interceptor",
     "mailraft.wire.access": "mailraft.wire.server.access",
     "mailraft.wire.rpc_metrics": "mailraft.wire.server.rpc_metrics",
-    "mailraft.wire.admission": "mailraft.wire.server.callers",
+    "mailraft.wire.admission": "mailraft.wire.server.rate_limits",
     "mailraft.wire.draining": "mailraft.wire.server.incoming",
     "mailraft.wire.incidents": "mailraft.wire.server.observed",
 }

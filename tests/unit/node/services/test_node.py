@@ -40,8 +40,8 @@ from mailraft.v1 import (
     message_service_pb2,
 )
 from mailraft.wire import errors, feature_levels, limits
-from mailraft.wire.server.callers import CallerLimiter, CallerLimits
 from mailraft.wire.server.interceptor import Interceptor
+from mailraft.wire.server.rate_limits import CallerLimiter, CallerLimits
 from mailraft.wire.slots import SLOTS, compute_slot
 
 NODE = 7
