@@ -23,8 +23,8 @@ from mailraft.node.consensus.messages import ProposalAppended
 from mailraft.node.runtime.entry_traces import EntryTraces
 from mailraft.v1 import delivery_pb2
 from mailraft.wire import tracing
+from mailraft.wire.server.call_stats import ServedCall, get_level_label
 from mailraft.wire.server.interceptor import Interceptor
-from mailraft.wire.server.observed import ServedCall, get_level_label
 from mailraft.wire.server.rate_limits import CallerLimiter, CallerLimits
 from mailraft.wire.server.rpc_metrics import RpcMetrics
 from mailraft.wire.server.slow_log import SlowLog

@@ -1,7 +1,7 @@
 """Removes identifying data from log and audit lines, for debug bundles.
 
 Logs already contain no message content, and show accounts only as keyed hashes (see
-mailraft.wire.server.observed). Bundles are shared with outsiders, so this module goes further. It
+mailraft.wire.server.call_stats). Bundles are shared with outsiders, so this module goes further. It
 replaces email, host and IP addresses with pseudonyms that are consistent within one bundle, and
 reduces exceptions to their types and code locations.
 """
@@ -14,7 +14,7 @@ import secrets
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from mailraft.wire.server.observed import pseudonymize
+from mailraft.wire.server.call_stats import pseudonymize
 
 _MAIL_ADDRESS = re.compile(r"[^\s\"'<>()\[\],;:=/]+@[^\s\"'<>()\[\],;:=/]+")
 _IPV4 = re.compile(r"(?<![\d.])(?:\d{1,3}\.){3}\d{1,3}(?![\d.])")

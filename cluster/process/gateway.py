@@ -14,7 +14,7 @@ from mailraft.gateway.common.tls import ServerTls
 from mailraft.gateway.server import Gateway, GatewayOptions
 from mailraft.wire.server.access import AuditEntry
 from mailraft.wire.server.audit import AuditLog
-from mailraft.wire.server.observed import pseudonymize
+from mailraft.wire.server.call_stats import pseudonymize
 
 # Mail clients wait a minute or more and show errors to the user, so this outlasts a leader
 # election.

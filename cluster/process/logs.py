@@ -13,7 +13,7 @@ import structlog
 
 from mailraft.cluster.process.log_level import LogLevel
 from mailraft.cluster.process.settings import Component, LogFormat
-from mailraft.wire.server import observed
+from mailraft.wire.server import call_stats
 
 # Tracebacks omit local variables, which structlog includes by default, because they may contain
 # mail.
@@ -93,10 +93,10 @@ class _CallIdProcessor:
     def __call__(
         self, _logger: object, _method: str, event: structlog.typing.EventDict
     ) -> structlog.typing.EventDict:
-        call = observed.get_current_call()
+        call = call_stats.get_current_call()
         if call is None:
             return event
-        account = call.account_id and observed.pseudonymize(call.account_id, self._account_key)
+        account = call.account_id and call_stats.pseudonymize(call.account_id, self._account_key)
         ids = {"request_id": call.request_id, "trace_id": call.trace_id, "account": account}
         event.setdefault("method", call.method)
         for name, value in ids.items():

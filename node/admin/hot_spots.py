@@ -13,7 +13,7 @@ from typing import Any
 
 from mailraft.v1 import batch_pb2, delivery_pb2
 from mailraft.wire import limits
-from mailraft.wire.server.observed import ServedCall
+from mailraft.wire.server.call_stats import ServedCall
 
 INTERVAL_S = 10.0
 KEYS_MAX = 1_024  # The limit per counter.

@@ -16,7 +16,7 @@ from mailraft.node.admin.hot_spots import HotSpots, TopCounter
 from mailraft.node.common.interfaces import ClusterView, Peer
 from mailraft.wire import errors
 from mailraft.wire.credentials import AnyCredentials, open_channel
-from mailraft.wire.server.observed import pseudonymize
+from mailraft.wire.server.call_stats import pseudonymize
 
 HOT_COUNT, HOT_COUNT_MAX = 10, 100
 ROUNDS, ROUNDS_MAX = 20, 50

@@ -11,7 +11,7 @@ from collections import deque
 from dataclasses import dataclass
 
 from mailraft.wire import tracing
-from mailraft.wire.server import observed
+from mailraft.wire.server import call_stats
 
 QUEUE, FLUSH, REPLICATION, APPLY = STAGES = ("queue", "flush", "replication", "apply")
 # This limit on entries that await a flush is higher than a node can reach. Beyond it, the flush of
@@ -64,7 +64,7 @@ class FlushTimer:
 def report_stages(shard: int, since_s: float, times: EntryTimes, *, now_s: float) -> None:
     """Report the stage durations of a log entry to the current RPC and to its trace."""
     stages = times.stages(since_s)
-    call = observed.get_current_call()
+    call = call_stats.get_current_call()
     if call is not None:
         call.record_commit(shard, {name: end_s - start_s for name, start_s, end_s in stages})
     parent = tracing.recorded_traceparent()

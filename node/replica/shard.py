@@ -49,7 +49,7 @@ from mailraft.node.replica.proposals import (
 from mailraft.node.replica.read_indexes import ReadIndexes
 from mailraft.v1 import common_pb2, error_pb2
 from mailraft.wire import errors, feature_levels, tracing
-from mailraft.wire.server import observed
+from mailraft.wire.server import call_stats
 
 # A bounded-staleness read waits this long for a quorum before it is rejected as lagging. This is
 # shorter than a router's timeout, so that the router learns the reason.
@@ -197,7 +197,7 @@ class Replica:
         done: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self._add_durability_wait(index, requirement, done)
         try:
-            with observed.measure_wait("level", self._now):
+            with call_stats.measure_wait("level", self._now):
                 async with asyncio.timeout(max(0.0, deadline_s - self._now())):
                     known = await done
         except TimeoutError:
@@ -224,7 +224,7 @@ class Replica:
         done.add_done_callback(_consume_exception)  # No caller waits for the final outcome.
         either = (done, on_local_disk)
         timeout_s = max(0.0, deadline_s - self._now())
-        with observed.measure_wait(timing.FLUSH, self._now):
+        with call_stats.measure_wait(timing.FLUSH, self._now):
             await asyncio.wait(either, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
         if done.done():
             done.result()
@@ -439,7 +439,7 @@ class Replica:
         done = self._indexes.add()
         self._wake()
         try:
-            with observed.measure_wait("read index", self._now):
+            with call_stats.measure_wait("read index", self._now):
                 async with asyncio.timeout(max(0.0, deadline_s - self._now())):
                     await done
         except TimeoutError:

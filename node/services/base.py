@@ -32,7 +32,7 @@ from mailraft.node.services.steps import CallTimeSlice
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors, limits, metadata, method_policies
 from mailraft.wire.deadlines import compute_time_budget
-from mailraft.wire.server import access, observed
+from mailraft.wire.server import access, call_stats
 from mailraft.wire.server.incoming import drain
 from mailraft.wire.server.ready import SerializedResponse
 
@@ -175,7 +175,7 @@ def to_error(error: Exception, method: str) -> errors.MailraftError:
     """Convert an exception from a handler into the API error that the caller receives."""
     if isinstance(error, MailstoreError):
         return convert.to_api_error(error.to_refusal())
-    return observed.to_error(error, method)
+    return call_stats.to_error(error, method)
 
 
 # ---- Adapters from gRPC to handlers --------------------------------------------------------------
@@ -270,7 +270,7 @@ async def _fail_call(error: Exception, method: MethodDescriptor, context: Contex
     if isinstance(error, grpc.aio.BaseError):  # The call has already been aborted.
         raise error
     if (
-        observed.get_current_call() is None
+        call_stats.get_current_call() is None
     ):  # The server has no Interceptor that would set the status.
         await errors.abort(context, to_error(error, method.full_name))
     raise to_error(error, method.full_name) from None

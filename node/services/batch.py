@@ -22,7 +22,7 @@ from mailraft.node.services.base import (
 from mailraft.node.services.writing import delivery
 from mailraft.v1 import batch_pb2 as pb
 from mailraft.wire import batch_limit, errors, limits, tracing
-from mailraft.wire.server import observed
+from mailraft.wire.server import call_stats
 from mailraft.wire.server.ready import SerializedResponse, encode_tag
 from mailraft.wire.varints import encode_varint
 
@@ -134,8 +134,8 @@ class BatchHandler:
             status = error.to_status()
             item.result = _encode_field(_RESULT_FIELD_TAGS["error"], status.SerializeToString())
             code = status.code
-        observed.record_item_result(
-            item.name or "none", observed.get_level_label(item.request), code
+        call_stats.record_item_result(
+            item.name or "none", call_stats.get_level_label(item.request), code
         )
 
     async def _invoke(

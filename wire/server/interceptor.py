@@ -26,14 +26,14 @@ from mailraft.wire.credentials import MESSAGE_OVERHEAD_BYTES
 from mailraft.wire.server import access, tunnel
 from mailraft.wire.server.access import AuditEntry, Principal, Role
 from mailraft.wire.server.account_scope import filter_request
-from mailraft.wire.server.incoming import RequestStream, drain, read_raw_requests, receive_request
-from mailraft.wire.server.observed import (
+from mailraft.wire.server.call_stats import (
     ServedCall,
     get_level_label,
     get_status_name,
     set_current_call,
     to_error,
 )
+from mailraft.wire.server.incoming import RequestStream, drain, read_raw_requests, receive_request
 from mailraft.wire.server.rate_limits import AdmissionControl, CallerLimiter, CallerUsage, OpenCall
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from functools import cache
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
-from mailraft.wire.server.observed import ServedCall
+from mailraft.wire.server.call_stats import ServedCall
 
 # The buckets range from an in-memory read to the longest allowed deadline.
 CALL_BUCKETS_S = (

@@ -11,7 +11,7 @@ import logging
 import time
 from collections.abc import Callable
 
-from mailraft.wire.server.observed import ServedCall
+from mailraft.wire.server.call_stats import ServedCall
 
 EVENT = "slow call"
 STALL, APPLY = "stall", "apply"

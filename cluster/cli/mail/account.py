@@ -285,7 +285,7 @@ def log_name(
     Example: mailraft account log-name alice --key /etc/mailraft/log.key
     """
     from mailraft.cluster.process import compose
-    from mailraft.wire.server.observed import pseudonymize
+    from mailraft.wire.server.call_stats import pseudonymize
 
     with report_errors(output):
         name = pseudonymize(account, compose.read_log_key(key))

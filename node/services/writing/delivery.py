@@ -34,7 +34,7 @@ from mailraft.node.services.writing.results import serialize_results, set_error,
 from mailraft.v1 import common_pb2
 from mailraft.v1 import delivery_pb2 as pb
 from mailraft.wire import errors, limits, tracing
-from mailraft.wire.server import observed
+from mailraft.wire.server import call_stats
 
 _METHOD_NAME = "DeliverMessages"
 # After this many consecutive groups of deliveries have fallen back to Python, the native core is
@@ -54,11 +54,11 @@ async def DeliverMessages(
         pending.append((delivery, recipients, [add() for _ in recipients]))
     parts = await _build_commands(request.SerializeToString(), pending, budget, call)
     await _commit_all(parts, request.write_options, budget, call)
-    level = observed.get_level_label(request)
+    level = call_stats.get_level_label(request)
     for code, count in Counter(
         [each.code for _, _, results in pending for each in results]
     ).items():
-        observed.record_item_result("recipient", level, code, count)
+        call_stats.record_item_result("recipient", level, code, count)
     return response
 
 

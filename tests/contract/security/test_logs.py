@@ -21,7 +21,7 @@ from mailraft.router.server import service
 from mailraft.v1 import search_pb2
 from mailraft.wire import errors
 from mailraft.wire.credentials import Insecure
-from mailraft.wire.server.observed import pseudonymize
+from mailraft.wire.server.call_stats import pseudonymize
 from three_nodes import ThreeNodes, wait_until
 
 KEY = b"sixteen bytes or more"

@@ -14,7 +14,7 @@ from mailraft.node.admin.hot_spots import INTERVAL_S, KEYS_MAX, HotSpots, split_
 from mailraft.v1 import batch_pb2, delivery_pb2, message_service_pb2
 from mailraft.wire.credentials import Insecure, open_channel
 from mailraft.wire.server.access import TABLE, Role
-from mailraft.wire.server.observed import ServedCall, pseudonymize
+from mailraft.wire.server.call_stats import ServedCall, pseudonymize
 from three_nodes import SHARD, ThreeNodes, run_three_nodes
 
 LIST = "MessageService/ListMessages"

@@ -33,7 +33,7 @@ MOVED = {
     "mailraft.wire.rpc_metrics": "mailraft.wire.server.rpc_metrics",
     "mailraft.wire.admission": "mailraft.wire.server.rate_limits",
     "mailraft.wire.draining": "mailraft.wire.server.incoming",
-    "mailraft.wire.incidents": "mailraft.wire.server.observed",
+    "mailraft.wire.incidents": "mailraft.wire.server.call_stats",
 }
 
 

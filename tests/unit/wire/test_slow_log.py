@@ -19,8 +19,8 @@ from mailraft.cluster.cli import app
 from mailraft.cluster.process import logs
 from mailraft.cluster.process.log_level import LogLevel
 from mailraft.v1 import delivery_pb2
-from mailraft.wire.server import observed, slow_log
-from mailraft.wire.server.observed import ServedCall
+from mailraft.wire.server import call_stats, slow_log
+from mailraft.wire.server.call_stats import ServedCall
 from mailraft.wire.server.slow_log import LINES_PER_S_MAX, SlowLog
 from three_nodes import ThreeNodes, wait_until
 
@@ -223,7 +223,7 @@ def test_log_lines_identify_the_current_call(log_file: Path) -> None:
 
     async def serve() -> None:
         request = delivery_pb2.Delivery(request_id=b"\x0a")
-        observed._current.set(ServedCall("S/M", request=request, trace_id="ab"))
+        call_stats._current.set(ServedCall("S/M", request=request, trace_id="ab"))
         logging.getLogger("mailraft.node.replica.shard").debug("of a call")
         logging.getLogger("mailraft.router.aio.nodes").info("too low")
         structlog.get_logger("mailraft.node.other").debug("structured", shard=3)

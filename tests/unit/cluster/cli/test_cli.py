@@ -24,7 +24,7 @@ from mailraft.cluster.ops.local.runfile import RunFile, RunningProcess
 from mailraft.cluster.process import logs
 from mailraft.v1 import cluster_pb2
 from mailraft.wire.server.access import Role
-from mailraft.wire.server.observed import pseudonymize
+from mailraft.wire.server.call_stats import pseudonymize
 
 
 @pytest.fixture(autouse=True)

@@ -27,7 +27,7 @@ from mailraft.node.mailstore.queries import filters, search_scans, threads
 from mailraft.node.services import steps, validate
 from mailraft.v1 import delivery_pb2, message_service_pb2, search_pb2
 from mailraft.wire import errors
-from mailraft.wire.server.observed import ServedCall
+from mailraft.wire.server.call_stats import ServedCall
 from mailraft.wire.slots import compute_slot
 
 BY_SIZE = search_pb2.SortKey(property=search_pb2.SORT_PROPERTY_SIZE)

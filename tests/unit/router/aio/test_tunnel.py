@@ -22,8 +22,8 @@ from mailraft.v1.message_service_pb2 import GetMessageRequest, GetMessageRespons
 from mailraft.wire import errors, limits
 from mailraft.wire.credentials import SERVER_OPTIONS, add_port, open_channel
 from mailraft.wire.server import tunnel as served_tunnel
+from mailraft.wire.server.call_stats import ServedCall
 from mailraft.wire.server.interceptor import Interceptor
-from mailraft.wire.server.observed import ServedCall
 from mailraft.wire.server.rate_limits import AdmissionControl, CallerLimiter, CallerLimits
 
 GET = find_method("GetMessage")
