@@ -389,10 +389,11 @@ MOVED_MODULES = {
     "wire.handlers": "wire.server.incoming",
     "wire.incidents": "wire.server.call_stats",
     "wire.observed": "wire.server.call_stats",
-    "wire.ready": "wire.server.ready",
+    "wire.ready": "wire.server.serialized",
     "wire.rpc_metrics": "wire.server.rpc_metrics",
     "wire.server.accounts": "wire.server.account_scope",
     "wire.server.callers": "wire.server.rate_limits",
     "wire.server.observed": "wire.server.call_stats",
+    "wire.server.ready": "wire.server.serialized",
     "wire.slow_log": "wire.server.slow_log",
 }

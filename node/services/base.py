@@ -34,7 +34,7 @@ from mailraft.wire import errors, limits, metadata, method_policies
 from mailraft.wire.deadlines import compute_time_budget
 from mailraft.wire.server import access, call_stats
 from mailraft.wire.server.incoming import drain
-from mailraft.wire.server.ready import SerializedResponse
+from mailraft.wire.server.serialized import SerializedResponse
 
 Context = grpc.aio.ServicerContext[Any, Any]
 

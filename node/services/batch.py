@@ -23,7 +23,7 @@ from mailraft.node.services.writing import delivery
 from mailraft.v1 import batch_pb2 as pb
 from mailraft.wire import batch_limit, errors, limits, tracing
 from mailraft.wire.server import call_stats
-from mailraft.wire.server.ready import SerializedResponse, encode_tag
+from mailraft.wire.server.serialized import SerializedResponse, encode_tag
 from mailraft.wire.varints import encode_varint
 
 # The protobuf tags of ExecuteResponse.results and of each field of a BatchResult.

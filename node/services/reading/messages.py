@@ -26,7 +26,7 @@ from mailraft.node.services.steps import PinnableView, ReadScheduler
 from mailraft.v1 import message_pb2
 from mailraft.v1 import message_service_pb2 as pb
 from mailraft.wire import errors, limits, tokens
-from mailraft.wire.server.ready import SerializedResponse
+from mailraft.wire.server.serialized import SerializedResponse
 
 UID_PAIRS_MAX = 100_000
 _UID = struct.Struct(">I")

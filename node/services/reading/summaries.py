@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.services import convert
 from mailraft.v1 import message_service_pb2
-from mailraft.wire.server.ready import encode_tag
+from mailraft.wire.server.serialized import encode_tag
 from mailraft.wire.varints import encode_varint
 
 # The size limits of a node's cache and of one entry. The oldest entries are evicted first, and
