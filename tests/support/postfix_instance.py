@@ -12,7 +12,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from doors import run_listener
+from listeners import run_listener
 
 SBIN = Path("/usr/sbin")
 SERVICES = """\

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from doors import run_listener
+from listeners import run_listener
 from mailraft.client import AsyncClient, errors
 from mailraft.cluster.ops import alias_table
 from mailraft.gateway.common import name_index

@@ -9,7 +9,7 @@ from email.utils import format_datetime
 
 import pytest
 
-from doors import run_listener
+from listeners import run_listener
 from mailraft.client import AsyncClient, Consistency, errors
 from mailraft.gateway.common.addresses import AddressResolver
 from mailraft.gateway.common.spool import SpoolBudget

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from doors import run_listener
 from imap_gateway import run_single_node
+from listeners import run_listener
 from mailraft.client import AsyncClient, Consistency, MailboxRole, errors, id_of_mail
 from mailraft.gateway.common.addresses import AddressResolver
 from mailraft.gateway.common.spool import MIB, SpoolBudget

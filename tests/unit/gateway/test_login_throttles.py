@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from doors import run_listener
+from listeners import run_listener
 from mailraft.client import AsyncClient, errors
 from mailraft.gateway.auth import logins
 from mailraft.gateway.auth.logins import (

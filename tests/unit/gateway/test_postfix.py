@@ -7,7 +7,7 @@ from base64 import b64encode
 
 import pytest
 
-from doors import run_listener
+from listeners import run_listener
 from mailraft.client import AsyncClient, errors
 from mailraft.gateway.auth import logins
 from mailraft.gateway.auth.logins import AuthenticationError, PasswordAuthenticator

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 
 import imap_gateway
-from doors import run_listener
 from imap_client import ImapTestClient, connect_client
+from listeners import run_listener
 from mailraft.client import AsyncClient
 from mailraft.gateway.imap import ImapServer, ImapSettings
 
