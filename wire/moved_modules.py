@@ -14,6 +14,7 @@ MOVED_MODULES = {
     "client.blocking_nodes": "router.blocking.nodes",
     "client.blocking_transport": "client.sync.transport",
     "client.blocking_watch": "router.blocking.watch",
+    "client.noting": "client.session_updates",
     "client.sync.mutations": "client.sync.messages",
     "client.sync.nodes": "router.blocking.nodes",
     "client.sync.watch": "router.blocking.watch",

@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import aclosing
 from typing import Unpack
 
-from mailraft.client import calls, noting
+from mailraft.client import calls, session_updates
 from mailraft.client.aio.base import ClientBase
 from mailraft.client.calls import Mailbox
 from mailraft.client.options import ObjectType, ReadArgs
@@ -104,7 +104,7 @@ class ChangeCalls(ClientBase):
                         response = event if self._guard is None else self._guard.filter(event)
                         since = progress.accounts.get(response.account_id, "")
                         if progress.process(response):
-                            noting.record_watch_event(self._session, since, response)
+                            session_updates.record_watch_event(self._session, since, response)
                             yield response
                         if progress.broken or progress.is_finished:
                             break
@@ -136,7 +136,7 @@ class ChangeCalls(ClientBase):
                 async with aclosing(stream) as responses:
                     async for response in responses:
                         progress.process(response)
-                        noting.record_shard_changes(self._session, response)
+                        session_updates.record_shard_changes(self._session, response)
                         yield response
                 progress.record_end()
             except errors.MailraftError as error:

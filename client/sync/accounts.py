@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Generator, Mapping, Sequence
 from typing import Unpack
 
-from mailraft.client import calls, noting
+from mailraft.client import calls, session_updates
 from mailraft.client.incarnations import with_incarnation
 from mailraft.client.options import ReadArgs, WriteArgs
 from mailraft.client.sync.base import ClientBase
@@ -69,7 +69,7 @@ class AccountCalls(ClientBase):
                 request, self._get_deadline_s(args)
             )
             for account in response.accounts:
-                noting.record_listed_account(self._session, account)
+                session_updates.record_listed_account(self._session, account)
                 yield with_incarnation(account)
             page_token = response.next_page_token
             if not page_token:

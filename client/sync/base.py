@@ -9,7 +9,7 @@ import functools
 import time
 from typing import Any
 
-from mailraft.client import calls, noting
+from mailraft.client import calls, session_updates
 from mailraft.client.content import BodyCompression
 from mailraft.client.failures import LevelNotMetError, to_call_error
 from mailraft.client.ids import derive_step_id
@@ -122,7 +122,7 @@ class ClientBase:
         except errors.MailraftError as error:
             if guard is not None:  # The error applies only to the guarded incarnation.
                 since = guard.first_state
-            noting.record_error(self._session, request.account_id, since, error)
+            session_updates.record_error(self._session, request.account_id, since, error)
             raise to_call_error(error, getattr(request, "request_id", b"")) from None
         self._session.observe(request.account_id, response.state)
         if guard is not None:

@@ -12,7 +12,7 @@ from contextlib import closing
 from dataclasses import replace
 from typing import BinaryIO, Unpack
 
-from mailraft.client import calls, content, noting
+from mailraft.client import calls, content, session_updates
 from mailraft.client.failures import to_call_error
 from mailraft.client.ids import derive_step_id
 from mailraft.client.options import ReadArgs, WriteArgs
@@ -113,7 +113,7 @@ class BodyCalls(ClientBase):
                     raise
             except errors.MailraftError as error:
                 since = request.read_options.min_state
-                noting.record_error(self._session, request.account_id, since, error)
+                session_updates.record_error(self._session, request.account_id, since, error)
                 raise
         download.finish()
 

@@ -9,7 +9,7 @@ from collections.abc import Generator, Mapping, Sequence
 from contextlib import closing
 from typing import Unpack
 
-from mailraft.client import calls, noting
+from mailraft.client import calls, session_updates
 from mailraft.client.calls import Mailbox
 from mailraft.client.options import ObjectType, ReadArgs
 from mailraft.client.settings import STREAM_DEADLINE_S
@@ -107,7 +107,7 @@ class ChangeCalls(ClientBase):
                         response = event if self._guard is None else self._guard.filter(event)
                         since = progress.accounts.get(response.account_id, "")
                         if progress.process(response):
-                            noting.record_watch_event(self._session, since, response)
+                            session_updates.record_watch_event(self._session, since, response)
                             yield response
                         if progress.broken or progress.is_finished:
                             break
@@ -139,7 +139,7 @@ class ChangeCalls(ClientBase):
                 with closing(stream) as responses:
                     for response in responses:
                         progress.process(response)
-                        noting.record_shard_changes(self._session, response)
+                        session_updates.record_shard_changes(self._session, response)
                         yield response
                 progress.record_end()
             except errors.MailraftError as error:

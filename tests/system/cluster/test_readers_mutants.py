@@ -10,7 +10,7 @@ from tests.system.quorum.mutant_node import MutantChild
 from tests.system.readers.report import ReaderReport
 from tests.system.readers.run import run
 
-from mailraft.client import Session, noting
+from mailraft.client import Session, session_updates
 
 pytestmark = [pytest.mark.timeout(400), pytest.mark.slow]
 
@@ -29,7 +29,7 @@ async def test_session_that_ignores_watches_is_detected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The checks detect a session that does not record the states reported by a watch."""
-    monkeypatch.setattr(noting, "record_watch_event", lambda *_: None)
+    monkeypatch.setattr(session_updates, "record_watch_event", lambda *_: None)
     await assert_detected(tmp_path, "SESSION reflects the state reported by a watch")
 
 
