@@ -28,7 +28,7 @@ from mailraft.node.mailstore.errors import MailstoreError
 from mailraft.node.peers.agreement import DigestSource
 from mailraft.node.replica.shard import ReadPoint, Replica
 from mailraft.node.services import convert
-from mailraft.node.services.steps import CallTimeSlice
+from mailraft.node.services.time_slicing import CallTimeSlice
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors, limits, metadata, method_policies
 from mailraft.wire.deadlines import compute_time_budget

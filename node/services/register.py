@@ -18,7 +18,7 @@ from mailraft.node.services.reading import blobs, messages
 from mailraft.node.services.reading.search import SearchHandler
 from mailraft.node.services.reading.structure import StructureService
 from mailraft.node.services.reading.threads import ThreadHandler
-from mailraft.node.services.steps import ReadScheduler
+from mailraft.node.services.time_slicing import ReadScheduler
 from mailraft.node.services.watching import changes
 from mailraft.node.services.watching.watch import WatchHandler
 from mailraft.node.services.watching.watch_shard import WatchShardHandler

@@ -22,7 +22,7 @@ from mailraft.node.services.base import HandlerCall, ResponseBudget
 from mailraft.node.services.reading.headers import PAGE_MESSAGES_MAX, HeaderReader
 from mailraft.node.services.reading.search import compile_filter
 from mailraft.node.services.reading.summaries import SummaryCache
-from mailraft.node.services.steps import PinnableView, ReadScheduler
+from mailraft.node.services.time_slicing import PinnableView, ReadScheduler
 from mailraft.v1 import message_pb2
 from mailraft.v1 import message_service_pb2 as pb
 from mailraft.wire import errors, limits, tokens

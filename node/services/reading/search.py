@@ -23,7 +23,7 @@ from mailraft.node.mailstore.queries.threads import ThreadReader
 from mailraft.node.services import convert, read_levels, validate
 from mailraft.node.services.base import HandlerCall, ResponseBudget
 from mailraft.node.services.reading import blob_source, headers
-from mailraft.node.services.steps import PinnableView, ReadScheduler
+from mailraft.node.services.time_slicing import PinnableView, ReadScheduler
 from mailraft.v1 import message_pb2
 from mailraft.v1 import search_pb2 as pb
 from mailraft.wire import errors, feature_levels, tokens

@@ -9,7 +9,7 @@ from mailraft.node.common.interfaces import View
 from mailraft.node.mailstore.queries import threads
 from mailraft.node.services import read_levels, validate
 from mailraft.node.services.base import HandlerCall
-from mailraft.node.services.steps import PinnableView, ReadScheduler
+from mailraft.node.services.time_slicing import PinnableView, ReadScheduler
 from mailraft.v1 import message_service_pb2 as pb
 from mailraft.wire import errors, tokens
 

@@ -25,7 +25,7 @@ from tests.unit.node.services.test_node import (
 
 from mailraft.node.common.interfaces import META_GROUP, get_node_number
 from mailraft.node.replica.shard import ReadPoint, Replica
-from mailraft.node.services import batch, steps
+from mailraft.node.services import batch, time_slicing
 from mailraft.node.services.base import BoundService, HandlerCall
 from mailraft.router.aio import dispatch
 from mailraft.v1 import (
@@ -95,7 +95,9 @@ async def test_every_kind_of_item_has_a_handler() -> None:
 
 async def test_a_full_batch_marks_the_reads_to_retry(monkeypatch: pytest.MonkeyPatch) -> None:
     """Reads that exceed a batch's response limit get REPLY_FULL, and writes still get results."""
-    monkeypatch.setattr(steps, "CALL_SLICE_S", 0.0)  # Make the batch span several loop iterations.
+    monkeypatch.setattr(
+        time_slicing, "CALL_SLICE_S", 0.0
+    )  # Make the batch span several loop iterations.
     noise = bytes(range(256)) * 4_000  # 1,024,000 bytes
     async with start_fake_node() as (_, calls):
         await calls.create(ALICE)

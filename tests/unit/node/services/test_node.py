@@ -27,7 +27,7 @@ from mailraft.node.common.interfaces import Configuration, DeleteBody, Entry, Pe
 from mailraft.node.consensus.quorum_reads import ReplicaPosition
 from mailraft.node.mailstore.machine import MailStateMachine
 from mailraft.node.replica.shard import Leadership, Replica
-from mailraft.node.services import steps
+from mailraft.node.services import time_slicing
 from mailraft.v1 import (
     account_pb2,
     batch_pb2,
@@ -399,7 +399,7 @@ async def start_fake_node() -> AsyncIterator[tuple[FakeNode, ServiceStubs]]:
 
     Time slices are made very long so that page boundaries do not depend on the machine's speed.
     """
-    with patch.object(steps, "READ_SLICE_S", 60.0):
+    with patch.object(time_slicing, "READ_SLICE_S", 60.0):
         async with _running() as found:
             yield found
 

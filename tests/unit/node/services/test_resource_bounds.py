@@ -24,7 +24,7 @@ from mailraft.internal.v1 import record_pb2
 from mailraft.mime import folding
 from mailraft.node.admin.hot_spots import HotSpots
 from mailraft.node.mailstore.queries import filters, search_scans, threads
-from mailraft.node.services import steps, validate
+from mailraft.node.services import time_slicing, validate
 from mailraft.v1 import delivery_pb2, message_service_pb2, search_pb2
 from mailraft.wire import errors
 from mailraft.wire.server.call_stats import ServedCall
@@ -100,7 +100,7 @@ async def test_a_search_yields_after_each_message(
 
         monkeypatch.setattr(threads.ThreadReader, "pause", counted)
         background = asyncio.ensure_future(others())
-        with patch.object(steps, "READ_SLICE_S", 0.0):
+        with patch.object(time_slicing, "READ_SLICE_S", 0.0):
             response = await fetch_all_pages(calls.messages.SearchMessages, request)
         background.cancel()
     assert [each.id for page in response for each in page.messages] == expected_ids
@@ -119,11 +119,11 @@ async def test_messages_expunged_while_a_search_pauses(monkeypatch: pytest.Monke
         request = Request(account_id=ALICE, mailbox_id=inbox, sort=[BY_SIZE])
         before = await calls.messages.SearchMessages(request)
         real, to_expunge = (
-            steps.ReadScheduler.wait_for_slice,
+            time_slicing.ReadScheduler.wait_for_slice,
             [*names, None],
         )  # The first call comes before the read.
 
-        async def turn(self: steps.ReadScheduler, call: object) -> None:
+        async def turn(self: time_slicing.ReadScheduler, call: object) -> None:
             if to_expunge and (message := to_expunge.pop()):
                 expunge = message_service_pb2.ExpungeMessagesRequest(account_id=ALICE)
                 expunge.request_id = request_id()
@@ -131,8 +131,8 @@ async def test_messages_expunged_while_a_search_pauses(monkeypatch: pytest.Monke
                 await calls.messages.ExpungeMessages(expunge)
             await real(self, call)  # type: ignore[arg-type]
 
-        monkeypatch.setattr(steps.ReadScheduler, "wait_for_slice", turn)
-        with patch.object(steps, "READ_SLICE_S", 0.0):
+        monkeypatch.setattr(time_slicing.ReadScheduler, "wait_for_slice", turn)
+        with patch.object(time_slicing, "READ_SLICE_S", 0.0):
             found = await calls.messages.SearchMessages(request)
         assert not to_expunge
         assert len(found.messages) == len(MESSAGES)
@@ -146,10 +146,10 @@ async def test_a_search_that_takes_too_long_ends_at_its_deadline(
     """A sorted search that cannot finish in time fails with DEADLINE_EXCEEDED."""
     async with start_fake_node() as (_, calls):
         await create_sample_account(calls)
-        monkeypatch.setattr(steps, "READ_SHARE", 1e-9)
+        monkeypatch.setattr(time_slicing, "READ_SHARE", 1e-9)
         request = Request(account_id=ALICE, sort=[BY_SIZE])
         with (
-            patch.object(steps, "READ_SLICE_S", 0.0),
+            patch.object(time_slicing, "READ_SLICE_S", 0.0),
             pytest.raises(grpc.aio.AioRpcError) as caught,
         ):
             await calls.messages.SearchMessages(request, timeout=1.0)

@@ -7,31 +7,31 @@ import asyncio
 import pytest
 from tests.unit.node.services.test_node import ALICE, BOB, MAIL, delivery, item, start_fake_node
 
-from mailraft.node.services import steps
+from mailraft.node.services import time_slicing
 from mailraft.v1 import batch_pb2, delivery_pb2
 
 
 async def test_a_call_runs_until_its_time_slice_expires(monkeypatch: pytest.MonkeyPatch) -> None:
     """A call yields to the event loop only after its time slice has expired."""
     other_work_ran = asyncio.Event()
-    monkeypatch.setattr(steps, "CALL_SLICE_S", 60.0)
-    step = steps.CallTimeSlice()
+    monkeypatch.setattr(time_slicing, "CALL_SLICE_S", 60.0)
+    step = time_slicing.CallTimeSlice()
     asyncio.get_running_loop().call_soon(other_work_ran.set)
     await step.yield_if_expired()
     assert not other_work_ran.is_set()
-    monkeypatch.setattr(steps, "CALL_SLICE_S", 0.0)
-    await steps.CallTimeSlice().yield_if_expired()
+    monkeypatch.setattr(time_slicing, "CALL_SLICE_S", 0.0)
+    await time_slicing.CallTimeSlice().yield_if_expired()
     assert other_work_ran.is_set()
 
 
 async def test_time_slices_of_several_calls_alternate(monkeypatch: pytest.MonkeyPatch) -> None:
     """Waiting calls get time slices in round-robin order, one per event loop iteration."""
-    monkeypatch.setattr(steps, "CALL_SLICE_S", 0.0)
+    monkeypatch.setattr(time_slicing, "CALL_SLICE_S", 0.0)
     ran: list[tuple[int, int]] = []
     iteration = 0
 
     async def work(call: int) -> None:
-        step = steps.CallTimeSlice()
+        step = time_slicing.CallTimeSlice()
         for _ in range(5):
             await step.yield_if_expired()
             ran.append((iteration, call))
@@ -46,9 +46,9 @@ async def test_time_slices_of_several_calls_alternate(monkeypatch: pytest.Monkey
 
 async def test_a_cancelled_call_does_not_block_the_queue(monkeypatch: pytest.MonkeyPatch) -> None:
     """A call that is cancelled while it waits for a time slice does not block other calls."""
-    monkeypatch.setattr(steps, "CALL_SLICE_S", 0.0)
+    monkeypatch.setattr(time_slicing, "CALL_SLICE_S", 0.0)
     cancelled, remaining = (
-        asyncio.create_task(steps.CallTimeSlice().yield_if_expired()) for _ in "12"
+        asyncio.create_task(time_slicing.CallTimeSlice().yield_if_expired()) for _ in "12"
     )
     await asyncio.sleep(0)
     cancelled.cancel()
@@ -63,18 +63,18 @@ async def test_a_call_with_many_messages_yields_between_them(
 ) -> None:
     """Appends, deliveries and batches check their time slice for each message."""
     count, checks = 20, 0
-    real = steps.CallTimeSlice.yield_if_expired
+    real = time_slicing.CallTimeSlice.yield_if_expired
 
-    async def counted(step: steps.CallTimeSlice) -> None:
+    async def counted(step: time_slicing.CallTimeSlice) -> None:
         nonlocal checks
         checks += 1
         await real(step)
 
-    monkeypatch.setattr(steps, "CALL_SLICE_S", 0.0)
+    monkeypatch.setattr(time_slicing, "CALL_SLICE_S", 0.0)
     async with start_fake_node() as (_, calls):
         await calls.create(ALICE)
         await calls.create(BOB)
-        monkeypatch.setattr(steps.CallTimeSlice, "yield_if_expired", counted)
+        monkeypatch.setattr(time_slicing.CallTimeSlice, "yield_if_expired", counted)
         deliveries = [delivery(MAIL, ALICE, BOB) for _ in range(count)]
         if batched:
             request = batch_pb2.ExecuteRequest()
