@@ -325,6 +325,7 @@ MOVED_MODULES = {
     "node.services.watch": "node.services.watching.watch",
     "node.services.watch_shard": "node.services.watching.watch_shard",
     "node.services.writing.native_parts": "node.services.writing.native_commands",
+    "node.services.writing.parts": "node.services.writing.shard_commands",
     "node.setting_aside": "node.runtime.hosting",
     "node.shard": "node.replica.shard",
     "node.snapshot_receiver": "node.peers.snapshot_receiver",

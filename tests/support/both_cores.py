@@ -17,7 +17,7 @@ from mailraft.node.mailstore.messages import threads
 from mailraft.node.native import library
 from mailraft.node.native.library import core
 from mailraft.node.services.mime import derive
-from mailraft.node.services.writing import content, native_commands, parts, results
+from mailraft.node.services.writing import content, native_commands, results, shard_commands
 
 if "MAILRAFT_TEST_CORE" in os.environ:  # `make fuzz-native` supplies a build with sanitizers
     core.load(Path(os.environ["MAILRAFT_TEST_CORE"]), check_build=False)
@@ -105,7 +105,7 @@ async def _check_parts(actual, deliveries, call):
     expected = [
         each
         for mail in deliveries
-        for each in await parts.build_commands(
+        for each in await shard_commands.build_commands(
             mail, content.DecompressionBudget(), non_yielding_call
         )
     ]

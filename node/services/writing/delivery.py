@@ -23,14 +23,14 @@ from mailraft.node.services.base import HandlerCall, to_error
 from mailraft.node.services.writing import mutations
 from mailraft.node.services.writing import native_commands as native_parts
 from mailraft.node.services.writing.content import DecompressionBudget
-from mailraft.node.services.writing.parts import (
+from mailraft.node.services.writing.results import serialize_results, set_error, to_success_result
+from mailraft.node.services.writing.shard_commands import (
     DeliveryCommand,
     PendingDelivery,
     build_commands,
     resolve_blob,
     split,
 )
-from mailraft.node.services.writing.results import serialize_results, set_error, to_success_result
 from mailraft.v1 import common_pb2
 from mailraft.v1 import delivery_pb2 as pb
 from mailraft.wire import errors, limits, tracing

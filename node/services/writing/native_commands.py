@@ -14,7 +14,7 @@ from mailraft.node.native.library import core
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services.base import HandlerCall, to_error
 from mailraft.node.services.writing import content, mutations
-from mailraft.node.services.writing.parts import DeliveryCommand, PendingDelivery
+from mailraft.node.services.writing.shard_commands import DeliveryCommand, PendingDelivery
 from mailraft.v1 import delivery_pb2 as pb
 from mailraft.wire import bodies, errors
 

@@ -7,7 +7,7 @@ import random
 import pytest
 from tests.unit.node.services.test_node import MAIL, account_in, delivery, start_fake_node
 
-from mailraft.node.services.writing.parts import COPY_BYTES_MAX
+from mailraft.node.services.writing.shard_commands import COPY_BYTES_MAX
 from mailraft.v1 import error_pb2
 
 MANY = [account_in(0, f"reader{number}-") for number in range(300)]
