@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from datetime import UTC, datetime
 
 import pytest
-from tests.unit.client.test_calls import CHUNK, INBOX_ID, MESSAGE, NOISE, FakeStore, serve_store
+from tests.unit.client.fake_store import CHUNK, INBOX_ID, MESSAGE, NOISE, FakeStore, serve_store
 
 from mailraft.client import (
     Ack,

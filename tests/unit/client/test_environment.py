@@ -8,7 +8,7 @@ import sys
 from asyncio.subprocess import PIPE, Process
 
 import pytest
-from tests.unit.client.test_calls import FakeStore, serve_store
+from tests.unit.client.fake_store import FakeStore, serve_store
 from tests.unit.client.test_routed import list_addresses
 from tests.unit.router.aio.test_hedging import delay
 from tests.unit.router.fakes import fake_cluster

@@ -5,7 +5,7 @@ import inspect
 from collections.abc import AsyncIterator
 
 import pytest
-from tests.unit.client.test_calls import MESSAGE, NOISE, FakeStore, serve_store
+from tests.unit.client.fake_store import MESSAGE, NOISE, FakeStore, serve_store
 
 import gen_sync_client
 from mailraft.client import AsyncClient, Client, errors

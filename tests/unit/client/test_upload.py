@@ -8,7 +8,7 @@ import io
 from collections.abc import AsyncIterator
 
 import pytest
-from tests.unit.client.test_calls import FakeStore, serve_store
+from tests.unit.client.fake_store import FakeStore, serve_store
 
 from mailraft.client import AsyncClient, Client, NewMessage
 from mailraft.wire import errors, limits

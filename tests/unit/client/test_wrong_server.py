@@ -10,7 +10,7 @@ from threading import Thread
 from typing import Any
 
 import pytest
-from tests.unit.client.test_calls import FakeStore, serve_store
+from tests.unit.client.fake_store import FakeStore, serve_store
 
 from mailraft.client import AsyncClient, Client, errors
 from mailraft.cluster.ops.certs import authority
