@@ -34,6 +34,7 @@ MOVED_MODULES = {
     "cluster.backup.format.sealed": "cluster.backup.format.envelope",
     "cluster.backup.mailboxes": "cluster.backup.restoring.mailboxes",
     "cluster.backup.manifest": "cluster.backup.format.manifest",
+    "cluster.backup.nodes": "cluster.backup.node_client",
     "cluster.backup.proof": "cluster.backup.shard_checks",
     "cluster.backup.replay": "cluster.backup.restoring.replay",
     "cluster.backup.restore": "cluster.backup.restoring.restore",

@@ -26,7 +26,7 @@ from mailraft.cluster.backup.format.manifest import (
     list_backups,
 )
 from mailraft.cluster.backup.format.store import BackupStore
-from mailraft.cluster.backup.nodes import BackupNodeClient
+from mailraft.cluster.backup.node_client import BackupNodeClient
 from mailraft.internal.v1 import backup_service_pb2 as pb
 from mailraft.v1 import admin_pb2, cluster_pb2
 from mailraft.wire import errors

@@ -14,7 +14,7 @@ from mailraft.cluster.backup.format.archive import ArchivePosition, LogArchive
 from mailraft.cluster.backup.format.history import compute_history
 from mailraft.cluster.backup.format.manifest import BackupManifest, ShardBackup, list_backups
 from mailraft.cluster.backup.format.store import BackupStore, StoreBusyError
-from mailraft.cluster.backup.nodes import BackupNodeClient, LogRead
+from mailraft.cluster.backup.node_client import BackupNodeClient, LogRead
 from mailraft.cluster.backup.prune import prune
 from mailraft.internal.v1 import raft_pb2
 from mailraft.wire import errors

@@ -11,7 +11,7 @@ from mailraft.cluster.backup.format.chunks import ShardWriter
 from mailraft.cluster.backup.format.history import compute_history
 from mailraft.cluster.backup.format.manifest import BackupManifest, find_reusable_shard
 from mailraft.cluster.backup.format.store import BackupStore
-from mailraft.cluster.backup.nodes import LogRead
+from mailraft.cluster.backup.node_client import LogRead
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.common.interfaces import (
     AppendEntries,

@@ -16,7 +16,7 @@ from mailraft.client.ids import request_ids
 from mailraft.cluster.backup.concurrency import run_concurrently
 from mailraft.cluster.backup.format.manifest import BackupManifest, list_backups
 from mailraft.cluster.backup.format.store import BackupStore
-from mailraft.cluster.backup.nodes import BackupNodeClient
+from mailraft.cluster.backup.node_client import BackupNodeClient
 from mailraft.cluster.backup.restoring.account import (
     AccountSnapshot,
     iter_account_ids,

@@ -29,7 +29,7 @@ from mailraft.cluster.progress import show_progress
 if TYPE_CHECKING:
     from mailraft.cluster.backup.format.manifest import BackupManifest
     from mailraft.cluster.backup.format.store import BackupStore, DirectoryStore
-    from mailraft.cluster.backup.nodes import BackupNodeClient
+    from mailraft.cluster.backup.node_client import BackupNodeClient
     from mailraft.cluster.backup.stream import ArchiveProgress
 
 app = typer.Typer(
@@ -95,7 +95,7 @@ async def create(
     """
     from mailraft.cluster.backup.format.manifest import list_backups
     from mailraft.cluster.backup.format.store import DirectoryStore
-    from mailraft.cluster.backup.nodes import BackupNodeClient
+    from mailraft.cluster.backup.node_client import BackupNodeClient
 
     async with BackupNodeClient(
         await session.operator.map(), session.connection.credentials
@@ -152,7 +152,7 @@ async def stream(
     Example: mailraft backup stream --store /srv/backup --keep 14
     """
     from mailraft.cluster.backup.format.store import DirectoryStore
-    from mailraft.cluster.backup.nodes import BackupNodeClient
+    from mailraft.cluster.backup.node_client import BackupNodeClient
     from mailraft.cluster.backup.stream import BackupSchedule, LogArchiver
 
     folder = DirectoryStore(store, create=True)

@@ -199,7 +199,7 @@ async def _restore_settings(
 
 @asynccontextmanager
 async def _open_target(session: CommandSession) -> AsyncIterator[RestoreTarget]:
-    from mailraft.cluster.backup.nodes import BackupNodeClient
+    from mailraft.cluster.backup.node_client import BackupNodeClient
     from mailraft.cluster.backup.restoring.restore import RestoreTarget
 
     async with (

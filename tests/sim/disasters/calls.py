@@ -14,7 +14,7 @@ from tests.sim.disasters.cluster import SimulatedCluster
 from tests.sim.disasters.nodes import SimulatedNode
 
 from mailraft.client import AsyncClient
-from mailraft.cluster.backup.nodes import BackupNodeClient
+from mailraft.cluster.backup.node_client import BackupNodeClient
 from mailraft.internal.v1 import backup_service_pb2 as pb
 from mailraft.node.services.base import Handler, HandlerCall, to_error
 from mailraft.node.services.register import create_services

@@ -14,7 +14,7 @@ from tests.sim.disasters.calls import BackupNodes, BeforeCallHook, SimulatedClie
 from tests.sim.disasters.cluster import SimulatedCluster
 from tests.sim.disasters.nodes import GROUP, SimulatedNode
 
-from mailraft.cluster.backup import create, nodes
+from mailraft.cluster.backup import create, node_client
 from mailraft.cluster.backup.format.manifest import BackupManifest, list_backups
 from mailraft.cluster.backup.format.store import DirectoryStore
 from mailraft.cluster.backup.restoring.base_backups import NotArchivedError
@@ -40,7 +40,7 @@ __all__ = ["GROUP", "BackupManifest", "NoAccountThenError", "NotArchivedError"]
 def without_pauses() -> Iterator[None]:
     """Remove the pauses between retries while the block runs."""
     with ExitStack() as patches:
-        for module in (create, nodes):
+        for module in (create, node_client):
             patches.enter_context(mock.patch.object(module, "PAUSE_S", 0.0))
         yield
 

@@ -18,7 +18,7 @@ from mailraft.client import AsyncClient
 from mailraft.cluster.backup.format.archive import read_head
 from mailraft.cluster.backup.format.manifest import find_only_cluster, list_backups
 from mailraft.cluster.backup.format.store import DirectoryStore
-from mailraft.cluster.backup.nodes import BackupNodeClient
+from mailraft.cluster.backup.node_client import BackupNodeClient
 from mailraft.cluster.backup.restoring.restore import RestoreTarget, restore_account
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 from recorded import RecordedAccount, now_ms, read_contents

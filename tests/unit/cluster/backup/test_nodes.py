@@ -15,7 +15,7 @@ from mailraft.client.options import Consistency, MailboxRole
 from mailraft.cluster.backup.create import create
 from mailraft.cluster.backup.format.manifest import BackupManifest
 from mailraft.cluster.backup.format.store import DirectoryStore
-from mailraft.cluster.backup.nodes import BackupNodeClient
+from mailraft.cluster.backup.node_client import BackupNodeClient
 from mailraft.cluster.backup.restoring.account import read_account
 from mailraft.cluster.backup.restoring.base_backups import NotArchivedError
 from mailraft.cluster.backup.restoring.replay import reconstruct_shard

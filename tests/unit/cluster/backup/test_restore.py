@@ -17,7 +17,7 @@ from mailraft.client.options import Consistency, MailboxRole
 from mailraft.client.results import NewMessage
 from mailraft.cluster.backup.create import create
 from mailraft.cluster.backup.format.store import DirectoryStore
-from mailraft.cluster.backup.nodes import BackupNodeClient
+from mailraft.cluster.backup.node_client import BackupNodeClient
 from mailraft.cluster.backup.restoring import account_writer
 from mailraft.cluster.backup.restoring.account import AccountSnapshot, read_account
 from mailraft.cluster.backup.restoring.account_writer import (

@@ -8,7 +8,7 @@ import pytest
 
 from backed_up_shard import CLUSTER, START_MS, BackedUpShard
 from mailraft.cluster.backup.format.store import DirectoryStore
-from mailraft.cluster.backup.nodes import BackupNodeClient
+from mailraft.cluster.backup.node_client import BackupNodeClient
 from mailraft.cluster.backup.restoring.restore import (
     RestoreTarget,
     restore_account,
