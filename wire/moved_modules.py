@@ -59,6 +59,7 @@ MOVED_MODULES = {
     "cluster.cli.health": "cluster.cli.observe.status",
     "cluster.cli.hot": "cluster.cli.observe.hot",
     "cluster.cli.job": "cluster.cli.operate.job",
+    "cluster.cli.mail.choose": "cluster.cli.mail.selection",
     "cluster.cli.mail.shown": "cluster.cli.mail.message_format",
     "cluster.cli.mail_export": "cluster.cli.mail.exporting",
     "cluster.cli.mail_import": "cluster.cli.mail.importing",

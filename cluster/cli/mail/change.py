@@ -11,9 +11,9 @@ import typer
 
 from mailraft.client.calls import Messages
 from mailraft.cluster.cli.mail.account import AccountArgument
-from mailraft.cluster.cli.mail.choose import MessageSelection, build_uid_set, select_messages
 from mailraft.cluster.cli.mail.mailbox import MailboxArgument
 from mailraft.cluster.cli.mail.query import DELETED, MessageQuery, normalize_keyword, parse
+from mailraft.cluster.cli.mail.selection import MessageSelection, build_uid_set, select_messages
 from mailraft.cluster.cli.output import Output, print_text
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, YesOption, client_command
 from mailraft.cluster.errors import SettingsError

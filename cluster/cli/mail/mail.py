@@ -13,9 +13,9 @@ import typer
 from mailraft.client import MessageOrder, MessageView, Recipient, RecipientReceipt
 from mailraft.cluster.cli.mail import change, exporting, importing, message_format, watch
 from mailraft.cluster.cli.mail.account import AccountArgument
-from mailraft.cluster.cli.mail.choose import select_messages
 from mailraft.cluster.cli.mail.mailbox import MailboxArgument
 from mailraft.cluster.cli.mail.query import MessageQuery, parse
+from mailraft.cluster.cli.mail.selection import select_messages
 from mailraft.cluster.cli.output import Output, emit, fail
 from mailraft.cluster.cli.quantities import parse_time_ms
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, client_command

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from mailraft.cluster.cli.mail.choose import build_uid_set
 from mailraft.cluster.cli.mail.query import MessageQuery, normalize_keyword, parse
+from mailraft.cluster.cli.mail.selection import build_uid_set
 from mailraft.cluster.errors import SettingsError
 from mailraft.v1 import search_pb2
 from mailraft.v1.search_pb2 import FilterList, HeaderMatch, MessageFilter, TextMatch, TimeRange
