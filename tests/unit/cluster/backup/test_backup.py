@@ -42,7 +42,7 @@ from mailraft.internal.v1 import command_pb2
 from mailraft.node.common.interfaces import Entry, EntryKind
 from mailraft.node.consensus.messages import entry_to_wire
 from mailraft.wire import bodies
-from readable import list_accessible_to_others
+from permissions import list_accessible_to_others
 
 DAY_MS = 24 * 3_600_000
 KINDS = ("backups", "log", "head", "state", "bodies")

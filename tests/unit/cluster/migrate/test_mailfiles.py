@@ -33,7 +33,7 @@ from mailraft.cluster.migrate.sources import maildir, mbox
 from mailraft.cluster.migrate.sources.reading import FileSource
 from mailraft.cluster.migrate.sources.source import SkippedItem, SourceMessage
 from mailraft.wire.limits import MESSAGE_MAX_BYTES
-from readable import list_accessible_to_others
+from permissions import list_accessible_to_others
 
 MAX = 1_000_000
 CAROL = account_in(0, "carol")
