@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from mailraft.client import AsyncClient, Consistency
 from mailraft.client.ids import request_ids
 from mailraft.wire import errors
-from recorded import now_ms
+from recorded_account import now_ms
 
 SENDERS, PAUSE_S = 4, 0.05
 # After this timeout, a sender retries with the same request ID, as an SMTP queue would.

@@ -12,7 +12,7 @@ from tests.system.runbooks.conftest import RunbookSite
 
 import commands
 from mailraft.client import AsyncClient, MessageView
-from recorded import now_ms
+from recorded_account import now_ms
 
 pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(300)]
 

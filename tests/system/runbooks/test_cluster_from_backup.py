@@ -13,7 +13,7 @@ from tests.system.runbooks.conftest import start_site
 
 import commands
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
-from recorded import now_ms
+from recorded_account import now_ms
 
 pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(600)]
 

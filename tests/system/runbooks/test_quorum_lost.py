@@ -21,7 +21,7 @@ from mailraft.cluster.backup.time_format import format_time
 from mailraft.node.common.interfaces import replica_id
 from mailraft.node.engine.files import quarantine
 from mailraft.v1 import cluster_pb2
-from recorded import now_ms
+from recorded_account import now_ms
 
 pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(600)]
 
