@@ -18,7 +18,7 @@ from mailraft.node.engine.backend import DiskUsage
 from mailraft.node.engine.disk_space import RECOVERY_FACTOR, DiskReserve, DiskSpace, is_nearly_full
 from mailraft.node.engine.errors import NoSpaceError
 from mailraft.wire import errors
-from seen_cluster import make_observation
+from observed_cluster import make_observation
 from three_nodes import ThreeNodes, run_three_nodes, wait_until
 
 GIB = 1024**3

@@ -14,7 +14,7 @@ from mailraft.node.common.interfaces import META_GROUP, replica_id
 from mailraft.node.consensus.forcing import FORCED_VERSION, successor_id
 from mailraft.v1 import cluster_pb2
 from meta_driver import MetaDriver, get_rejection_reason, make_initial_map
-from seen_cluster import make_observation
+from observed_cluster import make_observation
 
 CLUSTER = make_initial_map(count=3, shards=1)
 SHARD = 1

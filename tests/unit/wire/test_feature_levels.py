@@ -33,7 +33,7 @@ from mailraft.node.services.base import HandlerCall
 from mailraft.v1 import admin_pb2, cluster_pb2
 from mailraft.wire import errors, feature_levels
 from meta_driver import MetaDriver, get_rejection_reason, make_initial_map
-from seen_cluster import make_observation, with_silent_node
+from observed_cluster import make_observation, with_silent_node
 from three_nodes import ThreeNodes, wait_until
 
 ZONE = "mailraft.v1.Node.zone"  # These names stand in for features of a later level.

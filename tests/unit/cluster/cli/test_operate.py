@@ -20,7 +20,7 @@ from mailraft.cluster.errors import ExitCode
 from mailraft.cluster.ops.status import ClusterStatus
 from mailraft.v1 import admin_pb2, cluster_pb2, job_pb2
 from mailraft.wire import errors
-from seen_cluster import GIB, make_observation, with_silent_node
+from observed_cluster import GIB, make_observation, with_silent_node
 
 SERVER = ("--server", "127.0.0.1:1", "--insecure")
 RUNNING, SUCCEEDED = job_pb2.JOB_STATE_RUNNING, job_pb2.JOB_STATE_SUCCEEDED

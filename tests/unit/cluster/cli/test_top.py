@@ -23,7 +23,7 @@ from mailraft.cluster.ops.status import ClusterStatus
 from mailraft.cluster.process.probes import ProbeServer
 from mailraft.v1 import job_pb2
 from mailraft.wire.credentials import Insecure
-from seen_cluster import make_observation, with_silent_node
+from observed_cluster import make_observation, with_silent_node
 
 JOB = job_pb2.Job(
     id="j1",

@@ -14,7 +14,7 @@ from mailraft.cluster.control.upgrades import choose_level
 from mailraft.cluster.errors import ExitCode
 from mailraft.v1 import admin_pb2
 from mailraft.wire import errors
-from seen_cluster import make_observation, with_silent_node
+from observed_cluster import make_observation, with_silent_node
 
 SERVER = ("--server", "127.0.0.1:1", "--insecure")
 

@@ -14,7 +14,7 @@ from mailraft.cluster.control.observed import (
 from mailraft.cluster.control.plan import plan
 from mailraft.internal.v1 import control_pb2
 from mailraft.node.peers.clocks import SKEW_MS_MAX
-from seen_cluster import make_observation
+from observed_cluster import make_observation
 
 LEADER_NODE = 1
 

@@ -9,7 +9,7 @@ from mailraft.cluster.control.overview import CLOCK_OFF_MS_MAX, build_overview
 from mailraft.cluster.errors import ExitCode
 from mailraft.cluster.ops.status import ClusterStatus, NoSuchThingError
 from mailraft.v1 import admin_pb2, cluster_pb2
-from seen_cluster import GIB, SHARDS, make_observation, with_silent_node
+from observed_cluster import GIB, SHARDS, make_observation, with_silent_node
 
 
 def list_alarm_ids(status: admin_pb2.GetClusterStatusResponse) -> list[str]:
