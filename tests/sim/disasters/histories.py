@@ -8,13 +8,13 @@ from dataclasses import dataclass
 from random import Random
 
 from tests.sim.disasters import steps
-from tests.sim.disasters.folders import use_memory_stores
 from tests.sim.disasters.history import (
     DisasterHistory,
     GuaranteeViolation,
     HistoryCounts,
     ViolationKind,
 )
+from tests.sim.disasters.memory_stores import use_memory_stores
 from tests.sim.disasters.product import without_pauses
 
 # The ranges for the number of client steps between two events, and of events per history.
