@@ -18,7 +18,6 @@ from tests.sim.disasters.calls import SimulatedClient
 from tests.sim.disasters.clock import START_MS, SimulatedWallClock
 from tests.sim.disasters.cluster import SimulatedCluster
 from tests.sim.disasters.nodes import SimulatedNode
-from tests.sim.disasters.past import Accounts, ShardMoment, ShardTimeline
 from tests.sim.disasters.pictures import (
     INBOX,
     AccountModel,
@@ -31,6 +30,7 @@ from tests.sim.disasters.pictures import (
     read_shard_clock,
 )
 from tests.sim.disasters.product import GROUP, Backups, force, has_quarantined_copy, plan
+from tests.sim.disasters.timeline import Accounts, ShardMoment, ShardTimeline
 
 from mailraft.cluster.backup.format.envelope import DamagedBackupError
 from mailraft.cluster.backup.format.manifest import BackupManifest
