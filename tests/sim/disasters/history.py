@@ -14,11 +14,7 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from tests.sim.disasters.calls import SimulatedClient
-from tests.sim.disasters.clock import START_MS, SimulatedWallClock
-from tests.sim.disasters.cluster import SimulatedCluster
-from tests.sim.disasters.nodes import SimulatedNode
-from tests.sim.disasters.pictures import (
+from tests.sim.disasters.account_model import (
     INBOX,
     AccountModel,
     AccountReading,
@@ -29,6 +25,10 @@ from tests.sim.disasters.pictures import (
     list_accounts,
     read_shard_clock,
 )
+from tests.sim.disasters.calls import SimulatedClient
+from tests.sim.disasters.clock import START_MS, SimulatedWallClock
+from tests.sim.disasters.cluster import SimulatedCluster
+from tests.sim.disasters.nodes import SimulatedNode
 from tests.sim.disasters.product import GROUP, Backups, force, has_quarantined_copy, plan
 from tests.sim.disasters.timeline import Accounts, ShardMoment, ShardTimeline
 

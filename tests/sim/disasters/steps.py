@@ -13,6 +13,13 @@ from dataclasses import replace
 from random import Random
 from typing import Final
 
+from tests.sim.disasters.account_model import (
+    INBOX,
+    AccountModel,
+    CorruptAccountError,
+    LiveShard,
+    MessageModel,
+)
 from tests.sim.disasters.cluster import SimulatedCluster
 from tests.sim.disasters.history import (
     ACCOUNTS,
@@ -22,13 +29,6 @@ from tests.sim.disasters.history import (
     format_node_names,
 )
 from tests.sim.disasters.nodes import SimulatedNode
-from tests.sim.disasters.pictures import (
-    INBOX,
-    AccountModel,
-    CorruptAccountError,
-    LiveShard,
-    MessageModel,
-)
 from tests.sim.disasters.product import GROUP, NotArchivedError, damage_store, has_quarantined_copy
 
 from mailraft.client.results import NewMessage

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
-from tests.sim.disasters.pictures import AccountModel
+from tests.sim.disasters.account_model import AccountModel
 
 Accounts = Mapping[str, AccountModel]
 
