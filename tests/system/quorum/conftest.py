@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from tests.system.faults.network import ProxiedCluster
-from tests.system.quorum.cells import connected
+from tests.system.quorum.levels import connected
 from tests.system.quorum.rows import ROWS, format_table
 
 from mailraft.client import AsyncClient

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 from tests.system.faults.network import ProxiedCluster, both_ways
-from tests.system.quorum.cells import leader_and_others
+from tests.system.quorum.levels import leader_and_others
 from tests.system.quorum.mutant_node import MutantChild
 
 from mailraft.cluster.ops.local.cluster import LocalOptions

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from tests.system.faults.network import ProxiedCluster, both_ways
-from tests.system.quorum.cells import (
+from tests.system.quorum.levels import (
     ACCEPTED,
     ALICE,
     BOUND_MS,

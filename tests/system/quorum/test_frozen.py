@@ -10,7 +10,8 @@ import time
 from typing import Any
 
 import pytest
-from tests.system.quorum.cells import (
+from tests.system.quorum.level_faults import frozen
+from tests.system.quorum.levels import (
     ACCEPTED,
     ALICE,
     BOUNDED,
@@ -35,7 +36,6 @@ from tests.system.quorum.cells import (
     with_short_deadline,
     write,
 )
-from tests.system.quorum.level_faults import frozen
 
 from mailraft.client import AsyncClient, Consistency, LevelNotMetError, errors
 from mailraft.cluster.ops.local.cluster import LocalCluster

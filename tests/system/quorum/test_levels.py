@@ -8,7 +8,7 @@ import signal
 import time
 
 import pytest
-from tests.system.quorum.cells import (
+from tests.system.quorum.levels import (
     ACCEPTED,
     ALICE,
     BOUND_MS,

@@ -12,7 +12,8 @@ from typing import Any
 
 import pytest
 from tests.system.faults.network import ProxiedCluster, both_ways
-from tests.system.quorum.cells import (
+from tests.system.quorum.level_faults import mutant_cluster
+from tests.system.quorum.levels import (
     ACCEPTED,
     ALICE,
     LOCAL,
@@ -26,7 +27,6 @@ from tests.system.quorum.cells import (
     pin_to,
     write,
 )
-from tests.system.quorum.level_faults import mutant_cluster
 
 from mailraft.client import AsyncClient, LevelNotMetError, errors
 from mailraft.client.session import Session

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.system.quorum.cells import (
+from tests.system.quorum.levels import (
     ALICE,
     LINEARIZABLE,
     LOCAL,
