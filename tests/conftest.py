@@ -5,7 +5,7 @@ import signal
 
 import pytest
 
-import both_cores
+import native_comparison
 from mailraft.node.services import reparse
 
 
@@ -22,7 +22,7 @@ def postpone_reparsing() -> None:
 @pytest.fixture(autouse=True)
 def compare_native_core():
     """Check every operation of the native core in this process against the Python reference."""
-    with both_cores.compare_with_python():
+    with native_comparison.compare_with_python():
         yield
 
 

@@ -9,9 +9,9 @@ import hashlib
 from collections.abc import Callable, Iterable, Sequence
 from typing import Protocol, TypeVar
 
-import both_cores
 import driver_outcomes as seen
 import mailbox_driver as d
+import native_comparison
 from dict_view import DictView
 from driver_commands import build_proposal
 from mailbox_audit import audit
@@ -77,7 +77,7 @@ class ApplyDriver:
             machine.apply(view, entry)
             for machine, view in zip(self.machines, self.views, strict=True)
         )
-        both_cores.assert_same(one, other)
+        native_comparison.assert_same(one, other)
         for view in self.views:
             view.apply(one.effects)
         self.entries.append(entry)

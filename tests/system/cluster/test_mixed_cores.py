@@ -5,10 +5,10 @@ from urllib.request import urlopen
 
 import pytest
 
-from both_cores import needs_core
 from mailraft.client import Ack
 from mailraft.cluster.migrate.corpus import Corpus, default_path
 from mailraft.node.engine.store import Store
+from native_comparison import needs_core
 
 pytestmark = [needs_core, pytest.mark.xdist_group("processes"), pytest.mark.timeout(180)]
 

@@ -12,7 +12,6 @@ from google.protobuf.message import DecodeError
 
 import fuzzing
 from apply_driver import ApplyDriver
-from both_cores import NATIVE_ACTIONS, needs_core
 from mailbox_driver import (
     DAY_MS,
     START_MS,
@@ -32,6 +31,7 @@ from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.errors import UnknownFormatError
 from mailraft.node.mailstore.machine import MailStateMachine
 from mailraft.node.native.library import core
+from native_comparison import NATIVE_ACTIONS, needs_core
 
 pytestmark = [needs_core, pytest.mark.timeout(120 + fuzzing.get_input_count() // 10)]
 

@@ -9,7 +9,6 @@ from google.protobuf.message import DecodeError
 from tests.unit.node.services.test_node import ALICE, BOB, MAIL, FakeNode, delivery
 
 import fuzzing
-from both_cores import needs_core
 from mailraft.client.content import BodyCompression, encode
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.native.library import NativeCore, core
@@ -20,6 +19,7 @@ from mailraft.node.services.writing.delivery import DeliverMessages
 from mailraft.v1 import delivery_pb2 as pb
 from mailraft.v1 import error_pb2
 from mailraft.wire import errors
+from native_comparison import needs_core
 
 pytestmark = [needs_core, pytest.mark.timeout(120 + fuzzing.get_input_count() // 10)]
 

@@ -10,10 +10,10 @@ import random
 import pytest
 
 import fuzzing
-from both_cores import needs_core
 from mailraft.cluster.migrate.corpus import Corpus, default_path
 from mailraft.node.native.library import core
 from mailraft.node.services.mime.derive import is_complete
+from native_comparison import needs_core
 
 pytestmark = [needs_core, pytest.mark.timeout(120 + fuzzing.get_input_count() // 10)]
 
