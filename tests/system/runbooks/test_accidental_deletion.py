@@ -7,8 +7,8 @@ import datetime as dt
 
 import pytest
 from tests.system.backup.test_backup import wait_until_archived
-from tests.system.runbooks.arriving import DeliveryLoad, tally_messages
 from tests.system.runbooks.conftest import RunbookSite
+from tests.system.runbooks.delivery_load import DeliveryLoad, tally_messages
 
 import commands
 from mailraft.client import AsyncClient, MessageView

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 from tests.system.backup.test_backup import read_archive_times_ms, wait_until_archived
-from tests.system.runbooks.arriving import DeliveryLoad, tally_messages
 from tests.system.runbooks.conftest import start_site
+from tests.system.runbooks.delivery_load import DeliveryLoad, tally_messages
 
 import commands
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
