@@ -7,7 +7,7 @@ import datetime as dt
 
 import pytest
 from tests.system.runbooks.conftest import RunbookSite
-from tests.system.runbooks.mailing import assert_stored, create_sample_accounts, deliver_one_more
+from tests.system.runbooks.messages import assert_stored, create_sample_accounts, deliver_one_more
 
 from mailraft.cluster.ops.certs import authority
 from mailraft.wire.server.access import parse_role

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from tests.system.runbooks.conftest import RunbookSite
-from tests.system.runbooks.mailing import assert_stored, create_sample_accounts, deliver_one_more
+from tests.system.runbooks.messages import assert_stored, create_sample_accounts, deliver_one_more
 
 pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(300)]
 

@@ -9,7 +9,7 @@ import pytest
 from tests.system.backup.test_backup import read_archive_times_ms, wait_until_archived
 from tests.system.runbooks.conftest import RunbookSite
 from tests.system.runbooks.delivery_load import DeliveryLoad, tally_messages
-from tests.system.runbooks.mailing import (
+from tests.system.runbooks.messages import (
     assert_stored,
     create_sample_accounts,
     deliver_one_more,
