@@ -13,7 +13,7 @@ from dataclasses import fields, replace
 from random import Random
 from typing import Any
 
-from tests.system.readers.choosing import CallGenerator
+from tests.system.readers.call_generator import CallGenerator
 from tests.system.readers.client_calls import ClientCall, to_client_call, to_outcome
 from tests.system.readers.doors import TrackedClient, now_s
 from tests.system.readers.report import ReaderReport, Transcript
