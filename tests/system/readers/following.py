@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import aclosing
 
-from tests.system.readers.doors import now_s
+from tests.system.readers.clients import now_s
 from tests.system.readers.reading import CheckedRead, CheckedReader
 from tests.system.readers.versions import (
     POINT_MAX,

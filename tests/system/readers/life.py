@@ -15,7 +15,7 @@ from typing import Any
 
 from tests.system.readers.call_generator import CallGenerator
 from tests.system.readers.client_calls import ClientCall, to_client_call, to_outcome
-from tests.system.readers.doors import TrackedClient, now_s
+from tests.system.readers.clients import TrackedClient, now_s
 from tests.system.readers.report import ReaderReport, Transcript
 from tests.system.readers.versions import (
     POINTS_PER_INCARNATION,

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from contextlib import AsyncExitStack
 from pathlib import Path
 
-from tests.system.readers import doors, storm
+from tests.system.readers import clients, storm
 from tests.system.readers.report import ReaderReport
 from tests.system.readers.story import AccountWorkload
 from tests.system.readers.whole import count_accounts
@@ -44,17 +44,17 @@ async def run(
             LocalCluster(directory, LocalOptions(shards=SHARDS))
         )
         await cluster.wait_ready()
-        writers = await stack.enter_async_context(doors.open_clients(cluster, "writer"))
+        writers = await stack.enter_async_context(clients.open_clients(cluster, "writer"))
         readers = [
             reader
             for name in ("reader", "other reader")
-            for reader in await stack.enter_async_context(doors.open_clients(cluster, name))
+            for reader in await stack.enter_async_context(clients.open_clients(cluster, name))
         ]
         direct = readers[0]
         assert isinstance(direct.client, AsyncClient)
-        until_s = doors.now_s() + seconds
+        until_s = clients.now_s() + seconds
         workload = AccountWorkload(
-            cluster, writers, readers, lambda: doors.now_s() > until_s or enough()
+            cluster, writers, readers, lambda: clients.now_s() > until_s or enough()
         )
         account_tasks = asyncio.gather(
             *(workload.run_accounts(report, number) for number in range(ACCOUNTS))

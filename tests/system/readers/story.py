@@ -12,7 +12,7 @@ from contextlib import suppress
 from random import Random
 
 from tests.system.readers import pages
-from tests.system.readers.doors import DEADLINE_S, TrackedClient
+from tests.system.readers.clients import DEADLINE_S, TrackedClient
 from tests.system.readers.following import (
     CAUGHT_UP_S,
     AccountFollower,

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Mapping
 from contextlib import aclosing
 
-from tests.system.readers.doors import now_s
+from tests.system.readers.clients import now_s
 from tests.system.readers.life import TEMPORARY_ERRORS, AccountHistory
 from tests.system.readers.versions import (
     POINT_MAX,
