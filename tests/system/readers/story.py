@@ -13,7 +13,7 @@ from random import Random
 
 from tests.system.readers import pages
 from tests.system.readers.clients import DEADLINE_S, TrackedClient
-from tests.system.readers.following import (
+from tests.system.readers.followers import (
     CAUGHT_UP_S,
     AccountFollower,
     AccountWatcher,
