@@ -10,9 +10,9 @@ from collections.abc import Callable
 from random import Random
 from typing import Any, NamedTuple
 
+from tests.system.readers.account_history import TEMPORARY_ERRORS, AccountHistory
 from tests.system.readers.client_calls import ClientCall
 from tests.system.readers.clients import TrackedClient, now_s
-from tests.system.readers.life import TEMPORARY_ERRORS, AccountHistory
 from tests.system.readers.versions import (
     POINT_MAX,
     AccountVersion,

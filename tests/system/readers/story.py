@@ -12,6 +12,7 @@ from contextlib import suppress
 from random import Random
 
 from tests.system.readers import pages
+from tests.system.readers.account_history import AccountHistory, ModelDivergedError
 from tests.system.readers.clients import DEADLINE_S, TrackedClient
 from tests.system.readers.followers import (
     CAUGHT_UP_S,
@@ -19,7 +20,6 @@ from tests.system.readers.followers import (
     AccountWatcher,
     MailboxFollower,
 )
-from tests.system.readers.life import AccountHistory, ModelDivergedError
 from tests.system.readers.reading import NODES, PINNED_DEADLINE_S, CheckedReader
 from tests.system.readers.report import ReaderReport
 from tests.system.readers.whole import ShardIndex

@@ -7,8 +7,8 @@ from collections import Counter
 from collections.abc import Mapping
 from contextlib import aclosing
 
+from tests.system.readers.account_history import TEMPORARY_ERRORS, AccountHistory
 from tests.system.readers.clients import now_s
-from tests.system.readers.life import TEMPORARY_ERRORS, AccountHistory
 from tests.system.readers.versions import (
     POINT_MAX,
     POINTS_PER_INCARNATION,
