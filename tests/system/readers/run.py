@@ -14,7 +14,7 @@ from collections.abc import Callable
 from contextlib import AsyncExitStack
 from pathlib import Path
 
-from tests.system.readers import clients, storm
+from tests.system.readers import clients, fault_injection
 from tests.system.readers.report import ReaderReport
 from tests.system.readers.story import AccountWorkload
 from tests.system.readers.whole import count_accounts
@@ -60,7 +60,7 @@ async def run(
             *(workload.run_accounts(report, number) for number in range(ACCOUNTS))
         )
         background = asyncio.gather(
-            storm.inject_random_faults(cluster, report, calm=not inject_faults),
+            fault_injection.inject_random_faults(cluster, report, calm=not inject_faults),
             count_accounts(direct.client, workload.histories),
             *(workload.index.watch(direct.client, shard.id) for shard in cluster.map.shards),
         )
