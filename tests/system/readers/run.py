@@ -16,8 +16,8 @@ from pathlib import Path
 
 from tests.system.readers import clients, fault_injection
 from tests.system.readers.report import ReaderReport
-from tests.system.readers.story import AccountWorkload
 from tests.system.readers.whole import count_accounts
+from tests.system.readers.workload import AccountWorkload
 
 from mailraft.client import AsyncClient
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
