@@ -15,8 +15,8 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 
 from tests.system.readers import clients, fault_injection
+from tests.system.readers.cross_account import count_accounts
 from tests.system.readers.report import ReaderReport
-from tests.system.readers.whole import count_accounts
 from tests.system.readers.workload import AccountWorkload
 
 from mailraft.client import AsyncClient

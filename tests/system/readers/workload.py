@@ -14,6 +14,7 @@ from random import Random
 from tests.system.readers import pages
 from tests.system.readers.account_history import AccountHistory, ModelDivergedError
 from tests.system.readers.clients import DEADLINE_S, TrackedClient
+from tests.system.readers.cross_account import ShardIndex
 from tests.system.readers.followers import (
     CAUGHT_UP_S,
     AccountFollower,
@@ -22,7 +23,6 @@ from tests.system.readers.followers import (
 )
 from tests.system.readers.reading import NODES, PINNED_DEADLINE_S, CheckedReader
 from tests.system.readers.report import ReaderReport
-from tests.system.readers.whole import ShardIndex
 
 import mailbox_driver as d
 from mail_model import INBOX
