@@ -23,7 +23,7 @@ from pathlib import Path
 
 from examples.demo.delivery import Deliveries, DeliveryPlan
 from examples.demo.imap import read_over_imap
-from examples.demo.narrator import ProgressReporter
+from examples.demo.progress import ProgressReporter
 from examples.demo.readback import ReadBackResult, read_back
 from mailraft.client import MailraftError
 from mailraft.cluster.errors import ClusterError, ExitCode
