@@ -15,7 +15,7 @@ from bench.compare import mails
 from bench.compare.dovecot import DovecotServer
 from bench.harness import local_cluster
 from bench.imap import measure
-from bench.imap.program import PASSWORD, RawImapClient
+from bench.imap.client import PASSWORD, RawImapClient
 from mailraft.wire import passwords
 
 MESSAGES, ROUNDS, AT_ONCE = 10_000, 21, 50

@@ -23,8 +23,8 @@ import bcrypt
 
 from bench import figures
 from bench.imap import workloads
+from bench.imap.client import PASSWORD, RawImapClient
 from bench.imap.probe import ProbedGateway, Usage, probed_gateway
-from bench.imap.program import PASSWORD, RawImapClient
 from bench.imap.workloads import WorkloadSession, WorkloadStep
 from mailraft.client import AsyncClient
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions

@@ -17,7 +17,7 @@ import bcrypt
 from bench import figures
 from bench.harness import cpu_s, local_cluster
 from bench.imap import measure
-from bench.imap.program import PASSWORD
+from bench.imap.client import PASSWORD
 from mailraft.client import Consistency
 from mailraft.cluster.control.topology.addresses import split_address
 

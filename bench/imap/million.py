@@ -11,7 +11,7 @@ from itertools import pairwise
 from bench import figures
 from bench.harness import local_cluster
 from bench.imap import measure
-from bench.imap.program import PASSWORD, RawImapClient
+from bench.imap.client import PASSWORD, RawImapClient
 from mailraft.client import NewMessage
 from mailraft.v1 import common_pb2
 from mailraft.wire import passwords
