@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Protocol
 
 from bench.micro import seeing
-from bench.micro.inside import (
+from bench.micro.node_layers import (
     ApplyLayer,
     ConsensusLayer,
     EngineLayer,
