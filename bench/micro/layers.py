@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Protocol
 
 from bench.micro import seeing
+from bench.micro.client_layers import ClientLayer, RouterHop, rpc
 from bench.micro.node_layers import (
     ApplyLayer,
     ConsensusLayer,
@@ -22,7 +23,6 @@ from bench.micro.node_layers import (
     new_store,
     proposals,
 )
-from bench.micro.outside import ClientLayer, RouterHop, rpc
 from bench.micro.work import BATCH
 from mailraft.node.engine.store import Store
 from mailraft.node.native.library import core
