@@ -12,7 +12,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Protocol
 
-from bench.micro import seeing
+from bench.micro import observability
 from bench.micro.client_layers import ClientLayer, RouterHop, rpc
 from bench.micro.node_layers import (
     ApplyLayer,
@@ -86,5 +86,5 @@ async def layers() -> AsyncIterator[dict[str, Layer]]:
         by_name["consensus"] = consensus
         add_native_and_python("apply", lambda: ApplyLayer(store(), batches))
         add_native_and_python("engine", lambda: EngineLayer(store(), batches))
-        by_name.update(seeing.layers())
+        by_name.update(observability.layers())
         yield by_name

@@ -15,8 +15,8 @@ from bench import __main__ as runner
 from bench import figures, harness, load, placement, scale, tradeoffs
 from bench.harness import Workload, WorkloadResult, percentile, run, run_units
 from bench.load import LoadResult, RequestStats, read_requests
+from bench.micro.observability import MetricsLayer
 from bench.micro.run import REGRESSION_FACTOR, measure, regressions
-from bench.micro.seeing import MetricsLayer
 from bench.tradeoffs import Availability, LevelResult
 
 ROOT = figures.ROOT
