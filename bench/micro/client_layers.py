@@ -11,7 +11,7 @@ import grpc
 from google.protobuf.message import Message
 from prometheus_client import CollectorRegistry
 
-from bench.micro.work import BATCH, account, requests, sample_messages
+from bench.micro.inputs import BATCH, account, requests, sample_messages
 from mailraft.client import AsyncClient
 from mailraft.cluster.control.topology import mapfile
 from mailraft.router.aio.dispatch import Dispatcher

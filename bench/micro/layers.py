@@ -14,6 +14,7 @@ from typing import Protocol
 
 from bench.micro import observability
 from bench.micro.client_layers import ClientLayer, RouterHop, rpc
+from bench.micro.inputs import BATCH
 from bench.micro.node_layers import (
     ApplyLayer,
     ConsensusLayer,
@@ -23,7 +24,6 @@ from bench.micro.node_layers import (
     new_store,
     proposals,
 )
-from bench.micro.work import BATCH
 from mailraft.node.engine.store import Store
 from mailraft.node.native.library import core
 

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from bench.micro.work import ACCOUNTS, BATCH, account, requests
+from bench.micro.inputs import ACCOUNTS, BATCH, account, requests
 from mailraft.client.ids import request_ids
 from mailraft.internal.v1 import command_pb2, raft_pb2
 from mailraft.node.common.interfaces import (
