@@ -22,7 +22,7 @@ from pathlib import Path
 from bench import figures
 from bench.harness import MIB, percentile
 from bench.rehearsal.clients import CallRecord, LoadClients
-from bench.rehearsal.watcher import ClusterInspector, Inspection, active_nodes, groups
+from bench.rehearsal.inspector import ClusterInspector, Inspection, active_nodes, groups
 from mailraft.cluster.errors import ClusterError
 from mailraft.cluster.ops.checks import IntegrityChecker
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
