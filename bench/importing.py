@@ -18,7 +18,7 @@ from pathlib import Path
 
 from bench import figures
 from bench.bulk import DEADLINE_S, REPEAT_S, LatencyProbe
-from bench.compare import mails
+from bench.compare import message_source
 from bench.harness import local_cluster
 from mailraft.client import AsyncClient
 from mailraft.cluster.ops.local.cluster import LocalCluster
@@ -34,7 +34,7 @@ def _write(directory: Path, count: int) -> dict[int, int]:
     sizes = {}
     with (directory / "dovecot-uidlist").open("w") as uids:
         uids.write("3 V77 N1\n")
-        for uid, raw in zip(range(1, 2 * count, 2), cycle(mails.load())):
+        for uid, raw in zip(range(1, 2 * count, 2), cycle(message_source.load())):
             name = f"{1_200_000_000 + uid}.M1P1.host"
             sizes[uid] = (directory / "cur" / f"{name}:2,S").write_bytes(
                 b"X-N: %d\r\n%b" % (uid, raw)

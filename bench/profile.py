@@ -23,7 +23,7 @@ from typing import Final
 import uvloop
 
 from bench import figures
-from bench.compare import disk, mails
+from bench.compare import disk, message_source
 from bench.compare.mailraft_peer import MailraftClient, MailraftServer
 from bench.compare.results import QUICK, ComparisonScale
 from bench.compare.rows import ROWS
@@ -119,7 +119,7 @@ def _written(pids: Iterable[int]) -> Counter[str]:
 async def _bytes_row(work: Workload, pids: Sequence[int], count: int, directory: Path) -> list[str]:
     await disk.wait_until_idle(directory)
     before = _written(pids)
-    mail_bytes = await run_units(work, count) * mails.mean_bytes()
+    mail_bytes = await run_units(work, count) * message_source.mean_bytes()
     await disk.wait_until_idle(directory)
     written = _written(pids) - before
     kinds = (LOG, *WRITERS.values())

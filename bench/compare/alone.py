@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from bench import failover
-from bench.compare import disk, mails
+from bench.compare import disk, message_source
 from bench.compare.daemon import make_directory
 from bench.compare.etcd import EtcdServer
 from bench.compare.interface import MAILBOXES, PeerServer
@@ -58,7 +58,7 @@ async def measure_disk_writes(
         units = await worker.run_units("bulk", scale.device_mails)
         after = await _wait_for_idle_disk(server, directory)
         if before is not None and after is not None:
-            samples.append((after - before) / (units * mails.mean_bytes()))
+            samples.append((after - before) / (units * message_source.mean_bytes()))
     return samples
 
 
@@ -72,7 +72,7 @@ async def _wait_for_idle_disk(server: PeerServer, directory: Path) -> int | None
 
 async def measure_router(server: MailraftServer, scale: ComparisonScale) -> SampleTable:
     """Measure the latency that the router adds, alternating direct and routed deliveries."""
-    target, mail = server.cluster.router_address, mails.load()
+    target, mail = server.cluster.router_address, message_source.load()
     direct_ms: list[float] = []
     routed_ms: list[float] = []
     async with (
@@ -155,7 +155,7 @@ class _Filler:
 
     def __init__(self, client: AsyncClient) -> None:
         self._client = client
-        self._mails = mails.MessageSource(mails.load(), MAILBOXES)
+        self._mails = message_source.MessageSource(message_source.load(), MAILBOXES)
         self._appends = 0
 
     async def append_corpus(self, least_bytes: int) -> tuple[int, int]:

@@ -15,7 +15,7 @@ import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from bench.compare import mails
+from bench.compare import message_source
 from bench.compare.daemon import Daemon, change_owner, make_directory, wait_until_ready
 from bench.compare.interface import FAN_OUT, MAILBOXES, PAGE, Address
 from bench.harness import Workload, run_units
@@ -236,7 +236,7 @@ class DovecotClient:
             "page": Workload(READERS, self._page),
             "keywords": Workload(READERS, self._flag),
         }
-        self._mails = mails.MessageSource(mails.load(), MAILBOXES)
+        self._mails = message_source.MessageSource(message_source.load(), MAILBOXES)
         self._address: Address = {}
         # Connections are keyed by task number.
         self._senders: dict[int, LmtpConnection] = {}
@@ -290,7 +290,7 @@ class DovecotClient:
         _, [body] = await reader.run_command(
             f"UID FETCH {random.choice(reader.uids)} (BODY.PEEK[])"
         )
-        assert len(body) >= mails.MIN_BYTES
+        assert len(body) >= message_source.MIN_BYTES
         return 1
 
     async def _page(self, task: int) -> int:

@@ -19,7 +19,7 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from bench.compare import mails
+from bench.compare import message_source
 from bench.compare.daemon import Daemon, wait_until_ready
 from bench.compare.interface import BATCH, MAILBOXES, PAGE, Address
 from bench.harness import Workload, run_units
@@ -191,7 +191,7 @@ class EtcdClient:
             "get": Workload(32, self._get),
             "page": Workload(8, self._page),
         }
-        self._mails = mails.MessageSource(mails.load(), MAILBOXES)
+        self._mails = message_source.MessageSource(message_source.load(), MAILBOXES)
         self._sent: list[tuple[bytes, int]] = []
         self._calls: list[MemberStub] = []
         self._leader: MemberStub | None = None

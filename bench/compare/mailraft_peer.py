@@ -15,7 +15,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from bench.compare import mails
+from bench.compare import message_source
 from bench.compare.interface import FAN_OUT, MAILBOXES, PAGE, Address
 from bench.harness import Workload, run_units
 from mailraft.client import AsyncClient, Consistency, MailraftError, MessageView
@@ -97,7 +97,7 @@ class MailraftClient:
             "page": Workload(8, self._page),
             "keywords": Workload(32, self._flag),
         }
-        self._mails = mails.MessageSource(mails.load(), MAILBOXES)
+        self._mails = message_source.MessageSource(message_source.load(), MAILBOXES)
         self._sent: list[tuple[str, str, int]] = []
         self._flagged: set[tuple[str, str]] = set()
         self._tokens: list[str] = []

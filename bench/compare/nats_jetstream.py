@@ -17,7 +17,7 @@ from nats.errors import Error as NatsError
 from nats.js.api import StorageType, StreamConfig
 from nats.js.errors import Error as JetStreamError
 
-from bench.compare import mails
+from bench.compare import message_source
 from bench.compare.daemon import Daemon, wait_until_ready
 from bench.compare.interface import MAILBOXES, Address
 from bench.harness import Workload, run_units
@@ -129,7 +129,7 @@ class NatsClient:
             "single": Workload(1, self._deliver),
             "get": Workload(32, self._get),
         }
-        self._mails = mails.MessageSource(mails.load(), MAILBOXES)
+        self._mails = message_source.MessageSource(message_source.load(), MAILBOXES)
         self._sent: list[tuple[int, int]] = []
         self._client: Any = None
         self._stream: Any = None

@@ -16,7 +16,7 @@ from typing import Any
 
 import asyncpg
 
-from bench.compare import mails
+from bench.compare import message_source
 from bench.compare.daemon import Daemon, change_owner, run_to_completion, wait_until_ready
 from bench.compare.interface import BATCH, MAILBOXES, PAGE, Address
 from bench.harness import Workload, run_units
@@ -163,7 +163,7 @@ class PostgresClient:
             "page": Workload(8, self._page),
             "keywords": Workload(32, self._flag),
         }
-        self._mails = mails.MessageSource(mails.load(), MAILBOXES)
+        self._mails = message_source.MessageSource(message_source.load(), MAILBOXES)
         self._sent: list[tuple[int, int, int]] = []
         self._large = 0
         self._all: list[Any] = []

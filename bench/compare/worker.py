@@ -22,7 +22,7 @@ from typing import Any, Self
 
 import uvloop
 
-from bench.compare import mails
+from bench.compare import message_source
 from bench.compare.interface import Address, PeerClient
 from bench.harness import WorkloadResult, run, run_units
 
@@ -53,13 +53,13 @@ class Worker:
         workloads.
         """
         with tempfile.NamedTemporaryFile(prefix="mailraft-messages-") as file:
-            await asyncio.to_thread(mails.dump, Path(file.name))
+            await asyncio.to_thread(message_source.dump, Path(file.name))
             self._process = await asyncio.create_subprocess_exec(
                 # The client of another checkout runs under that checkout's interpreter.
                 *(address.get("python", sys.executable), "-m", "bench.compare.worker", self._peer),
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
-                env={**os.environ, mails.FILE_VARIABLE: file.name},
+                env={**os.environ, message_source.FILE_VARIABLE: file.name},
                 limit=LINE_BYTES_MAX,
             )
             self.works = (await self._request({"open": address, "large_mailbox": large_mailbox}))[

@@ -11,7 +11,7 @@ from pathlib import Path
 from statistics import median
 
 from bench import figures
-from bench.compare import mails
+from bench.compare import message_source
 from bench.compare.dovecot import DovecotServer
 from bench.harness import local_cluster
 from bench.imap import measure
@@ -30,7 +30,10 @@ class CommandTimer:
     """
 
     def __init__(self, address: str, messages: int) -> None:
-        self._messages, self._mails = messages, mails.MessageSource(mails.load(), 1)
+        self._messages, self._mails = (
+            messages,
+            message_source.MessageSource(message_source.load(), 1),
+        )
         self._one, self._other = RawImapClient(address, ACCOUNT), RawImapClient(address, ACCOUNT)
         for _ in range(messages // AT_ONCE):
             self._one.run_command("APPEND INBOX", *(self._mails.next()[2] for _ in range(AT_ONCE)))

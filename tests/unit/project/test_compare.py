@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from bench.compare import mails, report
+from bench.compare import message_source, report
 from bench.compare.results import ComparisonScale, Results, TimedRun
 from bench.compare.rows import OURS, PEERS, ROWS, ComparisonRow, cpu_s_per_1000
 from bench.harness import WorkloadResult
@@ -130,7 +130,7 @@ def test_generated_messages_are_distinct() -> None:
     """Repeated corpus messages get distinct first lines, and are spread evenly over the
     mailboxes.
     """
-    given = mails.MessageSource([b"a\r\n", b"b\r\n"], mailboxes=3)
+    given = message_source.MessageSource([b"a\r\n", b"b\r\n"], mailboxes=3)
     numbers, boxes, raws = zip(*(given.next() for _ in range(6)), strict=True)
     assert numbers == (0, 1, 2, 3, 4, 5)
     assert boxes == (0, 1, 2, 0, 1, 2)
@@ -140,7 +140,7 @@ def test_generated_messages_are_distinct() -> None:
 
 def test_messages_are_between_1_and_16_kib() -> None:
     """The benchmark's messages are between 1 and 16 KiB, as docs/figures.md states."""
-    loaded = mails.load()
+    loaded = message_source.load()
     assert loaded
     assert all(1_024 <= len(raw) <= 16_384 for raw in loaded)
-    assert 1_024 < mails.mean_bytes() < 16_384
+    assert 1_024 < message_source.mean_bytes() < 16_384
