@@ -19,7 +19,7 @@ from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
 
-from bench.compare import alone, disk, report
+from bench.compare import disk, report, standalone
 from bench.compare.daemon import make_directory
 from bench.compare.dovecot import DovecotServer
 from bench.compare.etcd import EtcdServer
@@ -76,7 +76,7 @@ class ComparisonRun:
             await self._part("device", self._device)
         if {"size", "restart"} & self._rows.keys():
             directory = make_directory(self._directory / "stored")
-            await self._part("stored", lambda: alone.measure_storage(directory, self._scale))
+            await self._part("stored", lambda: standalone.measure_storage(directory, self._scale))
         return self.results
 
     async def _part(self, name: str, measure: Callable[[], Awaitable[SampleTable]]) -> None:
@@ -145,9 +145,9 @@ class ComparisonRun:
         assert etcd is None or isinstance(etcd, EtcdServer)
         scale, directory, workers = self._scale, self._directory, self._workers
         measures: dict[str, Callable[[], Awaitable[SampleTable]]] = {
-            "failover": lambda: alone.measure_failovers(ours, etcd, scale),
-            "router": lambda: alone.measure_router(ours, scale),
-            "tls": lambda: alone.measure_tls(workers[OURS], directory, scale),
+            "failover": lambda: standalone.measure_failovers(ours, etcd, scale),
+            "router": lambda: standalone.measure_router(ours, scale),
+            "tls": lambda: standalone.measure_tls(workers[OURS], directory, scale),
         }
         for name in parts:
             if any(row.startswith(name) for row in self._rows):  # "tls" selects tls1 and tls128.
@@ -160,8 +160,8 @@ class ComparisonRun:
             if "bulk" not in self._workers[name].works or isinstance(known, OtherTree):
                 continue
             server = type(known)()
-            async with alone.run_server(server, self._directory / f"{name}-alone") as worker:
-                measurements[name] = await alone.measure_disk_writes(
+            async with standalone.run_server(server, self._directory / f"{name}-alone") as worker:
+                measurements[name] = await standalone.measure_disk_writes(
                     server, worker, self._directory, self._scale
                 )
         return {"device": measurements}
