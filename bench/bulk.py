@@ -154,7 +154,7 @@ def _repeat_until_deadline() -> Iterator[None]:
 async def _call_concurrently(
     parts: Iterator[Item], call: Callable[[Item], Awaitable[object]]
 ) -> None:
-    """Call `call` for each item, with AT_A_TIME calls in flight."""
+    """Call `call` for each item, with CONCURRENCY calls in flight."""
 
     async def some() -> None:
         for part in parts:

@@ -46,11 +46,13 @@ def build_registries() -> list[CollectorRegistry]:
     NodeMetrics(node)
     GatewayMetrics(gateway)
     # These fakes only need to let the collectors list their metrics.
-    store = SimpleNamespace(figures=lambda _: {}, disk_usage=lambda: DiskUsage(0, 0))
+    store = SimpleNamespace(statistics=lambda _: {}, disk_usage=lambda: DiskUsage(0, 0))
     runtime: Any = SimpleNamespace(host=None, store=store, replicas={})
     space, lag = cast("Any", SimpleNamespace(full=False)), LoopLag()
     scrub: Any = SimpleNamespace(state=ScrubState(), running=False)
-    repairs: Any = SimpleNamespace(figures=RepairCounters(), waiting=list, fetching=list, kept="")
+    repairs: Any = SimpleNamespace(
+        counters=RepairCounters(), waiting=list, fetching=list, quarantine_reason=""
+    )
     node.register(NodeCollector(runtime, SnapshotMetrics(), space, lag, scrub, repairs))
     dispatcher = cast("Any", _fake_dispatcher())
     router.register(DispatchCollector(lambda: dispatcher))
@@ -63,7 +65,7 @@ def _fake_dispatcher() -> SimpleNamespace:
     return SimpleNamespace(
         nodes=SimpleNamespace(balancer=balancer),
         table=SimpleNamespace(epoch=0),
-        lanes=SimpleNamespace(counts=BatchCounts()),
+        queues=SimpleNamespace(counts=BatchCounts()),
     )
 
 

@@ -261,6 +261,6 @@ def _check_majority_without(
     remaining = [node for node in voters if node != removed and observed.is_reachable(node)]
     if removed in voters and len(remaining) <= len(voters) // 2:
         raise errors.QuorumUnavailableError(
-            f"shard {group.id} has {len(remaining)} of {len(voters)} voters without node {removed}, "
-            "which is not a quorum to replace it"
+            f"shard {group.id} has {len(remaining)} of {len(voters)} voters without node "
+            f"{removed}, which is not a quorum to replace it"
         )

@@ -29,8 +29,8 @@ def choose_level(observed: ClusterObservation, requested: int) -> int:
     unreachable = [each.name for each in members if not observed.is_reachable(each.id)]
     if unreachable:
         raise errors.QuorumUnavailableError(
-            f"{_join_names(unreachable)} is unreachable: every node must report its feature level or "
-            "be removed from the cluster"
+            f"{_join_names(unreachable)} is unreachable: every node must report its feature "
+            "level or be removed from the cluster"
         )
     levels = [(each, observed.reports[each.id].feature_level) for each in members]
     common = min(level for _, level in levels)

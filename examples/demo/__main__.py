@@ -67,7 +67,8 @@ class DemoResult:
             failures.append(f"only {self.comparison.identical} messages were read back")
         elif not self.over_imap.clean:
             failures.append(
-                f"IMAP returned different messages than the replicas: {self.over_imap.first_failure}"
+                "IMAP returned different messages than the replicas: "
+                f"{self.over_imap.first_failure}"
             )
         if ledger.unacknowledged:
             sent, why = ledger.unacknowledged[0]

@@ -40,12 +40,12 @@ def removed_group(group: int) -> bytes:
     return b"gone" + U32.pack(group)
 
 
-REMOVED_GROUPS = (b"gone", b"gonf")  # The half-open range of all gone_group() keys.
+REMOVED_GROUPS = (b"gone", b"gonf")  # The half-open range of all removed_group() keys.
 GROUP_RECORDS = (b"group", b"grouq")  # The half-open range of all group_record() keys.
 
 
 def parse_group(key: bytes) -> int:
-    """Return the group number in a group_record() or gone_group() key."""
+    """Return the group number in a group_record() or removed_group() key."""
     return int(U32.unpack(key[-4:])[0])
 
 

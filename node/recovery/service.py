@@ -261,7 +261,8 @@ class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
             ) from error
         except (EngineError, OSError) as error:
             raise errors.JobConflictError(
-                f"the copy of {_shard_name(group)} cannot be imported, and nothing has changed: {error}"
+                f"the copy of {_shard_name(group)} cannot be imported, and nothing has "
+                f"changed: {error}"
             ) from error
         finally:
             self._importing.discard(group)

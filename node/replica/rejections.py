@@ -33,8 +33,8 @@ def no_quorum(group: GroupId, shortfall: Shortfall | None = None) -> errors.Mail
         f"; no replica is reachable in zone {', '.join(shortfall.zones)}" if shortfall.zones else ""
     )
     return errors.QuorumUnavailableError(
-        f"shard {group} can reach only {shortfall.available} of the {shortfall.needed} replicas or zones "
-        f"that the requested level needs{missing}",
+        f"shard {group} can reach only {shortfall.available} of the {shortfall.needed} "
+        f"replicas or zones that the requested level needs{missing}",
         detail=error_pb2.QuorumUnavailable(
             shard=group,
             needed=shortfall.needed,

@@ -236,7 +236,8 @@ class AttemptHistory:
         destination = self.destination
         if destination.target is ReplicaTarget.EXACT:
             return errors.ReplicaNotFoundError(
-                f"shard {destination.shard} has no replica {destination.replica_id} in the cluster map"
+                f"shard {destination.shard} has no replica {destination.replica_id} in the "
+                "cluster map"
             )
         subject = "the cluster" if destination.shard == CLUSTER else f"shard {destination.shard}"
         return errors.NoLeaderError(f"the cluster map lists no replica of {subject}")

@@ -264,7 +264,8 @@ MUTANTS = (
         14,
         "all parts of a large message are freed with it",
         "messages.blobs",
-        "bodies.update(((membership.index, membership.ordinal), None) for membership in blob.parts)",
+        "bodies.update(((membership.index, membership.ordinal), None) for membership in "
+        "blob.parts)",
         "pass",
         "uploading::a_message_keeps_all_its_parts",
     ),

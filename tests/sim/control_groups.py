@@ -40,7 +40,10 @@ class SimGroup:
         learners = [f"({get_node_number(each)})" for each in configuration.learners]
         sign = "" if configuration == self.committed else "?"
         members = " ".join(names + learners)
-        return f"g{self.id} v{configuration.version}{sign} {members} led by {get_node_number(self.leader)}"
+        return (
+            f"g{self.id} v{configuration.version}{sign} {members} led by "
+            f"{get_node_number(self.leader)}"
+        )
 
     @property
     def members(self) -> tuple[ReplicaId, ...]:

@@ -57,7 +57,7 @@ MUTANTS = (
     Mutant(
         "reveal before flush",
         """group
-        - if kind in _RESTS_ON_NOTHING_NEW:
+        - if kind in _NEEDS_NO_FLUSH:
         + if True:""",
     ),
     Mutant(
@@ -94,7 +94,7 @@ MUTANTS = (
     Mutant(
         "no pre-vote",
         """election
-        - elif not (self._pre_vote_won or self._asked_by_leader) and raft.other_nodes:
+        - elif not (self._pre_vote_won or self._transfer_requested) and raft.other_nodes:
         + elif False:
         - if self._leader_is_alive() and not request.transfer and term > raft.term:
         + if False:""",

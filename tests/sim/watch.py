@@ -46,7 +46,8 @@ class SafetyMonitor:
         first = self._applied.setdefault((group, entry.index), applied)
         if first != applied:
             raise PropertyError(
-                f"state machine safety: index {entry.index} of group {group} is {first} and {applied}"
+                f"state machine safety: index {entry.index} of group {group} is {first} and "
+                f"{applied}"
             )
 
     def on_commit_learned(self, group: int, node: int, index: int) -> None:

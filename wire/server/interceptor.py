@@ -280,7 +280,10 @@ class _InterceptedMethod:
     ) -> tuple[Any, MergeDenials]:
         filtered = filter_request(self._path, request, caller.accounts)
         if filtered.denied_count:
-            reason = f"denied {filtered.denied_count} items for accounts that the certificate does not allow"
+            reason = (
+                f"denied {filtered.denied_count} items for accounts that the certificate does "
+                "not allow"
+            )
             self._server.record(AuditEntry(self._path, caller, context.peer(), reason))
         return filtered.request, filtered.merge_denials
 

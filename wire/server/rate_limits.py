@@ -238,7 +238,8 @@ class CallerLimiter:
         wait_s = bucket.refill(self._now())
         if wait_s > 0:
             raise errors.RateLimitedError(
-                f"rate limit exceeded: this caller may send {bucket.per_s:.0f} {resource} per second",
+                f"rate limit exceeded: this caller may send {bucket.per_s:.0f} {resource} "
+                "per second",
                 metadata={"limit": f"caller_{resource}_per_s"},
                 retry_after_ms=_compute_retry_delay_ms(wait_s),
             )

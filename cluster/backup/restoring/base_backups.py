@@ -82,7 +82,8 @@ class BaseBackups:
         until = format_time(max(log.until_ms, clock_ms))
         reason = f" ({log.stop_reason})" if log.stop_reason else ""
         return NotArchivedError(
-            f"shard {self._group} is archived only until {until}, which is before that time{reason}",
+            f"shard {self._group} is archived only until {until}, which is before that "
+            f"time{reason}",
             self._suggest_time(at_ms) or "see how far the log is archived: mailraft backup list",
         )
 

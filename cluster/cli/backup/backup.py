@@ -345,8 +345,9 @@ def _format_summary(manifest: BackupManifest, shards: int) -> str:
 
     elapsed_s = (manifest.ended_ms - manifest.began_ms) / 1000
     return (
-        f"backup {manifest.id} shards={len(manifest.shards)}/{shards}"
-        f" bytes={format_size(manifest.size_bytes)} new={format_size(manifest.new_bytes)} in {elapsed_s:.1f} s"
+        f"backup {manifest.id} shards={len(manifest.shards)}/{shards} "
+        f"bytes={format_size(manifest.size_bytes)} new={format_size(manifest.new_bytes)} in "
+        f"{elapsed_s:.1f} s"
     )
 
 

@@ -315,7 +315,8 @@ async def locate(session: CommandSession, account: AccountArgument) -> None:
     ]
     if session.output is Output.TABLE:
         typer.echo(
-            f"account={account} slot={location.slot} shard={location.shard.id} epoch={location.epoch}"
+            f"account={account} slot={location.slot} shard={location.shard.id} "
+            f"epoch={location.epoch}"
         )
     emit(
         session.output,

@@ -207,7 +207,8 @@ def _print_start_instructions(
     if session.connection.certs is not None:
         name = f"node-{admitted.id}"
         steps.append(
-            f"issue its certificate on the host that has ca.key: {CERTIFICATE_COMMAND.format(admitted.id)}"
+            "issue its certificate on the host that has ca.key: "
+            f"{CERTIFICATE_COMMAND.format(admitted.id)}"
         )
         steps.append(f"copy ca.pem, {name}.pem and {name}.key to {directory / 'certs'}")
     steps.append(f"start the node on its host: mailraft node --config {directory / 'node.toml'}")
@@ -373,7 +374,7 @@ async def _report_removal(
         return
     job = await session.wait_for_job(job, f"remove {name}", timeout)
     session.print_result(
-        f"{name} replicas {before.replicas}→0 in {describe.compute_elapsed_s(job):.1f} s; the node was "
-        "removed",
+        f"{name} replicas {before.replicas}→0 in {describe.compute_elapsed_s(job):.1f} s; "
+        "the node was removed",
         {**document, "job": job.id, "took_s": describe.compute_elapsed_s(job)},
     )

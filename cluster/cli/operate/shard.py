@@ -82,8 +82,10 @@ async def show(session: CommandSession, shard: ShardArgument) -> None:
     shard_status = cluster.shard(shard)
     state = describe.format_shard_state(shard_status)
     line = (
-        f"{describe.format_shard_name(shard)} {state} leader={_format_leader(cluster, shard_status)} "
-        f"term={shard_status.shard.leader.term} applied={shard_status.commit_index} live={describe.format_live_replicas(shard_status)}"
+        f"{describe.format_shard_name(shard)} {state} "
+        f"leader={_format_leader(cluster, shard_status)} "
+        f"term={shard_status.shard.leader.term} applied={shard_status.commit_index} "
+        f"live={describe.format_live_replicas(shard_status)}"
     )
     session.print_result(line, describe.shard_to_json(cluster, shard_status))
     rows: list[tuple[object, ...]] = []
@@ -188,7 +190,8 @@ async def transfer_leader(
     after = await _wait_for_new_leader(session, shard, shard_status.shard.leader, replica)
     elapsed_s = time.monotonic() - start_s
     session.print_result(
-        f"{name} leader {_format_leader(cluster, shard_status)}→{cluster.name(after)} in {elapsed_s:.1f} s",
+        f"{name} leader {_format_leader(cluster, shard_status)}→{cluster.name(after)} in "
+        f"{elapsed_s:.1f} s",
         {**document, "leader": after, "took_s": round(elapsed_s, 3)},
     )
 

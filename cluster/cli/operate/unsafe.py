@@ -220,7 +220,10 @@ def _format_log_end(copy: pb.SurveyedReplica) -> str:
 
 def _confirm(plan: RecoveryPlan) -> None:
     phrase = f"give up {' '.join(map(plan.name, plan.abandoned_nodes))}"
-    warning = f"\nTheir replicas of {_format_shard_names(plan.recoverable)} are excluded permanently. {_STOP_NODES_WARNING}"
+    warning = (
+        f"\nTheir replicas of {_format_shard_names(plan.recoverable)} are excluded permanently. "
+        f"{_STOP_NODES_WARNING}"
+    )
     typer.echo(warning, err=True)
     _confirm_typed(phrase)
 

@@ -143,7 +143,8 @@ class MaildirTarget(EmlTarget):
         if excess := ", ".join(self._letters[KEYWORDS_MAX:]):
             mailbox_path = "/".join(mailbox.mailbox)
             self.notes.append(
-                f"{mailbox_path}: Maildir allows only 26 keywords; these are only in the index: {excess}"
+                f"{mailbox_path}: Maildir allows only 26 keywords; these are only in the "
+                f"index: {excess}"
             )
             del self._letters[KEYWORDS_MAX:]
         names = self.spell(self._letters)

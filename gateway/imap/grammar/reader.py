@@ -166,7 +166,7 @@ class CommandReader:
         """Return the pieces of a command: a line, a literal, the line after it, and so on.
 
         The literals of APPEND and REPLACE go to the spool. Each may have message_max_bytes, and all
-        together twice as much. Raises LiteralRefusedError for a command over a limit, and
+        together twice as much. Raises CommandTooLargeError for a command over a limit, and
         TimeoutError if the client sends nothing for idle_s.
         """
         self._idle_s = idle_s

@@ -81,10 +81,11 @@ def move_to_quarantine(directory: Path, names: tuple[str, ...]) -> None:
     earlier_reason = read_reason(directory)
     if earlier_reason is not None:
         raise CorruptionError(
-            f"{directory} is damaged ({read_damage_marker(directory)}), and earlier damage ({earlier_reason}) has not "
-            f"been repaired from its peers yet. Replace the disk and copy {target_directory} to "
-            "the new one, because it may be the best remaining copy. Alternatively, move "
-            f"the other files in {directory} away and start the node again"
+            f"{directory} is damaged ({read_damage_marker(directory)}), and earlier damage "
+            f"({earlier_reason}) has not been repaired from its peers yet. Replace the disk "
+            f"and copy {target_directory} to the new one, because it may be the best "
+            f"remaining copy. Alternatively, move the other files in {directory} away and "
+            "start the node again"
         )
     target_directory.mkdir(mode=0o700, exist_ok=True)
     for name in names:

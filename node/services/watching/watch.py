@@ -3,7 +3,7 @@
 Only the ids of changed accounts are queued. An event is built when the stream can send it, from the
 last reported state and the current state. A slow reader therefore gets fewer, coalesced events but
 misses no change, and a stream's memory use is proportional to its subscriptions. A stream whose
-client reads nothing for base.SLOW_READER_S ends with OVERLOADED.
+client reads nothing for base.SLOW_READER_TIMEOUT_S ends with OVERLOADED.
 """
 
 from __future__ import annotations

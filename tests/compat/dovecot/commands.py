@@ -129,10 +129,12 @@ class CommandGenerator:
         self._state.appended += 1
         content = format_literal(messages.make_message(self._rng, self._state.appended))
         mailbox = mailbox or self._choose(*MAIL_MAILBOXES, "inbox", "missing")
-        return f'APPEND {mailbox} {self._flags()} "{messages.make_date_time(self._rng, "-")}" {content}'
+        flags, date_time = self._flags(), messages.make_date_time(self._rng, "-")
+        return f'APPEND {mailbox} {flags} "{date_time}" {content}'
 
     def _select(self) -> str:
-        return f"{self._choose('SELECT', 'SELECT', 'EXAMINE')} {self._choose('INBOX', *MAIL_MAILBOXES)}"
+        command = self._choose("SELECT", "SELECT", "EXAMINE")
+        return f"{command} {self._choose('INBOX', *MAIL_MAILBOXES)}"
 
     def _fetch(self) -> str:
         part = self._choose("1", "1", "2", "3", "1.1", "1.2", "2.1")
@@ -166,10 +168,12 @@ class CommandGenerator:
             lambda: f"({self._choose(*_DATE_KEYS)} {self._rng.randint(10, 14)}-Mar-2024)",
             lambda: f"{self._choose('LARGER', 'SMALLER')} {self._rng.randrange(200, 900)}",
             lambda: (
-                f"{self._choose('SUBJECT', 'BODY', 'TEXT', 'HEADER X-Label')} {format_literal(word)}"
+                f"{self._choose('SUBJECT', 'BODY', 'TEXT', 'HEADER X-Label')} "
+                f"{format_literal(word)}"
             ),
             lambda: (
-                f"{self._choose('FROM', 'TO', 'CC', 'BCC')} {format_literal(self._choose(*_ADDRESS_TEXTS))}"
+                f"{self._choose('FROM', 'TO', 'CC', 'BCC')} "
+                f"{format_literal(self._choose(*_ADDRESS_TEXTS))}"
             ),
             lambda: f'HEADER {self._choose("Cc", "References", "x-label", "Subject")} ""',
             lambda: f"UID {self._sequence_set(by_uid=True)}",

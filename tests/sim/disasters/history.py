@@ -396,7 +396,7 @@ class DisasterHistory:
     async def restore_all(self, new: SimulatedCluster, fail_at_call: int) -> bool:
         """Run `mailraft restore cluster` and return whether it completed.
 
-        If `breaks_off` is nonzero, the connection is lost at the call with that number.
+        If `fail_at_call` is nonzero, the connection is lost at the call with that number.
         """
         calls = 0
 

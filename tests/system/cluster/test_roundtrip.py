@@ -115,7 +115,8 @@ async def test_export_and_reimport_preserve_messages(
         assert (report["imported"], report["skipped"]) == (len(expected), [])
         assert await fetch_digests(client, f"from-{format_}") == expected
         print(
-            f"{report['imported']} imported from {format_}, bytes equal: {_format_elapsed(started_s)}"
+            f"{report['imported']} imported from {format_}, bytes equal: "
+            f"{_format_elapsed(started_s)}"
         )
 
 

@@ -91,7 +91,10 @@ def _check_writes(
         if message.number not in sent:
             violations.append(Violation(ViolationKind.INVENTED, f"{message} was never delivered"))
         elif message.number in stored_by_number:
-            text = f"{sent[message.number]} is stored as {stored_by_number[message.number]} and {message}"
+            text = (
+                f"{sent[message.number]} is stored as {stored_by_number[message.number]} and "
+                f"{message}"
+            )
             violations.append(Violation(ViolationKind.DOUBLED, text))
         stored_by_number.setdefault(message.number, message)
     for operation in sent.values():  # tidy: a plain dict
@@ -221,7 +224,10 @@ def _check_read(read: _Positioned, complete: _Floor, own: _SessionFloor) -> Iter
     if operation.bound_s < operation.age_s < NEVER:
         yield Violation(ViolationKind.STALE, f"{operation} reports an age above its bound")
     if read.position < (highest := complete.before(operation.visible_before_s)):
-        text = f"{operation} did not see {highest // 2}, complete before {operation.visible_before_s:.3f}"
+        text = (
+            f"{operation} did not see {highest // 2}, complete before "
+            f"{operation.visible_before_s:.3f}"
+        )
         yield Violation(ViolationKind.STALE, text)
     if operation.level is not Consistency.SESSION:
         return

@@ -53,7 +53,7 @@ async def verify_run(
 ) -> SummaryRow:
     """Wait for the cluster to recover, stop the load, check the history and add a summary row.
 
-    If `void_below` is set, a run with too few operations fails as inconclusive.
+    If `require_minimum` is set, a run with too few operations fails as inconclusive.
     """
     await cluster.wait_ready()
     await load.wait_for_more(50)

@@ -174,7 +174,10 @@ class AccountHistory:
             actual = self._comparable(name, getattr(outcome, name))
             expected = self._comparable(name, value)
             if actual != expected:
-                text = f"{client_call}: {name} is {actual!s:.{VALUE_CHARS_MAX}}, expected {expected!s:.{VALUE_CHARS_MAX}}"
+                text = (
+                    f"{client_call}: {name} is {actual!s:.{VALUE_CHARS_MAX}}, expected "
+                    f"{expected!s:.{VALUE_CHARS_MAX}}"
+                )
                 self.report_violation(kind, text)
                 raise ModelDivergedError
         if isinstance(call, d.DeleteAccount):

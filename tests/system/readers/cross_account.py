@@ -120,5 +120,8 @@ async def count_accounts(client: AsyncClient, histories: Mapping[str, AccountHis
 def _check_listed(history: AccountHistory, before: AccountVersion, times: int) -> None:
     existence = {version.exists for version in history.versions.between(before.point, POINT_MAX)}
     if len(existence) == 1:
-        text = f"listed {times} times, {'present' if before.exists else 'deleted'} since {before.point}"
+        text = (
+            f"listed {times} times, {'present' if before.exists else 'deleted'} since "
+            f"{before.point}"
+        )
         history.check("accounts are listed once", times == existence.pop(), text, WHO)

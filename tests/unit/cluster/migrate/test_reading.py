@@ -224,7 +224,8 @@ def test_gmail_labels_become_mailboxes(tmp_path: Path) -> None:
         "four": "=?UTF-8?Q?Posteingang,Ge=C3=B6ffnet,Markiert,=22Haus,_Garten=22?=",
     }
     text = "".join(
-        f"From 1@xxx Wed Jul 04 08:30:00 +0000 2007\nX-Gmail-Labels: {value}\n{make_message(name)}\n"
+        f"From 1@xxx Wed Jul 04 08:30:00 +0000 2007\nX-Gmail-Labels: {value}\n"
+        f"{make_message(name)}\n"
         for name, value in labels.items()
     )
     source = read_source(write(tmp_path / "All mail.mbox", text))

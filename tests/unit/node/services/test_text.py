@@ -112,7 +112,7 @@ async def test_reading_per_page_is_limited(monkeypatch: pytest.MonkeyPatch) -> N
         await calls.messages.SearchMessages(Request(account_id=ALICE, filter=both))
         assert read_sizes == [len(MAILS["seen"])]
         forwarded = text(BODY, "forwarded")
-        for limit, value in (("TEXTS_MAX", 1), ("TEXTS_MAX_BYTES", 1), ("REPLY_S", 1e9)):
+        for limit, value in (("TEXTS_MAX", 1), ("TEXTS_MAX_BYTES", 1), ("REPLY_RESERVE_S", 1e9)):
             with monkeypatch.context() as patch:
                 patch.setattr(search, limit, value)
                 request = Request(account_id=ALICE, filter=forwarded)

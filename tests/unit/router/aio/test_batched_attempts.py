@@ -22,7 +22,7 @@ def long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Raise the timeouts so that no attempt times out on a slow machine."""
     for name in (
         "aio.pool.CONNECT_TIMEOUT_S",
-        "core.attempts.TRY_TIMEOUT_S",
+        "core.attempts.ATTEMPT_TIMEOUT_S",
         "core.call.SILENT_S",
     ):
         monkeypatch.setattr(f"mailraft.router.{name}", 60.0)
