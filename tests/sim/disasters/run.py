@@ -16,7 +16,7 @@ from tests.sim.disasters.histories import HistoryOutcome, draw_plan, run
 from tests.sim.disasters.history import ViolationKind
 from tests.sim.disasters.shrink import shrink
 from tests.sim.disasters.steps import EVENTS
-from tests.support import both_cores
+from tests.support import native_comparison
 
 CHUNK = 10
 
@@ -47,7 +47,7 @@ class RunTotals:
 def run_seeds(seeds: Iterable[int]) -> list[HistoryOutcome]:
     """Run the history of each seed with logging disabled, and return the outcomes."""
     logging.disable(logging.CRITICAL)
-    with both_cores.compare_with_python():
+    with native_comparison.compare_with_python():
         return [run(draw_plan(seed)) for seed in seeds]
 
 

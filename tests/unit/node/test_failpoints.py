@@ -28,10 +28,10 @@ from mailraft.node.engine.store import Store
 from mailraft.node.common.interfaces import *
 
 GROUP = 7
-configuration = Configuration(1, (replica_id(1, 1), replica_id(2, 1), replica_id(3, 1)))
+config = Configuration(1, (replica_id(1, 1), replica_id(2, 1), replica_id(3, 1)))
 def filled(path, last, value):
     store = Store.open(Path(path), cluster_id="c1", node=1)
-    store.create_group(GROUP, replica_id(1, 1), configuration)
+    store.create_group(GROUP, replica_id(1, 1), config)
     for index in range(2, last + 1):
         entry = Entry(index, 1, EntryKind.COMMAND, b"%d" % index, (value * 300,))
         store.write([AppendEntries(GROUP, (entry,)),
@@ -41,7 +41,7 @@ def filled(path, last, value):
 source = filled(sys.argv[1], 600, b"new")
 store = filled(sys.argv[2], 40, b"old")
 failpoints.arm(sys.argv[3])
-store.write([CompactLog(GROUP, LogBase(30, 1, configuration))])
+store.write([CompactLog(GROUP, LogBase(30, 1, config))])
 store.flush()
 scan = source.snapshot(GROUP)
 packs = list(scan.packs())
@@ -54,7 +54,7 @@ for pack in packs:
 failpoints.hit("snapshot.before_ingest")
 sink.finish(scan.totals, scan.applied)
 failpoints.hit("snapshot.after_ingest")
-store.write([InstallSnapshot(GROUP, generation, LogBase(600, 1, configuration), scan.applied.digest)])
+store.write([InstallSnapshot(GROUP, generation, LogBase(600, 1, config), scan.applied.digest)])
 store.flush()
 store.drop_retired()
 store.flush()
