@@ -152,7 +152,7 @@ def compare_with_python():
         for owner, name, check in (
             (MailStateMachine, "apply", _check_apply),
             (library.NativeCore, "derive", _check_derive),
-            (library.NativeCore, "results", _check_results),
+            (library.NativeCore, "build_results", _check_results),
         ):
             patch.setattr(owner, name, wrap_with_check(getattr(owner, name), check))
         yield
