@@ -124,6 +124,7 @@ lint: $(VENV) mypytree ## check style, types, imports, API compatibility and gen
 	@echo "== feature levels";       $(BIN)/python tools/feature_gates.py
 	@echo "== generated stubs";      $(BIN)/python tools/protos.py check
 	@echo "== generated docs";       $(BIN)/python tools/gen_docs.py --check
+	@echo "== private words";        $(BIN)/python tools/private_words.py
 	@echo "== tidy";                 $(PYTEST) --quiet tests/unit/project/test_tidy.py
 
 .PHONY: format
