@@ -14,7 +14,7 @@ protobuf messages of mailraft.v1.
 from mailraft.client.aio.client import AsyncClient
 from mailraft.client.failures import IntegrityError, LevelNotMetError
 from mailraft.client.ids import id_of_mail
-from mailraft.client.incarnations import incarnation_of
+from mailraft.client.incarnations import get_incarnation
 from mailraft.client.options import (
     Ack,
     Consistency,
@@ -58,6 +58,6 @@ __all__ = [
     "WatchList",
     "WriteArgs",
     "errors",
+    "get_incarnation",
     "id_of_mail",
-    "incarnation_of",
 ]

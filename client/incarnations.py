@@ -10,7 +10,7 @@ from mailraft.wire import errors, tokens
 
 
 @functools.lru_cache(maxsize=4096)
-def incarnation_of(state: str) -> str:
+def get_incarnation(state: str) -> str:
     """Return the Account.incarnation of the account that a state or an etag belongs to.
 
     Raises ValueError for any other string.
@@ -21,7 +21,7 @@ def incarnation_of(state: str) -> str:
 def with_incarnation(account: account_pb2.Account) -> account_pb2.Account:
     """Return the account with its incarnation filled in, which nodes before 0.5.0 do not send."""
     if account.etag and not account.incarnation:
-        account.incarnation = incarnation_of(account.etag)
+        account.incarnation = get_incarnation(account.etag)
     return account
 
 
@@ -41,7 +41,7 @@ class IncarnationGuard:
 
     def admits(self, state: str) -> bool:
         """Return True if a state is empty or belongs to the required incarnation."""
-        return not state or incarnation_of(state) == self.incarnation
+        return not state or get_incarnation(state) == self.incarnation
 
     def check(self, state: str) -> None:
         """Raise AccountNotFoundError if a state belongs to another incarnation.

@@ -53,7 +53,7 @@ class TooOldError(MapFileError):
         super().__init__(
             f"the cluster is at feature level {feature_level}, but this version supports "
             f"only up to level {feature_levels.LEVEL}",
-            f"install {feature_levels.version_of(feature_level)} or newer (docs/upgrade.md)",
+            f"install {feature_levels.get_first_release(feature_level)} or newer (docs/upgrade.md)",
         )
 
 

@@ -26,7 +26,7 @@ MAIL_DICTIONARY = 2
 # Accounts can have passwords, and the cluster can store aliases.
 LOGINS = 3
 # In a search over all mailboxes, a page token names a message instead of a UID in a mailbox.
-SEARCH_PLACES = 3
+SEARCH_CURSORS = 3
 # Stored messages are parsed again when the parser has changed.
 DERIVE_AGAIN = 3
 # A migrated mailbox can keep the UIDs that it had on another server.
@@ -127,7 +127,7 @@ UNGATED: Mapping[str, str] = MappingProxyType(
 )
 
 
-def level_of(command: Message, names: Iterable[str] = ()) -> int:
+def get_required_level(command: Message, names: Iterable[str] = ()) -> int:
     """Return the lowest feature level at which every replica supports a command.
 
     `names` lists the full names of fields that the command refers to by name, as an update mask
@@ -140,22 +140,22 @@ def check(command: object, enabled: int, names: Iterable[str] = ()) -> None:
     """Raise FeatureNotEnabledError if a command needs a higher feature level than `enabled`."""
     if enabled >= LEVEL or not isinstance(command, Message):
         return
-    needed = level_of(command, names)
+    needed = get_required_level(command, names)
     if needed > enabled:
         raise errors.FeatureNotEnabledError(
             f"this operation needs feature level {needed}, but the cluster is at level {enabled}: "
-            f"upgrade every node to {version_of(needed)} or newer, then run "
+            f"upgrade every node to {get_first_release(needed)} or newer, then run "
             "`mailraft upgrade finalize`"
         )
 
 
-def told_in(metadata: Iterable[tuple[str, str | bytes]] | None) -> int:
+def parse_peer_level(metadata: Iterable[tuple[str, str | bytes]] | None) -> int:
     """Return the feature level from the metadata of a response to Hello, or 1 if it has none."""
     level = dict(metadata or ()).get(_METADATA_KEY, "")
     return int(level) if isinstance(level, str) and level.isdecimal() else FIRST
 
 
-def version_of(level: int) -> str:
+def get_first_release(level: int) -> str:
     """Return the first release that supports a feature level, for use in messages to users."""
     return VERSIONS.get(level, f"the version with feature level {level}")
 
@@ -205,3 +205,10 @@ def reachable(kind: Descriptor) -> list[Descriptor]:
                 types[inner.full_name] = inner
                 pending.append(inner)
     return list(types.values())
+
+
+# These names were released, so they remain as aliases.
+level_of = get_required_level
+told_in = parse_peer_level
+version_of = get_first_release
+SEARCH_PLACES = SEARCH_CURSORS

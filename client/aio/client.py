@@ -32,7 +32,7 @@ class AsyncClient(AccountCalls, ChangeCalls, LoginCalls, MailboxCalls, MessageCa
     with the same request_id.
 
     One client can be shared by any number of tasks of one event loop. Concurrent calls are batched,
-    without delaying a call that runs alone. Cancelling one call does not affect the rest of its
+    without delaying a single call. Cancelling one call does not affect the rest of its
     batch.
 
     Reads accept the keywords of ReadArgs, and mutations those of WriteArgs. Every error of the
@@ -101,7 +101,7 @@ class AsyncClient(AccountCalls, ChangeCalls, LoginCalls, MailboxCalls, MessageCa
         AccountNotFoundError, even if a new account has the same id. Calls about other accounts are
         not affected. The view shares the connections and the session, and closing it has no effect.
 
-        `incarnation` is Account.incarnation or the result of incarnation_of(state). Any other
+        `incarnation` is Account.incarnation or the result of get_incarnation(state). Any other
         string raises ValueError.
         """
         tokens.decode_incarnation(incarnation)

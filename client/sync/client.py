@@ -104,7 +104,7 @@ class Client(AccountCalls, ChangeCalls, LoginCalls, MailboxCalls, MessageCalls, 
         AccountNotFoundError, even if a new account has the same id. Calls about other accounts are
         not affected. The view shares the connections and the session, and closing it has no effect.
 
-        `incarnation` is Account.incarnation or the result of incarnation_of(state). Any other
+        `incarnation` is Account.incarnation or the result of get_incarnation(state). Any other
         string raises ValueError.
         """
         tokens.decode_incarnation(incarnation)

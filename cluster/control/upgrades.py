@@ -57,8 +57,8 @@ def _reject_old_nodes(
     ]
     if old:
         raise errors.FeatureNotEnabledError(
-            f"feature level {wanted} needs {feature_levels.version_of(wanted)} or newer on every "
-            f"node; too old: {_join_names(old)}"
+            f"feature level {wanted} needs {feature_levels.get_first_release(wanted)} or newer "
+            f"on every node; too old: {_join_names(old)}"
         )
 
 

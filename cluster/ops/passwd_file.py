@@ -37,7 +37,7 @@ class PasswdEntry:
     password: str = field(default="", repr=False)
     # Why the user cannot log in, if Dovecot rejects all logins of this user.
     locked: str = ""
-    # A limit is None if the line has no rule for it, and 0 if the rule says unlimited.
+    # A limit is None if the line has no rule for it, and 0 if the rule sets no limit.
     max_bytes: int | None = None
     max_messages: int | None = None
     # Why the line cannot be imported.

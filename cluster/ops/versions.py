@@ -48,7 +48,9 @@ def describe_next_step(cluster: ClusterStatus) -> str:
         if each.reachable and (get_supported_level(each) or feature_levels.FIRST) < highest
     ]
     if behind:
-        return f"upgrade {_join_names(behind)} to {feature_levels.version_of(highest)} or newer"
+        return (
+            f"upgrade {_join_names(behind)} to {feature_levels.get_first_release(highest)} or newer"
+        )
     if len({each.node.version for each in cluster.nodes if each.reachable}) > 1:
         return "upgrade all nodes to the same version"
     if highest <= level:
@@ -62,7 +64,7 @@ def list_downgrade_obstacles(cluster: ClusterStatus) -> Sequence[str]:
     """Return the reasons why nodes cannot be downgraded to the previous version now, if any."""
     level = get_enabled_level(cluster)
     if level >= feature_levels.LEVEL:
-        since = feature_levels.version_of(level)
+        since = feature_levels.get_first_release(level)
         return [f"feature level {level} is enabled, and no version before {since} supports it"]
     unreachable = [
         f"{each.node.name} is unreachable" for each in cluster.nodes if not each.reachable

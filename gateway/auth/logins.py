@@ -10,7 +10,7 @@ from typing import Final, Literal, NamedTuple, Protocol
 
 from cachetools import LRUCache
 
-from mailraft.client import AsyncClient, Consistency, incarnation_of
+from mailraft.client import AsyncClient, Consistency, get_incarnation
 from mailraft.gateway.common.address_syntax import fold
 from mailraft.gateway.common.addresses import AddressResolver
 from mailraft.wire import errors, limits
@@ -160,7 +160,7 @@ class PasswordAuthenticator:
         if not claimed.incarnation:  # The name is not a login name, even if an account has this id.
             return None
         if reply.state:
-            return AuthenticatedUser(claimed.account_id, incarnation_of(reply.state))
+            return AuthenticatedUser(claimed.account_id, get_incarnation(reply.state))
         # Nodes before 0.5.0 return no state. Incarnations never recur, so if the incarnation is the
         # same before and after the check, it is the one that was checked.
         if await self._read_incarnation(claimed.account_id) != claimed.incarnation:

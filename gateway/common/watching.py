@@ -15,7 +15,7 @@ from mailraft.client import (
     ObjectType,
     WatchList,
     errors,
-    incarnation_of,
+    get_incarnation,
 )
 from mailraft.v1 import change_pb2
 
@@ -87,7 +87,7 @@ class AccountWatchRegistry:
         account, ended = event.account_id, event.HasField("end")
         for incarnation, watchers in self._watchers.get(account, {}).items():
             # The event may come from a replica that lags, so it does not prove a deletion.
-            if ended or incarnation_of(event.change.state) != incarnation:
+            if ended or get_incarnation(event.change.state) != incarnation:
                 self._verify(account, incarnation)
             for watcher in watchers:
                 watcher.changed.set()

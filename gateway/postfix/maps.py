@@ -1,11 +1,11 @@
-"""Answers Postfix' lookups over its socketmap protocol: socketmap_table(5).
+"""Answers Postfix's lookups over its socketmap protocol: socketmap_table(5).
 
     virtual_mailbox_maps = socketmap:unix:private/mailraft:mailboxes
     virtual_alias_maps = socketmap:unix:private/mailraft:aliases
     smtpd_sender_login_maps = socketmap:unix:private/mailraft:senders
 
 Postfix sends only complete addresses to a socketmap, so address extensions and catch-alls are
-handled here. If the store does not answer or an alias is broken, the reply is TEMP and Postfix
+handled here. If the store does not respond or an alias is broken, the reply is TEMP and Postfix
 defers the mail.
 """
 

@@ -1,4 +1,4 @@
-"""Raft without I/O: Host.step(now, inbox, durable) -> Ready.
+"""Raft without I/O: RaftHost.step(now, inbox, durable) -> Ready.
 
 See docs/consensus.md.
 

@@ -2,7 +2,7 @@
 
 The functions in this module are pure. The forced replica continues under a new id. Messages that
 the other replicas may still send are therefore addressed to a replica that no longer exists, and
-the old id's promises bind nobody. The new configuration is placed in the log as if the replica had
+the old id's votes no longer apply. The new configuration is placed in the log as if the replica had
 been elected and had appended it. Its version is higher than any that the other replicas can have
 created.
 

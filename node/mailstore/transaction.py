@@ -82,7 +82,7 @@ class Transaction:
                 if self._ranges and _is_covered(key, self._ranges):
                     return None
                 return self._view.get(key)
-        return value  # type: ignore[return-value]  # _NOWHERE is ruled out
+        return value  # type: ignore[return-value]  # _MISSING is ruled out.
 
     # ---- Writing ---------------------------------------------------------------------------------
 

@@ -40,7 +40,7 @@ def describe_too_old(view: ClusterView, node: int, level: int) -> str:
     """Return the message that explains why a node with too low a feature level cannot connect."""
     return (
         f"the cluster is at feature level {view.feature_level}, but node {node} supports "
-        f"only {level}: it needs {feature_levels.version_of(view.feature_level)} or newer"
+        f"only {level}: it needs {feature_levels.get_first_release(view.feature_level)} or newer"
     )
 
 

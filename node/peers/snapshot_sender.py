@@ -255,7 +255,7 @@ class _SnapshotStream:
     """An InstallSnapshot call in which each read and write times out after STALL_S_MAX."""
 
     def __init__(self, stub: peer_service_pb2_grpc.PeerServiceAsyncStub) -> None:
-        self._call = stub.InstallSnapshot()  # type: ignore[call-arg]  # as PeerStream's
+        self._call = stub.InstallSnapshot()  # type: ignore[call-arg]  # The stub wrongly requires an iterator.
 
     async def write(self, request: snapshot_pb2.InstallSnapshotRequest) -> None:
         async with asyncio.timeout(STALL_S_MAX):

@@ -200,7 +200,7 @@ class PeerLink:
                     metadata = await call.initial_metadata()
                 if call.done():
                     await call  # This raises the error with which the peer rejected the stream.
-                self._level = feature_levels.told_in(metadata)
+                self._level = feature_levels.parse_peer_level(metadata)
                 if self.is_too_old:
                     with contextlib.suppress(TimeoutError):
                         async with asyncio.timeout(REJECTION_WAIT_S):

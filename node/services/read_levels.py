@@ -25,7 +25,7 @@ from mailraft.node.services.base import HandlerCall
 from mailraft.v1 import cluster_pb2, common_pb2, error_pb2
 from mailraft.wire import errors, tokens
 
-# How long a read waits for a lagging replica before the client is told to try another.
+# How long a read waits for a lagging replica before the client must retry on another one.
 CATCH_UP_MS = 200
 
 DEFAULT = common_pb2.CONSISTENCY_SESSION

@@ -58,7 +58,7 @@ class ClientTunnel:
 
     @staticmethod
     def is_worthwhile(calls: int) -> bool:
-        """Return True if a tunnel should be opened to a server that has answered `calls` calls."""
+        """Return True if a tunnel should be opened to a server that has served `calls` calls."""
         return calls >= OPEN_AFTER_CALLS and len(_running) < TUNNELS_MAX
 
     def accepts(self, size_bytes: int) -> bool:

@@ -111,7 +111,7 @@ class _BlockingStream(WatchStream):
         self._call.cancel()
 
     def cancel_if_silent(self) -> None:
-        """Cancel the stream if the node has sent nothing, not even a heartbeat, for SILENT_S."""
+        """Cancel the stream if no event or heartbeat has arrived for STREAM_SILENT_S."""
         if time.monotonic() - self._last_response_s > STREAM_SILENT_S:
             self._nodes.balancer.loads.mark_suspect(self.address)
             self.cancel()

@@ -19,7 +19,7 @@ from typing import Any
 from mailraft.v1 import batch_pb2
 from mailraft.v1.options_pb2 import MethodPolicy
 from mailraft.wire import errors, method_policies
-from mailraft.wire.server import account_scope as accounts
+from mailraft.wire.server import account_scope
 from mailraft.wire.server.account_scope import AccountScope
 
 PRINCIPAL_KEY = "x-mailraft-principal"  # The value has the form role/name.
@@ -90,7 +90,7 @@ class Principal:
 
     role: Role
     name: str
-    accounts: AccountScope = accounts.ALL
+    accounts: AccountScope = account_scope.ALL
 
     def __str__(self) -> str:
         return f"{self.role}/{self.name}"
@@ -166,7 +166,7 @@ def _parse_principal(
             "the certificate needs one mailraft role (OU) and one name (CN)"
         )
     try:
-        limited_to = accounts.from_uris([each.decode() for each in raw_uris])
+        limited_to = account_scope.from_uris([each.decode() for each in raw_uris])
     except ValueError:
         raise errors.CredentialsInvalidError(
             "the certificate has invalid account patterns"

@@ -1,7 +1,7 @@
 """Restores an account snapshot into an existing account by changing only what differs.
 
 An interrupted restore therefore resumes when it is run again, and unchanged messages keep their
-UIDs. Messages are matched by content hash and internal date, never by number alone, because the
+UIDs. Messages are matched by content hash and internal date, never only by number, because the
 number of a lost message may have been reused.
 """
 
@@ -256,7 +256,7 @@ class AccountWriter:
         )
 
     def _is_complete(self, record: record_pb2.MessageRecord, message: message_pb2.Message) -> bool:
-        """Return whether the memberships of a message from an earlier attempt should be left alone.
+        """Return whether the memberships of a message from an earlier attempt should stay as is.
 
         Such a message was appended to one mailbox, and a single update adds all the others. If it
         was modified at all, it is either complete or has been changed by its user.

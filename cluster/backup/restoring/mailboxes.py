@@ -55,7 +55,7 @@ def plan(
     same_account: bool,
     keep: bool,
 ) -> MailboxPlan:
-    """Plan the changes that turn the `current` mailboxes into the `wanted` ones.
+    """Plan the changes that turn the `current` mailboxes into the `desired` ones.
 
     With `same_account`, mailboxes are matched by ID if their UIDVALIDITY matches too, since the
     number of a lost mailbox may have been reused. Other mailboxes are matched by path, and the

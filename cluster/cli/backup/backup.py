@@ -241,7 +241,7 @@ def verify(
     Example: mailraft backup verify --store /srv/backup
     """
     from mailraft.cluster.backup.format.manifest import BackupNotFoundError
-    from mailraft.cluster.backup.verify import verify as verified
+    from mailraft.cluster.backup.verify import verify as verify_backups
     from mailraft.cluster.cli.describe import format_size
 
     start_s = time.monotonic()
@@ -249,7 +249,9 @@ def verify(
         folder, cluster_id = open_store(store, of)
         total = sum(size_bytes for _, size_bytes in folder.list(""))
         with show_progress("verifying", total) as bar:
-            result = verified(folder, cluster_id, tuple(ids or ()), bar.advance, folder=scratch)
+            result = verify_backups(
+                folder, cluster_id, tuple(ids or ()), bar.advance, folder=scratch
+            )
         if ids and result.backups < len(set(ids)) and not result.problems:
             raise BackupNotFoundError("no such backup", "see: mailraft backup list")
     for problem in result.problems if output is Output.TABLE else ():
@@ -278,12 +280,12 @@ def prune(
 
     Example: mailraft backup prune --store /srv/backup --keep 14
     """
-    from mailraft.cluster.backup.prune import prune as pruned
+    from mailraft.cluster.backup.prune import prune as prune_backups
     from mailraft.cluster.cli.describe import format_size
 
     with report_errors(output):
         folder, cluster_id = open_store(store, of)
-        result = pruned(folder, cluster_id, keep, dry_run=dry_run)
+        result = prune_backups(folder, cluster_id, keep, dry_run=dry_run)
     line = (
         f"removed backups={len(result.backups)} chunks={result.chunks} segments={result.segments}"
     )
@@ -312,13 +314,13 @@ def open_store(store: Path, of: str) -> tuple[DirectoryStore, str]:
 async def _take_backup(
     session: CommandSession, nodes: BackupNodeClient, store: BackupStore, full: bool, rate: int
 ) -> BackupManifest:
-    from mailraft.cluster.backup.create import create as take
+    from mailraft.cluster.backup.create import create as create_backup
     from mailraft.cluster.backup.format.manifest import list_backups
 
     existing = list_backups(store, nodes.map.cluster_id)
     settings = await session.operator.settings()
     with show_progress("backing up", existing[-1].size_bytes if existing else 0) as bar:
-        return await take(
+        return await create_backup(
             nodes,
             store,
             settings=settings,

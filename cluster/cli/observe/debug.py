@@ -92,7 +92,7 @@ async def bundle(
 async def _collect_bundle(
     session: CommandSession, redact: bool, configs: list[Path] | None, logs: list[Path] | None
 ) -> DebugBundle:
-    from mailraft.cluster.ops import bundle as making
+    from mailraft.cluster.ops import bundle as bundle_ops
     from mailraft.cluster.ops.bundle import DebugBundle
     from mailraft.cluster.ops.redaction import Redactor
 
@@ -110,15 +110,15 @@ async def _collect_bundle(
         Redactor(_build_host_placeholders(documents.get("map.json"))) if redact else None
     )
     archive.missing |= documents.pop("missing", {})
-    archive.add_json("versions.json", making.collect_versions())
+    archive.add_json("versions.json", bundle_ops.collect_versions())
     for name, value in documents.items():
         archive.add_json(name, value)
-    making.add_configurations(archive, configs)
-    making.add_logs(archive, logs)
-    making.add_audits(
+    bundle_ops.add_configurations(archive, configs)
+    bundle_ops.add_logs(archive, logs)
+    bundle_ops.add_audits(
         archive, [each for each in map(_find_audit_file, configs) if each is not None]
     )
-    making.add_metrics(archive, await _fetch_metrics(configs))
+    bundle_ops.add_metrics(archive, await _fetch_metrics(configs))
     return archive
 
 

@@ -10,8 +10,7 @@ from mailraft.cluster.cli import describe
 from mailraft.cluster.cli.output import Output, OutputOption, print_result
 from mailraft.cluster.cli.session import CommandSession, admin_command
 from mailraft.cluster.errors import ExitCode
-from mailraft.cluster.ops.status import ClusterStatus
-from mailraft.cluster.ops.status import fetch_cluster_status as status_of
+from mailraft.cluster.ops.status import ClusterStatus, fetch_cluster_status
 
 cluster = typer.Typer(
     help="Inspect the cluster: status.", no_args_is_help=True, rich_markup_mode=None
@@ -106,7 +105,7 @@ def version(output: OutputOption = Output.TABLE) -> None:
 
 async def _fetch_status(session: CommandSession) -> ClusterStatus:
     """Fetch the cluster status. This works even while the meta group has no leader."""
-    return await status_of(
+    return await fetch_cluster_status(
         session.checked_connection.target, session.checked_connection.credentials
     )
 

@@ -104,7 +104,7 @@ async def validate(session: CommandSession) -> None:
     cluster = await session.fetch_status()
     reasons = versions.list_downgrade_obstacles(cluster)
     level = versions.get_enabled_level(cluster)
-    oldest = feature_levels.version_of(level)
+    oldest = feature_levels.get_first_release(level)
     document = {"possible": not reasons, "to": "" if reasons else oldest, "reasons": list(reasons)}
     if reasons:
         session.print_result(f"not possible: {'; '.join(reasons)}", document)

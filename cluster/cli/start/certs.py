@@ -49,7 +49,9 @@ def init(
     Example: mailraft certs init --dir certs --nodes 3 --host mail.example.org
     """
     with report_errors(output):
-        created = authority.ensure(folder, authority.names_of(range(1, nodes + 1)), hosts=host)
+        created = authority.ensure(
+            folder, authority.list_required_names(range(1, nodes + 1)), hosts=host
+        )
     line = (
         f"created in {folder}: {', '.join(created)}"
         if created

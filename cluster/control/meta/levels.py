@@ -25,7 +25,7 @@ def enable(transaction: Transaction, command: meta_pb2.MetaCommand, _: int) -> m
         raise UnknownFormatError(
             f"the cluster is enabling feature level {requested}, but this version supports only "
             f"up to level {feature_levels.LEVEL}: install "
-            f"{feature_levels.version_of(requested)} or newer"
+            f"{feature_levels.get_first_release(requested)} or newer"
         )
     head = edit_head(transaction)
     current = get_enabled_level(head)

@@ -178,7 +178,7 @@ def _record_forced(
 
 
 def _check_replicas(transaction: Transaction, shard: cluster_pb2.Shard) -> None:
-    """Reject a replica list that processes would refuse to load from the map.
+    """Reject a replica list that processes would fail to load from the map.
 
     A later configuration may be valid again.
     """

@@ -19,7 +19,7 @@ from mailraft.v1 import cluster_pb2
 class PlacementError(ValueError):
     """The nodes cannot hold that many replicas in separate failure domains.
 
-    The message says why.
+    The error message gives the reason.
     """
 
 

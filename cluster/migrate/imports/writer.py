@@ -171,9 +171,7 @@ class ImportWriter:
             await self.apply_changes(changes)
 
     async def apply_changes(self, changes: list[RecordChange]) -> None:
-        """Apply the flag changes found in the source, leave other flags alone, and save the
-        records.
-        """
+        """Apply only the flag changes that were found in the source, and save the records."""
         keywords: defaultdict[tuple[frozenset[str], frozenset[str]], list[ImportRecord]] = (
             defaultdict(list)
         )

@@ -1,7 +1,7 @@
 """Runs the IMAP commands whose responses imapclient misreads, on imapclient's own connection.
 
 imapclient cannot parse an unquoted mailbox name with `[`, turns names such as `007` into numbers,
-refuses 8-bit names, and takes the sequence number of an unsolicited FETCH response for a UID.
+rejects 8-bit names, and takes the sequence number of an unsolicited FETCH response for a UID.
 """
 
 from __future__ import annotations

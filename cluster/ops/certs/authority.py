@@ -76,7 +76,7 @@ class _Identity:
     key: ec.EllipticCurvePrivateKey
 
 
-def names_of(nodes: Iterable[int]) -> list[tuple[str, Role]]:
+def list_required_names(nodes: Iterable[int]) -> list[tuple[str, Role]]:
     """Return the (name, role) of every certificate that a cluster with these node numbers needs."""
     return [*((f"node-{node}", Role.NODE) for node in nodes), *_STANDARD_CERTIFICATES.items()]
 
@@ -91,7 +91,7 @@ def ensure(
 
     Args:
         folder: The certificate directory. It is created with mode 0700 if it is missing.
-        names: The (file name, role) of each certificate; see names_of().
+        names: The (file name, role) of each certificate; see list_required_names().
         hosts: Additional host names and addresses for which the certificates are valid.
 
     Raises:
@@ -563,3 +563,6 @@ def _replace(path: Path, content: bytes, mode: int) -> None:
     with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
         file.write(content)
     temporary.replace(path)
+
+
+names_of = list_required_names  # This name was released, so it remains as an alias.

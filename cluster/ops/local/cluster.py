@@ -201,7 +201,7 @@ class LocalCluster:
         router_port = self._prepare_map()
         self.router_address = f"{ports.LOOPBACK}:{router_port}"
         if not self.options.insecure:
-            authority.ensure(self.folder / "certs", authority.names_of(self.nodes))
+            authority.ensure(self.folder / "certs", authority.list_required_names(self.nodes))
         self._node_pool = self._create_node_pool()
         for node in filter(self._has_data_directory, self.nodes):
             self._nodes[node] = self._make_node(node)
@@ -301,7 +301,7 @@ class LocalCluster:
                     await asyncio.sleep(READY_POLL_S)
         mapfile.save(self.folder / "map.json", self.map)
         if not self.options.insecure:
-            authority.ensure(self.folder / "certs", authority.names_of([admitted]))
+            authority.ensure(self.folder / "certs", authority.list_required_names([admitted]))
         assert self._node_pool is not None
         await self._node_pool.close()
         self._node_pool = self._create_node_pool()

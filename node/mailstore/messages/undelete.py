@@ -81,7 +81,7 @@ def find(
 ) -> tuple[Sequence[record_pb2.ExpungedRecord], command_pb2.UndeleteOutcome]:
     """Return the unexpired rows of the expunged messages that an undelete command selects.
 
-    The second result is an outcome that lists the missing messages and says whether more remain.
+    The second result is an outcome that lists the missing messages and shows whether more remain.
     """
     outcome = command_pb2.UndeleteOutcome()
     recoverable: list[record_pb2.ExpungedRecord] = []

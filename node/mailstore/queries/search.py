@@ -80,7 +80,7 @@ class SearchQuery:
     `mailbox` is 0 to search all mailboxes, and `sort` has at least one key. A page contains the
     messages that the predicate `test` does not rule out. It is full when it has `count` definite
     matches, or `texts` messages whose match depends on their text. `threads` reads threads for the
-    predicate and tells the search when its time slice has expired.
+    predicate and notifies the search when its time slice has expired.
     """
 
     account_id: str

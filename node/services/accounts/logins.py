@@ -46,8 +46,8 @@ async def SetPassword(request: pb.SetPasswordRequest, call: HandlerCall) -> pb.S
     if needed > max(enabled, feature_levels.LOGINS):  # The command itself is gated at LOGINS.
         raise errors.FeatureNotEnabledError(
             f"this password scheme needs feature level {needed}, but the cluster is at level "
-            f"{enabled}; upgrade every node to {feature_levels.version_of(needed)}, then run "
-            "`mailraft upgrade finalize`"
+            f"{enabled}; upgrade every node to {feature_levels.get_first_release(needed)}, then "
+            "run `mailraft upgrade finalize`"
         )
     action = command_pb2.SetPassword(
         account_id=request.account_id, name=request.name, hash=request.hash

@@ -121,7 +121,7 @@ class SearchHandler:
                 threads=threads,
                 texts=TEXTS_MAX,
                 collapse=request.collapse_threads,
-                by_number=call.node.cluster.feature_level >= feature_levels.SEARCH_PLACES,
+                by_number=call.node.cluster.feature_level >= feature_levels.SEARCH_CURSORS,
                 uids=_find_required_uids(request),
             )
             try:

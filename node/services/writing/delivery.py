@@ -20,8 +20,7 @@ from mailraft.node.common.interfaces import Proposal
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services import convert, validate, write_levels
 from mailraft.node.services.base import HandlerCall, to_error
-from mailraft.node.services.writing import mutations
-from mailraft.node.services.writing import native_commands as native_parts
+from mailraft.node.services.writing import mutations, native_commands
 from mailraft.node.services.writing.content import DecompressionBudget
 from mailraft.node.services.writing.results import serialize_results, set_error, to_success_result
 from mailraft.node.services.writing.shard_commands import (
@@ -72,17 +71,17 @@ async def _build_commands(
     parts: list[DeliveryCommand] = []
     first = fallbacks = 0
     while first < len(pending):
-        count, native_commands = len(pending) - first, None
+        count, native_batch = len(pending) - first, None
         if fallbacks < FALLBACK_RUNS_MAX:
-            count, native_commands = await native_parts.build_commands(
+            count, native_batch = await native_commands.build_commands(
                 request, pending, first, budget, call
             )
-        if native_commands is None:
+        if native_batch is None:
             fallbacks += 1
             parts += await _build_commands_in_python(pending[first : first + count], budget, call)
         else:
             fallbacks = 0
-            parts += native_commands
+            parts += native_batch
         first += count
     return [each for part in parts for each in split(part)]
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from imap_gateway import run_single_node
-from mailraft.client import Ack, AsyncClient, Client, Consistency, errors, incarnation_of
+from mailraft.client import Ack, AsyncClient, Client, Consistency, errors, get_incarnation
 from mailraft.client.aio.transport import Transport
 from mailraft.client.ids import request_ids
 from mailraft.node.server import NodeServer
@@ -84,7 +84,7 @@ async def test_a_view_serves_its_own_incarnation(mail: AsyncClient) -> None:
     """A view's incarnation precondition rejects no call while the account is unchanged."""
     receipt = await mail.deliver(MESSAGE, ["alice"])
     account = await mail.get_account("alice")
-    assert incarnation_of(receipt.recipients[0].state) == account.incarnation
+    assert get_incarnation(receipt.recipients[0].state) == account.incarnation
     for call in list_calls(await make_view(mail), receipt.recipients[0].message_id):
         await call()
 
