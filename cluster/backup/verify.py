@@ -62,8 +62,8 @@ def verify(
 ) -> VerificationResult:
     """Verify the backups with the given IDs, or all of them, and the entire archived log.
 
-    Verification continues after damage is found. Temporary engines are created in `folder`, one
-    shard at a time.
+    Verification continues after damage is found. Temporary engines are created in
+    `scratch_directory`, one shard at a time.
     """
     return _BackupVerifier(store, cluster_id, on_progress, folder).run(ids)
 

@@ -77,7 +77,7 @@ class ClusterStatus:
         return self._names.get(node, f"node {node}")
 
     def node(self, text: str) -> cluster_pb2.NodeStatus:
-        """Find a node by its name or number. Raises NoSuchThingError."""
+        """Find a node by its name or number. Raises ResourceNotFoundError."""
         by_name = {each.node.name: each for each in self.nodes}
         by_number = {str(each.node.id): each for each in self.nodes}
         status = by_name.get(text) or by_number.get(text)
@@ -87,7 +87,7 @@ class ClusterStatus:
         return status
 
     def shard(self, number: int) -> cluster_pb2.ShardStatus:
-        """Find a shard by its number, where 0 is the meta group. Raises NoSuchThingError."""
+        """Find a shard by its number, where 0 is the meta group. Raises ResourceNotFoundError."""
         for each in self.reply.shards:
             if each.shard.id == number:
                 return each

@@ -52,9 +52,9 @@ class ImportedCopy:
     def build_writes(self, group: GroupId, known: Configuration, term: int) -> list[Write]:
         """Return the writes that replace the local replica's data with this copy.
 
-        `known` and `term` are the local replica's configuration and term. The replica may have been
-        forced since the copy was made, so neither its configuration version nor its term may be
-        reused.
+        `base_configuration` and `term` are the local replica's configuration and term. The replica
+        may have been forced since the copy was made, so neither its configuration version nor its
+        term may be reused.
         """
         offer = self.offer
         newest = max(known, decode_configuration(offer.configuration), key=lambda c: c.version)

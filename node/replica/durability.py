@@ -91,7 +91,8 @@ class DurabilityWaiters:
     ) -> None:
         """Register a wait for the entry at `index`.
 
-        `done` is set to True when the requirement is met, or to False if leadership is lost first.
+        `future` is set to True when the requirement is met, or to False if leadership is lost
+        first.
         """
         self._waits.append(_DurabilityWait(index, requirement, done))
 

@@ -142,7 +142,7 @@ class NodeConnection:
     def classify_failure(
         self, error: grpc.aio.AioRpcError, started_s: float | None = None
     ) -> errors.MailraftError:
-        """Convert a gRPC error to the node's own error, an UnreachableError or a LostError."""
+        """Convert a gRPC error to the node's own error, a ConnectFailedError or a LostError."""
         return self._loads.record_failure(self.address, errors.from_rpc_error(error), started_s)
 
     async def close(self, grace_s: float | None = None) -> None:
@@ -194,7 +194,7 @@ class NodeConnection:
         return stub
 
     async def _connect(self, timeout_s: float | None) -> None:
-        """Wait until the channel is connected, or raise UnreachableError.
+        """Wait until the channel is connected, or raise ConnectFailedError.
 
         Connecting before sending proves that a request was not sent if the node is unreachable.
         """

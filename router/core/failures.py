@@ -29,8 +29,8 @@ class NoAnswerError(LostError):
 def classify_transport_error(address: str, error: errors.MailraftError) -> errors.MailraftError:
     """Classify the error of a gRPC call to `address`.
 
-    A transport failure becomes UnreachableError, NoAnswerError or LostError. Any other error is
-    returned unchanged.
+    A transport failure becomes ConnectFailedError, AttemptTimeoutError or LostError. Any other
+    error is returned unchanged.
     """
     if error.reason:
         return error

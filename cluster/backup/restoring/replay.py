@@ -111,7 +111,8 @@ def reconstruct_shard(
     """Reconstruct a shard at `at_ms`, or at the end of the archive if it is None, for the block.
 
     `backup` selects the base backup. A nonzero `before_history` instead reconstructs everything
-    that is archived of the history before that one. The temporary engine is created in `folder`.
+    that is archived of the history before that one. The temporary engine is created in
+    `scratch_directory`.
 
     Raises NotArchivedError, DamagedBackupError or NotStoredError.
     """

@@ -102,7 +102,7 @@ async def restore_account(
     account starts a new incarnation (docs/decisions/0012). With `before_recovery`, only the data
     lost in the shard's last forced recovery is restored.
 
-    Raises NoAccountThenError, NotArchivedError, DamagedBackupError or MailraftError.
+    Raises AccountAbsentAtTimeError, NotArchivedError, DamagedBackupError or MailraftError.
     """
     name = into or account_id
     # Slots never move between shards, so any map of that cluster identifies the shard.

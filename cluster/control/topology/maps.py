@@ -44,8 +44,8 @@ class ClusterMaps:
     ) -> None:
         """Create the holder for the node with the number `node`.
 
-        `known` is the copy that was saved in `file`. `moved` maps a node number to an (old, new)
-        address pair: the new address is used for as long as the map lists the old one. `reach`
+        `stored_map` is the copy that was saved in `file`. `moved` maps a node number to an (old,
+        new) address pair: the new address is used for as long as the map lists the old one. `reach`
         overrides the addresses at which only this node connects to others.
 
         Raises MapFileError if the map does not contain the node.

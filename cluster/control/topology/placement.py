@@ -190,7 +190,7 @@ class _PlacementBuilder:
         return min(takers or allowed, key=self._fullness)
 
     def _pull(self, taker: int) -> None:
-        """Move replicas from the fullest nodes to `taker` until it has its fair share."""
+        """Move replicas from the fullest nodes to `receiver` until it has its fair share."""
         fullest = [(-self._fullness(node), node) for node in self._takers if node != taker]
         heapq.heapify(fullest)
         while fullest and self._load(taker) < self._floor[taker]:

@@ -103,7 +103,7 @@ class Topology:
         return sum(min(len(hosts), level) for hosts in self._hosts.values())
 
     def is_separated(self, node: int, others: Sequence[int]) -> bool:
-        """Return whether `node` may hold a replica of a shard whose valid replicas are on `others`.
+        """Return whether `node` may hold a replica of a shard with valid replicas on `other_nodes`.
 
         Any valid partial set can be completed to `replication` replicas, because the valid sets
         form a matroid. Greedy choices therefore never reach a dead end.

@@ -93,7 +93,7 @@ class ExportTarget(ABC):
     def sync_mailbox(self, mailbox: IndexEntry, wanted: list[IndexEntry]) -> list[IndexEntry]:
         """Update the exported copy of a mailbox, and return the messages that must still be added.
 
-        `wanted` holds the entries of all messages that the mailbox has now.
+        `desired` holds the entries of all messages that the mailbox has now.
         """
         mailbox = replace(mailbox, file=self._build_mailbox_path(mailbox.mailbox))
         previous_entries = self._previous_by_mailbox.get(mailbox.mailbox_id, {})

@@ -45,7 +45,7 @@ class TargetMailbox:
 
     def check_uid(self, wanted: int, uid: int) -> None:
         """Count a message whose UID in the account differs from its UID in the source
-        (`wanted`).
+        (`expected_uid`).
         """
         self.changed_uids += self.keeps_uids and wanted not in (0, uid)
 

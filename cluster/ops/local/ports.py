@@ -47,7 +47,10 @@ def accepts(port: int) -> bool:
 
 
 def choose(count: int, *, wanted: Iterable[int] = (), taken: Iterable[int] = ()) -> list[int]:
-    """Return `count` free ports, preferring `wanted` and excluding `taken`. Raises ClusterError."""
+    """Return `count` free ports, trying `preferred` first and excluding `in_use`.
+
+    Raises ClusterError if too few ports are free.
+    """
     used = set(taken)
     chosen: list[int] = []
     for port in itertools.chain(wanted, itertools.islice(_reserve_block(), BLOCK_PORTS)):

@@ -73,7 +73,7 @@ class EnableCommand:
 class QresyncParameter:
     """The QRESYNC parameter of SELECT: the client's cached state (RFC 7162 section 3.2.5).
 
-    `known` is the set of UIDs that the client knows, or None for all UIDs.
+    `known_uids` is the set of UIDs that the client knows, or None for all UIDs.
     """
 
     uid_validity: int

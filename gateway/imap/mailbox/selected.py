@@ -182,9 +182,9 @@ class SelectedMailbox:
     ) -> tuple[uids.Ranges, list[change_pb2.MailboxChange]]:
         """Return the UIDs expunged and the messages changed after a MODSEQ (RFC 7162, 3.2.5).
 
-        `known` restricts the expunged UIDs; empty means all. If the store has no history back to
-        the MODSEQ, every UID that is not in the mailbox is reported as expunged. The MODSEQ comes
-        from the client, so the result never enters the shared index.
+        `known_ranges` restricts the expunged UIDs; empty means all. If the store has no history
+        back to the MODSEQ, every UID that is not in the mailbox is reported as expunged. The MODSEQ
+        comes from the client, so the result never enters the shared index.
         """
         try:
             expunged, changed = await self._collect_changes(mail, modseq, modseq)

@@ -219,7 +219,7 @@ class _SearchRun:
         return uids.intersect(await self._select_at_least(self.modseqs, key.number), within)
 
     async def _select_at_least(self, values: dict[int, int], least: int) -> uids.Ranges:
-        """Return the UIDs whose value is at least `least`."""
+        """Return the UIDs whose value is at least `minimum`."""
         matches: uids.Ranges = []
         async for uid in iterate_paced(sorted(values)):
             if values[uid] >= least:
