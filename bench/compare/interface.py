@@ -21,7 +21,7 @@ Address = Mapping[str, Any]  # It must be serializable as JSON.
 class PeerClient(Protocol):
     """The client of a compared system, which runs in a worker process.
 
-    `works` maps names to workloads. A call that raises one of `errors` is counted as failed.
+    `workloads` maps names to workloads. A call that raises one of `errors` is counted as failed.
     """
 
     works: Mapping[str, Workload]

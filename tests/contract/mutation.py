@@ -256,7 +256,7 @@ MUTANTS = (
         14,
         "an incomplete upload expires",
         "messages.uploads",
-        "    chores.enqueue(context.txn, upload.expires_ms, chores.EXPIRE_UPLOADS, prefix)",
+        "    task_queue.enqueue(context.txn, upload.expires_ms, task_queue.EXPIRE_UPLOADS, prefix)",
         "    pass",
         "uploading::an_unreferenced_upload_expires",
     ),

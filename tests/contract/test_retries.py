@@ -100,7 +100,7 @@ def test_a_rejection_is_not_stored(mail: Driver) -> None:
     assert isinstance(outcome, Done)
 
 
-def test_an_id_before_the_window_does_nothing(mail: Driver, alice: str) -> None:
+def test_an_expired_request_id_is_rejected(mail: Driver, alice: str) -> None:
     """A retry gets the stored reply for seven days, and is then rejected instead of executed."""
     append = Append(alice, (Item(b"x"),), request=ID)
     (first,) = mail.run(append)

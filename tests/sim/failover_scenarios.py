@@ -96,7 +96,7 @@ def no_transfer_to_a_rejoining_voter() -> Scene:
     scene.prepare_shutdown(1)
     scene.settle(1, 3)
     scene.settle(1, 3)
-    expect(scene.leaders() == [3], "transfer: nobody takes over")
+    expect(scene.leaders() == [3], "transfer: no node takes over")
     return scene
 
 

@@ -90,7 +90,7 @@ def _figure_8_until_c() -> Scene:
     scene.propose(1, b"old")  # (a): The entry reaches only n2.
     scene.deliver(1, 2)
     scene.drop(1, 2)
-    scene.elect(5, 3, 4)  # (b): Its own entry at index 3 reaches nobody.
+    scene.elect(5, 3, 4)  # (b): Its own entry at index 3 reaches no other node.
     scene.power_cut(5)
     scene.elect(1, 2, 3)  # (c): n1 is elected again.
     for _ in range(2):  # It learns that n3 lacks the old entry, and sends it.
@@ -308,7 +308,7 @@ def stopped_leader() -> Scene:
     scene.elect(2, 3)
     scene.drop(1)
     scene.step(1)
-    expect(scene.leaders() == [2], "one leader: the stopped one still says that it leads")
+    expect(scene.leaders() == [2], "one leader: the stopped node still reports itself as leader")
     return scene
 
 

@@ -336,7 +336,7 @@ def test_a_drain_of_the_last_eligible_leader_reports_that_and_waits() -> None:
 
 
 @pytest.mark.parametrize("kind", ["drain", "decommission"])
-def test_a_node_whose_leaving_is_cancelled_stays(kind: str) -> None:
+def test_cancelling_a_drain_or_decommission_reactivates_the_node(kind: str) -> None:
     """A node is active again when its cancelled drain or decommission ends, and moves finish."""
     world = ControlWorld(10, HOSTS, SHARDS)
     spec = job_pb2.JobSpec()

@@ -52,7 +52,7 @@ def to_outcome(reply: command_pb2.Reply) -> d.Outcome:
 
 
 def to_refusal(refusal: command_pb2.Refusal) -> d.Refusal:
-    """Convert a stored refusal to a Driver refusal that holds the name of the reason."""
+    """Convert a stored rejection to a Driver result that holds the name of the reason."""
     # The stubs expose enum values as numbers, so the name is taken from the descriptor.
     value = error_pb2.ErrorReason.DESCRIPTOR.values_by_number[refusal.reason]
     return d.Refusal(value.name.removeprefix("ERROR_REASON_"))

@@ -33,6 +33,7 @@ from mailraft.v1 import blob_pb2, mailbox_pb2
 from mailraft.wire import errors
 
 T = TypeVar("T")
+_CALLS_WITH_SELECTOR = (d.ModifyKeywords, d.UpdateMemberships, d.Move, d.Copy, d.Expunge)
 
 _ORDERS = {
     "uid": MessageOrder.UID_ASC,
@@ -113,8 +114,8 @@ class GrpcDriver:
 
     async def _resolve_uid_validity(self, call: d.Call) -> int:
         """Return the UIDVALIDITY to send with a call, or 1 if there is no such mailbox."""
-        which = getattr(call, "which", None)
-        if not isinstance(which, d.Which) or not which.mailbox:
+        which = call.which if isinstance(call, _CALLS_WITH_SELECTOR) else None
+        if which is None or not which.mailbox:
             return 1
         known = self._sent_validities.get((call, which.mailbox))
         if known is not None:  # a retry must be identical to the original request
@@ -141,8 +142,8 @@ class GrpcDriver:
             done = await self._mutate(call, request_id, validity)
         except errors.MailraftError as error:
             return seen.to_refusal(error)
-        which = getattr(call, "which", None)
-        if call.request and isinstance(which, d.Which):
+        which = call.which if isinstance(call, _CALLS_WITH_SELECTOR) else None
+        if call.request and which is not None:
             self._sent_validities[call, which.mailbox] = validity
         return done
 

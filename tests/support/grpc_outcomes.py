@@ -70,7 +70,7 @@ def to_outcome(reply: Any) -> d.Done:
 def to_delivery_outcome(receipts: Iterable[RecipientReceipt]) -> d.Outcome:
     """Convert per-recipient receipts to a Driver outcome.
 
-    If the request ID is too old for every recipient, return that single refusal.
+    If the request ID is too old for every recipient, return that single rejection.
     """
     each = tuple(map(_recipient, receipts))
     too_old = d.Refusal("REQUEST_ID_TOO_OLD")
@@ -78,7 +78,7 @@ def to_delivery_outcome(receipts: Iterable[RecipientReceipt]) -> d.Outcome:
 
 
 def to_refusal(error: errors.MailraftError) -> d.Refusal:
-    """Convert an error to a Driver refusal; re-raise it unless the store rejected the call."""
+    """Convert an error to a rejected call; re-raise it unless the store rejected the call."""
     if not error.reason or isinstance(error, errors.CommitUnknownError):
         raise error
     return d.Refusal(error.name)

@@ -36,7 +36,7 @@ def command(records: Path, module: str, *arguments: str) -> tuple[str, ...]:
 
 @dataclass(frozen=True, slots=True)
 class Traps:
-    """The two places that reveal an unpickling.
+    """The two indicators that reveal an unpickling.
 
     They are the guard's records directory and the marker file that every hostile pickle creates.
     """

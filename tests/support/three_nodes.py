@@ -105,7 +105,7 @@ class ThreeNodes:
 async def wait_until(condition: Callable[[], bool], within_s: float = CAUGHT_UP_S) -> None:
     """Poll until `condition` is true, for at most `within_s` seconds."""
     async with asyncio.timeout(within_s):
-        while not condition():  # noqa: ASYNC110  # nothing tells a test of it
+        while not condition():  # noqa: ASYNC110  # There is no event for it.
             await asyncio.sleep(0.02)
 
 

@@ -32,7 +32,7 @@ PURE = ("mailraft.node.consensus", "mailraft.node.mailstore")
 # Modules that are run directly or imported only by users, and so need no importer in this tree.
 ENTRY_POINTS = {
     "mailraft.cluster.cli": "the console script of pyproject.toml",
-    "mailraft.cluster.cli.__main__": "how a local cluster starts its processes",
+    "mailraft.cluster.cli.__main__": "the module that a local cluster runs in its processes",
     "mailraft.client.metrics": "optional client metrics for applications",
 }
 
@@ -180,8 +180,8 @@ def find_unused_modules(all_modules: Iterable[Module]) -> Iterator[str]:
         is_product_module = _find_package(module.name) is not None and not module.is_package
         if is_product_module and module.name not in imported and module.name not in ENTRY_POINTS:
             yield (
-                f"{module.path}: nobody imports {module.name}: use it, remove it, or say in "
-                "tidy.ENTRY_POINTS who runs it"
+                f"{module.path}: {module.name} is never imported: use it, remove it, or list it "
+                "in tidy.ENTRY_POINTS"
             )
 
 
@@ -193,21 +193,21 @@ def find_unlisted_packages(all_modules: Iterable[Module], listed: Iterable[str])
         if _find_package(module.name) is not None
     }
     for name in sorted(directories - set(listed)):
-        yield f"pyproject.toml: add {name!r} to packages, else the wheel lacks it"
+        yield f"pyproject.toml: add {name!r} to packages, or the wheel will omit it"
     for name in sorted(set(listed) - directories):
-        yield f"pyproject.toml: {name!r} is listed and has no modules: remove it from packages"
+        yield f"pyproject.toml: {name!r} is listed but has no modules: remove it from packages"
 
 
 def find_unfinished_markers(files: dict[str, str]) -> Iterator[str]:
     """Report markers of unfinished work."""
     for path, line, found in _search(files, _UNFINISHED):
-        yield f"{path}:{line}: {found}: do it, or write down what is missing in docs/"
+        yield f"{path}:{line}: {found}: finish the work, or document the limitation in docs/"
 
 
 def find_local_references(files: dict[str, str]) -> Iterator[str]:
     """Report references to a developer's own machine or to a package index host."""
     for path, line, found in _search(files, _OWN_MACHINE):
-        yield f"{path}:{line}: {found!r}: use a relative path, and name no package host"
+        yield f"{path}:{line}: {found!r}: use a relative path, and do not name a package host"
 
 
 def _search(files: dict[str, str], pattern: re.Pattern[str]) -> Iterator[tuple[str, int, str]]:

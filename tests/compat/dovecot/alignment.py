@@ -14,7 +14,7 @@ async def align(
     """Bring mailraft and Dovecot back to the same state after a command that they handle
     differently.
 
-    `succeeded` says whether the command succeeded in mailraft and in Dovecot.
+    `succeeded` records whether the command succeeded in mailraft and in Dovecot.
     """
     verb, _, arguments = command.partition(" ")
     if verb not in ("CREATE", "DELETE", "RENAME", "SUBSCRIBE"):

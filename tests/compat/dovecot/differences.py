@@ -114,7 +114,7 @@ INTENDED = (
         lambda it: it.verb == "SUBSCRIBE" and it.values == ("OK", "NO"),
     ),
     Difference(
-        "DELETE refuses a mailbox with children",
+        "DELETE rejects a mailbox with children",
         "RFC 9051 section 6.3.5 allows HASCHILDREN. The store has no unselectable mailboxes.",
         lambda it: it.verb == "DELETE" and ("HASCHILDREN",) in it.mailraft_facts,
     ),
@@ -156,7 +156,7 @@ INTENDED = (
     ),
     Difference(
         "COPY and MOVE to a missing mailbox fail even if no UID matches",
-        "RFC 9051 section 6.4.7 requires TRYCREATE. Dovecot answers OK before it looks.",
+        "RFC 9051 section 6.4.7 requires TRYCREATE. Dovecot replies OK without checking.",
         lambda it: (
             it.verb in ("COPY", "MOVE")
             and it.command.endswith(" missing")

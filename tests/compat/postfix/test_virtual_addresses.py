@@ -142,7 +142,7 @@ async def test_extensions_survive_an_alias(site: MailSite) -> None:
     assert await site.send("d.smith+@example.org") == ["dave/INBOX", "dave@example.com"]
 
 
-async def test_a_stranger_cannot_deliver_to_sent_or_trash(site: MailSite) -> None:
+async def test_an_address_extension_cannot_select_sent_or_trash(site: MailSite) -> None:
     """Mail for `+sent` or `+trash` goes to the INBOX, even if it arrives through an alias."""
     await site.create("gina")
     await site.store.create_mailbox("gina", "sent", role=MailboxRole.SENT)

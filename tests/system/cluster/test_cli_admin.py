@@ -106,7 +106,7 @@ async def test_node_is_added_drained_and_decommissioned(
     shutil.copytree(cluster.certs_folder, directory / "certs")
     async with node_process(directory / "node.toml") as process:
         async with asyncio.timeout(DEADLINE_S):
-            while (await shell.run("node", "status", "n4"))[0] != 0:  # noqa: ASYNC110  # is asked
+            while (await shell.run("node", "status", "n4"))[0] != 0:  # noqa: ASYNC110  # polling
                 await asyncio.sleep(0.5)
         planned = await shell.json("rebalance", "plan")
         assert len(planned["moves"]) == 3

@@ -116,7 +116,7 @@ def test_a_sync_that_was_interrupted_ends_where_it_was_resumed() -> None:
 
 
 @pytest.mark.parametrize(
-    ("why", "transcript"),
+    ("description", "transcript"),
     [
         ("resumed after the reply", LATE_END),
         ("resumed by another thread", FOREIGN_END),
@@ -135,7 +135,7 @@ def test_a_sync_that_was_interrupted_ends_where_it_was_resumed() -> None:
         ("start not traced", "11 100.200000 <... fdatasync resumed>) = 0 <0.000900>"),
     ],
 )
-def test_other_calls_do_not_count_as_log_syncs(why: str, transcript: str) -> None:
+def test_other_calls_do_not_count_as_log_syncs(description: str, transcript: str) -> None:
     """Only a successful log sync between the request and the response counts."""
     synced = find_synced_nodes(parse(transcript), DIRECTORIES, SENT_S, REPLIED_S)
-    assert synced == set(), why
+    assert synced == set(), description

@@ -249,7 +249,7 @@ async def test_kill_a_leader(cluster: LocalCluster, client: AsyncClient) -> None
 
 
 @pytest.mark.slow
-def test_up_as_a_user_runs_it(tmp_path: Path) -> None:
+def test_up_serves_commands_and_stops_on_ctrl_c(tmp_path: Path) -> None:
     """`mailraft up` serves the suggested commands and stops all processes cleanly on Ctrl-C."""
     up = subprocess.Popen(
         [sys.executable, "-m", "mailraft.cluster.cli", "up", "--port", "0", "-o", "json"],

@@ -194,7 +194,7 @@ async def test_raw_bytes_at_every_port(guarded: GuardedCluster) -> None:
 
 
 @pytest.mark.asyncio(loop_scope="module")
-async def test_every_call(guarded: GuardedCluster) -> None:
+async def test_requests_are_never_unpickled(guarded: GuardedCluster) -> None:
     """No gRPC method unpickles a request or any of its bytes or string fields.
 
     This also holds with a valid account and request ID. No handler crashes or logs the payload.
@@ -413,7 +413,7 @@ def describe_problem(ended: GuardedResult, reads: Sequence[grpc.StatusCode], tra
 
 
 @pytest.mark.slow
-def test_every_file(home: Path, tmp_path: Path) -> None:
+def test_files_are_never_unpickled(home: Path, tmp_path: Path) -> None:
     """A node or router whose files are replaced or extended by pickles runs or exits cleanly."""
     traps = Traps.create_in(tmp_path)
     pickles = hostile.build_all_pickles(traps.marker)
@@ -428,7 +428,7 @@ def test_every_file(home: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_every_row(home: Path, tmp_path: Path) -> None:
+def test_database_values_are_never_unpickled(home: Path, tmp_path: Path) -> None:
     """A node whose database values are pickles either runs or exits with a clear error.
 
     The store is opened in raw mode even if the RocksDict settings ask for Python objects.

@@ -22,7 +22,7 @@ DEADLINE_S = 10.0
 
 
 @pytest.mark.timeout(120)
-async def test_only_a_node_speaks_as_that_node(cluster: LocalCluster) -> None:
+async def test_a_node_identity_requires_that_nodes_certificate(cluster: LocalCluster) -> None:
     """The certificate of a client, router, admin or other node cannot open a stream as node 2."""
     for name in ("client", "router", "admin", "node-3"):
         async with open_channel(cluster.address_of(1), cluster.credentials(name)) as channel:

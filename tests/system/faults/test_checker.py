@@ -114,13 +114,13 @@ def test_a_stale_read() -> None:
     }
 
 
-def test_a_read_behind_another_read() -> None:
+def test_a_read_older_than_an_earlier_read_is_reported() -> None:
     """A linearizable read must see what an earlier read saw, even if the write is still pending."""
     slow = [delivery(1, 0, 1, 1), delivery(2, 2, 9, 2), listing(4, 3, 4, 2), listing(5, 5, 6, 1)]
     assert violation_kinds(slow, THREE[:2]) == {ViolationKind.STALE}
 
 
-def test_a_session_that_goes_back() -> None:
+def test_a_non_monotonic_session_read_is_reported() -> None:
     """A session read may lag behind other sessions, but not behind its own writes and reads."""
     behind = listing(6, 10, 11, 2, Consistency.SESSION)
     own = {ViolationKind.READ_YOUR_WRITES, ViolationKind.MONOTONIC_READS}
@@ -134,7 +134,7 @@ def test_a_session_that_goes_back() -> None:
     }
 
 
-def test_a_write_before_what_its_session_read() -> None:
+def test_a_write_ordered_before_its_sessions_read_is_reported() -> None:
     """A write must be ordered after everything that its session has read."""
     slow = [delivery(1, 0, 9, 2), listing(2, 1, 2, 2, Consistency.LOCAL), delivery(3, 4, 5, 1)]
     both = {ViolationKind.WRITES_FOLLOW_READS, ViolationKind.REORDERED}
@@ -179,14 +179,14 @@ def test_writes_in_another_order_than_real_time() -> None:
     assert violation_kinds(swapped, [stored(2, 1), stored(1, 2)]) == {ViolationKind.REORDERED}
 
 
-def test_a_read_of_the_future() -> None:
+def test_a_read_of_a_later_write_is_reported() -> None:
     """A read that saw a write that began after the read ended is reported."""
     future_read = [delivery(1, 0, 1, 1), listing(2, 2, 3, 2), delivery(3, 4, 5, 2)]
     both = {ViolationKind.REORDERED, ViolationKind.WRITES_FOLLOW_READS}
     assert violation_kinds(future_read, [stored(1, 1), stored(3, 2)]) == both
 
 
-def test_uids_against_modseqs() -> None:
+def test_a_higher_uid_with_a_lower_modseq_is_reported() -> None:
     """A higher UID with a lower MODSEQ is reported as reordered."""
     final = [FinalMessage(1, 1, 12, "M1"), FinalMessage(2, 2, 11, "M2")]
     assert ViolationKind.REORDERED in violation_kinds([], final) | violation_kinds(
@@ -205,16 +205,16 @@ def test_wrong_content() -> None:
 
 
 @pytest.mark.parametrize(
-    ("outcome", "what"),
+    ("outcome", "expected_kind"),
     [
         (OperationOutcome.MISSING, ViolationKind.STALE),
         (OperationOutcome.WRONG, ViolationKind.WRONG_CONTENT),
     ],
 )
-def test_fetches(outcome: OperationOutcome, what: ViolationKind) -> None:
+def test_fetches(outcome: OperationOutcome, expected_kind: ViolationKind) -> None:
     """A fetch of an acknowledged message is reported if it finds nothing or the wrong bytes."""
     fetch = Operation(9, OperationKind.FETCH, A, 0, 10.0, end_s=11.0, outcome=outcome)
-    assert violation_kinds([*sample_operations(), fetch], THREE) == {what}
+    assert violation_kinds([*sample_operations(), fetch], THREE) == {expected_kind}
 
 
 def test_one_violation_is_found_in_a_long_history() -> None:

@@ -26,7 +26,7 @@ def surviving_size(
 
 
 @pytest.mark.parametrize(
-    ("why", "transcript", "left"),
+    ("description", "transcript", "left"),
     [
         ("synced in between", OPEN + TEN + SYNC + NAMED + TEN, 10),
         ("never synced", OPEN + NAMED + TEN + TEN, 0),
@@ -63,10 +63,10 @@ def surviving_size(
     ],
 )
 def test_only_synced_data_survives(
-    tmp_path: Path, why: str, transcript: str, left: int | None
+    tmp_path: Path, description: str, transcript: str, left: int | None
 ) -> None:
     """Data survives only if a successful sync began after the write and the name is durable."""
-    assert surviving_size(tmp_path, transcript) == left, why
+    assert surviving_size(tmp_path, transcript) == left, description
 
 
 def test_unsynced_overwrite_is_torn(tmp_path: Path) -> None:

@@ -34,26 +34,26 @@ def directions(partition: str, leader: int, others: list[int]) -> set[Direction]
 PARTITIONS = ("halves", "isolated leader", "leader cannot send", "leader cannot receive", "bridge")
 
 
-@pytest.mark.parametrize("how", PARTITIONS)
-async def test_partition(proxied: ProxiedCluster, how: str) -> None:
+@pytest.mark.parametrize("kind", PARTITIONS)
+async def test_partition(proxied: ProxiedCluster, kind: str) -> None:
     """During two partitions, the majority keeps accepting writes and the history is linearizable.
 
     Clients can reach every node throughout.
     """
-    async with Load(proxied, seed=40 + PARTITIONS.index(how)) as load:
+    async with Load(proxied, seed=40 + PARTITIONS.index(kind)) as load:
         await load.wait_for_more(200)
         for _ in range(2):
             leader = await proxied.leader_of(1)
             assert leader is not None
             others = [node for node in proxied.nodes if node != leader]
             with load.history.fault():
-                await proxied.network.cut(directions(how, leader, others))
+                await proxied.network.cut(directions(kind, leader, others))
                 await asyncio.sleep(CUT_S)
                 await proxied.network.heal()
             await load.wait_for_more(200)
         _, after_s = load.history.longest_outage()
         remark = f"twice {CUT_S:.0f} s; outage began at {after_s:+.1f} s"
-        await verify_run(f"partition: {how}", proxied, load, remark)
+        await verify_run(f"partition: {kind}", proxied, load, remark)
     for cut_s, healed_s in load.history.faults:
         written = {
             each.account

@@ -139,6 +139,6 @@ def pin_to(node: int, args: Any) -> Any:
 async def leader_and_others(cluster: LocalCluster) -> tuple[int, list[int]]:
     """Wait for the shard to have a leader, and return the leader and the followers."""
     async with asyncio.timeout(ELECTION_TIMEOUT_S):
-        while (leader := await cluster.leader_of(SHARD)) is None:  # noqa: ASYNC110  # nobody tells
+        while (leader := await cluster.leader_of(SHARD)) is None:  # noqa: ASYNC110  # no event
             await asyncio.sleep(0.05)
     return leader, [node for node in cluster.nodes if node != leader]

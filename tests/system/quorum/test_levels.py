@@ -94,7 +94,7 @@ async def test_client_default_levels_can_be_overridden(cluster: LocalCluster) ->
 # ---- one of three nodes down ---------------------------------------------------------------------
 
 
-async def test_with_one_down(cluster: LocalCluster, mail: AsyncClient) -> None:
+async def test_levels_with_one_node_down(cluster: LocalCluster, mail: AsyncClient) -> None:
     """With one node down, only levels that need all replicas are rejected, without any effect."""
     await kill(cluster, followers=1)
     for args in QUORUM:
@@ -112,7 +112,7 @@ async def test_with_one_down(cluster: LocalCluster, mail: AsyncClient) -> None:
     await assert_rejected(read(mail, with_short_deadline(OF_ALL)), errors.QuorumUnavailableError)
 
 
-async def test_with_the_leader_down(cluster: LocalCluster, mail: AsyncClient) -> None:
+async def test_levels_with_the_leader_down(cluster: LocalCluster, mail: AsyncClient) -> None:
     """After the leader is killed, QUORUM, SESSION and LOCAL reads succeed, and writes resume."""
     leader = await cluster.leader_of(SHARD)
     assert leader is not None
@@ -155,7 +155,7 @@ async def test_a_replica_that_is_lost_after_arrival(
 # ---- two of three nodes down ---------------------------------------------------------------------
 
 
-async def test_with_two_down(cluster: LocalCluster, mail: AsyncClient) -> None:
+async def test_levels_with_two_nodes_down(cluster: LocalCluster, mail: AsyncClient) -> None:
     """With two nodes down, requests that need a quorum are rejected and other reads succeed."""
     await write(mail)
     await read(mail, BOUNDED)

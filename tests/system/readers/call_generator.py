@@ -26,12 +26,12 @@ _WEIGHTS = {
     "modify": 12,
     "move": 14,
     "copy": 12,
-    "place": 8,
+    "update_memberships": 8,
     "expunge": 8,
     "undelete": 8,
-    "make_box": 5,
-    "change_box": 3,
-    "drop_box": 4,
+    "create_mailbox": 5,
+    "update_mailbox": 3,
+    "delete_mailbox": 4,
     "set_quota": 2,
 }
 
@@ -127,7 +127,7 @@ class CallGenerator:
         which, to = self.which(model), self.box(model)
         return d.Copy(self.account, which, to, duplicate=self.rng.random() < 0.2)
 
-    def place(self, model: ModelAccount) -> d.Call:
+    def update_memberships(self, model: ModelAccount) -> d.Call:
         boxes = self.sample(list(model.boxes), 3)
         add, remove, marked = tuple(boxes[:1]), tuple(boxes[1:2]), tuple(boxes[2:])
         marks = tuple((box, self.rng.random() < 0.5) for box in (*marked, *add))
@@ -147,17 +147,17 @@ class CallGenerator:
             return d.Undelete(self.account, tuple(kept[-500:]), target=to)
         return d.Undelete(self.account, tuple(self.sample(kept, SOME)), target=to)
 
-    def make_box(self, model: ModelAccount) -> d.Call:
+    def create_mailbox(self, model: ModelAccount) -> d.Call:
         if len(model.boxes) >= BOXES_MAX:
-            return self.drop_box(model)
+            return self.delete_mailbox(model)
         parent = self.rng.choice(("", "", *model.boxes))
         return d.CreateMailbox(self.account, self.rng.choice(NAMES), parent)
 
-    def change_box(self, model: ModelAccount) -> d.Call:
+    def update_mailbox(self, model: ModelAccount) -> d.Call:
         parent = self.rng.choice((None, "", *model.boxes))
         return d.UpdateMailbox(self.account, self.box(model), self.rng.choice(NAMES), parent)
 
-    def drop_box(self, model: ModelAccount) -> d.Call:
+    def delete_mailbox(self, model: ModelAccount) -> d.Call:
         large = max(model.boxes, key=lambda box: len(model.listed(box)) * (box != INBOX))
         box = large if self.rng.random() < 0.5 else self.box(model)
         return d.DeleteMailbox(self.account, box, force=self.rng.random() < 0.8)

@@ -42,7 +42,7 @@ class AccountFollower:
         if not self._state:
             await self._begin()
             return
-        touched: dict[tuple[int, str], bool] = {}  # The value says whether the object exists.
+        touched: dict[tuple[int, str], bool] = {}  # The value records whether the object exists.
         attempts = 0
         while True:
             result = await self._page()

@@ -31,7 +31,7 @@ REST_S = 0.1
 
 ExistsPredicate = Callable[
     [AccountVersion], bool
-]  # This predicate says whether the target of a call exists.
+]  # This predicate tests whether the target of a call exists.
 _MISSING = (
     errors.MailboxNotFoundError | errors.MessageNotFoundError | errors.UidValidityMismatchError
 )

@@ -65,7 +65,7 @@ class AccountVersion:
         return sum(mail.size_bytes for mail in self.mails.values())
 
     def listed(self, box: str) -> dict[str, MessageSnapshot]:
-        """Return the messages of a mailbox, or of the whole account if `box` is empty."""
+        """Return the messages of a mailbox, or of the whole account if `mailbox` is empty."""
         if not box:
             return dict(self.mails)
         mails = self.mails.items()

@@ -136,7 +136,7 @@ class AccountWorkload:
     async def _write(self, history: AccountHistory, *, large: bool) -> None:
         rng = history.rng
         for _ in range(rng.randrange(1, BOXES)):
-            await history.write(history.chooser.make_box(history.model_account))
+            await history.write(history.chooser.create_mailbox(history.model_account))
         if large:
             for call in history.chooser.fill(history.model_account):
                 await history.write(call)

@@ -37,7 +37,7 @@ def test_a_cycle_of_parents_yields_a_finite_path() -> None:
 
 
 @pytest.mark.parametrize(
-    ("named", "meant"),
+    ("named", "expected"),
     [
         ("INBOX", "F1"),
         ("inbox", "F1"),
@@ -54,9 +54,9 @@ def test_a_cycle_of_parents_yields_a_finite_path() -> None:
         ("work", "F8"),
     ],
 )
-def test_a_mailbox_is_found_by_path_id_or_role(named: str, meant: str) -> None:
+def test_a_mailbox_is_found_by_path_id_or_role(named: str, expected: str) -> None:
     """A path, an id or a role finds the mailbox, and an exact match wins over another case."""
-    assert find(ALL, named).id == meant
+    assert find(ALL, named).id == expected
 
 
 def test_an_unknown_mailbox_gets_a_suggestion() -> None:

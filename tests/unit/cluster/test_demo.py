@@ -75,7 +75,7 @@ def test_a_body_that_cannot_be_read_is_lost() -> None:
 
 
 @pytest.mark.parametrize("raw", [b"twO", b"two\n", b"", b"one"])
-def test_other_bytes_are_different(raw: bytes) -> None:
+def test_an_altered_body_is_reported_as_different(raw: bytes) -> None:
     """A body counts as different if any byte differs, or if it belongs to another message."""
     comparison = _compare({**GOOD, "M2": _build_body(raw)})
     assert comparison.different == {("alice", "M2")}
@@ -126,7 +126,9 @@ class _FakeDeliveries:
 @pytest.mark.parametrize(
     ("killed_at", "passes"), [(0, False), (24, False), (25, True), (75, True), (76, False)]
 )
-def test_the_kill_has_to_be_in_the_middle(tmp_path: Path, killed_at: int, passes: bool) -> None:
+def test_the_kill_must_happen_in_the_middle_of_the_run(
+    tmp_path: Path, killed_at: int, passes: bool
+) -> None:
     """The run fails unless the kill happened between 25% and 75% of the acknowledgements."""
     (tmp_path / "a.eml").write_bytes(b"x")
     plan = DeliveryPlan.from_corpus(Corpus(tmp_path), 100)

@@ -66,7 +66,7 @@ def test_systemd_accepts_the_unit(unit: Path, tmp_path: Path) -> None:
 
 
 @needs_systemd_analyze
-def test_a_bad_unit_is_found(tmp_path: Path) -> None:
+def test_systemd_analyze_rejects_a_misspelled_key(tmp_path: Path) -> None:
     """systemd-analyze reports a misspelled key, which shows that its silence is meaningful."""
     bad = NODE.read_text("utf-8").replace("LimitNOFILE", "LimitNOFILES")
     result = _analyze("verify", str(_copy_unit(NODE, tmp_path, bad)))

@@ -88,7 +88,7 @@ async def test_a_gateway_without_nodes_is_not_ready(
     monkeypatch.setattr(server, "PROBE_INTERVAL_S", 0.3)
 
     async def wait_for_readiness(ready: bool) -> None:
-        while bool(gateway.checks()["cluster"]) == ready:  # noqa: ASYNC110  # as a probe asks
+        while bool(gateway.checks()["cluster"]) == ready:  # noqa: ASYNC110  # like a probe
             await asyncio.sleep(0.02)
 
     async with AsyncExitStack() as stack, asyncio.timeout(50):

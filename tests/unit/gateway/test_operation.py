@@ -68,7 +68,7 @@ def test_a_renewed_certificate_replaces_the_old_one(tmp_path: Path, old: str, ne
             assert fetch_server_certificate(tls, host, version) == renewed
 
 
-async def test_the_log_says_why_the_gateway_is_not_ready(
+async def test_the_log_explains_why_the_gateway_is_not_ready(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """When the store stops responding, the reason that /readyz reports is also logged."""

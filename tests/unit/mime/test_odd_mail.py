@@ -27,7 +27,7 @@ HELLO = "Привет".encode("koi8-r")
         (b"To: a@x\nstray one\nstray two\nList-Id: b\n\nhello", "hello"),
     ],
 )
-def test_texts(raw: bytes, text: str) -> None:
+def test_preview_and_searchable_text_agree(raw: bytes, text: str) -> None:
     """The preview and the searchable text of a malformed body agree."""
     assert (derive(raw).preview, extract_searchable_text(raw).body) == (text, fold_text(text))
 

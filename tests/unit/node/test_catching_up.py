@@ -43,7 +43,7 @@ async def serving(
     """Run a fake peer that serves the given cluster map, and yield its address."""
     server = grpc.aio.server()
     cluster_pb2_grpc.add_ClusterServiceServicer_to_server(
-        FakePeer(cluster_map, hangs=hangs),  # type: ignore[abstract]  # nobody calls anything else
+        FakePeer(cluster_map, hangs=hangs),  # type: ignore[abstract]  # no other method is called
         server,
     )
     port = server.add_insecure_port("127.0.0.1:0")

@@ -35,7 +35,7 @@ FOUND_S = 8 * digest_exchange.COMPARE_S
 # ---- compare -------------------------------------------------------------------------------------
 
 
-def test_three_that_agree() -> None:
+def test_replicas_are_compared_at_the_highest_common_index() -> None:
     """Replicas are compared at the highest index for which all of them report a digest."""
     reported = {1: [(32, A), (40, B)], 2: [(32, A), (41, B)], 3: [(32, A), (40, B)]}
     comparison = compare(reported, voters=(1, 2, 3))
@@ -45,7 +45,7 @@ def test_three_that_agree() -> None:
     assert not comparison.differing
 
 
-def test_a_majority_is_right_whoever_leads() -> None:
+def test_the_majority_digest_overrules_the_leader() -> None:
     """A majority determines the correct state, even if the leader disagrees."""
     comparison = compare({1: [(7, B)], 2: [(7, A)], 3: [(7, A)]}, voters=(1, 2, 3), leader=1)
     assert comparison is not None
@@ -61,7 +61,7 @@ def test_of_two_replicas_the_one_that_differs_from_the_leader_is_reported() -> N
     assert not comparison.certain
 
 
-def test_without_majority_and_leader_all_differ() -> None:
+def test_all_replicas_differ_without_a_majority_or_leader() -> None:
     """Without a majority or the leader, all compared replicas are reported as differing."""
     comparison = compare({1: [(7, B)], 3: [(7, A)]}, voters=(1, 2, 3), leader=2)
     assert comparison is not None
@@ -146,9 +146,9 @@ async def test_equal_replicas_are_compared_under_writes(nodes: ThreeNodes) -> No
 
 @pytest.mark.timeout(90)
 @pytest.mark.usefixtures("unrepaired")
-@pytest.mark.parametrize("whose", ["leader", "follower"])
+@pytest.mark.parametrize("owner", ["leader", "follower"])
 async def test_a_wrong_byte_is_found_within_seconds(
-    nodes: ThreeNodes, whose: str, caplog: pytest.LogCaptureFixture
+    nodes: ThreeNodes, owner: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     """All nodes report a replica that applied an entry differently, and it is quarantined.
 
@@ -158,7 +158,7 @@ async def test_a_wrong_byte_is_found_within_seconds(
         await mail.create_account("alice")
         await wait_until(nodes.is_converged)
         leader = nodes.leader
-        broken = leader if whose == "leader" else next(n for n in (1, 2, 3) if n != leader)
+        broken = leader if owner == "leader" else next(n for n in (1, 2, 3) if n != leader)
         break_apply(nodes, broken)
         with caplog.at_level(logging.ERROR):
             await deliver(mail, 1)
@@ -185,8 +185,8 @@ async def test_a_wrong_byte_is_found_within_seconds(
 
 
 @pytest.mark.timeout(90)
-@pytest.mark.parametrize("whose", ["leader", "follower"])
-async def test_a_diverged_replica_is_rebuilt(nodes: ThreeNodes, whose: str) -> None:
+@pytest.mark.parametrize("owner", ["leader", "follower"])
+async def test_a_diverged_replica_is_rebuilt(nodes: ThreeNodes, owner: str) -> None:
     """A diverged replica is quarantined, rebuilt from its peers and then votes again.
 
     Its old data is kept until the rebuild is complete, and is then deleted.
@@ -195,7 +195,7 @@ async def test_a_diverged_replica_is_rebuilt(nodes: ThreeNodes, whose: str) -> N
         await mail.create_account("alice")
         await wait_until(nodes.is_converged)
         leader = nodes.leader
-        broken = leader if whose == "leader" else next(n for n in (1, 2, 3) if n != leader)
+        broken = leader if owner == "leader" else next(n for n in (1, 2, 3) if n != leader)
         wrong = next(iter(nodes.running[broken].replicas()))
         break_apply(nodes, broken)
         await deliver(mail, 1)

@@ -159,11 +159,11 @@ async def test_a_collection_step_that_ran_out_of_space_is_retried(
 
 
 @pytest.mark.parametrize(
-    ("full", "takers"),
+    ("full", "eligible_nodes"),
     [((), {2, 3}), ((1,), {2, 3}), ((2,), {3}), ((2, 3), set()), ((1, 2, 3), set())],
 )
 def test_the_controller_gives_a_full_node_nothing_to_lead(
-    full: tuple[int, ...], takers: set[int]
+    full: tuple[int, ...], eligible_nodes: set[int]
 ) -> None:
     """When n1 leads every shard, the controller moves leadership only to nodes with free space."""
     cluster = make_observation()
@@ -179,8 +179,8 @@ def test_the_controller_gives_a_full_node_nothing_to_lead(
             for each in replica_report.progress:
                 each.match_index = replica_report.last_index
     result = [each for each in plan(cluster) if isinstance(each, TransferLeaderAction)]
-    assert {get_node_number(each.to) for each in result} <= takers
-    assert bool(result) is bool(takers)
+    assert {get_node_number(each.to) for each in result} <= eligible_nodes
+    assert bool(result) is bool(eligible_nodes)
 
 
 @pytest.fixture

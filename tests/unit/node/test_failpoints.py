@@ -82,7 +82,7 @@ def _disarmed() -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("_disarmed")
-def test_a_point_acts_only_when_armed() -> None:
+def test_a_failpoint_fires_only_when_armed() -> None:
     """A failpoint is off by default and fires always or on the n-th hit; bad syntax is an error."""
     failpoints.hit("apply.before")
     failpoints.arm("apply.before=error; send.before=error@2")
@@ -105,7 +105,7 @@ def test_a_point_acts_only_when_armed() -> None:
         failpoints.hit("apply.before")
 
 
-def test_every_point_is_somewhere() -> None:
+def test_declared_failpoints_match_the_code() -> None:
     """The failpoints in the node's code are exactly those in NAMES."""
     texts = [m.text for m in modules() if m.name.startswith("mailraft.node")]
     used = {name for text in texts for name in re.findall(r'failpoints\.hit\("([^"]+)"\)', text)}

@@ -88,7 +88,7 @@ async def test_a_follower_proposes_nothing() -> None:
         assert not await round_task
 
 
-async def test_it_runs_until_it_is_cancelled() -> None:
+async def test_the_housekeeper_runs_until_it_is_cancelled() -> None:
     """An idle housekeeper keeps running until it is cancelled."""
     async with start_fake_node() as (node, _):
         task = asyncio.create_task(make_housekeeper(node).run())

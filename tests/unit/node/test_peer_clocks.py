@@ -66,7 +66,7 @@ def test_the_median_determines_whose_clock_is_skewed(
     assert clocks.peers.is_skewed is (abs(skew_ms) > SKEW_MS_MAX)
 
 
-def test_a_jump_is_seen_at_the_next_stamp() -> None:
+def test_a_clock_jump_is_detected_at_the_next_timestamp() -> None:
     """A local clock jump is detected before the next heartbeat, by extrapolating the peers'
     times.
     """
@@ -82,7 +82,7 @@ def test_a_jump_is_seen_at_the_next_stamp() -> None:
 
 @pytest.mark.parametrize("jump_ms", [YEAR_MS, -YEAR_MS])
 @pytest.mark.parametrize("nodes", [2, 3, 5])
-def test_without_a_majority_no_jump_counts(nodes: int, jump_ms: int) -> None:
+def test_without_a_majority_only_the_jumped_clock_is_rejected(nodes: int, jump_ms: int) -> None:
     """If one of two remaining nodes' clocks jumps, only that node stops timestamping."""
     jumps, stays = Clocks(nodes), Clocks(nodes)
     for each in (jumps, stays):
@@ -107,7 +107,7 @@ def test_a_restarted_node_adopts_the_agreed_time_of_its_peers(jump_ms: int) -> N
     assert comes.peers.skew_ms() == jump_ms
 
 
-def test_of_two_restarted_nodes_the_one_that_is_ahead_stamps_nothing() -> None:
+def test_without_an_agreed_time_only_the_slower_clock_is_used() -> None:
     """Without an agreed time, only the node whose clock is behind may timestamp commands.
 
     It cannot expire anything early, and maintenance waits for an agreed time.

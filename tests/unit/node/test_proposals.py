@@ -82,7 +82,7 @@ async def test_small_commands_do_not_wait_behind_large_ones() -> None:
     assert not queue.take(LATER_S)
 
 
-async def test_a_large_command_waits_for_no_more_than_was_there_before() -> None:
+async def test_a_large_command_is_not_starved() -> None:
     """A large command is not starved, however many small commands arrive after it."""
     small = [deliver(f"account{number}") for number in range(ENTRY_COMMANDS_MAX)]
     queue, waiting = await make_queue(*small, append("bulk", 256), *small, *small)

@@ -75,14 +75,14 @@ async def assert_all_messages(mail: AsyncClient, number: int) -> None:
 
 
 @pytest.mark.timeout(120)
-@pytest.mark.parametrize("whose", ["leader", "follower"])
-async def test_a_flipped_bit_in_a_table(nodes: ThreeNodes, whose: str) -> None:
+@pytest.mark.parametrize("owner", ["leader", "follower"])
+async def test_a_flipped_bit_in_a_table(nodes: ThreeNodes, owner: str) -> None:
     """When the scrub finds a flipped bit in a table, the node stops serving and others lead.
 
     Its next start quarantines the store, rebuilds a new one from its peers and deletes the old one.
     """
     leader = nodes.leader
-    broken = leader if whose == "leader" else next(n for n in (1, 2, 3) if n != leader)
+    broken = leader if owner == "leader" else next(n for n in (1, 2, 3) if n != leader)
     node, directory = nodes.running[broken], nodes.folder(broken)
     scrub = node._scrub
     await scrub.run_pass()

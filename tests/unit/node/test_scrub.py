@@ -127,7 +127,7 @@ async def test_an_intact_store_is_read_completely(fixture: ScrubFixture) -> None
 
 
 @pytest.mark.parametrize("pattern", ["db/*.sst", "db/*.blob", "db/*.log", "db/MANIFEST-*"])
-async def test_a_bit_that_changes_in_a_file_is_found(fixture: ScrubFixture, pattern: str) -> None:
+async def test_a_flipped_bit_in_a_file_is_detected(fixture: ScrubFixture, pattern: str) -> None:
     """A bit that flips between two passes is found, although RocksDB serves the data from
     memory.
     """

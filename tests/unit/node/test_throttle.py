@@ -47,7 +47,7 @@ async def test_more_lag_lowers_the_rate_down_to_a_floor(
     assert sum(clock) == pytest.approx(times)
 
 
-async def test_it_is_at_full_rate_again_once_the_loop_is_on_time(clock: list[float]) -> None:
+async def test_the_full_rate_returns_when_the_lag_ends(clock: list[float]) -> None:
     """Each step uses the current lag, so the full rate returns as soon as the lag is gone."""
     lag_ms = itertools.chain([LAG_TOLERATED_MS * 4], itertools.repeat(0.0))
     throttle = Throttle(lambda: next(lag_ms), MIB)
@@ -56,10 +56,12 @@ async def test_it_is_at_full_rate_again_once_the_loop_is_on_time(clock: list[flo
     assert clock == pytest.approx([4.0, 1.0, 1.0])
 
 
-@pytest.mark.parametrize("asked", [0, 10 * BYTES_PER_S])
-async def test_nobody_gets_more_than_the_limit_of_the_node(clock: list[float], asked: int) -> None:
+@pytest.mark.parametrize("requested_rate", [0, 10 * BYTES_PER_S])
+async def test_a_requested_rate_cannot_exceed_the_node_limit(
+    clock: list[float], requested_rate: int
+) -> None:
     """A caller can request a lower rate than the node's limit, but not a higher one."""
-    await Throttle(lambda: 0.0, asked).pace(BYTES_PER_S)
+    await Throttle(lambda: 0.0, requested_rate).pace(BYTES_PER_S)
     assert sum(clock) == pytest.approx(1.0)
 
 

@@ -14,13 +14,13 @@ for each in "$@" "$MAILRAFT_ROUNDTRIP_CORPUS"; do echo "$each"; done
 
 
 @pytest.mark.parametrize(
-    "asked",
+    "invocation",
     [("demo", "CORPUS"), ("roundtrip", "CORPUS"), ("bench", "AGAINST"), ("compare", "AGAINST")],
     ids=" ".join,
 )
-def test_directory_name_with_spaces(asked: tuple[str, str], tmp_path: Path) -> None:
+def test_directory_name_with_spaces(invocation: tuple[str, str], tmp_path: Path) -> None:
     """A directory name with spaces reaches the command as one argument or environment value."""
-    target, variable = asked
+    target, variable = invocation
     directory = tmp_path / "my  old mail"
     directory.mkdir()
     python = tmp_path / "python"

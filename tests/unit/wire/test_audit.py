@@ -16,7 +16,7 @@ from mailraft.wire.server.audit import DENIALS_PER_S, AuditLog
 CALLER = Principal(Role.OPERATOR, "admin")
 METHOD = "/mailraft.v1.AdminService/MoveShard"
 ALLOWED = AuditEntry(METHOD, CALLER, "ipv4:127.0.0.1:5000")
-DENIED = AuditEntry(METHOD, None, "ipv4:127.0.0.1:5000", "no certificate was shown")
+DENIED = AuditEntry(METHOD, None, "ipv4:127.0.0.1:5000", "no certificate was presented")
 
 
 class ManualClock:
@@ -51,7 +51,7 @@ def test_line_has_caller_method_and_peer(tmp_path: Path) -> None:
         "method": METHOD[1:],
         "caller": "",
         "peer": "ipv4:127.0.0.1:5000",
-        "reason": "no certificate was shown",
+        "reason": "no certificate was presented",
     }
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
 
@@ -112,4 +112,4 @@ def test_process_log_is_used_without_a_file(caplog: pytest.LogCaptureFixture) ->
         AuditLog(None).record(DENIED)
     (record,) = caplog.records
     assert record.getMessage() == "audit"
-    assert record.__dict__["reason"] == "no certificate was shown"
+    assert record.__dict__["reason"] == "no certificate was presented"

@@ -37,9 +37,9 @@ def limiter(clock: ManualClock) -> CallerLimiter:
     return CallerLimiter(LIMITS, now=clock)
 
 
-@pytest.mark.parametrize(("what", "per_s"), [("calls", 10), ("recipients", 100), ("bytes", 1_000)])
+@pytest.mark.parametrize(("kind", "per_s"), [("calls", 10), ("recipients", 100), ("bytes", 1_000)])
 def test_rate_limit_allows_bursts_and_bounds_sustained_load(
-    limiter: CallerLimiter, clock: ManualClock, what: str, per_s: int
+    limiter: CallerLimiter, clock: ManualClock, kind: str, per_s: int
 ) -> None:
     """A caller gets a burst of two seconds and then the configured rate, without affecting
     others.
@@ -48,7 +48,7 @@ def test_rate_limit_allows_bursts_and_bounds_sustained_load(
     taken, delays_ms = 0, []
     for _ in range(6_000):
         try:
-            limiter.take(ada, what, per_s // 10)
+            limiter.take(ada, kind, per_s // 10)
         except errors.RateLimitedError as rejection:
             delays_ms.append(rejection.retry_after_ms or 0)
         else:
@@ -57,7 +57,7 @@ def test_rate_limit_allows_bursts_and_bounds_sustained_load(
     assert min(delays_ms) >= rate_limits.RETRY_AFTER_MIN_MS
     assert max(delays_ms) <= 2 * rate_limits.RETRY_AFTER_MAX_MS
     assert 60 * per_s <= taken <= 62 * per_s + per_s // 10
-    limiter.take(limiter.get_usage(BOB), what, per_s)
+    limiter.take(limiter.get_usage(BOB), kind, per_s)
 
 
 def test_oversized_request_delays_the_next(limiter: CallerLimiter, clock: ManualClock) -> None:

@@ -113,7 +113,7 @@ async def test_a_node_proposes_nothing_above_the_level(tmp_path: Path) -> None:
 # ---- The meta group ------------------------------------------------------------------------------
 
 
-def test_a_level_is_enabled_once_and_never_falls() -> None:
+def test_a_feature_level_is_enabled_once_and_never_decreases() -> None:
     """Enabling a level bumps the map's epoch once, is idempotent, and cannot lower the level."""
     meta = MetaDriver(build_old_map())
     assert meta.map.feature_level == 0
@@ -129,7 +129,7 @@ def test_a_level_is_enabled_once_and_never_falls() -> None:
 
 
 def test_replica_stops_at_an_unsupported_level() -> None:
-    """A replica refuses to apply a command that enables a feature level above its own."""
+    """A replica does not apply a command that enables a feature level above its own."""
     meta = MetaDriver(build_old_map())
     with pytest.raises(UnknownFormatError, match="supports only up to level 4"):
         meta.run(enable_level=meta_pb2.EnableLevel(feature_level=5))
@@ -168,19 +168,23 @@ def build_level_1_cluster(*levels: int) -> ClusterObservation:
     return cluster
 
 
-@pytest.mark.parametrize(("asked", "levels"), [(0, (2, 2, 2)), (2, (2, 2, 2)), (2, (2, 3, 2))])
-def test_level_supported_by_all_nodes_can_be_enabled(asked: int, levels: tuple[int, ...]) -> None:
+@pytest.mark.parametrize(
+    ("requested_level", "levels"), [(0, (2, 2, 2)), (2, (2, 2, 2)), (2, (2, 3, 2))]
+)
+def test_level_supported_by_all_nodes_can_be_enabled(
+    requested_level: int, levels: tuple[int, ...]
+) -> None:
     """A level that all nodes support can be enabled, by its number or as the highest one."""
-    assert choose_level(build_level_1_cluster(*levels), asked) == 2
+    assert choose_level(build_level_1_cluster(*levels), requested_level) == 2
 
 
-@pytest.mark.parametrize("asked", [0, 2])
-def test_a_node_that_is_too_old_is_named(asked: int) -> None:
+@pytest.mark.parametrize("requested_level", [0, 2])
+def test_a_node_that_is_too_old_is_named(requested_level: int) -> None:
     """Finalizing fails with an error that names each node that is too old, with its release."""
     with pytest.raises(
         errors.FeatureNotEnabledError, match=r"n1 \(0\.2\.0, level 1\), n3"
     ) as result:
-        choose_level(build_level_1_cluster(1, feature_levels.LEVEL, 1), asked)
+        choose_level(build_level_1_cluster(1, feature_levels.LEVEL, 1), requested_level)
     assert "n2" not in result.value.message
 
 

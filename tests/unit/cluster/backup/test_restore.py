@@ -131,9 +131,15 @@ async def restore_in_place(
     return await AccountWriter(target.client, snapshot, "alice", policy, contents).write()
 
 
-@pytest.mark.parametrize("told", [True, False], ids=["hashes from nodes", "nodes of 0.3.0"])
+@pytest.mark.parametrize(
+    "expected_text", [True, False], ids=["hashes from nodes", "nodes of 0.3.0"]
+)
 async def test_lost_messages_are_restored_although_their_numbers_were_reused(
-    target: RestoreTarget, shard: BackedUpShard, store: DirectoryStore, tmp_path: Path, told: bool
+    target: RestoreTarget,
+    shard: BackedUpShard,
+    store: DirectoryStore,
+    tmp_path: Path,
+    expected_text: bool,
 ) -> None:
     """Messages lost in a forced recovery are restored, and those that reuse their numbers are
     unchanged.
@@ -153,13 +159,13 @@ async def test_lost_messages_are_restored_although_their_numbers_were_reused(
     ]
     ids = [each.message_id for each in await client.append("alice", created)]
     with back_up_alice(shard, store, tmp_path) as snapshot:
-        result = await restore_in_place(target, snapshot, keep=True, reports_hashes=told)
+        result = await restore_in_place(target, snapshot, keep=True, reports_hashes=expected_text)
         assert (result.messages, result.appended, result.changed, result.kept) == (8, 3, 0, 2)
         assert await list_numbers(client, "alice") == {"INBOX": [*range(1, 9), 101, 102]}
         assert not (await client.get_message("alice", ids[5])).keywords
-        again = await restore_in_place(target, snapshot, keep=True, reports_hashes=told)
+        again = await restore_in_place(target, snapshot, keep=True, reports_hashes=expected_text)
         assert (again.appended, again.changed, again.kept) == (0, 0, 2)
-        result = await restore_in_place(target, snapshot, keep=False, reports_hashes=told)
+        result = await restore_in_place(target, snapshot, keep=False, reports_hashes=expected_text)
         assert (result.appended, result.changed, result.expunged) == (0, 0, 2)
         assert await list_numbers(client, "alice") == {"INBOX": list(range(1, 9))}
 

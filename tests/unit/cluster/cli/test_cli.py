@@ -170,17 +170,17 @@ def test_no_certificates() -> None:
 
 
 @pytest.mark.parametrize(
-    ("options", "told"),
+    ("options", "expected_text"),
     [
         (("--server", "nowhere"), "bad --server 'nowhere'"),
         (("--server", "10.0.0.1:7400", "--insecure"), "only for loopback addresses"),
     ],
 )
-def test_a_bad_server(options: tuple[str, ...], told: str) -> None:
+def test_a_bad_server(options: tuple[str, ...], expected_text: str) -> None:
     """An invalid --server address is a usage error that is detected before connecting."""
     result = _run("mail", "list", "alice", *options)
     assert result.exit_code == ExitCode.USAGE
-    assert told in result.stderr
+    assert expected_text in result.stderr
 
 
 @pytest.mark.parametrize(
@@ -193,18 +193,18 @@ def test_usage(command: tuple[str, ...]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "stdin", "told"),
+    ("arguments", "stdin", "expected_text"),
     [
         (("--to", "alice"), b"", "the message is empty"),
         (("nothing.eml", "--to", "alice"), b"", "cannot read nothing.eml: No such file"),
         ((), b"Subject: x\n\n", "no recipient was specified"),
     ],
 )
-def test_nothing_to_deliver(arguments: tuple[str, ...], stdin: bytes, told: str) -> None:
+def test_nothing_to_deliver(arguments: tuple[str, ...], stdin: bytes, expected_text: str) -> None:
     """Invalid input to `mail deliver` is reported before the command looks for a cluster."""
     result = _run("mail", "deliver", *arguments, stdin=stdin)
     assert result.exit_code == ExitCode.USAGE
-    assert told in result.stderr
+    assert expected_text in result.stderr
 
 
 @pytest.mark.parametrize("kind", ["node", "router"])
@@ -409,7 +409,7 @@ def forbidden(tmp_path: Path) -> Iterator[Path]:
         ("config", "map", "--node", "1=h1:7400"),
     ],
 )
-def test_without_permission(forbidden: Path, command: tuple[str, ...]) -> None:
+def test_a_permission_error_names_the_path(forbidden: Path, command: tuple[str, ...]) -> None:
     """A permission error is a one-line usage error that names the path."""
     result = _run(*command, str(forbidden / "new"))
     assert result.exit_code == ExitCode.USAGE, result.output

@@ -67,7 +67,7 @@ def test_good_settings(node: Path) -> None:
     assert sorted(node.parent.rglob("*")) == before
 
 
-def test_a_router(node: Path) -> None:
+def test_router_settings_are_recognized(node: Path) -> None:
     """Settings without a node number or data directory are a router's, unless --kind says
     otherwise.
     """
@@ -103,7 +103,7 @@ def _do_nothing(_: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("changes", "spoil", "setting", "told"),
+    ("changes", "damage", "setting", "expected_text"),
     [
         ({"listen_address": "7403"}, _do_nothing, "listen_address", "must be HOST:PORT"),
         (
@@ -154,18 +154,18 @@ def _do_nothing(_: Path) -> None:
 def test_an_error_names_its_setting(
     node: Path,
     changes: dict[str, str | int | bool],
-    spoil: Callable[[Path], object],
+    damage: Callable[[Path], object],
     setting: str,
-    told: str,
+    expected_text: str,
 ) -> None:
     """Each problem produces one error line that names the setting, and exit status 2."""
     _write_settings(node, **changes)
-    spoil(node.parent)
+    damage(node.parent)
     result = _check(node)
     assert result.exit_code == ExitCode.USAGE, result.output
     assert result.stdout == ""
     assert result.stderr.startswith(f"error: bad setting {setting}")
-    assert told in result.stderr
+    assert expected_text in result.stderr
     assert result.stderr.count("\n") == 1
 
 
@@ -243,7 +243,7 @@ def test_show_prints_values_and_their_sources(node: Path, monkeypatch: pytest.Mo
     assert document["settings"]["log_level"] == {"value": "debug", "from": "environment"}
 
 
-def test_no_secret_is_shown(node: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_secret_is_printed(node: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """--show prints only the paths of keys, and would mask a secret setting."""
     key = (node.parent / "certs/node-3.key").read_text().splitlines()[1]
     assert key not in _check(node, "--show").output
@@ -353,15 +353,15 @@ def test_a_byte_order_mark(node: Path, file: str) -> None:
 
 @pytest.mark.parametrize("file", ["node.toml", "map.json"])
 @pytest.mark.parametrize(
-    ("encoding", "told"), [("utf-16", "is UTF-16"), ("latin-1", "is not UTF-8 (line 1)")]
+    ("encoding", "expected_text"), [("utf-16", "is UTF-16"), ("latin-1", "is not UTF-8 (line 1)")]
 )
-def test_another_encoding(node: Path, file: str, encoding: str, told: str) -> None:
+def test_another_encoding(node: Path, file: str, encoding: str, expected_text: str) -> None:
     """A file that is not UTF-8 is rejected with an error about its encoding."""
     path = node.with_name(file)
     path.write_text("# Müller\n" + path.read_text("utf-8"), encoding)
     result = _check(node)
     assert result.exit_code == ExitCode.USAGE
-    assert f"{path} {told}" in result.stderr
+    assert f"{path} {expected_text}" in result.stderr
 
 
 @pytest.mark.parametrize("level", ["WARNING", "Warning", "warning"])

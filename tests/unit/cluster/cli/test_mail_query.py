@@ -117,7 +117,7 @@ def test_a_relative_date(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "told"),
+    ("words", "expected_text"),
     [
         (["unred"], "'unred' is not a search condition"),
         (["from"], "`from` needs an argument"),
@@ -133,9 +133,9 @@ def test_a_relative_date(monkeypatch: pytest.MonkeyPatch) -> None:
         (["uid", "x"], "'x' is not a UID"),
     ],
 )
-def test_an_invalid_query_is_rejected(words: list[str], told: str) -> None:
+def test_an_invalid_query_is_rejected(words: list[str], expected_text: str) -> None:
     """An invalid query raises an error that explains the problem."""
-    with pytest.raises(SettingsError, match=told):
+    with pytest.raises(SettingsError, match=expected_text):
         parse(words)
 
 

@@ -247,7 +247,7 @@ def test_a_node_is_not_removed_by_mistake(fake: FakeCluster, options: tuple[str,
     ]
 
 
-def test_a_plan(fake: FakeCluster) -> None:
+def test_rebalance_plan_shows_moves_and_skew(fake: FakeCluster) -> None:
     """`rebalance plan` shows the moves, their size and their effect on the skew."""
     result = run("rebalance", "plan", "-o", "json")
     planned = json.loads(result.stdout)
@@ -284,7 +284,7 @@ def test_settings(fake: FakeCluster) -> None:
 
 
 @pytest.mark.parametrize(
-    ("change", "told"),
+    ("change", "expected_text"),
     [
         ("replace_after=30", "expected a duration with a unit"),
         ("replace_after=", "expected a duration with a unit"),
@@ -295,11 +295,11 @@ def test_settings(fake: FakeCluster) -> None:
         ("nothing=1", "unknown setting 'nothing'"),
     ],
 )
-def test_a_bad_setting(fake: FakeCluster, change: str, told: str) -> None:
+def test_a_bad_setting(fake: FakeCluster, change: str, expected_text: str) -> None:
     """One invalid setting makes `settings set` fail without applying the valid ones."""
     result = run("settings", "set", "concurrent_moves=1", change)
     assert result.exit_code == ExitCode.USAGE
-    assert told in result.stderr
+    assert expected_text in result.stderr
     assert fake.changed == []
 
 

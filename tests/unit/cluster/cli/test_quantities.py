@@ -43,7 +43,7 @@ def test_durations() -> None:
         parse_duration_argument("30")
 
 
-def test_times(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_accepted_time_formats(monkeypatch: pytest.MonkeyPatch) -> None:
     """A time is a date, an ISO 8601 time with or without a zone, or an age."""
     assert (
         parse_time_ms("2026-01-01")

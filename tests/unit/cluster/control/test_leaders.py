@@ -54,25 +54,25 @@ def _plan_transfers(observed: ClusterObservation) -> list[TransferLeaderAction]:
     return [each for each in plan(observed) if isinstance(each, TransferLeaderAction)]
 
 
-@pytest.mark.parametrize("trouble", [_slow_disk, _full_disk, _clock_off])
+@pytest.mark.parametrize("make_unhealthy", [_slow_disk, _full_disk, _clock_off])
 def test_an_unhealthy_node_transfers_all_leaderships(
-    trouble: Callable[[control_pb2.ReportResponse], None],
+    make_unhealthy: Callable[[control_pb2.ReportResponse], None],
 ) -> None:
     """An unhealthy node transfers every leadership, including the meta group's, to healthy
     nodes.
     """
-    before = _build_observation(trouble, LEADER_NODE)
+    before = _build_observation(make_unhealthy, LEADER_NODE)
     transfers = _plan_transfers(before)
     assert {each.group for each in transfers} == {group.id for group in before.groups}
     assert all(each.node == LEADER_NODE and each.to >> 32 != LEADER_NODE for each in transfers)
 
 
-@pytest.mark.parametrize("trouble", [_slow_disk, _full_disk, _clock_off])
+@pytest.mark.parametrize("make_unhealthy", [_slow_disk, _full_disk, _clock_off])
 def test_an_unhealthy_node_receives_no_leadership(
-    trouble: Callable[[control_pb2.ReportResponse], None],
+    make_unhealthy: Callable[[control_pb2.ReportResponse], None],
 ) -> None:
     """Leaderships are balanced only among the healthy nodes."""
-    transfers = _plan_transfers(_build_observation(trouble, 2))
+    transfers = _plan_transfers(_build_observation(make_unhealthy, 2))
     assert transfers
     assert all(each.to >> 32 == 3 for each in transfers)
 

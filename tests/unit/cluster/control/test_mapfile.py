@@ -25,7 +25,7 @@ def _build_nodes(count: int) -> list[cluster_pb2.Node]:
 
 
 @pytest.mark.parametrize(("count", "shards"), [(1, 1), (2, 3), (3, 8), (5, 64), (12, 7)])
-def test_a_map_covers_everything(count: int, shards: int) -> None:
+def test_a_map_assigns_every_slot_and_replicates_every_shard(count: int, shards: int) -> None:
     """Every slot is in one shard; every shard has three replicas on different nodes if it can."""
     cluster_map = mapfile.make(_build_nodes(count), shards)
     assert [shard.id for shard in cluster_map.shards] == list(range(1, shards + 1))
@@ -117,7 +117,7 @@ def _no_shards(cluster_map: cluster_pb2.ClusterMap) -> None:
 
 
 @pytest.mark.parametrize(
-    ("change", "told"),
+    ("change", "expected_text"),
     [
         (_no_epoch, "its epoch is 0"),
         (_no_cluster, "no cluster_id"),
@@ -136,7 +136,7 @@ def _no_shards(cluster_map: cluster_pb2.ClusterMap) -> None:
         (_no_shards, "its shard numbers must be unique and ascending"),
     ],
 )
-def test_an_invalid_map_is_rejected(tmp_path: Path, change: MapChange, told: str) -> None:
+def test_an_invalid_map_is_rejected(tmp_path: Path, change: MapChange, expected_text: str) -> None:
     """Any defect that would make an account unroutable is detected when the map is loaded."""
     cluster_map = mapfile.make(_build_nodes(3), 4)
     change(cluster_map)
@@ -145,7 +145,7 @@ def test_an_invalid_map_is_rejected(tmp_path: Path, change: MapChange, told: str
     with pytest.raises(MapFileError) as caught:
         mapfile.load(path)
     assert str(path) in caught.value.message
-    assert told in caught.value.message
+    assert expected_text in caught.value.message
 
 
 @pytest.mark.parametrize("text", ["", "[]", '{"epoch": "x"}', '{"unknown": 1}'])

@@ -196,7 +196,7 @@ def test_node_numbers_are_never_reused() -> None:
 
 
 @pytest.mark.parametrize(
-    ("told", "why"),
+    ("invalid_node", "reason"),
     [
         (node(5, name="n1"), "NODE_EXISTS"),
         (node(5, address="n1:1"), "NODE_EXISTS"),
@@ -213,11 +213,11 @@ def test_node_numbers_are_never_reused() -> None:
     ],
     ids=str,
 )
-def test_an_invalid_node_is_rejected(told: cluster_pb2.Node, why: str) -> None:
+def test_an_invalid_node_is_rejected(invalid_node: cluster_pb2.Node, reason: str) -> None:
     """An invalid or duplicate node is rejected without consuming a node number."""
     meta = MetaDriver(make_initial_map())
     before = meta.head
-    assert get_rejection_reason(meta.admit(told)) == why
+    assert get_rejection_reason(meta.admit(invalid_node)) == reason
     assert meta.head == before
 
 

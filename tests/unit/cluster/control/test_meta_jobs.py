@@ -49,7 +49,7 @@ def test_a_move_gets_its_replica_ids_once() -> None:
 
 
 @pytest.mark.parametrize(
-    ("ask", "why"),
+    ("submit", "reason"),
     [
         (lambda meta: meta.move(9, 1, 2), "SHARD_NOT_FOUND"),
         (lambda meta: meta.move(1), "BAD_FIELD"),
@@ -69,12 +69,12 @@ def test_a_move_gets_its_replica_ids_once() -> None:
     ids=range(8),
 )
 def test_an_invalid_job_is_rejected(
-    ask: Callable[[MetaDriver], meta_pb2.MetaReply], why: str
+    submit: Callable[[MetaDriver], meta_pb2.MetaReply], reason: str
 ) -> None:
     """An invalid job is rejected without consuming a job number."""
     meta = MetaDriver(make_initial_map())
     before = meta.head
-    assert get_rejection_reason(ask(meta)) == why
+    assert get_rejection_reason(submit(meta)) == reason
     assert meta.head == before
 
 

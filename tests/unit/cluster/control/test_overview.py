@@ -171,7 +171,7 @@ def test_nodes_are_found_by_name_or_number() -> None:
 
 
 @pytest.mark.parametrize(
-    ("count", "told"),
+    ("count", "expected_text"),
     [
         (0, "0 B"),
         (1023, "1023 B"),
@@ -180,6 +180,6 @@ def test_nodes_are_found_by_name_or_number() -> None:
         (1 << 51, "2048.0 TiB"),
     ],
 )
-def test_sizes(count: int, told: str) -> None:
+def test_sizes(count: int, expected_text: str) -> None:
     """Sizes are formatted with the largest binary unit that fits."""
-    assert describe.format_size(count) == told
+    assert describe.format_size(count) == expected_text

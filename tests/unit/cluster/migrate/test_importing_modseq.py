@@ -39,7 +39,7 @@ async def test_a_later_run_keeps_the_history(client: AsyncClient, tmp_path: Path
     assert [each.uid for each in changes.changed] == [5]
 
 
-async def test_an_import_into_a_recreated_account_continues_above(
+async def test_an_import_into_a_recreated_account_uses_higher_modseqs(
     client: AsyncClient, tmp_path: Path
 ) -> None:
     """An import into a recreated account uses MODSEQs above those of the deleted account."""

@@ -43,7 +43,7 @@ def test_the_port_of_a_stopped_node_is_not_reused_soon() -> None:
         assert not set(down) & set(ports.choose(8))
 
 
-def test_wanted_ports_come_first() -> None:
+def test_requested_ports_are_used_first() -> None:
     """Requested ports are used first, unless they are in use or excluded."""
     free, taken, *_ = ports.choose(2)
     assert ports.choose(2, wanted=[free, taken], taken=[taken])[0] == free

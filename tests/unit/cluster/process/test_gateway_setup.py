@@ -17,7 +17,7 @@ from mailraft.cluster.process.settings import GatewaySettings
 from mailraft.wire.server.access import Role
 from tidy import ROOT
 
-# This stands in for Python: `-m venv FOLDER` creates a folder whose programs do nothing.
+# This stands in for Python: `-m venv DIR` creates a directory whose programs do nothing.
 FAKE_PYTHON = """#!/bin/sh
 mkdir -p "$3/bin" && touch "$3/pyvenv.cfg"
 ln -sf /bin/true "$3/bin/python" && ln -sf /bin/true "$3/bin/mailraft"

@@ -37,7 +37,7 @@ def get_failing_checks(nodes: ThreeNodes, number: int) -> dict[str, str]:
     return {name: reason for name, reason in nodes.running[number].checks().items() if reason}
 
 
-async def test_without_a_majority(nodes: ThreeNodes) -> None:
+async def test_a_node_without_a_majority_reports_the_leaderless_shard(nodes: ThreeNodes) -> None:
     """Without a majority, the remaining node reports the leaderless shard until a leader is
     elected.
     """
@@ -103,7 +103,7 @@ async def test_a_disk_that_hangs(nodes: ThreeNodes, monkeypatch: pytest.MonkeyPa
         await wait_until(lambda: "disk" not in get_failing_checks(nodes, leader))
 
 
-async def test_a_router(nodes: ThreeNodes) -> None:
+async def test_a_router_is_ready_unless_no_node_responds(nodes: ThreeNodes) -> None:
     """A router is ready unless it knows that no node responds."""
     router = await service.serve(nodes.map, Insecure(), "127.0.0.1:0")
     try:

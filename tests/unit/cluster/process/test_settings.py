@@ -49,7 +49,7 @@ def test_settings_can_come_only_from_the_environment(monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.parametrize(
-    ("changes", "told"),
+    ("changes", "expected_text"),
     [
         ({"listen_address": None}, "bad setting listen_address in {}: is not set"),
         ({"listen_address": "7401"}, "bad setting listen_address in {}: must be HOST:PORT"),
@@ -64,12 +64,14 @@ def test_settings_can_come_only_from_the_environment(monkeypatch: pytest.MonkeyP
         ({"block_cache_bytes": 5}, "bad setting block_cache_bytes in {}: "),
     ],
 )
-def test_a_bad_setting_is_named(tmp_path: Path, changes: dict[str, object], told: str) -> None:
+def test_a_bad_setting_is_named(
+    tmp_path: Path, changes: dict[str, object], expected_text: str
+) -> None:
     """The error is one line that names the setting, the file and the problem."""
     path = _write_settings(tmp_path, **changes)
     with pytest.raises(SettingsError) as caught:
         settings.load(NodeSettings, path)
-    assert caught.value.message.startswith(told.format(path))
+    assert caught.value.message.startswith(expected_text.format(path))
     assert "\n" not in caught.value.message
     assert caught.value.exit_code == ExitCode.USAGE
 

@@ -38,7 +38,7 @@ ALICE, SECRET, PLAIN = encode("alice"), encode(PASSWORD), encode(f"\0alice\0{PAS
         ("CRAM-MD5", [], "NO"),
     ],
 )
-async def test_exchange(
+async def test_a_sasl_exchange_authenticates_only_after_ok(
     port: int, arguments: str, exchange: list[tuple[str, str]], result: str
 ) -> None:
     """After a SASL exchange the connection stays usable, and is authenticated only after OK."""

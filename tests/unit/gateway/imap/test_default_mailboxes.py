@@ -22,7 +22,7 @@ async def read_subscribed_names(client: AsyncClient) -> dict[int, str]:
     return {it.role: it.name for it in mailboxes if it.subscribed and it.name != "INBOX"}
 
 
-async def test_created_only_once(client: AsyncClient) -> None:
+async def test_default_mailboxes_are_created_only_once(client: AsyncClient) -> None:
     """Concurrent first logins create one set, and a deleted mailbox does not come back."""
     await asyncio.gather(*(create_default_mailboxes(client, "alice") for _ in range(3)))
     assert await read_subscribed_names(client) == DEFAULT_MAILBOXES

@@ -121,7 +121,7 @@ async def test_a_refused_fetch_sets_no_flag(store: AsyncClient, talk: ImapTestCl
 
 
 @pytest.mark.parametrize("enable", ["NOOP", "ENABLE CONDSTORE"])
-async def test_seen_is_taken_back_if_it_cannot_be_stored(
+async def test_seen_is_reverted_if_it_cannot_be_stored(
     store: AsyncClient, talk: ImapTestClient, monkeypatch: pytest.MonkeyPatch, enable: str
 ) -> None:
     """If storing Seen fails, FETCH sends the stored flags again to correct the client."""

@@ -142,7 +142,7 @@ def test_any_header_has_an_envelope() -> None:
 
 
 @pytest.mark.parametrize(
-    ("written", "meant"),
+    ("written", "expected"),
     [
         (b"a@b.org", [(b"", b"", b"a", b"b.org")]),
         (
@@ -161,11 +161,11 @@ def test_any_header_has_an_envelope() -> None:
         (b"", []),
     ],
 )
-def test_addresses(written: bytes, meant: list[tuple[bytes, ...]]) -> None:
+def test_addresses(written: bytes, expected: list[tuple[bytes, ...]]) -> None:
     """Addresses are split into name, route, mailbox and host, and groups have start and end
     marks.
     """
-    assert parse_envelope_addresses(written) == meant
+    assert parse_envelope_addresses(written) == expected
 
 
 @pytest.mark.parametrize(

@@ -53,7 +53,7 @@ async def test_pattern_limit(talk: ImapTestClient) -> None:
     assert await talk.ok("LIST {} (a b c)", b"a" * 15000) == []
 
 
-def test_worst_cases_are_cheap() -> None:
+def test_worst_case_patterns_take_bounded_cpu_time() -> None:
     """Input that makes a regular expression backtrack costs little CPU time."""
     path = "/".join(["a" * 255] * 16)
     start_s = time.thread_time()

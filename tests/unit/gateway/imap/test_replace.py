@@ -23,7 +23,7 @@ async def test_the_new_uid_comes_before_the_expunge(talk: ImapTestClient) -> Non
     assert await talk.ok("UID SEARCH DRAFT UNFLAGGED UNDELETED SUBJECT new") == ["* SEARCH 3"]
 
 
-async def test_into_another_mailbox_from_parts_of_the_old_message(talk: ImapTestClient) -> None:
+async def test_catenate_can_refer_to_the_replaced_message(talk: ImapTestClient) -> None:
     """CATENATE may refer to the message that is replaced, and QRESYNC reports VANISHED."""
     await talk.append("INBOX", OLD)
     await talk.ok("CREATE Other")

@@ -5,7 +5,7 @@ from imap_client import ImapTestClient
 MESSAGE = b"Subject: x\r\n\r\ntext\r\n"
 
 
-async def test_counts(talk: ImapTestClient) -> None:
+async def test_status_reports_items_in_request_order(talk: ImapTestClient) -> None:
     """STATUS reports each requested item once, in the order of the request."""
     await talk.append("INBOX", MESSAGE)
     await talk.append("INBOX", MESSAGE + b"more\r\n", flags="\\Seen \\Deleted")

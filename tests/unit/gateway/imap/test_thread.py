@@ -124,7 +124,7 @@ async def test_no_shape_of_thread_is_quadratic(shape: str, monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize("seed", range(5))
-async def test_the_forest_refuses_exactly_the_loops(seed: int) -> None:
+async def test_the_forest_rejects_exactly_the_cycles(seed: int) -> None:
     """Random links and cuts give the same parents as a search through all ancestors."""
     generator, forest = random.Random(seed), Forest()
     nodes = [forest.add_node() for _ in range(30)]

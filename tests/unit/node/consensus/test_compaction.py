@@ -45,12 +45,12 @@ def test_a_log_within_its_limits_stays() -> None:
     assert through(make_log(10, 10_000), 11) is None
 
 
-def test_many_entries_are_cut_to_half() -> None:
+def test_a_log_over_the_entry_limit_is_compacted_to_half() -> None:
     """A log over the entry limit keeps its newer half, for followers that lag slightly."""
     assert through(make_log(1_001, 10), 1_002) == 502
 
 
-def test_many_bytes_are_cut_to_half() -> None:
+def test_a_log_over_the_byte_limit_is_compacted_to_half() -> None:
     """A log over the byte limit is compacted to at most half of that limit."""
     index = through(make_log(200, 1_000), 201)
     assert index is not None
@@ -64,7 +64,7 @@ def test_unapplied_entries_are_kept() -> None:
     assert through(make_log(2_000, 10), 2_001, applied=1) is None
 
 
-def test_a_connected_follower_keeps_what_it_lacks() -> None:
+def test_entries_that_a_connected_follower_needs_are_kept() -> None:
     """Entries that a connected follower needs are kept, up to a limit that bounds the log."""
     assert through(make_log(2_000, 10), 2_001, needed=(2_001, 700)) == 700
     assert through(make_log(2_000, 10), 2_001, needed=(2_001, 1)) is None
@@ -113,7 +113,7 @@ def test_sizes_follow_the_log(seed: int) -> None:
         assert above <= limit + 2 * 64 * 2_000
 
 
-def test_an_estimated_log_is_taken_to_be_even() -> None:
+def test_compaction_estimates_entry_sizes_from_the_total() -> None:
     """The total size known at startup is enough to find the middle of the log."""
     sizes = LogSizes(100, 1_100, 200_000)
     assert sizes.size_bytes == 200_000

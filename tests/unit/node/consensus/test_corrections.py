@@ -166,7 +166,7 @@ def test_a_higher_term_deposes_a_healthy_leader() -> None:
     assert bare.role == FOLLOWER
 
 
-def test_a_lower_term_gets_no_answer() -> None:
+def test_a_lower_term_gets_no_response() -> None:
     """In pysyncobj, a leader with a stale term gets no reply, so it never learns of the new
     term.
     """
@@ -179,7 +179,7 @@ def test_a_lower_term_gets_no_answer() -> None:
     assert bare.outbox.take() == []
 
 
-def test_a_leader_alone_leads_for_half_a_minute() -> None:
+def test_pysyncobj_keeps_an_isolated_leader_for_30_seconds() -> None:
     """By default, pysyncobj lets an isolated leader stay in office for 30 seconds."""
     assert SyncObjConf().leaderFallbackTimeout == 30.0
 
@@ -194,7 +194,7 @@ def test_a_transfer_needs_an_idle_moment() -> None:
 
 
 @pytest.mark.parametrize("name", ["addNodeToCluster", "removeNodeFromCluster"])
-def test_membership_is_out_of_reach(name: str) -> None:
+def test_pysyncobj_membership_commands_are_unavailable(name: str) -> None:
     """The membership commands of pysyncobj are pickles, so mailraft cannot create them."""
     with pytest.raises(Exception, match=r"disabled|which mailraft disables"):
         getattr(BareRaft(3), name)(RaftNode(4))

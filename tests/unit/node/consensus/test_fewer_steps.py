@@ -10,7 +10,7 @@ GROUP, NODES = 1, (1, 2, 3)
 
 
 class ReplicationRound:
-    """Three Raft hosts, at the moment when the leader has sent an entry that nobody has flushed."""
+    """Three Raft hosts, at the moment when the leader has sent an entry that is not yet flushed."""
 
     def __init__(self):
         self.now, self.hosts = 100.0, {}
@@ -67,7 +67,7 @@ def test_an_entry_takes_four_steps():
     assert group.hosts[group.leader].can_wait(second.frame)
 
 
-def test_a_flush_that_completes_the_majority_takes_a_step():
+def test_a_flush_that_commits_an_entry_triggers_a_step():
     """If the leader's flush is what commits an entry, a step follows it."""
     group = ReplicationRound()
     group.step(group.leader, group.acknowledgement(group.followers[0]))

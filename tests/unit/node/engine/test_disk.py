@@ -389,7 +389,7 @@ def test_a_flush_after_the_last_write_completes_the_watermark(store: Store, path
     assert mark.sequence == FileWatermark(path / "watermark").sequence == durable
 
 
-def test_a_torn_watermark_leaves_the_one_before(path: Path) -> None:
+def test_a_torn_watermark_falls_back_to_the_other_slot(path: Path) -> None:
     """A torn write damages one slot of the watermark, and the other slot is then used."""
     mark = FileWatermark(path)
     for sequence in (5, 6, 7):

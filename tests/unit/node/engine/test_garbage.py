@@ -157,7 +157,9 @@ def test_a_store_closes_while_garbage_is_collected(store: Store, tmp_path: Path)
     again.close()
 
 
-def test_copying_ends_with_the_step(store: Store, tmp_path: Path) -> None:
+def test_blob_files_are_rewritten_only_during_a_collection_step(
+    store: Store, tmp_path: Path
+) -> None:
     """After a collection step, ordinary compactions no longer rewrite blob files."""
     delete(store, *INDEXES[::2])
     collect(store)

@@ -16,7 +16,7 @@ from mailraft.node.engine.rocks import RocksBackend
 NICE_MAX = 19
 
 
-def test_flushes_and_compaction_are_nicer_than_the_loop(tmp_path: Path) -> None:
+def test_only_rocksdb_threads_get_a_lower_priority(tmp_path: Path) -> None:
     """Only RocksDB's threads are reniced, by the same amount however many stores are opened."""
     own = os.nice(0)
     for name in "ab":

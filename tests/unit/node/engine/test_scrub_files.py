@@ -86,7 +86,7 @@ def test_intact_files_pass(image: Path) -> None:
         assert not run_check(path, first.fingerprint).problem, path
 
 
-def test_every_flipped_bit_is_seen(image: Path) -> None:
+def test_every_flipped_bit_is_detected(image: Path) -> None:
     """A flipped bit is detected in any file: all bits of small files and a sample of large ones."""
     for path in list_files(image):
         seen = run_check(path).fingerprint
@@ -98,7 +98,7 @@ def test_every_flipped_bit_is_seen(image: Path) -> None:
             flip_bit(path, byte, bit)
 
 
-def test_a_file_that_was_cut_is_seen(image: Path, tmp_path: Path) -> None:
+def test_a_truncated_file_is_detected(image: Path, tmp_path: Path) -> None:
     """The truncation of a table, a blob file or the watermark is detected."""
     for path in list_files(image):
         if path.suffix not in {".sst", ".blob"} and path.name != "watermark":
@@ -131,14 +131,14 @@ def test_a_table_that_is_being_written_is_not_remembered(image: Path, tmp_path: 
     assert run_check(copy).fingerprint is None
 
 
-def test_a_deleted_file_passes(tmp_path: Path) -> None:
+def test_a_deleted_file_is_not_reported_as_damage(tmp_path: Path) -> None:
     """A missing file is not damage, because compaction deletes files all the time."""
     check = run_check(tmp_path / "000007.sst", FileFingerprint(1, 1, "0"))
     assert not check.problem
     assert check.fingerprint is None
 
 
-def test_another_file_under_the_same_name_passes(image: Path, tmp_path: Path) -> None:
+def test_a_replaced_file_is_not_reported_as_damage(image: Path, tmp_path: Path) -> None:
     """A file that was replaced by a rename, as CURRENT is, does not count as modified."""
     copy = Path(shutil.copy(image / "db" / "CURRENT", tmp_path / "CURRENT"))
     seen = run_check(copy).fingerprint
@@ -164,7 +164,7 @@ def test_flips_in_files_that_are_never_read_are_harmless(
         store.close()
 
 
-def test_a_start_sees_each_flipped_bit_of_the_manifest(image: Path) -> None:
+def test_startup_detects_flipped_bits_in_the_manifest(image: Path) -> None:
     """A flipped bit is detected in every manifest record except the last.
 
     RocksDB treats a record with a corrupt length as the end, and opens without the later tables. In

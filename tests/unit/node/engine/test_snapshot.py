@@ -130,7 +130,7 @@ def test_compaction_moves_the_start_and_keeps_bodies(machine: StoreMachine) -> N
     assert [entry.index for entry in all_entries(machine.store)] == [41]
 
 
-def test_only_what_was_applied_is_compacted(machine: StoreMachine) -> None:
+def test_only_applied_entries_are_compacted(machine: StoreMachine) -> None:
     """Compacting an unapplied entry, or moving the base backwards, is an invalid write."""
     fill(machine.store, 10)
     machine.store.write([append(command(11))])

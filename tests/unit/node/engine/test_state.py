@@ -186,7 +186,7 @@ def test_equal_effects_give_equal_digests(machine: StoreMachine) -> None:
     assert len(digests) == len(history)
 
 
-def test_a_digest_tells_effects_apart() -> None:
+def test_different_effects_have_different_digests() -> None:
     """Moving a byte between key and value, or the order of effects, changes the digest."""
     different: list[tuple[Effect, ...]] = [
         (),

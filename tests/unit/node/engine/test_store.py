@@ -108,7 +108,7 @@ def test_groups_are_listed_by_number(machine: StoreMachine) -> None:
     assert result[2] == (300, replica_id(1, 301))
 
 
-def test_a_group_that_is_not_here_is_an_error(store: Store) -> None:
+def test_an_unknown_group_is_an_error(store: Store) -> None:
     """Reading or writing a group that has no replica in the store raises UnknownGroupError."""
     with pytest.raises(UnknownGroupError):
         store.load(OTHER)
@@ -189,7 +189,7 @@ def test_indexes_outside_the_log_return_nothing(store: Store) -> None:
     assert [log.term(index) for index in range(6)] == [None, None, 1, 1, 1, None]
 
 
-def test_entries_are_cut_by_bytes_but_never_to_none(store: Store) -> None:
+def test_a_byte_limited_read_returns_at_least_one_entry(store: Store) -> None:
     """A read ends with the entry that reaches the byte limit, and returns at least one entry."""
     store.write([append(*(command(i, bytes(1000)) for i in range(2, 10)))])
     log = store.log(GROUP)
@@ -339,7 +339,7 @@ def test_term_and_vote_survive_a_restart(machine: StoreMachine) -> None:
     assert machine.restart().load(GROUP).hard_state == HardState(5, 9)
 
 
-def test_terms_never_fall_and_votes_never_change(store: Store) -> None:
+def test_terms_never_decrease_and_votes_never_change(store: Store) -> None:
     """A lower term, or a second vote in one term, is rejected (Raft sections 5.1 and 5.2)."""
     store.write([SaveHardState(GROUP, HardState(5, 9))])
     for wrong in (HardState(4, 9), HardState(5, 8), HardState(5, 0)):

@@ -82,7 +82,7 @@ def test_a_rollback_restores_edited_records() -> None:
     assert txn.effects() == before == (Put(b"own", stored.SerializeToString()),)
 
 
-def test_effects_come_in_one_order() -> None:
+def test_effects_have_a_deterministic_order() -> None:
     """Effects list range deletions first and then keys in order, regardless of write order."""
     txn = Transaction(DictView())
     txn.put(b"b", b"1")

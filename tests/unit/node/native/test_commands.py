@@ -227,7 +227,7 @@ def test_only_the_unsupported_command_falls_back_to_python(monkeypatch):
     assert [len(each.replies) for each in ran] == [1, 2]
 
 
-def test_results():
+def test_native_ids_and_state_tokens_match_python():
     """The native core formats ids and state tokens exactly as Python does, for any numbers."""
     stored = {"message": 5, "memberships": [{"mailbox": 2}, {"mailbox": 32}], "body": {"index": 9}}
     seed = pb.DeliverReply(recipients=[{"message": stored, "state": {"modseq": 7}}])

@@ -20,12 +20,12 @@ from mailraft.wire import bodies
 
 
 @pytest.mark.skipif(not shutil.which(os.environ.get("CXX", "c++")), reason="no compiler")
-def test_it_is_built():
+def test_the_native_core_is_built_if_a_compiler_exists():
     """The native core is loaded if a compiler exists; otherwise its tests would silently skip."""
     assert core.name == "native", core.unavailable_reason
 
 
-def test_its_limits_are_those_of_python():
+def test_native_constants_equal_the_python_constants():
     """Each numeric constant in the C++ sources equals the Python constant with the same name."""
     modules = (rules, errors, accounts, addresses, derive, message_ids, preview)
     modules += (bodies, content, validate)
@@ -38,14 +38,16 @@ def test_its_limits_are_those_of_python():
     }.items() <= python.items()
 
 
-@pytest.mark.parametrize(("content", "why"), [(None, "compiler"), (b"rubbish", "cannot be loaded")])
-def test_without_it(tmp_path, content, why):
+@pytest.mark.parametrize(
+    ("content", "reason"), [(None, "compiler"), (b"rubbish", "cannot be loaded")]
+)
+def test_python_is_used_without_the_native_library(tmp_path, content, reason):
     """If the library is missing or invalid, Python is used and the reason is reported."""
     if content:
         (tmp_path / "core.so").write_bytes(content)
     missing = NativeCore(tmp_path / "core.so")
     assert (missing.name, missing.derive(b"To: a@b\n\n")) == ("python", None)
-    assert why in missing.unavailable_reason
+    assert reason in missing.unavailable_reason
 
 
 @pytest.mark.skipif(not shutil.which("c++"), reason="no compiler")

@@ -350,7 +350,7 @@ def truncate_like_router(requested: Sequence[tuple[str, bytes]]) -> list[batch_p
 
 @pytest.mark.parametrize("fit", [truncate_like_node, truncate_like_router], ids=["node", "router"])
 @pytest.mark.parametrize(
-    ("asked", "left"),
+    ("requested", "left"),
     [
         ("read 1, change 1, read 2", "read, change, REPLY_FULL"),
         ("change 2, read 2, change 1", "change, REPLY_FULL, change"),
@@ -359,14 +359,16 @@ def truncate_like_router(requested: Sequence[tuple[str, bytes]]) -> list[batch_p
     ],
 )
 def test_an_oversized_response_drops_reads_before_writes(
-    fit: Callable[[Sequence[tuple[str, bytes]]], list[batch_pb2.BatchResult]], asked: str, left: str
+    fit: Callable[[Sequence[tuple[str, bytes]]], list[batch_pb2.BatchResult]],
+    requested: str,
+    left: str,
 ) -> None:
     """An oversized batch response replaces read results first, and write results last.
 
     The sizes in the parameters are in MiB.
     """
     results = []
-    for each in asked.split(", "):
+    for each in requested.split(", "):
         kind, _, mib = each.partition(" ")
         result = batch_pb2.BatchResult()
         if kind == "read":

@@ -251,7 +251,7 @@ async def test_unprocessed_uids_are_returned_as_remaining() -> None:
         assert not (await alice.call(rest)).HasField("remaining")
 
 
-def test_remaining_is_cut_where_the_command_ended() -> None:
+def test_remaining_uids_start_at_the_resume_uid() -> None:
     """The remaining UID set starts at the resume UID and includes all later ranges."""
     uid_set = common_pb2.UidSet(mailbox_id=INBOX, uid_validity=7, ranges=[1, 5, 8, 4_294_967_295])
     selector = selection.parse_selector(common_pb2.MessageSelector(uid_set=uid_set))
@@ -385,7 +385,7 @@ async def test_a_change_can_be_retried() -> None:
         assert isinstance(error, errors.RequestIdReusedError)
 
 
-async def test_a_state_guards_every_change() -> None:
+async def test_if_in_state_guards_every_change() -> None:
     """Every kind of message change fails with STATE_MISMATCH if `if_in_state` is stale."""
     async with open_alice() as alice:
         old = (await alice.calls.append(ALICE, item(MAIL))).state

@@ -309,5 +309,5 @@ def test_real_mail_is_read() -> None:
     assert count > 1_000
     assert with_sender > 0.9 * count
     median_us = sorted(costs_us)[count // 2]
-    print(f"{count} mails, median {median_us:.0f} us")
+    print(f"{count} messages, median {median_us:.0f} us")
     assert median_us < 300

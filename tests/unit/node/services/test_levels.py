@@ -84,7 +84,7 @@ async def test_invalid_read_options_are_rejected() -> None:
             assert isinstance(error, errors.BadFieldError)
 
 
-async def test_a_replica_can_be_demanded() -> None:
+async def test_require_replica_pins_a_read() -> None:
     """A read with `require_replica` is served only by that replica."""
     async with start_fake_node() as (node, calls):
         await calls.create(ALICE)

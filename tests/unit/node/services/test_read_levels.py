@@ -84,14 +84,14 @@ def make_position(
     ],
     ids=str,
 )
-def test_when_a_read_is_complete(
+def test_a_complete_read_needs_a_majority_without_later_entries(
     positions: Sequence[ReplicaPosition], index: int, *, proven: bool
 ) -> None:
     """A QUORUM read is complete only if a majority of the voters has no later log entries."""
     assert covers(positions, index) is proven
 
 
-def test_the_freshest_has_applied_most() -> None:
+def test_the_freshest_replica_has_the_highest_applied_index() -> None:
     """The freshest replica is the one with the highest applied index, not the longest log."""
     assert (
         freshest([make_position(1, 4, 9), make_position(2, 5, 5), make_position(3, 3, 9)]).replica
@@ -256,7 +256,9 @@ async def test_a_local_read_refreshes_staleness_in_the_background(
     assert replica.next_read() is None
 
 
-async def test_a_write_proves_its_leader_current(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_committed_write_resets_the_leaders_staleness(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """A committed write resets the leader's staleness to the time at which it was proposed."""
     replica = new_replica()
     clock = FakeReplicaClock(monkeypatch, replica)

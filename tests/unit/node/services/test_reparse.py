@@ -121,7 +121,7 @@ async def test_current_messages_are_not_reparsed() -> None:
         assert derivation.read_resume_key(view, PARSER_VERSION + 1) == b""
 
 
-async def test_a_damaged_body_holds_up_nothing() -> None:
+async def test_a_damaged_body_does_not_block_reparsing() -> None:
     """A message with a missing body keeps its old metadata, and the others are still reparsed."""
     async with start_fake_node() as (node, calls):
         await calls.create(ALICE)

@@ -196,10 +196,10 @@ def send_oversized_account_id(number: int) -> None:
         HOT.ended(ServedCall("S/M", request, code="INVALID_ARGUMENT"))
 
 
-@pytest.mark.parametrize("ask", [send_oversized_keywords, send_oversized_account_id])
-def test_oversized_values_are_not_retained(ask: Callable[[int], None]) -> None:
+@pytest.mark.parametrize("send_request", [send_oversized_keywords, send_oversized_account_id])
+def test_oversized_values_are_not_retained(send_request: Callable[[int], None]) -> None:
     """Oversized keywords and account ids are not retained in caches or counters."""
-    assert measure_retained_bytes(ask) < 100_000
+    assert measure_retained_bytes(send_request) < 100_000
 
 
 def test_oversized_ids_are_not_logged() -> None:

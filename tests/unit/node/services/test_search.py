@@ -397,7 +397,7 @@ def test_base_subject(subject: str, base: str) -> None:
 
 @pytest.mark.timeout(10)
 @pytest.mark.parametrize("part", ["[]", "[fwd:", "re", "[a] ", "re:", "[a"])
-def test_base_subject_of_what_was_made_to_be_slow(part: str) -> None:
+def test_base_subject_is_bounded_for_worst_case_input(part: str) -> None:
     """A subject costs a bounded number of steps, whatever a sender makes of it: looked at whole,
     one of these took seconds.
     """

@@ -162,7 +162,7 @@ async def test_an_unsubscribed_account_is_no_longer_reported() -> None:
         await stream.expect_silence()
         assert not node.shard_of(ALICE).replica._listeners
     async with asyncio.timeout(5):
-        while node.shard_of(BOB).replica._listeners:  # noqa: ASYNC110 - nothing tells
+        while node.shard_of(BOB).replica._listeners:  # noqa: ASYNC110 - no event
             await asyncio.sleep(0.01)
 
 
@@ -211,7 +211,7 @@ async def test_a_follower_reports_changes() -> None:
         await stream.change()
         shard.stalled = True
         delivering = asyncio.ensure_future(calls.deliver(delivery(MAIL, ALICE)))
-        while not shard.replica._queue:  # noqa: ASYNC110 - nothing tells
+        while not shard.replica._queue:  # noqa: ASYNC110 - no event
             await asyncio.sleep(0.01)
         shard.stalled = False
         shard.step()

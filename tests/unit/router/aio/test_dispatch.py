@@ -196,8 +196,10 @@ async def test_a_silent_leader_is_abandoned_once_another_is_known() -> None:
         )
 
 
-@pytest.mark.parametrize("turns", range(5))
-async def test_closing_cancels_a_leader_probe(turns: int, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("iterations", range(5))
+async def test_closing_cancels_a_leader_probe(
+    iterations: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Closing leaves no task with an unretrieved exception, even while a probe is connecting."""
     loop_errors: list[Any] = []
     loop = asyncio.get_running_loop()
@@ -215,7 +217,7 @@ async def test_closing_cancels_a_leader_probe(turns: int, monkeypatch: pytest.Mo
         )
         await asyncio.sleep(LEADER_SILENT_S)
         reached.set()
-        for _ in range(turns):
+        for _ in range(iterations):
             await asyncio.sleep(0)
         await dispatcher.close()
         await asyncio.wait([task])
