@@ -209,7 +209,8 @@ MUTANTS = (
         "accounts.mailbox_change",
         "mailbox.parent, mailbox.name = parent, name",
         "mailbox.parent, mailbox.name = parent, name; "
-        "[_drop_name(account, account.mailbox(n)) for n in _children(account, mailbox.mailbox)]",
+        "[_drop_name(account, account.edit_existing_mailbox(n)) "
+        "for n in _list_children(account, mailbox.mailbox)]",
         "mailboxes::renaming_a_parent_renames_the_children",
     ),
     Mutant(

@@ -132,8 +132,8 @@ MUTANTS = (
     Mutant(
         "keep a truncated configuration",
         """membership
-        - if found is raft.configuration:
-        + if found.version <= raft.configuration.version:""",
+        - if latest is raft.configuration:
+        + if latest.version <= raft.configuration.version:""",
     ),
     Mutant(
         "forget configurations at a restart",
@@ -150,8 +150,8 @@ MUTANTS = (
     Mutant(
         "vote while rejoining",
         """journal
-        - self.amnesic, self.lost = stored.amnesic, stored.lost
-        + self.amnesic, self.lost = False, stored.lost""",
+        - self.rejoining, self.lost = stored.rejoining, stored.lost
+        + self.rejoining, self.lost = False, stored.lost""",
     ),
     Mutant(
         "rewrite the log in place",
