@@ -72,8 +72,16 @@ class MapQuery(ServerQuery[cluster_pb2.ClusterMap]):
         candidates = (*addresses[:FETCH_NODES_MAX], *fallback[:FETCH_NODES_MAX])
         super().__init__(GET_MAP, request, list(dict.fromkeys(candidates)))
         self._known_epoch = known_epoch
+        self._unanswered = len(self.addresses)
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether a newer map was received, or every server has responded or failed."""
+        is_newer = self._result is not None and self._result.epoch > self._known_epoch
+        return is_newer or not self._unanswered
 
     def record(self, outcome: Message | errors.MailraftError) -> bool:
+        self._unanswered -= 1
         if isinstance(outcome, errors.MailraftError):
             self._last_failure = outcome.message
             return False
@@ -109,12 +117,16 @@ class MapRefresh:
     """The policy that decides when the cluster map is fetched again, and from which servers.
 
     `seeds` are the addresses that the client was configured with. They are queried after the nodes
-    of the current map, because all of those nodes may have been replaced.
+    of the current map, because all of those nodes may have been replaced. A few nodes that do not
+    respond use up the time of a refresh, so a refresh that ran out of time is followed by one that
+    starts with the other group of addresses.
     """
 
     def __init__(self, balancer: Balancer, seeds: Sequence[str] = ()) -> None:
         self._balancer, self._seeds = balancer, seeds
         self._started_s = -math.inf
+        self._last_query: MapQuery | None = None
+        self._seeds_first = False
 
     def try_start(self) -> bool:
         """Return True and record the start of a refresh, unless the last one was too recent."""
@@ -129,4 +141,8 @@ class MapRefresh:
         table = self._balancer.table
         addresses = [endpoint.address for endpoint in table.topology.cluster_endpoints]
         addresses.sort(key=self._balancer.loads.is_suspect)
-        return MapQuery(addresses, table.epoch, self._seeds)
+        timed_out = self._last_query is not None and not self._last_query.is_finished
+        self._seeds_first = timed_out and not self._seeds_first
+        first, second = (self._seeds, addresses) if self._seeds_first else (addresses, self._seeds)
+        self._last_query = MapQuery(first, table.epoch, second)
+        return self._last_query

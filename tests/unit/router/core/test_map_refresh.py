@@ -68,6 +68,19 @@ def test_refreshes_are_rate_limited_and_query_suspect_nodes_last() -> None:
     assert refresh.make_query().addresses == [*others, first]
 
 
+def test_unresponsive_nodes_cannot_keep_a_refresh_from_the_seeds() -> None:
+    """After a refresh runs out of time, the next one starts with the other group of addresses."""
+    refresh = MapRefresh(make_balancer(Clock()), ["seed"])
+
+    def run_refresh(attempts: int) -> int:
+        query = refresh.make_query()
+        for _ in range(attempts):
+            query.record(errors.UnavailableError("no response"))
+        return query.addresses.index("seed")
+
+    assert [run_refresh(attempts) for attempts in (3, 3, 3, 4, 4, 4)] == [3, 0, 3, 0, 3, 3]
+
+
 def test_a_leader_probe_runs_one_round_at_a_time_and_backs_off() -> None:
     """No round is due while one runs, and the pause between rounds doubles up to its limit."""
     clock = Clock()
