@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 import time
-from collections.abc import Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Collection, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack, suppress
 from dataclasses import dataclass, field
 from importlib.metadata import version
@@ -36,6 +36,7 @@ from mailraft.node.common.interfaces import (
     META_GROUP,
     ClusterView,
     GroupId,
+    ReplicaId,
     StateMachine,
 )
 from mailraft.node.common.metrics import NodeMetrics
@@ -53,6 +54,7 @@ from mailraft.node.engine.errors import CorruptionError, DiskError, FileDamagedE
 from mailraft.node.engine.files import quarantine
 from mailraft.node.engine.options import StoreOptions
 from mailraft.node.native.library import core
+from mailraft.node.peers.agreement import Digests
 from mailraft.node.peers.clocks import PeerClocks, transfer_leadership_while_skewed
 from mailraft.node.peers.digests import DigestExchange
 from mailraft.node.peers.positions import PositionExchange
@@ -482,6 +484,12 @@ class NodeServer:
             self._repairs.report_damage(group, f"body {index}-{ordinal} is damaged: {error}")
             return None
         return encoded
+
+    def digests(self, group: GroupId) -> Digests:
+        return self.digest_exchange.digests(group)
+
+    def differing(self, group: GroupId) -> Collection[ReplicaId]:
+        return self.digest_exchange.differing(group)
 
     def position(self, group: GroupId) -> ReplicaPosition | None:
         return self._positions.local_position(group)

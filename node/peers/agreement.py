@@ -10,21 +10,10 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Protocol
 
-from mailraft.node.common.interfaces import GroupId, ReplicaId
+from mailraft.node.common.interfaces import ReplicaId
 
 Digests = Sequence[tuple[int, bytes]]  # (applied index, digest) pairs.
-
-
-class DigestSource(Protocol):
-    """Reports the state digests of a node's replicas, and which replicas have diverged."""
-
-    def digests(self, group: GroupId) -> Digests:
-        """Return the local replica's recent digests, in ascending order of applied index."""
-
-    def differing(self, group: GroupId) -> Collection[ReplicaId]:
-        """Return the replicas of a group whose state was found to differ from their peers'."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from operator import methodcaller
 from typing import Any, Final, NamedTuple, NoReturn, Protocol
@@ -22,10 +22,10 @@ from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
 from google.protobuf.message import Message
 
 from mailraft.internal.v1 import command_pb2
-from mailraft.node.common.interfaces import ClusterView, GroupId
+from mailraft.node.common.interfaces import ClusterView, GroupId, ReplicaId
 from mailraft.node.consensus.quorum_reads import ReplicaPosition
 from mailraft.node.mailstore.errors import MailstoreError
-from mailraft.node.peers.agreement import DigestSource
+from mailraft.node.peers.agreement import Digests
 from mailraft.node.replica.shard import ReadPoint, Replica
 from mailraft.node.services import convert
 from mailraft.node.services.time_slicing import CallTimeSlice
@@ -75,9 +75,11 @@ class NodeBackend(Protocol):
         missing.
         """
 
-    @property
-    def digest_exchange(self) -> DigestSource:
-        """The state digests of the local replicas, and the results of comparing them with peers."""
+    def digests(self, group: GroupId) -> Digests:
+        """Return the local replica's recent digests, in ascending order of applied index."""
+
+    def differing(self, group: GroupId) -> Collection[ReplicaId]:
+        """Return the replicas of a group whose state was found to differ from their peers'."""
 
     def position(self, group: GroupId) -> ReplicaPosition | None:
         """Return the log position of this node's replica of a group, or None if none is running."""

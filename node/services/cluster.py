@@ -217,7 +217,7 @@ class ClusterHandler:
             (each for each in local_replicas if each is not None and each.group == shard.id), None
         )
         status = pb.ShardStatus(shard=shard)
-        differing = self._node.digest_exchange.differing(shard.id) if local is not None else ()
+        differing = self._node.differing(shard.id) if local is not None else ()
         for replica in shard.replicas:
             replica_status = status.replicas.add(replica_id=replica.replica_id)
             if local is not None and replica.replica_id == local.replica:
@@ -236,7 +236,7 @@ class ClusterHandler:
         elif local.leadership.leading:
             replica_status.state = pb.REPLICA_STATE_LEADING
         replica_status.heard_age_ms = local.heard_age_ms()
-        digests = self._node.digest_exchange.digests(local.group)
+        digests = self._node.digests(local.group)
         *earlier, (replica_status.applied_index, replica_status.digest) = digests
         for index, digest in earlier:
             replica_status.earlier.add(applied_index=index, digest=digest)

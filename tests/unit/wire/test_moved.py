@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from mailraft.node.services import Shards
 from mailraft.wire.moved_modules import MOVED_MODULES
 
 ROOT = Path(__file__).parents[3]
@@ -55,6 +56,15 @@ def test_documented_imports_work_in_a_fresh_process():
         "from mailraft.cluster import certs; certs.ensure, certs.issue, certs.names_of\n"
     )
     subprocess.run([sys.executable, "-c", program], check=True, timeout=30)
+
+
+def test_shards_protocol_keeps_its_released_members():
+    """An implementation of `Shards` that was written for 0.3.0 still has every required member."""
+    assert {name for name in vars(Shards) if not name.startswith("_")} == {
+        *("admit", "body", "cluster", "differing", "digests", "meta", "node_name", "now_s"),
+        *("other_positions", "policy", "position", "replica_for_account", "replicas", "settle"),
+        *("stamp_ms", "wall_ms"),
+    }
 
 
 def test_unknown_module_name_fails():

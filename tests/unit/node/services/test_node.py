@@ -199,7 +199,6 @@ class FakeNode:
 
     def __init__(self) -> None:
         self.cluster = FakeCluster()
-        self.digest_exchange = self
         self.shards = {group: FakeShard(group) for group in LOCAL_SHARDS}
         self.meta_shard: FakeShard | None = None
         self.map = _make_cluster_map()
