@@ -78,7 +78,7 @@ async def test_used_mailbox_keeps_its_uid_validity(client: AsyncClient, tmp_path
     assert (await read_uids(client))[1] == {9: 1, 1: 2}
 
 
-@pytest.mark.parametrize("step", ["sending", "answered", "forget"])
+@pytest.mark.parametrize("step", ["record_request", "record_response", "forget"])
 async def test_interrupted_import_keeps_uids(
     step: str, client: AsyncClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
