@@ -48,25 +48,31 @@ Context = Any  # This stands for grpc.aio.ServicerContext, which is generic only
 
 
 class _HealthServicer(health.aio.HealthServicer):  # type: ignore[misc]
-    """The standard gRPC health service, with Watch streams that end when the router stops.
+    """The standard gRPC health service, with Watch streams that end after NOT_SERVING.
 
     The standard Watch never ends, so a watcher would delay the shutdown by the whole grace period.
+    It also writes while it holds a lock that `enter_graceful_shutdown` needs, so a stalled watcher
+    would block the shutdown.
     """
 
-    def __init__(self, stopping: asyncio.Event) -> None:
+    def __init__(self) -> None:
         super().__init__()
-        self._stopping = stopping
+        self._draining = asyncio.Event()
+
+    async def enter_graceful_shutdown(self) -> None:
+        await super().enter_graceful_shutdown()
+        self._draining.set()
 
     async def Watch(self, request: health_pb2.HealthCheckRequest, context: Context) -> None:
-        watch = asyncio.ensure_future(super().Watch(request, context))
-        stop = asyncio.ensure_future(self._stopping.wait())
-        try:
-            await asyncio.wait((watch, stop), return_when=asyncio.FIRST_COMPLETED)
-            if watch.done():
-                watch.result()
-        finally:
-            watch.cancel()
-            stop.cancel()
+        response = health_pb2.HealthCheckResponse
+        if request.service not in ("", *SERVICES):
+            await context.write(response(status=response.SERVICE_UNKNOWN))
+            await self._draining.wait()
+            return
+        if not self._draining.is_set():
+            await context.write(response(status=response.SERVING))
+            await self._draining.wait()
+        await context.write(response(status=response.NOT_SERVING))
 
 
 class RouterServer:
@@ -162,7 +168,7 @@ async def serve(
         interceptors=[interceptor],
     )
     stopping = asyncio.Event()
-    servicer = _HealthServicer(stopping)
+    servicer = _HealthServicer()
     for service in SERVICES:
         await servicer.set(service, health_pb2.HealthCheckResponse.SERVING)
     health_pb2_grpc.add_HealthServicer_to_server(servicer, server)

@@ -259,6 +259,29 @@ async def test_accounts_of_all_shards_are_listed_in_pages() -> None:
         assert isinstance(errors.from_rpc_error(caught.value), errors.BadPageTokenError)
 
 
+async def test_a_stalled_health_watcher_does_not_block_the_shutdown() -> None:
+    """A Watch whose client accepts no data keeps neither other watchers nor `stop` waiting."""
+    writing = asyncio.Event()
+
+    class StalledContext:
+        async def write(self, _response: object) -> None:
+            writing.set()
+            await asyncio.Event().wait()
+
+    async with run_router() as (_, router, channel), asyncio.timeout(20):
+        request = health_pb2.HealthCheckRequest()
+        watching = health_pb2_grpc.HealthStub(channel).Watch(request)
+        assert (await watching.read()).status == health_pb2.HealthCheckResponse.SERVING
+        stalled = asyncio.create_task(router._health.Watch(request, StalledContext()))
+        try:
+            await writing.wait()
+            await router.stop(drain_s=0, grace_s=5)
+        finally:
+            stalled.cancel()
+        assert (await watching.read()).status == health_pb2.HealthCheckResponse.NOT_SERVING
+        assert await watching.read() is grpc.aio.EOF
+
+
 async def test_health_and_reflection_name_every_service() -> None:
     """Every service reports SERVING until the router stops, which notifies watchers and ends
     streams.
