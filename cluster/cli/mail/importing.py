@@ -16,6 +16,7 @@ from mailraft.cluster.cli.session import CommandSession, client_command
 from mailraft.cluster.errors import ClusterError, ExitCode, SettingsError
 from mailraft.cluster.migrate.files import MboxDialect
 from mailraft.cluster.progress import show_progress
+from mailraft.cluster.released_texts import to_released_import_reason
 from mailraft.wire import errors
 
 if TYPE_CHECKING:
@@ -142,6 +143,9 @@ def _print_report(session: CommandSession, report: ImportReport) -> None:
         for each in report.notes:
             print_text(each, err=True)
     document = dataclasses.asdict(report)
+    document["passed_over"] = {
+        to_released_import_reason(reason): names for reason, names in report.passed_over.items()
+    }
     counts = {name: value for name, value in document.items() if isinstance(value, int)}
     headers = (*(name.upper() for name in counts), "SKIPPED")
     emit(session.output, document, headers, [(*counts.values(), len(report.skipped))])

@@ -21,6 +21,7 @@ from mailraft.cluster.cli.session import (
 from mailraft.cluster.errors import NotConfirmedError
 from mailraft.cluster.ops import recovery
 from mailraft.cluster.ops.recovery import LostGroup, RecoveryPlan, describe_condition
+from mailraft.cluster.released_texts import to_released_condition
 from mailraft.internal.v1 import recovery_service_pb2 as pb
 from mailraft.node.common.interfaces import get_node_number
 from mailraft.v1 import job_pb2
@@ -318,5 +319,5 @@ def _copy_to_json(
         "last_term": copy.last_term,
         "applied_index": copy.applied_index,
         "newest_change_ms": copy.clock_ms,
-        "condition": describe_condition(copy, lost.generation),
+        "condition": to_released_condition(describe_condition(copy, lost.generation)),
     }

@@ -364,3 +364,14 @@ def test_watch(shell: Shell) -> None:
 def test_watch_an_unknown_account(shell: Shell) -> None:
     """Watching an unknown account fails immediately with exit status 4."""
     assert "nobody" in shell.run_failing("mail", "watch", "nobody", status=ExitCode.NOT_FOUND)
+
+
+def test_import_keeps_the_released_json_keys(shell: Shell, tmp_path: Path) -> None:
+    """The keys under `passed_over` are those of release 0.4.0, unlike the text output."""
+    source = tmp_path / "mail"
+    source.mkdir()
+    (source / "a.eml").write_bytes(b"From: a@example.org\nSubject: 1\n\ntext\n")
+    (source / "list.txt").write_text("milk")
+    command = ("mail", "import", "json-keys", str(source), "--create")
+    assert shell.json(*command)["passed_over"] == {"no mail: it begins with 'milk'": ["list.txt"]}
+    assert "not mail: the file starts with 'milk'" in shell.run(*command).stderr
