@@ -32,6 +32,11 @@ async def _handle_list(connection: ImapConnection, command: c.ListMailboxesComma
         connection.out.write_untagged(f'LIST (\\Noselect) "{SEPARATOR}" ""')
         return "LIST completed"
     patterns = compile_patterns(command.reference, command.patterns)
+    if patterns.ignored_count:
+        # An untagged NO is a warning and does not fail the command (RFC 9051 section 7.1.2).
+        connection.out.write_untagged(
+            f"NO [LIMIT] Ignored {patterns.ignored_count} pattern(s) over the length limit"
+        )
     if "HIGHESTMODSEQ" in command.status:
         connection.enable_condstore()
     account_folders = await folders.read(connection.mail, connection.account)

@@ -20,11 +20,12 @@ _INBOX_PREFIX = re.compile(r"(i|in|inb|inbo|inbox)(?=[*%/])", re.IGNORECASE | re
 class MailboxPatterns:
     """The compiled patterns of a LIST or LSUB command.
 
-    Matching a mailbox name takes time linear in the length of the name.
+    Matching a mailbox name takes time linear in the length of the name. `ignored_count` is the
+    number of patterns that exceeded the length limits.
     """
 
     def __init__(self, reference: str, patterns: Sequence[str]) -> None:
-        canonical = _accept_within_limits(reference, patterns)
+        canonical, self.ignored_count = _accept_within_limits(reference, patterns)
         wild = {each for each in canonical if _WILDCARDS.search(each)}
         self._exact = canonical - wild
         self._automaton = _PatternAutomaton(wild)
@@ -49,12 +50,13 @@ class MailboxPatterns:
         return path if path in self._exact or self._automaton.accepts(path) else None
 
 
-def _accept_within_limits(reference: str, patterns: Sequence[str]) -> set[str]:
-    """Return the canonical form of the patterns that fit within the length limits.
+def _accept_within_limits(reference: str, patterns: Sequence[str]) -> tuple[set[str], int]:
+    """Return the canonical patterns that fit within the length limits, and the number of others.
 
-    A server must silently ignore a pattern that it does not accept (RFC 9051 section 6.3.9).
+    A pattern that the server does not accept must not fail the command (RFC 9051 section 6.3.9).
     """
     accepted: set[str] = set()
+    ignored_count = len(patterns)
     chars_left, wildcard_chars_left = PATTERNS_MAX_CHARS, WILDCARD_PATTERNS_MAX_CHARS
     for pattern in patterns:
         if len(reference) + len(pattern) > chars_left:
@@ -66,7 +68,8 @@ def _accept_within_limits(reference: str, patterns: Sequence[str]) -> set[str]:
                 continue
             wildcard_chars_left -= len(canonical)
         accepted.add(canonical)
-    return accepted
+        ignored_count -= 1
+    return accepted, ignored_count
 
 
 class _PatternAutomaton:

@@ -46,11 +46,13 @@ async def test_stored_name_with_separator(node: str, talk: ImapTestClient) -> No
 
 
 async def test_pattern_limit(talk: ImapTestClient) -> None:
-    """LIST silently ignores a pattern over the length limit, and applies the other patterns."""
+    """LIST ignores a pattern over the length limit with a warning, and applies the others."""
     inbox = '* LIST (\\HasNoChildren) "/" "INBOX"'
-    assert await talk.ok('LIST "" {}', b"%*" * 5000) == []
-    assert await talk.ok('LIST "" ({} INBOX)', b"a*" * 5000) == [inbox]
-    assert await talk.ok("LIST {} (a b c)", b"a" * 15000) == []
+    warning = "* NO [LIMIT] Ignored 1 pattern(s) over the length limit"
+    assert await talk.ok('LIST "" {}', b"%*" * 5000) == [warning]
+    assert await talk.ok('LIST "" (INBOX INBOX "")') == [inbox]
+    assert await talk.ok('LIST "" ({} INBOX)', b"a*" * 5000) == [warning, inbox]
+    assert await talk.ok("LIST {} (a b c)", b"a" * 15000) == [warning]
 
 
 def test_worst_case_patterns_take_bounded_cpu_time() -> None:
