@@ -29,7 +29,7 @@ async def write_once(call: Callable[..., Awaitable[T]], *args: Any, **options: A
     A mail client that gets an error sends its message again, which would store it twice if the
     write had succeeded. If the outcome is unknown, the store client therefore gets a longer
     deadline to retry under the same request id. Raises CommitUnknownError if that does not resolve
-    the outcome. Any other error means that the write was not applied.
+    the outcome. Use `is_definite_failure` to find out whether another error rules out the write.
     """
     try:
         return await _accept_commit(call(*args, **options))
@@ -52,3 +52,15 @@ async def _accept_commit(write: Awaitable[T]) -> T:
     except LevelNotMetError as error:
         result: T = error.result
         return result
+
+
+def is_definite_failure(error: errors.MailraftError) -> bool:
+    """Return whether an error from `write_once` proves that the write was not applied.
+
+    The store client turns a temporary error into CommitUnknownError if an earlier attempt may have
+    been applied. It does not do so for a permanent error, such as an internal or a permission
+    error, although that error says nothing about the earlier attempt.
+    """
+    if isinstance(error, errors.CommitUnknownError):
+        return False
+    return error.retryable or isinstance(error, (*_REJECTIONS, errors.UidValidityMismatchError))

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from mailraft.client import MailboxRole, MailraftError, errors
-from mailraft.gateway.common.retry import write_once
+from mailraft.gateway.common.retry import is_definite_failure, write_once
 from mailraft.gateway.imap.errors import NoError
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.mailbox import folders, uids
@@ -120,9 +120,9 @@ async def expunge_originals(
         await write_once(mail.expunge_messages, account, originals)
     except errors.MailboxNotFoundError:
         pass  # The originals were deleted with their mailbox.
-    except errors.CommitUnknownError:
-        raise
-    except MailraftError:
+    except MailraftError as failure:
+        if not is_definite_failure(failure):
+            raise
         try:
             await write_once(mail.expunge_messages, account, successors)
         except MailraftError as error:

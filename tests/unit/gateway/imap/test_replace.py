@@ -87,3 +87,24 @@ async def test_a_failed_expunge_removes_the_new_message(
     [response] = await talk(command)
     assert response.startswith("NO [UNAVAILABLE]")
     assert (await talk.ok("UID SEARCH ALL"))[-1] == f"* SEARCH {remaining}"
+
+
+@pytest.mark.parametrize("command", ["REPLACE 1 INBOX {1+}\r\nx", "MOVE 1 INBOX"])
+@pytest.mark.parametrize("error", [errors.InternalError(), errors.CredentialsInvalidError()])
+async def test_an_ambiguous_error_keeps_the_only_copy(
+    talk: ImapTestClient, monkeypatch: pytest.MonkeyPatch, command: str, error: Exception
+) -> None:
+    """The new message stays if the expunge was applied, but its retry got a permanent error."""
+    await talk.append("INBOX", OLD)
+    await talk.ok("SELECT INBOX")
+    expunge = AsyncClient.expunge_messages
+
+    async def apply_and_fail(*args: Any, **options: Any) -> None:
+        monkeypatch.undo()
+        await expunge(*args, **options)
+        raise error
+
+    monkeypatch.setattr(AsyncClient, "expunge_messages", apply_and_fail)
+    assert (await talk(command))[-1].startswith("NO")
+    await talk.ok("SELECT INBOX")
+    assert (await talk.ok("UID SEARCH ALL"))[-1] == "* SEARCH 2"
