@@ -85,6 +85,9 @@ class AliasReferences:
         # The empty domain keeps the list from being empty, which would make every domain local.
         local = sorted({ascii_domain(each) for each in (*name_domains, *domains, "")})
         self._directory = AddressDirectory(client, NameIndex(client), local)
+        self._reused_users = {
+            folded_user(each.name) for each in entries if each.predecessor_deleted_ms
+        }
         self._by_user: defaultdict[str, list[AliasReference]] = defaultdict(list)
         for entry in entries:
             for target in entry.targets:
@@ -117,6 +120,19 @@ class AliasReferences:
             if not await self._directory.is_stale(holder, target, _domain(holder)):
                 references.append(reference._replace(extension=entry.extension))
         return references
+
+    async def find_stale(self, account_id: str = "") -> list[AliasReference]:
+        """Return the targets that gateways ignore because their account was deleted and recreated.
+
+        With `account_id`, return only the targets that have the user part of that account.
+        """
+        users = self._reused_users & {folded_user(account_id)} if account_id else self._reused_users
+        return [
+            each
+            for user in sorted(users)
+            for each in self._by_user.get(user, ())
+            if await self._directory.is_stale(each.holder, each.target, _domain(each.holder))
+        ]
 
     async def find_for_new_account(self, account_id: str) -> list[AliasReference]:
         """Return the targets that deliver to an account once it exists."""

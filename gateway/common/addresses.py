@@ -8,6 +8,7 @@ only the address itself and the external targets, and LMTP delivers to all local
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
@@ -22,6 +23,8 @@ from mailraft.gateway.common.directory import AddressDirectory, DirectoryEntry
 from mailraft.gateway.common.name_index import NameIndex
 from mailraft.gateway.common.pacing import Pacer
 from mailraft.wire import errors, limits
+
+log = logging.getLogger(__name__)
 
 DEPTH_MAX: Final = 10
 # This limit counts the targets of all nested aliases together.
@@ -255,6 +258,13 @@ class _Expansion:
             await self._pacer.checkpoint()
             if await self.directory.is_stale(entry, target, domain):
                 stale.add(target)
+        if stale:
+            log.warning(
+                "%d targets of the alias %r are ignored because their accounts were deleted after "
+                "it was set; see: mailraft alias list",
+                len(stale),
+                entry.name,
+            )
         return tuple(target for target in entry.targets if target not in stale)
 
     async def resolve_targets(

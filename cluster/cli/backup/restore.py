@@ -17,6 +17,7 @@ from mailraft.cluster.cli.backup.backup import (
     StoreOption,
     open_store,
 )
+from mailraft.cluster.cli.mail import references
 from mailraft.cluster.cli.mail.account import AccountArgument
 from mailraft.cluster.cli.output import Output, fail, print_text
 from mailraft.cluster.cli.quantities import parse_time_ms
@@ -114,6 +115,7 @@ async def restore_account(
         )
     line += f" in {time.monotonic() - start_s:.1f} s"
     session.print_result(line, asdict(result), dry=dry_run)
+    await references.warn_of_stale(await references.load_for_warnings(session), result.account_id)
     _report_problems(session, result.notes, result.damaged)
 
 

@@ -9,6 +9,7 @@ from typing import Annotated
 
 import typer
 
+from mailraft.cluster.cli.mail import references
 from mailraft.cluster.cli.output import emit
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, client_command
 
@@ -69,6 +70,7 @@ async def list_aliases(
         ("ALIAS", "TARGETS"),
         [(name, " ".join(to)) for name, to in entries],
     )
+    await references.warn_of_stale(await references.load_for_warnings(session), account)
 
 
 @aliases.command("delete")

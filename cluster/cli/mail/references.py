@@ -64,6 +64,16 @@ async def warn_of_inherited(references: AliasReferences, accounts: Iterable[str]
             )
 
 
+async def warn_of_stale(references: AliasReferences, account: str = "") -> None:
+    """Warn of the targets that receive no mail because their account was deleted and recreated."""
+    for holder, target, _ in await references.find_stale(account):
+        print_text(
+            f"warning: the alias {holder.name} does not deliver to {target}, because that account "
+            "was deleted after the alias was set; to reconnect it, run: mailraft alias set",
+            err=True,
+        )
+
+
 async def warn_of_ambiguous(references: AliasReferences, account: str) -> None:
     """Warn of targets that are left unchanged because their domain may be external."""
     for holder, target, _ in await references.find_ambiguous(account):

@@ -28,9 +28,9 @@ class Admin:
         self.client, self.file = Client(address, insecure=True), folder / "users"
         self._options = ("--server", address, "--insecure")
 
-    def run(self, *words: str, status: ExitCode = ExitCode.OK) -> Result:
+    def run(self, *words: str, group: str = "account", status: ExitCode = ExitCode.OK) -> Result:
         """Run a subcommand and check its exit status."""
-        result = CliRunner().invoke(app, ["account", *words, *self._options])
+        result = CliRunner().invoke(app, [group, *words, *self._options])
         assert result.exit_code == status, (result.output, result.exception)
         return result
 
@@ -244,3 +244,17 @@ def test_a_rename_does_not_reuse_a_uid_validity(admin: Admin) -> None:
     highest = admin.client.create_mailbox("ben", "Work").uid_validity
     admin.run("rename", "ben", "benjamin", "--yes")
     assert min(each.uid_validity for each in admin.client.list_mailboxes("benjamin")) > highest
+
+
+def test_alias_list_warns_of_ignored_targets(admin: Admin) -> None:
+    """`alias list` names each target that gets no mail, until the alias is set again."""
+    for account in ("alice", "bob"):
+        admin.client.create_account(account)
+    admin.client.set_alias("info", ["alice", "bob"])
+    admin.client.delete_account("alice")
+    admin.client.create_account("alice")
+    [warning] = admin.run("list", group="alias").stderr.splitlines()
+    assert warning.startswith("warning: the alias info does not deliver to alice,")
+    assert not admin.run("list", "bob", group="alias").stderr
+    admin.run("set", "info", "alice", "bob", group="alias")
+    assert not admin.run("list", group="alias").stderr
