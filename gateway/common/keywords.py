@@ -70,7 +70,7 @@ class KeywordSpellings:
                 continue  # The next read shows which spellings were stored.
             except errors.LimitReachedError:
                 break
-            self._spellings = _parse_spellings(attributes)
+            self._spellings = parse_spellings(attributes)
             break
         # If the spelling cannot be stored, the keyword is still accepted, and works in lower case.
         if unstored := self._find_unknown(flags):
@@ -85,7 +85,7 @@ class KeywordSpellings:
         inbox = await self._client.get_mailbox(
             self._account_id, MailboxRole.INBOX, consistency=Consistency.LINEARIZABLE
         )
-        self._spellings = _parse_spellings(inbox.attributes)
+        self._spellings = parse_spellings(inbox.attributes)
         return inbox
 
     def _find_unknown(self, flags: Iterable[str]) -> dict[str, str]:
@@ -107,7 +107,8 @@ class KeywordSpellings:
         self._unspelled.update(each for each in keywords if each not in self._spellings)
 
 
-def _parse_spellings(attributes: Mapping[str, str]) -> dict[str, str]:
+def parse_spellings(attributes: Mapping[str, str]) -> dict[str, str]:
+    """Return the keyword spellings in the attributes of an INBOX, keyed by their lower case."""
     # Any caller of the API can write attributes, and these words end up in IMAP responses.
     return {
         word.lower(): word

@@ -13,13 +13,14 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from mailraft.client import AsyncClient
-from mailraft.client.options import Consistency
+from mailraft.client.options import Consistency, MailboxRole
 from mailraft.client.results import NewMessage
 from mailraft.cluster.backup.format.envelope import DamagedBackupError
 from mailraft.cluster.backup.restoring import mailboxes
 from mailraft.cluster.backup.restoring.account import AccountSnapshot
 from mailraft.cluster.backup.restoring.contents import AccountContents
 from mailraft.cluster.backup.restoring.mailboxes import MailboxPlan
+from mailraft.gateway.common.keywords import KeywordSpellings, parse_spellings
 from mailraft.internal.v1 import record_pb2
 from mailraft.v1 import message_pb2
 from mailraft.wire import errors, limits, tokens
@@ -136,6 +137,8 @@ class AccountWriter:
         await mailboxes.apply_plan(
             self._client, self._target, mailbox_plan, snapshot.mailboxes, suffix
         )
+        if keep:
+            await self._merge_keyword_spellings()
         appended = await self._append(plan.missing, mailbox_plan.ids, result)
         result.changed = await self._update_messages(plan.matched, mailbox_plan)
         await self._update_messages(appended, mailbox_plan)
@@ -202,6 +205,13 @@ class AccountWriter:
         return None
 
     # ---- writing ---------------------------------------------------------------------------------
+
+    async def _merge_keyword_spellings(self) -> None:
+        """Add the snapshot's keyword spellings to an INBOX whose own attributes were kept."""
+        for record in self._snapshot.mailboxes:
+            if int(record.role) == MailboxRole.INBOX:
+                spellings = parse_spellings({each.key: each.value for each in record.attributes})
+                await KeywordSpellings(self._client, self._target).register(spellings.values())
 
     async def _append(
         self,
