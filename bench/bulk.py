@@ -81,15 +81,17 @@ async def _busy_core(*, wanted: bool) -> AsyncIterator[None]:
         await program.wait()
 
 
-class _Bulk:
+class _BulkClient:
     """The bulk operations of one client, which runs in a separate process."""
 
-    def __init__(self, mail: AsyncClient, mails: int) -> None:
-        self._mail, self._mails = mail, mails
+    def __init__(self, mail: AsyncClient, messages: int) -> None:
+        self._mail, self._messages = mail, messages
 
     async def append(self) -> None:
         await self._mail.create_account("bulk")
-        sizes = (min(APPENDED, self._mails - done) for done in range(0, self._mails, APPENDED))
+        sizes = (
+            min(APPENDED, self._messages - done) for done in range(0, self._messages, APPENDED)
+        )
         await _call_concurrently(sizes, lambda size: self._mail.append("bulk", [MESSAGE] * size))
 
     async def flag(self) -> None:
@@ -164,24 +166,24 @@ async def _call_concurrently(
 
 
 WORKLOADS: Final = {
-    f"sorted searches of {CONDITIONS} conditions": _Bulk.search,
-    f"deliveries to {len(RECIPIENTS):,} accounts": _Bulk.deliver,
-    "appending {:,} messages": _Bulk.append,
-    "flagging these messages": _Bulk.flag,
-    "listing them, 1,000 per page": _Bulk.list,
-    "moving them": _Bulk.move,
-    "deleting their mailbox": _Bulk.delete,
+    f"sorted searches of {CONDITIONS} conditions": _BulkClient.search,
+    f"deliveries to {len(RECIPIENTS):,} accounts": _BulkClient.deliver,
+    "appending {:,} messages": _BulkClient.append,
+    "flagging these messages": _BulkClient.flag,
+    "listing them, 1,000 per page": _BulkClient.list,
+    "moving them": _BulkClient.move,
+    "deleting their mailbox": _BulkClient.delete,
 }
 
 
-def _work(name: str, router: str, certs: Path | None, mails: int) -> None:
+def _run_workload(name: str, router: str, certs: Path | None, messages: int) -> None:
     """Run the named bulk workload. This is the entry point of the second process."""
 
     async def work() -> None:
         async with AsyncClient(
             router, certs=certs, insecure=certs is None, deadline_s=DEADLINE_S
         ) as mail:
-            await WORKLOADS[name](_Bulk(mail, mails))
+            await WORKLOADS[name](_BulkClient(mail, messages))
 
     asyncio.run(work())
 
@@ -219,21 +221,21 @@ class LatencyProbe:
         print(*(round(each) if isinstance(each, float) else each for each in row), flush=True)
         return row
 
-    async def rows(self, mails: int) -> AsyncIterator[LatencyRow]:
+    async def rows(self, messages: int) -> AsyncIterator[LatencyRow]:
         yield await self.measure_during("nothing", asyncio.sleep(REPEAT_S))
-        async with self._watching():
+        async with self._open_watches():
             yield await self.measure_during(f"{WATCHES:,} open watches", asyncio.sleep(REPEAT_S))
         loop, certs = asyncio.get_running_loop(), self._cluster.certs_folder
         with ProcessPoolExecutor(1, get_context("spawn")) as other:
             await loop.run_in_executor(other, int)  # Wait until the process has started.
             for name in WORKLOADS:
                 work = loop.run_in_executor(
-                    other, _work, name, self._cluster.router_address, certs, mails
+                    other, _run_workload, name, self._cluster.router_address, certs, messages
                 )
-                yield await self.measure_during(name.format(mails), work)
+                yield await self.measure_during(name.format(messages), work)
 
     @asynccontextmanager
-    async def _watching(self) -> AsyncIterator[None]:
+    async def _open_watches(self) -> AsyncIterator[None]:
         begun = asyncio.Semaphore(0)
 
         async def watch(account: str) -> None:
@@ -278,7 +280,7 @@ class LatencyProbe:
         )
 
 
-async def _measure(mails: int, *, busy: bool) -> tuple[list[LatencyRow], FloodResult]:
+async def _measure(messages: int, *, busy: bool) -> tuple[list[LatencyRow], FloodResult]:
     async with (
         local_cluster(shards=1) as cluster,
         cluster.client(deadline_s=DEADLINE_S) as mail,
@@ -289,7 +291,7 @@ async def _measure(mails: int, *, busy: bool) -> tuple[list[LatencyRow], FloodRe
             await mail.append("other", [MESSAGE] * APPENDED)
         bench = LatencyProbe(cluster, mail)
         flood = await bench.flood()
-        return [row async for row in bench.rows(mails)], flood
+        return [row async for row in bench.rows(messages)], flood
 
 
 def main(options: Sequence[str]) -> int:
@@ -297,11 +299,11 @@ def main(options: Sequence[str]) -> int:
     parser.add_argument("--mails", type=int, default=100_000)
     parser.add_argument("--quick", action="store_true", help="use 8,000 messages; record nothing")
     parsed = parser.parse_args(options)
-    mails = min(parsed.mails, 8_000) if parsed.quick else parsed.mails
+    messages = min(parsed.mails, 8_000) if parsed.quick else parsed.mails
     lines = [figures.format_provenance("make bench NAME=bulk"), ""]
     floods = []
     for busy in (False, True):
-        rows, flood = asyncio.run(_measure(mails, busy=busy))
+        rows, flood = asyncio.run(_measure(messages, busy=busy))
         floods.append(flood)
         heads = [
             "background work, one core busy" if busy else "background work",

@@ -84,8 +84,8 @@ async def _measure(cluster: LocalCluster, direct: bool, files: dict[Path, str]) 
 
 
 async def _measure_both_routes(size_bytes: int) -> None:
-    with tempfile.TemporaryDirectory(prefix="mailraft-large-") as folder:
-        paths = [Path(folder) / f"{number}.eml" for number in range(MESSAGES)]
+    with tempfile.TemporaryDirectory(prefix="mailraft-large-") as directory:
+        paths = [Path(directory) / f"{number}.eml" for number in range(MESSAGES)]
         files = {path: _make_file(path, size_bytes) for path in paths}
         async with local_cluster(shards=SHARDS) as cluster:
             for direct in (True, False):

@@ -363,7 +363,8 @@ def _report(environment: Environment, **_: Any) -> None:
         sum(_worker_retries.values(), Counter()) if _worker_retries else SharedState.all_retries()
     )
     print(
-        "retries:", ", ".join(f"{count:,} {why}" for why, count in retry_counts.items()) or "none"
+        "retries:",
+        ", ".join(f"{count:,} {reason}" for reason, count in retry_counts.items()) or "none",
     )
     failed: Counter[str] = Counter()
     for error in environment.stats.errors.values():

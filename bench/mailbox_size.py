@@ -51,7 +51,7 @@ ITEMS_PER_COMMAND: Final = 250
 COMMANDS_PER_ENTRY: Final = 4
 COMPACT_EVERY_ENTRIES: Final = 50
 # The interval between message dates, and the maximum random deviation from it.
-APART_MS: Final = 30_000
+INTERVAL_MS: Final = 30_000
 JITTER_MS: Final = 3_600_000
 # The fraction of messages whose date is unrelated to their UID, as after an import.
 SCATTERED: Final = 0.1
@@ -133,8 +133,8 @@ class BenchMailbox:
 
     def _received_ms(self) -> int:
         if self.random.random() < SCATTERED:
-            return START_MS + self.random.randrange(self.size) * APART_MS
-        return START_MS + self._number * APART_MS + self.random.randrange(JITTER_MS)
+            return START_MS + self.random.randrange(self.size) * INTERVAL_MS
+        return START_MS + self._number * INTERVAL_MS + self.random.randrange(JITTER_MS)
 
     def _appends(self) -> Iterator[Proposal]:
         for _ in range(COMMANDS_PER_ENTRY):

@@ -134,12 +134,12 @@ async def _measure(directory: Path, scale: ComparisonScale) -> list[str]:
         stack.push_async_callback(client.close)
         await client.open(server.address, scale.large_mailbox)
         gc.freeze()  # The comparison's clients do this too.
-        pids, works = server.pids(), client.works
+        pids, workloads = server.pids(), client.workloads
         rows = [
-            await _row(name, works[name], pids, scale.slice_s, directory)
+            await _row(name, workloads[name], pids, scale.slice_s, directory)
             for name in reversed(TITLES)
         ]
-        written = await _bytes_row(works["bulk"], pids, scale.device_mails, directory)
+        written = await _bytes_row(workloads["bulk"], pids, scale.device_mails, directory)
     heads = ["workload", "busy cores", "client, ms", "nodes, ms"]
     return [
         *figures.table([*heads, *(f"{each}, %" for each in COMPONENTS)], rows),

@@ -115,7 +115,7 @@ class ScaleRunner:
     def __init__(self, cluster: LocalCluster, mail: AsyncClient) -> None:
         self._mail = mail
         self._pids = [cluster.pid_of(node) for node in cluster.nodes]
-        self._folders = [cluster.data_folder(node) for node in cluster.nodes]
+        self._directories = [cluster.data_folder(node) for node in cluster.nodes]
         self._accounts = [f"account-{number}" for number in range(ACCOUNTS)]
         self._numbers = itertools.count()
         self._disk_before = self._stored_bytes = 0
@@ -187,7 +187,7 @@ class ScaleRunner:
         return ScaleResult(measurements[0], cpu_ms[0], *measurements[1:])
 
     def _disk_bytes(self) -> int:
-        return sum(map(_directory_bytes, self._folders))
+        return sum(map(_directory_bytes, self._directories))
 
 
 def _directory_bytes(directory: Path) -> int:

@@ -35,7 +35,7 @@ MAIL = b"Subject: hello\r\n\r\n" + b"Hello world.\r\n" * 70  # 1 KB
 PAGE = 10
 DEADLINE_S = 5.0
 CALLERS = 16
-WRITES_A_SECOND = 20  # Writes run during the reads, so that the data changes.
+WRITES_PER_S = 20  # Writes run during the reads, so that the data changes.
 PROBE_INTERVAL_S, PROBE_DEADLINE_S = 0.1, 1.0
 REST_S, FAULT_S = 1.0, 6.0
 
@@ -163,7 +163,7 @@ async def costs(mail: AsyncClient, results: ResultsByLevel, scale: TradeoffScale
 async def _write(mail: AsyncClient) -> None:
     while True:
         await mail.deliver(MAIL, to=[ACCOUNTS[0]])
-        await asyncio.sleep(1 / WRITES_A_SECOND)
+        await asyncio.sleep(1 / WRITES_PER_S)
 
 
 async def _rate(mail: AsyncClient, level: ConsistencyChoice, seconds: float) -> float:
@@ -277,17 +277,17 @@ class _Prober:
         into.outage_s = max(into.outage_s, outage_s)
 
 
-async def measure(folder: Path, scale: TradeoffScale) -> ResultsByLevel:
+async def measure(directory: Path, scale: TradeoffScale) -> ResultsByLevel:
     """Measure the costs on a healthy cluster, then the availability under each fault."""
     results = {level: LevelResult() for level in (*WRITES, *READS)}
-    async with LocalCluster(folder / "whole", OPTIONS) as healthy:
+    async with LocalCluster(directory / "whole", OPTIONS) as healthy:
         async with open_client(healthy) as mail:
             await costs(mail, results, scale)
         print("\n".join(report(results)), flush=True)
         await availability(healthy, "leader killed", leader_killed, results, scale.times)
         await availability(healthy, "follower killed", follower_killed, results, scale.times)
     # Partitions use a separate cluster, because its proxies cost CPU time in this process.
-    async with ProxiedCluster(folder / "proxied", OPTIONS) as proxied, open_client(proxied):
+    async with ProxiedCluster(directory / "proxied", OPTIONS) as proxied, open_client(proxied):
         await availability(proxied, "leader partitioned", leader_cut_off, results, scale.times)
     return results
 
@@ -298,9 +298,9 @@ def main(arguments: Sequence[str]) -> int:
         "--quick", action="store_true", help="run for about a minute; record nothing"
     )
     quick = parser.parse_args(arguments).quick
-    with tempfile.TemporaryDirectory(prefix="mailraft-tradeoffs-") as folder:
+    with tempfile.TemporaryDirectory(prefix="mailraft-tradeoffs-") as directory:
         lines = list(
-            report(asyncio.run(measure(Path(folder), QUICK if quick else TradeoffScale())))
+            report(asyncio.run(measure(Path(directory), QUICK if quick else TradeoffScale())))
         )
     print("\n".join(lines))
     if not quick:

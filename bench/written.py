@@ -125,10 +125,10 @@ def _collect(store: Store) -> None:
         pass
 
 
-def _measure(folder: Path, sizes: Sequence[int]) -> Iterator[WriteCounts]:
+def _measure(directory: Path, sizes: Sequence[int]) -> Iterator[WriteCounts]:
     """Measure each size on a new store, because the measurement deletes messages."""
     for size in sizes:
-        with tempfile.TemporaryDirectory(dir=folder) as name:
+        with tempfile.TemporaryDirectory(dir=directory) as name:
             store = Store.open(Path(name) / "node", cluster_id="bench", node=1)
             try:
                 yield _fill(store, size)
@@ -137,18 +137,18 @@ def _measure(folder: Path, sizes: Sequence[int]) -> Iterator[WriteCounts]:
 
 
 def _fill(store: Store, size: int) -> WriteCounts:
-    mails, before = _MessageWriter(store), _written_bytes()
+    messages, before = _MessageWriter(store), _written_bytes()
     for reached in range(COLLECT_EVERY_BYTES, size + 1, COLLECT_EVERY_BYTES):
-        mails.add(reached)
+        messages.add(reached)
         _collect(store)
-    mails.add(size)
+    messages.add(size)
     _wait_for_compaction(store)
     written, disk = _written_bytes() - before, store.approximate_bytes()
-    mails.delete_half()
+    messages.delete_half()
     _collect(store)
     _wait_for_compaction(store)
     written_half = _written_bytes() - before - written
-    return WriteCounts(mails.bytes, written, disk, store.approximate_bytes(), written_half)
+    return WriteCounts(messages.bytes, written, disk, store.approximate_bytes(), written_half)
 
 
 def main(options: Sequence[str]) -> int:

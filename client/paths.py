@@ -39,13 +39,13 @@ def find(mailboxes: Sequence[mailbox_pb2.Mailbox], reference: str) -> mailbox_pb
     If no path matches exactly, a case-insensitive match is used. Raises MailboxNotFoundError, or
     BadFieldError if several mailboxes match.
     """
-    known = build_paths(mailboxes)
+    paths_by_id = build_paths(mailboxes)
     folded = _fold_case(reference)
     role = int(MailboxRole.__members__.get(folded.removeprefix("\\").upper(), MailboxRole.NONE))
     matchers: tuple[Callable[[mailbox_pb2.Mailbox], bool], ...] = (
         lambda each: int(each.role) == role == MailboxRole.INBOX,
-        lambda each: reference in (known[each.id], each.id),
-        lambda each: folded == _fold_case(known[each.id]),
+        lambda each: reference in (paths_by_id[each.id], each.id),
+        lambda each: folded == _fold_case(paths_by_id[each.id]),
         lambda each: int(each.role) == role != MailboxRole.NONE,
     )
     for matcher in matchers:
@@ -53,11 +53,11 @@ def find(mailboxes: Sequence[mailbox_pb2.Mailbox], reference: str) -> mailbox_pb
         if len(matches) == 1:
             return matches[0]
         if matches:
-            candidates = " or ".join(f"{known[each.id]} ({each.id})" for each in matches)
+            candidates = " or ".join(f"{paths_by_id[each.id]} ({each.id})" for each in matches)
             raise errors.BadFieldError(
                 f"{reference!r} is ambiguous and may be {candidates}: give the id"
             )
-    spellings = {_fold_case(path): path for path in known.values()}
+    spellings = {_fold_case(path): path for path in paths_by_id.values()}
     suggestions = difflib.get_close_matches(folded, spellings, 1)
     hint = f": did you mean {spellings[suggestions[0]]!r}?" if suggestions else ""
     raise errors.MailboxNotFoundError(f"there is no mailbox {reference!r}{hint}")

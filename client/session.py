@@ -82,8 +82,10 @@ class Session:
         if not state:
             return
         with self._lock:
-            known = self._states.get(account_id)
-            if known is None or (state != known and _is_newer(state, known)):
+            current_state = self._states.get(account_id)
+            if current_state is None or (
+                state != current_state and _is_newer(state, current_state)
+            ):
                 self._states[account_id] = state
             self._touch(account_id)
 
@@ -129,9 +131,9 @@ def _is_end(state: str) -> bool:
         return False
 
 
-def _is_newer(state: str, known: str) -> bool:
+def _is_newer(state: str, current_state: str) -> bool:
     try:
-        return _decode_state(state) > _decode_state(known)
+        return _decode_state(state) > _decode_state(current_state)
     except ValueError:  # Only a newer server can compare these states, so the last one wins.
         return True
 

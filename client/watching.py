@@ -100,8 +100,10 @@ class AccountWatchProgress(_StreamBackoff):
         self._list, self._fixed = WatchList(), True
         if isinstance(accounts, WatchList):
             self._list, self._fixed, accounts = accounts, False, ()
-        given = accounts if isinstance(accounts, Mapping) else dict.fromkeys(accounts, "")
-        self.accounts: dict[str, str] = dict(given)  # The value is the last delivered state.
+        initial_states = accounts if isinstance(accounts, Mapping) else dict.fromkeys(accounts, "")
+        self.accounts: dict[str, str] = dict(
+            initial_states
+        )  # The value is the last delivered state.
         self.broken = False
         self._types = types
         self._started: set[str] = set()  # These accounts have had their `subscribed` event.

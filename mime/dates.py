@@ -123,7 +123,7 @@ def _parse_nonstandard(text: str) -> tuple[int, int] | None:
         offset_s = -offset_s if offset[1] == "-" else offset_s
         after = after[: offset.start()] + " " + after[offset.end() :]
     else:
-        after = _LONG_ZONE.sub(lambda it: f"{it[1][0]}{it[2][0]}T", after)
+        after = _LONG_ZONE.sub(lambda zone_match: f"{zone_match[1][0]}{zone_match[2][0]}T", after)
         zone_hours = (_ZONES.get(word.lower()) for word in _WORD.findall(after))
         offset_s = int(next((each for each in zone_hours if each is not None), 0) * 3600)
         offset_s += 3600 * (" DST" in after)

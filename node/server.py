@@ -368,11 +368,11 @@ class NodeServer:
     def _new_server(self) -> grpc.aio.Server:
         options = self._options
         calls = RpcMetrics(options.registry)
-        slow = SlowLog(options.slow_call_ms, "handler", self._lag.worst_within_ms)
+        slow = SlowLog(options.slow_call_ms, "handler", self._lag.get_worst_lag_ms)
         interceptor = Interceptor(
             AuditLog(options.audit_file).record,
             CallerLimiter(options.caller_limits),
-            (calls.on_call_end, slow.on_call_end, self._hot_spots.ended),
+            (calls.on_call_end, slow.on_call_end, self._hot_spots.on_call_end),
             (calls.on_stream_start,),
             admission=AdmissionControl(CALLS_MAX, STREAMS_MAX),
         )

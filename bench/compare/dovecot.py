@@ -98,13 +98,13 @@ class DovecotServer:
             return "dovecot-imapd dovecot-lmtpd"
         return "" if os.geteuid() == 0 else "root privileges, which Dovecot needs to switch users"
 
-    async def start(self, folder: Path) -> None:
-        change_owner(make_directory(folder / "mail"), MAIL_USER)
+    async def start(self, directory: Path) -> None:
+        change_owner(make_directory(directory / "mail"), MAIL_USER)
         self._lmtp, self._imap = choose_ports(2)
-        path = folder / "dovecot.conf"
-        text = CONFIG.format(folder=folder, user=MAIL_USER, lmtp=self._lmtp, imap=self._imap)
+        path = directory / "dovecot.conf"
+        text = CONFIG.format(folder=directory, user=MAIL_USER, lmtp=self._lmtp, imap=self._imap)
         path.write_text(text, "utf-8")
-        self._server = Daemon(["dovecot", "-F", "-c", str(path)], folder / "dovecot.log")
+        self._server = Daemon(["dovecot", "-F", "-c", str(path)], directory / "dovecot.log")
         self._server.start()
         await wait_until_ready([self._server], self._is_serving)
 
@@ -226,7 +226,7 @@ class DovecotClient:
     errors: tuple[type[Exception], ...] = (ValueError, OSError)
 
     def __init__(self) -> None:
-        self.works: Mapping[str, Workload] = {
+        self.workloads: Mapping[str, Workload] = {
             "deliver128": Workload(SENDERS, self._deliver),
             "single": Workload(1, self._deliver),
             "deliver64": Workload(MANY_SENDERS, self._deliver),
@@ -236,7 +236,7 @@ class DovecotClient:
             "page": Workload(READERS, self._page),
             "keywords": Workload(READERS, self._flag),
         }
-        self._mails = message_source.MessageSource(message_source.load(), MAILBOXES)
+        self._messages = message_source.MessageSource(message_source.load(), MAILBOXES)
         self._address: Address = {}
         # Connections are keyed by task number.
         self._senders: dict[int, LmtpConnection] = {}
@@ -245,7 +245,9 @@ class DovecotClient:
 
     async def open(self, address: Address, large_mailbox: int) -> None:
         self._address = address
-        await run_units(self.works["deliver128"], max(self._mails.count, MAILBOXES), self.errors)
+        await run_units(
+            self.workloads["deliver128"], max(self._messages.count, MAILBOXES), self.errors
+        )
         if large_mailbox:
             await run_units(Workload(SENDERS, self._deliver_large), large_mailbox, self.errors)
             reader = await self._reader(self._large_readers, 0, LARGE)
@@ -270,17 +272,17 @@ class DovecotClient:
         return readers[task]
 
     async def _deliver(self, task: int) -> int:
-        _, mailbox, raw = self._mails.next()
+        _, mailbox, raw = self._messages.next()
         await (await self._sender(task)).send(raw, [f"box-{mailbox:03d}"])
         return 1
 
     async def _deliver_large(self, task: int) -> int:
-        _, _, raw = self._mails.next()
+        _, _, raw = self._messages.next()
         await (await self._sender(task)).send(raw, [LARGE])
         return 1
 
     async def _fan_out(self, task: int) -> int:
-        _, mailbox, raw = self._mails.next()
+        _, mailbox, raw = self._messages.next()
         to = [f"box-{(mailbox + number) % MAILBOXES:03d}" for number in range(FAN_OUT)]
         await (await self._sender(task)).send(raw, to)
         return len(to)

@@ -74,7 +74,7 @@ class EtcdServer:
     def missing(self) -> str:
         return "" if shutil.which("etcd") else "etcd-server"
 
-    async def start(self, folder: Path) -> None:
+    async def start(self, directory: Path) -> None:
         ports = choose_ports(2 * MEMBERS)
         clients, peers = ports[:MEMBERS], ports[MEMBERS:]
         self.targets = [f"127.0.0.1:{port}" for port in clients]
@@ -83,7 +83,7 @@ class EtcdServer:
             url, peer_url = f"http://127.0.0.1:{client}", f"http://127.0.0.1:{peer}"
             options = {
                 "name": f"m{number}",
-                "data-dir": folder / f"m{number}",
+                "data-dir": directory / f"m{number}",
                 "listen-client-urls": url,
                 "advertise-client-urls": url,
                 "listen-peer-urls": peer_url,
@@ -95,7 +95,7 @@ class EtcdServer:
                 "log-outputs": "stderr",
             }
             command = ["etcd", *(f"--{name}={value}" for name, value in options.items())]
-            self.members.append(Daemon(command, folder / f"m{number}.log"))
+            self.members.append(Daemon(command, directory / f"m{number}.log"))
         for member in self.members:
             member.start()
         await wait_until_ready(self.members, self._is_serving)
@@ -183,7 +183,7 @@ class EtcdClient:
     errors: tuple[type[Exception], ...] = (grpc.aio.AioRpcError,)
 
     def __init__(self) -> None:
-        self.works: Mapping[str, Workload] = {
+        self.workloads: Mapping[str, Workload] = {
             "deliver128": Workload(128, self._deliver),
             "deliver128c": Workload(128, self._deliver_batched),
             "bulk": Workload(TXNS, self._bulk),
@@ -191,7 +191,7 @@ class EtcdClient:
             "get": Workload(32, self._get),
             "page": Workload(8, self._page),
         }
-        self._mails = message_source.MessageSource(message_source.load(), MAILBOXES)
+        self._messages = message_source.MessageSource(message_source.load(), MAILBOXES)
         self._sent: list[tuple[bytes, int]] = []
         self._calls: list[MemberStub] = []
         self._leader: MemberStub | None = None
@@ -204,11 +204,11 @@ class EtcdClient:
         leader = await find_leader(address["targets"])
         assert leader is not None
         self._leader = self._calls[leader]
-        await run_units(self.works["bulk"], self._mails.count, self.errors)
+        await run_units(self.workloads["bulk"], self._messages.count, self.errors)
         for first in range(0, large_mailbox, BATCH):
             puts = []
             for number in range(first, first + BATCH):
-                _, _, raw = self._mails.next()
+                _, _, raw = self._messages.next()
                 self._large.append(LARGE + b"%09d" % number)
                 puts.append(pb.PutRequest(key=self._large[-1], value=raw))
             await self._send(puts, 0)
@@ -223,7 +223,7 @@ class EtcdClient:
         return self._leader
 
     def _put(self) -> Any:
-        number, mailbox, raw = self._mails.next()
+        number, mailbox, raw = self._messages.next()
         key = key_prefix(mailbox) + b"%09d" % number
         self._sent.append((key, len(raw)))
         return pb.PutRequest(key=key, value=raw)

@@ -24,7 +24,7 @@ class PeerClient(Protocol):
     `workloads` maps names to workloads. A call that raises one of `errors` is counted as failed.
     """
 
-    works: Mapping[str, Workload]
+    workloads: Mapping[str, Workload]
     errors: tuple[type[Exception], ...]
 
     async def open(self, address: Address, large_mailbox: int) -> None:
@@ -45,7 +45,7 @@ class PeerServer(Protocol):
     def missing(self) -> str:
         """Return the missing prerequisites, or an empty string if the server can run."""
 
-    async def start(self, folder: Path) -> None:
+    async def start(self, directory: Path) -> None:
         """Start the servers in a new directory, and wait until they accept requests."""
 
     async def stop(self) -> None: ...

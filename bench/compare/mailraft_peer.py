@@ -48,9 +48,9 @@ class MailraftServer:
     def missing(self) -> str:
         return ""
 
-    async def start(self, folder: Path) -> None:
+    async def start(self, directory: Path) -> None:
         options = LocalOptions(shards=SHARDS, insecure=not self._tls, log_level=LogLevel.WARNING)
-        self._cluster = LocalCluster(folder, options)
+        self._cluster = LocalCluster(directory, options)
         await self.cluster.launch()
         await self.cluster.wait_ready()
 
@@ -85,7 +85,7 @@ class MailraftClient:
     errors: tuple[type[Exception], ...] = (MailraftError,)
 
     def __init__(self) -> None:
-        self.works: Mapping[str, Workload] = {
+        self.workloads: Mapping[str, Workload] = {
             "deliver128": Workload(128, self._deliver),
             "deliver128c": Workload(128, self._deliver),
             "bulk": Workload(BULK, self._deliver),
@@ -97,7 +97,7 @@ class MailraftClient:
             "page": Workload(8, self._page),
             "keywords": Workload(32, self._flag),
         }
-        self._mails = message_source.MessageSource(message_source.load(), MAILBOXES)
+        self._messages = message_source.MessageSource(message_source.load(), MAILBOXES)
         self._sent: list[tuple[str, str, int]] = []
         self._flagged: set[tuple[str, str]] = set()
         self._tokens: list[str] = []
@@ -110,7 +110,7 @@ class MailraftClient:
         )
         for mailbox in range(MAILBOXES):
             await self.client.create_account(account_name(mailbox))
-        await run_units(self.works["deliver128"], self._mails.count, self.errors)
+        await run_units(self.workloads["deliver128"], self._messages.count, self.errors)
         if large_mailbox:
             await self.client.create_account(LARGE)
             await run_units(Workload(128, self._deliver_large), large_mailbox, self.errors)
@@ -133,18 +133,18 @@ class MailraftClient:
         return self._client
 
     async def _deliver(self, _: int) -> int:
-        _, mailbox, raw = self._mails.next()
+        _, mailbox, raw = self._messages.next()
         receipt = await self.client.deliver(raw, to=[account_name(mailbox)])
         self._sent.append((account_name(mailbox), receipt.recipients[0].message_id, len(raw)))
         return 1
 
     async def _deliver_large(self, _: int) -> int:
-        _, _, raw = self._mails.next()
+        _, _, raw = self._messages.next()
         await self.client.deliver(raw, to=[LARGE])
         return 1
 
     async def _fan_out(self, _: int) -> int:
-        _, mailbox, raw = self._mails.next()
+        _, mailbox, raw = self._messages.next()
         to = [account_name((mailbox + number) % MAILBOXES) for number in range(FAN_OUT)]
         (await self.client.deliver(raw, to=to)).raise_for_failures()
         return len(to)

@@ -45,9 +45,9 @@ def _crlf(raw: bytes) -> bytes:
 class MessageSource:
     """An endless source of unique messages that are spread evenly over the mailboxes."""
 
-    def __init__(self, mails: list[bytes], mailboxes: int) -> None:
-        self.count = len(mails)
-        self._mails, self._mailboxes = mails, mailboxes
+    def __init__(self, messages: list[bytes], mailboxes: int) -> None:
+        self.count = len(messages)
+        self._messages, self._mailboxes = messages, mailboxes
         self._number = 0
 
     def next(self) -> tuple[int, int, bytes]:
@@ -55,5 +55,5 @@ class MessageSource:
         number = self._number
         self._number += 1
         # An additional Received field makes each message unique.
-        raw = _FIRST_LINE % number + self._mails[number % self.count]
+        raw = _FIRST_LINE % number + self._messages[number % self.count]
         return number, number % self._mailboxes, raw

@@ -33,9 +33,9 @@ class OtherTree:
     def missing(self) -> str:
         return "" if self._python.exists() else str(self._python)
 
-    async def start(self, folder: Path) -> None:
+    async def start(self, directory: Path) -> None:
         self._process = await asyncio.create_subprocess_exec(
-            *(self._python, "-m", "bench.compare.other_tree", folder / "cluster"),
+            *(self._python, "-m", "bench.compare.other_tree", directory / "cluster"),
             cwd=ROOT,
             stdin=PIPE,
             stdout=PIPE,
@@ -59,10 +59,10 @@ class OtherTree:
         return [self._process.pid]
 
 
-async def serve(folder: Path) -> None:
+async def serve(directory: Path) -> None:
     server = MailraftServer()
     try:
-        await server.start(folder)
+        await server.start(directory)
         print(json.dumps(server.address), flush=True)
         await asyncio.to_thread(sys.stdin.read)
     finally:

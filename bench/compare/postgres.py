@@ -80,21 +80,23 @@ class PostgresServer:
     def missing(self) -> str:
         return "" if (BINARIES / "postgres").exists() else "postgresql-15"
 
-    async def start(self, folder: Path) -> None:
-        change_owner(folder, USER)  # PostgreSQL does not run as root.
+    async def start(self, directory: Path) -> None:
+        change_owner(directory, USER)  # PostgreSQL does not run as root.
         ports = choose_ports(1 + len(STANDBYS))
         self._port = ports[0]
-        primary = folder / "primary"
+        primary = directory / "primary"
         initdb = [BINARIES / "initdb", "-D", primary, "-U", USER, "-A", "trust", "-E", "UTF8"]
-        await run_to_completion([*map(str, initdb), "--no-sync"], folder / "initdb.log", user=USER)
-        await self._launch(folder, "primary", ports[0])
+        await run_to_completion(
+            [*map(str, initdb), "--no-sync"], directory / "initdb.log", user=USER
+        )
+        await self._launch(directory, "primary", ports[0])
         for name, port in zip(STANDBYS, ports[1:], strict=True):
             source = f"host=127.0.0.1 port={self._port} user={USER} application_name={name}"
-            copy = [BINARIES / "pg_basebackup", "-D", folder / name, "-R", "-c", "fast", "-d"]
+            copy = [BINARIES / "pg_basebackup", "-D", directory / name, "-R", "-c", "fast", "-d"]
             await run_to_completion(
-                [*map(str, copy), source], folder / f"{name}.copy.log", user=USER
+                [*map(str, copy), source], directory / f"{name}.copy.log", user=USER
             )
-            await self._launch(folder, name, port)
+            await self._launch(directory, name, port)
         connection = await self._connect()
         await connection.execute(f"ALTER SYSTEM SET synchronous_standby_names = '{ANY_ONE}'")
         await connection.execute("SELECT pg_reload_conf()")
@@ -102,11 +104,11 @@ class PostgresServer:
         await connection.close()
         await wait_until_ready(self._servers, self._is_replicating)
 
-    async def _launch(self, folder: Path, name: str, port: int) -> None:
+    async def _launch(self, directory: Path, name: str, port: int) -> None:
         options = [f"-c{key}={value}" for key, value in {**SETTINGS, "port": port}.items()]
-        command = [str(BINARIES / "postgres"), "-D", str(folder / name), *options]
+        command = [str(BINARIES / "postgres"), "-D", str(directory / name), *options]
         # SIGINT requests a fast shutdown, which does not wait for clients.
-        server = Daemon(command, folder / f"{name}.log", user=USER, stop=signal.SIGINT)
+        server = Daemon(command, directory / f"{name}.log", user=USER, stop=signal.SIGINT)
         server.start()
         self._servers.append(server)
 
@@ -154,7 +156,7 @@ class PostgresClient:
     errors: tuple[type[Exception], ...] = (asyncpg.PostgresError, OSError)
 
     def __init__(self) -> None:
-        self.works: Mapping[str, Workload] = {
+        self.workloads: Mapping[str, Workload] = {
             "deliver128": Workload(128, self._deliver),
             "deliver128c": Workload(128, self._deliver_batched),
             "bulk": Workload(10, self._bulk),
@@ -163,7 +165,7 @@ class PostgresClient:
             "page": Workload(8, self._page),
             "keywords": Workload(32, self._flag),
         }
-        self._mails = message_source.MessageSource(message_source.load(), MAILBOXES)
+        self._messages = message_source.MessageSource(message_source.load(), MAILBOXES)
         self._sent: list[tuple[int, int, int]] = []
         self._large = 0
         self._all: list[Any] = []
@@ -178,12 +180,12 @@ class PostgresClient:
             self._all.append(connection)
             texts = (INSERT, INSERT_MANY, GET, SELECT_PAGE, FLAG)
             self._idle.append({text: await connection.prepare(text) for text in texts})
-        await run_units(self.works["bulk"], self._mails.count, self.errors)
+        await run_units(self.workloads["bulk"], self._messages.count, self.errors)
         while self._large < large_mailbox:
             rows = []
             for _ in range(BATCH):
                 self._large += 1
-                _, _, raw = self._mails.next()
+                _, _, raw = self._messages.next()
                 rows.append((LARGE, self._large, len(raw), raw))
             await self._insert_many(rows)
         await self._all[0].execute("ANALYZE mail")
@@ -201,7 +203,7 @@ class PostgresClient:
                 self._idle.append(statements)
 
     def _row(self) -> MessageRow:
-        number, mailbox, raw = self._mails.next()
+        number, mailbox, raw = self._messages.next()
         return mailbox, number, len(raw), raw
 
     async def _deliver(self, _: int) -> int:

@@ -7,7 +7,7 @@ from statistics import median
 
 from bench import figures
 from bench.compare.results import ComparisonScale, Results, TimedRun
-from bench.compare.rows import OURS, PEERS, ComparisonRow, Samples
+from bench.compare.rows import MAILRAFT, PEERS, ComparisonRow, Samples
 
 NAMES = {
     "mailraft": "mailraft",
@@ -26,9 +26,9 @@ OPAQUE = ("etcd", "postgres", "nats")
 
 def save(rows: Sequence[ComparisonRow], results: Results) -> None:
     """Write the results so far to build/compare.md."""
-    folder = figures.ROOT / "build"
-    folder.mkdir(exist_ok=True)
-    (folder / "compare.md").write_text(markdown(rows, results), "utf-8")
+    directory = figures.ROOT / "build"
+    directory.mkdir(exist_ok=True)
+    (directory / "compare.md").write_text(markdown(rows, results), "utf-8")
 
 
 def publish(rows: Sequence[ComparisonRow], results: Results) -> None:
@@ -39,8 +39,8 @@ def publish(rows: Sequence[ComparisonRow], results: Results) -> None:
 def section(rows: Sequence[ComparisonRow], results: Results) -> Iterator[str]:
     """Yield the lines of the comparison section: all figures, then the ratios."""
     yield from _head(results)
-    yield figures_table(rows, results.samples, (OURS, *PEERS))
-    yield from (f"Not measured: {name}: {why}\n" for name, why in results.failed.items())
+    yield figures_table(rows, results.samples, (MAILRAFT, *PEERS))
+    yield from (f"Not measured: {name}: {reason}\n" for name, reason in results.failed.items())
     yield "Each ratio is mailraft's figure divided by the baseline's, paired by round:\n"
     yield from ratios_table(rows, results.samples)
 
@@ -50,9 +50,9 @@ def ratios_table(rows: Sequence[ComparisonRow], samples: Samples) -> list[str]:
     lines = []
     for row in rows:
         by_peer = samples.get(row.name, {})
-        if by_peer.get(OURS) and by_peer.get(row.baseline):
+        if by_peer.get(MAILRAFT) and by_peer.get(row.baseline):
             baseline = NAMES[row.baseline] + (" (opaque bytes)" if row.baseline in OPAQUE else "")
-            ratio = row.ratio(by_peer[OURS], by_peer[row.baseline])
+            ratio = row.ratio(by_peer[MAILRAFT], by_peer[row.baseline])
             lines.append((row.title, baseline, f"{ratio:.2f}"))
     return figures.table(("", "baseline", "ratio"), lines)
 
@@ -73,7 +73,7 @@ def markdown(rows: Sequence[ComparisonRow], results: Results) -> str:
         ),
         *ratios_table(rows, results.samples),
         "",
-        *(f"Not measured: {name}: {why}\n" for name, why in results.failed.items()),
+        *(f"Not measured: {name}: {reason}\n" for name, reason in results.failed.items()),
         figures_table(rows, results.samples, NAMES),
         "CPU time covers all processes of a system. Disk bytes are measured at the device:\n",
         costs_table(results.slices),
@@ -85,10 +85,16 @@ def ratios(rows: Sequence[ComparisonRow], samples: Samples) -> Iterator[str]:
     """Yield each row's ratio to the other checkout, with its range over the rounds."""
     for row in rows:
         samples_by_peer = samples.get(row.name, {})
-        if OURS in samples_by_peer and "there" in samples_by_peer:
-            ours, theirs = samples_by_peer[OURS], samples_by_peer["there"]
-            rounds = [mine / other for mine, other in zip(ours, theirs, strict=False)]
-            ratio_text = f"{row.ratio(ours, theirs):.2f} ({min(rounds):.2f} to {max(rounds):.2f})"
+        if MAILRAFT in samples_by_peer and "there" in samples_by_peer:
+            mailraft_samples, other_samples = samples_by_peer[MAILRAFT], samples_by_peer["there"]
+            rounds = [
+                sample / other
+                for sample, other in zip(mailraft_samples, other_samples, strict=False)
+            ]
+            ratio_text = (
+                f"{row.ratio(mailraft_samples, other_samples):.2f} ({min(rounds):.2f} to "
+                f"{max(rounds):.2f})"
+            )
             yield f"{row.title}, {row.unit}: {ratio_text} times the other tree's"
 
 
@@ -118,7 +124,9 @@ def _cells(
         bracket = "".join(
             f" ({NAMES[each]} {_format_samples(row, samples_by_peer[each])})" for each in baselines
         )
-        yield _format_samples(row, samples_by_peer.get(name)) + (bracket if name == OURS else "")
+        yield _format_samples(row, samples_by_peer.get(name)) + (
+            bracket if name == MAILRAFT else ""
+        )
 
 
 def _format_samples(row: ComparisonRow, samples: Sequence[float] | None) -> str:

@@ -10,7 +10,7 @@ from typing import Final
 from bench.compare.results import TimedRun
 from bench.harness import percentile
 
-OURS: Final = "mailraft"
+MAILRAFT: Final = "mailraft"
 PEERS: Final = ("etcd", "postgres", "nats", "dovecot")
 
 # Samples by row and peer, one per round. The samples of a round were taken consecutively.
@@ -40,15 +40,17 @@ class ComparisonRow:
         """Return the row's quantile of a peer's samples."""
         return median(samples) if self.share == 0.5 else percentile(samples, self.share)
 
-    def ratio(self, ours: Sequence[float], theirs: Sequence[float]) -> float:
+    def ratio(self, mailraft_samples: Sequence[float], peer_samples: Sequence[float]) -> float:
         """Return mailraft's figure divided by the peer's.
 
         For medians this is the median of the per-round ratios, because background load affects both
         systems in a round alike.
         """
-        if self.share == 0.5 and len(ours) == len(theirs):
-            return median(mine / other for mine, other in zip(ours, theirs, strict=True))
-        return self.summarize(ours) / self.summarize(theirs)
+        if self.share == 0.5 and len(mailraft_samples) == len(peer_samples):
+            return median(
+                sample / other for sample, other in zip(mailraft_samples, peer_samples, strict=True)
+            )
+        return self.summarize(mailraft_samples) / self.summarize(peer_samples)
 
 
 def per_s(timed_run: TimedRun) -> float:

@@ -29,7 +29,7 @@ from bench.compare.nats_jetstream import NatsServer
 from bench.compare.other_tree import OtherTree
 from bench.compare.postgres import PostgresServer
 from bench.compare.results import QUICK, ComparisonScale, Results, SampleTable, TimedRun
-from bench.compare.rows import OURS, ROWS, ComparisonRow
+from bench.compare.rows import MAILRAFT, ROWS, ComparisonRow
 from bench.compare.worker import Worker
 from bench.harness import cpu_s
 
@@ -68,8 +68,8 @@ class ComparisonRun:
             await self._start(stack)
             # Failover is measured first, because etcd restarts slowly once it holds gigabytes.
             await self._measure_standalone("failover")
-            works = dict.fromkeys(row.work for row in self._rows.values() if row.work)
-            for name in works:
+            workloads = dict.fromkeys(row.work for row in self._rows.values() if row.work)
+            for name in workloads:
                 await self._part(name, partial(self._slices, name))
             await self._measure_standalone("router", "tls")
         if "device" in self._rows:
@@ -105,7 +105,7 @@ class ComparisonRun:
 
     async def _slices(self, name: str) -> SampleTable:
         """Measure a workload on every peer in each round, rotating the first peer."""
-        peers = [peer for peer in self._servers if name in self._workers[peer].works]
+        peers = [peer for peer in self._servers if name in self._workers[peer].workloads]
         for peer in peers:
             await self._workers[peer].run(name, min(WARM_UP_S, self._scale.slice_s))
         measurements = self.results.slices.setdefault(name, {})
@@ -140,14 +140,14 @@ class ComparisonRun:
 
     async def _measure_standalone(self, *parts: str) -> None:
         """Run the named measurements that have their own procedure and need running peers."""
-        ours, etcd = self._servers[OURS], self._servers.get("etcd")
-        assert isinstance(ours, MailraftServer)
+        mailraft_server, etcd = self._servers[MAILRAFT], self._servers.get("etcd")
+        assert isinstance(mailraft_server, MailraftServer)
         assert etcd is None or isinstance(etcd, EtcdServer)
         scale, directory, workers = self._scale, self._directory, self._workers
         measures: dict[str, Callable[[], Awaitable[SampleTable]]] = {
-            "failover": lambda: standalone.measure_failovers(ours, etcd, scale),
-            "router": lambda: standalone.measure_router(ours, scale),
-            "tls": lambda: standalone.measure_tls(workers[OURS], directory, scale),
+            "failover": lambda: standalone.measure_failovers(mailraft_server, etcd, scale),
+            "router": lambda: standalone.measure_router(mailraft_server, scale),
+            "tls": lambda: standalone.measure_tls(workers[MAILRAFT], directory, scale),
         }
         for name in parts:
             if any(row.startswith(name) for row in self._rows):  # "tls" selects tls1 and tls128.
@@ -157,7 +157,7 @@ class ComparisonRun:
         """Measure the disk writes of each peer while it is empty and no other peer runs."""
         measurements: dict[str, list[float]] = {}
         for name, known in self._servers.items():
-            if "bulk" not in self._workers[name].works or isinstance(known, OtherTree):
+            if "bulk" not in self._workers[name].workloads or isinstance(known, OtherTree):
                 continue
             server = type(known)()
             async with standalone.run_server(server, self._directory / f"{name}-alone") as worker:
@@ -201,7 +201,7 @@ def main(arguments: Sequence[str]) -> int:
     if parsed.against:
         known = [known[0], OtherTree(parsed.against)]
     elif only:
-        known = [each for each in known if each.name in {OURS, *only}]
+        known = [each for each in known if each.name in {MAILRAFT, *only}]
     for server in known:
         if missing := server.missing():
             print(f"skipped {server.title}, which requires {missing} (make compare-deps)")

@@ -15,7 +15,7 @@ from bench.compare.etcd import EtcdServer
 from bench.compare.interface import MAILBOXES, PeerServer
 from bench.compare.mailraft_peer import SHARDS, MailraftServer, account_name
 from bench.compare.results import ComparisonScale, SampleTable
-from bench.compare.rows import OURS
+from bench.compare.rows import MAILRAFT
 from bench.compare.worker import Worker
 from bench.harness import Workload, percentile, run_units
 from mailraft.client import AsyncClient, Consistency, MailraftError
@@ -28,7 +28,7 @@ REST_S = 2.0
 READY_POLL_S = 0.02
 # The store for the restart test is filled with corpus messages first, then with small messages.
 APPENDERS = 12
-MAILS_PER_APPEND = 100
+MESSAGES_PER_APPEND = 100
 FILL_S_MAX = 420.0
 SMALL_BYTES = 200
 SMALL_PER_APPEND = 250
@@ -86,16 +86,19 @@ async def measure_router(server: MailraftServer, scale: ComparisonScale) -> Samp
                 await client.deliver(raw, to=[account])
                 took_ms.append(1000 * (time.perf_counter() - start_s))
     p50_ms = [percentile(each, 0.5) for each in (direct_ms, routed_ms)]
-    return {"router": {OURS: [p50_ms[1] - p50_ms[0]], "direct": [p50_ms[0]]}}
+    return {"router": {MAILRAFT: [p50_ms[1] - p50_ms[0]], "direct": [p50_ms[0]]}}
 
 
 async def measure_tls(plain: Worker, directory: Path, scale: ComparisonScale) -> SampleTable:
     """Measure a cluster with TLS and a cluster without TLS alternately."""
     server = MailraftServer("mailraft-tls", tls=True)
-    samples: SampleTable = {"tls128": {OURS: [], "plain": []}, "tls1": {OURS: [], "plain": []}}
+    samples: SampleTable = {
+        "tls128": {MAILRAFT: [], "plain": []},
+        "tls1": {MAILRAFT: [], "plain": []},
+    }
     async with run_server(server, directory / server.name) as worker:
         for _ in range(scale.rounds):
-            for name, each in ((OURS, worker), ("plain", plain)):
+            for name, each in ((MAILRAFT, worker), ("plain", plain)):
                 done = await each.run("deliver128", scale.slice_s)
                 samples["tls128"][name].append(done.units / done.took_s)
                 done = await each.run("single", scale.slice_s)
@@ -104,16 +107,16 @@ async def measure_tls(plain: Worker, directory: Path, scale: ComparisonScale) ->
 
 
 async def measure_failovers(
-    ours: MailraftServer, etcd: EtcdServer | None, scale: ComparisonScale
+    mailraft_server: MailraftServer, etcd: EtcdServer | None, scale: ComparisonScale
 ) -> SampleTable:
     """Kill each system's leader repeatedly, and time the next acknowledged write."""
-    samples: dict[str, list[float]] = {OURS: []}
-    cluster = ours.cluster
+    samples: dict[str, list[float]] = {MAILRAFT: []}
+    cluster = mailraft_server.cluster
     async with cluster.client(deadline_s=failover.DEADLINE_S) as client:
         account = await failover.create_account(client)
         for _ in range(scale.failovers):
             took_s, _terms = await failover.measure_failover(cluster, client, account)
-            samples[OURS].append(took_s)
+            samples[MAILRAFT].append(took_s)
             if etcd is not None:
                 samples.setdefault("etcd", []).append(await etcd.fail_over())
                 await asyncio.sleep(REST_S)
@@ -123,7 +126,7 @@ async def measure_failovers(
 async def measure_storage(directory: Path, scale: ComparisonScale) -> SampleTable:
     """Fill a cluster, then measure the stored bytes per message byte and the restart time."""
     options = LocalOptions(shards=SHARDS, insecure=True, log_level=LogLevel.WARNING)
-    samples: SampleTable = {"size": {OURS: []}, "restart": {OURS: []}}
+    samples: SampleTable = {"size": {MAILRAFT: []}, "restart": {MAILRAFT: []}}
     async with LocalCluster(directory, options) as cluster:
         await cluster.wait_ready()
         async with cluster.client(deadline_s=DEADLINE_S) as client:
@@ -135,12 +138,12 @@ async def measure_storage(directory: Path, scale: ComparisonScale) -> SampleTabl
             node = cluster.nodes[0]
             await _restart(cluster, client, node)
             await disk.wait_until_idle(directory)
-            samples["size"][OURS].append(_stored_bytes(cluster.data_folder(node)) / mail_bytes)
+            samples["size"][MAILRAFT].append(_stored_bytes(cluster.data_folder(node)) / mail_bytes)
             await filling.append_small(scale.stored_messages - count)
             await disk.wait_until_idle(directory)
             for number in range(scale.restarts):
                 node = cluster.nodes[number % len(cluster.nodes)]
-                samples["restart"][OURS].append(await _restart(cluster, client, node))
+                samples["restart"][MAILRAFT].append(await _restart(cluster, client, node))
     return samples
 
 
@@ -155,7 +158,7 @@ class _Filler:
 
     def __init__(self, client: AsyncClient) -> None:
         self._client = client
-        self._mails = message_source.MessageSource(message_source.load(), MAILBOXES)
+        self._messages = message_source.MessageSource(message_source.load(), MAILBOXES)
         self._appends = 0
 
     async def append_corpus(self, least_bytes: int) -> tuple[int, int]:
@@ -164,7 +167,7 @@ class _Filler:
 
         async def call(_: int) -> int:
             nonlocal done_bytes, count
-            batch = [self._mails.next()[2] for _ in range(MAILS_PER_APPEND)]
+            batch = [self._messages.next()[2] for _ in range(MESSAGES_PER_APPEND)]
             await self._append(batch)
             done_bytes += sum(map(len, batch))
             count += len(batch)

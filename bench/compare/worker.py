@@ -46,7 +46,7 @@ class Worker:
     def __init__(self, peer: str) -> None:
         self._peer = peer
         self._process: asyncio.subprocess.Process | None = None
-        self.works: list[str] = []
+        self.workloads: list[str] = []
 
     async def start(self, address: Address, large_mailbox: int) -> Self:
         """Start the worker, and wait until its client has stored the data for the read
@@ -62,9 +62,9 @@ class Worker:
                 env={**os.environ, message_source.FILE_VARIABLE: file.name},
                 limit=LINE_BYTES_MAX,
             )
-            self.works = (await self._request({"open": address, "large_mailbox": large_mailbox}))[
-                "works"
-            ]
+            self.workloads = (
+                await self._request({"open": address, "large_mailbox": large_mailbox})
+            )["works"]
         return self
 
     async def run(self, name: str, seconds: float) -> WorkloadResult:
@@ -118,11 +118,11 @@ async def _handle_request(client: PeerClient, request: dict[str, Any]) -> dict[s
     if "open" in request:
         await client.open(request["open"], request["large_mailbox"])
         gc.freeze()  # Exclude the long-lived objects from garbage collection.
-        return {"works": list(client.works)}
+        return {"works": list(client.workloads)}
     if "run" in request:
-        chosen = client.works[request["run"]]
+        chosen = client.workloads[request["run"]]
         return asdict(await run(chosen, request["seconds"], client.errors))
-    chosen = client.works[request["of"]]
+    chosen = client.workloads[request["of"]]
     return {"units": await run_units(chosen, request["units"], client.errors)}
 
 

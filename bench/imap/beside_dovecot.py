@@ -18,7 +18,7 @@ from bench.imap import measure
 from bench.imap.client import PASSWORD, RawImapClient
 from mailraft.wire import passwords
 
-MESSAGES, ROUNDS, AT_ONCE = 10_000, 21, 50
+MESSAGES, ROUNDS, CONCURRENCY = 10_000, 21, 50
 ACCOUNT = "alice"
 WORDS = ("meeting", "patch", "invoice", "question", "release", "offer", "python")
 
@@ -30,13 +30,15 @@ class CommandTimer:
     """
 
     def __init__(self, address: str, messages: int) -> None:
-        self._messages, self._mails = (
+        self._messages, self._source = (
             messages,
             message_source.MessageSource(message_source.load(), 1),
         )
         self._one, self._other = RawImapClient(address, ACCOUNT), RawImapClient(address, ACCOUNT)
-        for _ in range(messages // AT_ONCE):
-            self._one.run_command("APPEND INBOX", *(self._mails.next()[2] for _ in range(AT_ONCE)))
+        for _ in range(messages // CONCURRENCY):
+            self._one.run_command(
+                "APPEND INBOX", *(self._source.next()[2] for _ in range(CONCURRENCY))
+            )
         self._one.run_command("SELECT INBOX")
         self._one.run_command(f"STORE 1:{messages * 9 // 10} +FLAGS.SILENT (\\Seen)")
         self._address = address
@@ -72,7 +74,7 @@ class CommandTimer:
         return self._one.time_command_ms(f"SEARCH SUBJECT {WORDS[number % len(WORDS)]}")
 
     def append(self, _: int) -> float:
-        return self._one.time_command_ms("APPEND INBOX", self._mails.next()[2])
+        return self._one.time_command_ms("APPEND INBOX", self._source.next()[2])
 
     def store(self, number: int) -> float:
         return self._one.time_command_ms(f"STORE {number + 1} +FLAGS (\\Flagged)")
@@ -81,7 +83,7 @@ class CommandTimer:
         self._one.idle()
         time.sleep(0.1)
         start_s = time.perf_counter()
-        self._other.send("APPEND INBOX", self._mails.next()[2])
+        self._other.send("APPEND INBOX", self._source.next()[2])
         self._one.read_until(b" EXISTS")
         took_s = time.perf_counter() - start_s
         self._other.read_response()
@@ -131,10 +133,10 @@ async def _table(messages: int) -> list[str]:
     dovecot = DovecotServer()
     if missing := dovecot.missing():
         raise SystemExit(f"this benchmark requires {missing}")
-    with tempfile.TemporaryDirectory(prefix="mailraft-dovecot-") as folder:
-        await asyncio.to_thread(Path(folder).chmod, 0o711)
+    with tempfile.TemporaryDirectory(prefix="mailraft-dovecot-") as directory:
+        await asyncio.to_thread(Path(directory).chmod, 0o711)
         try:
-            await dovecot.start(Path(folder))
+            await dovecot.start(Path(directory))
             async with local_cluster(gateway=True) as cluster:
                 async with cluster.client() as mail:
                     await mail.create_account(ACCOUNT)

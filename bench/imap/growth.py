@@ -131,9 +131,9 @@ class GrowthCheck:
 @asynccontextmanager
 async def growth_check() -> AsyncIterator[GrowthCheck]:
     """Start a cluster in a temporary directory."""
-    with tempfile.TemporaryDirectory(prefix="mailraft-bench-") as folder:
+    with tempfile.TemporaryDirectory(prefix="mailraft-bench-") as directory:
         options = LocalOptions(1, 1, imap_port=0, lmtp_port=0)
-        async with LocalCluster(Path(folder) / "cluster", options) as cluster:
+        async with LocalCluster(Path(directory) / "cluster", options) as cluster:
             await cluster.wait_ready()
             cluster.children()[-1].kill()  # A gateway with a probe takes over its configuration.
             async with cluster.client(deadline_s=60) as mail:
@@ -190,9 +190,9 @@ async def _compare_all(sizes: dict[str, int]) -> list[Comparison]:
     comparisons: list[Comparison] = []
     async with growth_check() as check:
         for dimension, size in sizes.items():
-            began_s = time.monotonic()
+            start_s = time.monotonic()
             comparisons += await check.compare(dimension, size)
-            print(f"{size:,} {dimension}: {time.monotonic() - began_s:.0f} s", file=sys.stderr)
+            print(f"{size:,} {dimension}: {time.monotonic() - start_s:.0f} s", file=sys.stderr)
     return sorted(comparisons, key=lambda each: each.large.usage.cpu_s, reverse=True)
 
 

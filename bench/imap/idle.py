@@ -17,7 +17,7 @@ from bench.harness import cpu_s, local_cluster, memory_mib
 from bench.imap import measure
 from bench.imap.client import PASSWORD, RawImapClient
 
-CONNECTIONS, AT_ONCE, WOKEN = 5_000, 50, 50
+CONNECTIONS, CONCURRENCY, WOKEN = 5_000, 50, 50
 QUIET_S = 120.0  # This covers one keepalive response per connection.
 
 
@@ -47,7 +47,7 @@ async def _table(connections: int) -> list[str]:
             return program
 
         accounts = [f"user-{number}" for number in range(connections)]
-        for some in (accounts[at : at + AT_ONCE] for at in range(0, connections, AT_ONCE)):
+        for some in (accounts[at : at + CONCURRENCY] for at in range(0, connections, CONCURRENCY)):
             await asyncio.gather(*map(mail.create_account, some))
             await asyncio.gather(*(mail.set_password(each, cheap_hash) for each in some))
         quiet_s = QUIET_S * connections / CONNECTIONS
@@ -61,10 +61,10 @@ async def _table(connections: int) -> list[str]:
         async def measure_notifications_ms() -> list[float]:
             latencies_ms = []
             for number in random.sample(range(connections), WOKEN):
-                began_s = time.perf_counter()
+                start_s = time.perf_counter()
                 await mail.deliver(b"Subject: new\r\n\r\nx\r\n", [accounts[number]])
                 programs[number].read_until(b" EXISTS")
-                latencies_ms.append((time.perf_counter() - began_s) * 1000)
+                latencies_ms.append((time.perf_counter() - start_s) * 1000)
             return latencies_ms
 
         median_ms = median(await measure_notifications_ms())

@@ -29,7 +29,7 @@ async def _table(messages: int) -> list[str]:
     ):
         await mail.create_account(ACCOUNT)
         await mail.set_password(ACCOUNT, passwords.hash_password(PASSWORD))
-        began_s = time.monotonic()
+        start_s = time.monotonic()
         inbox = await mail.get_mailbox(ACCOUNT, "INBOX")
 
         def uid_set(ranges: list[int]) -> common_pb2.UidSet:
@@ -43,7 +43,7 @@ async def _table(messages: int) -> list[str]:
         for stored in range(COPIED, messages, COPIED):
             await mail.copy_messages(ACCOUNT, uid_set([1, COPIED]), inbox.id, duplicate=True)
             if not stored % (messages // 10):
-                print(f"{stored:,} messages, {time.monotonic() - began_s:.0f} s", file=sys.stderr)
+                print(f"{stored:,} messages, {time.monotonic() - start_s:.0f} s", file=sys.stderr)
         chosen = random.Random(1).sample(range(1, messages), messages // 10)
         for before, gaps in pairwise((0, 0, messages // 500, messages // 50, len(chosen))):
             expunged_uids = sorted(chosen[before:gaps])

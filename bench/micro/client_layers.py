@@ -82,13 +82,14 @@ class ClientLayer:
     """Measures concurrent AsyncClient.deliver calls, including compression and batching."""
 
     def __init__(self) -> None:
-        self._mails = sample_messages()
+        self._messages = sample_messages()
         self._client = AsyncClient("127.0.0.1:1", insecure=True)
         self._client._transport.dispatcher = _use_fake_nodes(Dispatcher(cluster_map(), Insecure()))
 
     async def run(self) -> int:
         deliveries = (
-            self._client.deliver(next(self._mails), to=[account(number)]) for number in range(BATCH)
+            self._client.deliver(next(self._messages), to=[account(number)])
+            for number in range(BATCH)
         )
         await asyncio.gather(*deliveries)
         return BATCH
@@ -101,7 +102,7 @@ class RouterHop:
         self._requests = requests()
         dispatcher = _use_fake_nodes(Dispatcher(cluster_map(), Insecure()))
         path = "/mailraft.v1.MessageService/DeliverMessages"
-        details: Any = _Details(path)
+        details: Any = _CallDetails(path)
         found = [each.service(details) for each in make_handlers(dispatcher, asyncio.Event())]
         found_one: Any = next(each for each in found if each is not None)
         self._handler = found_one.unary_unary
@@ -115,7 +116,7 @@ class RouterHop:
         return BATCH
 
 
-class _Details:
+class _CallDetails:
     def __init__(self, method: str) -> None:
         self.method, self.invocation_metadata = method, ()
 

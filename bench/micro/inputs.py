@@ -13,7 +13,7 @@ from mailraft.wire import bodies
 
 BATCH = 64  # deliveries per call and per log entry
 ACCOUNTS = 64
-_PACKING = BodyCompression(compress=True, dictionary=bodies.MAIL_DICTIONARY)
+_COMPRESSION = BodyCompression(compress=True, dictionary=bodies.MAIL_DICTIONARY)
 
 
 def sample_messages() -> Iterator[bytes]:
@@ -80,7 +80,7 @@ def requests(size: int = BATCH) -> Iterator[bytes]:
         request = delivery_pb2.DeliverMessagesRequest()
         for number in range(size):
             one = request.deliveries.add(request_id=request_ids.next())
-            one.content.CopyFrom(encode(next(raws), _PACKING))
+            one.content.CopyFrom(encode(next(raws), _COMPRESSION))
             one.recipients.add(account_id=account(number))
         encoded.append(request.SerializeToString())
     return itertools.cycle(encoded)

@@ -47,7 +47,7 @@ def _core_off() -> Iterator[None]:
         core.unavailable_reason = why_not
 
 
-class _InPython:
+class _PythonOnlyLayer:
     """Runs a layer with the native core disabled."""
 
     def __init__(self, make: Callable[[], Layer]) -> None:
@@ -77,7 +77,7 @@ async def layers() -> AsyncIterator[dict[str, Layer]]:
         def add_native_and_python(name: str, make: Callable[[], Layer]) -> None:
             if not core.unavailable_reason:
                 by_name[name] = make()
-            by_name[f"{name}, Python"] = _InPython(make)
+            by_name[f"{name}, Python"] = _PythonOnlyLayer(make)
 
         add_native_and_python("prepare", PrepareLayer)
         add_native_and_python("handler", HandlerLayer)

@@ -102,10 +102,10 @@ class _FakeNode:
         """Leave the command unchanged."""
 
     async def propose_all(
-        self, asked: Sequence[Proposal], *, deadline_s: float
+        self, proposals: Sequence[Proposal], *, deadline_s: float
     ) -> list[CommitResult]:
         assert deadline_s
-        return [CommitResult(self._reply, 7) for _ in asked]
+        return [CommitResult(self._reply, 7) for _ in proposals]
 
 
 async def proposals() -> list[list[Proposal]]:
@@ -210,7 +210,7 @@ def new_store(directory: Path, node: int = 1) -> Store:
     return store
 
 
-class _Terms:
+class _TermOnlyLog:
     """A LogReader for a log that is never written, which reports the current term for every
     entry.
     """
@@ -241,7 +241,7 @@ class ConsensusLayer:
         self.leader = 0
         for node, store in zip(NODES, self._stores, strict=True):
             host = self._hosts[node] = RaftHost(node, seed=node)
-            host.add_group(self._now_s, GROUP, store.load(GROUP), _Terms(host))
+            host.add_group(self._now_s, GROUP, store.load(GROUP), _TermOnlyLog(host))
             self._inboxes[node] += [PeerUp(peer) for peer in NODES if peer != node]
         while not self.leader:
             self._now_s += 0.05

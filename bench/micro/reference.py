@@ -27,8 +27,8 @@ def reference() -> int:
         record.fields["name"].string_value = f"user{number}"
         encoded = record.SerializeToString()
         found = struct_pb2.Struct.FromString(encoded)
-        for place in range(8):
-            rows[_NUMBERS.pack(number, place)] = encoded
+        for offset in range(8):
+            rows[_NUMBERS.pack(number, offset)] = encoded
         rows[found.fields["name"].string_value.encode()] = hashlib.sha256(_BYTES).digest()
-    packed = zlib.compress(_BYTES, 1)
-    return len(b"".join(rows[key] for key in sorted(rows))) + len(packed)
+    compressed = zlib.compress(_BYTES, 1)
+    return len(b"".join(rows[key] for key in sorted(rows))) + len(compressed)

@@ -58,9 +58,9 @@ class CallRecord:
         return self.end_s - self.due_s
 
     def __str__(self) -> str:
-        way = "direct" if self.direct else "through the router"
+        route = "direct" if self.direct else "through the router"
         due = datetime.now(UTC) - timedelta(seconds=time.monotonic() - self.due_s)
-        description = f"{self.kind} of {self.account}, {way}, due {due:%H:%M:%S.%f} UTC"
+        description = f"{self.kind} of {self.account}, {route}, due {due:%H:%M:%S.%f} UTC"
         return f"{description}, {self.took_s:.2f} s{': ' if self.error else ''}{self.error}"
 
 
@@ -133,7 +133,7 @@ class LoadClients:
     def start(self) -> None:
         """Begin the steady load."""
         self._tasks = [
-            asyncio.create_task(self._work(number), name=f"worker {number}")
+            asyncio.create_task(self._run_worker(number), name=f"worker {number}")
             for number in range(WORKERS)
         ]
 
@@ -169,8 +169,8 @@ class LoadClients:
                 deadline_s=FINAL_DEADLINE_S,
             ):
                 number = message.internal_time_ms - EPOCH_MS
-                place = message.memberships[0].uid, message.created_modseq, message.id
-                final[account].append(FinalMessage(number, *place))
+                identity = message.memberships[0].uid, message.created_modseq, message.id
+                final[account].append(FinalMessage(number, *identity))
                 flagged = self._flagged.get((account, message.id), False)
                 if flagged is not None and flagged != (KEYWORD in message.keywords):
                     verification.wrong.append(
@@ -202,7 +202,7 @@ class LoadClients:
         await asyncio.gather(*(compare(delivered) for _ in range(FINAL_CONCURRENCY)))
         return wrong
 
-    async def _work(self, worker: int) -> None:
+    async def _run_worker(self, worker: int) -> None:
         """Run one worker.
 
         Every second call is a delivery, so that write outages are always seen.

@@ -258,9 +258,11 @@ class Rehearsal:
             cluster_map = await self._operator.newest_map()
             zones = {each.id: each.zone for each in active_nodes(cluster_map)}
             for shard in groups(cluster_map):
-                apart = {zones[each.node_id] for each in shard.replicas}
-                if len(apart) < len(shard.replicas):
-                    self._record_violations("zones: ", [f"s{shard.id} is in {sorted(apart)} only"])
+                shard_zones = {zones[each.node_id] for each in shard.replicas}
+                if len(shard_zones) < len(shard.replicas):
+                    self._record_violations(
+                        "zones: ", [f"s{shard.id} is in {sorted(shard_zones)} only"]
+                    )
             row.notes.append(f"every group has its replicas in {len(set(zones.values()))} zones")
 
     async def _restart_nodes(self) -> None:
@@ -319,9 +321,9 @@ class Rehearsal:
         """
         until_s = time.monotonic() + SETTLE_DEADLINE_S
         while True:
-            look = await self._watcher.inspect()
-            if not look.problems() or time.monotonic() > until_s:
-                return look
+            inspection = await self._watcher.inspect()
+            if not inspection.problems() or time.monotonic() > until_s:
+                return inspection
             await asyncio.sleep(0.5)
 
     def _report(self, row: StepResult) -> None:
@@ -379,17 +381,17 @@ def _table(rows: Sequence[StepResult]) -> Iterable[str]:
 
 def summary(rows: Iterable[StepResult]) -> list[str]:
     """Return the summary table for docs/figures.md."""
-    shown = ("step", "s", "calls", "failed", "p99 ms", "longest write s")
+    columns = ("step", "s", "calls", "failed", "p99 ms", "longest write s")
     cells = (dict(zip(StepResult.HEADER, row.cells(), strict=True)) for row in rows)
-    return figures.table(shown, ([each[name] for name in shown] for each in cells))
+    return figures.table(columns, ([each[name] for name in columns] for each in cells))
 
 
 async def rehearse(
-    folder: Path, scale: RehearsalScale, seed: int, log: Callable[[str], None]
+    directory: Path, scale: RehearsalScale, seed: int, log: Callable[[str], None]
 ) -> bool:
     """Run the rehearsal on a new cluster, stop the cluster, and return whether it passed."""
     start_s = time.monotonic()
-    async with LocalCluster(folder, LocalOptions(nodes=3, shards=scale.shards)) as cluster:
+    async with LocalCluster(directory, LocalOptions(nodes=3, shards=scale.shards)) as cluster:
         await cluster.wait_ready()
         async with (
             AdminClient(cluster.router_address, cluster.credentials()) as operator,
@@ -432,9 +434,9 @@ def main(arguments: Sequence[str]) -> int:
     parser.add_argument("--folder", type=Path, help="new directory that keeps the data and logs")
     parsed = parser.parse_args(arguments)
     with tempfile.TemporaryDirectory(prefix="mailraft-rehearsal-") as name:
-        folder = parsed.folder or Path(name) / "cluster"
+        directory = parsed.folder or Path(name) / "cluster"
         scale = QUICK if parsed.quick else FULL
         kept = asyncio.run(
-            rehearse(folder, scale, parsed.seed, lambda line: print(line, flush=True))
+            rehearse(directory, scale, parsed.seed, lambda line: print(line, flush=True))
         )
     return 0 if kept else 1

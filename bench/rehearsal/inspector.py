@@ -17,7 +17,7 @@ from mailraft.v1 import cluster_pb2, job_pb2
 from mailraft.wire.credentials import open_channel
 
 REPORT_TIMEOUT_S = 2.0
-HEARD_DEADLINE_S = 20.0
+REPORT_DEADLINE_S = 20.0
 POLL_S = 0.2
 
 
@@ -78,7 +78,7 @@ class ClusterInspector:
 
     async def wait_reachable(self, node: int) -> None:
         """Wait until the controller reports a node as reachable."""
-        async with asyncio.timeout(HEARD_DEADLINE_S):
+        async with asyncio.timeout(REPORT_DEADLINE_S):
             while True:
                 response = (await self._operator.status()).nodes
                 if any(each.node.id == node and each.reachable for each in response):

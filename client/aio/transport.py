@@ -145,7 +145,9 @@ class Transport:
             if self._connecting is None:
                 self._connecting = asyncio.create_task(self._connect())
                 # Waiting calls raise the task's error. This marks it as retrieved if no call waits.
-                self._connecting.add_done_callback(lambda it: it.cancelled() or it.exception())
+                self._connecting.add_done_callback(
+                    lambda task: task.cancelled() or task.exception()
+                )
             try:
                 async with asyncio.timeout(end_s - time.monotonic()):
                     await asyncio.shield(self._connecting)

@@ -91,9 +91,9 @@ async def create(
         return manifest
 
 
-def generate_backup_id(began_ms: int) -> str:
+def generate_backup_id(started_ms: int) -> str:
     """Generate a backup ID that sorts by time and is unique even within one second."""
-    start = dt.datetime.fromtimestamp(began_ms / 1000, dt.UTC)
+    start = dt.datetime.fromtimestamp(started_ms / 1000, dt.UTC)
     return f"b-{start:%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
 
 
@@ -104,7 +104,7 @@ class _ShardResult:
     configuration_version: int
 
 
-class _OtherHistoryError(Exception):
+class _DivergedHistoryError(Exception):
     """The shard had a forced recovery since the parent backup, whose bodies cannot be reused."""
 
 
@@ -128,7 +128,7 @@ async def _back_up_shard(
             async with nodes.read_locks[node]:
                 try:
                     return await read(base)
-                except _OtherHistoryError:
+                except _DivergedHistoryError:
                     base = None
                     return await read(base)
         except (errors.MailraftError, grpc.aio.AioRpcError, DamagedBackupError) as error:
@@ -152,7 +152,7 @@ async def _read_shard(
 ) -> _ShardResult:
     """Read one shard from one node into the store.
 
-    Raises _OtherHistoryError if the parent backup cannot be used.
+    Raises _DivergedHistoryError if the parent backup cannot be used.
     """
     base = parent.shard(group) if parent is not None else None
     request = pb.ReadShardRequest(
@@ -166,7 +166,7 @@ async def _read_shard(
         version = nodes.resolve_version(group, node, read.configuration_version)
         history = compute_history(read.applied.index, version)
         if base is not None and find_reusable_shard(parent, group, history) is None:
-            raise _OtherHistoryError
+            raise _DivergedHistoryError
         writer = ShardWriter(store, group, read.applied, base)
         async for family, rows in read.iter_rows():
             for key, value in rows:

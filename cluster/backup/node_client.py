@@ -17,7 +17,7 @@ from mailraft.cluster.backup.format.chunks import Row, decode_rows
 from mailraft.cluster.backup.format.envelope import DamagedBackupError
 from mailraft.internal.v1 import backup_service_pb2 as pb
 from mailraft.internal.v1 import backup_service_pb2_grpc, raft_pb2, snapshot_pb2
-from mailraft.node.consensus.forcing import times_forced
+from mailraft.node.consensus.forcing import count_forced_recoveries
 from mailraft.node.engine.records import AppliedPosition
 from mailraft.node.engine.snapshot import SnapshotPack
 from mailraft.node.peers.streams import PEER_OPTIONS
@@ -155,11 +155,11 @@ class BackupNodeClient:
         The leader is the most up-to-date, whereas a follower is less busy.
         """
         shard = self._get_shard(group)
-        leader, known = shard.leader.node_id, {node.id for node in self.map.nodes}
+        leader, node_ids = shard.leader.node_id, {node.id for node in self.map.nodes}
         nodes = sorted(
             each.node_id
             for each in shard.replicas
-            if each.role != cluster_pb2.REPLICA_ROLE_LEARNER and each.node_id in known
+            if each.role != cluster_pb2.REPLICA_ROLE_LEARNER and each.node_id in node_ids
         )
         # Rotate the list to spread the shards over the followers.
         offset = group % max(1, len(nodes))
@@ -172,12 +172,12 @@ class BackupNodeClient:
 
         Raises UnavailableError if the replica was abandoned in a forced recovery.
         """
-        known = self._get_shard(group).configuration_version
-        if reported and times_forced(reported) < times_forced(known):
+        map_version = self._get_shard(group).configuration_version
+        if reported and count_forced_recoveries(reported) < count_forced_recoveries(map_version):
             raise errors.UnavailableError(
                 f"the replica of shard {group} on node {node} was abandoned in a forced recovery"
             )
-        return max(reported, known)
+        return max(reported, map_version)
 
     def read_shard(self, node: int, request: pb.ReadShardRequest) -> ShardRead:
         call = self._get_stub(node).ReadShard(request, timeout=READ_SHARD_S_MAX)

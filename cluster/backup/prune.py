@@ -36,10 +36,10 @@ def prune(store: BackupStore, cluster_id: str, keep: int, *, dry_run: bool = Fal
     then unknown.
     """
     with store.lock():
-        everything = list_backups(store)  # Chunks are shared between clusters.
-        own = [each for each in everything if each.cluster_id == cluster_id]
+        all_backups = list_backups(store)  # Chunks are shared between clusters.
+        own = [each for each in all_backups if each.cluster_id == cluster_id]
         removed = own[: -max(1, keep)]
-        kept = [each for each in everything if each not in removed]
+        kept = [each for each in all_backups if each not in removed]
         sizes = dict(store.list("chunks/"))
         needed = {chunk.name for each in kept for chunk in each.chunks()}
         chunks = [name for name in sizes if name not in needed]

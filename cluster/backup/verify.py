@@ -58,14 +58,14 @@ def verify(
     ids: tuple[str, ...] = (),
     on_progress: Callable[[int], None] = lambda _: None,
     *,
-    folder: Path | None = None,
+    scratch_directory: Path | None = None,
 ) -> VerificationResult:
     """Verify the backups with the given IDs, or all of them, and the entire archived log.
 
     Verification continues after damage is found. Temporary engines are created in
     `scratch_directory`, one shard at a time.
     """
-    return _BackupVerifier(store, cluster_id, on_progress, folder).run(ids)
+    return _BackupVerifier(store, cluster_id, on_progress, scratch_directory).run(ids)
 
 
 class _BackupVerifier:
@@ -74,10 +74,10 @@ class _BackupVerifier:
         store: BackupStore,
         cluster_id: str,
         on_progress: Callable[[int], None],
-        folder: Path | None,
+        scratch_directory: Path | None,
     ) -> None:
         self._store, self._cluster_id = store, cluster_id
-        self._on_progress, self._folder = on_progress, folder
+        self._on_progress, self._scratch_directory = on_progress, scratch_directory
         self._result = VerificationResult()
         # For each intact segment, the last archived index of each shard.
         self._last_indexes: dict[str, dict[int, int]] = {}
@@ -145,7 +145,13 @@ class _BackupVerifier:
         """Verify one shard of a backup, then replay the log up to the next backup or to its end."""
         result, rows, problems = self._result, RowCounter(), list[str]()
         result.shards += 1
-        load = partial(load_shard, self._store, manifest, shard.group, folder=self._folder)
+        load = partial(
+            load_shard,
+            self._store,
+            manifest,
+            shard.group,
+            scratch_directory=self._scratch_directory,
+        )
         try:
             with load(on_progress=self._on_progress, on_pack=rows.add) as state:
                 rows.finish(shard)

@@ -75,7 +75,7 @@ class AdminHandlers:
     async def DecommissionNode(
         self, request: admin_pb2.DecommissionNodeRequest, call: HandlerCall
     ) -> admin_pb2.DecommissionNodeResponse:
-        await self._check_enough_without(request.node_id, call)
+        await self._check_enough_nodes_remain(request.node_id, call)
         spec = job_pb2.JobSpec(decommission=job_pb2.DecommissionSpec(node_id=request.node_id))
         reply = await self._start_job(request, spec, call)
         return admin_pb2.DecommissionNodeResponse(job=reply.job.job, epoch=reply.epoch)
@@ -93,7 +93,7 @@ class AdminHandlers:
             )
         for group in observed.groups:
             _check_majority_without(observed, group, request.node_id)
-        await self._check_enough_without(request.node_id, call)
+        await self._check_enough_nodes_remain(request.node_id, call)
         spec = job_pb2.JobSpec(decommission=job_pb2.DecommissionSpec(node_id=request.node_id))
         reply = await self._start_job(request, spec, call)
         view = await self._meta.read(deadline_s=call.deadline_s)
@@ -224,7 +224,7 @@ class AdminHandlers:
         self._meta.check_leader()
         return _require_observation(await self._controller.observe(deadline_s=call.deadline_s))
 
-    async def _check_enough_without(self, number: int, call: HandlerCall) -> None:
+    async def _check_enough_nodes_remain(self, number: int, call: HandlerCall) -> None:
         view = await self._meta.read(deadline_s=call.deadline_s)
         head = state.read_head(view)
         remaining = [

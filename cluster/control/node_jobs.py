@@ -61,8 +61,8 @@ def plan_replacements(observed: ClusterObservation, capacity: int) -> Iterator[S
     if not dead or len(dead) > len(members) // 2:
         return  # If most nodes look dead, the problem is more likely this node's network.
     if capacity > 0:
-        wanted = [each for each in plan_moves(observed, without=dead) if each.remove in dead]
-        yield from _start_moves(observed, wanted, capacity, parent="")
+        planned = [each for each in plan_moves(observed, without=dead) if each.remove in dead]
+        yield from _start_moves(observed, planned, capacity, parent="")
 
 
 def plan_moves(
@@ -91,12 +91,12 @@ def plan_moves(
         (shards, observed.settings.replicas_per_shard),
     ):
         try:
-            wanted = compute_target(current, nodes, max(1, min(replication, hosts)))
+            desired = compute_target(current, nodes, max(1, min(replication, hosts)))
         except PlacementError:
             continue
         planned.extend(
             move
-            for move in compute_moves(current, wanted, nodes)
+            for move in compute_moves(current, desired, nodes)
             if (move.add in accepting if move.add else len(current[move.shard]) > replication)
         )
     return planned
@@ -178,14 +178,14 @@ def _decommission(
     if not hosted | incoming:
         yield SetNodeStateAction(node.id, cluster_pb2.NODE_STATE_REMOVED)
         return
-    wanted = (
+    planned = (
         [each for each in plan_moves(observed) if each.remove == node.id] if capacity > 0 else []
     )
-    stuck = capacity > 0 and not wanted and not observed.move_jobs
+    stuck = capacity > 0 and not planned and not observed.move_jobs
     total = max(job.progress.steps_total, len(hosted))
     activity = "waiting for nodes that can accept its replicas" if stuck else "moving replicas"
     yield from _report_progress(job, total - len(hosted), total, activity)
-    yield from _start_moves(observed, wanted, capacity, parent=job.id)
+    yield from _start_moves(observed, planned, capacity, parent=job.id)
 
 
 def _rebalance(
@@ -204,32 +204,32 @@ def _rebalance(
         capacity = min(capacity, limit - len(children))
     if children and capacity <= 0:
         return
-    wanted = [] if job.spec.rebalance.leaders_only else plan_moves(observed)
+    planned = [] if job.spec.rebalance.leaders_only else plan_moves(observed)
     remaining = len(
-        {move.shard for move in wanted} | {each.job.spec.move.shard for each in children}
+        {move.shard for move in planned} | {each.job.spec.move.shard for each in children}
     )
     if not remaining:
         yield record_finished(job, job_pb2.JOB_STATE_SUCCEEDED)
         return
     total = max(job.progress.steps_total, remaining)
     yield from _report_progress(job, total - remaining, total, "moving replicas")
-    yield from _start_moves(observed, wanted, capacity, parent=job.id)
+    yield from _start_moves(observed, planned, capacity, parent=job.id)
 
 
 def _report_progress(
-    job: job_pb2.Job, done: int, total: int, activity: str
+    job: job_pb2.Job, steps_done: int, total: int, activity: str
 ) -> Iterator[AdvanceJobAction]:
-    step = record_progress(job, done, total, activity)
+    step = record_progress(job, steps_done, total, activity)
     if step is not None:
         yield step
 
 
 def _start_moves(
-    observed: ClusterObservation, wanted: list[ReplicaMove], capacity: int, *, parent: str
+    observed: ClusterObservation, planned: list[ReplicaMove], capacity: int, *, parent: str
 ) -> Iterator[StartJobAction]:
     """Start up to `capacity` of the moves, with at most one running per shard."""
     busy = {each.job.spec.move.shard for each in observed.move_jobs}
-    for move in wanted:
+    for move in planned:
         if capacity <= 0:
             return
         if move.shard not in busy:

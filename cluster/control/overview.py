@@ -42,9 +42,9 @@ def build_overview(observed: ClusterObservation) -> admin_pb2.GetClusterStatusRe
     )
     shards = [_build_shard_status(observed, group, replicas, hosts) for group in observed.groups]
     # The per-node counts are about mail, so they exclude the meta group.
-    mail = [each.shard for each in shards if each.shard.id != META_GROUP]
-    replica_counts = Counter(each.node_id for shard in mail for each in shard.replicas)
-    leader_counts = Counter(shard.leader.node_id for shard in mail)
+    mail_shards = [each.shard for each in shards if each.shard.id != META_GROUP]
+    replica_counts = Counter(each.node_id for shard in mail_shards for each in shard.replicas)
+    leader_counts = Counter(shard.leader.node_id for shard in mail_shards)
     return admin_pb2.GetClusterStatusResponse(
         cluster_id=observed.map.cluster_id,
         epoch=observed.map.epoch,
@@ -113,8 +113,12 @@ def _build_shard_status(
             voters += 1
             live += state in _LIVE
     status.available = leader is not None and live > voters // 2
-    wanted = META_REPLICATION if group.id == META_GROUP else observed.settings.replicas_per_shard
-    status.under_replicated = live < max(1, min(wanted, hosts))  # A host holds at most one replica.
+    desired_replicas = (
+        META_REPLICATION if group.id == META_GROUP else observed.settings.replicas_per_shard
+    )
+    status.under_replicated = live < max(
+        1, min(desired_replicas, hosts)
+    )  # A host holds at most one replica.
     return status
 
 

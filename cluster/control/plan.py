@@ -91,8 +91,10 @@ def _plan_record(
             else cluster_pb2.REPLICA_ROLE_LEARNER
         )
         newest.replicas.add(replica_id=replica, node_id=get_node_number(replica), role=role)
-    forced = forcing.times_forced(newest.configuration_version)
-    if newest.id == META_GROUP and forced > forcing.times_forced(mapped.configuration_version):
+    forced = forcing.count_forced_recoveries(newest.configuration_version)
+    if newest.id == META_GROUP and forced > forcing.count_forced_recoveries(
+        mapped.configuration_version
+    ):
         return RecordForcedAction(newest)
     return RecordShardAction(newest)
 
@@ -111,12 +113,12 @@ def _plan_stray_learner_removals(observed: ClusterObservation) -> Iterator[Chang
 
     Such learners remain if a controller acted on a job that had already ended.
     """
-    wanted = {record.new_replica_id for record in observed.move_jobs}
+    expected_learners = {record.new_replica_id for record in observed.move_jobs}
     for group in observed.groups:
         leader = observed.find_stable_leader(group.id)
         if leader is None:
             continue
-        stray = set(leader.configuration.learners) - wanted
+        stray = set(leader.configuration.learners) - expected_learners
         if stray:
             members = leader.configuration
             yield moves.build_change(leader, set(members.voters), set(members.learners) - stray)
@@ -148,15 +150,15 @@ def _plan_leader_transfers(observed: ClusterObservation) -> list[TransferLeaderA
         shares = Topology(eligible, 1).shares(max(1, len(current)))
     except PlacementError:
         return []
-    wanted = spread_leaders(current, eligible, shares, current) if current else {}
+    desired = spread_leaders(current, eligible, shares, current) if current else {}
     meta = leading.get(META_GROUP)
     if meta is not None:
         holders = (get_node_number(meta.replica_id), *_list_transfer_candidates(observed, meta))
-        takers = {each.id for each in eligible if each.can_accept}
-        better = next((node for node in holders if node in takers), holders[0])
-        wanted[META_GROUP] = (better,)
+        receivers = {each.id for each in eligible if each.can_accept}
+        new_leader = next((node for node in holders if node in receivers), holders[0])
+        desired[META_GROUP] = (new_leader,)
     transfers = []
-    for number, (node, *_) in wanted.items():
+    for number, (node, *_) in desired.items():
         leader = leading[number]
         if node != get_node_number(leader.replica_id):
             [to] = [each for each in leader.configuration.voters if get_node_number(each) == node]

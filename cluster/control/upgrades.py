@@ -36,29 +36,30 @@ def choose_level(observed: ClusterObservation, requested: int) -> int:
     common = min(level for _, level in levels)
     # If no level was requested and none can be raised, report the nodes that block this version's
     # level.
-    wanted = requested or max(common, current)
-    if not requested and wanted == current:
-        wanted = max(current, feature_levels.LEVEL)
-    _reject_old_nodes(levels, wanted, observed)
-    if wanted > feature_levels.LEVEL:
+    target_level = requested or max(common, current)
+    if not requested and target_level == current:
+        target_level = max(current, feature_levels.LEVEL)
+    _reject_old_nodes(levels, target_level, observed)
+    if target_level > feature_levels.LEVEL:
         raise errors.FeatureNotEnabledError(
             f"the leader of the meta group supports only feature level {feature_levels.LEVEL}"
         )
-    return wanted
+    return target_level
 
 
 def _reject_old_nodes(
-    levels: Iterable[tuple[cluster_pb2.Node, int]], wanted: int, observed: ClusterObservation
+    levels: Iterable[tuple[cluster_pb2.Node, int]], target_level: int, observed: ClusterObservation
 ) -> None:
     old = [
         f"{each.name} ({observed.reports[each.id].version}, level {level})"
         for each, level in levels
-        if level < wanted
+        if level < target_level
     ]
     if old:
         raise errors.FeatureNotEnabledError(
-            f"feature level {wanted} needs {feature_levels.get_first_release(wanted)} or newer "
-            f"on every node; too old: {_join_names(old)}"
+            f"feature level {target_level} needs "
+            f"{feature_levels.get_first_release(target_level)} or newer on every node; too "
+            f"old: {_join_names(old)}"
         )
 
 

@@ -237,13 +237,13 @@ def format_maildir_directory(mailbox: tuple[str, ...]) -> str:
     """Return the Maildir++ directory name of a mailbox. INBOX is the top-level directory, "."."""
     if mailbox == (INBOX,):
         return "."
-    parts = (_MAILDIR_UNSAFE.sub(lambda it: f"\\{ord(it[0]):02x}", each) for each in mailbox)
-    return _shorten_name("." + ".".join(folders.encoded(part) for part in parts), mailbox)
+    parts = (_MAILDIR_UNSAFE.sub(lambda match: f"\\{ord(match[0]):02x}", each) for each in mailbox)
+    return _shorten_name("." + ".".join(folders.encode_name(part) for part in parts), mailbox)
 
 
 def format_file_name(mailbox: tuple[str, ...]) -> str:
     """Return a readable file name for a mailbox path, with its components joined by dots."""
-    parts = (_UNSAFE.sub(lambda it: f"%{ord(it[0]):02X}", each) for each in mailbox)
+    parts = (_UNSAFE.sub(lambda match: f"%{ord(match[0]):02X}", each) for each in mailbox)
     return _shorten_name(".".join(parts), mailbox)
 
 

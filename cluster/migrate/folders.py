@@ -8,12 +8,12 @@ import unicodedata
 from mailraft.gateway.common.special_use import INBOX, infer_role
 from mailraft.mime import utf7
 
-__all__ = ["INBOX", "decoded", "encoded", "infer_role", "readable"]
+__all__ = ["INBOX", "decode_name", "encode_name", "infer_role", "readable"]
 
 _SURROGATE_ESCAPE = re.compile("[\udc80-\udcff]")
 
 
-def decoded(name: str) -> str:
+def decode_name(name: str) -> str:
     """Decode a mailbox name from modified UTF-7 (RFC 3501 section 5.1.3) into Unicode.
 
     Text that is not valid modified UTF-7 is kept, because some programs write UTF-8.
@@ -26,6 +26,6 @@ def readable(name: str) -> str:
     return _SURROGATE_ESCAPE.sub(lambda byte: chr(ord(byte[0]) & 0xFF), name)
 
 
-def encoded(name: str) -> str:
+def encode_name(name: str) -> str:
     """Encode a mailbox name in modified UTF-7, as IMAP and Maildir++ require."""
     return utf7.encode(name)

@@ -140,7 +140,7 @@ def to_keyword(name: str) -> str:
     """Convert a tag name into an IMAP keyword, replacing the characters that IMAP does not
     allow.
     """
-    return _NOT_IN_KEYWORDS.sub("_", folders.encoded(name))
+    return _NOT_IN_KEYWORDS.sub("_", folders.encode_name(name))
 
 
 def _parse_gmail_labels(text: str) -> tuple[set[str], tuple[tuple[str, ...], ...]]:

@@ -70,7 +70,7 @@ class AccountImport:
                 if first == entry.line:
                     await self._import(entry, account)
                 else:
-                    self._notice(entry, f"ignored, because line {first} has the same user")
+                    self._add_notice(entry, f"ignored, because line {first} has the same user")
             except _LINE_ERRORS as error:
                 self._report.refused.append(LineRemark(entry.line, entry.user, str(error)))
         self._report.refused.sort()
@@ -96,9 +96,9 @@ class AccountImport:
         if not exists:
             self._report.created.append(account)
         if entry.locked:
-            self._notice(entry, f"imported without a password, because {entry.locked}")
+            self._add_notice(entry, f"imported without a password, because {entry.locked}")
         if account != entry.user:
-            self._notice(entry, f"imported in lower case as {account}")
+            self._add_notice(entry, f"imported in lower case as {account}")
 
     def _convert_password(self, entry: PasswdEntry) -> str:
         stored = passwords.from_dovecot(entry.password, entry.user)
@@ -151,5 +151,5 @@ class AccountImport:
             return False
         return True
 
-    def _notice(self, entry: PasswdEntry, text: str) -> None:
+    def _add_notice(self, entry: PasswdEntry, text: str) -> None:
         self._report.notices.append(LineRemark(entry.line, entry.user, text))

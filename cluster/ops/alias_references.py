@@ -15,7 +15,7 @@ from mailraft.client import AsyncClient, Consistency
 from mailraft.gateway.common.address_syntax import (
     MailAddress,
     ascii_domain,
-    folded_user,
+    fold_local_part,
 )
 from mailraft.gateway.common.directory import (
     AddressDirectory,
@@ -86,12 +86,12 @@ class AliasReferences:
         local = sorted({ascii_domain(each) for each in (*name_domains, *domains, "")})
         self._directory = AddressDirectory(client, NameIndex(client), local)
         self._reused_users = {
-            folded_user(each.name) for each in entries if each.predecessor_deleted_ms
+            fold_local_part(each.name) for each in entries if each.predecessor_deleted_ms
         }
         self._by_user: defaultdict[str, list[AliasReference]] = defaultdict(list)
         for entry in entries:
             for target in entry.targets:
-                self._by_user[folded_user(target)].append(AliasReference(entry, target))
+                self._by_user[fold_local_part(target)].append(AliasReference(entry, target))
 
     @classmethod
     async def load(cls, client: AsyncClient, domains: Iterable[str] = ()) -> Self:
@@ -112,7 +112,7 @@ class AliasReferences:
     async def find(self, name: str) -> list[AliasReference]:
         """Return the targets that deliver to the account or alias of this name."""
         references = []
-        for reference in self._by_user.get(folded_user(name), ()):
+        for reference in self._by_user.get(fold_local_part(name), ()):
             holder, target, _ = reference
             entry = await self._directory.find_target(holder, target, _domain(holder))
             if entry is None or entry.name != name or holder.name == name:
@@ -126,7 +126,9 @@ class AliasReferences:
 
         With `account_id`, return only the targets that have the user part of that account.
         """
-        users = self._reused_users & {folded_user(account_id)} if account_id else self._reused_users
+        users = (
+            self._reused_users & {fold_local_part(account_id)} if account_id else self._reused_users
+        )
         return [
             each
             for user in sorted(users)
@@ -138,7 +140,7 @@ class AliasReferences:
         """Return the targets that deliver to an account once it exists."""
         existing = (
             await self._directory.find_name(account_id)
-            if folded_user(account_id) in self._by_user
+            if fold_local_part(account_id) in self._by_user
             else None
         )
         if existing is None or existing.name != account_id:
@@ -153,7 +155,7 @@ class AliasReferences:
             return []
         return [
             reference
-            for reference in self._by_user.get(folded_user(account_id), ())
+            for reference in self._by_user.get(fold_local_part(account_id), ())
             if not self._directory.is_local(MailAddress.parse(reference.target).domain)
         ]
 

@@ -29,9 +29,11 @@ class Scrape:
 
     def total(self, name: str, **labels: str) -> float:
         """Return the sum of all series of the metric that have the given labels."""
-        wanted = labels.items()
+        required_labels = labels.items()
         series = self.samples.get(name, {})
-        return sum(value for series_labels, value in series.items() if wanted <= series_labels)
+        return sum(
+            value for series_labels, value in series.items() if required_labels <= series_labels
+        )
 
     def sum_by(self, name: str, label: str) -> dict[str, float]:
         """Return the sums of a metric's series, grouped by the values of one label."""
@@ -66,8 +68,8 @@ class ScrapeInterval:
         counts = sorted((float(le), after[le] - before.get(le, 0.0)) for le in after)
         if not counts or counts[-1][1] <= 0:
             return 0.0
-        wanted, finite = share * counts[-1][1], [le for le, _ in counts if le != float("inf")]
-        return next((le for le, count in counts if count >= wanted and le in finite), finite[-1])
+        rank, finite = share * counts[-1][1], [le for le, _ in counts if le != float("inf")]
+        return next((le for le, count in counts if count >= rank and le in finite), finite[-1])
 
 
 async def scrape_all(addresses: Iterable[str]) -> dict[str, Scrape]:

@@ -159,10 +159,10 @@ class AdminClient:
         return (await self._fetch_settings()).settings
 
     async def change_settings(
-        self, wanted: admin_pb2.Settings, fields: list[str], *, validate: bool = False
+        self, new_settings: admin_pb2.Settings, fields: list[str], *, validate: bool = False
     ) -> admin_pb2.Settings:
         mask = FieldMask(paths=fields)
-        request = admin_pb2.UpdateSettingsRequest(settings=wanted, update_mask=mask)
+        request = admin_pb2.UpdateSettingsRequest(settings=new_settings, update_mask=mask)
         self._prepare_mutation(request, validate)
         return (await self._call(lambda to: _Admin(to).UpdateSettings, request)).settings
 

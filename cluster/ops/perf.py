@@ -105,12 +105,14 @@ def _compute_percentile_ms(latencies_us: Sequence[int], percent: int) -> float:
     return ordered[min(len(ordered) - 1, len(ordered) * percent // 100)] / 1000
 
 
-def check_directory(folder: Path) -> list[PerfFinding]:
+def check_directory(directory: Path) -> list[PerfFinding]:
     """Measure synced writes on the disk that holds a directory. Raises SettingsError."""
     try:
-        return [evaluate_sync(str(folder), measure_synced_writes_us(folder, DIRECTORY_ROUNDS))]
+        return [
+            evaluate_sync(str(directory), measure_synced_writes_us(directory, DIRECTORY_ROUNDS))
+        ]
     except OSError as error:
-        raise SettingsError(f"cannot write to {folder}: {error.strerror}") from error
+        raise SettingsError(f"cannot write to {directory}: {error.strerror}") from error
 
 
 async def check_nodes(

@@ -55,7 +55,7 @@ class UnreadableError(ClusterError):
     reason = "COPY_UNREADABLE"
 
 
-class StillLostError(ClusterError):
+class QuorumStillLostError(ClusterError):
     """The kept copies cannot be dropped, because a group still lacks a quorum and may need them."""
 
     reason = "MAJORITY_LOST"
@@ -81,7 +81,7 @@ class LostGroup:
     generation: int = 0  # The number of earlier forced recoveries of the group.
 
     @property
-    def others(self) -> Mapping[ReplicaId, int]:
+    def other_replicas(self) -> Mapping[ReplicaId, int]:
         """The other responding replicas, each with the number of entries that it lags the
         survivor.
         """
@@ -95,9 +95,11 @@ class LostGroup:
     @property
     def abandoned_nodes(self) -> list[int]:
         """The nodes whose replicas are excluded permanently, even if those nodes still respond."""
-        kept = get_node_number(self.survivor.replica_id) if self.survivor is not None else 0
-        members = {get_node_number(each) for each in (*self.voters, *self.others)}
-        return sorted(members - {kept})
+        survivor_node = (
+            get_node_number(self.survivor.replica_id) if self.survivor is not None else 0
+        )
+        members = {get_node_number(each) for each in (*self.voters, *self.other_replicas)}
+        return sorted(members - {survivor_node})
 
 
 @dataclass(frozen=True, slots=True)
@@ -188,7 +190,7 @@ def _assess_group(shard: cluster_pb2.Shard, surveys: Surveys) -> LostGroup | Non
     remaining = sorted([*replicas, *quarantined], key=_rank_copy, reverse=True)
     # A copy that missed an earlier forced recovery belongs to an abandoned history. A copy whose
     # log was always empty comes from an empty disk. Neither can be the survivor.
-    generation = forcing.times_forced(version)
+    generation = forcing.count_forced_recoveries(version)
     candidates = [e for e in remaining if e.last_term and is_from_generation(e, generation)]
     committed = max((max(e.commit_index, e.applied_index) for e in candidates), default=0)
     best = next(iter(candidates), None)
@@ -221,7 +223,7 @@ def is_from_generation(copy: pb.SurveyedReplica, generation: int) -> bool:
     """Return whether the copy was written after exactly `generation` forced recoveries of its
     group.
     """
-    return forcing.times_forced(copy.configuration.version) == generation
+    return forcing.count_forced_recoveries(copy.configuration.version) == generation
 
 
 def _rank_copy(copy: pb.SurveyedReplica) -> tuple[int, int, bool, bool, int]:
@@ -295,15 +297,15 @@ class ForcedRecovery:
             await asyncio.sleep(POLL_INTERVAL_S)
         return response.lost_bodies
 
-    async def drop(self, kept: Sequence[tuple[int, str]]) -> None:
+    async def drop(self, copies: Sequence[tuple[int, str]]) -> None:
         """Make nodes delete the copies that they kept from before a recovery.
 
         Raises MailraftError.
         """
-        for node in sorted({node for node, _ in kept}):
+        for node in sorted({node for node, _ in copies}):
             request = pb.DropCopiesRequest(
                 cluster_id=self._map.cluster_id,
-                copies=[name for index, name in kept if index == node],
+                copies=[name for index, name in copies if index == node],
             )
             stub = recovery_service_pb2_grpc.RecoveryServiceStub(self._nodes.channel(node))
             try:

@@ -263,20 +263,20 @@ class AccountRename:
         if any(each.mailbox_id not in self._mailboxes for each in message.memberships):
             await self._copy_mailboxes()
         copy_id = self._messages[message.id]
-        wanted = {
+        desired = {
             self._mailboxes[each.mailbox_id]: each.deleted
             for each in message.memberships
             if each.mailbox_id in self._mailboxes
         }
         copy = await self._client.get_message(self._new, copy_id)
         current = [each.mailbox_id for each in copy.memberships]
-        if wanted:
+        if desired:
             await self._client.update_memberships(
                 self._new,
                 [copy_id],
-                add=[each for each in wanted if each not in current],
-                remove=[each for each in current if each not in wanted],
-                deleted=wanted,
+                add=[each for each in desired if each not in current],
+                remove=[each for each in current if each not in desired],
+                deleted=desired,
             )
 
     # ---- catching up -----------------------------------------------------------------------------
@@ -293,8 +293,8 @@ class AccountRename:
                     await self._copy_mailboxes()
                 if each.type == _MESSAGE:
                     await self._sync_messages([*each.created, *each.updated])
-                    known = [item for item in each.destroyed if item in self._messages]
-                    if deleted_ids := [self._messages.pop(item) for item in known]:
+                    copied_ids = [item for item in each.destroyed if item in self._messages]
+                    if deleted_ids := [self._messages.pop(item) for item in copied_ids]:
                         await self._client.expunge_messages(self._new, deleted_ids)
             state, more = reply.new_state, reply.more
         return state

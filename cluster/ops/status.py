@@ -22,7 +22,7 @@ _REMOVED = cluster_pb2.NODE_STATE_REMOVED
 _WARNING, _CRITICAL = admin_pb2.ALARM_SEVERITY_WARNING, admin_pb2.ALARM_SEVERITY_CRITICAL
 
 
-class NoSuchThingError(ClusterError):
+class ResourceNotFoundError(ClusterError):
     """The specified node, shard or replica does not exist."""
 
     exit_code = ExitCode.NOT_FOUND
@@ -83,7 +83,7 @@ class ClusterStatus:
         status = by_name.get(text) or by_number.get(text)
         if status is None:
             names = " ".join(by_name) or "none"
-            raise NoSuchThingError(f"no such node {text!r}", f"the nodes are {names}")
+            raise ResourceNotFoundError(f"no such node {text!r}", f"the nodes are {names}")
         return status
 
     def shard(self, number: int) -> cluster_pb2.ShardStatus:
@@ -91,7 +91,7 @@ class ClusterStatus:
         for each in self.reply.shards:
             if each.shard.id == number:
                 return each
-        raise NoSuchThingError(f"there is no shard {number}", "list them: mailraft shard list")
+        raise ResourceNotFoundError(f"there is no shard {number}", "list them: mailraft shard list")
 
     @cached_property
     def _names(self) -> dict[int, str]:

@@ -85,8 +85,10 @@ class GatewayProcess:
         account = attempt.account
         if account and self._log_key is not None:
             account = pseudonymize(account, self._log_key)
-        refused = _REJECTION_REASONS[attempt.outcome]
-        self._audit.record(AuditEntry(f"{attempt.listener}/login", account, attempt.peer, refused))
+        denial_reason = _REJECTION_REASONS[attempt.outcome]
+        self._audit.record(
+            AuditEntry(f"{attempt.listener}/login", account, attempt.peer, denial_reason)
+        )
 
 
 def load_server_tls(settings: GatewaySettings) -> ServerTls | None:

@@ -110,8 +110,8 @@ def _load_current_map(settings: ServerSettings) -> cluster_pb2.ClusterMap:
         first = mapfile.load(settings.map_file)
     if not isinstance(settings, NodeSettings):
         return first
-    known = (settings.data_dir / maps.FILE_NAME).exists()
-    with _attribute_errors("data_dir" if known else "node"):
+    has_stored_map = (settings.data_dir / maps.FILE_NAME).exists()
+    with _attribute_errors("data_dir" if has_stored_map else "node"):
         return maps.ClusterMaps.open(settings.map_file, settings.node, settings.data_dir).current()
 
 

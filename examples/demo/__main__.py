@@ -71,9 +71,11 @@ class DemoResult:
                 f"{self.over_imap.first_failure}"
             )
         if ledger.unacknowledged:
-            sent, why = ledger.unacknowledged[0]
+            sent, reason = ledger.unacknowledged[0]
             count = len(ledger.unacknowledged)
-            failures.append(f"{count} deliveries were not acknowledged, first {sent.name}: {why}")
+            failures.append(
+                f"{count} deliveries were not acknowledged, first {sent.name}: {reason}"
+            )
         if not kill.at_s:
             failures.append("no node was killed because the deliveries finished too early")
         elif not KILL_FROM <= part <= KILL_TO:
@@ -113,28 +115,28 @@ class DemoResult:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the demo and return its exit status."""
     options = _parse(arguments)
-    narrator = ProgressReporter()
+    reporter = ProgressReporter()
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)  # Handle the signal like Ctrl-C.
     is_temporary = options.directory is None
     directory = options.directory or Path(tempfile.mkdtemp(prefix="mailraft-demo-"))
     status = ExitCode.FAILED
     try:
-        status = asyncio.run(_run(narrator, options, directory))
+        status = asyncio.run(_run(reporter, options, directory))
     except KeyboardInterrupt:
-        narrator.line("interrupted; nothing is left running")
+        reporter.line("interrupted; nothing is left running")
         status = ExitCode.INTERRUPTED
     except ClusterError as error:
-        narrator.line(f"error: {error.message}" + (f": {error.hint}" if error.hint else ""))
+        reporter.line(f"error: {error.message}" + (f": {error.hint}" if error.hint else ""))
         status = error.exit_code
     except MailraftError as error:
-        narrator.line(f"error: {error.message} ({error.name})")
+        reporter.line(f"error: {error.message} ({error.name})")
     if is_temporary and status in (ExitCode.OK, ExitCode.INTERRUPTED):
         shutil.rmtree(directory, ignore_errors=True)
     if status == ExitCode.OK:
-        _print_next_steps(narrator)
+        _print_next_steps(reporter)
     elif status != ExitCode.INTERRUPTED:
-        narrator.line(f"seed {options.seed}; logs in {directory / 'logs'}, data in {directory}")
+        reporter.line(f"seed {options.seed}; logs in {directory / 'logs'}, data in {directory}")
     return status
 
 
@@ -156,66 +158,66 @@ def _parse(arguments: Sequence[str] | None) -> DemoOptions:
     return DemoOptions(parsed.corpus, seed, parsed.dir)
 
 
-async def _run(narrator: ProgressReporter, options: DemoOptions, directory: Path) -> ExitCode:
+async def _run(reporter: ProgressReporter, options: DemoOptions, directory: Path) -> ExitCode:
     start_s = time.monotonic()
-    narrator.line(f"mailraft demo, seed {options.seed}, in {directory}")
+    reporter.line(f"mailraft demo, seed {options.seed}, in {directory}")
     source = corpus.Corpus(options.corpus or corpus.default_path())
-    with narrator.step(f"read the {source.kind} {source.path}"):
+    with reporter.step(f"read the {source.kind} {source.path}"):
         plan = DeliveryPlan.from_corpus(source, 1 if options.corpus else DEFAULT_MESSAGES)
-    _print_plan(narrator, plan)
-    outcome = await _run_on_cluster(narrator, options, directory, plan)
+    _print_plan(reporter, plan)
+    outcome = await _run_on_cluster(reporter, options, directory, plan)
     problems = outcome.problems()
-    narrator.line()
+    reporter.line()
     for name, value in outcome.rows():
-        narrator.line(f"  {name:<26}{value}")
-    narrator.line(f"  {'total time':<26}{time.monotonic() - start_s:.1f} s")
-    narrator.line()
+        reporter.line(f"  {name:<26}{value}")
+    reporter.line(f"  {'total time':<26}{time.monotonic() - start_s:.1f} s")
+    reporter.line()
     if outcome.comparison.first_failure:
-        narrator.line(f"first bad message: {outcome.comparison.first_failure}")
+        reporter.line(f"first bad message: {outcome.comparison.first_failure}")
     for problem in problems:
-        narrator.line(f"FAILED: {problem}")
+        reporter.line(f"FAILED: {problem}")
     if not problems:
-        narrator.line("PASSED: every acknowledged message is on every replica, byte for byte, once")
+        reporter.line("PASSED: every acknowledged message is on every replica, byte for byte, once")
     return ExitCode.FAILED if problems else ExitCode.OK
 
 
-def _print_plan(narrator: ProgressReporter, plan: DeliveryPlan) -> None:
+def _print_plan(reporter: ProgressReporter, plan: DeliveryPlan) -> None:
     times = f", each {plan.repeats} times" if plan.repeats > 1 else ""
-    narrator.note(f"{plan.messages:,} deliveries, {plan.size_bytes / 1e6:.1f} MB{times}")
+    reporter.note(f"{plan.messages:,} deliveries, {plan.size_bytes / 1e6:.1f} MB{times}")
     if plan.skipped:
         limit = f"empty or larger than {MESSAGE_MAX_BYTES:,} bytes"
-        narrator.note(f"{len(plan.skipped)} skipped, {limit}, first {plan.skipped[0]}")
+        reporter.note(f"{len(plan.skipped)} skipped, {limit}, first {plan.skipped[0]}")
 
 
 async def _run_on_cluster(
-    narrator: ProgressReporter, options: DemoOptions, directory: Path, plan: DeliveryPlan
+    reporter: ProgressReporter, options: DemoOptions, directory: Path, plan: DeliveryPlan
 ) -> DemoResult:
     rng = random.Random(options.seed)
     cluster = LocalCluster(directory, LocalOptions(nodes=NODES, shards=SHARDS, imap_port=0))
     accounts = [f"demo-{number:02}" for number in range(1, ACCOUNTS + 1)]
     try:
-        with narrator.step(f"start {NODES} nodes, a router and a gateway, {SHARDS} shards"):
+        with reporter.step(f"start {NODES} nodes, a router and a gateway, {SHARDS} shards"):
             await cluster.launch()
             await cluster.wait_ready()
         async with cluster.client() as client:
-            with narrator.step(f"create {len(accounts)} accounts"):
+            with reporter.step(f"create {len(accounts)} accounts"):
                 await asyncio.gather(*(client.create_account(account) for account in accounts))
-            with narrator.counted_step(
+            with reporter.counted_step(
                 f"deliver {plan.messages:,} messages", plan.messages
             ) as progress:
                 deliveries = Deliveries(
-                    plan, accounts, cluster, rng, progress=progress, note=narrator.note
+                    plan, accounts, cluster, rng, progress=progress, note=reporter.note
                 )
                 await deliveries.run(client)
-        with narrator.step("read everything back from every replica, and compare"):
+        with reporter.step("read everything back from every replica, and compare"):
             compared = await read_back(
                 cluster.map, cluster.credentials(), accounts, deliveries.ledger
             )
-        with narrator.step("log in to every account over IMAP, fetch its mail, and compare"):
+        with reporter.step("log in to every account over IMAP, fetch its mail, and compare"):
             over_imap = await read_over_imap(cluster, accounts, deliveries.ledger)
         disk_bytes = sum(_bytes_on_disk(cluster.data_folder(node)) for node in cluster.nodes)
     finally:
-        with narrator.step("stop the cluster"):
+        with reporter.step("stop the cluster"):
             await cluster.stop()
     return DemoResult(deliveries, compared, disk_bytes, over_imap)
 
@@ -232,15 +234,15 @@ def _bytes_on_disk(directory: Path) -> int:
     return total
 
 
-def _print_next_steps(narrator: ProgressReporter) -> None:
+def _print_next_steps(reporter: ProgressReporter) -> None:
     command = _format_path(Path(sys.executable).parent / "mailraft")
     message = _format_path(corpus.default_path() / "plain.eml")
-    narrator.line("to try such a cluster yourself:")
-    narrator.line(
+    reporter.line("to try such a cluster yourself:")
+    reporter.line(
         f"  {command} up                  # runs until Ctrl-C; use a second terminal for the rest"
     )
-    narrator.line(f"  {command} mail deliver {message} --to alice --create")
-    narrator.line(f"  {command} mail list alice")
+    reporter.line(f"  {command} mail deliver {message} --to alice --create")
+    reporter.line(f"  {command} mail list alice")
 
 
 def _format_path(path: Path) -> str:

@@ -25,7 +25,7 @@ DELIVER_DEADLINE_S = 60.0
 # At these fractions of all acknowledgements a leader is chosen, killed and restarted.
 CHOOSE_AT, KILL_AT, RESTART_AT = 0.3, 0.4, 0.7
 # Acknowledgements that were in flight when the leader died may arrive this much later.
-STILL_UNDER_WAY_S = 0.25
+IN_FLIGHT_S = 0.25
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,7 +113,7 @@ class DeliveryLog:
         stored = self.stored.copy()
         for account, by_id in self.stored.items():
             stored[account] = {each: self._with_crlf[sent] for each, sent in by_id.items()}
-        unacknowledged = [(self._with_crlf[sent], why) for sent, why in self.unacknowledged]
+        unacknowledged = [(self._with_crlf[sent], reason) for sent, reason in self.unacknowledged]
         return replace(self, stored=stored, unacknowledged=unacknowledged)
 
     @property
@@ -139,7 +139,7 @@ class DeliveryLog:
             gaps += [
                 after - before
                 for before, after in zip([self.start_s, *times], times, strict=False)
-                if after > since_s and before < since_s + STILL_UNDER_WAY_S
+                if after > since_s and before < since_s + IN_FLIGHT_S
             ]
         return max(gaps, default=None)
 
@@ -181,13 +181,13 @@ class Deliveries:
         self.ledger.start_s = time.monotonic()
         async with asyncio.TaskGroup() as group:
             for _ in range(workers):
-                group.create_task(self._work(client, messages))
+                group.create_task(self._run_worker(client, messages))
         self.ledger.end_s = time.monotonic()
         if self._choosing is not None:
             await self._choosing
         self._restart_node()
 
-    async def _work(self, client: AsyncClient, messages: Iterator[CorpusMessage]) -> None:
+    async def _run_worker(self, client: AsyncClient, messages: Iterator[CorpusMessage]) -> None:
         for message in messages:
             account = self.rng.choice(self.accounts)
             sent = self.ledger.send(message.name, account, message.raw)

@@ -21,7 +21,7 @@ from mailraft.router.core.table import ClusterTopology
 from mailraft.v1 import cluster_pb2
 from mailraft.wire.credentials import AnyCredentials, open_channel
 
-ACCOUNTS_AT_ONCE = 4  # This limit applies per node.
+CONCURRENT_ACCOUNTS = 4  # This limit applies per node.
 
 
 @dataclass(slots=True)
@@ -86,7 +86,7 @@ async def _read_node(
     ledger: DeliveryLog,
     comparison: ReadBackResult,
 ) -> None:
-    gate = asyncio.Semaphore(ACCOUNTS_AT_ONCE)
+    gate = asyncio.Semaphore(CONCURRENT_ACCOUNTS)
 
     async def read(replica: ReplicaReader, account: str) -> None:
         async with gate:

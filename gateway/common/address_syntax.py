@@ -107,6 +107,6 @@ def sasl_username(account_id: str) -> str:
     return _LIST_SEPARATOR.sub(lambda match: quote(match[0], safe=""), account_id)
 
 
-def folded_user(name: str) -> str:
+def fold_local_part(name: str) -> str:
     """Return the local part of an address or account name, case-folded and without its `+tag`."""
     return MailAddress.parse(fold(name)).local_part.partition(RECIPIENT_DELIMITER)[0]

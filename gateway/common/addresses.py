@@ -124,10 +124,10 @@ class AddressResolver:
             MailAddress.parse(address),
         )
         entry = await expansion.find(parsed)
-        known = entry is not None and not await expansion.is_dangling(parsed, entry)
-        if not known:
+        exists = entry is not None and not await expansion.is_dangling(parsed, entry)
+        if not exists:
             self._index.check_available()
-        return known
+        return exists
 
     async def expand_alias(self, address: str) -> Sequence[str]:
         """Return the quoted addresses that Postfix substitutes for an alias address.

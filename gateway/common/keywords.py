@@ -46,7 +46,7 @@ class KeywordSpellings:
         """Load the stored letter case of keywords, unless all these flags were looked up before."""
         if unknown := self._find_unknown(flags):
             await self._read_inbox()
-            self._note_unspelled(unknown)
+            self._record_missing_spelling(unknown)
 
     async def register(self, flags: Iterable[str]) -> None:
         """Store the letter case of each flag that is a new keyword.
@@ -79,7 +79,7 @@ class KeywordSpellings:
                 len(unstored),
                 self._account_id,
             )
-            self._note_unspelled(unstored)
+            self._record_missing_spelling(unstored)
 
     async def _read_inbox(self) -> mailbox_pb2.Mailbox:
         inbox = await self._client.get_mailbox(
@@ -96,12 +96,12 @@ class KeywordSpellings:
         keywords: dict[str, str] = {}
         for flag in flags:
             key = flag.lower()
-            known = key in _SYSTEM_KEYWORDS or key in self._spellings or key in self._unspelled
-            if not known and _VALID_KEYWORD.fullmatch(flag):
+            is_known = key in _SYSTEM_KEYWORDS or key in self._spellings or key in self._unspelled
+            if not is_known and _VALID_KEYWORD.fullmatch(flag):
                 keywords.setdefault(key, flag)
         return keywords
 
-    def _note_unspelled(self, keywords: Iterable[str]) -> None:
+    def _record_missing_spelling(self, keywords: Iterable[str]) -> None:
         if len(self._unspelled) > UNSPELLED_MAX:
             self._unspelled.clear()
         self._unspelled.update(each for each in keywords if each not in self._spellings)

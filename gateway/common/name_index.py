@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Final
 
 from mailraft.client import AsyncClient, Consistency
-from mailraft.gateway.common.address_syntax import fold, folded_user
+from mailraft.gateway.common.address_syntax import fold, fold_local_part
 from mailraft.gateway.common.pacing import Pacer
 from mailraft.wire import errors, limits
 
@@ -65,7 +65,7 @@ class NameIndex:
 
     def is_reused(self, address: str) -> bool:
         """Return whether an account with the user part of this address has been recreated."""
-        return folded_user(address) in self._reused_users
+        return fold_local_part(address) in self._reused_users
 
     async def refresh(self, max_age_s: float = 0.0) -> None:
         """Rebuild the index if it is older than `max_age_s` and the rate limit permits a
@@ -101,7 +101,7 @@ class NameIndex:
         try:
             async for created_time_ms, name, is_reused in self._list_names():
                 if is_reused:
-                    reused_users.add(folded_user(name))
+                    reused_users.add(fold_local_part(name))
                 self._budget_names -= 1
                 if (folded := fold(name)) != name:
                     names_by_folded.setdefault(folded, []).append((created_time_ms, name))

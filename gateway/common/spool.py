@@ -132,7 +132,7 @@ class Spool:
             self._file_bytes += len(self._buffer)
             self._buffer = bytearray()
 
-    def extent_from(self, offset: int) -> SpoolExtent:
+    def get_extent_from(self, offset: int) -> SpoolExtent:
         """Return the range of the spool from `offset` to its current end."""
         return SpoolExtent(self, offset, len(self) - offset)
 

@@ -181,10 +181,10 @@ class MailboxSession:
             if not selected.read_only:
                 self.recent.claim(selected.key, selected.uid_next)
             selected.recent = uids.merge([*selected.recent, *new])
-        known = uids.intersect(selected.recent, selected.uid_map.ranges)
-        if arrived or known != selected.recent:
-            self.out.write_untagged(f"{uids.count(known)} RECENT")
-        selected.recent = known
+        visible_recent = uids.intersect(selected.recent, selected.uid_map.ranges)
+        if arrived or visible_recent != selected.recent:
+            self.out.write_untagged(f"{uids.count(visible_recent)} RECENT")
+        selected.recent = visible_recent
 
     def send_flags(
         self, change: MessageChange, *, by_uid: bool = False, silent: bool = False
@@ -205,7 +205,7 @@ class MailboxSession:
             items.append(b"FLAGS " + self.format_flag_lists([change.uid], [stored])[0])
         if condstore:
             items.append(b"MODSEQ (%d)" % change.modseq)
-            selected.note_modseq(change.modseq)
+            selected.record_exposed_modseq(change.modseq)
         self.out.write_untagged(
             b"%d FETCH (%b)" % (selected.uid_map.to_sequence_number(change.uid), b" ".join(items))
         )
@@ -226,7 +226,10 @@ class MailboxSession:
         if recent := uids.intersect(
             self.require_selected().recent, [(ascending_uids[0], ascending_uids[-1])]
         ):
-            marked = {it: f"({' '.join([*spelled[it], flags.RECENT])})".encode() for it in names}
+            marked = {
+                combination: f"({' '.join([*spelled[combination], flags.RECENT])})".encode()
+                for combination in names
+            }
             for first, last in recent:
                 span = slice(bisect_left(ascending_uids, first), bisect_right(ascending_uids, last))
                 lists[span] = [marked[each] for each in stored[span]]
@@ -256,7 +259,7 @@ class MailboxSession:
         """Send the FLAGS and PERMANENTFLAGS responses for the selected mailbox."""
         selected = self.require_selected()
         keywords = self.spellings.restore_case(sorted(selected.keywords))
-        known = " ".join([*flags.SYSTEM.values(), flags.DELETED, *keywords])
-        self.out.write_untagged(f"FLAGS ({known})")
-        permanent = "" if selected.read_only else f"{known} \\*"
+        flag_list = " ".join([*flags.SYSTEM.values(), flags.DELETED, *keywords])
+        self.out.write_untagged(f"FLAGS ({flag_list})")
+        permanent = "" if selected.read_only else f"{flag_list} \\*"
         self.out.write_untagged(f"OK [PERMANENTFLAGS ({permanent})] Flags permitted")

@@ -117,7 +117,7 @@ class Lmtp:
     async def deliver(self, transaction: _MailTransaction) -> Sequence[str]:
         """Store the message of a transaction, and return the LMTP reply for each recipient."""
         sender, recipients = transaction.sender, transaction.recipients
-        data = transaction.spool.extent_from(0)
+        data = transaction.spool.get_extent_from(0)
         fields = format_trace_fields(sender, [address for address, _ in recipients])
         if transaction.rejection or len(fields) + len(data) > limits.UPLOAD_MAX_BYTES:
             return [transaction.rejection or _TOO_LARGE] * len(recipients)
@@ -127,7 +127,7 @@ class Lmtp:
         )
         failed = await deliver(self._client, self.budget, sender, fields, data, incarnations)
         return [
-            _final_reply(
+            _choose_final_reply(
                 [failed[destination] for destination in destinations if destination in failed]
             )
             for _, destinations in recipients
@@ -310,7 +310,7 @@ _COMMANDS: Mapping[str, Callable[[_LmtpSession, str], Awaitable[None]]] = {
 }
 
 
-def _final_reply(failures: Sequence[errors.MailraftError]) -> str:
+def _choose_final_reply(failures: Sequence[errors.MailraftError]) -> str:
     """Return the LMTP reply for one recipient, given the errors of its failed deliveries.
 
     A recipient may be an alias of several accounts. A temporary failure takes precedence over a

@@ -147,8 +147,8 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
         """Return a local replica's configuration version, which also counts how often it was
         forced.
         """
-        known = self._host.configuration(group)
-        return known.version if known is not None else 0
+        configuration = self._host.configuration(group)
+        return configuration.version if configuration is not None else 0
 
     async def _read_entries(self, request: pb.ReadLogRequest) -> AsyncIterator[pb.ReadLogResponse]:
         group, index = request.group, request.after_index
@@ -215,7 +215,9 @@ def _iter_contents(view: View, account_id: str) -> Iterator[list[pb.MessageConte
     if view.get(keys.account_record(prefix)) is None:
         raise errors.AccountNotFoundError(f"there is no account {account_id!r}")
     live_rows = view.scan(keys.message_record(prefix), keys.message_record(prefix, keys.INDEX_END))
-    expunged_rows = view.scan(keys.expunged(prefix), keys.expunged(prefix, keys.INDEX_END))
+    expunged_rows = view.scan(
+        keys.expunged_record(prefix), keys.expunged_record(prefix, keys.INDEX_END)
+    )
     rows = chain(
         (_to_content(record_pb2.MessageRecord.FromString(value)) for _, value in live_rows),
         (

@@ -226,12 +226,12 @@ class NodeCollector(Collector):
         yield GaugeMetricFamily(
             "mailraft_repair_waiting",
             "Quarantined replicas whose rebuild has not started yet.",
-            len(repairs.waiting()),
+            len(repairs.list_waiting_groups()),
         )
         yield GaugeMetricFamily(
             "mailraft_repair_running",
             "Replicas that are being rebuilt from their peers and do not vote yet.",
-            len(repairs.fetching()),
+            len(repairs.list_rebuilding_groups()),
         )
         yield GaugeMetricFamily(
             "mailraft_repair_kept",

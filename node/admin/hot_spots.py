@@ -59,7 +59,7 @@ class HotSpots:
         self._current = CountingWindow(now_s())
         self._last: CountingWindow | None = None
 
-    def ended(self, call: ServedCall) -> None:
+    def on_call_end(self, call: ServedCall) -> None:
         self._rotate()
         window = self._current
         for account, method, count in split_call(call.method, call.request):
@@ -70,7 +70,7 @@ class HotSpots:
                 window.accounts.add(account, count)
                 window.shards.add(str(self._get_shard(account)), count)
 
-    def latest(self) -> CountingWindow:
+    def get_latest_window(self) -> CountingWindow:
         """Return the last complete interval, or the partial first one if none is complete yet."""
         self._rotate()
         if self._last is not None:
@@ -82,13 +82,13 @@ class HotSpots:
         now_s, end_s = self._now_s(), self._current.start_s + INTERVAL_S
         if now_s < end_s:
             return
-        ended = self._current
-        ended.length_s = INTERVAL_S
+        on_call_end = self._current
+        on_call_end.length_s = INTERVAL_S
         self._current = CountingWindow(end_s)
         if now_s >= end_s + INTERVAL_S:  # No call arrived for at least one whole interval.
-            ended = CountingWindow(now_s - INTERVAL_S, INTERVAL_S)
+            on_call_end = CountingWindow(now_s - INTERVAL_S, INTERVAL_S)
             self._current = CountingWindow(now_s)
-        self._last = ended
+        self._last = on_call_end
 
 
 def split_call(method: str, request: Any) -> Iterator[CallPart]:

@@ -50,13 +50,15 @@ class InspectService(inspect_service_pb2_grpc.InspectServiceServicer):
     async def Hot(  # noqa: N802  # the name of the RPC
         self, request: inspect_service_pb2.HotRequest, context: Context
     ) -> inspect_service_pb2.HotResponse:
-        hottest = self._hottest(request.count, lambda name: pseudonymize(name, self._account_key))
+        hottest = self._build_hottest(
+            request.count, lambda name: pseudonymize(name, self._account_key)
+        )
         return inspect_service_pb2.HotResponse(hottest=hottest)
 
     async def HotNamed(  # noqa: N802  # the name of the RPC
         self, request: inspect_service_pb2.HotNamedRequest, context: Context
     ) -> inspect_service_pb2.HotNamedResponse:
-        return inspect_service_pb2.HotNamedResponse(hottest=self._hottest(request.count, str))
+        return inspect_service_pb2.HotNamedResponse(hottest=self._build_hottest(request.count, str))
 
     async def Ping(  # noqa: N802  # the name of the RPC
         self, request: inspect_service_pb2.PingRequest, context: Context
@@ -88,11 +90,11 @@ class InspectService(inspect_service_pb2_grpc.InspectServiceServicer):
             self._measuring = False
         return measured
 
-    def _hottest(
+    def _build_hottest(
         self, requested_count: int, name: Callable[[str], str]
     ) -> inspect_service_pb2.Hottest:
         count = min(requested_count or HOT_COUNT, HOT_COUNT_MAX)
-        window = self._hot.latest()
+        window = self._hot.get_latest_window()
 
         def top_items(
             top: TopCounter, name: Callable[[str], str] = str

@@ -69,5 +69,7 @@ class ShardSizes:
         if keys.is_account_record(key):
             account = record_pb2.AccountRecord.FromString(value)
             self._bytes += account.used_bytes + account.kept_bytes
-        self._start = keys.after(key[: keys.ACCOUNT_HEADER_BYTES + len(keys.parse_account(key))])
+        self._start = keys.prefix_end(
+            key[: keys.ACCOUNT_HEADER_BYTES + len(keys.parse_account(key))]
+        )
         return True

@@ -220,7 +220,7 @@ class View(Protocol):
 
     def get(self, key: bytes) -> bytes | None: ...
 
-    def get_many(self, wanted: Sequence[bytes]) -> list[bytes | None]:
+    def get_many(self, row_keys: Sequence[bytes]) -> list[bytes | None]:
         """Return the value of each key in order, at about half the cost of separate `get` calls."""
 
     def scan(

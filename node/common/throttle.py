@@ -36,14 +36,14 @@ class LoopLag:
             await asyncio.sleep(LAG_PERIOD_S)
             self._lag_samples_s.append(time.monotonic() - self._expected_wakeup_s)
 
-    def worst_within_ms(self, within_s: float) -> float:
+    def get_worst_lag_ms(self, within_s: float) -> float:
         """Return the worst lag of the last `within_s` seconds, including a stall in progress."""
         latest = list(self._lag_samples_s)[-1 - int(within_s / LAG_PERIOD_S) :]
         return max([*latest, time.monotonic() - self._expected_wakeup_s]) * 1000
 
     def recent_lag_ms(self) -> float:
         """Return the worst lag of the last second, which is what throttles background work."""
-        return self.worst_within_ms(RECENT_LAG_WINDOW_S)
+        return self.get_worst_lag_ms(RECENT_LAG_WINDOW_S)
 
     @property
     def worst_ms(self) -> int:

@@ -41,7 +41,7 @@ _INCARNATION_MAX = (1 << 32) - 1
 HISTORY_BITS = 40
 
 
-def times_forced(version: int) -> int:
+def count_forced_recoveries(version: int) -> int:
     """Return how often a group was forced, given the version of its configuration."""
     return version // FORCED_VERSION
 
@@ -69,7 +69,7 @@ def successor_id(replica: ReplicaId) -> ReplicaId:
 
 def build_forced_configuration(stored: StoredLog) -> Configuration:
     """Return the configuration that takes effect when this replica is forced."""
-    version = (times_forced(_latest_configuration(stored).version) + 1) * FORCED_VERSION
+    version = (count_forced_recoveries(_latest_configuration(stored).version) + 1) * FORCED_VERSION
     return Configuration(version, (successor_id(stored.replica),))
 
 
@@ -80,7 +80,10 @@ def build_writes(group: GroupId, stored: StoredLog) -> list[Write]:
     """
     configuration = build_forced_configuration(stored)
     [replica] = configuration.voters
-    index, term = first_index(times_forced(configuration.version)), stored.hard_state.term + 1
+    index, term = (
+        first_index(count_forced_recoveries(configuration.version)),
+        stored.hard_state.term + 1,
+    )
     payload = encode_configuration(configuration).SerializeToString()
     return [
         ReplaceReplicaId(

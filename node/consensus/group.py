@@ -67,7 +67,7 @@ _ACCEPTED_FROM_NON_MEMBERS = frozenset(
 # A request with a lower term is answered with this replica's term. A reply with a lower term is
 # dropped.
 _REQUESTS = _ACCEPTED_FROM_NON_MEMBERS | {"read_index_request", "recall_request"}
-_RAISE_TERM_THEMSELVES = frozenset({"request_vote", "append_entries"})
+_TERM_RAISING_MESSAGES = frozenset({"request_vote", "append_entries"})
 # Acknowledgements and votes wait until the writes that they depend on are durable. These messages
 # do not.
 _NEEDS_NO_FLUSH = frozenset(
@@ -192,7 +192,7 @@ class RaftGroup:
             if kind in _REQUESTS:
                 self.election.reply_to_lower_term(sender.id)
             return
-        if term > raft.term and not is_pre_vote and kind not in _RAISE_TERM_THEMSELVES:
+        if term > raft.term and not is_pre_vote and kind not in _TERM_RAISING_MESSAGES:
             self.election.on_higher_term(term)
         self._dispatch(kind, sender, envelope)
         self.election.send_votes()

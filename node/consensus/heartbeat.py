@@ -45,8 +45,8 @@ class OutgoingHeartbeats:
         has not acknowledged the current set. Otherwise one is sent every `idle_s` seconds, because
         the nodes of a large cluster would spend most of their time on heartbeats.
         """
-        known = self.acknowledged_version == self.version
-        return bool(self.led) or not known or now - self.sent_s >= idle_s
+        is_acknowledged = self.acknowledged_version == self.version
+        return bool(self.led) or not is_acknowledged or now - self.sent_s >= idle_s
 
     def build_heartbeat(self, now: float) -> raft_pb2.Heartbeat:
         self.sequence += 1
@@ -80,28 +80,30 @@ class IncomingHeartbeats:
     # Groups that the peer leads and whose local replica does not follow it yet.
     unfollowed: set[GroupId] = field(default_factory=set)
 
-    def has_new_set(self, beat: raft_pb2.Heartbeat) -> bool:
+    def has_new_set(self, heartbeat: raft_pb2.Heartbeat) -> bool:
         """Return whether a heartbeat carries a new set of led groups."""
-        return beat.complete and beat.led_version != self.version
+        return heartbeat.complete and heartbeat.led_version != self.version
 
-    def replace_set(self, beat: raft_pb2.Heartbeat) -> None:
-        self.version = beat.led_version
-        led_by_peer = [led for led in beat.led if get_node_number(led.replica) == self.peer]
+    def replace_set(self, heartbeat: raft_pb2.Heartbeat) -> None:
+        self.version = heartbeat.led_version
+        led_by_peer = [led for led in heartbeat.led if get_node_number(led.replica) == self.peer]
         self.led = {led.group: (led.term, led.replica) for led in led_by_peer}
         self.unfollowed = set(self.led)
 
     def on_heartbeat(
-        self, beat: raft_pb2.Heartbeat, now: float
+        self, heartbeat: raft_pb2.Heartbeat, now: float
     ) -> tuple[bool, raft_pb2.HeartbeatAck]:
         """Record a heartbeat, and return whether its set is known and the acknowledgement to send.
 
         A heartbeat with a known set counts as contact with all leaders in the set. An
         acknowledgement with an older version requests the full set.
         """
-        known = self.version == beat.led_version
-        if known:
+        is_current = self.version == heartbeat.led_version
+        if is_current:
             self.heard_s = now
-        return known, raft_pb2.HeartbeatAck(led_version=self.version, sequence=beat.sequence)
+        return is_current, raft_pb2.HeartbeatAck(
+            led_version=self.version, sequence=heartbeat.sequence
+        )
 
 
 class PeerStates:

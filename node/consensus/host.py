@@ -280,15 +280,15 @@ class RaftHost:
             outgoing = self._peers.outgoing.setdefault(event.peer, OutgoingHeartbeats())
             outgoing.on_ack(frame.heartbeat_ack, environment.now)
 
-    def _on_heartbeat(self, peer: NodeNumber, beat: raft_pb2.Heartbeat) -> None:
-        (self._peers.full.add if beat.disk_full else self._peers.full.discard)(peer)
+    def _on_heartbeat(self, peer: NodeNumber, heartbeat: raft_pb2.Heartbeat) -> None:
+        (self._peers.full.add if heartbeat.disk_full else self._peers.full.discard)(peer)
         incoming = self._peers.incoming[peer]
-        if incoming.has_new_set(beat):
+        if incoming.has_new_set(heartbeat):
             self._save_leader_contact(peer)
-            incoming.replace_set(beat)
-        known, ack = incoming.on_heartbeat(beat, environment.now)
+            incoming.replace_set(heartbeat)
+        is_current, ack = incoming.on_heartbeat(heartbeat, environment.now)
         self._heartbeat_acks.append((peer, ack))
-        for number in sorted(incoming.unfollowed) if known else ():
+        for number in sorted(incoming.unfollowed) if is_current else ():
             group = self._groups.get(number)
             if group is not None:
                 self._touch(group)
@@ -374,8 +374,10 @@ class RaftHost:
             snapshot_requests=tuple(snapshot_requests),
             # A replica that stopped during this step has written nothing.
             snapshot_results=tuple(
-                taken if taken.group in self._groups else replace(taken, installed=False)
-                for taken in self._snapshot_results
+                snapshot_result
+                if snapshot_result.group in self._groups
+                else replace(snapshot_result, installed=False)
+                for snapshot_result in self._snapshot_results
             ),
             urgent_step_s=min(self._urgent_step_s.values(), default=math.inf),
         )
@@ -549,8 +551,10 @@ class RaftHost:
         led = self._get_led_group(group)
         if led is None:
             return frozenset()
-        heard = frozenset(int(n.id) for n in led.followers.recently_active() & led.raft.other_nodes)
-        return heard | {led.replica} if led.raft.is_voter else heard
+        active = frozenset(
+            int(n.id) for n in led.followers.list_recently_active() & led.raft.other_nodes
+        )
+        return active | {led.replica} if led.raft.is_voter else active
 
 
 class GroupTimers:

@@ -180,7 +180,11 @@ class Journal:
         """Move the start of the log up to `base`, an entry that has been applied."""
         self._finish_append()
         self._writes.append(CompactLog(self._group, base))
-        above = [known for known in self._configurations if known[0] > base.index]
+        above = [
+            indexed_configuration
+            for indexed_configuration in self._configurations
+            if indexed_configuration[0] > base.index
+        ]
         self._configurations = [(base.index, base.configuration), *above]
         self._base_index, self._base_term = base.index, base.term
         self.sizes.compact(base.index)

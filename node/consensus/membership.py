@@ -78,7 +78,7 @@ class Membership:
                 return f"replica {replica} must be added as a learner first"
             if not match:  # However short the log is, the learner may not even exist yet.
                 return f"learner {replica} has not responded yet"
-            if RaftNode(replica) not in self._followers.recently_active():
+            if RaftNode(replica) not in self._followers.list_recently_active():
                 return f"learner {replica} has stopped responding"
             if RaftNode(replica) in raft.rejoining_followers:
                 return f"learner {replica} may have lost its disk and cannot be promoted"
@@ -122,7 +122,7 @@ class Membership:
         targets = self._followers.transfer_targets()
         if targets:
             raft.send(
-                self._followers.most_up_to_date(targets).id, timeout_now=raft_pb2.TimeoutNow()
+                self._followers.find_most_up_to_date(targets).id, timeout_now=raft_pb2.TimeoutNow()
             )
         raft.step_down()
 

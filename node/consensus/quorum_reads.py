@@ -44,7 +44,7 @@ class ReplicaPosition:
     rejoining: bool = False
 
 
-def freshest(positions: Sequence[ReplicaPosition]) -> ReplicaPosition:
+def find_freshest(positions: Sequence[ReplicaPosition]) -> ReplicaPosition:
     """Return the position with the highest applied index."""
     return max(positions, key=lambda each: each.applied_index)
 

@@ -106,7 +106,11 @@ class ReadIndexTracker:
         reader = _WaitingReader(sender.id, request.request)
         if reader in self._readers or (self._round is not None and reader in self._round.readers):
             return  # The follower repeated a request that is still pending.
-        waiting = [known for known in self._readers if known.replica == sender.id]
+        waiting = [
+            waiting_reader
+            for waiting_reader in self._readers
+            if waiting_reader.replica == sender.id
+        ]
         if len(waiting) >= REQUESTS_PER_FOLLOWER_MAX:
             self._readers.remove(waiting[0])
         self._readers.append(reader)
@@ -177,9 +181,9 @@ class ReadIndexTracker:
 
         Occasionally all voters are queried, because a slow voter may have become fast.
         """
-        voters, heard = self._raft.voters, self._followers.recently_active()
+        voters, active = self._raft.voters, self._followers.list_recently_active()
         needed = (len(voters) + 1) // 2
-        likely = [node for node in (*self._fastest, *voters) if node in heard and node in voters]
+        likely = [node for node in (*self._fastest, *voters) if node in active and node in voters]
         first = list(dict.fromkeys(likely))[:needed]
         return (
             first

@@ -109,7 +109,7 @@ class Rejoin:
             raft.journal.end_rejoin()
             # The leader learns that rejoining has ended from an acknowledgement, but an idle leader
             # requests none, so send one now.
-            proven = self._appends.proven_in_term(raft.term)
+            proven = self._appends.get_proven_index(raft.term)
             if proven and raft.leader_node is not None:
                 self._appends.acknowledge(raft.leader_node, proven)
         elif environment.now >= self.next_query_s:
@@ -162,7 +162,7 @@ class Rejoin:
         if target is None:
             return False
         leader, term, last_index = target
-        return raft.leader_node == leader and self._appends.proven_in_term(term) >= last_index
+        return raft.leader_node == leader and self._appends.get_proven_index(term) >= last_index
 
     # ---- the voters that it queries --------------------------------------------------------------
 

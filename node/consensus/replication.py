@@ -34,7 +34,7 @@ class AppendReceiver:
         # A term, and the index up to which its leader has proven that the logs match.
         self._proven: tuple[int, int] = (0, 0)
 
-    def proven_in_term(self, term: int) -> int:
+    def get_proven_index(self, term: int) -> int:
         """Return the index up to which this log is proven to match that of the leader of `term`."""
         return self._proven[1] if self._proven[0] == term else 0
 
@@ -62,7 +62,7 @@ class AppendReceiver:
             previous, previous_term = journal.base_index, journal.term(journal.base_index) or 0
         matches = journal.term(previous) == previous_term
         if matches:
-            previous, previous_term, entries = self._skip_known(previous, entries)
+            previous, previous_term, entries = self._skip_existing_entries(previous, entries)
         accepted = raft.receive_entries(
             sender,
             term,
@@ -71,14 +71,16 @@ class AppendReceiver:
             commit_index=min(message.commit_index, proven if matches else 0),
         )
         if accepted:
-            self._proven = (term, max(self.proven_in_term(term), proven))
+            self._proven = (term, max(self.get_proven_index(term), proven))
             self.acknowledge(sender, proven)
         else:
             # Committed entries never conflict, so the leader can resume just after the commit
             # index.
             self._send_reply(sender, raft_pb2.AppendReply(retry_index=raft.commit_index + 1))
 
-    def _skip_known(self, previous: int, entries: list[Entry]) -> tuple[int, int, list[Entry]]:
+    def _skip_existing_entries(
+        self, previous: int, entries: list[Entry]
+    ) -> tuple[int, int, list[Entry]]:
         """Drop the entries that the log already has from the start of an append.
 
         Only an entry with a different term may truncate the log (Raft section 5.3). A delayed or
@@ -217,7 +219,7 @@ class ProgressTracker:
             progress.awaits_snapshot = (
                 progress.last_prev_index == base and reply.retry_index <= base
             )
-            first = self._first_unproven(sender)
+            first = self._find_first_unproven_index(sender)
             raft.next_index[sender] = max(first, min(reply.retry_index, before))
             raft.append_pending = True
             return
@@ -242,7 +244,7 @@ class ProgressTracker:
         progress.commit_known = max(progress.commit_known, reply.commit_index)
         raft.append_pending = True
 
-    def _first_unproven(self, node: RaftNode) -> int:
+    def _find_first_unproven_index(self, node: RaftNode) -> int:
         """Return the first retained log index that is not known to match the follower's log.
 
         A match index starts at 0, whereas the log starts at its base.
@@ -288,7 +290,7 @@ class ProgressTracker:
         for node, heard_s in responses.items():
             responses[node] = min(environment.now, heard_s + silent_s)
 
-    def recently_active(self) -> frozenset[RaftNode]:
+    def list_recently_active(self) -> frozenset[RaftNode]:
         """Return the connected followers that responded within the last election timeout."""
         self.count_heartbeats()
         since_s = environment.now - self._settings.election_timeout_min_s
@@ -319,7 +321,7 @@ class ProgressTracker:
         ]
         return with_free_space or (candidates if raft.shutting_down else [])
 
-    def most_up_to_date(self, nodes: Sequence[RaftNode]) -> RaftNode:
+    def find_most_up_to_date(self, nodes: Sequence[RaftNode]) -> RaftNode:
         """Return the follower among `nodes` that has the highest match index."""
         return max(nodes, key=lambda node: self._raft.match_index[node])
 
@@ -347,7 +349,7 @@ class ProgressTracker:
             if environment.now - progress.waiting_since > self._settings.election_timeout_min_s:
                 # The acknowledgement is overdue, so assume that a message was lost and probe again.
                 progress.reset()
-                next_index[node] = self._first_unproven(node)
+                next_index[node] = self._find_first_unproven_index(node)
             elif progress.probing:
                 return
         last, window_bytes = journal.last_index, self._settings.send_window_bytes

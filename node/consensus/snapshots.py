@@ -29,7 +29,7 @@ class Snapshots:
             base_index=journal.base_index,
             applied_index=applied_index,
             last_index=journal.last_index,
-            needed_from=self._needed_from(),
+            needed_from=self._list_needed_indexes(),
             limits=self._raft.settings.compaction,
         )
         if through is not None:
@@ -38,7 +38,7 @@ class Snapshots:
                 raise ConsensusError(f"entry {through} is applied but is missing from the log")
             journal.compact(LogBase(through, term, journal.configuration_at(through)))
 
-    def _needed_from(self) -> list[int]:
+    def _list_needed_indexes(self) -> list[int]:
         raft = self._raft
         if raft.role != LEADER:
             return []

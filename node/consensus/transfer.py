@@ -47,7 +47,7 @@ class LeadershipTransfer:
         if eligible:
             self._wait_until_s = environment.now + self._raft.settings.election_timeout_min_s
             self._active = _ActiveTransfer(
-                self._followers.most_up_to_date(eligible), self._wait_until_s
+                self._followers.find_most_up_to_date(eligible), self._wait_until_s
             )
             self._raft.append_pending = True
 

@@ -110,9 +110,16 @@ SHARD_CLOCK = _SHARD + b"\x04"  # The state machine's clock and its request coun
 _ACCOUNT, _MAILBOX, _NAME, _ROLE, _MESSAGE, _UID, _CHANGE, _ACCESS, _RECEIVED, _THREAD = range(
     1, 11
 )
-_TOUCHED, _VANISHED, _THREAD_MEMBER, _KEYWORD, _DOOMED, _EXPUNGED, _EXPUNGED_AT, _EXPIRES = range(
-    11, 19
-)
+(
+    _MODSEQ_INDEX,
+    _VANISHED,
+    _THREAD_MEMBER,
+    _KEYWORD,
+    _DELETED_MAILBOX,
+    _EXPUNGED,
+    _EXPUNGED_AT,
+    _EXPIRES,
+) = range(11, 19)
 _UPLOAD, _PASSWORD = 19, 20
 _TOMBSTONE = 255  # Sorts after every other row of its account.
 _TIME_BIAS = 1 << 63  # Makes times before 1970 sort first.
@@ -201,7 +208,7 @@ def parse_uids(rows: Iterable[tuple[bytes, bytes]]) -> list[int]:
     return [int.from_bytes(key[-4:]) for key, _ in rows]
 
 
-def received(prefix: bytes, mailbox: int, time_ms: int, uid_number: int = 0) -> bytes:
+def received_index(prefix: bytes, mailbox: int, time_ms: int, uid_number: int = 0) -> bytes:
     """Return the key of the index that orders a mailbox by received time and then by UID.
 
     The value is the message number.
@@ -234,15 +241,15 @@ def change(prefix: bytes, modseq: int = 0) -> bytes:
     return prefix + _FAMILY_U64.pack(_CHANGE, modseq)
 
 
-def touched(prefix: bytes, mailbox: int, modseq: int = 0, uid_number: int = 0) -> bytes:
+def modseq_index(prefix: bytes, mailbox: int, modseq: int = 0, uid_number: int = 0) -> bytes:
     """Return the key of the index that orders a mailbox's messages by their last MODSEQ.
 
     The value is the message number.
     """
-    return prefix + _MAILBOX_TIME.pack(_TOUCHED, mailbox, modseq, uid_number)
+    return prefix + _MAILBOX_TIME.pack(_MODSEQ_INDEX, mailbox, modseq, uid_number)
 
 
-def vanished(prefix: bytes, mailbox: int, modseq: int = 0, uid_number: int = 0) -> bytes:
+def vanished_record(prefix: bytes, mailbox: int, modseq: int = 0, uid_number: int = 0) -> bytes:
     """Return the key that records the removal of a UID from a mailbox at a MODSEQ.
 
     The value is empty.
@@ -269,17 +276,17 @@ def keyword(prefix: bytes, mailbox: int, name: bytes = b"") -> bytes:
     return prefix + _FAMILY_U32.pack(_KEYWORD, mailbox) + name
 
 
-def doomed_mailbox(prefix: bytes, mailbox: int = 0) -> bytes:
+def deleted_mailbox_record(prefix: bytes, mailbox: int = 0) -> bytes:
     """Return the key that holds a deleted mailbox's record until all its messages are removed."""
-    return prefix + _FAMILY_U32.pack(_DOOMED, mailbox)
+    return prefix + _FAMILY_U32.pack(_DELETED_MAILBOX, mailbox)
 
 
-def expunged(prefix: bytes, message: int = 0) -> bytes:
+def expunged_record(prefix: bytes, message: int = 0) -> bytes:
     """Return the key of the record of an expunged message that can still be undeleted."""
     return prefix + _FAMILY_U64.pack(_EXPUNGED, message)
 
 
-def expunged_at(prefix: bytes, mailbox: int, modseq: int = 0, message: int = 0) -> bytes:
+def expunged_modseq_index(prefix: bytes, mailbox: int, modseq: int = 0, message: int = 0) -> bytes:
     """Return the key of the index that orders expunged messages by the MODSEQ of their removal.
 
     There is one index per mailbox, and mailbox 0 indexes the whole account. The value is empty.
@@ -288,7 +295,7 @@ def expunged_at(prefix: bytes, mailbox: int, modseq: int = 0, message: int = 0) 
     return head + U64.pack(modseq) + U64.pack(message)
 
 
-def expires(prefix: bytes, time_ms: int = 0, message: int = 0) -> bytes:
+def expiry_index(prefix: bytes, time_ms: int = 0, message: int = 0) -> bytes:
     """Return the key of the index that orders expunged messages by their undelete deadline.
 
     The value is empty.
@@ -297,8 +304,8 @@ def expires(prefix: bytes, time_ms: int = 0, message: int = 0) -> bytes:
 
 
 def parse_message_number(key: bytes) -> int:
-    """Return the message number in a thread_member(), expunged(), expunged_at() or expires()
-    key.
+    """Return the message number in a thread_member(), expunged(), expunged_modseq_index() or
+    expires() key.
     """
     return int(U64.unpack(key[-8:])[0])
 
@@ -456,7 +463,7 @@ CLUSTER_JOBS = (cluster_job(), _SHARD + b"\x14")
 DEAD_BODIES = (_SHARD + b"\x08", _SHARD + b"\x09")  # The half-open range of all dead_body() keys.
 
 
-def after(prefix: bytes) -> bytes:
+def prefix_end(prefix: bytes) -> bytes:
     """Return the smallest key that is greater than every key that starts with `prefix`."""
     trimmed = prefix.rstrip(b"\xff")
     if not trimmed:

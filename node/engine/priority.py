@@ -20,7 +20,7 @@ NICE_INCREMENTS: Final = {"rocksdb:high": 5, "rocksdb:low": 10}
 _THREADS: Final = Path("/proc/self/task")
 
 
-def lower_background() -> None:
+def lower_background_priority() -> None:
     """Lower the priority of RocksDB's background threads, after a database has been opened.
 
     All databases of a process share these threads, and the threads never exit.

@@ -166,7 +166,7 @@ class RocksBackend:
         except Exception as error:
             raise _open_error(path, error) from error
         self._db: Rdict | None = db
-        priority.lower_background()
+        priority.lower_background_priority()
 
     @property
     def sequence(self) -> int:

@@ -82,7 +82,7 @@ class SnapshotSource:
         prefix = state.state_prefix
         first_body = keys.body(group, generation, bodies_above + 1)
         self._scans = (
-            (STATE_FAMILY, backend.scan(keys.STATE, prefix, keys.after(prefix))),
+            (STATE_FAMILY, backend.scan(keys.STATE, prefix, keys.prefix_end(prefix))),
             # The bodies of unapplied entries belong to the log, which a snapshot does not include.
             (
                 BODY_FAMILY,

@@ -272,7 +272,7 @@ class Store:
     def rows(self, group: GroupId, *, after: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
         """Iterate over a group's state rows after the key `after`, bypassing the block cache."""
         prefix = self._state(group).state_prefix
-        start, end = prefix + after + b"\0" * bool(after), keys.after(prefix)
+        start, end = prefix + after + b"\0" * bool(after), keys.prefix_end(prefix)
         for key, value in self._backend.scan(keys.STATE, start, end, cache=False):
             yield key[len(prefix) :], value
 

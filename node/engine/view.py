@@ -66,8 +66,8 @@ class StateView:
             elif type(effect) is DeleteRange:
                 cache.clear()
 
-    def get_many(self, wanted: Sequence[bytes]) -> list[bytes | None]:
-        return self._backend.get_many(keys.STATE, [self._prefix + key for key in wanted])
+    def get_many(self, row_keys: Sequence[bytes]) -> list[bytes | None]:
+        return self._backend.get_many(keys.STATE, [self._prefix + key for key in row_keys])
 
     def scan(
         self, start: bytes, end: bytes, *, reverse: bool = False
@@ -81,7 +81,9 @@ class StateView:
         return ((key[size:], value) for key, value in rows)
 
     def pin(self) -> PinnedView:
-        return PinnedView(self._backend.pin(keys.STATE, keys.after(self._prefix)), self._prefix)
+        return PinnedView(
+            self._backend.pin(keys.STATE, keys.prefix_end(self._prefix)), self._prefix
+        )
 
 
 class PinnedView:
@@ -95,8 +97,8 @@ class PinnedView:
         rows = self._pinned.rows(start, start + b"\0", 1)
         return rows[0][1] if rows else None
 
-    def get_many(self, wanted: Sequence[bytes]) -> list[bytes | None]:
-        return [self.get(key) for key in wanted]
+    def get_many(self, row_keys: Sequence[bytes]) -> list[bytes | None]:
+        return [self.get(key) for key in row_keys]
 
     def scan(
         self, start: bytes, end: bytes, *, reverse: bool = False

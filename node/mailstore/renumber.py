@@ -41,7 +41,7 @@ def _renumber_rows(view: View, floor: int) -> Iterator[tuple[bytes, bytes]]:
         if not key:
             return
         prefix = key[: keys.ACCOUNT_HEADER_BYTES + key[2]]
-        start = keys.after(prefix)
+        start = keys.prefix_end(prefix)
         if key == keys.account_record(prefix):
             modseq = _raise_modseq(record_pb2.AccountRecord.FromString(stored).modseq, floor)
             yield key, _renumber_account(stored, floor, modseq)

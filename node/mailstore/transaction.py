@@ -43,8 +43,8 @@ class Transaction:
         value = self._find(key)
         return value if value is None or type(value) is bytes else _serialize(value)
 
-    def get_many(self, wanted: Sequence[bytes]) -> list[bytes | None]:
-        return [self.get(key) for key in wanted]
+    def get_many(self, row_keys: Sequence[bytes]) -> list[bytes | None]:
+        return [self.get(key) for key in row_keys]
 
     def read(self, key: bytes, kind: type[M]) -> M | None:
         """Return the record stored under `key`, or None. It is shared and must not be modified."""

@@ -26,7 +26,7 @@ class DigestComparison:
     # True if a majority of the voters agree. Otherwise the correct state is unknown, and the
     # replicas that do not match the leader count as differing, or all of them if the leader was not
     # compared.
-    certain: bool
+    is_certain: bool
 
 
 def compare(

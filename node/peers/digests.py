@@ -64,7 +64,7 @@ class DigestExchange:
         """Return the replicas of a group that were found to differ and have not agreed since."""
         return self._differing.get(group, frozenset())
 
-    def others_serving(self, group: GroupId) -> frozenset[ReplicaId]:
+    def list_serving_peers(self, group: GroupId) -> frozenset[ReplicaId]:
         """Return a group's remote replicas that were serving at the last query and do not
         differ.
         """
@@ -82,7 +82,7 @@ class DigestExchange:
         members = self._view.members(group)
         if members is None:
             return False
-        serving = self.others_serving(group) & set(members.voters)
+        serving = self.list_serving_peers(group) & set(members.voters)
         return len(serving) > len(members.voters) // 2
 
     def build_response(
@@ -156,9 +156,9 @@ class DigestExchange:
     def _members(self, group: GroupId) -> frozenset[ReplicaId]:
         # Both sources are needed: consensus has forgotten a quarantined replica, and it knows only
         # the former members of a replica that was moved away.
-        known = (self._host.configuration(group), self._view.members(group))
+        memberships = (self._host.configuration(group), self._view.members(group))
         return frozenset(
-            member for each in known if each for member in (*each.voters, *each.learners)
+            member for each in memberships if each for member in (*each.voters, *each.learners)
         )
 
     async def _compare_group(
@@ -192,7 +192,7 @@ class DigestExchange:
         self._metrics.diverged.labels(group).set(len(differing))
         if (
             comparison is not None
-            and comparison.certain
+            and comparison.is_certain
             and local_replica.replica in comparison.differing
         ):
             reason = (

@@ -25,10 +25,10 @@ class PeerIdentity(Protocol):
 
 def check_addressing(view: ClusterView, caller: PeerIdentity) -> str:
     """Return the reason why a peer's call is not meant for this node, or "" if it is."""
-    known = {peer.node for peer in view.peers()} - {view.node}
+    peer_nodes = {peer.node for peer in view.peers()} - {view.node}
     if caller.cluster_id != view.cluster_id:
         return "this node belongs to another cluster"
-    if caller.to_node != view.node or caller.from_node not in known:
+    if caller.to_node != view.node or caller.from_node not in peer_nodes:
         return (
             f"this is node {view.node}, but the call is from node {caller.from_node} to node "
             f"{caller.to_node}"

@@ -130,8 +130,10 @@ class PeerService(peer_service_pb2_grpc.PeerServiceServicer):
                 if frame.traces:
                     self._runtime.traces.on_received(frame, now_s())
                 if frame.HasField("heartbeat"):
-                    beat = frame.heartbeat
-                    self._clocks.on_heartbeat(hello.from_node, beat.wall_ms, beat.agreed_ms)
+                    heartbeat = frame.heartbeat
+                    self._clocks.on_heartbeat(
+                        hello.from_node, heartbeat.wall_ms, heartbeat.agreed_ms
+                    )
                 self._runtime.receive(FrameReceived(hello.from_node, session, frame))
         finally:
             self._handlers.discard(handler)

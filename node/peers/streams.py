@@ -91,7 +91,7 @@ class _SendQueue:
         await call
 
 
-class _TooOldError(Exception):
+class _PeerTooOldError(Exception):
     """The peer's release does not support the cluster's feature level."""
 
 
@@ -145,7 +145,7 @@ class PeerLink:
                 TimeoutError,
                 asyncio.InvalidStateError,
                 OSError,  # The certificate files cannot be read at the moment.
-                _TooOldError,
+                _PeerTooOldError,
             ) as error:
                 log.info(
                     "the streams to %s have ended: %s", self._peer.name, _describe_error(error)
@@ -206,7 +206,9 @@ class PeerLink:
                         async with asyncio.timeout(REJECTION_WAIT_S):
                             # Prefer the peer's own rejection, which may give another reason.
                             await call
-                    raise _TooOldError(describe_too_old(self._view, self._peer.node, self._level))
+                    raise _PeerTooOldError(
+                        describe_too_old(self._view, self._peer.node, self._level)
+                    )
                 yield call
             finally:
                 call.cancel()

@@ -49,7 +49,9 @@ class ImportedCopy:
             return self.entries[-1].term, self.entries[-1].index
         return self.offer.index_term, self.offer.index
 
-    def build_writes(self, group: GroupId, known: Configuration, term: int) -> list[Write]:
+    def build_writes(
+        self, group: GroupId, base_configuration: Configuration, term: int
+    ) -> list[Write]:
         """Return the writes that replace the local replica's data with this copy.
 
         `base_configuration` and `term` are the local replica's configuration and term. The replica
@@ -57,7 +59,9 @@ class ImportedCopy:
         term may be reused.
         """
         offer = self.offer
-        newest = max(known, decode_configuration(offer.configuration), key=lambda c: c.version)
+        newest = max(
+            base_configuration, decode_configuration(offer.configuration), key=lambda c: c.version
+        )
         base = LogBase(offer.index, offer.index_term, newest)
         build_writes: list[Write] = [
             InstallSnapshot(group, self.generation, base, offer.digest, overwrite=True),

@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 
 from mailraft.node.common.interfaces import ClusterView, GroupId, LogCorruptError
-from mailraft.node.consensus.forcing import times_forced
+from mailraft.node.consensus.forcing import count_forced_recoveries
 from mailraft.node.engine.errors import EngineError
 from mailraft.node.peers.digests import DigestExchange
 from mailraft.node.repair.copies import KeptCopies
@@ -37,8 +37,8 @@ class RemovalPolicy:
         as a kept copy. Otherwise a majority of the members must be serving, which shows that they
         have every acknowledged write.
         """
-        forced = times_forced(self._view.configuration_version(group))
-        if not forced or forced <= self._times_forced(group):
+        forced = count_forced_recoveries(self._view.configuration_version(group))
+        if not forced or forced <= self._count_forced_recoveries(group):
             return self._digests.is_served(group)
         try:
             self._copies.keep(self._store, group, f"shard {group} was forced elsewhere")
@@ -51,12 +51,12 @@ class RemovalPolicy:
             return False
         return True
 
-    def _times_forced(self, group: GroupId) -> int:
+    def _count_forced_recoveries(self, group: GroupId) -> int:
         """Return how often a group had been forced when its local replica was last written."""
-        known = self._host.configuration(group)
-        if known is not None:
-            return times_forced(known.version)
+        configuration = self._host.configuration(group)
+        if configuration is not None:
+            return count_forced_recoveries(configuration.version)
         try:
-            return times_forced(self._store.measure_extent(group).configuration.version)
+            return count_forced_recoveries(self._store.measure_extent(group).configuration.version)
         except (EngineError, LogCorruptError):
             return 0

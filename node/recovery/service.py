@@ -183,8 +183,8 @@ class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
         status = self._host.status(group)
         if status is None:
             return 0
-        heard = now_s() - self._host.leader_heard_s(group) < LEADER_CONTACT_S
-        return status.leader if status.leading or heard else 0
+        has_recent_contact = now_s() - self._host.leader_heard_s(group) < LEADER_CONTACT_S
+        return status.leader if status.leading or has_recent_contact else 0
 
     def _check(self, request: recovery_service_pb2.ForceRequest) -> None:
         """Raise a MailraftError with the reason if the local replica cannot be forced as
@@ -208,9 +208,9 @@ class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
             )
 
     def _force_local(self, request: recovery_service_pb2.ForceRequest) -> Configuration:
-        known = self._host.configuration(request.group)
-        if known is not None and _is_done(request, known):
-            return known
+        configuration = self._host.configuration(request.group)
+        if configuration is not None and _is_done(request, configuration):
+            return configuration
         self._check(request)
         return self._hosting.force(request.group)
 
@@ -221,13 +221,13 @@ class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
         """
         outcome: list[_T | Exception] = []
 
-        def guarded() -> None:
+        def run_guarded() -> None:
             try:
                 outcome.append(work())
             except (errors.MailraftError, EngineError, OSError) as error:
                 outcome.append(error)
 
-        await self._runtime.run_between_steps(guarded)
+        await self._runtime.run_between_steps(run_guarded)
         [result] = outcome
         if isinstance(result, Exception):
             raise result
@@ -277,8 +277,8 @@ class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
             # A quarantined replica in the live store is first copied, and then read like any other
             # copy.
             name = await self._run_between_steps(lambda: self._keep_copy(group))
-        was_here = group in self._replicas
-        if not was_here:
+        was_hosted = group in self._replicas
+        if not was_hosted:
             members = Configuration(0, (request.replica_id,))
             await self._run_between_steps(
                 lambda: self._hosting.create_placeholder(group, request.replica_id, members)
@@ -288,7 +288,7 @@ class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
             async with aclosing(self._copies.frames(name, group, end[1])) as frames:
                 return await import_copy(self._runtime, group, frames, end)
         except BaseException:
-            if not was_here:
+            if not was_hosted:
                 await self._run_between_steps(lambda: self._hosting.remove(group))
             raise
 
@@ -324,5 +324,5 @@ def _check_successor(replica: ReplicaId) -> None:
         raise errors.JobConflictError(f"replica {replica:#x} was forced too often")
 
 
-def _is_done(request: recovery_service_pb2.ForceRequest, known: Configuration) -> bool:
-    return known.voters == (forcing.successor_id(request.replica_id),)
+def _is_done(request: recovery_service_pb2.ForceRequest, configuration: Configuration) -> bool:
+    return configuration.voters == (forcing.successor_id(request.replica_id),)

@@ -139,7 +139,7 @@ class KeptCopies:
 
     async def drop(self, names: Iterable[str]) -> None:
         """Delete the named kept copies at an operator's request. Raises OSError."""
-        await asyncio.to_thread(quarantine.drop_kept, self._directory, list(names))
+        await asyncio.to_thread(quarantine.delete_kept_stores, self._directory, list(names))
         self.kept_names = quarantine.list_kept(self._directory)
 
     async def close(self) -> None:

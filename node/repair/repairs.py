@@ -15,7 +15,7 @@ from pathlib import Path
 
 from mailraft.internal.v1 import recovery_service_pb2 as pb
 from mailraft.node.common.interfaces import ClusterView, Configuration, GroupId
-from mailraft.node.consensus.forcing import times_forced
+from mailraft.node.consensus.forcing import count_forced_recoveries
 from mailraft.node.engine.errors import UnknownGroupError
 from mailraft.node.engine.files import quarantine
 from mailraft.node.peers.digests import DigestExchange
@@ -100,14 +100,14 @@ class RepairManager:
         """A description of local damage that no peer can repair, or "" if none was found."""
         return self._files.reason or self._unrepairable
 
-    def waiting(self) -> list[GroupId]:
+    def list_waiting_groups(self) -> list[GroupId]:
         """Return the groups whose local replica is quarantined and waits to be rebuilt."""
         stored = {group for group, _ in self._store.groups()}
         return [
             each for each in self._replicas if each in stored and self._store.is_quarantined(each)
         ]
 
-    def fetching(self) -> list[GroupId]:
+    def list_rebuilding_groups(self) -> list[GroupId]:
         """Return the groups whose local replica is being rebuilt and does not vote yet."""
         return [group for group, _ in self._store.groups() if self._store.is_lost(group)]
 
@@ -122,16 +122,18 @@ class RepairManager:
         """Start the next repair, or finish the one in progress if it is complete."""
         while self._reported_damage:
             await self.on_damaged(*self._reported_damage.popitem())
-        waiting = self.waiting()
+        list_waiting_groups = self.list_waiting_groups()
         if self.quarantine_reason:
             self._complete_checks = 0 if self._is_missing_any() else self._complete_checks + 1
             if self._complete_checks >= COMPLETE_CHECKS:
                 await self._finish_repair()
             # Only a replica that was damaged again during its rebuild can restart now, because its
             # earlier data is already in quarantine.
-            waiting = [each for each in waiting if self._store.is_lost(each)]
-        if waiting:
-            await self._begin_repair(waiting[0])
+            list_waiting_groups = [
+                each for each in list_waiting_groups if self._store.is_lost(each)
+            ]
+        if list_waiting_groups:
+            await self._begin_repair(list_waiting_groups[0])
 
     # ---- internals -------------------------------------------------------------------------------
 
@@ -190,25 +192,27 @@ class RepairManager:
 
         If it was, the copy may contain data that exists nowhere else.
         """
-        known = self._host.configuration(copy.group)
-        version = known.version if known is not None else 0
+        configuration = self._host.configuration(copy.group)
+        version = configuration.version if configuration is not None else 0
         version = max(version, self._view.configuration_version(copy.group))
-        return times_forced(version) > times_forced(copy.configuration.version)
+        return count_forced_recoveries(version) > count_forced_recoveries(
+            copy.configuration.version
+        )
 
-    def _others_serve(self, group: GroupId, configuration: Configuration) -> bool:
+    def _has_serving_majority(self, group: GroupId, configuration: Configuration) -> bool:
         """Return whether a majority of a group's voters were serving on other nodes when last
         queried.
         """
-        serving = self._digests.others_serving(group) & set(configuration.voters)
+        serving = self._digests.list_serving_peers(group) & set(configuration.voters)
         return len(serving) > len(configuration.voters) // 2
 
     async def _begin_repair(self, group: GroupId) -> None:
         configuration = dict(self._view.groups()).get(group)
         if configuration is None:
             return  # The replica was moved away, and the cluster map will cause its removal.
-        if self._others_serve(group, configuration):
+        if self._has_serving_majority(group, configuration):
             await self._digests.run_round()  # The last responses may be stale.
-        if not self._others_serve(group, configuration):
+        if not self._has_serving_majority(group, configuration):
             log.info(
                 "the repair of shard %d is waiting until a majority of the other replicas is "
                 "healthy",

@@ -43,8 +43,8 @@ log = logging.getLogger(__name__)
 BYTES_PER_S = 8 * 1024 * 1024
 ROWS_PER_S = 50_000
 # The interval between the starts of two passes, and the delay of the first pass after startup.
-EVERY_S = 24 * 3600.0
-FIRST_S = 60.0
+PASS_INTERVAL_S = 24 * 3600.0
+FIRST_PASS_DELAY_S = 60.0
 # The limits of one read step. An iterator pins the files that it reads, so each one is short-lived.
 STEP_BYTES, STEP_ROWS = 256 * 1024, 500
 # A file that fails its check is checked again after this delay, because it may have been read
@@ -111,7 +111,7 @@ class Scrub:
             self._requested.set()
 
     async def run(self) -> None:
-        first_pass_s = time.monotonic() + FIRST_S
+        first_pass_s = time.monotonic() + FIRST_PASS_DELAY_S
         while True:
             start_pass = False
             try:
@@ -236,12 +236,12 @@ class Scrub:
             index = entries[-1].index
 
     def _check_bodies(self, group: GroupId, after: bytes) -> tuple[int, int, bytes]:
-        def checked() -> Iterator[tuple[bytes, int]]:
+        def iter_verified() -> Iterator[tuple[bytes, int]]:
             for key, encoded in self._store.bodies(group, after=after):
                 bodies.verify(encoded)
                 yield key, len(encoded)
 
-        return _step(checked())
+        return _step(iter_verified())
 
     def _check_state(self, group: GroupId, after: bytes) -> tuple[int, int, bytes]:
         rows = self._store.rows(group, after=after)
@@ -263,8 +263,8 @@ class Scrub:
     # ---- scheduling and saving -------------------------------------------------------------------
 
     def _is_due(self) -> bool:
-        begun_s_ago = (_wall_ms() - self.state.begun_ms) / 1000
-        return self.state.group >= 0 or not 0 <= begun_s_ago < EVERY_S
+        since_start_s = (_wall_ms() - self.state.begun_ms) / 1000
+        return self.state.group >= 0 or not 0 <= since_start_s < PASS_INTERVAL_S
 
     def _save(self, *, now: bool = False) -> None:
         """Save the scrub's progress without fsync; losing it only repeats some checks."""

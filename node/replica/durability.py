@@ -32,7 +32,7 @@ class Shortfall:
 DurabilityRequirement = Callable[[Collection[ReplicaId], Collection[ReplicaId]], Shortfall | None]
 
 
-def at_least(replicas: int) -> DurabilityRequirement:
+def require_at_least(replicas: int) -> DurabilityRequirement:
     """Return a requirement for `replicas` voters, or for a majority if that is more."""
 
     def shortfall(
@@ -46,11 +46,11 @@ def at_least(replicas: int) -> DurabilityRequirement:
 
 def all_voters(stored_on: Collection[ReplicaId], voters: Collection[ReplicaId]) -> Shortfall | None:
     """Return the shortfall of a write level that requires all voters, or None if it is met."""
-    enough = bool(voters) and set(voters) <= set(stored_on)
-    return None if enough else Shortfall(len(voters), len(stored_on))
+    is_met = bool(voters) and set(voters) <= set(stored_on)
+    return None if is_met else Shortfall(len(voters), len(stored_on))
 
 
-def each_zone(get_zone: Callable[[ReplicaId], str]) -> DurabilityRequirement:
+def require_each_zone(get_zone: Callable[[ReplicaId], str]) -> DurabilityRequirement:
     """Return a requirement for at least one voter in every zone that has a voter."""
 
     def shortfall(
@@ -65,7 +65,7 @@ def each_zone(get_zone: Callable[[ReplicaId], str]) -> DurabilityRequirement:
     return shortfall
 
 
-def only(replica: ReplicaId) -> DurabilityRequirement:
+def require_only(replica: ReplicaId) -> DurabilityRequirement:
     """Return a requirement that is met once the given replica has the entry on disk."""
     return lambda stored_on, _: None if replica in stored_on else Shortfall(1, 0)
 
@@ -74,7 +74,7 @@ def only(replica: ReplicaId) -> DurabilityRequirement:
 class _DurabilityWait:
     index: int
     requirement: DurabilityRequirement
-    done: asyncio.Future[bool]
+    future: asyncio.Future[bool]
 
 
 class DurabilityWaiters:
@@ -87,24 +87,24 @@ class DurabilityWaiters:
         return len(self._waits)
 
     def add(
-        self, index: int, requirement: DurabilityRequirement, done: asyncio.Future[bool]
+        self, index: int, requirement: DurabilityRequirement, future: asyncio.Future[bool]
     ) -> None:
         """Register a wait for the entry at `index`.
 
         `future` is set to True when the requirement is met, or to False if leadership is lost
         first.
         """
-        self._waits.append(_DurabilityWait(index, requirement, done))
+        self._waits.append(_DurabilityWait(index, requirement, future))
 
     def advance(self, durable: Mapping[ReplicaId, int]) -> None:
         """Complete the waits that are satisfied, given the last durable index of each voter."""
         waits, self._waits = self._waits, []
         for wait in waits:
             stored_on = [voter for voter, index in durable.items() if index >= wait.index]
-            if wait.done.done():
+            if wait.future.done():
                 continue  # The caller has given up.
             if wait.requirement(stored_on, durable) is None:
-                wait.done.set_result(True)
+                wait.future.set_result(True)
             else:
                 self._waits.append(wait)
 
@@ -112,5 +112,5 @@ class DurabilityWaiters:
         """Complete all waits with False, because a former leader cannot observe the other disks."""
         waits, self._waits = self._waits, []
         for wait in waits:
-            if not wait.done.done():
-                wait.done.set_result(False)
+            if not wait.future.done():
+                wait.future.set_result(False)

@@ -70,14 +70,14 @@ class PendingCommand:
 
     def join(self) -> asyncio.Future[CommitResult]:
         """Register a caller, either the original one or a retry, and return its future."""
-        done: asyncio.Future[CommitResult] = asyncio.get_running_loop().create_future()
-        self.callers.append(done)
-        return done
+        future: asyncio.Future[CommitResult] = asyncio.get_running_loop().create_future()
+        self.callers.append(future)
+        return future
 
     @property
     def is_abandoned(self) -> bool:
         """Whether every caller has stopped waiting for this command."""
-        return all(done.done() for done in self.callers)
+        return all(future.done() for future in self.callers)
 
     @property
     def is_bulk(self) -> bool:
@@ -90,15 +90,15 @@ class PendingCommand:
 
     def resolve(self, committed: CommitResult) -> None:
         self.settled = True
-        for done in self.callers:
-            if not done.done():
-                done.set_result(committed)
+        for future in self.callers:
+            if not future.done():
+                future.set_result(committed)
 
     def fail(self, error: errors.MailraftError) -> None:
         self.settled = True
-        for done in self.callers:
-            if not done.done():
-                done.set_exception(error)
+        for future in self.callers:
+            if not future.done():
+                future.set_exception(error)
 
 
 @dataclass(frozen=True, slots=True)

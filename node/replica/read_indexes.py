@@ -38,7 +38,7 @@ class ReadIndexes:
             int, _ReadIndexRequest
         ] = {}  # The requests without a result yet, by token.
         # The requests whose index is known but not yet applied.
-        self._known: list[tuple[int, _ReadIndexRequest]] = []
+        self._awaiting_apply: list[tuple[int, _ReadIndexRequest]] = []
 
     @property
     def has_unrequested(self) -> bool:
@@ -47,20 +47,20 @@ class ReadIndexes:
 
     @property
     def has_pending(self) -> bool:
-        return bool(self._readers or self._requested or self._known)
+        return bool(self._readers or self._requested or self._awaiting_apply)
 
     def add(self) -> asyncio.Future[None]:
         """Return a future that completes once everything committed before now is applied here."""
-        done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._readers.append(done)
-        return done
+        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._readers.append(future)
+        return future
 
     def start_request(self, token: int, now_s: float) -> bool:
         """Start a ReadIndex request under `token` for all waiting reads, if one should be sent.
 
         Returns whether the caller must send the request.
         """
-        self._readers = [done for done in self._readers if not done.done()]
+        self._readers = [future for future in self._readers if not future.done()]
         if not self._readers or len(self._requested) >= IN_FLIGHT_MAX:
             return False
         self._requested[token] = _ReadIndexRequest(now_s, self._readers)
@@ -71,7 +71,7 @@ class ReadIndexes:
         """Record the result of a ReadIndex request. Its reads proceed once `index` is applied."""
         request = self._requested.pop(token, None)
         if request is not None:  # Otherwise the replica stopped during this step.
-            self._known.append((index, request))
+            self._awaiting_apply.append((index, request))
         self.on_applied(applied_index)
 
     def on_rejected(self, token: int, error: errors.MailraftError) -> None:
@@ -81,25 +81,25 @@ class ReadIndexes:
             _fail(request.readers, error)
 
     def on_applied(self, applied_index: int) -> None:
-        known, self._known = self._known, []
-        for index, request in known:
+        awaiting_apply, self._awaiting_apply = self._awaiting_apply, []
+        for index, request in awaiting_apply:
             if index > applied_index:
-                self._known.append((index, request))
+                self._awaiting_apply.append((index, request))
                 continue
             self.fresh_as_of_s = max(self.fresh_as_of_s, request.requested_s)
-            for done in request.readers:
-                if not done.done():
-                    done.set_result(None)
+            for future in request.readers:
+                if not future.done():
+                    future.set_result(None)
 
     def stop(self, error: errors.MailraftError) -> None:
         """Fail all waiting reads with `error`."""
-        requests = [*self._requested.values(), *(request for _, request in self._known)]
+        requests = [*self._requested.values(), *(request for _, request in self._awaiting_apply)]
         for readers in (self._readers, *(request.readers for request in requests)):
             _fail(readers, error)
-        self._readers, self._requested, self._known = [], {}, []
+        self._readers, self._requested, self._awaiting_apply = [], {}, []
 
 
 def _fail(readers: list[asyncio.Future[None]], error: errors.MailraftError) -> None:
-    for done in readers:
-        if not done.done():
-            done.set_exception(error)
+    for future in readers:
+        if not future.done():
+            future.set_exception(error)

@@ -8,7 +8,7 @@ from mailraft.v1 import error_pb2
 from mailraft.wire import errors
 
 
-def not_leader(
+def make_not_leader_error(
     group: GroupId, replica: ReplicaId, leader: ReplicaId, term: int
 ) -> errors.MailraftError:
     """Return the error for a call that needs the leader, naming `leader` if it is known."""
@@ -22,7 +22,9 @@ def not_leader(
     )
 
 
-def no_quorum(group: GroupId, shortfall: Shortfall | None = None) -> errors.MailraftError:
+def make_no_quorum_error(
+    group: GroupId, shortfall: Shortfall | None = None
+) -> errors.MailraftError:
     """Return the error for a call that cannot reach a majority, or the replicas its level needs."""
     if shortfall is None:
         detail = error_pb2.QuorumUnavailable(shard=group)

@@ -38,7 +38,7 @@ from mailraft.node.replica.durability import (
     WAITS_MAX,
     DurabilityRequirement,
     DurabilityWaiters,
-    only,
+    require_only,
 )
 from mailraft.node.replica.proposals import (
     AppendedEntry,
@@ -182,7 +182,7 @@ class Replica:
             )
         shortfall = requirement(self._consensus.in_contact(), self._consensus.durable())
         if shortfall is not None:
-            raise rejections.no_quorum(self.group, shortfall)
+            raise rejections.make_no_quorum_error(self.group, shortfall)
 
     async def wait_durable(
         self, index: int, requirement: DurabilityRequirement, *, deadline_s: float
@@ -194,15 +194,15 @@ class Replica:
         """
         if not self.leadership.leading:
             return common_pb2.LEVEL_MET_UNKNOWN
-        done: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-        self._add_durability_wait(index, requirement, done)
+        future: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        self._add_durability_wait(index, requirement, future)
         try:
             with call_stats.measure_wait("level", self._now):
                 async with asyncio.timeout(max(0.0, deadline_s - self._now())):
-                    known = await done
+                    is_durable = await future
         except TimeoutError:
             return common_pb2.LEVEL_MET_NO
-        return common_pb2.LEVEL_MET_YES if known else common_pb2.LEVEL_MET_UNKNOWN
+        return common_pb2.LEVEL_MET_YES if is_durable else common_pb2.LEVEL_MET_UNKNOWN
 
     def count_durable_copies(self, index: int) -> int:
         """Return how many voters have the entry at `index` on disk, or 0 if this is not the
@@ -219,17 +219,17 @@ class Replica:
         `propose`.
         """
         pending = self._enqueue(Proposal(command, tuple(bodies)))
-        done, on_local_disk = pending.callers[0], asyncio.get_running_loop().create_future()
+        future, on_local_disk = pending.callers[0], asyncio.get_running_loop().create_future()
         pending.on_local_disk = on_local_disk
-        done.add_done_callback(_consume_exception)  # No caller waits for the final outcome.
-        either = (done, on_local_disk)
+        future.add_done_callback(_consume_exception)  # No caller waits for the final outcome.
+        futures = (future, on_local_disk)
         timeout_s = max(0.0, deadline_s - self._now())
         with call_stats.measure_wait(timing.FLUSH, self._now):
-            await asyncio.wait(either, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
-        if done.done():
-            done.result()
+            await asyncio.wait(futures, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+        if future.done():
+            future.result()
         elif not on_local_disk.done():
-            done.cancel()
+            future.cancel()
             raise self._commit_unknown(
                 "the write was not durable before the deadline; its outcome is unknown"
             )
@@ -283,15 +283,15 @@ class Replica:
         if not self.leadership.leading:
             # A leader sends its commit index immediately to a follower that requests a read index.
             self._refresh()
-        done = asyncio.get_running_loop().create_future()
-        self._apply_waiters.add(done)
+        future = asyncio.get_running_loop().create_future()
+        self._apply_waiters.add(future)
         try:
             async with asyncio.timeout(max(0.0, deadline_s - self._now())):
-                await done
+                await future
         except TimeoutError:
             return False
         finally:
-            self._apply_waiters.discard(done)
+            self._apply_waiters.discard(future)
         return True
 
     def listen(self, listener: Listener) -> Callable[[], None]:
@@ -366,7 +366,7 @@ class Replica:
     def not_leader_error(self) -> errors.MailraftError:
         """Return the error for a call that needs the leader when this replica is not the leader."""
         leader, term = self.leadership.leader, self.leadership.term
-        return rejections.not_leader(self.group, self.replica, leader, term)
+        return rejections.make_not_leader_error(self.group, self.replica, leader, term)
 
     # ---- internals -------------------------------------------------------------------------------
 
@@ -421,9 +421,9 @@ class Replica:
         return rejections.commit_unknown(self.group, reason)
 
     def _add_durability_wait(
-        self, index: int, requirement: DurabilityRequirement, done: asyncio.Future[bool]
+        self, index: int, requirement: DurabilityRequirement, future: asyncio.Future[bool]
     ) -> None:
-        self._durability_waiters.add(index, requirement, done)
+        self._durability_waiters.add(index, requirement, future)
         self._durability_waiters.advance(self._consensus.durable())
         self._consensus.watch_durability()
 
@@ -436,14 +436,14 @@ class Replica:
     async def _wait_for_read_index(self, deadline_s: float) -> None:
         if not self.leadership.leader:
             raise self.not_leader_error()
-        done = self._indexes.add()
+        future = self._indexes.add()
         self._wake()
         try:
             with call_stats.measure_wait("read index", self._now):
                 async with asyncio.timeout(max(0.0, deadline_s - self._now())):
-                    await done
+                    await future
         except TimeoutError:
-            raise rejections.no_quorum(self.group) from None
+            raise rejections.make_no_quorum_error(self.group) from None
 
     # ---- for the runtime -------------------------------------------------------------------------
 
@@ -471,12 +471,12 @@ class Replica:
         """
         if not self._queue or self.entries_in_flight >= ENTRIES_IN_FLIGHT_MAX:
             return None
-        taken = self._queue.take(self._now())
-        if not taken:
+        batch = self._queue.take(self._now())
+        if not batch:
             return None
-        payload, bodies = self.machine.encode([pending.proposal for pending in taken])
+        payload, bodies = self.machine.encode([pending.proposal for pending in batch])
         self._token += 1
-        self._proposed[self._token] = taken
+        self._proposed[self._token] = batch
         return Propose(self.group, self._token, EntryKind.COMMAND, payload, bodies)
 
     def traces(self, token: int) -> tuple[str, ...]:
@@ -509,7 +509,7 @@ class Replica:
         self._appended[index] = AppendedEntry(term, token, waiters, times)
         for pending in waiters:
             if pending.on_local_disk is not None:
-                self._add_durability_wait(index, only(self.replica), pending.on_local_disk)
+                self._add_durability_wait(index, require_only(self.replica), pending.on_local_disk)
         return times
 
     def on_durable(self, durable: Mapping[ReplicaId, int]) -> bool:
@@ -630,7 +630,7 @@ def _to_ms(age_s: float) -> int:
     return math.ceil(min(max(age_s, 0.0), 2**31) * 1000)
 
 
-def _consume_exception(done: asyncio.Future[Any]) -> None:
+def _consume_exception(future: asyncio.Future[Any]) -> None:
     """Retrieve the exception of a future that nobody awaits, so that asyncio does not log it."""
-    if not done.cancelled():
-        done.exception()
+    if not future.cancelled():
+        future.exception()

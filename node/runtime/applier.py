@@ -103,16 +103,16 @@ class Applier:
         The thread only reads. No other entry of this replica is applied until it has finished.
         """
 
-        def on_computed(done: _Computed) -> None:
+        def on_computed(future: _Computed) -> None:
             if not _is_obsolete(replica, entries):
-                self._waiting[replica] = entries, done
+                self._waiting[replica] = entries, future
                 self._wake()
 
         loop, view = asyncio.get_running_loop(), _ThreadView(replica.view)
-        done = loop.run_in_executor(
+        future = loop.run_in_executor(
             self._thread, _apply_on_thread, replica.machine, view, entries[0]
         )
-        done.add_done_callback(on_computed)
+        future.add_done_callback(on_computed)
 
     def _apply(
         self, replica: Replica, entries: deque[Entry], compute: Callable[[], ApplyResult]
@@ -162,8 +162,8 @@ class _ThreadView:
             [self._cache[key]] = self._view.get_many((key,))
         return self._cache[key]
 
-    def get_many(self, wanted: Sequence[bytes]) -> list[bytes | None]:
-        return self._view.get_many(wanted)
+    def get_many(self, row_keys: Sequence[bytes]) -> list[bytes | None]:
+        return self._view.get_many(row_keys)
 
     def scan(
         self, start: bytes, end: bytes, *, reverse: bool = False

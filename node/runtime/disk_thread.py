@@ -25,9 +25,9 @@ class DiskThread:
         """Return a future for the result or the exception of a sync that starts after this call."""
         if self._closed:
             raise RuntimeError("the disk thread has stopped")
-        done: asyncio.Future[int] = asyncio.get_running_loop().create_future()
-        self._requests.put(done)
-        return done
+        future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+        self._requests.put(future)
+        return future
 
     def close(self) -> None:
         """Finish the flushes that were already requested, and stop the thread."""
@@ -36,20 +36,20 @@ class DiskThread:
         self._thread.join()
 
     def _run(self, sync: Callable[[], int]) -> None:
-        while (done := self._requests.get()) is not None:
+        while (future := self._requests.get()) is not None:
             outcome: int | BaseException
             try:
                 outcome = sync()
             except BaseException as error:  # noqa: BLE001 - raised to the caller
                 outcome = error
             with suppress(RuntimeError):  # The event loop is closed, so no caller is waiting.
-                done.get_loop().call_soon_threadsafe(_resolve, done, outcome)
+                future.get_loop().call_soon_threadsafe(_resolve, future, outcome)
 
 
-def _resolve(done: asyncio.Future[int], outcome: int | BaseException) -> None:
-    if done.cancelled():
+def _resolve(future: asyncio.Future[int], outcome: int | BaseException) -> None:
+    if future.cancelled():
         return
     if isinstance(outcome, BaseException):
-        done.set_exception(outcome)
+        future.set_exception(outcome)
     else:
-        done.set_result(outcome)
+        future.set_result(outcome)

@@ -77,19 +77,19 @@ class EntryTraces:
         for trace in frame.traces[:TRACES_PER_FRAME_MAX]:
             followed = self._followed.get((trace.group, trace.index), [])
             # The leader may have resent the entry.
-            known = any(each.parent == trace.traceparent for each in followed)
-            if not known and len(followed) < TRACES_PER_ENTRY_MAX:
+            is_duplicate = any(each.parent == trace.traceparent for each in followed)
+            if not is_duplicate and len(followed) < TRACES_PER_ENTRY_MAX:
                 followed.append(_FollowerTrace(trace.traceparent, now_s))
                 _put(self._followed, (trace.group, trace.index), followed)
 
     def on_written(self, sequence: int, now_s: float) -> None:
         """Assign this step's write sequence to the traced entries that were received before it."""
-        for each in self._all_followed():
+        for each in self._iter_follower_traces():
             if not each.sequence:
                 each.sequence, each.written_s = sequence, now_s
 
     def on_flushed(self, durable: int, now_s: float) -> None:
-        for each in self._all_followed():
+        for each in self._iter_follower_traces():
             if each.sequence and not each.flushed and each.sequence <= durable:
                 each.flushed = True
                 appended = self._record_span(each.parent, "follower append", each.received_s, now_s)
@@ -110,7 +110,7 @@ class EntryTraces:
             parent, name, start_s, now_s, now_s=now_s, attributes={"node": self._node}
         )
 
-    def _all_followed(self) -> Iterable[_FollowerTrace]:
+    def _iter_follower_traces(self) -> Iterable[_FollowerTrace]:
         return (each for entry in self._followed.values() for each in entry)
 
 

@@ -129,7 +129,7 @@ class ReplicaManager:
         before = self._replicas.pop(group)
         before.stop("this replica was forced to become the only voter of its shard")
         self._apply_all(group, before.machine, stored)
-        first = forcing.first_index(forcing.times_forced(configuration.version))
+        first = forcing.first_index(forcing.count_forced_recoveries(configuration.version))
         effects = (
             renumber.compute_effects(self._store.view(group), first) if group != META_GROUP else ()
         )
@@ -238,11 +238,11 @@ class ReplicaManager:
         """Return whether a local replica is a member of a configuration newer than the cluster
         map's.
         """
-        known = self._host.configuration(group)
+        configuration = self._host.configuration(group)
         return (
-            known is not None
-            and known.version > self._view.configuration_version(group)
-            and stored_replica in (*known.voters, *known.learners)
+            configuration is not None
+            and configuration.version > self._view.configuration_version(group)
+            and stored_replica in (*configuration.voters, *configuration.learners)
         )
 
     def _create(self, group: GroupId, replica: ReplicaId, configuration: Configuration) -> None:

@@ -228,11 +228,11 @@ class Runtime:
             NotLeaderError: This replica is not the leader.
             CommitUnknownError: The outcome is unknown; query the current configuration.
         """
-        token, done = self.replicas[group].begin_change()
+        token, future = self.replicas[group].begin_change()
         self.submit(ChangeConfiguration(group, token, expected_version, voters, learners))
         try:
             async with asyncio.timeout(max(0.0, deadline_s - now_s())):
-                committed = await done
+                committed = await future
         except TimeoutError:
             raise errors.CommitUnknownError(
                 f"shard {group}: the membership change did not commit in time; its outcome "
@@ -262,17 +262,17 @@ class Runtime:
 
         The installation becomes durable with the next flush.
         """
-        done: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-        self._installing[arrived.group, arrived.generation] = done
+        future: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        self._installing[arrived.group, arrived.generation] = future
         self.submit(arrived)
-        return await done
+        return await future
 
     async def run_between_steps(self, work: Callable[[], None]) -> None:
         """Run `work` between two Raft steps, so that no step observes a partial change."""
-        done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._deferred_work.append((work, done))
+        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._deferred_work.append((work, future))
         self.wake()
-        await done
+        await future
 
     # ---- the loop --------------------------------------------------------------------------------
 
@@ -390,10 +390,10 @@ class Runtime:
 
     def _run_deferred_work(self) -> None:
         waiting, self._deferred_work = self._deferred_work, []
-        for work, done in waiting:
+        for work, future in waiting:
             work()
-            if not done.done():
-                done.set_result(None)
+            if not future.done():
+                future.set_result(None)
 
     def _notify_replicas(self, ready: Ready) -> None:
         for stopped in ready.stopped:

@@ -259,7 +259,7 @@ async def _wait_for_freshest(replica: Replica, count: int, call: HandlerCall) ->
                 shard=replica.group, needed=count, reachable=len(positions)
             ),
         )
-    best = quorum_reads.freshest(positions)
+    best = quorum_reads.find_freshest(positions)
     deadline_s = min(call.deadline_s, call.node.now_s() + CATCH_UP_MS / 1000)
     while replica.applied_index < best.applied_index:
         if not await replica.wait_applied(deadline_s=deadline_s):

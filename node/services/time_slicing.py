@@ -86,8 +86,8 @@ class PinnableView:
     def get(self, key: bytes) -> bytes | None:
         return self._view.get(key)
 
-    def get_many(self, wanted: Sequence[bytes]) -> list[bytes | None]:
-        return self._view.get_many(wanted)
+    def get_many(self, row_keys: Sequence[bytes]) -> list[bytes | None]:
+        return self._view.get_many(row_keys)
 
     def scan(
         self, start: bytes, end: bytes, *, reverse: bool = False

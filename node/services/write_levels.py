@@ -10,7 +10,12 @@ import functools
 from dataclasses import dataclass
 
 from mailraft.node.common.interfaces import GroupId, ReplicaId, get_node_number
-from mailraft.node.replica.durability import DurabilityRequirement, all_voters, at_least, each_zone
+from mailraft.node.replica.durability import (
+    DurabilityRequirement,
+    all_voters,
+    require_at_least,
+    require_each_zone,
+)
 from mailraft.node.replica.proposals import CommitResult
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services import validate
@@ -30,7 +35,7 @@ class ResolvedWriteLevel:
     """
 
     requested: common_pb2.AckLevel.ValueType
-    need: DurabilityRequirement | None = None
+    requirement: DurabilityRequirement | None = None
 
     @property
     def is_accepted_level(self) -> bool:
@@ -39,8 +44,8 @@ class ResolvedWriteLevel:
 
     def check(self, replica: Replica) -> None:
         """Reject a write before proposing it if too few replicas are reachable for this level."""
-        if self.need is not None:
-            replica.check_contact(self.need)
+        if self.requirement is not None:
+            replica.check_contact(self.requirement)
 
     async def wait_until_met(
         self, replica: Replica, committed: CommitResult, call: HandlerCall
@@ -54,10 +59,12 @@ class ResolvedWriteLevel:
         if self.is_accepted_level:
             # This is stronger than the requested level.
             served.ack_met = common_pb2.ACK_LEVEL_QUORUM
-        if self.need is None:
+        if self.requirement is None:
             return served
         index, deadline_s = committed.index, call.deadline_s
-        served.level_met = await replica.wait_durable(index, self.need, deadline_s=deadline_s)
+        served.level_met = await replica.wait_durable(
+            index, self.requirement, deadline_s=deadline_s
+        )
         served.replicas = replica.count_durable_copies(index)
         if served.level_met != common_pb2.LEVEL_MET_YES:
             served.ack_met = common_pb2.ACK_LEVEL_QUORUM
@@ -104,10 +111,10 @@ def resolve_write_level(options: common_pb2.WriteOptions, call: HandlerCall) -> 
                 "the write acknowledgement level ACCEPTED is disabled in the cluster settings"
             )
         case common_pb2.ACK_LEVEL_REPLICAS:
-            return ResolvedWriteLevel(requested, at_least(options.replicas))
+            return ResolvedWriteLevel(requested, require_at_least(options.replicas))
         case common_pb2.ACK_LEVEL_EACH_ZONE:
             return ResolvedWriteLevel(
-                requested, each_zone(lambda replica: _find_zone(replica, call))
+                requested, require_each_zone(lambda replica: _find_zone(replica, call))
             )
         case common_pb2.ACK_LEVEL_ALL:
             return ResolvedWriteLevel(requested, all_voters)

@@ -171,7 +171,7 @@ class FirstAttemptFastPath:
         ):
             return attempt
         attempt.finish(None)
-        balancer.retries.budget.earn()
+        balancer.retries.budget.add_tokens()
         balancer.record_success(destination, plan.endpoint, balancer.now() - started_s, hedge_key)
         return response
 

@@ -24,7 +24,7 @@ from google.protobuf.message import Message
 from mailraft.router.aio.nodes import AsyncClusterView
 from mailraft.router.core.attempts import Destination
 from mailraft.router.core.destinations import classify_timeout
-from mailraft.router.core.failures import NoAnswerError
+from mailraft.router.core.failures import AttemptTimeoutError
 from mailraft.router.core.methods import METHODS, ApiMethod
 from mailraft.router.core.table import Endpoint
 from mailraft.v1 import batch_pb2, common_pb2, delivery_pb2
@@ -145,7 +145,7 @@ class BatchQueue(Generic[Item, Result]):
             OverloadedError: The queue is full.
             DeadlineExceededError: The deadline expired before the item was sent, so it had no
                 effect.
-            NoAnswerError: The deadline expired after the item was sent.
+            AttemptTimeoutError: The deadline expired after the item was sent.
             MailraftError: The `send` function failed.
         """
         queued = self.put(item, size_bytes, deadline_s, units)
@@ -162,8 +162,8 @@ class BatchQueue(Generic[Item, Result]):
         The caller must call `discard` afterwards.
         """
         loop = self._loop = self._loop or asyncio.get_running_loop()
-        done: asyncio.Future[Result] = loop.create_future()
-        queued = QueuedItem(item, size_bytes, units, deadline_s, done)
+        future: asyncio.Future[Result] = loop.create_future()
+        queued = QueuedItem(item, size_bytes, units, deadline_s, future)
         if (
             len(self._queue) >= WAITING_ITEMS_MAX
             or self._waiting_bytes + size_bytes > WAITING_BYTES_MAX
@@ -205,7 +205,7 @@ class BatchQueue(Generic[Item, Result]):
                 continue
             if queued.deadline_s <= expired_s:
                 queued.future.set_exception(
-                    NoAnswerError("the node did not respond before the timeout")
+                    AttemptTimeoutError("the node did not respond before the timeout")
                     if queued.sent
                     else errors.DeadlineExceededError(
                         f"the deadline expired in the request queue, behind {self.load} other items"

@@ -42,7 +42,7 @@ from mailraft.router.core.destinations import (
     find_router_destination,
     is_hedgeable,
 )
-from mailraft.router.core.failures import LostError, NoAnswerError, make_commit_unknown
+from mailraft.router.core.failures import AttemptTimeoutError, LostError, make_commit_unknown
 from mailraft.router.core.listing import AccountListing
 from mailraft.router.core.map_refresh import CapabilitiesQuery, MapQuery
 from mailraft.router.core.methods import (
@@ -236,7 +236,7 @@ class Dispatcher:
                     return responses, await anext(responses, None)
             except TimeoutError:
                 await responses.aclose()
-                raise NoAnswerError(
+                raise AttemptTimeoutError(
                     "the node did not start the stream before the timeout"
                 ) from None
 
@@ -434,7 +434,7 @@ class Dispatcher:
 
         def on_second_done(done: asyncio.Task[Result]) -> None:
             if not done.cancelled() and done.exception() is None:
-                wait.interrupt(NoAnswerError("another replica responded first"))
+                wait.interrupt(AttemptTimeoutError("another replica responded first"))
 
         assert first.slow_after_s is not None
         timer = asyncio.get_running_loop().call_later(first.slow_after_s, start_second)

@@ -135,7 +135,7 @@ class AsyncClusterView:
         """Return a context for awaiting a leader's response, which ends if that leader is replaced.
 
         After `slow_after_s` seconds without a response, the other voters are probed. If they name
-        another leader, the waiting task raises NoAnswerError.
+        another leader, the waiting task raises AttemptTimeoutError.
         """
         leader = shard, address
         monitor = self._monitors.get(leader)

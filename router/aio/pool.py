@@ -12,7 +12,7 @@ import grpc
 from google.protobuf.message import Message
 
 from mailraft.router.aio.tunnel import ClientTunnel
-from mailraft.router.core.failures import UnreachableError
+from mailraft.router.core.failures import ConnectFailedError
 from mailraft.router.core.loads import NodeLoads
 from mailraft.router.core.methods import ApiMethod
 from mailraft.wire import credentials as wire_credentials
@@ -210,7 +210,7 @@ class NodeConnection:
                 await asyncio.shield(self._connecting)
         except TimeoutError:
             self._loads.mark_suspect(self.address)
-            raise UnreachableError(f"the connection to {self.address} timed out") from None
+            raise ConnectFailedError(f"the connection to {self.address} timed out") from None
 
     async def _wait_connected(self) -> None:
         while True:
@@ -222,7 +222,7 @@ class NodeConnection:
                 grpc.ChannelConnectivity.SHUTDOWN,
             }:
                 self._loads.mark_suspect(self.address)
-                raise UnreachableError(f"cannot connect to {self.address}")
+                raise ConnectFailedError(f"cannot connect to {self.address}")
             await self._channel.wait_for_state_change(state)
 
     def _on_connect_done(self, task: asyncio.Task[None]) -> None:

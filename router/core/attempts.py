@@ -18,7 +18,7 @@ import enum
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
-from mailraft.router.core.failures import LostError, NoAnswerError, UnreachableError
+from mailraft.router.core.failures import AttemptTimeoutError, ConnectFailedError, LostError
 from mailraft.router.core.methods import Duration
 from mailraft.router.core.retries import ATTEMPT_TIMEOUT_S, RetryState
 from mailraft.router.core.table import CLUSTER, Endpoint
@@ -64,22 +64,22 @@ _NO_EFFECT = (
     errors.ReplicaLaggingError,
     errors.DeadlineExceededError,
     errors.ReplyFullError,
-    UnreachableError,
+    ConnectFailedError,
 )
 _OUTCOME_UNKNOWN = (errors.CommitUnknownError, LostError)
 # These errors mean that the server did not respond within the timeout of the attempt.
-_TIMED_OUT = (NoAnswerError, errors.CommitUnknownError, errors.DeadlineExceededError)
+_TIMED_OUT = (AttemptTimeoutError, errors.CommitUnknownError, errors.DeadlineExceededError)
 # An attempt that had too little time ends with these errors. An earlier rejection is more useful to
 # the caller.
-_UNINFORMATIVE = (LostError, UnreachableError, errors.DeadlineExceededError)
+_UNINFORMATIVE = (LostError, ConnectFailedError, errors.DeadlineExceededError)
 # These are the labels in the retry metrics for errors that have no reason in the API.
 _TRANSPORT_ERROR_LABELS: Mapping[type[errors.MailraftError], str] = {
-    UnreachableError: "UNREACHABLE",
+    ConnectFailedError: "UNREACHABLE",
     LostError: "LOST",
-    NoAnswerError: "NO_ANSWER",
+    AttemptTimeoutError: "NO_ANSWER",
 }
 # After these errors the server may have done the work, or was too busy to do it.
-_COSTLY = (*_OUTCOME_UNKNOWN, errors.DeadlineExceededError, errors.OverloadedError)
+_COSTLY_ERRORS = (*_OUTCOME_UNKNOWN, errors.DeadlineExceededError, errors.OverloadedError)
 
 
 def compute_attempt_timeout_s(
@@ -127,7 +127,7 @@ class AttemptHistory:
         self.rng = retries.rng
         self._retries = retries
         self._timeout = retries.write_timeout if destination.mutation else retries.read_timeout
-        retries.budget.earn()
+        retries.budget.add_tokens()
 
     def next_timeout_s(self, remaining_s: float) -> float:
         """Return the timeout of the next attempt, given the time that remains until the
@@ -178,7 +178,7 @@ class AttemptHistory:
         out_of_time = remaining_s <= 0 or self.count >= ATTEMPTS_MAX
         if out_of_time or not self._may_retry(error, has_untried):
             raise self.make_final_error(error)
-        if isinstance(error, _COSTLY) and not self._retries.budget.spend():
+        if isinstance(error, _COSTLY_ERRORS) and not self._retries.budget.spend():
             raise self._make_budget_error(error)
         self._retries.reasons[_TRANSPORT_ERROR_LABELS.get(type(error), error.name)] += 1
 
@@ -226,7 +226,7 @@ class AttemptHistory:
             return self._last_rejection
         if isinstance(error, LostError):
             return errors.DeadlineExceededError(error.message)
-        if isinstance(error, UnreachableError):
+        if isinstance(error, ConnectFailedError):
             detail_quorum = error_pb2.QuorumUnavailable(shard=shard, needed=1)
             return errors.QuorumUnavailableError(error.message, detail=detail_quorum)
         return error

@@ -18,7 +18,7 @@ from mailraft.router.core.attempts import (
     ReplicaTarget,
     record_attempt_latency,
 )
-from mailraft.router.core.failures import NoAnswerError
+from mailraft.router.core.failures import AttemptTimeoutError
 from mailraft.router.core.hedging import HedgingPolicy
 from mailraft.router.core.loads import NodeLoads
 from mailraft.router.core.retries import RetryState
@@ -83,7 +83,7 @@ class Balancer:
     def record_failure(self, shard: int, address: str, error: errors.MailraftError) -> None:
         """Record that an attempt for a shard failed at the given address."""
         self.table.record_failure(shard, address, error)
-        if isinstance(error, NoAnswerError | errors.CommitUnknownError):
+        if isinstance(error, AttemptTimeoutError | errors.CommitUnknownError):
             self._degraded_until_s[shard] = self.now() + DEGRADED_S
 
     def is_degraded(self, shard: int) -> bool:
@@ -124,7 +124,7 @@ class Balancer:
             attempts.destination,
             self.table.get_leader(attempts.destination.shard),
         )
-        known = self.table.topology.get_endpoints(destination.shard)
+        shard_endpoints = self.table.topology.get_endpoints(destination.shard)
         suspect = self.loads.is_suspect
         if (
             destination.target is ReplicaTarget.LEADER
@@ -133,14 +133,23 @@ class Balancer:
         ):
             return first_choice  # This is the common case.
         if destination.target is ReplicaTarget.EXACT:
-            known = tuple(
-                endpoint for endpoint in known if endpoint.replica_id == destination.replica_id
+            shard_endpoints = tuple(
+                endpoint
+                for endpoint in shard_endpoints
+                if endpoint.replica_id == destination.replica_id
             )
         else:
-            known = tuple(endpoint for endpoint in known if endpoint.voter)
-            if leader is not None and all(leader.address != endpoint.address for endpoint in known):
-                known = (*known, leader)  # A leader hint can name a node before the map lists it.
-        untried = [endpoint for endpoint in known if endpoint.address not in attempts.tried]
+            shard_endpoints = tuple(endpoint for endpoint in shard_endpoints if endpoint.voter)
+            if leader is not None and all(
+                leader.address != endpoint.address for endpoint in shard_endpoints
+            ):
+                shard_endpoints = (
+                    *shard_endpoints,
+                    leader,
+                )  # A leader hint can name a node before the map lists it.
+        untried = [
+            endpoint for endpoint in shard_endpoints if endpoint.address not in attempts.tried
+        ]
         candidates = [endpoint for endpoint in untried if not suspect(endpoint.address)] or untried
         preferred = _make_preference(attempts, leader)
         for endpoint in candidates:

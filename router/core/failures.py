@@ -14,7 +14,7 @@ _BROKEN_CONNECTION = ("Stream removed", "RST_STREAM", "Internal error from Core"
 CLIENT_CLOSED = "this client is closed"
 
 
-class UnreachableError(errors.UnavailableError):
+class ConnectFailedError(errors.UnavailableError):
     """No connection to the server could be established, so the request was not sent."""
 
 
@@ -22,7 +22,7 @@ class LostError(errors.UnavailableError):
     """The connection broke or the attempt timed out, so the outcome of the request is unknown."""
 
 
-class NoAnswerError(LostError):
+class AttemptTimeoutError(LostError):
     """The server did not respond within the timeout of one attempt."""
 
 
@@ -37,9 +37,9 @@ def classify_transport_error(address: str, error: errors.MailraftError) -> error
     message = f"{address}: {error.message}"
     # gRPC uses the words "failed to connect" only for a request that it did not send.
     if error.code is grpc.StatusCode.UNAVAILABLE and "failed to connect" in error.message:
-        return UnreachableError(message)
+        return ConnectFailedError(message)
     if error.code is grpc.StatusCode.DEADLINE_EXCEEDED:
-        return NoAnswerError(message)
+        return AttemptTimeoutError(message)
     broken = error.code in {grpc.StatusCode.UNKNOWN, grpc.StatusCode.INTERNAL}
     # CANCELLED comes from a server that is stopping, because a local cancellation never gets here.
     if error.code in {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED} or (

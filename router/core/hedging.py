@@ -46,7 +46,7 @@ class HedgingPolicy:
         """Record the start of a read and return its hedge delay, or None if it must not be
         hedged.
         """
-        self.budget.earn()
+        self.budget.add_tokens()
         get_p95_s = self.get_p95_s(kind)
         return None if get_p95_s is None else max(get_p95_s, HEDGE_DELAY_MIN_S)
 

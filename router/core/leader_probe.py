@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 
 from mailraft.router.core.balancer import Balancer
-from mailraft.router.core.failures import NoAnswerError
+from mailraft.router.core.failures import AttemptTimeoutError
 from mailraft.v1 import cluster_pb2
 
 # The timeout of the query to one of the other voters.
@@ -53,7 +53,7 @@ class LeaderProbe:
         self._next_round_s = self._balancer.now() + pause_s
         return pause_s
 
-    def abandon_attempt(self) -> NoAnswerError:
+    def abandon_attempt(self) -> AttemptTimeoutError:
         """Mark the replaced leader as suspect, and return the error that ends an attempt there."""
         self._balancer.loads.mark_suspect(self._address)
-        return NoAnswerError(f"{self._address} does not respond and is no longer the leader")
+        return AttemptTimeoutError(f"{self._address} does not respond and is no longer the leader")

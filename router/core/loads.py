@@ -14,9 +14,9 @@ from dataclasses import dataclass
 from types import TracebackType
 
 from mailraft.router.core.failures import (
+    AttemptTimeoutError,
+    ConnectFailedError,
     LostError,
-    NoAnswerError,
-    UnreachableError,
     classify_transport_error,
 )
 from mailraft.wire import errors
@@ -98,11 +98,11 @@ class NodeLoads:
         classified = classify_transport_error(address, error)
         if classified.reason:
             self.record_response(address)
-        elif isinstance(classified, NoAnswerError):
+        elif isinstance(classified, AttemptTimeoutError):
             # One slow call does not make a node suspect if the node has answered other calls since.
             if started_s is None or self._get_or_create(address).last_response_s < started_s:
                 self.mark_suspect(address)
-        elif isinstance(classified, LostError | UnreachableError):
+        elif isinstance(classified, LostError | ConnectFailedError):
             self.mark_suspect(address)
         return classified
 
@@ -148,7 +148,7 @@ class NodeLoads:
                 )
                 load.updated_s = now_s
             elif not succeeded:
-                rejected = error is not None and not isinstance(error, NoAnswerError)
+                rejected = error is not None and not isinstance(error, AttemptTimeoutError)
                 lower_bound_s = elapsed_s if rejected else ABANDONED_FACTOR * elapsed_s
                 if lower_bound_s > estimate_s:
                     load.latency_s, load.updated_s = lower_bound_s, now_s

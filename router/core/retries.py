@@ -34,7 +34,7 @@ class RetryBudget:
         self._ratio, self._reserve, self._tokens = ratio, reserve, reserve
         self._lock = threading.Lock()
 
-    def earn(self) -> None:
+    def add_tokens(self) -> None:
         """Add the tokens that one call earns."""
         if self._tokens < self._reserve:
             with self._lock:

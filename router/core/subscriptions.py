@@ -38,8 +38,10 @@ class Subscriptions(Generic[Watch]):
 
     def can_subscribe(self, account_id: str) -> bool:
         """Return True if this stream can accept a new subscription to the account."""
-        taken = account_id in self._watches or account_id in self._leaving
-        return not taken and len(self._watches) + len(self._leaving) < ACCOUNTS_PER_STREAM_MAX
+        is_subscribed = account_id in self._watches or account_id in self._leaving
+        return (
+            not is_subscribed and len(self._watches) + len(self._leaving) < ACCOUNTS_PER_STREAM_MAX
+        )
 
     def add(self, account_id: str, watch: Watch) -> None:
         self._watches[account_id] = watch

@@ -140,10 +140,15 @@ class RoutingTable:
 
         Return True if the map was newer. Raises WrongClusterError for a map of another cluster.
         """
-        known = self.topology.cluster_id
-        if cluster_map.cluster_id and known and cluster_map.cluster_id != known:
+        known_cluster_id = self.topology.cluster_id
+        if (
+            cluster_map.cluster_id
+            and known_cluster_id
+            and cluster_map.cluster_id != known_cluster_id
+        ):
             raise WrongClusterError(
-                f"the cluster map belongs to cluster {cluster_map.cluster_id}, not to {known}"
+                f"the cluster map belongs to cluster {cluster_map.cluster_id}, not to "
+                f"{known_cluster_id}"
             )
         newer = cluster_map.epoch > self.epoch
         if newer:
@@ -160,8 +165,8 @@ class RoutingTable:
         return newer
 
     def get_leader(self, shard: int) -> Endpoint | None:
-        known = self._leaders.get(shard)
-        return known.endpoint if known else None
+        known_leader = self._leaders.get(shard)
+        return known_leader.endpoint if known_leader else None
 
     def list_other_voters(self, shard: int, leader: str) -> list[str]:
         """Return the addresses of a shard's other voters, which know if `leader` has been replaced.
@@ -176,8 +181,8 @@ class RoutingTable:
 
     def is_replaced(self, shard: int, leader: str) -> bool:
         """Return True if the known leader of a shard has an address other than `leader`."""
-        known = self.get_leader(shard)
-        return known is not None and known.address != leader
+        known_leader = self.get_leader(shard)
+        return known_leader is not None and known_leader.address != leader
 
     def list_leaders(self) -> list[cluster_pb2.LeaderHint]:
         """Return the known leaders of all shards as LeaderHint messages."""
@@ -196,12 +201,12 @@ class RoutingTable:
         self, shard: int, *, term: int, node_id: int = 0, replica_id: int = 0, address: str = ""
     ) -> bool:
         """Record the leader of a shard unless a higher term is known. Return True if it changed."""
-        known = self._leaders.get(shard, _NO_LEADER)
+        known_leader = self._leaders.get(shard, _NO_LEADER)
         endpoint = self._find_endpoint(shard, node_id, replica_id, address)
-        if term < known.term or endpoint is None:
+        if term < known_leader.term or endpoint is None:
             return False
         self._leaders[shard] = KnownLeader(endpoint, term)
-        if known.endpoint is not None and known.endpoint.address == endpoint.address:
+        if known_leader.endpoint is not None and known_leader.endpoint.address == endpoint.address:
             return False
         self._bump_version()
         return True
@@ -210,18 +215,22 @@ class RoutingTable:
         """Record an endpoint as a shard's leader because it has served a request that needs the
         leader.
         """
-        known = self._leaders.get(shard, _NO_LEADER)
-        if known.endpoint is None or known.endpoint.address != endpoint.address:
-            self._leaders[shard] = KnownLeader(endpoint, known.term)
+        known_leader = self._leaders.get(shard, _NO_LEADER)
+        if known_leader.endpoint is None or known_leader.endpoint.address != endpoint.address:
+            self._leaders[shard] = KnownLeader(endpoint, known_leader.term)
             self._bump_version()
 
     def forget_leader(self, shard: int, address: str) -> None:
         """Forget the leader of a shard if it has this address, which failed or is not the
         leader.
         """
-        known = self._leaders.get(shard)
-        if known is not None and known.endpoint is not None and known.endpoint.address == address:
-            self._leaders[shard] = KnownLeader(None, known.term)
+        known_leader = self._leaders.get(shard)
+        if (
+            known_leader is not None
+            and known_leader.endpoint is not None
+            and known_leader.endpoint.address == address
+        ):
+            self._leaders[shard] = KnownLeader(None, known_leader.term)
 
     def record_failure(self, shard: int, address: str, error: errors.MailraftError) -> None:
         """Update the known leader of a shard after an attempt at `address` has failed."""

@@ -96,7 +96,7 @@ class RouterServer:
         """Return the readiness checks by name, each with its failure message or "" if it passes."""
         balancer = self.dispatcher.nodes.balancer
         endpoints = balancer.table.topology.cluster_endpoints
-        all_suspect = all(balancer.loads.is_suspect(place.address) for place in endpoints)
+        all_suspect = all(balancer.loads.is_suspect(endpoint.address) for endpoint in endpoints)
         return {"serving": "", "nodes": "no node responds" if endpoints and all_suspect else ""}
 
     async def wait(self) -> None:

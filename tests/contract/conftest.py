@@ -12,7 +12,7 @@ from collections.abc import Iterator
 import pytest
 
 from apply_driver import ApplyDriver
-from mailbox_driver import CreateAccount, Done, Driver
+from mailbox_driver import CreateAccount, Driver, Success
 from one_node import OneNode
 
 LEVELS = os.environ.get("MAILRAFT_CONTRACT_LEVELS", "machine node").split()
@@ -119,5 +119,5 @@ def mail(level: str, request: pytest.FixtureRequest) -> Driver:
 def alice(mail: Driver) -> str:
     """The id of a new account whose INBOX has the id "1"."""
     (created,) = mail.run(CreateAccount("alice"))
-    assert isinstance(created, Done)
+    assert isinstance(created, Success)
     return "alice"

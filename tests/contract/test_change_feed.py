@@ -279,8 +279,8 @@ def test_a_destroyed_mailbox_implies_the_removal_of_its_memberships() -> None:
         position = result.position
         current = read_memberships(store)
         for number in result.kinds.get(MAILBOX, changes.ChangedObjects()).destroyed:
-            copy = {message: places - {number} for message, places in copy.items()}
-            copy = {message: places for message, places in copy.items() if places}
+            copy = {message: memberships - {number} for message, memberships in copy.items()}
+            copy = {message: memberships for message, memberships in copy.items() if memberships}
         reported = result.kinds.get(MESSAGE, changes.ChangedObjects())
         for message in reported.destroyed:
             copy.pop(message, None)
@@ -492,14 +492,14 @@ def test_listing_mailbox_changes_reads_only_changed_rows() -> None:
     store.append(1, 1, 1)
     read = 0
 
-    class Counting(DictView):
+    class CountingView(DictView):
         def get(self, key: bytes) -> bytes | None:
             nonlocal read
             read += 1
             return super().get(key)
 
     page = changes_mailbox.list_mailbox_changes(
-        Counting(store.view.rows), ACCOUNT, 1, mailbox.uid_validity, mailbox.highest_modseq, 100
+        CountingView(store.view.rows), ACCOUNT, 1, mailbox.uid_validity, mailbox.highest_modseq, 100
     )
     assert [each.uid for each in page.changed] == [mailbox.uid_next]
     assert read <= 4

@@ -11,6 +11,7 @@ from dict_view import DictView
 from mailbox_driver import (
     DAY_MS,
     Append,
+    CallRecipient,
     Copy,
     CreateAccount,
     CreateMailbox,
@@ -18,13 +19,12 @@ from mailbox_driver import (
     Deliver,
     Driver,
     Expunge,
-    Item,
+    MessageToAppend,
     ModifyKeywords,
     Move,
-    To,
+    Selector,
     Undelete,
     UpdateMemberships,
-    Which,
 )
 
 SUPPORT = Path(__file__).parents[1] / "support"
@@ -38,25 +38,27 @@ def scenario() -> str:
     mail.run(*(CreateMailbox(name, f"box {n}", role=n) for name in names for n in (2, 7, 9)))
     for number in range(10):
         keywords = tuple(f"word{(number * k) % 11}" for k in range(6))
-        to = tuple(To(name, ("1", "3"), keywords) for name in names)
+        to = tuple(CallRecipient(name, ("1", "3"), keywords) for name in names)
         mail.run(
             Deliver(b"m", to, message_id=f"{number}@x", references=(f"{number // 3}@x", "r@x")),
-            Append(names[number % 7], (Item(b"a", keywords=keywords), Item(b"b"))),
+            Append(
+                names[number % 7], (MessageToAppend(b"a", keywords=keywords), MessageToAppend(b"b"))
+            ),
         )
     for number, name in enumerate(names):
         keywords = tuple(f"word{(number * k) % 7}" for k in range(5))
-        inbox = Which(mailbox="1", uids=((1, 9),))
+        inbox = Selector(mailbox="1", uids=((1, 9),))
         mail.run(
             ModifyKeywords(name, inbox, add=keywords, remove=("word9", "word8"), deleted=True),
             UpdateMemberships(name, inbox, add=("4", "2"), remove=("3",)),
             Copy(name, inbox, "2", duplicate=True),
-            Move(name, Which(mailbox="1", uids=((2, 4),)), "3"),
-            Expunge(name, Which(ids=("1", "2", "3"))),
+            Move(name, Selector(mailbox="1", uids=((2, 4),)), "3"),
+            Expunge(name, Selector(ids=("1", "2", "3"))),
             DeleteMailbox(name, "4", force=True),
             Undelete(name),
         )
-        mail.at(mail.now_ms + 3 * DAY_MS)
-        mail.work()
+        mail.set_clock(mail.now_ms + 3 * DAY_MS)
+        mail.run_maintenance()
     digest = hashlib.sha256()
     rows = get_rows(mail)
     for key in sorted(rows):
@@ -91,7 +93,10 @@ def test_replaying_the_log_yields_the_same_state(mail: Driver) -> None:
     """Replaying the log into an empty view, even without bodies, produces the same rows."""
     assert isinstance(mail, ApplyDriver)
     mail.run(CreateAccount("a"), CreateAccount("b"))
-    mail.run(Deliver(b"x", (To("a"), To("b"))), Append("a", (Item(b"y"),)))
+    mail.run(
+        Deliver(b"x", (CallRecipient("a"), CallRecipient("b"))),
+        Append("a", (MessageToAppend(b"y"),)),
+    )
     late = ApplyDriver()
     for entry in mail.entries:
         late.apply(type(entry)(entry.index, entry.term, entry.kind, entry.payload))

@@ -7,21 +7,21 @@ from mailbox_driver import (
     DAY_MS,
     START_MS,
     Append,
+    CallRecipient,
     CreateAccount,
     CreateMailbox,
     DeleteMailbox,
     Deliver,
-    Done,
     Driver,
     Expunge,
-    Item,
+    MailboxRetention,
+    MessageToAppend,
     Move,
     ObservedAccount,
-    Rule,
-    To,
+    Selector,
+    Success,
     Undelete,
     UpdateMailbox,
-    Which,
     request_id,
 )
 from mailraft.node.mailstore import rules
@@ -37,13 +37,13 @@ ALL = ((1, 4_294_967_295),)
 @pytest.fixture(autouse=True)
 def clock(mail: Driver, alice: str) -> None:
     """Set the clock to a fixed time, and create a second mailbox."""
-    mail.at(START_MS)
+    mail.set_clock(START_MS)
     mail.run(CreateMailbox(alice, "Other"))
 
 
-def list_ids(mail: Driver, box: str) -> list[str]:
+def list_ids(mail: Driver, mailbox: str) -> list[str]:
     """Return the ids of the messages in one of alice's mailboxes."""
-    return [message.id for message in mail.messages("alice", box)]
+    return [message.id for message in mail.messages("alice", mailbox)]
 
 
 # ---- Retention -----------------------------------------------------------------------------------
@@ -54,31 +54,31 @@ def test_retention_expunges_by_age(mail: Driver, alice: str) -> None:
 
     The internal date is ignored, and moving a message back in restarts its age.
     """
-    mail.run(UpdateMailbox(alice, INBOX, rule=Rule(expunge_after_ms=2 * DAY_MS)))
-    mail.run(Append(alice, (Item(b"old", received_ms=5), Item(b"moved"))))
-    mail.run(Move(alice, Which(("2",)), OTHER, source=INBOX))
-    mail.at(START_MS + DAY_MS)
-    mail.work()
-    mail.run(Append(alice, (Item(b"new", received_ms=5),)))
-    mail.run(Move(alice, Which(("2",)), INBOX, source=OTHER))
+    mail.run(UpdateMailbox(alice, INBOX, rule=MailboxRetention(expunge_after_ms=2 * DAY_MS)))
+    mail.run(Append(alice, (MessageToAppend(b"old", received_ms=5), MessageToAppend(b"moved"))))
+    mail.run(Move(alice, Selector(("2",)), OTHER, source=INBOX))
+    mail.set_clock(START_MS + DAY_MS)
+    mail.run_maintenance()
+    mail.run(Append(alice, (MessageToAppend(b"new", received_ms=5),)))
+    mail.run(Move(alice, Selector(("2",)), INBOX, source=OTHER))
     assert list_ids(mail, INBOX) == ["1", "3", "2"]
-    mail.at(START_MS + 2 * DAY_MS)
-    mail.work()
+    mail.set_clock(START_MS + 2 * DAY_MS)
+    mail.run_maintenance()
     assert list_ids(mail, INBOX) == ["3", "2"]
     mail.audit()
-    assert isinstance(mail.run(Undelete(alice, ("1",)))[0], Done)
+    assert isinstance(mail.run(Undelete(alice, ("1",)))[0], Success)
     assert list_ids(mail, INBOX) == ["3", "2", "1"]
 
 
 def test_retention_expunges_by_count(mail: Driver, alice: str) -> None:
     """Retention by count expunges the oldest messages, and applies to later arrivals too."""
-    mail.run(UpdateMailbox(alice, INBOX, rule=Rule(messages_max=2)))
-    mail.run(Append(alice, tuple(Item(b"x") for _ in range(5))))
-    mail.work()
+    mail.run(UpdateMailbox(alice, INBOX, rule=MailboxRetention(messages_max=2)))
+    mail.run(Append(alice, tuple(MessageToAppend(b"x") for _ in range(5))))
+    mail.run_maintenance()
     assert list_ids(mail, INBOX) == ["4", "5"]
-    mail.run(Append(alice, (Item(b"y"),)))
-    mail.at(START_MS + HOUR_MS)
-    mail.work()
+    mail.run(Append(alice, (MessageToAppend(b"y"),)))
+    mail.set_clock(START_MS + HOUR_MS)
+    mail.run_maintenance()
     assert list_ids(mail, INBOX) == ["5", "6"]
     mail.audit()
 
@@ -87,8 +87,8 @@ def test_retention_proceeds_in_batches(mail: Driver, alice: str) -> None:
     """One maintenance step of a retention rule expunges at most 1,000 messages."""
     assert isinstance(mail, ApplyDriver)
     for _ in range(11):
-        mail.run(Append(alice, tuple(Item(b"x") for _ in range(200))))
-    mail.run(UpdateMailbox(alice, INBOX, rule=Rule(messages_max=7)))
+        mail.run(Append(alice, tuple(MessageToAppend(b"x") for _ in range(200))))
+    mail.run(UpdateMailbox(alice, INBOX, rule=MailboxRetention(messages_max=7)))
     sizes = []
     for _ in range(3):
         mail.step()
@@ -100,20 +100,20 @@ def test_retention_proceeds_in_batches(mail: Driver, alice: str) -> None:
 def test_a_replaced_retention_rule_expunges_nothing(mail: Driver, alice: str) -> None:
     """A retention rule has no effect after it is replaced or removed, or its mailbox is deleted."""
     mail.run(
-        CreateMailbox(alice, "Third", rule=Rule(expunge_after_ms=HOUR_MS)),
-        UpdateMailbox(alice, INBOX, rule=Rule(expunge_after_ms=HOUR_MS)),
-        UpdateMailbox(alice, OTHER, rule=Rule(expunge_after_ms=HOUR_MS)),
-        Append(alice, (Item(b"x", mailboxes=(INBOX, OTHER)),)),
-        UpdateMailbox(alice, INBOX, rule=Rule(expunge_after_ms=9 * DAY_MS)),
-        UpdateMailbox(alice, OTHER, rule=Rule()),
+        CreateMailbox(alice, "Third", rule=MailboxRetention(expunge_after_ms=HOUR_MS)),
+        UpdateMailbox(alice, INBOX, rule=MailboxRetention(expunge_after_ms=HOUR_MS)),
+        UpdateMailbox(alice, OTHER, rule=MailboxRetention(expunge_after_ms=HOUR_MS)),
+        Append(alice, (MessageToAppend(b"x", mailboxes=(INBOX, OTHER)),)),
+        UpdateMailbox(alice, INBOX, rule=MailboxRetention(expunge_after_ms=9 * DAY_MS)),
+        UpdateMailbox(alice, OTHER, rule=MailboxRetention()),
         DeleteMailbox(alice, "3"),
     )
-    mail.at(START_MS + DAY_MS)
-    mail.work()
+    mail.set_clock(START_MS + DAY_MS)
+    mail.run_maintenance()
     mail.audit()
     assert (list_ids(mail, INBOX), list_ids(mail, OTHER)) == (["1"], ["1"])
-    mail.at(START_MS + 9 * DAY_MS)
-    mail.work()
+    mail.set_clock(START_MS + 9 * DAY_MS)
+    mail.run_maintenance()
     assert (list_ids(mail, INBOX), list_ids(mail, OTHER)) == ([], ["1"])
 
 
@@ -125,17 +125,28 @@ def test_no_unreferenced_body_outlives_its_grace(mail: Driver, alice: str) -> No
 
     This covers the bodies of rejected messages, of retries and of purged messages.
     """
-    mail.run(CreateAccount("bob"), UpdateMailbox(alice, INBOX, rule=Rule(undelete_window_ms=0)))
-    deliver = Deliver(b"shared", (To(alice), To("bob"), To("nobody")), request=request_id(1))
+    mail.run(
+        CreateAccount("bob"),
+        UpdateMailbox(alice, INBOX, rule=MailboxRetention(undelete_window_ms=0)),
+    )
+    deliver = Deliver(
+        b"shared",
+        (CallRecipient(alice), CallRecipient("bob"), CallRecipient("nobody")),
+        request=request_id(1),
+    )
     mail.run(deliver)
-    mail.run(deliver, Append("nobody", (Item(b"refused"),)), Append(alice, (Item(b"mine"),)))
-    mail.run(Expunge(alice, Which(("1", "2"))))
+    mail.run(
+        deliver,
+        Append("nobody", (MessageToAppend(b"refused"),)),
+        Append(alice, (MessageToAppend(b"mine"),)),
+    )
+    mail.run(Expunge(alice, Selector(("1", "2"))))
     assert mail.body_count() == 4
     mail.audit()
-    mail.at(START_MS + rules.BODY_GRACE_MS - 1)
-    assert mail.work() == 0
-    mail.at(START_MS + rules.BODY_GRACE_MS)
-    mail.work()
+    mail.set_clock(START_MS + rules.BODY_GRACE_MS - 1)
+    assert mail.run_maintenance() == 0
+    mail.set_clock(START_MS + rules.BODY_GRACE_MS)
+    mail.run_maintenance()
     assert mail.body_count() == 1
     assert mail.fetch("bob", mail.messages("bob", INBOX)[0].blob) == b"shared"
     mail.audit()
@@ -143,11 +154,11 @@ def test_no_unreferenced_body_outlives_its_grace(mail: Driver, alice: str) -> No
 
 def test_no_referenced_body_is_missing(mail: Driver, alice: str) -> None:
     """Every listed message can be fetched throughout expunges, undeletes and body collection."""
-    mail.run(Append(alice, tuple(Item(b"%d" % n) for n in range(6))))
-    mail.run(Expunge(alice, Which(("1", "2", "3"))))
+    mail.run(Append(alice, tuple(MessageToAppend(b"%d" % n) for n in range(6))))
+    mail.run(Expunge(alice, Selector(("1", "2", "3"))))
     for day in range(0, 30, 3):
-        mail.at(START_MS + day * DAY_MS)
-        mail.work()
+        mail.set_clock(START_MS + day * DAY_MS)
+        mail.run_maintenance()
         if day == 3:
             mail.run(Undelete(alice, ("2",)))
         mail.audit()
@@ -160,12 +171,12 @@ def test_no_referenced_body_is_missing(mail: Driver, alice: str) -> None:
 def test_body_collection_proceeds_in_batches(mail: Driver, alice: str) -> None:
     """One command collects at most 1,000 bodies."""
     assert isinstance(mail, ApplyDriver)
-    mail.run(UpdateMailbox(alice, INBOX, rule=Rule(undelete_window_ms=0)))
+    mail.run(UpdateMailbox(alice, INBOX, rule=MailboxRetention(undelete_window_ms=0)))
     for _ in range(6):
-        mail.run(Append(alice, tuple(Item(b"x") for _ in range(200))))
+        mail.run(Append(alice, tuple(MessageToAppend(b"x") for _ in range(200))))
     for _ in range(2):
-        mail.run(Expunge(alice, Which(mailbox=INBOX, uids=ALL)))
-    mail.at(START_MS + DAY_MS)
+        mail.run(Expunge(alice, Selector(mailbox=INBOX, uids=ALL)))
+    mail.set_clock(START_MS + DAY_MS)
     mail.step()
     assert mail.body_count() == 200
     mail.audit()
@@ -192,12 +203,14 @@ def test_changes_are_retained_for_thirty_days(mail: Driver, alice: str) -> None:
     states = []
     for day in range(0, 100, 5):
         now = START_MS + day * DAY_MS
-        mail.at(now)
-        mail.run(Append(alice, (Item(b"x"),)), Expunge(alice, Which((str(day // 5 + 1),))))
+        mail.set_clock(now)
+        mail.run(
+            Append(alice, (MessageToAppend(b"x"),)), Expunge(alice, Selector((str(day // 5 + 1),)))
+        )
         seen = mail.account(alice)
         assert isinstance(seen, ObservedAccount)
         states.append((now, seen.state.modseq))
-        mail.work()
+        mail.run_maintenance()
         mail.audit()
         for then, modseq in states:
             reached_modseq = follow_changes(mail, modseq)
@@ -210,13 +223,13 @@ def test_changes_are_retained_for_thirty_days(mail: Driver, alice: str) -> None:
 
 def test_an_idle_account_needs_no_maintenance(mail: Driver, alice: str) -> None:
     """Once an idle account's history has been trimmed, no maintenance is scheduled for it."""
-    mail.run(Append(alice, (Item(b"x"),)), Expunge(alice, Which(("1",))))
+    mail.run(Append(alice, (MessageToAppend(b"x"),)), Expunge(alice, Selector(("1",))))
     for day in range(0, 400, 10):
-        mail.at(START_MS + day * DAY_MS)
-        mail.work()
+        mail.set_clock(START_MS + day * DAY_MS)
+        mail.run_maintenance()
     assert mail.changes(alice) == []
-    mail.at(START_MS + 10_000 * DAY_MS)
-    assert mail.work() == 0
-    mail.run(Append(alice, (Item(b"y"),)))
+    mail.set_clock(START_MS + 10_000 * DAY_MS)
+    assert mail.run_maintenance() == 0
+    mail.run(Append(alice, (MessageToAppend(b"y"),)))
     assert len(mail.changes(alice)) == 1
     mail.audit()

@@ -15,40 +15,40 @@ from mailbox_driver import (
     Append,
     BeginUpload,
     Call,
+    CallRecipient,
     Copy,
     CreateAccount,
     CreateMailbox,
     DeleteAccount,
     DeleteMailbox,
     Deliver,
-    Delivered,
-    Done,
+    DeliveryOutcomes,
     Driver,
     DropUpload,
     Expunge,
-    Item,
+    MessageToAppend,
     ModifyKeywords,
     Move,
     ObservedAccount,
     ObservedMailbox,
     Outcome,
-    Refusal,
+    RejectedCall,
+    Selector,
     SetQuota,
-    To,
+    Success,
     Undelete,
     UpdateMailbox,
     UpdateMemberships,
     Upload,
     UploadPart,
-    Which,
     request_id,
 )
 from upload_model import PART_MIN_BYTES
 
 # Existing objects are drawn more often, so that most calls succeed.
 ACCOUNTS = st.sampled_from(["ann"] * 8 + ["bob", "nobody"])
-BOX = st.sampled_from(["1", "2", "3"] * 3 + ["4", "9"])
-BOXES = st.lists(BOX, max_size=3).map(tuple)
+MAILBOX = st.sampled_from(["1", "2", "3"] * 3 + ["4", "9"])
+MAILBOXES = st.lists(MAILBOX, max_size=3).map(tuple)
 KEYWORDS = st.lists(st.sampled_from(["$Seen", "$seen", "Work"] * 3 + ["b a d"]), max_size=2).map(
     tuple
 )
@@ -57,10 +57,12 @@ RAW = st.binary(max_size=12)
 REQUESTS = st.integers(0, 40).map(lambda n: request_id(n) if n > 30 else b"")
 IDS = st.lists(st.integers(1, 9).map(str), min_size=1, max_size=4, unique=True).map(tuple)
 UIDS = st.sampled_from([((1, 1),), ((2, 4),), ((1, 2), (4, 4_294_967_295)), ((1, 4_294_967_295),)])
-WHICH = st.one_of(st.builds(Which, ids=IDS), st.builds(Which, mailbox=BOX, uids=UIDS))
+SELECTOR = st.one_of(st.builds(Selector, ids=IDS), st.builds(Selector, mailbox=MAILBOX, uids=UIDS))
 SINCE = st.one_of(st.none(), st.integers(0, 9))
 ITEMS = st.lists(
-    st.builds(Item, raw=RAW, mailboxes=BOXES, keywords=KEYWORDS), min_size=1, max_size=3
+    st.builds(MessageToAppend, raw=RAW, mailboxes=MAILBOXES, keywords=KEYWORDS),
+    min_size=1,
+    max_size=3,
 ).map(tuple)
 LARGE = bytes(PART_MIN_BYTES) + b"tail"  # Just large enough to need two parts.
 UPLOADED = st.sampled_from([LARGE, LARGE, b"up", b"other"])
@@ -91,16 +93,19 @@ class MailMachine(RuleBasedStateMachine):
         self.contents: dict[tuple[str, int, int], tuple[str, bytes]] = {}
         self.uid_next: dict[tuple[str, int], int] = {}
         self.uploaded: list[str] = []  # Every blob id that an upload has produced.
-        self.mail.at(START_MS)
+        self.mail.set_clock(START_MS)
 
     def make(self) -> Driver:
         """Create the driver for the store under test."""
         return ApplyDriver()
 
     @initialize(
-        items=st.lists(st.builds(Item, RAW, mailboxes=BOXES, keywords=VALID_KEYWORDS), max_size=6)
+        items=st.lists(
+            st.builds(MessageToAppend, RAW, mailboxes=MAILBOXES, keywords=VALID_KEYWORDS),
+            max_size=6,
+        )
     )
-    def begin(self, items: list[Item]) -> None:
+    def begin(self, items: list[MessageToAppend]) -> None:
         """Create an initial account with some mailboxes and messages."""
         self.call(CreateAccount("ann"))
         self.call(CreateMailbox("ann", "A"))
@@ -139,7 +144,7 @@ class MailMachine(RuleBasedStateMachine):
 
     @rule(
         account=ACCOUNTS,
-        box=BOX,
+        box=MAILBOX,
         name=st.sampled_from([None, "A", "C"]),
         parent=st.sampled_from([None, "", "1", "2", "3"]),
         request=REQUESTS,
@@ -149,7 +154,7 @@ class MailMachine(RuleBasedStateMachine):
     ) -> None:
         self.call(UpdateMailbox(account, box, name=name, parent=parent, request=request))
 
-    @rule(account=ACCOUNTS, box=BOX, force=st.booleans(), request=REQUESTS)
+    @rule(account=ACCOUNTS, box=MAILBOX, force=st.booleans(), request=REQUESTS)
     def delete_mailbox(self, account: str, box: str, force: bool, request: bytes) -> None:
         self.call(DeleteMailbox(account, box, force=force, request=request))
 
@@ -159,31 +164,33 @@ class MailMachine(RuleBasedStateMachine):
 
     @rule(
         raw=RAW,
-        to=st.lists(st.builds(To, ACCOUNTS, BOXES, KEYWORDS), min_size=1, max_size=4),
+        to=st.lists(
+            st.builds(CallRecipient, ACCOUNTS, MAILBOXES, KEYWORDS), min_size=1, max_size=4
+        ),
         request=REQUESTS,
     )
-    def deliver(self, raw: bytes, to: list[To], request: bytes) -> None:
+    def deliver(self, raw: bytes, to: list[CallRecipient], request: bytes) -> None:
         self.call(Deliver(raw, tuple(to), request))
 
     @rule(account=ACCOUNTS, items=ITEMS, request=REQUESTS)
-    def append(self, account: str, items: tuple[Item, ...], request: bytes) -> None:
+    def append(self, account: str, items: tuple[MessageToAppend, ...], request: bytes) -> None:
         self.call(Append(account, items, request))
 
     @rule(
         call=st.builds(
             ModifyKeywords,
             ACCOUNTS,
-            WHICH,
+            SELECTOR,
             add=VALID_KEYWORDS,
             unchanged_since=SINCE,
             request=REQUESTS,
         )
-        | st.builds(ModifyKeywords, ACCOUNTS, WHICH, replace=VALID_KEYWORDS)
-        | st.builds(ModifyKeywords, ACCOUNTS, WHICH, remove=VALID_KEYWORDS)
+        | st.builds(ModifyKeywords, ACCOUNTS, SELECTOR, replace=VALID_KEYWORDS)
+        | st.builds(ModifyKeywords, ACCOUNTS, SELECTOR, remove=VALID_KEYWORDS)
         | st.builds(
             ModifyKeywords,
             ACCOUNTS,
-            st.builds(Which, mailbox=BOX, uids=UIDS),
+            st.builds(Selector, mailbox=MAILBOX, uids=UIDS),
             add=VALID_KEYWORDS,
             unchanged_since=SINCE,
             deleted=st.booleans(),
@@ -194,17 +201,17 @@ class MailMachine(RuleBasedStateMachine):
 
     @rule(
         account=ACCOUNTS,
-        which=WHICH,
-        add=BOXES,
-        remove=BOXES,
-        deleted=st.lists(st.tuples(BOX, st.booleans()), max_size=2).map(tuple),
+        which=SELECTOR,
+        add=MAILBOXES,
+        remove=MAILBOXES,
+        deleted=st.lists(st.tuples(MAILBOX, st.booleans()), max_size=2).map(tuple),
         since=SINCE,
         request=REQUESTS,
     )
     def update_memberships(
         self,
         account: str,
-        which: Which,
+        which: Selector,
         add: tuple[str, ...],
         remove: tuple[str, ...],
         deleted: tuple[tuple[str, bool], ...],
@@ -213,17 +220,17 @@ class MailMachine(RuleBasedStateMachine):
     ) -> None:
         self.call(UpdateMemberships(account, which, add, remove, deleted, since, request))
 
-    @rule(account=ACCOUNTS, which=WHICH, source=BOX, to=BOX, request=REQUESTS)
-    def move(self, account: str, which: Which, source: str, to: str, request: bytes) -> None:
+    @rule(account=ACCOUNTS, which=SELECTOR, source=MAILBOX, to=MAILBOX, request=REQUESTS)
+    def move(self, account: str, which: Selector, source: str, to: str, request: bytes) -> None:
         source = "" if which.mailbox else source
         self.call(Move(account, which, to, source=source, request=request))
 
-    @rule(account=ACCOUNTS, which=WHICH, to=BOX, duplicate=st.booleans(), request=REQUESTS)
-    def copy(self, account: str, which: Which, to: str, duplicate: bool, request: bytes) -> None:
+    @rule(account=ACCOUNTS, which=SELECTOR, to=MAILBOX, duplicate=st.booleans(), request=REQUESTS)
+    def copy(self, account: str, which: Selector, to: str, duplicate: bool, request: bytes) -> None:
         self.call(Copy(account, which, to, duplicate=duplicate, request=request))
 
-    @rule(account=ACCOUNTS, which=WHICH, marked=st.booleans(), request=REQUESTS)
-    def expunge(self, account: str, which: Which, marked: bool, request: bytes) -> None:
+    @rule(account=ACCOUNTS, which=SELECTOR, marked=st.booleans(), request=REQUESTS)
+    def expunge(self, account: str, which: Selector, marked: bool, request: bytes) -> None:
         only_deleted = marked and bool(which.mailbox)
         self.call(Expunge(account, which, only_deleted=only_deleted, request=request))
 
@@ -252,12 +259,12 @@ class MailMachine(RuleBasedStateMachine):
     def drop_upload(self, account: str, request: bytes) -> None:
         self.call(DropUpload(account, request))
 
-    @rule(account=ACCOUNTS, which=st.integers(0, 9), boxes=BOXES, request=REQUESTS)
+    @rule(account=ACCOUNTS, which=st.integers(0, 9), boxes=MAILBOXES, request=REQUESTS)
     def append_uploaded(
         self, account: str, which: int, boxes: tuple[str, ...], request: bytes
     ) -> None:
         for blob in self.uploaded[-1 - which :][:1]:
-            self.call(Append(account, (Item(blob=blob, mailboxes=boxes),), request))
+            self.call(Append(account, (MessageToAppend(blob=blob, mailboxes=boxes),), request))
 
     @rule(again=st.integers(0, 30))
     def retry(self, again: int) -> None:
@@ -271,10 +278,10 @@ class MailMachine(RuleBasedStateMachine):
         """Advance the clock by `hours`, run any due maintenance, then send and check the batch."""
         calls, self.pending = self.pending, []
         self.model.now_ms += hours * DAY_MS // 24
-        self.mail.at(self.model.now_ms)
+        self.mail.set_clock(self.model.now_ms)
         self.model.begin()
         if hours:
-            self.mail.work()
+            self.mail.run_maintenance()
             self.model.purge_expired()
         if not calls:
             return
@@ -283,13 +290,13 @@ class MailMachine(RuleBasedStateMachine):
 
     def check(self, call: Call, outcome: Outcome) -> None:
         if call.request and self.model.now_ms > START_MS + WINDOW_MS:
-            assert outcome == Refusal("REQUEST_ID_TOO_OLD")
+            assert outcome == RejectedCall("REQUEST_ID_TOO_OLD")
             return
         if not isinstance(call, Deliver):
             self.check_one(call.account, call.request, call, outcome, call)
             return
-        assert isinstance(outcome, Delivered)
-        for one, result in zip(call.to, outcome.each, strict=True):
+        assert isinstance(outcome, DeliveryOutcomes)
+        for one, result in zip(call.to, outcome.results, strict=True):
             self.check_one(one.account, call.request, (call.raw, one), result, call, one)
 
     def check_one(
@@ -299,25 +306,27 @@ class MailMachine(RuleBasedStateMachine):
         content: object,
         outcome: Outcome,
         call: Call,
-        to: To | None = None,
+        to: CallRecipient | None = None,
     ) -> None:
         # Uploads are idempotent through their own state, not through stored replies.
         if isinstance(call, _UPLOAD_CALLS):
             request = b""
         known = self.stored_replies.get((request, account)) if request else None
         if known is not None:
-            expected = known[1] if known[0] == content else Refusal("REQUEST_ID_REUSED")
+            expected = known[1] if known[0] == content else RejectedCall("REQUEST_ID_REUSED")
             assert outcome == expected
             return
         model_result = self.model.run(call, to)
         if isinstance(model_result, str):
-            assert outcome == Refusal(model_result), call
+            assert outcome == RejectedCall(model_result), call
             return
-        assert isinstance(outcome, Done), (call, outcome)
+        assert isinstance(outcome, Success), (call, outcome)
         for name, value in model_result.items():  # tidy: a plain dict
             found = getattr(outcome, name)
             if name == "mapped":
-                found = tuple((each.message, each.source_uid, each.place.uid) for each in found)
+                found = tuple(
+                    (each.message, each.source_uid, each.membership.uid) for each in found
+                )
             if name == "missing":
                 assert isinstance(value, tuple)
                 assert set(found) == set(value), call
@@ -345,23 +354,23 @@ class MailMachine(RuleBasedStateMachine):
             found = self.mail.mailboxes(name)
             assert {box.id: (box.name, box.parent) for box in found} == {
                 box.id: (box.name, box.parent)
-                for box in account.boxes.values()  # tidy: a plain dict
+                for box in account.mailboxes.values()  # tidy: a plain dict
             }
             for box in found:
                 self.check_mailbox(name, account, box)
             self.check_feed(name, account)
         for name in ("ann", "bob"):
             if name not in self.model.accounts:
-                assert self.mail.account(name) == Refusal("ACCOUNT_NOT_FOUND")
+                assert self.mail.account(name) == RejectedCall("ACCOUNT_NOT_FOUND")
         self.mail.audit()
 
     def check_mailbox(self, name: str, account: ModelAccount, box: ObservedMailbox) -> None:
-        expected, mails = account.boxes[box.id], account.listed(box.id)
-        assert (box.total, box.uid_next) == (len(mails), expected.uid_next)
+        expected, messages = account.mailboxes[box.id], account.listed(box.id)
+        assert (box.total, box.uid_next) == (len(messages), expected.uid_next)
         assert box.highest_modseq == expected.highest_modseq
-        assert box.unseen == sum(SEEN not in mail.keywords for mail in mails)
-        assert box.deleted == sum(mail.memberships[box.id].deleted for mail in mails)
-        assert box.keywords == tuple(sorted({word for mail in mails for word in mail.keywords}))
+        assert box.unseen == sum(SEEN not in mail.keywords for mail in messages)
+        assert box.deleted == sum(mail.memberships[box.id].deleted for mail in messages)
+        assert box.keywords == tuple(sorted({word for mail in messages for word in mail.keywords}))
         listed = self.mail.messages(name, box.id)
         assert [
             (m.id, m.uid, m.modseq, m.keywords, m.deleted, self.mail.fetch(name, m.blob))
@@ -375,13 +384,13 @@ class MailMachine(RuleBasedStateMachine):
                 mail.memberships[box.id].deleted,
                 mail.raw,
             )
-            for mail in mails
+            for mail in messages
         ]
         # Check invariants 1 to 3 against everything observed so far.
         before = self.uid_next.setdefault((name, box.uid_validity), box.uid_next)
         assert before <= box.uid_next
         self.uid_next[name, box.uid_validity] = box.uid_next
-        for mail in mails:
+        for mail in messages:
             key = (name, box.uid_validity, mail.memberships[box.id].uid)
             content = (f"{box.id} {mail.id}", mail.raw)
             assert self.contents.setdefault(key, content) == content
@@ -400,7 +409,7 @@ class MailMachine(RuleBasedStateMachine):
                     assert (kind, number) in existing
         assert existing == {
             ("account", "0"),
-            *(("mailbox", number) for number in account.boxes),
+            *(("mailbox", number) for number in account.mailboxes),
             *(("message", number) for number in account.messages),
         }
 

@@ -11,23 +11,23 @@ from grpc_driver import GrpcDriver
 from grpc_machine import GrpcMachine
 from mailbox_driver import (
     Append,
+    CallRecipient,
     CreateAccount,
     Deliver,
-    Delivered,
-    Done,
+    DeliveryOutcomes,
     Expunge,
-    Item,
+    MessageToAppend,
     ModifyKeywords,
-    Refusal,
-    To,
-    Which,
+    RejectedCall,
+    Selector,
+    Success,
 )
 from one_node import OneNode
 
 pytestmark = pytest.mark.timeout(300)
 
 
-class _Unaudited(GrpcDriver):
+class _UnauditedDriver(GrpcDriver):
     """A gRPC driver that skips the audit after each step, which would dominate the run time."""
 
     def audit(self) -> None:
@@ -40,7 +40,7 @@ class NodeMachine(GrpcMachine):
     server: OneNode
 
     def make(self) -> GrpcDriver:
-        return self.server.driver(_Unaudited)
+        return self.server.driver(_UnauditedDriver)
 
     def teardown(self) -> None:
         """Check that all counters of the node equal a full scan."""
@@ -75,20 +75,25 @@ def mail(node: OneNode) -> GrpcDriver:
 def test_fetched_bytes_are_the_appended_bytes(mail: GrpcDriver, alice: str) -> None:
     """Any content survives gRPC unchanged: NUL, 8-bit, bare LF and CR, incompressible or long."""
     raws = [b"\0", b"a\nb\r\nc\r", bytes(range(256)) * 40, b"x" * 1_000_000]
-    (done,) = mail.run(Append(alice, tuple(map(Item, raws))))
-    assert isinstance(done, Done)
+    (done,) = mail.run(Append(alice, tuple(map(MessageToAppend, raws))))
+    assert isinstance(done, Success)
     assert [mail.fetch(alice, one.blob) for one in done.stored] == raws
 
 
 def test_a_delivery_has_a_result_for_each_recipient(mail: GrpcDriver, alice: str) -> None:
     """Rejecting one recipient does not affect the others, and results are in request order."""
     mail.run(CreateAccount("bob", quota_bytes=3), CreateAccount("carol"))
-    to = (To("nobody"), To(alice), To("bob"), To("carol", ("99",)))
+    to = (
+        CallRecipient("nobody"),
+        CallRecipient(alice),
+        CallRecipient("bob"),
+        CallRecipient("carol", ("99",)),
+    )
     (outcome,) = mail.run(Deliver(b"12345", to))
-    assert isinstance(outcome, Delivered)
-    assert outcome.each[0] == Refusal("ACCOUNT_NOT_FOUND")
-    assert isinstance(outcome.each[1], Done)
-    assert outcome.each[2:] == (Refusal("OVER_QUOTA"), Refusal("MAILBOX_NOT_FOUND"))
+    assert isinstance(outcome, DeliveryOutcomes)
+    assert outcome.results[0] == RejectedCall("ACCOUNT_NOT_FOUND")
+    assert isinstance(outcome.results[1], Success)
+    assert outcome.results[2:] == (RejectedCall("OVER_QUOTA"), RejectedCall("MAILBOX_NOT_FOUND"))
     mail.audit()
 
 
@@ -96,24 +101,24 @@ def test_quota_is_exact(mail: GrpcDriver) -> None:
     """An account can use its quota exactly, and a message beyond it is rejected without effect."""
     mail.run(CreateAccount("small", quota_bytes=10, quota_messages=3))
     fits, over, rest, full = mail.run(
-        Append("small", (Item(b"12345"), Item(b"123"))),
-        Append("small", (Item(b"123"),)),
-        Append("small", (Item(b"1"),)),
-        Append("small", (Item(b"1"),)),
+        Append("small", (MessageToAppend(b"12345"), MessageToAppend(b"123"))),
+        Append("small", (MessageToAppend(b"123"),)),
+        Append("small", (MessageToAppend(b"1"),)),
+        Append("small", (MessageToAppend(b"1"),)),
     )
-    assert isinstance(fits, Done)
-    assert isinstance(rest, Done)
-    assert over == full == Refusal("OVER_QUOTA")
+    assert isinstance(fits, Success)
+    assert isinstance(rest, Success)
+    assert over == full == RejectedCall("OVER_QUOTA")
     mail.audit()
 
 
 def test_each_object_is_reported_once(mail: GrpcDriver, alice: str) -> None:
     """ListChanges reports each message once, and omits one that was created and expunged."""
     mail.run(
-        Append(alice, (Item(b"one"), Item(b"two"))),
-        ModifyKeywords(alice, Which(("1",)), add=("x",)),
-        Expunge(alice, Which(("2",))),
-        ModifyKeywords(alice, Which(("1",)), add=("y",)),
+        Append(alice, (MessageToAppend(b"one"), MessageToAppend(b"two"))),
+        ModifyKeywords(alice, Selector(("1",)), add=("x",)),
+        Expunge(alice, Selector(("2",))),
+        ModifyKeywords(alice, Selector(("1",)), add=("y",)),
     )
     reported = [each for page in mail.changes(alice) for each in page.changes]
     messages = [each for each in reported if each[0] == "message" and each[1] == "created"]

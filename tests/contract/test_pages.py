@@ -5,7 +5,15 @@ import dataclasses
 import pytest
 
 from apply_driver import ApplyDriver, find_mailbox
-from mailbox_driver import Append, CreateAccount, CreateMailbox, Deliver, Driver, Item, To
+from mailbox_driver import (
+    Append,
+    CallRecipient,
+    CreateAccount,
+    CreateMailbox,
+    Deliver,
+    Driver,
+    MessageToAppend,
+)
 from mailraft.node.mailstore.errors import MailstoreError
 from mailraft.node.mailstore.queries import queries
 from mailraft.v1 import error_pb2
@@ -19,8 +27,8 @@ def seven_messages(mail: Driver, alice: str) -> None:
     """Add seven INBOX messages whose times are not in UID order, and one to another mailbox."""
     mail.run(
         CreateMailbox(alice, "Other"),
-        Append(alice, tuple(Item(b"m", received_ms=time_ms) for time_ms in TIMES_MS)),
-        Append(alice, (Item(b"other", mailboxes=("2",), received_ms=15),)),
+        Append(alice, tuple(MessageToAppend(b"m", received_ms=time_ms) for time_ms in TIMES_MS)),
+        Append(alice, (MessageToAppend(b"other", mailboxes=("2",), received_ms=15),)),
     )
 
 
@@ -51,7 +59,7 @@ def test_a_token_stays_valid_while_mail_arrives(store: ApplyDriver) -> None:
     inbox = queries.get_mailbox(store.view, "alice", 1)
     first_up = queries.list_messages(store.view, "alice", inbox, up, 5)
     first_down = queries.list_messages(store.view, "alice", inbox, down, 5)
-    store.run(Deliver(b"new", (To("alice"),)))
+    store.run(Deliver(b"new", (CallRecipient("alice"),)))
     assert queries.list_messages(store.view, "alice", inbox, up, 9, first_up.next_cursor).uids == (
         6,
         7,

@@ -7,17 +7,17 @@ from mailbox_driver import (
     START_MS,
     Append,
     Call,
+    CallRecipient,
     CreateAccount,
     CreateMailbox,
     Deliver,
-    Delivered,
-    Done,
+    DeliveryOutcomes,
     Driver,
-    Item,
+    MessageToAppend,
     ObservedAccount,
-    Refusal,
+    RejectedCall,
     SetQuota,
-    To,
+    Success,
     request_id,
 )
 from mailraft.node.mailstore import rules
@@ -29,14 +29,14 @@ ID = request_id(1)
 @pytest.fixture(autouse=True)
 def clock(mail: Driver) -> None:
     """Set the clock to the timestamp of the request ids."""
-    mail.at(START_MS)
+    mail.set_clock(START_MS)
 
 
 def test_a_retry_returns_the_same_reply(mail: Driver, alice: str) -> None:
     """A repeated append stores one message and returns the same reply, within or across batches."""
-    append = Append(alice, (Item(b"once"),), request=ID)
+    append = Append(alice, (MessageToAppend(b"once"),), request=ID)
     outcomes = mail.run(append, append) + mail.run(append)
-    assert isinstance(outcomes[0], Done)
+    assert isinstance(outcomes[0], Success)
     assert outcomes == [outcomes[0]] * 3
     assert len(mail.messages(alice, "1")) == 1
     mail.audit()
@@ -51,7 +51,7 @@ def test_every_mutation_can_be_retried(mail: Driver) -> None:
     ]
     for call in calls:
         first, second = mail.run(call, call)
-        assert isinstance(first, Done), call
+        assert isinstance(first, Success), call
         assert second == first
     seen = mail.account("a")
     assert isinstance(seen, ObservedAccount)
@@ -60,32 +60,43 @@ def test_every_mutation_can_be_retried(mail: Driver) -> None:
 
 def test_reusing_an_id_for_other_content_is_rejected(mail: Driver, alice: str) -> None:
     """A different request with an already used request_id fails with REQUEST_ID_REUSED."""
-    mail.run(Append(alice, (Item(b"one"),), request=ID))
-    reused = Refusal("REQUEST_ID_REUSED")
-    assert mail.run(Append(alice, (Item(b"two"),), request=ID)) == [reused]
+    mail.run(Append(alice, (MessageToAppend(b"one"),), request=ID))
+    reused = RejectedCall("REQUEST_ID_REUSED")
+    assert mail.run(Append(alice, (MessageToAppend(b"two"),), request=ID)) == [reused]
     assert mail.run(CreateMailbox(alice, "A", request=ID)) == [reused]
-    assert mail.run(Deliver(b"one", (To(alice),), request=ID)) == [Delivered((reused,))]
+    assert mail.run(Deliver(b"one", (CallRecipient(alice),), request=ID)) == [
+        DeliveryOutcomes((reused,))
+    ]
     assert len(mail.messages(alice, "1")) == 1
 
 
 def test_an_id_belongs_to_an_account(mail: Driver, alice: str) -> None:
     """Two accounts can use the same request_id independently."""
     mail.run(CreateAccount("bob"))
-    mail.run(Append(alice, (Item(b"a"),), request=ID), Append("bob", (Item(b"b"),), request=ID))
+    mail.run(
+        Append(alice, (MessageToAppend(b"a"),), request=ID),
+        Append("bob", (MessageToAppend(b"b"),), request=ID),
+    )
     assert len(mail.messages(alice, "1")) == len(mail.messages("bob", "1")) == 1
 
 
 def test_a_delivery_is_deduplicated_per_recipient(mail: Driver, alice: str) -> None:
     """A retry with regrouped recipients delivers only to those that lack the message."""
     mail.run(CreateAccount("bob", quota_bytes=1), CreateAccount("carol"))
-    (first,) = mail.run(Deliver(b"news", (To(alice), To("bob")), request=ID))
+    (first,) = mail.run(Deliver(b"news", (CallRecipient(alice), CallRecipient("bob")), request=ID))
     mail.run(SetQuota("bob"))
-    (second,) = mail.run(Deliver(b"news", (To("carol"), To("bob"), To(alice)), request=ID))
-    assert isinstance(first, Delivered)
-    assert isinstance(second, Delivered)
-    assert first.each[1] == Refusal("OVER_QUOTA")
-    assert second.each[2] == first.each[0]
-    assert isinstance(second.each[1], Done)
+    (second,) = mail.run(
+        Deliver(
+            b"news",
+            (CallRecipient("carol"), CallRecipient("bob"), CallRecipient(alice)),
+            request=ID,
+        )
+    )
+    assert isinstance(first, DeliveryOutcomes)
+    assert isinstance(second, DeliveryOutcomes)
+    assert first.results[1] == RejectedCall("OVER_QUOTA")
+    assert second.results[2] == first.results[0]
+    assert isinstance(second.results[1], Success)
     for account in (alice, "bob", "carol"):
         (message,) = mail.messages(account, "1")
         assert mail.fetch(account, message.blob) == b"news"
@@ -94,21 +105,23 @@ def test_a_delivery_is_deduplicated_per_recipient(mail: Driver, alice: str) -> N
 
 def test_a_rejection_is_not_stored(mail: Driver) -> None:
     """A rejected request succeeds when it is retried after the cause is gone."""
-    append = Append("late", (Item(b"x"),), request=ID)
-    assert mail.run(append) == [Refusal("ACCOUNT_NOT_FOUND")]
+    append = Append("late", (MessageToAppend(b"x"),), request=ID)
+    assert mail.run(append) == [RejectedCall("ACCOUNT_NOT_FOUND")]
     _, outcome = mail.run(CreateAccount("late"), append)
-    assert isinstance(outcome, Done)
+    assert isinstance(outcome, Success)
 
 
 def test_an_expired_request_id_is_rejected(mail: Driver, alice: str) -> None:
     """A retry gets the stored reply for seven days, and is then rejected instead of executed."""
-    append = Append(alice, (Item(b"x"),), request=ID)
+    append = Append(alice, (MessageToAppend(b"x"),), request=ID)
     (first,) = mail.run(append)
-    mail.at(START_MS + 7 * DAY_MS)
+    mail.set_clock(START_MS + 7 * DAY_MS)
     assert mail.run(append) == [first]
-    mail.at(START_MS + 7 * DAY_MS + 1)
-    assert mail.run(append) == [Refusal("REQUEST_ID_TOO_OLD")]
-    assert mail.run(Deliver(b"x", (To(alice),), request=ID)) == [Refusal("REQUEST_ID_TOO_OLD")]
+    mail.set_clock(START_MS + 7 * DAY_MS + 1)
+    assert mail.run(append) == [RejectedCall("REQUEST_ID_TOO_OLD")]
+    assert mail.run(Deliver(b"x", (CallRecipient(alice),), request=ID)) == [
+        RejectedCall("REQUEST_ID_TOO_OLD")
+    ]
     assert len(mail.messages(alice, "1")) == 1
 
 
@@ -116,13 +129,13 @@ def test_replies_outside_the_window_are_removed(mail: Driver, alice: str) -> Non
     """Stored replies are removed after the deduplication window and kept within it."""
     for day in range(10):
         now = START_MS + day * DAY_MS
-        mail.at(now)
-        mail.run(Append(alice, (Item(b"x"),), request=request_id(day, now)))
+        mail.set_clock(now)
+        mail.run(Append(alice, (MessageToAppend(b"x"),), request=request_id(day, now)))
         mail.audit()
     for day in range(10):
         now = START_MS + day * DAY_MS
-        (again,) = mail.run(Append(alice, (Item(b"x"),), request=request_id(day, now)))
-        assert (again == Refusal("REQUEST_ID_TOO_OLD")) == (day < 2)
+        (again,) = mail.run(Append(alice, (MessageToAppend(b"x"),), request=request_id(day, now)))
+        assert (again == RejectedCall("REQUEST_ID_TOO_OLD")) == (day < 2)
     assert len(mail.messages(alice, "1")) == 10
 
 
@@ -138,19 +151,21 @@ def test_replies_outside_the_window_are_removed(mail: Driver, alice: str) -> Non
 )
 def test_an_invalid_request_id_is_rejected(mail: Driver, alice: str, bad: bytes) -> None:
     """A request id that is malformed, not a UUIDv7 or from the future fails with BAD_FIELD."""
-    assert mail.run(Append(alice, (Item(b"x"),), request=bad)) == [Refusal("BAD_FIELD")]
+    assert mail.run(Append(alice, (MessageToAppend(b"x"),), request=bad)) == [
+        RejectedCall("BAD_FIELD")
+    ]
     assert mail.messages(alice, "1") == []
 
 
 def test_the_shard_clock_never_goes_back(mail: Driver, alice: str) -> None:
     """A leader with a slow clock can neither revive expired request ids nor lower a UIDVALIDITY."""
-    mail.at(START_MS + 8 * DAY_MS)
+    mail.set_clock(START_MS + 8 * DAY_MS)
     mail.run(CreateMailbox(alice, "late"))
-    mail.at(START_MS)
-    append = Append(alice, (Item(b"x"),), request=ID)
-    assert mail.run(append) == [Refusal("REQUEST_ID_TOO_OLD")]
+    mail.set_clock(START_MS)
+    append = Append(alice, (MessageToAppend(b"x"),), request=ID)
+    assert mail.run(append) == [RejectedCall("REQUEST_ID_TOO_OLD")]
     mail.run(CreateMailbox(alice, "later"))
-    validities = [box.uid_validity for box in mail.mailboxes(alice)]
+    validities = [mailbox.uid_validity for mailbox in mail.mailboxes(alice)]
     assert validities == sorted(set(validities))
 
 
@@ -165,12 +180,12 @@ def test_a_full_request_table_rejects_new_requests(
         "the limit is compiled into the native core, and tests/unit/node/native tests it",
     )
     one, two, three = (
-        Append(alice, (Item(b"x"),), request=request_id(number)) for number in range(3)
+        Append(alice, (MessageToAppend(b"x"),), request=request_id(number)) for number in range(3)
     )
     first, second, third = mail.run(one, two, three)
-    assert third == Refusal("OVERLOADED")
+    assert third == RejectedCall("OVERLOADED")
     assert mail.run(one, two) == [first, second]
-    mail.at(START_MS + 8 * DAY_MS)
+    mail.set_clock(START_MS + 8 * DAY_MS)
     now = request_id(4, START_MS + 8 * DAY_MS)
-    (later,) = mail.run(Append(alice, (Item(b"x"),), request=now))
-    assert isinstance(later, Done)
+    (later,) = mail.run(Append(alice, (MessageToAppend(b"x"),), request=now))
+    assert isinstance(later, Success)

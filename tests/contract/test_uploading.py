@@ -9,15 +9,15 @@ from mailbox_driver import (
     Append,
     BeginUpload,
     CreateAccount,
-    Done,
     DropUpload,
     Expunge,
-    Item,
+    MessageToAppend,
     ObservedAccount,
-    Refusal,
+    RejectedCall,
+    Selector,
     SetQuota,
+    Success,
     UploadPart,
-    Which,
     request_id,
 )
 from mailraft.node.mailstore import rules
@@ -25,13 +25,13 @@ from upload_model import PART_MIN_BYTES
 
 FIRST, LAST = b"first".ljust(PART_MIN_BYTES, b"."), b"last"
 ID = request_id(1)
-OFFSET_MISMATCH = Refusal("UPLOAD_OFFSET_MISMATCH")
+OFFSET_MISMATCH = RejectedCall("UPLOAD_OFFSET_MISMATCH")
 
 
 @pytest.fixture(autouse=True)
 def clock(mail: ApplyDriver) -> None:
     """Set the clock to a fixed time."""
-    mail.at(START_MS)
+    mail.set_clock(START_MS)
 
 
 def begin(mail: ApplyDriver, account: str, *parts: bytes) -> None:
@@ -47,15 +47,15 @@ def complete_upload(mail: ApplyDriver, account: str) -> str:
     """Complete an upload of FIRST + LAST, and return its blob id."""
     begin(mail, account, FIRST, LAST)
     (done,) = mail.run(BeginUpload(account, FIRST + LAST, ID))
-    assert isinstance(done, Done)
+    assert isinstance(done, Success)
     assert done.blob
     return done.blob
 
 
 def count_bodies_after(mail: ApplyDriver, wait_ms: int) -> int:
     """Advance the clock, run maintenance, and return the number of stored bodies."""
-    mail.at(START_MS + wait_ms)
-    mail.work()
+    mail.set_clock(START_MS + wait_ms)
+    mail.run_maintenance()
     mail.audit()
     return mail.body_count()
 
@@ -68,8 +68,8 @@ def test_a_part_must_have_the_next_offset(mail: ApplyDriver, alice: str) -> None
     (first,) = mail.run(UploadPart(alice, 0, FIRST, ID))
     assert mail.run(UploadPart(alice, 0, FIRST, ID)) == [OFFSET_MISMATCH]
     (last,) = mail.run(UploadPart(alice, PART_MIN_BYTES, LAST, ID))
-    assert isinstance(first, Done)
-    assert isinstance(last, Done)
+    assert isinstance(first, Success)
+    assert isinstance(last, Success)
     assert (first.offset, first.blob) == (PART_MIN_BYTES, "")
     assert mail.fetch(alice, last.blob) == FIRST + LAST
     mail.audit()
@@ -79,23 +79,25 @@ def test_a_request_id_identifies_one_upload(mail: ApplyDriver, alice: str) -> No
     """Restarting an upload returns its resume offset, unless the declared content differs."""
     begin(mail, alice, FIRST)
     (again,) = mail.run(BeginUpload(alice, FIRST + LAST, ID))
-    assert isinstance(again, Done)
+    assert isinstance(again, Success)
     assert again.offset == PART_MIN_BYTES
-    assert mail.run(BeginUpload(alice, FIRST, ID)) == [Refusal("REQUEST_ID_REUSED")]
+    assert mail.run(BeginUpload(alice, FIRST, ID)) == [RejectedCall("REQUEST_ID_REUSED")]
 
 
 def test_the_quota_holds_for_uploads(mail: ApplyDriver, alice: str) -> None:
     """An upload over the quota is rejected up front, and a blob counts once a message uses it."""
     mail.run(SetQuota(alice, quota_bytes=len(FIRST + LAST)))
     over = BeginUpload(alice, FIRST + LAST + b"x", request_id(2))
-    assert mail.run(over) == [Refusal("OVER_QUOTA")]
+    assert mail.run(over) == [RejectedCall("OVER_QUOTA")]
     blob = complete_upload(mail, alice)
     unused = mail.account(alice)
     assert isinstance(unused, ObservedAccount)
     assert unused.used_bytes == 0
-    one, more = mail.run(Append(alice, (Item(blob=blob),)), Append(alice, (Item(blob=blob),)))
-    assert isinstance(one, Done)
-    assert more == Refusal("OVER_QUOTA")
+    one, more = mail.run(
+        Append(alice, (MessageToAppend(blob=blob),)), Append(alice, (MessageToAppend(blob=blob),))
+    )
+    assert isinstance(one, Success)
+    assert more == RejectedCall("OVER_QUOTA")
     used = mail.account(alice)
     assert isinstance(used, ObservedAccount)
     assert used.used_bytes == len(FIRST + LAST)
@@ -127,10 +129,12 @@ def test_a_message_keeps_all_its_parts(mail: ApplyDriver, alice: str) -> None:
     """The parts of a large message are private to its account and are freed with the message."""
     mail.run(CreateAccount("bob"))
     blob = complete_upload(mail, alice)
-    assert mail.run(Append("bob", (Item(blob=blob),))) == [Refusal("BLOB_NOT_FOUND")]
-    mail.run(Append(alice, (Item(blob=blob),)))
+    assert mail.run(Append("bob", (MessageToAppend(blob=blob),))) == [
+        RejectedCall("BLOB_NOT_FOUND")
+    ]
+    mail.run(Append(alice, (MessageToAppend(blob=blob),)))
     assert count_bodies_after(mail, 2 * DAY_MS) == 2
     assert mail.fetch(alice, blob) == FIRST + LAST
-    mail.run(Expunge(alice, Which(("1",))))
+    mail.run(Expunge(alice, Selector(("1",))))
     count_bodies_after(mail, 30 * DAY_MS)
     assert count_bodies_after(mail, 30 * DAY_MS + rules.BODY_GRACE_MS) == 0

@@ -56,14 +56,14 @@ def test_no_stored_type_has_a_map() -> None:
 
 
 @pytest.mark.parametrize(
-    "release", parse_releases(CHANGELOG.read_text("utf-8")), ids=lambda it: it.version
+    "release", parse_releases(CHANGELOG.read_text("utf-8")), ids=lambda each: each.version
 )
 def test_released_samples_are_unchanged(release: Release) -> None:
     """The sample directory of a release is identical to that in the release commit."""
     if release.commit is None:
         pytest.skip("the commit of this release is not recorded in the changelog yet")
-    folder = f"tests/golden/{release.version}"
-    command = ("git", "diff", "--name-only", release.commit, "--", folder)
+    directory = f"tests/golden/{release.version}"
+    command = ("git", "diff", "--name-only", release.commit, "--", directory)
     changed = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     if changed.returncode != 0:
         pytest.skip(f"no git history to compare with: {changed.stderr.strip()}")

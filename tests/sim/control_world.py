@@ -358,8 +358,8 @@ class ControlWorld:
         if len(voters) < 3:
             raise PropertyError(f"replicas: a change leaves {group}")
         serving = sum(self.nodes[get_node_number(each)].serving for each in group.committed.voters)
-        could = serving > len(group.committed.voters) // 2
-        if could and sum(map(trusted, voters)) <= len(voters) // 2:
+        could_elect = serving > len(group.committed.voters) // 2
+        if could_elect and sum(map(trusted, voters)) <= len(voters) // 2:
             raise PropertyError(f"quorum: a change leaves {group} without a reachable majority")
 
     def _settled(self, lost: Sequence[int]) -> bool:

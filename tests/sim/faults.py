@@ -20,8 +20,8 @@ class Fault:
     amount: float = 0.0
 
     def __str__(self) -> str:
-        who = "the leader" if self.leader else " ".join(f"n{number}" for number in self.nodes)
-        return f"{self.at_s:9.4f} {self.kind} of {who or 'all'} for {self.for_s:.2f} s"
+        subject = "the leader" if self.leader else " ".join(f"n{number}" for number in self.nodes)
+        return f"{self.at_s:9.4f} {self.kind} of {subject or 'all'} for {self.for_s:.2f} s"
 
 
 # The multipliers are the relative frequencies of the faults.

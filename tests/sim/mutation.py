@@ -63,7 +63,7 @@ MUTANTS = (
     Mutant(
         "truncate on every append",
         """replication
-        - previous, previous_term, entries = self._skip_known(previous, entries)
+        - previous, previous_term, entries = self._skip_existing_entries(previous, entries)
         + pass""",
     ),
     Mutant(

@@ -10,7 +10,7 @@ from tests.sim.watch import PropertyError
 from tests.sim.world import SimNode, World
 
 from mailraft.node.common.interfaces import get_node_number
-from mailraft.node.consensus.quorum_reads import ReplicaPosition, covers, freshest
+from mailraft.node.consensus.quorum_reads import ReplicaPosition, covers, find_freshest
 
 Rule = Callable[[Sequence[ReplicaPosition], int], bool]
 EVERY_S = 0.02
@@ -99,7 +99,9 @@ class QuorumReads:
 
     def _on_position(self, read: _Read) -> None:
         if len(read.positions) == read.wanted and self.world.now - read.start_s < GIVE_UP_S:
-            self._serve(read, freshest(read.positions).applied_index, self.world.now + CATCH_UP_S)
+            self._serve(
+                read, find_freshest(read.positions).applied_index, self.world.now + CATCH_UP_S
+            )
 
     def _serve(self, read: _Read, index: int, until_s: float) -> None:
         node = read.node

@@ -18,7 +18,7 @@ RETRY_S = 0.3
 
 
 @dataclass(slots=True)
-class _Sending:
+class _SnapshotTransfer:
     """One snapshot in transit. It is abandoned if the sender or the receiver crashes."""
 
     group: GroupId
@@ -46,8 +46,8 @@ class SnapshotNetwork:
         """Start the snapshot transfers that a Ready requests, and finish those that it decided."""
         for wanted in ready.snapshot_requests:
             self._begin(node, wanted.group, wanted.replica)
-        for taken in ready.snapshot_results:
-            self._on_result(node, taken)
+        for result in ready.snapshot_results:
+            self._on_result(node, result)
 
     def _begin(self, node: SimNode, group: GroupId, receiver: ReplicaId) -> None:
         assert node.host is not None
@@ -58,19 +58,19 @@ class SnapshotNetwork:
         assert status is not None
         run_numbers = node.run_number, self.world.nodes[get_node_number(receiver)].run_number
         base = LogBase(source.applied.index, source.applied.term, configuration)
-        sending = _Sending(
+        sending = _SnapshotTransfer(
             group, status.replica, receiver, source, source.packs(), base, run_numbers
         )
         self.world.note(
             f"n{node.number} sends n{get_node_number(receiver)} a snapshot of group {group} "
             f"at {base.index}/t{base.term}"
         )
-        self._soon(PACK_S, lambda: self._next_pack(sending))
+        self._schedule(PACK_S, lambda: self._next_pack(sending))
 
-    def _soon(self, range_s: tuple[float, float], action: Callable[[], None]) -> None:
+    def _schedule(self, range_s: tuple[float, float], action: Callable[[], None]) -> None:
         self.world.after(self.world.rng.uniform(*range_s), action)
 
-    def _get_endpoints(self, sending: _Sending) -> tuple[SimNode, SimNode] | None:
+    def _get_endpoints(self, sending: _SnapshotTransfer) -> tuple[SimNode, SimNode] | None:
         """Return the sender and the receiver, or None after aborting a transfer that has failed."""
         sender, receiver = (
             self.world.nodes[get_node_number(replica)]
@@ -85,7 +85,7 @@ class SnapshotNetwork:
             return None
         return sender, receiver
 
-    def _next_pack(self, sending: _Sending) -> None:
+    def _next_pack(self, sending: _SnapshotTransfer) -> None:
         endpoints = self._get_endpoints(sending)
         if endpoints is None:
             return
@@ -98,7 +98,7 @@ class SnapshotNetwork:
         pack = next(sending.packs, None)
         if pack is not None:
             sending.sink.add(pack)
-            self._soon(PACK_S, lambda: self._next_pack(sending))
+            self._schedule(PACK_S, lambda: self._next_pack(sending))
             return
         assert sending.source.totals is not None
         sending.sink.finish(sending.source.totals, sending.source.applied)
@@ -113,7 +113,7 @@ class SnapshotNetwork:
         self.world.deliver_event(receiver.number, arrived)
         self._sent(sending, PACK_S)
 
-    def _sent(self, sending: _Sending, range_s: tuple[float, float]) -> None:
+    def _sent(self, sending: _SnapshotTransfer, range_s: tuple[float, float]) -> None:
         run_number = sending.run_numbers[0]
 
         def notify() -> None:
@@ -123,12 +123,12 @@ class SnapshotNetwork:
                     sender.number, SnapshotSent(sending.group, sending.receiver)
                 )
 
-        self._soon(range_s, notify)
+        self._schedule(range_s, notify)
 
-    def _on_result(self, node: SimNode, taken: SnapshotResult) -> None:
-        if taken.installed:
+    def _on_result(self, node: SimNode, result: SnapshotResult) -> None:
+        if result.installed:
             self.installed += 1
-            self.world.note(f"n{node.number} installs group {taken.group} at {taken.index}")
+            self.world.note(f"n{node.number} installs group {result.group} at {result.index}")
         else:
-            node.disk.drop_generation(taken.group, taken.generation)
+            node.disk.drop_generation(result.group, result.generation)
         node.disk.drop_retired()

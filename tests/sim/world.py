@@ -487,11 +487,11 @@ class World:
                 if not entries:
                     self.deliver_event(node.number, AppliedUpTo(group, entry.index))
                     return
-            self._soon(apply_one)
+            self._schedule(apply_one)
 
-        self._soon(apply_one)
+        self._schedule(apply_one)
 
-    def _soon(self, apply_one: Callable[[], None]) -> None:
+    def _schedule(self, apply_one: Callable[[], None]) -> None:
         assert self.apply_s is not None
         self.after(self.rng.uniform(*self.apply_s), apply_one)
 

@@ -58,7 +58,7 @@ class ApplyDriver:
     def view(self) -> AppliedView:
         return self.views[0]
 
-    def at(self, time_ms: int) -> None:
+    def set_clock(self, time_ms: int) -> None:
         self.now_ms = time_ms
 
     def run(self, *calls: d.Call) -> list[d.Outcome]:
@@ -92,7 +92,7 @@ class ApplyDriver:
             replies.append(reply)
         return replies
 
-    def work(self) -> int:
+    def run_maintenance(self) -> int:
         for steps in range(_MAINTENANCE_STEPS_MAX):
             due = task_queue.list_due_commands(self.view, self.now_ms, 1)
             if not due:
@@ -109,13 +109,13 @@ class ApplyDriver:
 
     # ---- reads
 
-    def account(self, account: str) -> d.ObservedAccount | d.Refusal:
+    def account(self, account: str) -> d.ObservedAccount | d.RejectedCall:
         def read() -> d.ObservedAccount:
             found = queries.get_account(self.view, account)
             state = seen.to_state(queries.get_account_state(self.view, account))
             return d.ObservedAccount(state, found.used_bytes, found.used_messages)
 
-        return _or_refusal(read)
+        return _read_or_rejection(read)
 
     def mailboxes(self, account: str) -> Sequence[d.ObservedMailbox]:
         found: list[record_pb2.MailboxRecord] = []
@@ -130,8 +130,8 @@ class ApplyDriver:
             for each in found
         ]
 
-    def message(self, account: str, message: str) -> d.ObservedMessage | d.Refusal:
-        return _or_refusal(
+    def message(self, account: str, message: str) -> d.ObservedMessage | d.RejectedCall:
+        return _read_or_rejection(
             lambda: seen.to_message(queries.get_message(self.view, account, int(message)))
         )
 
@@ -157,7 +157,7 @@ class ApplyDriver:
         assert next_cursor == 0
         return ranges
 
-    def fetch(self, account: str, blob: str) -> bytes | d.Refusal:
+    def fetch(self, account: str, blob: str) -> bytes | d.RejectedCall:
         def read() -> bytes:
             index, ordinal = map(int, blob.split("-"))
             row = queries.get_body(self.view, account, index, ordinal)
@@ -168,12 +168,12 @@ class ApplyDriver:
             assert hashlib.sha256(raw).digest() == row.sha256
             return raw
 
-        return _or_refusal(read)
+        return _read_or_rejection(read)
 
     def changes(self, account: str) -> Sequence[d.Change]:
         start = keys.change(account_key_prefix(account))
         found = []
-        for key, value in self.view.scan(start, keys.after(start[:-8])):
+        for key, value in self.view.scan(start, keys.prefix_end(start[:-8])):
             record = record_pb2.ChangeRecord.FromString(value)
             each = tuple(map(seen.to_change, record.changes))
             found.append(d.Change(keys.U64.unpack(key[-8:])[0], each))
@@ -207,8 +207,8 @@ def find_mailbox(
     return found
 
 
-def _or_refusal(read: Callable[[], T]) -> T | d.Refusal:
+def _read_or_rejection(read: Callable[[], T]) -> T | d.RejectedCall:
     try:
         return read()
     except MailstoreError as refused:
-        return seen.to_refusal(refused.to_refusal())
+        return seen.to_rejection(refused.to_refusal())

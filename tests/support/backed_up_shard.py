@@ -42,8 +42,8 @@ STEP_BYTES = 256 * 1024
 class BackedUpShard:
     """A single replica that can be backed up. Times are milliseconds since START_MS."""
 
-    def __init__(self, folder: Path) -> None:
-        self.engine = Store.open(folder, cluster_id=CLUSTER, node=1)
+    def __init__(self, directory: Path) -> None:
+        self.engine = Store.open(directory, cluster_id=CLUSTER, node=1)
         self.engine.create_group(GROUP, 1 << 32, Configuration(1, (1 << 32,)))
         self.engine.write([SaveHardState(GROUP, HardState(1, 1 << 32))])
         self._machine = MailStateMachine()
@@ -119,7 +119,7 @@ class BackedUpShard:
         name: str,
         parent: BackupManifest | None = None,
         *,
-        began_ms: int = 0,
+        begun_ms: int = 0,
     ) -> BackupManifest:
         """Write a backup of the shard in the same way as `backup create`."""
         history = compute_history(self.index, self.configuration_version)
@@ -136,7 +136,7 @@ class BackedUpShard:
             id=name,
             cluster_id=CLUSTER,
             release="0.4.0",
-            began_ms=START_MS + began_ms if began_ms else len(self.entries),
+            began_ms=START_MS + begun_ms if begun_ms else len(self.entries),
             ended_ms=0,
             parent=parent.id if parent is not None else "",
             new_bytes=writer.new_bytes,

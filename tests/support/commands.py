@@ -20,12 +20,14 @@ def build_connection_options(cluster: LocalCluster) -> tuple[str, ...]:
     return ("--server", cluster.router_address, "--certs", str(cluster.certs_folder))
 
 
-async def run(*arguments: str, expect: int = 0, folder: Path | None = None, stdin: str = "") -> str:
+async def run(
+    *arguments: str, expect: int = 0, directory: Path | None = None, stdin: str = ""
+) -> str:
     """Run the command and return its stdout, plus its stderr if a failure is expected.
 
     Fail if the exit status is not `expect`.
     """
-    result = await _run_process(*arguments, expect=expect, folder=folder, stdin=stdin)
+    result = await _run_process(*arguments, expect=expect, directory=directory, stdin=stdin)
     return (result.stdout + result.stderr if expect else result.stdout).decode()
 
 
@@ -35,7 +37,7 @@ async def run_json(*arguments: str, expect: int = 0) -> Any:
 
 
 async def _run_process(
-    *arguments: str, expect: int, folder: Path | None = None, stdin: str = ""
+    *arguments: str, expect: int, directory: Path | None = None, stdin: str = ""
 ) -> subprocess.CompletedProcess[bytes]:
     result = await asyncio.to_thread(
         subprocess.run,
@@ -43,7 +45,7 @@ async def _run_process(
         check=False,
         capture_output=True,
         timeout=DEADLINE_S,
-        cwd=folder,
+        cwd=directory,
         input=stdin.encode(),
     )
     assert result.returncode == expect, (result.stdout + result.stderr).decode()

@@ -18,8 +18,8 @@ class DictView:
     def get(self, key: bytes) -> bytes | None:
         return self.rows.get(key)
 
-    def get_many(self, wanted: Sequence[bytes]) -> list[bytes | None]:
-        return [self.rows.get(key) for key in wanted]
+    def get_many(self, row_keys: Sequence[bytes]) -> list[bytes | None]:
+        return [self.rows.get(key) for key in row_keys]
 
     def scan(
         self, start: bytes, end: bytes, *, reverse: bool = False

@@ -48,7 +48,7 @@ def build_proposal(call: d.Call, now_ms: int, validity: Validity) -> Proposal:
                 "an Upload call consists of several commands and has no single proposal"
             )
         case _:
-            _fill_change(command, call, _selection(call.account, call.which, validity))
+            _fill_change(command, call, _selection(call.account, call.selector, validity))
     return Proposal(command, tuple(compressed_bodies))
 
 
@@ -84,7 +84,7 @@ def _fill_mailbox(
                 change.if_object.CopyFrom(_state(call.if_object))
 
 
-def _rule(rule: d.Rule) -> record_pb2.RetentionRule:
+def _rule(rule: d.MailboxRetention) -> record_pb2.RetentionRule:
     return record_pb2.RetentionRule(
         expunge_after_ms=rule.expunge_after_ms,
         messages_max=rule.messages_max,
@@ -157,13 +157,13 @@ def _new_body(raw: bytes, compressed_bodies: list[bytes]) -> command_pb2.NewBody
     )
 
 
-def _selection(account: str, which: d.Which, validity: Validity) -> command_pb2.Selection:
-    selection = command_pb2.Selection(messages=map(int, which.ids))
-    if which.mailbox:
-        number = int(which.mailbox)
+def _selection(account: str, selector: d.Selector, validity: Validity) -> command_pb2.Selection:
+    selection = command_pb2.Selection(messages=map(int, selector.ids))
+    if selector.mailbox:
+        number = int(selector.mailbox)
         selection.uids.mailbox = number
-        selection.uids.uid_validity = which.uid_validity or validity(account, number)
-        for pair in which.uids:
+        selection.uids.uid_validity = selector.uid_validity or validity(account, number)
+        for pair in selector.uids:
             selection.uids.ranges.extend(pair)
     return selection
 

@@ -14,48 +14,50 @@ def to_outcome(reply: command_pb2.Reply) -> d.Outcome:
     state = to_state(reply.state)
     match reply.WhichOneof("outcome"):
         case "refusal":
-            return to_refusal(reply.refusal)
+            return to_rejection(reply.refusal)
         case "deliver":
-            return d.Delivered(tuple(_recipient(one) for one in reply.deliver.recipients))
+            return d.DeliveryOutcomes(tuple(_recipient(one) for one in reply.deliver.recipients))
         case "append":
-            return d.Done(state, stored=tuple(map(_stored, reply.append.messages)))
+            return d.Success(state, stored=tuple(map(_stored, reply.append.messages)))
         case "changed":
             changed = reply.changed
-            return d.Done(
+            return d.Success(
                 state,
                 changed=tuple(map(_changed, changed.changed)),
                 modified=tuple(str(each.message) for each in changed.modified),
                 missing=_names(changed.not_found),
-                rest=changed.resume_uid,
+                resume_uid=changed.resume_uid,
             )
         case "mapped":
             mapped = tuple(map(_mapped, reply.mapped.mapped))
             missing = _names(reply.mapped.not_found)
-            return d.Done(state, mapped=mapped, missing=missing, rest=reply.mapped.resume_uid)
+            return d.Success(
+                state, mapped=mapped, missing=missing, resume_uid=reply.mapped.resume_uid
+            )
         case "expunged":
             expunged = reply.expunged
-            return d.Done(
+            return d.Success(
                 state,
                 destroyed=_names(expunged.destroyed),
                 vanished=tuple(zip(expunged.vanished[::2], expunged.vanished[1::2], strict=True)),
                 missing=_names(expunged.not_found),
-                rest=expunged.resume_uid,
+                resume_uid=expunged.resume_uid,
             )
         case "undeleted":
             undeleted = reply.undeleted
             restored = tuple(str(each.message) for each in undeleted.messages)
-            return d.Done(state, restored=restored, missing=_names(undeleted.not_found))
+            return d.Success(state, restored=restored, missing=_names(undeleted.not_found))
         case _:
             upload, mailbox = reply.upload, str(reply.mailbox.mailbox or "")
             blob = _blob(upload.blob) if upload.HasField("blob") else ""
-            return d.Done(state, mailbox=mailbox, offset=upload.offset_bytes, blob=blob)
+            return d.Success(state, mailbox=mailbox, offset=upload.offset_bytes, blob=blob)
 
 
-def to_refusal(refusal: command_pb2.Refusal) -> d.Refusal:
+def to_rejection(refusal: command_pb2.Refusal) -> d.RejectedCall:
     """Convert a stored rejection to a Driver result that holds the name of the reason."""
     # The stubs expose enum values as numbers, so the name is taken from the descriptor.
     value = error_pb2.ErrorReason.DESCRIPTOR.values_by_number[refusal.reason]
-    return d.Refusal(value.name.removeprefix("ERROR_REASON_"))
+    return d.RejectedCall(value.name.removeprefix("ERROR_REASON_"))
 
 
 def to_state(state: command_pb2.AccountState) -> d.State:
@@ -107,10 +109,10 @@ def to_change(change: record_pb2.ObjectChange) -> tuple[str, str, str]:
     return kind, change_kind, str(change.number)
 
 
-def _recipient(reply: command_pb2.RecipientReply) -> d.Done | d.Refusal:
+def _recipient(reply: command_pb2.RecipientReply) -> d.Success | d.RejectedCall:
     if reply.HasField("refusal"):
-        return to_refusal(reply.refusal)
-    return d.Done(to_state(reply.state), stored=(_stored(reply.message),))
+        return to_rejection(reply.refusal)
+    return d.Success(to_state(reply.state), stored=(_stored(reply.message),))
 
 
 def _names(numbers: Iterable[int]) -> tuple[str, ...]:
@@ -127,8 +129,8 @@ def _to_membership(
     return d.MailboxMembership(str(member.mailbox), member.uid_validity, member.uid)
 
 
-def _stored(message: command_pb2.StoredMessage) -> d.Stored:
-    return d.Stored(
+def _stored(message: command_pb2.StoredMessage) -> d.StoreResult:
+    return d.StoreResult(
         str(message.message),
         str(message.thread),
         _blob(message.body),
@@ -137,8 +139,8 @@ def _stored(message: command_pb2.StoredMessage) -> d.Stored:
     )
 
 
-def _changed(changed: command_pb2.ChangedMessage) -> d.Changed:
-    return d.Changed(
+def _changed(changed: command_pb2.ChangedMessage) -> d.ChangeResult:
+    return d.ChangeResult(
         str(changed.message),
         changed.modseq,
         tuple(changed.keywords),
@@ -147,6 +149,8 @@ def _changed(changed: command_pb2.ChangedMessage) -> d.Changed:
     )
 
 
-def _mapped(mapped: command_pb2.MappedMessage) -> d.Mapped:
+def _mapped(mapped: command_pb2.MappedMessage) -> d.CopyMapping:
     new_message = str(mapped.new_message) if mapped.new_message else ""
-    return d.Mapped(str(mapped.message), mapped.source_uid, _to_membership(mapped), new_message)
+    return d.CopyMapping(
+        str(mapped.message), mapped.source_uid, _to_membership(mapped), new_message
+    )

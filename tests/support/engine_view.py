@@ -38,8 +38,8 @@ class EngineView:
     def get(self, key: bytes) -> bytes | None:
         return self.machine.store.view(GROUP).get(key)
 
-    def get_many(self, wanted: Sequence[bytes]) -> list[bytes | None]:
-        return self.machine.store.view(GROUP).get_many(wanted)
+    def get_many(self, row_keys: Sequence[bytes]) -> list[bytes | None]:
+        return self.machine.store.view(GROUP).get_many(row_keys)
 
     def scan(
         self, start: bytes, end: bytes, *, reverse: bool = False

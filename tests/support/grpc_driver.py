@@ -62,10 +62,10 @@ class DriverServer(Protocol):
     def now_ms(self) -> int:
         """Return the server's wall-clock time in milliseconds."""
 
-    def at(self, time_ms: int) -> None:
+    def set_clock(self, time_ms: int) -> None:
         """Set the server's clock, or raise AssertionError if that is not possible."""
 
-    def work(self) -> int:
+    def run_maintenance(self) -> int:
         """Run the scheduled maintenance tasks and return the number of steps."""
 
     def audit(self) -> None:
@@ -91,11 +91,11 @@ class GrpcDriver:
         """Return the account ID under which the server knows this driver's account."""
         return self._prefix + account if account else account
 
-    def at(self, time_ms: int) -> None:
-        self._server.at(time_ms + self._clock_offset_ms)
+    def set_clock(self, time_ms: int) -> None:
+        self._server.set_clock(time_ms + self._clock_offset_ms)
 
-    def work(self) -> int:
-        return self._server.work()
+    def run_maintenance(self) -> int:
+        return self._server.run_maintenance()
 
     def audit(self) -> None:
         self._server.audit()
@@ -114,20 +114,20 @@ class GrpcDriver:
 
     async def _resolve_uid_validity(self, call: d.Call) -> int:
         """Return the UIDVALIDITY to send with a call, or 1 if there is no such mailbox."""
-        which = call.which if isinstance(call, _CALLS_WITH_SELECTOR) else None
-        if which is None or not which.mailbox:
+        selector = call.selector if isinstance(call, _CALLS_WITH_SELECTOR) else None
+        if selector is None or not selector.mailbox:
             return 1
-        known = self._sent_validities.get((call, which.mailbox))
+        known = self._sent_validities.get((call, selector.mailbox))
         if known is not None:  # a retry must be identical to the original request
             return known
         try:
             found = await self._client.get_mailbox(
                 self.name(call.account),  # type: ignore[union-attr]  # it has messages
-                mailbox_id(which.mailbox),
+                mailbox_id(selector.mailbox),
                 consistency=next(self._consistency_levels),
             )
         except errors.MailraftError as error:
-            seen.to_refusal(error)
+            seen.to_rejection(error)
             return 1
         return found.uid_validity
 
@@ -141,10 +141,10 @@ class GrpcDriver:
             assert not isinstance(call, d.BeginUpload | d.UploadPart | d.DropUpload)
             done = await self._mutate(call, request_id, validity)
         except errors.MailraftError as error:
-            return seen.to_refusal(error)
-        which = call.which if isinstance(call, _CALLS_WITH_SELECTOR) else None
-        if call.request and which is not None:
-            self._sent_validities[call, which.mailbox] = validity
+            return seen.to_rejection(error)
+        selector = call.selector if isinstance(call, _CALLS_WITH_SELECTOR) else None
+        if call.request and selector is not None:
+            self._sent_validities[call, selector.mailbox] = validity
         return done
 
     async def _deliver(self, call: d.Deliver, request_id: bytes) -> d.Outcome:
@@ -159,14 +159,14 @@ class GrpcDriver:
             client.session.observe(each.account_id, each.state)
         return seen.to_delivery_outcome(receipt.recipients)
 
-    async def _upload(self, call: d.Upload, request_id: bytes) -> d.Done:
+    async def _upload(self, call: d.Upload, request_id: bytes) -> d.Success:
         account = self.name(call.account)
         blob_id = await self._client.upload(account, call.raw, request_id=request_id)
         found = seen.to_account(await self._client.get_account(account))
         blob = seen.to_body_position(blob_id)
-        return d.Done(found.state, offset=len(call.raw), blob=blob)
+        return d.Success(found.state, offset=len(call.raw), blob=blob)
 
-    async def _mutate(self, call: SingleAccountCall, request_id: bytes, validity: int) -> d.Done:
+    async def _mutate(self, call: SingleAccountCall, request_id: bytes, validity: int) -> d.Success:
         named: SingleAccountCall = dataclasses.replace(call, account=self.name(call.account))
         if isinstance(named, d.Undelete) and named.since_ms:
             named = dataclasses.replace(named, since_ms=named.since_ms + self._clock_offset_ms)
@@ -182,14 +182,14 @@ class GrpcDriver:
 
     # ---- reads
 
-    def account(self, account: str) -> d.ObservedAccount | d.Refusal:
+    def account(self, account: str) -> d.ObservedAccount | d.RejectedCall:
         async def read() -> d.ObservedAccount:
             found = await self._client.get_account(
                 self.name(account), consistency=next(self._consistency_levels)
             )
             return seen.to_account(found)
 
-        return self._read_or_refusal(read)
+        return self._read_or_rejection(read)
 
     def mailboxes(self, account: str) -> Sequence[d.ObservedMailbox]:
         async def read() -> list[d.ObservedMailbox]:
@@ -207,7 +207,7 @@ class GrpcDriver:
 
         return self._server.wait(read())
 
-    def message(self, account: str, message: str) -> d.ObservedMessage | d.Refusal:
+    def message(self, account: str, message: str) -> d.ObservedMessage | d.RejectedCall:
         async def read() -> d.ObservedMessage:
             (number,) = message_ids([message])
             found = await self._client.get_message(
@@ -215,7 +215,7 @@ class GrpcDriver:
             )
             return seen.to_message(found)
 
-        return self._read_or_refusal(read)
+        return self._read_or_rejection(read)
 
     def messages(
         self, account: str, mailbox: str, *, order: str = "uid", page_size: int = 3
@@ -244,14 +244,14 @@ class GrpcDriver:
         found = self._client.list_uids(self.name(account), mailbox_id(mailbox))
         return list(self._server.wait(found))
 
-    def fetch(self, account: str, blob: str) -> bytes | d.Refusal:
+    def fetch(self, account: str, blob: str) -> bytes | d.RejectedCall:
         async def read() -> bytes:
             request = blob_pb2.GetBlobRequest(account_id=self.name(account), blob_id=blob_id(blob))
             reply: blob_pb2.GetBlobResponse = await self._client._read(request, {})
             assert len(reply.content.raw) == reply.size_bytes
             return reply.content.raw
 
-        return self._read_or_refusal(read)
+        return self._read_or_rejection(read)
 
     def changes(self, account: str) -> Sequence[d.Change]:
         """Return one Change per page of the change feed; a page lists each object once."""
@@ -296,14 +296,14 @@ class GrpcDriver:
         time_ms = int.from_bytes(requested_id[:6]) + self._clock_offset_ms
         return time_ms.to_bytes(6) + requested_id[6:]
 
-    def _read_or_refusal(self, read: Callable[[], Awaitable[T]]) -> T | d.Refusal:
-        async def ask() -> T | d.Refusal:
+    def _read_or_rejection(self, read: Callable[[], Awaitable[T]]) -> T | d.RejectedCall:
+        async def attempt_read() -> T | d.RejectedCall:
             try:
                 return await read()
             except errors.MailraftError as error:
-                return seen.to_refusal(error)
+                return seen.to_rejection(error)
 
-        return self._server.wait(ask())
+        return self._server.wait(attempt_read())
 
 
 class OnDemandLoop:

@@ -13,14 +13,14 @@ from mailbox_driver import (
     Append,
     BeginUpload,
     Call,
+    CallRecipient,
     Deliver,
     Driver,
     DropUpload,
-    Item,
+    MessageToAppend,
     ModifyKeywords,
     ObservedAccount,
     State,
-    To,
     UpdateMailbox,
     UpdateMemberships,
     Upload,
@@ -66,7 +66,7 @@ class GrpcMachine(MailMachine):
         assert isinstance(seen, ObservedAccount)
         existing = {
             "account 0",
-            *(f"mailbox {number}" for number in account.boxes),
+            *(f"mailbox {number}" for number in account.mailboxes),
             *(f"message {number}" for number in account.messages),
         }
         incarnation = seen.state.incarnation
@@ -100,7 +100,9 @@ def make_well_formed(call: Call) -> Call:
         case Deliver():
             each = {to.account: to for to in call.to}
             to = tuple(
-                To(one.account, _deduplicate(one.mailboxes), _normalize_keywords(one.keywords))
+                CallRecipient(
+                    one.account, _deduplicate(one.mailboxes), _normalize_keywords(one.keywords)
+                )
                 for one in each.values()  # tidy: a plain dict
             )
             return dataclasses.replace(call, raw=call.raw or b"\0", to=to)
@@ -127,7 +129,7 @@ def make_well_formed(call: Call) -> Call:
             return call
 
 
-def _item(item: Item) -> Item:
+def _item(item: MessageToAppend) -> MessageToAppend:
     return dataclasses.replace(
         item,
         raw=b"" if item.blob else item.raw or b"\0",

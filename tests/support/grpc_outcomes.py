@@ -19,7 +19,7 @@ from mailraft.v1 import (
 from mailraft.wire import errors, tokens
 
 _CHANGED = message_service_pb2.ModifyKeywordsResponse
-_PLACED = message_service_pb2.UpdateMembershipsResponse
+_MEMBERSHIPS_RESPONSE = message_service_pb2.UpdateMembershipsResponse
 _KINDS = {
     common_pb2.OBJECT_TYPE_ACCOUNT: "account",
     common_pb2.OBJECT_TYPE_MAILBOX: "mailbox",
@@ -28,43 +28,47 @@ _KINDS = {
 }
 
 
-def to_outcome(reply: Any) -> d.Done:
+def to_outcome(reply: Any) -> d.Success:
     """Convert the response to a single-account call to a Driver result."""
     state = to_state(reply.state)
     match reply:
         case delivery_pb2.AppendMessagesResponse():
-            return d.Done(state, stored=tuple(map(_appended, reply.messages)))
-        case _CHANGED() | _PLACED():
+            return d.Success(state, stored=tuple(map(_appended, reply.messages)))
+        case _CHANGED() | _MEMBERSHIPS_RESPONSE():
             each = _keywords if isinstance(reply, _CHANGED) else _memberships
-            return d.Done(
+            return d.Success(
                 state,
                 changed=tuple(map(each, reply.changed)),  # type: ignore[arg-type]  # as above
                 modified=_messages(reply.modified_ids),
                 missing=_messages(reply.not_found_ids),
-                rest=_rest(reply),
+                resume_uid=_get_resume_uid(reply),
             )
         case message_service_pb2.MoveMessagesResponse():
             mapped, missing = reply.moved, _messages(reply.not_found_ids)
-            return d.Done(state, mapped=_mapped(mapped), missing=missing, rest=_rest(reply))
+            return d.Success(
+                state, mapped=_mapped(mapped), missing=missing, resume_uid=_get_resume_uid(reply)
+            )
         case message_service_pb2.CopyMessagesResponse():
             mapped, missing = reply.copied, _messages(reply.not_found_ids)
-            return d.Done(state, mapped=_mapped(mapped), missing=missing, rest=_rest(reply))
+            return d.Success(
+                state, mapped=_mapped(mapped), missing=missing, resume_uid=_get_resume_uid(reply)
+            )
         case message_service_pb2.ExpungeMessagesResponse():
             pairs = zip(reply.vanished_ranges[::2], reply.vanished_ranges[1::2], strict=True)
-            return d.Done(
+            return d.Success(
                 state,
                 destroyed=_messages(reply.destroyed_ids),
                 vanished=tuple(pairs),
                 missing=_messages(reply.not_found_ids),
-                rest=_rest(reply),
+                resume_uid=_get_resume_uid(reply),
             )
         case message_service_pb2.UndeleteMessagesResponse():
             restored = _messages(each.id for each in reply.messages)
-            return d.Done(state, restored=restored, missing=_messages(reply.not_found_ids))
+            return d.Success(state, restored=restored, missing=_messages(reply.not_found_ids))
         case mailbox_pb2.CreateMailboxResponse() | mailbox_pb2.UpdateMailboxResponse():
-            return d.Done(state, mailbox=mailbox_number(reply.mailbox.id))
+            return d.Success(state, mailbox=mailbox_number(reply.mailbox.id))
         case _:
-            return d.Done(state)
+            return d.Success(state)
 
 
 def to_delivery_outcome(receipts: Iterable[RecipientReceipt]) -> d.Outcome:
@@ -73,15 +77,15 @@ def to_delivery_outcome(receipts: Iterable[RecipientReceipt]) -> d.Outcome:
     If the request ID is too old for every recipient, return that single rejection.
     """
     each = tuple(map(_recipient, receipts))
-    too_old = d.Refusal("REQUEST_ID_TOO_OLD")
-    return too_old if set(each) == {too_old} else d.Delivered(each)
+    too_old = d.RejectedCall("REQUEST_ID_TOO_OLD")
+    return too_old if set(each) == {too_old} else d.DeliveryOutcomes(each)
 
 
-def to_refusal(error: errors.MailraftError) -> d.Refusal:
+def to_rejection(error: errors.MailraftError) -> d.RejectedCall:
     """Convert an error to a rejected call; re-raise it unless the store rejected the call."""
     if not error.reason or isinstance(error, errors.CommitUnknownError):
         raise error
-    return d.Refusal(error.name)
+    return d.RejectedCall(error.name)
 
 
 def to_state(token: str) -> d.State:
@@ -118,7 +122,7 @@ def to_mailbox(mailbox: mailbox_pb2.Mailbox) -> d.ObservedMailbox:
 
 def to_message(message: message_pb2.Message, mailbox: str = "") -> d.ObservedMessage:
     """Convert a message to the Driver's form, optionally as listed in `mailbox`."""
-    places = [_to_membership(each) for each in message.memberships]
+    memberships = [_to_membership(each) for each in message.memberships]
     in_mailbox = [
         each for each in message.memberships if mailbox_number(each.mailbox_id) == mailbox
     ]
@@ -132,7 +136,7 @@ def to_message(message: message_pb2.Message, mailbox: str = "") -> d.ObservedMes
         keywords=tuple(message.keywords),
         received_ms=message.internal_time_ms,
         deleted=any(each.deleted for each in in_mailbox),
-        mailboxes=tuple(sorted(place.mailbox for place in places)),
+        mailboxes=tuple(sorted(membership.mailbox for membership in memberships)),
     )
 
 
@@ -182,7 +186,7 @@ def _messages(message_ids: Iterable[str]) -> tuple[str, ...]:
     return tuple(map(message_number, message_ids))
 
 
-def _rest(reply: Any) -> int:
+def _get_resume_uid(reply: Any) -> int:
     return reply.remaining.ranges[0] if reply.HasField("remaining") else 0
 
 
@@ -192,20 +196,20 @@ def _to_membership(
     return d.MailboxMembership(mailbox_number(member.mailbox_id), member.uid_validity, member.uid)
 
 
-def _appended(message: delivery_pb2.AppendedMessage) -> d.Stored:
+def _appended(message: delivery_pb2.AppendedMessage) -> d.StoreResult:
     modseq = max(each.modseq for each in message.memberships)
     return _stored(message, modseq)
 
 
-def _recipient(receipt: RecipientReceipt) -> d.Done | d.Refusal:
+def _recipient(receipt: RecipientReceipt) -> d.Success | d.RejectedCall:
     if receipt.error is not None:
-        return to_refusal(receipt.error)
+        return to_rejection(receipt.error)
     modseq = max(each.modseq for each in receipt.memberships)
-    return d.Done(to_state(receipt.state), stored=(_stored(receipt, modseq),))
+    return d.Success(to_state(receipt.state), stored=(_stored(receipt, modseq),))
 
 
-def _stored(message: delivery_pb2.AppendedMessage | RecipientReceipt, modseq: int) -> d.Stored:
-    return d.Stored(
+def _stored(message: delivery_pb2.AppendedMessage | RecipientReceipt, modseq: int) -> d.StoreResult:
+    return d.StoreResult(
         message_number(message.message_id),
         str(tokens.parse_thread_id(message.thread_id)),
         to_body_position(message.blob_id),
@@ -214,19 +218,21 @@ def _stored(message: delivery_pb2.AppendedMessage | RecipientReceipt, modseq: in
     )
 
 
-def _keywords(changed: message_service_pb2.KeywordChange) -> d.Changed:
+def _keywords(changed: message_service_pb2.KeywordChange) -> d.ChangeResult:
     number = message_number(changed.message_id)
-    return d.Changed(number, changed.modseq, tuple(changed.keywords), changed.deleted)
+    return d.ChangeResult(number, changed.modseq, tuple(changed.keywords), changed.deleted)
 
 
-def _memberships(changed: message_service_pb2.MembershipChange) -> d.Changed:
-    places = tuple(map(_to_membership, changed.memberships))
-    return d.Changed(message_number(changed.message_id), changed.modseq, places=places)
+def _memberships(changed: message_service_pb2.MembershipChange) -> d.ChangeResult:
+    memberships = tuple(map(_to_membership, changed.memberships))
+    return d.ChangeResult(
+        message_number(changed.message_id), changed.modseq, memberships=memberships
+    )
 
 
-def _mapped(mappings: Iterable[message_pb2.MessageMapping]) -> tuple[d.Mapped, ...]:
+def _mapped(mappings: Iterable[message_pb2.MessageMapping]) -> tuple[d.CopyMapping, ...]:
     return tuple(
-        d.Mapped(
+        d.CopyMapping(
             message_number(each.message_id),
             each.source_uid,
             _to_membership(each),

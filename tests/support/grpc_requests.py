@@ -63,7 +63,7 @@ def build_request(call: SingleAccountCall, uid_validity: int) -> Message:
         case d.Undelete():
             return _undelete(call)
         case _:
-            return _change(call, _selector(call.which, uid_validity))
+            return _change(call, _selector(call.selector, uid_validity))
 
 
 def build_delivery(call: d.Deliver, request_id: bytes) -> delivery_pb2.Delivery:
@@ -134,7 +134,7 @@ def _build_mailbox_request(call: d.CreateMailbox | d.UpdateMailbox | d.DeleteMai
             return calls.build_update_mailbox_request(call.account, number, values, etag)
 
 
-def _rule(rule: d.Rule) -> mailbox_pb2.Retention:
+def _rule(rule: d.MailboxRetention) -> mailbox_pb2.Retention:
     return mailbox_pb2.Retention(
         expunge_after_ms=rule.expunge_after_ms,
         max_messages=rule.messages_max,
@@ -142,7 +142,7 @@ def _rule(rule: d.Rule) -> mailbox_pb2.Retention:
     )
 
 
-def _item(item: d.Item) -> delivery_pb2.AppendItem:
+def _item(item: d.MessageToAppend) -> delivery_pb2.AppendItem:
     append_item = delivery_pb2.AppendItem(
         targets=map(_target, item.mailboxes),
         keywords=item.keywords,
@@ -160,14 +160,14 @@ def _target(number: str) -> message_pb2.MailboxTarget:
     return message_pb2.MailboxTarget(mailbox_id=mailbox_id(number))
 
 
-def _selector(which: d.Which, uid_validity: int) -> common_pb2.MessageSelector:
-    if not which.mailbox:
-        ids = common_pb2.MessageIds(ids=message_ids(which.ids))
+def _selector(selector: d.Selector, uid_validity: int) -> common_pb2.MessageSelector:
+    if not selector.mailbox:
+        ids = common_pb2.MessageIds(ids=message_ids(selector.ids))
         return common_pb2.MessageSelector(ids=ids)
     uids = common_pb2.UidSet(
-        mailbox_id=mailbox_id(which.mailbox),
-        uid_validity=which.uid_validity or uid_validity,
-        ranges=[number for pair in which.uids for number in pair],
+        mailbox_id=mailbox_id(selector.mailbox),
+        uid_validity=selector.uid_validity or uid_validity,
+        ranges=[number for pair in selector.uids for number in pair],
     )
     return common_pb2.MessageSelector(uid_set=uids)
 

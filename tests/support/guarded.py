@@ -26,7 +26,7 @@ CLI = "mailraft.cluster.cli"
 START_DEADLINE_S = 60.0
 STOP_DEADLINE_S = 20.0
 POLL_S = 0.02
-_SERVES = re.compile(r'"address": "(?P<address>[^"]+)", "event": "serving"')
+_SERVING_LINE = re.compile(r'"address": "(?P<address>[^"]+)", "event": "serving"')
 
 
 def command(records: Path, module: str, *arguments: str) -> tuple[str, ...]:
@@ -45,9 +45,9 @@ class Traps:
     marker: Path
 
     @classmethod
-    def create_in(cls, folder: Path) -> Traps:
+    def create_in(cls, directory: Path) -> Traps:
         """Create empty traps in an existing directory."""
-        traps = cls(folder / "records", folder / "marker")
+        traps = cls(directory / "records", directory / "marker")
         traps.records.mkdir()
         return traps
 
@@ -159,7 +159,7 @@ class StandaloneProcess:
         until_s = time.monotonic() + START_DEADLINE_S
         while time.monotonic() < until_s:
             ended = self._has_exited(POLL_S)
-            serves = _SERVES.search(self.log)
+            serves = _SERVING_LINE.search(self.log)
             if serves is not None:
                 return serves["address"]
             if ended:
@@ -175,7 +175,7 @@ class StandaloneProcess:
             assert self._has_exited(STOP_DEADLINE_S)
         assert self._status is not None
         return GuardedResult(
-            self._pid, self._status, _SERVES.search(self.log) is not None, self.log
+            self._pid, self._status, _SERVING_LINE.search(self.log) is not None, self.log
         )
 
     def _has_exited(self, deadline_s: float) -> bool:

@@ -23,7 +23,7 @@ from mailraft.internal.v1 import peer_service_pb2
 from mailraft.wire import method_policies
 
 CALL_DEADLINE_S = 4.0
-CALLS_AT_ONCE = 32
+CONCURRENT_CALLS = 32
 DEPTH_MAX = 6
 SERVICES: list[ServiceDescriptor] = [
     *(
@@ -188,7 +188,7 @@ def _methods() -> Iterator[tuple[str, MethodDescriptor]]:
 async def _send_concurrently(
     channel: grpc.aio.Channel, calls: Sequence[tuple[str, Sequence[bytes]]]
 ) -> list[CallStatus]:
-    at_once = asyncio.Semaphore(CALLS_AT_ONCE)
+    at_once = asyncio.Semaphore(CONCURRENT_CALLS)
 
     async def send_one(path: str, messages: Sequence[bytes]) -> CallStatus:
         async with at_once:

@@ -34,7 +34,7 @@ from two_ports import methods
 
 CALL_S_MAX = 2.0
 WORKERS = 48
-CONNECTIONS_AT_ONCE = 16
+CONCURRENT_CONNECTIONS = 16
 ROLES_BY_CERTIFICATE = {
     "client": Role.SERVICE,
     "limited": Role.SERVICE,
@@ -86,7 +86,7 @@ class RpcFuzzer:
         self._targets, self._seed = targets, seed
         self.results = FuzzResults()
         self._channels: dict[tuple[str, str], grpc.aio.Channel] = {}
-        self._connecting = asyncio.Semaphore(CONNECTIONS_AT_ONCE)
+        self._connecting = asyncio.Semaphore(CONCURRENT_CONNECTIONS)
         self._mail = fuzzing.load_malformed_messages()
         self._paths = list(methods())
         self._seeds: dict[str, list[bytes]] = {}
@@ -105,11 +105,11 @@ class RpcFuzzer:
         ]
 
     async def __aenter__(self) -> RpcFuzzer:
-        folder = self._targets.certs
+        directory = self._targets.certs
         for name, role in ROLES_BY_CERTIFICATE.items():
-            if not (folder / f"{name}.pem").exists():
+            if not (directory / f"{name}.pem").exists():
                 limited = ["nobody-*"] if name == "limited" else []
-                authority.issue(folder, name, role, accounts=limited)
+                authority.issue(directory, name, role, accounts=limited)
         for path, method in self._paths:
             known: dict[str, str | bytes] = {
                 "account_id": self._targets.accounts[0],
@@ -202,9 +202,9 @@ class RpcFuzzer:
 
     async def _send_bad_raft_frames(self, rng: random.Random) -> None:
         """Send Raft frames with a wrong cluster, node or replica ID, or with corrupt bytes."""
-        ours, name = rng.random() < 0.5, rng.choice(("node-9", "node-1", "client"))
+        own_authority, name = rng.random() < 0.5, rng.choice(("node-9", "node-1", "client"))
         hello = raft_pb2.Hello(
-            cluster_id=self._targets.cluster_id if ours else "another",
+            cluster_id=self._targets.cluster_id if own_authority else "another",
             from_node=rng.choice((2, 3, 9)),  # This is never the node of the certificate.
             to_node=rng.randrange(5),
             session=rng.getrandbits(63),

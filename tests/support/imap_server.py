@@ -93,7 +93,7 @@ class _ScriptedConnection:
     def __init__(self, server: ScriptedImapServer, connection: socket.socket) -> None:
         self._server, self._socket = server, connection
         self._file = connection.makefile("rb")
-        self._box, self._condstore = ScriptedMailbox(), False
+        self._mailbox, self._condstore = ScriptedMailbox(), False
 
     def close(self) -> None:
         self._file.close()
@@ -146,12 +146,12 @@ class _ScriptedConnection:
         if self._server.raw_list:
             self._send("", self._server.raw_list)
             return
-        for name, box in self._server.mailboxes.items():
-            self._send(f'* LIST ({box.attributes}) "{self._server.separator}" "{name}"')
+        for name, mailbox in self._server.mailboxes.items():
+            self._send(f'* LIST ({mailbox.attributes}) "{self._server.separator}" "{name}"')
 
     def _lsub(self, _: str) -> None:
-        for name, box in self._server.mailboxes.items():
-            if box.subscribed:
+        for name, mailbox in self._server.mailboxes.items():
+            if mailbox.subscribed:
                 self._send(f'* LSUB () "{self._server.separator}" "{name}"')
 
     def _examine(self, name: str) -> str:
@@ -162,26 +162,26 @@ class _ScriptedConnection:
             name = re.sub(r"\\(.)", r"\1", name[1:-1])
         else:
             return "BAD 8-bit data in a quoted string"
-        box = self._server.mailboxes.get(name)
-        if box is None or "Closed" in name:
+        mailbox = self._server.mailboxes.get(name)
+        if mailbox is None or "Closed" in name:
             return "NO [NOPERM] not yours"
-        self._box = box
-        self._send(f"* {len(box.messages)} EXISTS")
-        self._send(f"* OK [UIDVALIDITY {box.uid_validity}] ")
-        self._send(f"* OK [UIDNEXT {max(box.messages, default=0) + 1}] ")
+        self._mailbox = mailbox
+        self._send(f"* {len(mailbox.messages)} EXISTS")
+        self._send(f"* OK [UIDVALIDITY {mailbox.uid_validity}] ")
+        self._send(f"* OK [UIDNEXT {max(mailbox.messages, default=0) + 1}] ")
         if self._condstore:
-            self._send(f"* OK [HIGHESTMODSEQ {box.highest_modseq}] ")
+            self._send(f"* OK [HIGHESTMODSEQ {mailbox.highest_modseq}] ")
         return "OK [READ-ONLY] done"
 
     def _search(self, rest: str) -> None:
         first, last = map(int, re.findall(r"\d+", rest))
-        matching_uids = [str(uid) for uid in self._box.messages if first <= uid <= last]
+        matching_uids = [str(uid) for uid in self._mailbox.messages if first <= uid <= last]
         self._send(" ".join(["* SEARCH", *matching_uids]))
 
     def _fetch(self, rest: str) -> str:
         uids, _, items = rest.partition(" ")
         for uid in map(int, uids.split(",")):
-            mail = self._box.messages.get(uid)
+            mail = self._mailbox.messages.get(uid)
             if mail is None:
                 continue
             if "BODY" not in items:

@@ -25,11 +25,11 @@ DOWN_S = (0.2, 2.0)
 class KilledCluster:
     """A `grpc_driver.DriverServer` that uses the real clock and runs its own maintenance."""
 
-    def __init__(self, folder: Path, *, shards: int, seed: int) -> None:
+    def __init__(self, directory: Path, *, shards: int, seed: int) -> None:
         self.kills = 0
         self._random = random.Random(seed)
         self._loop = OnDemandLoop()
-        self._cluster = LocalCluster(folder, LocalOptions(shards=shards))
+        self._cluster = LocalCluster(directory, LocalOptions(shards=shards))
         try:
             self.wait(self._start())
         except BaseException:
@@ -46,10 +46,10 @@ class KilledCluster:
     def now_ms(self) -> int:
         return time.time_ns() // 1_000_000
 
-    def at(self, time_ms: int) -> None:
+    def set_clock(self, time_ms: int) -> None:
         """Do nothing, because the cluster uses the real clock."""
 
-    def work(self) -> int:
+    def run_maintenance(self) -> int:
         return 0
 
     def audit(self) -> None:

@@ -42,8 +42,8 @@ class ModelMessage:
     def __deepcopy__(self, _: object) -> ModelMessage:
         """Copy faster than the default, because every call copies the whole account."""
         memberships = {
-            number: ModelMembership(place.uid, place.deleted, place.modseq)
-            for number, place in self.memberships.items()  # tidy: a plain dict
+            number: ModelMembership(membership.uid, membership.deleted, membership.modseq)
+            for number, membership in self.memberships.items()  # tidy: a plain dict
         }
         return ModelMessage(
             self.id, self.raw, set(self.keywords), self.blob, self.modseq, memberships
@@ -72,12 +72,12 @@ class ModelAccount:
     quota_bytes: int
     incarnation: int
     messages: dict[str, ModelMessage] = field(default_factory=dict)
-    boxes: dict[str, ModelMailbox] = field(default_factory=dict)
+    mailboxes: dict[str, ModelMailbox] = field(default_factory=dict)
     kept: dict[str, ExpungedMessage] = field(default_factory=dict)
     uploads: ModelUploads = field(default_factory=ModelUploads)
     modseq: int = 0
     next_message: int = 1
-    next_box: int = 1
+    next_mailbox: int = 1
     changed: bool = False
 
     def now(self) -> int:
@@ -85,16 +85,16 @@ class ModelAccount:
         self.changed = True
         return self.modseq + 1
 
-    def box(self, number: str) -> ModelMailbox:
-        if number not in self.boxes:
+    def get_mailbox(self, number: str) -> ModelMailbox:
+        if number not in self.mailboxes:
             raise ModelRejectionError("MAILBOX_NOT_FOUND")
-        return self.boxes[number]
+        return self.mailboxes[number]
 
-    def listed(self, box: str) -> list[ModelMessage]:
+    def listed(self, mailbox: str) -> list[ModelMessage]:
         there = (
-            mail for mail in self.messages.values() if box in mail.memberships
+            mail for mail in self.messages.values() if mailbox in mail.memberships
         )  # tidy: a plain dict
-        return sorted(there, key=lambda mail: mail.memberships[box].uid)
+        return sorted(there, key=lambda mail: mail.memberships[mailbox].uid)
 
     def used_bytes(self) -> int:
         return sum(len(mail.raw) for mail in self.messages.values())  # tidy: a plain dict
@@ -102,13 +102,13 @@ class ModelAccount:
     def kept_bytes(self) -> int:
         return sum(len(row.mail.raw) for row in self.kept.values())  # tidy: a plain dict
 
-    def admit(self, mail: ModelMessage, boxes: list[ModelMailbox]) -> None:
+    def admit(self, mail: ModelMessage, mailboxes: list[ModelMailbox]) -> None:
         if 0 < self.quota_bytes < self.used_bytes() + len(mail.raw):
             raise ModelRejectionError("OVER_QUOTA")
         self.messages[mail.id] = mail
         mail.modseq = self.now()
-        for box in boxes:
-            self.join(mail, box)
+        for mailbox in mailboxes:
+            self.join(mail, mailbox)
 
     def uploaded(self, blob: str) -> bytes:
         """Return a blob's bytes.
@@ -125,31 +125,31 @@ class ModelAccount:
         raise ModelRejectionError("BLOB_NOT_FOUND")
 
     def add(
-        self, raw: bytes, boxes: tuple[str, ...], keywords: tuple[str, ...], blob: str = ""
+        self, raw: bytes, mailboxes: tuple[str, ...], keywords: tuple[str, ...], blob: str = ""
     ) -> ModelMessage:
         if "b a d" in keywords:
             raise ModelRejectionError("BAD_FIELD")
-        found = [self.box(number) for number in dict.fromkeys(boxes or (INBOX,))]
+        found = [self.get_mailbox(number) for number in dict.fromkeys(mailboxes or (INBOX,))]
         mail = ModelMessage(str(self.next_message), raw, {word.lower() for word in keywords}, blob)
         self.admit(mail, found)
         self.next_message += 1
         self.uploads.release(blob)
         return mail
 
-    def join(self, mail: ModelMessage, box: ModelMailbox) -> None:
-        mail.memberships[box.id] = ModelMembership(box.uid_next, modseq=self.now())
-        mail.modseq = box.highest_modseq = self.now()
-        box.uid_next += 1
+    def join(self, mail: ModelMessage, mailbox: ModelMailbox) -> None:
+        mail.memberships[mailbox.id] = ModelMembership(mailbox.uid_next, modseq=self.now())
+        mail.modseq = mailbox.highest_modseq = self.now()
+        mailbox.uid_next += 1
 
     def leave(self, mail: ModelMessage, number: str) -> None:
         del mail.memberships[number]
         mail.modseq = self.now()
-        if number in self.boxes:
-            self.boxes[number].highest_modseq = self.now()
+        if number in self.mailboxes:
+            self.mailboxes[number].highest_modseq = self.now()
 
     def touch(self, mail: ModelMessage, number: str) -> None:
         mail.modseq = mail.memberships[number].modseq = self.now()
-        self.boxes[number].highest_modseq = self.now()
+        self.mailboxes[number].highest_modseq = self.now()
 
     def destroy(
         self, mail: ModelMessage, now_ms: int, memberships: dict[str, ModelMembership]
@@ -183,9 +183,9 @@ class MailModel:
     def begin(self) -> None:
         """Record each mailbox's incarnation; the batch's UIDs refer to this UIDVALIDITY."""
         self._batch_incarnations = {
-            (name, box.id): box.incarnation
+            (name, mailbox.id): mailbox.incarnation
             for name, account in self.accounts.items()  # tidy: a plain dict
-            for box in account.boxes.values()  # tidy: a plain dict
+            for mailbox in account.mailboxes.values()  # tidy: a plain dict
         }
         for account in self.accounts.values():  # tidy: a plain dict
             for row in list(account.kept.values()):  # tidy: a plain dict
@@ -199,7 +199,7 @@ class MailModel:
                 del account.kept[number]
             account.uploads.expire(self.now_ms)
 
-    def run(self, call: d.Call, to: d.To | None = None) -> Expected | str:
+    def run(self, call: d.Call, to: d.CallRecipient | None = None) -> Expected | str:
         """Run a call, or one recipient of a delivery; return the expected fields or error
         reason.
         """
@@ -208,7 +208,7 @@ class MailModel:
         except ModelRejectionError as refused:
             return str(refused)
 
-    def _execute(self, call: d.Call, to: d.To | None) -> Expected:
+    def _execute(self, call: d.Call, to: d.CallRecipient | None) -> Expected:
         name = to.account if to is not None else call.account  # type: ignore[union-attr]
         if isinstance(call, d.CreateAccount):
             return self._create(call)
@@ -232,21 +232,21 @@ class MailModel:
         account = ModelAccount(call.quota_bytes, next(self._incarnations))
         if call.account in self.deleted_accounts:
             account.next_message = self.deleted_accounts[call.account].next_message
-        self._make_box(account, "INBOX", "")
+        self._make_mailbox(account, "INBOX", "")
         account.modseq = 1
         self.accounts[call.account] = account
         return {}
 
-    def _make_box(self, account: ModelAccount, name: str, parent: str) -> ModelMailbox:
-        number = str(account.next_box)
-        box = ModelMailbox(
+    def _make_mailbox(self, account: ModelAccount, name: str, parent: str) -> ModelMailbox:
+        number = str(account.next_mailbox)
+        mailbox = ModelMailbox(
             number, name, parent, next(self._incarnations), highest_modseq=account.now()
         )
-        account.next_box += 1
-        account.boxes[number] = box
-        return box
+        account.next_mailbox += 1
+        account.mailboxes[number] = mailbox
+        return mailbox
 
-    def _run(self, account: ModelAccount, call: d.Call, to: d.To | None) -> Expected:
+    def _run(self, account: ModelAccount, call: d.Call, to: d.CallRecipient | None) -> Expected:
         match call:
             case d.SetQuota():
                 account.quota_bytes = call.quota_bytes
@@ -263,9 +263,9 @@ class MailModel:
                 return account.uploads.run(call, quota - account.used_bytes(), self.now_ms)
             case d.CreateMailbox():
                 if call.parent:
-                    account.box(call.parent)
+                    account.get_mailbox(call.parent)
                 _check_sibling(account, call.name, call.parent)
-                return {"mailbox": self._make_box(account, call.name, call.parent).id}
+                return {"mailbox": self._make_mailbox(account, call.name, call.parent).id}
             case d.UpdateMailbox():
                 return _update_mailbox(account, call)
             case d.DeleteMailbox():
@@ -285,15 +285,15 @@ class MailModel:
     ) -> Expected:
         match call:
             case d.Move() | d.Copy():
-                account.box(call.target)
+                account.get_mailbox(call.target)
             case d.UpdateMemberships():
                 for number in (*call.add, *call.remove, *(mark for mark, _ in call.deleted)):
-                    account.box(number)
+                    account.get_mailbox(number)
                 if set(call.add) & set(call.remove):
                     raise ModelRejectionError("BAD_FIELD")
             case _:
                 pass
-        selected, missing = self._select(account, call.account, call.which)
+        selected, missing = self._select(account, call.account, call.selector)
         match call:
             case d.ModifyKeywords():
                 return _modify(account, call, selected, missing)
@@ -307,27 +307,31 @@ class MailModel:
                 return _expunge(account, call, selected, missing, self.now_ms)
 
     def _select(
-        self, account: ModelAccount, name: str, which: d.Which
+        self, account: ModelAccount, name: str, selector: d.Selector
     ) -> tuple[list[ModelMessage], tuple[str, ...]]:
-        if not which.mailbox:
+        if not selector.mailbox:
             selected = [
-                account.messages[number] for number in which.ids if number in account.messages
+                account.messages[number] for number in selector.ids if number in account.messages
             ]
-            return selected, tuple(number for number in which.ids if number not in account.messages)
-        box = account.box(which.mailbox)
-        if self._batch_incarnations.get((name, box.id)) != box.incarnation:
+            return selected, tuple(
+                number for number in selector.ids if number not in account.messages
+            )
+        mailbox = account.get_mailbox(selector.mailbox)
+        if self._batch_incarnations.get((name, mailbox.id)) != mailbox.incarnation:
             raise ModelRejectionError("UID_VALIDITY_MISMATCH")
-        messages = account.listed(box.id)
+        messages = account.listed(mailbox.id)
         return [
             mail
             for mail in messages
-            if any(first <= mail.memberships[box.id].uid <= last for first, last in which.uids)
+            if any(
+                first <= mail.memberships[mailbox.id].uid <= last for first, last in selector.uids
+            )
         ], ()
 
 
 def _check_sibling(account: ModelAccount, name: str, parent: str) -> None:
     if any(
-        (b.name, b.parent) == (name, parent) for b in account.boxes.values()
+        (b.name, b.parent) == (name, parent) for b in account.mailboxes.values()
     ):  # tidy: a plain dict
         raise ModelRejectionError("MAILBOX_EXISTS")
 
@@ -335,34 +339,36 @@ def _check_sibling(account: ModelAccount, name: str, parent: str) -> None:
 def _iter_ancestors(account: ModelAccount, number: str) -> Iterator[str]:
     while number:
         yield number
-        number = account.box(number).parent
+        number = account.get_mailbox(number).parent
 
 
 def _update_mailbox(account: ModelAccount, call: d.UpdateMailbox) -> Expected:
-    box = account.box(call.mailbox)
-    name = box.name if call.name is None else call.name
-    parent = box.parent if call.parent is None else call.parent
-    if (name, parent) != (box.name, box.parent):
-        if box.id in _iter_ancestors(account, parent):
+    mailbox = account.get_mailbox(call.mailbox)
+    name = mailbox.name if call.name is None else call.name
+    parent = mailbox.parent if call.parent is None else call.parent
+    if (name, parent) != (mailbox.name, mailbox.parent):
+        if mailbox.id in _iter_ancestors(account, parent):
             raise ModelRejectionError("BAD_FIELD")
         _check_sibling(account, name, parent)
-    box.name, box.parent = name, parent
+    mailbox.name, mailbox.parent = name, parent
     account.now()
     return {}
 
 
 def _delete_mailbox(account: ModelAccount, call: d.DeleteMailbox, now_ms: int) -> Expected:
-    box = account.box(call.mailbox)
-    if box.id == INBOX:
+    mailbox = account.get_mailbox(call.mailbox)
+    if mailbox.id == INBOX:
         raise ModelRejectionError("BAD_FIELD")
-    if any(other.parent == box.id for other in account.boxes.values()):  # tidy: a plain dict
+    if any(
+        other.parent == mailbox.id for other in account.mailboxes.values()
+    ):  # tidy: a plain dict
         raise ModelRejectionError("MAILBOX_HAS_CHILDREN")
-    messages = account.listed(box.id)
+    messages = account.listed(mailbox.id)
     if messages and not call.force:
         raise ModelRejectionError("MAILBOX_NOT_EMPTY")
     for mail in messages:
-        account.remove_from_mailboxes(mail, [box.id], now_ms)
-    del account.boxes[box.id]
+        account.remove_from_mailboxes(mail, [mailbox.id], now_ms)
+    del account.mailboxes[mailbox.id]
     account.now()
     return {}
 
@@ -373,10 +379,10 @@ def _modify(
     selected: list[ModelMessage],
     missing: tuple[str, ...],
 ) -> Expected:
-    box = call.which.mailbox
+    mailbox = call.selector.mailbox
     changed, modified = [], []
     for mail in selected:
-        current_modseq = mail.memberships[box].modseq if box else mail.modseq
+        current_modseq = mail.memberships[mailbox].modseq if mailbox else mail.modseq
         if call.unchanged_since is not None and current_modseq > call.unchanged_since:
             modified.append(mail.id)
             continue
@@ -387,12 +393,12 @@ def _modify(
             mail.keywords = keywords
             for number in mail.memberships:
                 account.touch(mail, number)
-        if call.deleted is not None and mail.memberships[box].deleted != call.deleted:
-            mail.memberships[box].deleted = call.deleted
-            account.touch(mail, box)
-        modseq = mail.memberships[box].modseq if box else mail.modseq
-        deleted = bool(box) and mail.memberships[box].deleted
-        changed.append(d.Changed(mail.id, modseq, tuple(sorted(mail.keywords)), deleted))
+        if call.deleted is not None and mail.memberships[mailbox].deleted != call.deleted:
+            mail.memberships[mailbox].deleted = call.deleted
+            account.touch(mail, mailbox)
+        modseq = mail.memberships[mailbox].modseq if mailbox else mail.modseq
+        deleted = bool(mailbox) and mail.memberships[mailbox].deleted
+        changed.append(d.ChangeResult(mail.id, modseq, tuple(sorted(mail.keywords)), deleted))
     return {"changed": tuple(changed), "modified": tuple(modified), "missing": missing}
 
 
@@ -404,8 +410,8 @@ def _memberships(
 ) -> Expected:
     modified = []
     for mail in selected:
-        box = call.which.mailbox
-        current_modseq = mail.memberships[box].modseq if box else mail.modseq
+        mailbox = call.selector.mailbox
+        current_modseq = mail.memberships[mailbox].modseq if mailbox else mail.modseq
         if call.unchanged_since is not None and current_modseq > call.unchanged_since:
             modified.append(mail.id)
             continue
@@ -415,7 +421,7 @@ def _memberships(
             account.leave(mail, number)
         for number in dict.fromkeys(call.add):
             if number not in mail.memberships:
-                account.join(mail, account.box(number))
+                account.join(mail, account.get_mailbox(number))
         for number, deleted in dict(call.deleted).items():  # tidy: a plain dict
             if number in mail.memberships and mail.memberships[number].deleted != deleted:
                 mail.memberships[number].deleted = deleted
@@ -426,8 +432,8 @@ def _memberships(
 def _move(
     account: ModelAccount, call: d.Move, selected: list[ModelMessage], missing: tuple[str, ...]
 ) -> Expected:
-    source, target = call.which.mailbox or call.source, account.box(call.target)
-    account.box(source)
+    source, target = call.selector.mailbox or call.source, account.get_mailbox(call.target)
+    account.get_mailbox(source)
     not_in_source = tuple(mail.id for mail in selected if source not in mail.memberships)
     in_source = [mail for mail in selected if source in mail.memberships]
     mapped = []
@@ -444,10 +450,10 @@ def _move(
 def _copy(
     account: ModelAccount, call: d.Copy, selected: list[ModelMessage], missing: tuple[str, ...]
 ) -> Expected:
-    target = account.box(call.target)
+    target = account.get_mailbox(call.target)
     mapped = []
     for mail in selected:
-        uid = mail.memberships[call.which.mailbox].uid if call.which.mailbox else 0
+        uid = mail.memberships[call.selector.mailbox].uid if call.selector.mailbox else 0
         one = mail
         if call.duplicate:
             one = account.add(mail.raw, (target.id,), tuple(mail.keywords), mail.blob)
@@ -464,17 +470,19 @@ def _expunge(
     missing: tuple[str, ...],
     now_ms: int,
 ) -> Expected:
-    box, destroyed = call.which.mailbox, []
+    mailbox, destroyed = call.selector.mailbox, []
     for mail in selected:
-        if call.only_deleted and not mail.memberships[box].deleted:
+        if call.only_deleted and not mail.memberships[mailbox].deleted:
             continue
-        if account.remove_from_mailboxes(mail, [box] if box else list(mail.memberships), now_ms):
+        if account.remove_from_mailboxes(
+            mail, [mailbox] if mailbox else list(mail.memberships), now_ms
+        ):
             destroyed.append(mail.id)
     return {"destroyed": tuple(destroyed), "missing": missing}
 
 
 def _undelete(account: ModelAccount, call: d.Undelete) -> Expected:
-    target = [account.box(call.target)] if call.target else []
+    target = [account.get_mailbox(call.target)] if call.target else []
     expunged_by_id = {row.mail.id: row for row in account.kept.values()}  # tidy: a plain dict
     if call.ids:
         rows = [
@@ -492,10 +500,12 @@ def _undelete(account: ModelAccount, call: d.Undelete) -> Expected:
     restored = []
     for row in rows:
         previous_mailboxes = [
-            account.boxes[number] for number in row.mail.memberships if number in account.boxes
+            account.mailboxes[number]
+            for number in row.mail.memberships
+            if number in account.mailboxes
         ]
         row.mail.memberships = {}
-        account.admit(row.mail, target or previous_mailboxes or [account.box(INBOX)])
+        account.admit(row.mail, target or previous_mailboxes or [account.get_mailbox(INBOX)])
         del account.kept[row.mail.id]
         restored.append(row.mail.id)
     missing = tuple(number for number in dict.fromkeys(call.ids) if number not in expunged_by_id)

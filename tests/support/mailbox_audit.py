@@ -57,7 +57,7 @@ def _audit_bodies(view: View, references: Counter[_Position], bodies: set[_Posit
             assert view.get(keys.upload(prefix, blob.upload_id)) is not None
         if blob.free_ms:
             waiting.add((blob.free_ms, index, ordinal))
-    assert {place: count for place, count in counted.items() if count} == dict(references)
+    assert {membership: count for membership, count in counted.items() if count} == dict(references)
     rows = {keys.parse_free_body(key) for key, _ in _scan_prefix(view, keys.free_body(0)[:3])}
     assert waiting <= rows
     free = {(index, ordinal) for _, index, ordinal in rows}
@@ -101,7 +101,7 @@ def _count_deleted_account_references(view: View) -> Counter[_Position]:
         for _, value in _scan_prefix(view, keys.message_record(prefix)[:-8]):
             message = record_pb2.MessageRecord.FromString(value)
             references[message.body.index, message.body.ordinal] += 1
-        for _, value in _scan_prefix(view, keys.expunged(prefix)[:-8]):
+        for _, value in _scan_prefix(view, keys.expunged_record(prefix)[:-8]):
             message = record_pb2.ExpungedRecord.FromString(value).message
             references[message.body.index, message.body.ordinal] += 1
     return references
@@ -119,10 +119,11 @@ class _AccountAudit:
         ]
         self.expunged = [
             record_pb2.ExpungedRecord.FromString(value)
-            for value in self.rows(keys.expunged(self.prefix)[:-8]).values()
+            for value in self.rows(keys.expunged_record(self.prefix)[:-8]).values()
         ]
         self.deleted_mailboxes = {
-            int.from_bytes(key[-4:]) for key in self.rows(keys.doomed_mailbox(self.prefix)[:-4])
+            int.from_bytes(key[-4:])
+            for key in self.rows(keys.deleted_mailbox_record(self.prefix)[:-4])
         }
 
     def run(self) -> Counter[_Position]:
@@ -171,13 +172,15 @@ class _AccountAudit:
                     due_ms, task_queue.APPLY_RETENTION, mailbox.mailbox
                 )
         names = {
-            keys.mailbox_name(self.prefix, box.parent, box.name.encode()): box.mailbox
-            for box in mailboxes
+            keys.mailbox_name(self.prefix, mailbox.parent, mailbox.name.encode()): mailbox.mailbox
+            for mailbox in mailboxes
         }
         assert len(names) == len(mailboxes), "sibling mailboxes have the same name"
         assert self.numbers(keys.mailbox_name(self.prefix, 0)[:-4]) == names
         roles = {
-            keys.mailbox_role(self.prefix, box.role): box.mailbox for box in mailboxes if box.role
+            keys.mailbox_role(self.prefix, mailbox.role): mailbox.mailbox
+            for mailbox in mailboxes
+            if mailbox.role
         }
         assert self.numbers(keys.mailbox_role(self.prefix, 0)[:-4]) == roles
         assert self.account.doomed_mailboxes == len(self.deleted_mailboxes)
@@ -186,8 +189,14 @@ class _AccountAudit:
         )
         for number in self.deleted_mailboxes:
             assert self.has_maintenance_task(task_queue.NOW, task_queue.CLEAR_MAILBOX, number)
-        alive = {box.mailbox for box in mailboxes} | self.deleted_mailboxes
-        for family in (keys.uid, keys.received_mailbox, keys.touched, keys.vanished, keys.keyword):
+        alive = {mailbox.mailbox for mailbox in mailboxes} | self.deleted_mailboxes
+        for family in (
+            keys.uid,
+            keys.received_mailbox,
+            keys.modseq_index,
+            keys.vanished_record,
+            keys.keyword,
+        ):
             head = len(self.prefix) + 1
             for key in self.rows(family(self.prefix, 0)[:head]):
                 number = int.from_bytes(key[head : head + 4])
@@ -208,23 +217,23 @@ class _AccountAudit:
         assert mailbox.size_bytes == sum(message.size_bytes for message, _ in members)
         assert mailbox.uid_next > max((membership.uid for _, membership in members), default=0)
         targets = [keys.U64.pack(message.message) for message, _ in members]
-        places = [
+        memberships = [
             (
-                keys.uid(prefix, number, place.uid),
-                keys.touched(prefix, number, place.modseq, place.uid),
-                keys.received(prefix, number, message.internal_time_ms, place.uid),
+                keys.uid(prefix, number, membership.uid),
+                keys.modseq_index(prefix, number, membership.modseq, membership.uid),
+                keys.received_index(prefix, number, message.internal_time_ms, membership.uid),
             )
-            for message, place in members
+            for message, membership in members
         ]
         by_uid, by_change, by_time = (
-            dict(zip((each[column] for each in places), targets, strict=True))
+            dict(zip((each[column] for each in memberships), targets, strict=True))
             for column in range(3)
         )
         assert len(by_uid) == len(members), "two messages have the same UID"
         assert self.rows(keys.uid_mailbox(prefix, number)) == by_uid
         assert self.rows(keys.received_mailbox(prefix, number)) == by_time
-        assert self.rows(keys.touched(prefix, number)[:-12]) == by_change
-        self.check_vanished(mailbox, {place.uid for _, place in members})
+        assert self.rows(keys.modseq_index(prefix, number)[:-12]) == by_change
+        self.check_vanished(mailbox, {membership.uid for _, membership in members})
         words = Counter(word for message, _ in members for word in message.keywords)
         counted = {
             key[len(keys.keyword(prefix, number)) :].decode(): record_pb2.KeywordRecord.FromString(
@@ -235,7 +244,7 @@ class _AccountAudit:
         assert counted == dict(words)
 
     def check_vanished(self, mailbox: record_pb2.MailboxRecord, present: set[int]) -> None:
-        rows = self.rows(keys.vanished(self.prefix, mailbox.mailbox)[:-12])
+        rows = self.rows(keys.vanished_record(self.prefix, mailbox.mailbox)[:-12])
         vanished_uids = [keys.parse_mailbox_change(key)[1] for key in rows]
         assert len(vanished_uids) == len(set(vanished_uids)), (
             "a UID is recorded as vanished more than once"
@@ -278,13 +287,16 @@ class _AccountAudit:
         for row in self.expunged:
             number = row.message.message
             assert number not in alive, "a message is both live and expunged"
-            expires.add(keys.expires(prefix, row.expires_ms, number))
-            boxes = {0, *(place.mailbox for place in row.message.memberships)}
-            at |= {keys.expunged_at(prefix, box, row.modseq, number) for box in boxes}
+            expires.add(keys.expiry_index(prefix, row.expires_ms, number))
+            mailboxes = {0, *(membership.mailbox for membership in row.message.memberships)}
+            at |= {
+                keys.expunged_modseq_index(prefix, mailbox, row.modseq, number)
+                for mailbox in mailboxes
+            }
             step = -(-row.expires_ms // rules.PURGE_INTERVAL_MS) * rules.PURGE_INTERVAL_MS
             assert self.has_maintenance_task(step, task_queue.FORGET_EXPUNGED)
-        assert set(self.rows(keys.expires(prefix)[:-16])) == expires
-        assert set(self.rows(keys.expunged_at(prefix, 0)[:-20])) == at
+        assert set(self.rows(keys.expiry_index(prefix)[:-16])) == expires
+        assert set(self.rows(keys.expunged_modseq_index(prefix, 0)[:-20])) == at
 
     def check_access(self) -> Counter[_Position]:
         access: Counter[_Position] = Counter()
@@ -297,10 +309,10 @@ class _AccountAudit:
             )
             for key, value in self.rows(start).items()
         }
-        uploaded = {place for place, references in counted.items() if not references}
-        assert {place: count for place, count in counted.items() if count} == dict(access)
-        for place in uploaded:
-            row = self.view.get(keys.blob(*place))
+        uploaded = {membership for membership, references in counted.items() if not references}
+        assert {membership: count for membership, count in counted.items() if count} == dict(access)
+        for membership in uploaded:
+            row = self.view.get(keys.blob(*membership))
             assert row is not None, "an account has access to an uploaded blob that does not exist"
             assert record_pb2.BlobRecord.FromString(row).upload_account_id == self.name
         for key, value in self.rows(keys.upload(self.prefix)).items():
@@ -327,4 +339,4 @@ def _audit_requests(view: View) -> None:
 
 
 def _scan_prefix(view: View, prefix: bytes) -> list[tuple[bytes, bytes]]:
-    return list(view.scan(prefix, keys.after(prefix)))
+    return list(view.scan(prefix, keys.prefix_end(prefix)))

@@ -51,11 +51,11 @@ class CreateMailbox:
     parent: str = ""
     role: int = 0
     request: bytes = b""
-    rule: Rule | None = None
+    rule: MailboxRetention | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class Rule:
+class MailboxRetention:
     """The retention rule of a mailbox: how long it keeps messages, and how many."""
 
     expunge_after_ms: int = 0
@@ -73,7 +73,7 @@ class UpdateMailbox:
     parent: str | None = None  # "" moves the mailbox to the top level
     role: int | None = None
     subscribed: bool | None = None
-    rule: Rule | None = None
+    rule: MailboxRetention | None = None
     if_object: State | None = None
     request: bytes = b""
 
@@ -94,7 +94,7 @@ class DeleteAccount:
 
 
 @dataclass(frozen=True, slots=True)
-class To:
+class CallRecipient:
     account: str
     mailboxes: tuple[str, ...] = ()  # mailbox IDs; empty means INBOX
     keywords: tuple[str, ...] = ()
@@ -103,7 +103,7 @@ class To:
 @dataclass(frozen=True, slots=True)
 class Deliver:
     raw: bytes
-    to: tuple[To, ...]
+    to: tuple[CallRecipient, ...]
     request: bytes = b""
     received_ms: int = 0
     message_id: str = ""
@@ -111,7 +111,7 @@ class Deliver:
 
 
 @dataclass(frozen=True, slots=True)
-class Item:
+class MessageToAppend:
     raw: bytes = b""
     blob: str = ""  # an alternative to `raw`: a stored body that the account may read
     mailboxes: tuple[str, ...] = ()
@@ -123,13 +123,13 @@ class Item:
 @dataclass(frozen=True, slots=True)
 class Append:
     account: str
-    items: tuple[Item, ...]
+    items: tuple[MessageToAppend, ...]
     request: bytes = b""
     if_in_state: State | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class Which:
+class Selector:
     """A selection of messages, either by ID or by UID ranges in a mailbox."""
 
     ids: tuple[str, ...] = ()
@@ -141,7 +141,7 @@ class Which:
 @dataclass(frozen=True, slots=True)
 class ModifyKeywords:
     account: str
-    which: Which
+    selector: Selector
     add: tuple[str, ...] = ()
     remove: tuple[str, ...] = ()
     replace: tuple[str, ...] | None = None
@@ -153,7 +153,7 @@ class ModifyKeywords:
 @dataclass(frozen=True, slots=True)
 class UpdateMemberships:
     account: str
-    which: Which
+    selector: Selector
     add: tuple[str, ...] = ()
     remove: tuple[str, ...] = ()
     deleted: tuple[tuple[str, bool], ...] = ()
@@ -164,7 +164,7 @@ class UpdateMemberships:
 @dataclass(frozen=True, slots=True)
 class Move:
     account: str
-    which: Which
+    selector: Selector
     target: str
     source: str = ""
     request: bytes = b""
@@ -173,7 +173,7 @@ class Move:
 @dataclass(frozen=True, slots=True)
 class Copy:
     account: str
-    which: Which
+    selector: Selector
     target: str
     duplicate: bool = False
     request: bytes = b""
@@ -182,7 +182,7 @@ class Copy:
 @dataclass(frozen=True, slots=True)
 class Expunge:
     account: str
-    which: Which
+    selector: Selector
     only_deleted: bool = False
     request: bytes = b""
 
@@ -268,7 +268,7 @@ class State:
 
 
 @dataclass(frozen=True, slots=True)
-class Refusal:
+class RejectedCall:
     """A rejected call. `reason` is the name of an ErrorReason without its prefix."""
 
     reason: str
@@ -282,54 +282,54 @@ class MailboxMembership:
 
 
 @dataclass(frozen=True, slots=True)
-class Stored:
+class StoreResult:
     message: str
     thread: str
     blob: str
     modseq: int
-    places: tuple[MailboxMembership, ...]
+    memberships: tuple[MailboxMembership, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class Changed:
+class ChangeResult:
     message: str
     modseq: int
     keywords: tuple[str, ...] = ()  # set by ModifyKeywords
     deleted: bool = False
-    places: tuple[MailboxMembership, ...] = ()  # set by UpdateMemberships
+    memberships: tuple[MailboxMembership, ...] = ()  # set by UpdateMemberships
 
 
 @dataclass(frozen=True, slots=True)
-class Mapped:
+class CopyMapping:
     message: str
     source_uid: int
-    place: MailboxMembership
+    membership: MailboxMembership
     new_message: str = ""  # the ID of the new message, if the copy is a duplicate
 
 
 @dataclass(frozen=True, slots=True)
-class Done:
+class Success:
     state: State
     mailbox: str = ""  # set by CreateMailbox
-    stored: tuple[Stored, ...] = ()  # set by Append, and by Deliver for each recipient
-    changed: tuple[Changed, ...] = ()
+    stored: tuple[StoreResult, ...] = ()  # set by Append, and by Deliver for each recipient
+    changed: tuple[ChangeResult, ...] = ()
     modified: tuple[str, ...] = ()  # IDs that failed the unchanged_since condition
     missing: tuple[str, ...] = ()  # IDs that match no message
-    mapped: tuple[Mapped, ...] = ()
+    mapped: tuple[CopyMapping, ...] = ()
     destroyed: tuple[str, ...] = ()
     vanished: tuple[tuple[int, int], ...] = ()
     restored: tuple[str, ...] = ()
-    rest: int = 0  # for a UID selection, the first UID that was not processed
+    resume_uid: int = 0  # for a UID selection, the first UID that was not processed
     offset: int = 0  # for an upload, the number of bytes received
     blob: str = ""  # for an upload, the blob once it is complete
 
 
 @dataclass(frozen=True, slots=True)
-class Delivered:
-    each: tuple[Done | Refusal, ...]  # one result per recipient, in order
+class DeliveryOutcomes:
+    results: tuple[Success | RejectedCall, ...]  # one result per recipient, in order
 
 
-Outcome = Done | Delivered | Refusal
+Outcome = Success | DeliveryOutcomes | RejectedCall
 
 # ---- results of reads ----------------------------------------------------------------------------
 
@@ -385,19 +385,19 @@ class Driver(Protocol):
     def run(self, *calls: Call) -> list[Outcome]:
         """Run the calls in order as one batch, and return one outcome per call."""
 
-    def at(self, time_ms: int) -> None:
+    def set_clock(self, time_ms: int) -> None:
         """Set the wall clock that timestamps proposed commands."""
 
-    def work(self) -> int:
+    def run_maintenance(self) -> int:
         """Run all maintenance tasks scheduled up to now, and return the number of steps."""
 
-    def message(self, account: str, message: str) -> ObservedMessage | Refusal:
+    def message(self, account: str, message: str) -> ObservedMessage | RejectedCall:
         """Return a message by its ID. The `uid` of the result is 0."""
 
     def body_count(self) -> int:
         """Return the number of stored bodies, including unreferenced ones."""
 
-    def account(self, account: str) -> ObservedAccount | Refusal: ...
+    def account(self, account: str) -> ObservedAccount | RejectedCall: ...
 
     def mailboxes(self, account: str) -> Sequence[ObservedMailbox]: ...
 
@@ -411,7 +411,7 @@ class Driver(Protocol):
 
     def uids(self, account: str, mailbox: str) -> Sequence[tuple[int, int]]: ...
 
-    def fetch(self, account: str, blob: str) -> bytes | Refusal:
+    def fetch(self, account: str, blob: str) -> bytes | RejectedCall:
         """Return the uncompressed content of a blob."""
 
     def changes(self, account: str) -> Sequence[Change]:

@@ -75,12 +75,12 @@ class OneNode:
     def now_ms(self) -> int:
         return self._node.clock_ms
 
-    def at(self, time_ms: int) -> None:
+    def set_clock(self, time_ms: int) -> None:
         self._node.clock_ms = time_ms
         self._latest_ms = max(self._latest_ms, time_ms)
 
-    def work(self) -> int:
-        return self.wait(self._work())
+    def run_maintenance(self) -> int:
+        return self.wait(self._run_maintenance())
 
     def audit(self) -> None:
         """Audit all accounts that have ever existed on this node."""
@@ -93,7 +93,7 @@ class OneNode:
                 stored_bodies.add(position)
         free = keys.free_body(0)[:3]
         stored_bodies |= {
-            keys.parse_free_body(key)[1:] for key, _ in view.scan(free, keys.after(free))
+            keys.parse_free_body(key)[1:] for key, _ in view.scan(free, keys.prefix_end(free))
         }
         audit(view, stored_bodies)
 
@@ -132,7 +132,7 @@ class OneNode:
         )
         await keeper.run_round()
 
-    async def _work(self) -> int:
+    async def _run_maintenance(self) -> int:
         node = self._node
         for passes in range(MAINTENANCE_PASSES_MAX):
             await self.run_maintenance_pass()

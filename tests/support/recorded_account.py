@@ -30,7 +30,7 @@ class RecordedStep:
 @dataclass(slots=True)
 class _RecordedMessage:
     sha256: str
-    box: str
+    mailbox: str
     keywords: tuple[str, ...] = ()
 
 
@@ -43,14 +43,14 @@ class RecordedAccount:
     rng: random.Random
     steps: list[RecordedStep] = field(default_factory=list)
     _messages: dict[str, _RecordedMessage] = field(default_factory=dict)
-    _boxes: dict[str, str] = field(default_factory=dict)  # mailbox IDs by name
+    _mailboxes: dict[str, str] = field(default_factory=dict)  # mailbox IDs by name
     _count: int = 0
 
     async def create(self) -> None:
         """Create the account and record its INBOX."""
         start_ms = now_ms()
         await self.client.create_account(self.account)
-        self._boxes[INBOX] = (await self.client.get_mailbox(self.account, INBOX)).id
+        self._mailboxes[INBOX] = (await self.client.get_mailbox(self.account, INBOX)).id
         self._record_step(start_ms)
 
     async def run(self, pause_s: float) -> None:
@@ -61,7 +61,7 @@ class RecordedAccount:
             self._record_step(start_ms)
             await asyncio.sleep(self.rng.uniform(0, 2 * pause_s))
 
-    def at(self, time_ms: int) -> list[AccountContents]:
+    def get_contents_at(self, time_ms: int) -> list[AccountContents]:
         """Return the contents that the account may have had at `time_ms`.
 
         These are the results of the last acknowledged operation and of any operation in flight.
@@ -73,11 +73,13 @@ class RecordedAccount:
     def since(self, time_ms: int) -> list[AccountContents]:
         """Return the account's contents at `time_ms` and after every later operation."""
         later = [step.contents for step in self.steps if step.acked_ms > time_ms]
-        return [*self.at(time_ms)[:1], *later]
+        return [*self.get_contents_at(time_ms)[:1], *later]
 
     def _record_step(self, start_ms: int) -> None:
-        contents: AccountContents = Counter((name, "", ()) for name in self._boxes)
-        contents.update((mail.box, mail.sha256, mail.keywords) for mail in self._messages.values())
+        contents: AccountContents = Counter((name, "", ()) for name in self._mailboxes)
+        contents.update(
+            (mail.mailbox, mail.sha256, mail.keywords) for mail in self._messages.values()
+        )
         self.steps.append(RecordedStep(start_ms, now_ms(), contents))
 
     async def _step(self) -> None:
@@ -94,12 +96,12 @@ class RecordedAccount:
             mail.keywords = words
         elif kind < 0.9:
             await self._move(message, mail)
-        elif kind < 0.97 or len(self._boxes) > 8:
+        elif kind < 0.97 or len(self._mailboxes) > 8:
             await self.client.expunge_messages(self.account, [message])
             del self._messages[message]
         else:
-            name = f"box-{len(self._boxes)}"
-            self._boxes[name] = (await self.client.create_mailbox(self.account, name)).id
+            name = f"box-{len(self._mailboxes)}"
+            self._mailboxes[name] = (await self.client.create_mailbox(self.account, name)).id
 
     async def _deliver(self) -> None:
         self._count += 1
@@ -110,21 +112,23 @@ class RecordedAccount:
         self._messages[message] = _RecordedMessage(hashlib.sha256(raw).hexdigest(), INBOX)
 
     async def _move(self, message: str, mail: _RecordedMessage) -> None:
-        to = self.rng.choice(list(self._boxes))
-        source = self._boxes[mail.box]
-        if to != mail.box:
-            await self.client.move_messages(self.account, [message], self._boxes[to], source=source)
-            mail.box = to
+        to = self.rng.choice(list(self._mailboxes))
+        source = self._mailboxes[mail.mailbox]
+        if to != mail.mailbox:
+            await self.client.move_messages(
+                self.account, [message], self._mailboxes[to], source=source
+            )
+            mail.mailbox = to
 
 
 async def read_contents(client: AsyncClient, account: str) -> AccountContents:
     """Read an account's current contents, fetching and hashing every message body."""
     contents: AccountContents = Counter()
-    for box in await client.list_mailboxes(account, consistency=Consistency.LINEARIZABLE):
-        contents[box.name, "", ()] += 1
-        async for each in client.iter_messages(account, box.id, page_size=1000):
+    for mailbox in await client.list_mailboxes(account, consistency=Consistency.LINEARIZABLE):
+        contents[mailbox.name, "", ()] += 1
+        async for each in client.iter_messages(account, mailbox.id, page_size=1000):
             raw = await client.fetch_body(account, each.id)
-            contents[box.name, hashlib.sha256(raw).hexdigest(), tuple(each.keywords)] += 1
+            contents[mailbox.name, hashlib.sha256(raw).hexdigest(), tuple(each.keywords)] += 1
     return contents
 
 

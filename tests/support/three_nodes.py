@@ -29,9 +29,9 @@ class ThreeNodes:
     """A cluster of three in-process nodes with one shard."""
 
     def __init__(
-        self, folder: Path, settings: RaftSettings | None = None, *, slow_call_ms: int = 0
+        self, directory: Path, settings: RaftSettings | None = None, *, slow_call_ms: int = 0
     ) -> None:
-        self._directory, self._settings = folder, settings or RaftSettings()
+        self._directory, self._settings = directory, settings or RaftSettings()
         self._slow_call_ms = slow_call_ms
         nodes = [
             cluster_pb2.Node(
@@ -44,7 +44,7 @@ class ThreeNodes:
         self.running: dict[int, NodeServer] = {}
         self.registries: dict[int, CollectorRegistry] = {}
 
-    def folder(self, number: int) -> Path:
+    def directory(self, number: int) -> Path:
         """Return a node's data directory."""
         return self._directory / f"n{number}"
 
@@ -53,7 +53,7 @@ class ThreeNodes:
         self.registries[number] = CollectorRegistry()
         node = NodeServer(
             options=NodeOptions(
-                data_dir=self.folder(number),
+                data_dir=self.directory(number),
                 listen_address=self.map.nodes[number - 1].address,
                 credentials=Insecure(),
                 consensus=self._settings,
@@ -116,9 +116,9 @@ async def deliver(mail: AsyncClient, count: int) -> None:
 
 
 @asynccontextmanager
-async def run_three_nodes(folder: Path, messages: int = 0) -> AsyncIterator[ThreeNodes]:
+async def run_three_nodes(directory: Path, messages: int = 0) -> AsyncIterator[ThreeNodes]:
     """Run three nodes with a leader, optionally with `messages` replicated messages for alice."""
-    nodes = ThreeNodes(folder)
+    nodes = ThreeNodes(directory)
     try:
         for number in (1, 2, 3):
             await nodes.start(number)
@@ -139,7 +139,7 @@ def break_apply(nodes: ThreeNodes, number: int) -> None:
     replica = next(iter(nodes.running[number].replicas()))
     machine = replica.machine
 
-    class Broken:
+    class BrokenMachine:
         encode = staticmethod(machine.encode)
 
         @staticmethod
@@ -153,4 +153,4 @@ def break_apply(nodes: ThreeNodes, number: int) -> None:
                     break
             return ApplyResult(tuple(effects), applied.replies)
 
-    replica.machine = Broken()
+    replica.machine = BrokenMachine()

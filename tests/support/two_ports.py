@@ -36,34 +36,34 @@ RESPONSE_TIMEOUT_S = 1.5  # a streaming call may stay open indefinitely
 class ServingPorts:
     """The working directory and the listen addresses, keyed by `node` and `router`."""
 
-    folder: Path
+    directory: Path
     addresses: dict[str, str]
 
     @property
     def certs(self) -> Path:
-        return self.folder / "certs"
+        return self.directory / "certs"
 
     def read_audit_log(self, port: str) -> list[dict[str, Any]]:
-        lines = (self.folder / f"{port}.audit.jsonl").read_text().splitlines()
+        lines = (self.directory / f"{port}.audit.jsonl").read_text().splitlines()
         return [json.loads(line) for line in lines]
 
 
 @asynccontextmanager
 async def serve_node_and_router(
-    folder: Path,
+    directory: Path,
     limits: CallerLimits = CallerLimits(),  # noqa: B008  # immutable
     connections_max: int = CONNECTIONS_MAX,
 ) -> AsyncIterator[ServingPorts]:
     """Run a node and a router, each with its own audit log."""
-    authority.ensure(folder / "certs", authority.names_of([1]))
+    authority.ensure(directory / "certs", authority.names_of([1]))
     only_node = cluster_pb2.Node(id=1, name="n1", address="127.0.0.1:0", weight_milli=1000)
     cluster_map = mapfile.make([only_node], 1)
     options = NodeOptions(
-        data_dir=folder / "data",
+        data_dir=directory / "data",
         listen_address="127.0.0.1:0",
-        credentials=Credentials(folder / "certs", "node-1"),
+        credentials=Credentials(directory / "certs", "node-1"),
         registry=CollectorRegistry(),
-        audit_file=folder / "node.audit.jsonl",
+        audit_file=directory / "node.audit.jsonl",
         caller_limits=limits,
         connections_max=connections_max,
     )
@@ -71,15 +71,15 @@ async def serve_node_and_router(
     cluster_map.nodes[0].address = await node.start()
     router = await service.serve(
         cluster_map,
-        Credentials(folder / "certs", "router"),
+        Credentials(directory / "certs", "router"),
         "127.0.0.1:0",
-        audit_file=folder / "router.audit.jsonl",
+        audit_file=directory / "router.audit.jsonl",
         caller_limits=limits,
         connections_max=connections_max,
     )
     addresses = {"node": cluster_map.nodes[0].address, "router": f"127.0.0.1:{router.port}"}
     try:
-        yield ServingPorts(folder, addresses)
+        yield ServingPorts(directory, addresses)
     finally:
         await router.stop(drain_s=0, grace_s=0.1)
         await node.stop(0.1)

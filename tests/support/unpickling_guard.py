@@ -44,19 +44,19 @@ def arm(records: Path) -> None:
     c_pickle: Any = importlib.import_module("_pickle")
     events = ("pickle.find_class",)
 
-    def refuse(*_: object, **__: object) -> NoReturn:
+    def reject(*_: object, **__: object) -> NoReturn:
         stack = "".join(traceback.format_stack())
         (records / f"{UNPICKLED}{os.getpid()}").write_text(stack, "utf-8")
         os._exit(UNPICKLED_STATUS)
 
-    class Refusing(c_pickle.Unpickler):  # type: ignore[misc]  # a class, for who derives from it
-        load = refuse
+    class RejectingUnpickler(c_pickle.Unpickler):  # type: ignore[misc]  # a class, for who derives from it
+        load = reject
 
     for module in (python_pickle, c_pickle):
-        module.loads = module.load = refuse
-        module.Unpickler = Refusing
-    python_pickle._loads = python_pickle._load = python_pickle._Unpickler.load = refuse
-    sys.addaudithook(lambda event, _: refuse() if event in events else None)
+        module.loads = module.load = reject
+        module.Unpickler = RejectingUnpickler
+    python_pickle._loads = python_pickle._load = python_pickle._Unpickler.load = reject
+    sys.addaudithook(lambda event, _: reject() if event in events else None)
     (records / f"{ARMED}{os.getpid()}").touch()
 
 

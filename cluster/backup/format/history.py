@@ -13,4 +13,6 @@ from mailraft.node.consensus import forcing
 
 def compute_history(index: int, configuration_version: int) -> int:
     """Return the history number of a log index, given the membership version in force there."""
-    return max(forcing.history_number(index), forcing.times_forced(configuration_version))
+    return max(
+        forcing.history_number(index), forcing.count_forced_recoveries(configuration_version)
+    )

@@ -111,4 +111,4 @@ def iter_account_ids(shard: RestoredShard) -> Iterator[str]:
         header = key[: keys.ACCOUNT_HEADER_BYTES + key[2]]
         if shard.view.get(keys.account_record(header)) is not None:
             yield keys.parse_account(key).decode()
-        position = keys.after(header)
+        position = keys.prefix_end(header)

@@ -295,18 +295,18 @@ class AccountWriter:
     ) -> dict[str, bool]:
         """Return the mailbox memberships that an existing message should have after the restore."""
         current = _get_memberships(message)
-        wanted = {
+        desired = {
             mailbox_plan.ids.get(each.mailbox, ""): each.deleted for each in record.memberships
         }
         if not self._policy.keep:
-            return wanted
+            return desired
         if self._is_later(record, message):
             return current
         if self._policy.same_account:
             return {
                 each: flag for each, flag in current.items() if each in mailbox_plan.newer
-            } | wanted
-        return current if self._is_complete(record, message) else current | wanted
+            } | desired
+        return current if self._is_complete(record, message) else current | desired
 
     async def _update_messages(
         self, pairs: Sequence[MessagePair], mailbox_plan: MailboxPlan
@@ -322,12 +322,12 @@ class AccountWriter:
             if list(message.keywords) != wanted_keywords:
                 keywords[tuple(wanted_keywords)].append(message.id)
                 changed.add(message.id)
-            current, wanted = (
+            current, desired = (
                 _get_memberships(message),
                 self._choose_memberships(record, message, mailbox_plan),
             )
-            if current != wanted:
-                moves[tuple(sorted(current.items())), tuple(sorted(wanted.items()))].append(
+            if current != desired:
+                moves[tuple(sorted(current.items())), tuple(sorted(desired.items()))].append(
                     message.id
                 )
                 changed.add(message.id)
@@ -340,11 +340,11 @@ class AccountWriter:
         return len(changed)
 
     async def _move(
-        self, message_ids: Sequence[str], current: Memberships, wanted: Memberships
+        self, message_ids: Sequence[str], current: Memberships, desired: Memberships
     ) -> None:
-        added = [each for each in wanted if each not in current]
-        marks = {each: flag for each, flag in wanted.items() if current.get(each, False) != flag}
-        removed = [each for each in current if each not in wanted]
+        added = [each for each in desired if each not in current]
+        marks = {each: flag for each, flag in desired.items() if current.get(each, False) != flag}
+        removed = [each for each in current if each not in desired]
         await self._client.update_memberships(
             self._target, message_ids, add=added, remove=removed, deleted=marks
         )

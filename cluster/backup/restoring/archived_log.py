@@ -23,7 +23,7 @@ from mailraft.cluster.backup.format.manifest import BackupManifest
 from mailraft.cluster.backup.format.store import BackupStore
 from mailraft.internal.v1 import backup_service_pb2 as pb
 from mailraft.node.common.interfaces import Entry, EntryKind
-from mailraft.node.consensus.forcing import times_forced
+from mailraft.node.consensus.forcing import count_forced_recoveries
 from mailraft.node.engine.records import decode_configuration_entry
 
 
@@ -136,7 +136,9 @@ class LogAfterBackup:
     def _is_forced(self, entry: Entry) -> bool:
         if entry.kind is not EntryKind.CONFIGURATION or entry.term <= self._term:
             return False
-        return times_forced(decode_configuration_entry(entry).version) > times_forced(self._version)
+        return count_forced_recoveries(
+            decode_configuration_entry(entry).version
+        ) > count_forced_recoveries(self._version)
 
     def _advance(self, entry: Entry) -> None:
         self._saw_forced_configuration |= self._is_forced(entry)

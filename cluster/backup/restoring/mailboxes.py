@@ -49,7 +49,7 @@ class MailboxPlan:
 
 
 def plan(
-    wanted: Iterable[record_pb2.MailboxRecord],
+    desired: Iterable[record_pb2.MailboxRecord],
     current: Iterable[mailbox_pb2.Mailbox],
     *,
     same_account: bool,
@@ -63,7 +63,7 @@ def plan(
     """
     existing = {each.id: each for each in current}
     result = MailboxPlan()
-    numbered = {each.mailbox: _avoid_inbox_name(result, each, existing) for each in wanted}
+    numbered = {each.mailbox: _avoid_inbox_name(result, each, existing) for each in desired}
     for number, record in numbered.items():
         live = existing.get(tokens.format_mailbox_id(number))
         if record.role == _INBOX:  # Every account has an INBOX, and none can be created.
@@ -96,24 +96,26 @@ def plan(
 
 def _avoid_inbox_name(
     result: MailboxPlan,
-    wanted: record_pb2.MailboxRecord,
+    desired: record_pb2.MailboxRecord,
     existing: Mapping[str, mailbox_pb2.Mailbox],
 ) -> record_pb2.MailboxRecord:
     """Rename a second top-level mailbox called Inbox, which an old backup may contain but which can
     no longer be created.
     """
-    live = existing.get(tokens.format_mailbox_id(wanted.mailbox))
+    live = existing.get(tokens.format_mailbox_id(desired.mailbox))
     if (
-        wanted.parent
-        or wanted.role == _INBOX
-        or wanted.name.upper() != "INBOX"
-        or (live is not None and (live.parent_id, live.name) == ("", wanted.name))
+        desired.parent
+        or desired.role == _INBOX
+        or desired.name.upper() != "INBOX"
+        or (live is not None and (live.parent_id, live.name) == ("", desired.name))
     ):
-        return wanted
+        return desired
     record = record_pb2.MailboxRecord()
-    record.CopyFrom(wanted)
-    record.name = f"{wanted.name} (restored)"
-    result.notes.append(f"{wanted.name!r} was restored as {record.name!r}: the INBOX has that name")
+    record.CopyFrom(desired)
+    record.name = f"{desired.name} (restored)"
+    result.notes.append(
+        f"{desired.name!r} was restored as {record.name!r}: the INBOX has that name"
+    )
     return record
 
 
@@ -150,7 +152,7 @@ def _generate_names(name: str) -> Iterator[str]:
 
 def _resolve_conflicts(
     result: MailboxPlan,
-    wanted: record_pb2.MailboxRecord,
+    desired: record_pb2.MailboxRecord,
     existing: Mapping[str, mailbox_pb2.Mailbox],
     parent: str | None,
     ids_by_path: Mapping[tuple[str, str], str],
@@ -159,16 +161,16 @@ def _resolve_conflicts(
     mailbox.
     """
     record = record_pb2.MailboxRecord()
-    record.CopyFrom(wanted)
-    planned_names = {each.name for each in result.create if each.parent == wanted.parent}
-    free = (each for each in _generate_names(wanted.name) if (parent, each) not in ids_by_path)
+    record.CopyFrom(desired)
+    planned_names = {each.name for each in result.create if each.parent == desired.parent}
+    free = (each for each in _generate_names(desired.name) if (parent, each) not in ids_by_path)
     record.name = next(each for each in free if each not in planned_names)
-    if record.name != wanted.name:
-        result.notes.append(f"{wanted.name!r} was restored as {record.name!r}: the name is in use")
-    holder = next((each for each in existing.values() if each.role == wanted.role), None)
-    if wanted.role and holder is not None:
+    if record.name != desired.name:
+        result.notes.append(f"{desired.name!r} was restored as {record.name!r}: the name is in use")
+    holder = next((each for each in existing.values() if each.role == desired.role), None)
+    if desired.role and holder is not None:
         record.role = _NO_ROLE
-        role = MailboxRole(wanted.role).name.lower()
+        role = MailboxRole(desired.role).name.lower()
         result.notes.append(
             f"{record.name!r} was restored without its role {role}: {holder.name!r} has it"
         )
@@ -210,7 +212,7 @@ async def apply_plan(
     client: AsyncClient,
     account_id: str,
     planned: MailboxPlan,
-    wanted: Iterable[record_pb2.MailboxRecord],
+    desired: Iterable[record_pb2.MailboxRecord],
     suffix: str,
 ) -> None:
     """Apply the plan, except for removing surplus mailboxes.
@@ -247,7 +249,7 @@ async def apply_plan(
             attributes=_get_attributes(record),
             retention=_get_retention(record),
         )
-    order = _sort_parents_first({each.mailbox: each for each in wanted})
+    order = _sort_parents_first({each.mailbox: each for each in desired})
     for record in sorted(planned.update, key=lambda each: order.index(each.mailbox)):
         await client.update_mailbox(
             account_id,

@@ -105,7 +105,7 @@ def reconstruct_shard(
     *,
     backup: str = "",
     before_history: int = 0,
-    folder: Path | None = None,
+    scratch_directory: Path | None = None,
     on_progress: Callable[[int], None] = lambda _: None,
 ) -> Iterator[RestoredShard]:
     """Reconstruct a shard at `at_ms`, or at the end of the archive if it is None, for the block.
@@ -121,18 +121,24 @@ def reconstruct_shard(
     trust, settled = True, False
     while True:
         log = LogAfterBackup(store, base, group, trust=trust)
-        with load_shard(store, base, group, folder=folder, on_progress=on_progress) as restored:
+        with load_shard(
+            store, base, group, scratch_directory=scratch_directory, on_progress=on_progress
+        ) as restored:
             reached = restored.apply(log, at_ms)
             if settled or not log.is_doubtful:
                 if at_ms is not None and not reached and log.until_ms < at_ms:
                     raise bases.build_not_archived_error(at_ms, log, restored.clock_ms)
                 yield restored
                 return
-        trust, settled = _reaches_next_backup(store, bases, base, group, folder), True
+        trust, settled = _reaches_next_backup(store, bases, base, group, scratch_directory), True
 
 
 def _reaches_next_backup(
-    store: BackupStore, bases: BaseBackups, base: BackupManifest, group: int, folder: Path | None
+    store: BackupStore,
+    bases: BaseBackups,
+    base: BackupManifest,
+    group: int,
+    scratch_directory: Path | None,
 ) -> bool:
     """Return whether replaying the log after `base` leads to the next backup, or True if
     unknown.
@@ -140,7 +146,7 @@ def _reaches_next_backup(
     next_backup = bases.find_next(base)
     if next_backup is None:
         return True
-    with load_shard(store, base, group, folder=folder) as state:
+    with load_shard(store, base, group, scratch_directory=scratch_directory) as state:
         return replay_and_compare(state, LogAfterBackup(store, base, group), next_backup)
 
 
@@ -164,7 +170,7 @@ def load_shard(
     base: BackupManifest,
     group: int,
     *,
-    folder: Path | None = None,
+    scratch_directory: Path | None = None,
     on_progress: Callable[[int], None] = lambda _: None,
     on_pack: Callable[[SnapshotPack], None] = lambda _: None,
 ) -> Iterator[RestoredShard]:
@@ -175,7 +181,7 @@ def load_shard(
     """
     shard = base.shard(group)
     assert shard is not None, "the caller checked that the backup has this shard"
-    with tempfile.TemporaryDirectory(prefix="mailraft-restore-", dir=folder) as name:
+    with tempfile.TemporaryDirectory(prefix="mailraft-restore-", dir=scratch_directory) as name:
         engine = Store.open(Path(name), cluster_id=base.cluster_id, node=_NODE)
         try:
             yield _load(engine, store, shard, on_progress, on_pack)

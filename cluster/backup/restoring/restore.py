@@ -33,7 +33,7 @@ from mailraft.cluster.backup.restoring.logins import restore_aliases, restore_pa
 from mailraft.cluster.backup.restoring.replay import RestoredShard, reconstruct_shard
 from mailraft.cluster.errors import ClusterError, ExitCode
 from mailraft.internal.v1 import backup_service_pb2 as pb
-from mailraft.node.consensus.forcing import times_forced
+from mailraft.node.consensus.forcing import count_forced_recoveries
 from mailraft.v1 import account_pb2, admin_pb2, cluster_pb2
 from mailraft.wire import errors
 from mailraft.wire.slots import compute_slot
@@ -44,7 +44,7 @@ CONCURRENT = 8
 ProgressCallback = Callable[[int], None]
 
 
-class NoAccountThenError(ClusterError):
+class AccountAbsentAtTimeError(ClusterError):
     """The account did not exist at the requested time."""
 
     exit_code = ExitCode.NOT_FOUND
@@ -92,7 +92,7 @@ async def restore_account(
     keep_new: bool = False,
     before_recovery: bool = False,
     dry_run: bool = False,
-    folder: Path | None = None,
+    scratch_directory: Path | None = None,
     on_progress: ProgressCallback = lambda _: None,
 ) -> AccountRestoreResult:
     """Restore an account to a point in time, in place or into another account.
@@ -116,12 +116,12 @@ async def restore_account(
         group,
         at_ms,
         before_history=_get_current_history(target, cluster_id, group) if before_recovery else 0,
-        folder=folder,
+        scratch_directory=scratch_directory,
         on_progress=on_progress,
     ) as shard:
         snapshot = read_account(shard, account_id)
         if snapshot is None:
-            raise NoAccountThenError(f"account {account_id!r} did not exist at that time")
+            raise AccountAbsentAtTimeError(f"account {account_id!r} did not exist at that time")
         same_cluster = target.map.cluster_id == cluster_id
         live = await _find_account(target.client, name)
         if live is None and dry_run:
@@ -154,7 +154,7 @@ async def restore_cluster(
     at_ms: int | None = None,
     backup: str = "",
     dry_run: bool = False,
-    folder: Path | None = None,
+    scratch_directory: Path | None = None,
     on_progress: ProgressCallback = lambda _: None,
 ) -> ClusterRestoreResult:
     """Restore every account into another cluster, which may have a different size.
@@ -169,7 +169,13 @@ async def restore_cluster(
     totals = ClusterRestoreResult()
     for group in [shard.group for shard in _find_newest_backup(store, cluster_id).shards]:
         with reconstruct_shard(
-            store, cluster_id, group, at_ms, backup=backup, folder=folder, on_progress=on_progress
+            store,
+            cluster_id,
+            group,
+            at_ms,
+            backup=backup,
+            scratch_directory=scratch_directory,
+            on_progress=on_progress,
         ) as shard:
             await _restore_shard(target, shard, totals, dry_run=dry_run, on_progress=on_progress)
             totals.shards += 1
@@ -326,7 +332,7 @@ def _get_current_history(target: RestoreTarget, cluster_id: str, group: int) -> 
     if target.map.cluster_id != cluster_id:
         raise ClusterError("the backup is from another cluster", "specify a time with --at instead")
     shard = next(each for each in target.map.shards if each.id == group)
-    history = times_forced(shard.configuration_version)
+    history = count_forced_recoveries(shard.configuration_version)
     if not history:
         raise ClusterError(
             f"shard {group} never had a forced recovery", "specify a time with --at instead"

@@ -155,7 +155,7 @@ async def stream(
     from mailraft.cluster.backup.node_client import BackupNodeClient
     from mailraft.cluster.backup.stream import BackupSchedule, LogArchiver
 
-    folder = DirectoryStore(store, create=True)
+    backup_store = DirectoryStore(store, create=True)
     fetch_map = session.operator.map
     async with BackupNodeClient(
         await fetch_map(), session.connection.credentials, fetch_map
@@ -167,8 +167,8 @@ async def stream(
 
         archiver = LogArchiver(
             nodes,
-            folder,
-            lambda: _take_backup(session, nodes, folder, False, rate),
+            backup_store,
+            lambda: _take_backup(session, nodes, backup_store, False, rate),
             on_progress=lambda report: _print_archive_progress(session, report),
             on_backup=print_backup,
             schedule=BackupSchedule(base_every * 3600, keep),
@@ -194,9 +194,9 @@ def list_(
     from mailraft.cluster.cli.describe import format_size
 
     with report_errors(output):
-        folder, cluster_id = open_store(store, of)
-        manifests = list_backups(folder, cluster_id)
-        heads = read_head(folder, cluster_id)
+        backup_store, cluster_id = open_store(store, of)
+        manifests = list_backups(backup_store, cluster_id)
+        heads = read_head(backup_store, cluster_id)
     until_ms = min((each.time_ms for each in heads.values()), default=0)
     document = {
         "cluster": cluster_id,
@@ -246,11 +246,11 @@ def verify(
 
     start_s = time.monotonic()
     with report_errors(output):
-        folder, cluster_id = open_store(store, of)
-        total = sum(size_bytes for _, size_bytes in folder.list(""))
+        backup_store, cluster_id = open_store(store, of)
+        total = sum(size_bytes for _, size_bytes in backup_store.list(""))
         with show_progress("verifying", total) as bar:
             result = verify_backups(
-                folder, cluster_id, tuple(ids or ()), bar.advance, folder=scratch
+                backup_store, cluster_id, tuple(ids or ()), bar.advance, scratch_directory=scratch
             )
         if ids and result.backups < len(set(ids)) and not result.problems:
             raise BackupNotFoundError("no such backup", "see: mailraft backup list")
@@ -284,8 +284,8 @@ def prune(
     from mailraft.cluster.cli.describe import format_size
 
     with report_errors(output):
-        folder, cluster_id = open_store(store, of)
-        result = prune_backups(folder, cluster_id, keep, dry_run=dry_run)
+        backup_store, cluster_id = open_store(store, of)
+        result = prune_backups(backup_store, cluster_id, keep, dry_run=dry_run)
     line = (
         f"removed backups={len(result.backups)} chunks={result.chunks} segments={result.segments}"
     )
@@ -296,7 +296,7 @@ def prune(
 # ---- shared with `mailraft restore` --------------------------------------------------------------
 
 
-def open_store(store: Path, of: str) -> tuple[DirectoryStore, str]:
+def open_store(store: Path, requested_cluster_id: str) -> tuple[DirectoryStore, str]:
     """Open the backup store and return it with the ID of the cluster whose backups are used.
 
     Raises NoStoreError or BackupNotFoundError.
@@ -304,8 +304,8 @@ def open_store(store: Path, of: str) -> tuple[DirectoryStore, str]:
     from mailraft.cluster.backup.format.manifest import find_only_cluster
     from mailraft.cluster.backup.format.store import DirectoryStore
 
-    folder = DirectoryStore(store)
-    return folder, of or find_only_cluster(folder)
+    backup_store = DirectoryStore(store)
+    return backup_store, requested_cluster_id or find_only_cluster(backup_store)
 
 
 # ---- helpers -------------------------------------------------------------------------------------

@@ -88,11 +88,11 @@ async def restore_account(
     if before_recovery and at is not None:
         raise typer.BadParameter("--before-recovery and --at cannot be combined")
     start_s = time.monotonic()
-    folder, cluster_id = open_store(store, of)
+    backup_store, cluster_id = open_store(store, of)
     async with _open_target(session) as target:
         with show_progress("restoring", 0) as bar:
             result = await restore.restore_account(
-                folder,
+                backup_store,
                 cluster_id,
                 target,
                 account,
@@ -101,7 +101,7 @@ async def restore_account(
                 keep_new=keep_new,
                 before_recovery=before_recovery,
                 dry_run=dry_run,
-                folder=scratch,
+                scratch_directory=scratch,
                 on_progress=bar.advance,
             )
     line = (
@@ -145,21 +145,21 @@ async def restore_cluster(
     from mailraft.cluster.cli.describe import format_size
 
     start_s = time.monotonic()
-    folder, cluster_id = open_store(store, of)
-    manifests = list_backups(folder, cluster_id)
+    backup_store, cluster_id = open_store(store, of)
+    manifests = list_backups(backup_store, cluster_id)
     async with _open_target(session) as target:
         restore.check_different_cluster(target, cluster_id)
-        settings = restore.read_settings(folder, cluster_id, at_ms=at, backup=backup)
+        settings = restore.read_settings(backup_store, cluster_id, at_ms=at, backup=backup)
         changed = await _restore_settings(session, settings, dry_run=dry_run)
         with show_progress("restoring", 2 * manifests[-1].size_bytes if manifests else 0) as bar:
             result = await restore.restore_cluster(
-                folder,
+                backup_store,
                 cluster_id,
                 target,
                 at_ms=at,
                 backup=backup,
                 dry_run=dry_run,
-                folder=scratch,
+                scratch_directory=scratch,
                 on_progress=bar.advance,
             )
     line = (

@@ -113,12 +113,12 @@ async def import_(
         contextlib.closing(server) if server else contextlib.nullcontext(),
         ImportState.open(state or choose_state_path(path, account), account) as import_state,
     ):
-        mail = server or FileSource(path, import_state.max_bytes, dialect)
+        message_source = server or FileSource(path, import_state.max_bytes, dialect)
         if create:
             with contextlib.suppress(errors.AccountExistsError):
                 await session.client.create_account(account)
-        with show_progress("importing", mail.size_bytes()) as bar:
-            importer = Importer(session.client, account, mail, import_state, mailbox, bar)
+        with show_progress("importing", message_source.size_bytes()) as bar:
+            importer = Importer(session.client, account, message_source, import_state, mailbox, bar)
             try:
                 await importer.run(expunge=expunge, keep_uids=keep_uids, again=again)
             except (errors.MailraftError, ClusterError, asyncio.CancelledError):

@@ -63,8 +63,8 @@ _WITHOUT_ARGUMENT = (
     *FLAGS,
     *(f"un{each}" for each in FLAGS),
 )
-_OTHERS = ("not", "or", "uid", "header")
-_WORDS = (*_OTHERS, *_MAILBOX, *_TEXTS, *_TIMES, *_SIZES, *_KEYWORDS, *_WITHOUT_ARGUMENT)
+_OTHER_KEYWORDS = ("not", "or", "uid", "header")
+_WORDS = (*_OTHER_KEYWORDS, *_MAILBOX, *_TEXTS, *_TIMES, *_SIZES, *_KEYWORDS, *_WITHOUT_ARGUMENT)
 _ID = re.compile(r"M[0-9a-v]+")
 _UIDS = re.compile(r"\d{1,10}(:(\d{1,10}|\*))?(,\d{1,10}(:(\d{1,10}|\*))?)*")
 _UID_MAX = 2**32 - 1
@@ -82,7 +82,7 @@ class MessageQuery:
     ids: list[str] = field(default_factory=list)
     uids: list[tuple[int, int]] = field(default_factory=list)
     conditions: list[MessageFilter] = field(default_factory=list)
-    everything: bool = False  # The query contains the word `all`.
+    matches_all: bool = False  # The query contains the word `all`.
 
     def build_filter(self, mailbox_id: Callable[[str], str]) -> MessageFilter | None:
         """Combine all conditions into one filter, replacing mailbox names with their IDs."""
@@ -109,7 +109,7 @@ def parse(words: Sequence[str]) -> MessageQuery:
     query = MessageQuery()
     while reader.remaining:
         reader.add_to(query)
-    if (query.ids or query.uids) and (query.conditions or query.everything):
+    if (query.ids or query.uids) and (query.conditions or query.matches_all):
         raise SettingsError("message IDs or UIDs cannot be combined with search conditions")
     return query
 
@@ -130,7 +130,7 @@ class _QueryParser:
         """
         word = self._read_word()
         if word == "all":
-            query.everything = True
+            query.matches_all = True
         elif word in _MAILBOX and not query.mailbox:
             query.mailbox = self._read_value(word)
         elif word == "uid":
@@ -180,8 +180,8 @@ class _QueryParser:
         if word == "not":
             return MessageFilter(none_of=FilterList(filters=[self._read_operand(word)]))
         if word == "or":
-            either = [self._read_operand(word), self._read_operand(word)]
-            return MessageFilter(any_of=FilterList(filters=either))
+            operands = [self._read_operand(word), self._read_operand(word)]
+            return MessageFilter(any_of=FilterList(filters=operands))
         if word in _WITHOUT_ARGUMENT:
             return _build_flag_filter(word)
         if word == "uid" or _UIDS.fullmatch(word) or _ID.fullmatch(word):

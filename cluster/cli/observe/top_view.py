@@ -96,7 +96,9 @@ def _render_nodes(snapshot: TopSnapshot) -> RenderableType:
     for each in snapshot.cluster.nodes:
         load = _summarize_load(snapshot.load.get(each.node.name))
         names = ("calls_per_s", "errors_per_s", "p50_ms", "p99_ms", "flush_p99_ms")
-        figures = [f"{load[name]:g}" for name in names] if load is not None else ["-"] * len(names)
+        load_cells = (
+            [f"{load[name]:g}" for name in names] if load is not None else ["-"] * len(names)
+        )
         state = describe.format_node_state(each) if each.reachable else "UNREACHABLE"
         table.add_row(
             each.node.name,
@@ -109,7 +111,7 @@ def _render_nodes(snapshot: TopSnapshot) -> RenderableType:
             str(each.replicas),
             describe.format_size(each.disk_used_bytes),
             f"{each.disk_free_bytes / max(1, each.disk_total_bytes):.0%}",
-            *figures,
+            *load_cells,
             str(each.loop_lag_ms),
         )
     return Panel(table, title="nodes (P50, P99, FLUSH p99, LAG in ms)", title_align="left")

@@ -39,7 +39,7 @@ async def check_hash(session: CommandSession) -> None:
     verdict = "DIFFERENT" if differ else "INCOMPLETE" if missing else "OK"
     document = {"status": verdict, "shards": [asdict(each) for each in results]}
     session.print_result("\n".join(map(str, results)), document)
-    raise typer.Exit(_choose_exit_code(wrong=differ, missing=missing))
+    raise typer.Exit(_choose_exit_code(has_errors=differ, missing=missing))
 
 
 @app.command("blobs")
@@ -54,17 +54,17 @@ async def check_blobs(session: CommandSession) -> None:
     """
     async with await _create_checks(session) as checks:
         results = await checks.audit()
-    wrong = any(each.has_errors for each in results)
+    has_errors = any(each.has_errors for each in results)
     missing = any(each.error for each in results)
     totals = {
         name: sum(getattr(each, name) for each in results)
         for name in ("stored", "referenced", "waiting", "missing", "orphans")
     }
-    verdict = "DAMAGED" if wrong else "INCOMPLETE" if missing else "OK"
+    verdict = "DAMAGED" if has_errors else "INCOMPLETE" if missing else "OK"
     total = "total: " + " ".join(f"{name}={count}" for name, count in totals.items())
     document = {"status": verdict, "totals": totals, "replicas": [asdict(each) for each in results]}
     session.print_result("\n".join([*map(str, results), total]), document)
-    raise typer.Exit(_choose_exit_code(wrong=wrong, missing=missing))
+    raise typer.Exit(_choose_exit_code(has_errors=has_errors, missing=missing))
 
 
 @app.command("repair")
@@ -95,7 +95,7 @@ async def check_repair(
     verdict = "DAMAGED" if damaged else "INCOMPLETE" if missing else "OK"
     document = {"status": verdict, "nodes": [_scrub_to_json(each) for each in results]}
     session.print_result("\n".join(map(_format_scrub_result, results)), document)
-    raise typer.Exit(_choose_exit_code(wrong=damaged, missing=missing))
+    raise typer.Exit(_choose_exit_code(has_errors=damaged, missing=missing))
 
 
 async def _create_checks(session: CommandSession) -> IntegrityChecker:
@@ -134,7 +134,7 @@ def _scrub_to_json(node: NodeScrubResult) -> dict[str, object]:
     }
 
 
-def _choose_exit_code(*, wrong: bool, missing: bool) -> ExitCode:
-    if wrong:
+def _choose_exit_code(*, has_errors: bool, missing: bool) -> ExitCode:
+    if has_errors:
         return ExitCode.FAILED
     return ExitCode.UNAVAILABLE if missing else ExitCode.OK

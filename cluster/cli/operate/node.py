@@ -170,17 +170,19 @@ async def add(
         _print_start_instructions(session, admitted, write_config)
 
 
-def _write_config(folder: Path, cluster_map: cluster_pb2.ClusterMap, values: SettingValues) -> None:
+def _write_config(
+    directory: Path, cluster_map: cluster_pb2.ClusterMap, values: SettingValues
+) -> None:
     """Write the map and settings files that `mailraft node --config` needs, but no certificate."""
     from mailraft.cluster.control.topology import mapfile
     from mailraft.cluster.process import settings
 
     try:
-        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        mapfile.save(folder / "map.json", cluster_map)
-        settings.dump(folder / "node.toml", values)
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        mapfile.save(directory / "map.json", cluster_map)
+        settings.dump(directory / "node.toml", values)
     except OSError as error:
-        raise SettingsError(f"cannot write into {folder}: {error.strerror}") from error
+        raise SettingsError(f"cannot write into {directory}: {error.strerror}") from error
 
 
 def _build_node_settings(session: CommandSession, admitted: cluster_pb2.Node) -> SettingValues:
@@ -196,11 +198,11 @@ def _build_node_settings(session: CommandSession, admitted: cluster_pb2.Node) ->
 
 
 def _print_start_instructions(
-    session: CommandSession, admitted: cluster_pb2.Node, folder: Path | None
+    session: CommandSession, admitted: cluster_pb2.Node, config_directory: Path | None
 ) -> None:
-    directory = folder or Path(admitted.name)
+    directory = config_directory or Path(admitted.name)
     steps = []
-    if folder is None:
+    if config_directory is None:
         steps.append(
             f"write its configuration: run this command again with --write-config {directory}"
         )

@@ -19,7 +19,7 @@ from mailraft.cluster.cli.session import (
     admin_command,
 )
 from mailraft.cluster.errors import ExitCode, NotReadyError
-from mailraft.cluster.ops.status import ClusterStatus, NoSuchThingError
+from mailraft.cluster.ops.status import ClusterStatus, ResourceNotFoundError
 from mailraft.v1 import cluster_pb2, job_pb2
 
 app = typer.Typer(
@@ -216,14 +216,17 @@ async def _wait_for_new_leader(
 
 
 def _find_replica_id(cluster: ClusterStatus, status: cluster_pb2.ShardStatus, node: str) -> int:
-    """Return the ID of the shard's replica on a node. Raises NoSuchThingError if there is none."""
+    """Return the ID of the shard's replica on a node.
+
+    Raises ResourceNotFoundError if there is none.
+    """
     node_id = cluster.node(node).node.id
     for replica in status.shard.replicas:
         if replica.node_id == node_id:
             return replica.replica_id
     names = " ".join(cluster.name(each.node_id) for each in status.shard.replicas)
     message = f"{node} has no replica of {describe.format_shard_name(status.shard.id)}"
-    raise NoSuchThingError(message, f"its replicas are on {names}")
+    raise ResourceNotFoundError(message, f"its replicas are on {names}")
 
 
 def _format_leader(cluster: ClusterStatus, status: cluster_pb2.ShardStatus) -> str:

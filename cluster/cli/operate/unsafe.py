@@ -126,7 +126,7 @@ async def drop_copies(session: CommandSession, dry_run: DryRunOption = False) ->
             return
         if plan.lost:
             names = _format_shard_names(plan.lost)
-            raise recovery.StillLostError(
+            raise recovery.QuorumStillLostError(
                 f"{names} cannot elect a leader: a copy may be needed", "mailraft unsafe recover"
             )
         if session.output is Output.TABLE:
@@ -295,7 +295,8 @@ def _plan_to_json(plan: RecoveryPlan) -> dict[str, object]:
                 "leader_heard_ms": survivor.leader_heard_ms,
             }
             document["others_behind"] = {
-                plan.name(get_node_number(replica)): count for replica, count in lost.others.items()
+                plan.name(get_node_number(replica)): count
+                for replica, count in lost.other_replicas.items()
             }
         shards.append(document)
     return {

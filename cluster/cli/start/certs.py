@@ -133,9 +133,9 @@ def rotate(
         typer.echo(_NEXT_STEP_HINTS[step])
 
 
-def _print_created(folder: Path, created: list[str], output: Output, *, dry_run: bool) -> None:
-    line = f"{'would be ' * dry_run}created in {folder}: {', '.join(created)}"
-    print_result(output, line, {"folder": str(folder), "made": created, "dry_run": dry_run})
+def _print_created(directory: Path, created: list[str], output: Output, *, dry_run: bool) -> None:
+    line = f"{'would be ' * dry_run}created in {directory}: {', '.join(created)}"
+    print_result(output, line, {"folder": str(directory), "made": created, "dry_run": dry_run})
 
 
 @app.command("list")

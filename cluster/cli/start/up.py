@@ -86,7 +86,7 @@ def up(
         asyncio.run(_run(folder, options, output))
 
 
-async def _run(folder: Path, options: LocalOptions, output: Output) -> None:
+async def _run(directory: Path, options: LocalOptions, output: Output) -> None:
     from mailraft.cluster.ops.local.cluster import LocalCluster
 
     stop = asyncio.Event()
@@ -94,7 +94,7 @@ async def _run(folder: Path, options: LocalOptions, output: Output) -> None:
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         loop.add_signal_handler(number, stop.set)
     start_s = time.monotonic()
-    async with LocalCluster(folder, options) as cluster:
+    async with LocalCluster(directory, options) as cluster:
         for node in cluster.left_out:
             data = cluster.data_folder(node)
             typer.echo(
@@ -119,7 +119,7 @@ async def _run(folder: Path, options: LocalOptions, output: Output) -> None:
                     err=True,
                 )
             else:
-                _print_banner(cluster, folder, time.monotonic() - start_s, output)
+                _print_banner(cluster, directory, time.monotonic() - start_s, output)
             await _supervise(cluster, stop)
         for task in (waiting, ready):
             task.cancel()
@@ -127,10 +127,10 @@ async def _run(folder: Path, options: LocalOptions, output: Output) -> None:
         if output is Output.TABLE:
             typer.echo("stopping", err=True)
     if output is Output.TABLE:
-        typer.echo("stopped; the data is kept in " + str(folder), err=True)
+        typer.echo("stopped; the data is kept in " + str(directory), err=True)
 
 
-def _print_banner(cluster: LocalCluster, folder: Path, elapsed_s: float, output: Output) -> None:
+def _print_banner(cluster: LocalCluster, directory: Path, elapsed_s: float, output: Output) -> None:
     address = cluster.router_address
     started = [node for node in cluster.nodes if node not in cluster.left_out]
     if output is Output.JSON:
@@ -148,15 +148,15 @@ def _print_banner(cluster: LocalCluster, folder: Path, elapsed_s: float, output:
             }
         )
         return
-    connection_options = "" if folder == LOCAL_DIRECTORY else _format_connection_options(cluster)
+    connection_options = "" if directory == LOCAL_DIRECTORY else _format_connection_options(cluster)
     counts = f"{len(started)} nodes, {len(cluster.map.shards)} shards"
     certs = f'certs="{cluster.certs_folder}"' if cluster.certs_folder else "insecure=True"
     security = "none"
     if cluster.certs_folder:
-        security += f", or STARTTLS (trust {folder}/certs/ca.pem)"
+        security += f", or STARTTLS (trust {directory}/certs/ca.pem)"
     typer.echo(
         f"ready after {elapsed_s:.1f} s: {counts}, router at {address}\n"
-        f"  data and logs   {folder}\n"
+        f"  data and logs   {directory}\n"
         f'  Python          AsyncClient("{address}", {certs})\n'
         f"  mail clients    IMAP at {cluster.imap_address}, security: {security}\n"
         "                  log in as alice, with the password that you set with:\n"

@@ -79,10 +79,10 @@ def run(transaction: Transaction, command: meta_pb2.MetaCommand) -> meta_pb2.Met
         _check_epoch(transaction, command.if_epoch)
         transaction.begin()
         reply = _ACTIONS[action](transaction, command, now_ms)
-    except MailstoreError as refused:
+    except MailstoreError as error:
         transaction.rollback()
         return meta_pb2.MetaReply(
-            format=FORMAT, epoch=_read_epoch(transaction), refusal=refused.to_refusal()
+            format=FORMAT, epoch=_read_epoch(transaction), refusal=error.to_refusal()
         )
     reply.format, reply.epoch = FORMAT, _read_epoch(transaction)
     if command.request_id:

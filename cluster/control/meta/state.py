@@ -77,13 +77,13 @@ def build_cluster_map(view: View) -> cluster_pb2.ClusterMap | None:
     head = read_head(view)
     if head is None:
         return None
-    meta, *mail = iter_shards(view)
+    meta, *mail_shards = iter_shards(view)
     return cluster_pb2.ClusterMap(
         cluster_id=head.cluster_id,
         epoch=head.epoch,
         slot_count=SLOTS,
         slots=head.slots,
-        shards=mail,
+        shards=mail_shards,
         nodes=iter_nodes(view),
         meta=meta,
         policy=build_level_policy(head),

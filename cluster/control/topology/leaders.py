@@ -42,8 +42,8 @@ class _LeaderBalancer:
         self._placement = placement
         per_share = len(placement) / sum(shares.values()) if shares else 0.0
         self._fair = {node: round(share * per_share, 9) for node, share in shares.items()}
-        self._most = {node: math.ceil(fair) for node, fair in self._fair.items()}
-        self._least = {node: math.floor(fair) for node, fair in self._fair.items()}
+        self._max_leaders = {node: math.ceil(fair) for node, fair in self._fair.items()}
+        self._min_leaders = {node: math.floor(fair) for node, fair in self._fair.items()}
         # Dicts serve as ordered sets, which keeps the result deterministic.
         self._led: dict[int, dict[int, None]] = {node: {} for node in shares}
         self._shards_by_node: dict[int, list[int]] = {node: [] for node in shares}
@@ -61,10 +61,10 @@ class _LeaderBalancer:
         if not eligible:
             self.leader[shard] = chosen[0]  # All its nodes are draining, but it needs a leader.
             return
-        stays = current[:1] and current[0] in eligible
+        keeps_leader = current[:1] and current[0] in eligible
         leader = (
             current[0]
-            if stays
+            if keeps_leader
             else min(eligible, key=lambda node: self._count(node) / self._fair[node])
         )
         self.leader[shard] = leader
@@ -75,39 +75,39 @@ class _LeaderBalancer:
         few.
         """
         for node in self._led:
-            while self._count(node) > self._most[node]:
+            while self._count(node) > self._max_leaders[node]:
                 path = _find_path(
-                    node, self._iter_outgoing, lambda end: self._count(end) < self._most[end]
+                    node, self._iter_outgoing, lambda end: self._count(end) < self._max_leaders[end]
                 )
                 if not path:
                     break
-                for shard, giver, taker in path:
-                    self._transfer(shard, giver, taker)
+                for shard, donor, receiver in path:
+                    self._transfer(shard, donor, receiver)
         for node in self._led:
-            while self._count(node) < self._least[node]:
+            while self._count(node) < self._min_leaders[node]:
                 path = _find_path(
-                    node, self._iter_incoming, lambda end: self._count(end) > self._least[end]
+                    node, self._iter_incoming, lambda end: self._count(end) > self._min_leaders[end]
                 )
                 if not path:
                     break
-                for shard, taker, giver in path:
-                    self._transfer(shard, giver, taker)
+                for shard, receiver, donor in path:
+                    self._transfer(shard, donor, receiver)
 
-    def _iter_outgoing(self, giver: int) -> Iterator[Edge]:
-        for shard in self._led[giver]:
+    def _iter_outgoing(self, donor: int) -> Iterator[Edge]:
+        for shard in self._led[donor]:
             for node in self._placement[shard]:
                 if node in self._led:
                     yield shard, node
 
-    def _iter_incoming(self, taker: int) -> Iterator[Edge]:
-        for shard in self._shards_by_node[taker]:
+    def _iter_incoming(self, receiver: int) -> Iterator[Edge]:
+        for shard in self._shards_by_node[receiver]:
             if self.leader[shard] in self._led:
                 yield shard, self.leader[shard]
 
-    def _transfer(self, shard: int, giver: int, taker: int) -> None:
-        self.leader[shard] = taker
-        del self._led[giver][shard]
-        self._led[taker][shard] = None
+    def _transfer(self, shard: int, donor: int, receiver: int) -> None:
+        self.leader[shard] = receiver
+        del self._led[donor][shard]
+        self._led[receiver][shard] = None
 
     def _count(self, node: int) -> int:
         return len(self._led[node])

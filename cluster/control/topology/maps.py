@@ -38,7 +38,7 @@ class ClusterMaps:
         node: int,
         *,
         file: Path | None = None,
-        known: cluster_pb2.ClusterMap | None = None,
+        stored_map: cluster_pb2.ClusterMap | None = None,
         moved: Mapping[int, tuple[str, str]] | None = None,
         reach: Mapping[int, str] | None = None,
     ) -> None:
@@ -52,13 +52,15 @@ class ClusterMaps:
         """
         self._node, self._file = node, file
         self._moved, self._reach = dict(moved or {}), dict(reach or {})
-        self._known = frozenset(_list_replica_ids(known)) if known is not None else None
+        self._adopted_replica_ids = (
+            frozenset(_list_replica_ids(stored_map)) if stored_map is not None else None
+        )
         self._changed = asyncio.Event()
         self._set_map(cluster_map)
 
     @classmethod
     def open(
-        cls, first: Path, node: int, folder: Path, *, reach: Mapping[int, str] | None = None
+        cls, first: Path, node: int, directory: Path, *, reach: Mapping[int, str] | None = None
     ) -> ClusterMaps:
         """Load the copy in the data directory, or the initial map file `first` if there is none.
 
@@ -66,30 +68,30 @@ class ClusterMaps:
         copy was saved, its addresses take precedence. Raises MapFileError if the initial file is
         damaged, the files belong to different clusters, or the map lacks the node.
         """
-        initial, file = mapfile.load(first), folder / FILE_NAME
+        initial, file = mapfile.load(first), directory / FILE_NAME
         if not file.exists():
             return cls(initial, node, file=file, reach=reach)
         try:
-            known = mapfile.load(file, sealed=True)
+            stored_map = mapfile.load(file, sealed=True)
         except MapFileError as error:
             # The newest map will come from the peers. Without the copy, every replica that is
             # created here is treated as one that may have existed before.
             log.error("%s is damaged and is ignored (%s)", file, error)  # noqa: TRY400  # not a bug
             return cls(initial, node, file=file, reach=reach)
-        if known.cluster_id != initial.cluster_id:
+        if stored_map.cluster_id != initial.cluster_id:
             raise MapFileError(
-                f"{file} belongs to cluster {known.cluster_id}, not {initial.cluster_id}"
+                f"{file} belongs to cluster {stored_map.cluster_id}, not {initial.cluster_id}"
             )
         moved = {}
         if first.stat().st_mtime_ns > file.stat().st_mtime_ns:
             first_address = {each.id: each.address for each in initial.nodes}
             moved = {
                 each.id: (each.address, first_address[each.id])
-                for each in known.nodes
+                for each in stored_map.nodes
                 if first_address.get(each.id, each.address) != each.address
             }
-        newest = max(known, initial, key=lambda each: each.epoch)
-        return cls(newest, node, file=file, known=known, moved=moved, reach=reach)
+        newest = max(stored_map, initial, key=lambda each: each.epoch)
+        return cls(newest, node, file=file, stored_map=stored_map, moved=moved, reach=reach)
 
     def install(self, cluster_map: cluster_pb2.ClusterMap) -> bool:
         """Install a map if it is newer than the current one, and return whether it was.
@@ -161,14 +163,14 @@ class ClusterMaps:
         return self._shard_of_slot[slot]
 
     def is_new(self, replica: ReplicaId) -> bool:
-        return self._known is not None and replica not in self._known
+        return self._adopted_replica_ids is not None and replica not in self._adopted_replica_ids
 
     def mark_adopted(self) -> None:
         if self._file is not None:
             saved = _copy(self._map)
             saved.ClearField("feature_level")
             mapfile.save(self._file, saved, sealed=True)
-        self._known = frozenset(_list_replica_ids(self._map))
+        self._adopted_replica_ids = frozenset(_list_replica_ids(self._map))
 
     # ---- helpers ---------------------------------------------------------------------------------
 

@@ -76,7 +76,7 @@ def _arrange(
 
 
 def compute_moves(
-    current: Placement, wanted: Placement, nodes: Iterable[PlacementNode]
+    current: Placement, desired: Placement, nodes: Iterable[PlacementNode]
 ) -> tuple[ReplicaMove, ...]:
     """Return the sequence of single-replica moves that turns one placement into another.
 
@@ -85,12 +85,12 @@ def compute_moves(
     """
     by_id = {node.id: node for node in nodes}
     urgent = sorted(
-        wanted, key=lambda shard: (-_count_missing(current.get(shard, ()), by_id), shard)
+        desired, key=lambda shard: (-_count_missing(current.get(shard, ()), by_id), shard)
     )
     return tuple(
         move
         for shard in urgent
-        for move in _iter_moves(shard, current.get(shard, ()), wanted[shard], by_id)
+        for move in _iter_moves(shard, current.get(shard, ()), desired[shard], by_id)
     )
 
 
@@ -128,18 +128,18 @@ class _PlacementBuilder:
         self._topology = topology
         # Dicts serve as ordered sets, which keeps the result deterministic.
         self._shards_by_node: dict[int, dict[int, None]] = {node: {} for node in self.nodes}
-        self._takers = [node.id for node in self.nodes.values() if node.can_accept]
+        self._receiver_ids = [node.id for node in self.nodes.values() if node.can_accept]
         # In whole replicas, a balanced load is from `_floor` to `_ceiling`, and a tolerable one
         # from `_least` to `_most`.
         self._floor = {node: math.floor(share) for node, share in self.shares.items()}
         self._ceiling = {node: math.ceil(share) for node, share in self.shares.items()}
         slack = {node: math.floor(tolerance * share) for node, share in self.shares.items()}
-        self._least = {node: load - slack[node] for node, load in self._floor.items()}
-        self._most = {node: load + slack[node] for node, load in self._ceiling.items()}
+        self._min_load = {node: load - slack[node] for node, load in self._floor.items()}
+        self._max_load = {node: load + slack[node] for node, load in self._ceiling.items()}
         # For each limit, the nodes that are below it. Placement tries the limits in this order.
-        limits = (self._floor, self._ceiling, self._most)
+        limits = (self._floor, self._ceiling, self._max_load)
         self._below_limit = [
-            (limit, {node for node in self._takers if limit[node]}) for limit in limits
+            (limit, {node for node in self._receiver_ids if limit[node]}) for limit in limits
         ]
         self._ring = Ring({node.id: node.weight_milli for node in self.nodes.values()})
 
@@ -148,22 +148,22 @@ class _PlacementBuilder:
         self.chosen[shard] = []
         for node in current:
             allowed = node in self.nodes and self._topology.is_separated(node, self.chosen[shard])
-            if allowed and self._lacks(shard):
+            if allowed and self._needs_replica(shard):
                 self._put(shard, node)
 
     def fill(self, shard: int) -> None:
         """Choose nodes for the replicas that a shard lacks."""
-        while self._lacks(shard):
+        while self._needs_replica(shard):
             node = self._next_on_ring(shard)
             self._put(shard, self._free_capacity(shard) if node is None else node)
 
     def balance(self) -> None:
         """Bring each node whose load is outside the tolerance to its fair share."""
-        for node in sorted(self._takers, key=self._fullness):
-            if self._load(node) < self._least[node]:
+        for node in sorted(self._receiver_ids, key=self._compute_utilization):
+            if self._load(node) < self._min_load[node]:
                 self._pull(node)
-        for node in self._takers:
-            if self._load(node) > self._most[node]:
+        for node in self._receiver_ids:
+            if self._load(node) > self._max_load[node]:
                 while self._load(node) > self._ceiling[node] and self._shift([node], self._ceiling):
                     pass
 
@@ -182,24 +182,28 @@ class _PlacementBuilder:
         allowed = [
             node for node in self.nodes if self._topology.is_separated(node, self.chosen[shard])
         ]
-        takers = [node for node in allowed if self.nodes[node].can_accept]
-        emptied = self._shift(takers, self._most)
+        receivers = [node for node in allowed if self.nodes[node].can_accept]
+        emptied = self._shift(receivers, self._max_load)
         if emptied is not None:
             return emptied
         # Separation matters more than balance, and more than avoiding a draining node.
-        return min(takers or allowed, key=self._fullness)
+        return min(receivers or allowed, key=self._compute_utilization)
 
-    def _pull(self, taker: int) -> None:
+    def _pull(self, receiver: int) -> None:
         """Move replicas from the fullest nodes to `receiver` until it has its fair share."""
-        fullest = [(-self._fullness(node), node) for node in self._takers if node != taker]
+        fullest = [
+            (-self._compute_utilization(node), node)
+            for node in self._receiver_ids
+            if node != receiver
+        ]
         heapq.heapify(fullest)
-        while fullest and self._load(taker) < self._floor[taker]:
-            giver = heapq.heappop(fullest)[1]
-            if self._load(giver) > self._floor[giver]:
-                for shard in self._shards_by_node[giver]:
-                    if self._may_replace(shard, giver, taker):
-                        self._replace(shard, giver, taker)
-                        heapq.heappush(fullest, (-self._fullness(giver), giver))
+        while fullest and self._load(receiver) < self._floor[receiver]:
+            donor = heapq.heappop(fullest)[1]
+            if self._load(donor) > self._floor[donor]:
+                for shard in self._shards_by_node[donor]:
+                    if self._may_replace(shard, donor, receiver):
+                        self._replace(shard, donor, receiver)
+                        heapq.heappush(fullest, (-self._compute_utilization(donor), donor))
                         break
 
     def _shift(self, starts: Sequence[int], limit: Mapping[int, int]) -> int | None:
@@ -210,14 +214,15 @@ class _PlacementBuilder:
         """
         predecessors: dict[int, tuple[int, int] | None] = dict.fromkeys(starts)
         unseen = sorted(
-            (node for node in self._takers if node not in predecessors), key=self._fullness
+            (node for node in self._receiver_ids if node not in predecessors),
+            key=self._compute_utilization,
         )
         queue = deque(starts)
         while queue and unseen:
-            giver = queue.popleft()
-            for shard in list(self._shards_by_node[giver]):
-                for node in [each for each in unseen if self._may_replace(shard, giver, each)]:
-                    predecessors[node] = (shard, giver)
+            donor = queue.popleft()
+            for shard in list(self._shards_by_node[donor]):
+                for node in [each for each in unseen if self._may_replace(shard, donor, each)]:
+                    predecessors[node] = (shard, donor)
                     if self._load(node) < limit[node]:
                         start = self._walk_back(node, predecessors)
                         if start is not None:
@@ -236,29 +241,29 @@ class _PlacementBuilder:
         """
         applied: list[tuple[int, int, int]] = []
         while step := predecessors[node]:
-            shard, giver = step
-            if not self._may_replace(shard, giver, node):
+            shard, donor = step
+            if not self._may_replace(shard, donor, node):
                 for moved, before, after in reversed(applied):
                     self._replace(moved, after, before)
                 return None
-            self._replace(shard, giver, node)
-            applied.append((shard, giver, node))
-            node = giver
+            self._replace(shard, donor, node)
+            applied.append((shard, donor, node))
+            node = donor
         return node
 
-    def _may_replace(self, shard: int, giver: int, taker: int) -> bool:
+    def _may_replace(self, shard: int, donor: int, receiver: int) -> bool:
         chosen = self.chosen[shard]
-        return taker not in chosen and self._topology.is_separated(
-            taker, [node for node in chosen if node != giver]
+        return receiver not in chosen and self._topology.is_separated(
+            receiver, [node for node in chosen if node != donor]
         )
 
-    def _replace(self, shard: int, giver: int, taker: int) -> None:
+    def _replace(self, shard: int, donor: int, receiver: int) -> None:
         chosen = self.chosen[shard]
-        chosen[chosen.index(giver)] = taker
-        del self._shards_by_node[giver][shard]
-        self._shards_by_node[taker][shard] = None
-        self._recount(giver)
-        self._recount(taker)
+        chosen[chosen.index(donor)] = receiver
+        del self._shards_by_node[donor][shard]
+        self._shards_by_node[receiver][shard] = None
+        self._recount(donor)
+        self._recount(receiver)
 
     def _put(self, shard: int, node: int) -> None:
         self.chosen[shard].append(node)
@@ -272,13 +277,13 @@ class _PlacementBuilder:
             else:
                 available.discard(node)
 
-    def _lacks(self, shard: int) -> bool:
+    def _needs_replica(self, shard: int) -> bool:
         return len(self.chosen[shard]) < self._topology.replication
 
     def _load(self, node: int) -> int:
         return len(self._shards_by_node[node])
 
-    def _fullness(self, node: int) -> float:
+    def _compute_utilization(self, node: int) -> float:
         return self._load(node) / self.shares[node]
 
 

@@ -56,7 +56,7 @@ class PlacementNode:
 
         A draining node may, because it is only being restarted.
         """
-        return self.weight_milli > 0 and self.state in _HOLDING
+        return self.weight_milli > 0 and self.state in _STATES_WITH_REPLICAS
 
     @property
     def can_accept(self) -> bool:
@@ -64,7 +64,7 @@ class PlacementNode:
         return self.weight_milli > 0 and self.state == cluster_pb2.NODE_STATE_ACTIVE
 
 
-_HOLDING = (
+_STATES_WITH_REPLICAS = (
     cluster_pb2.NODE_STATE_ACTIVE,
     cluster_pb2.NODE_STATE_DRAINING,
     cluster_pb2.NODE_STATE_DRAINED,
@@ -102,7 +102,7 @@ class Topology:
     def _count_placed(self, level: int) -> int:
         return sum(min(len(hosts), level) for hosts in self._hosts.values())
 
-    def is_separated(self, node: int, others: Sequence[int]) -> bool:
+    def is_separated(self, node: int, other_nodes: Sequence[int]) -> bool:
         """Return whether `node` may hold a replica of a shard with valid replicas on `other_nodes`.
 
         Any valid partial set can be completed to `replication` replicas, because the valid sets
@@ -110,7 +110,7 @@ class Topology:
         """
         host, zone = self._host_of[node], self._zone_of[node]
         in_zone = 0
-        for other in others:
+        for other in other_nodes:
             if self._zone_of[other] == zone:
                 if self._host_of[other] == host:
                     return False
@@ -119,7 +119,7 @@ class Topology:
             return not in_zone
         if in_zone != self._level:
             return in_zone < self._level
-        counts = Counter(self._zone_of[other] for other in others)
+        counts = Counter(self._zone_of[other] for other in other_nodes)
         return sum(count > self._level for count in counts.values()) < self._extra
 
     def shares(self, shards: int) -> dict[int, float]:
@@ -129,12 +129,12 @@ class Topology:
         spreading requires, regardless of its weight.
         """
         zones = list(self._hosts.values())
-        most = self._level + (1 if self._extra else 0)
+        max_per_zone = self._level + (1 if self._extra else 0)
         in_zones = _split(
             shards * self.replication,
             [_sum_weights(itertools.chain(*hosts.values())) for hosts in zones],
             [shards * min(len(hosts), self._level) for hosts in zones],
-            [shards * min(len(hosts), most) for hosts in zones],
+            [shards * min(len(hosts), max_per_zone) for hosts in zones],
         )
         node_shares = {}
         for in_zone, hosts in zip(in_zones, zones, strict=True):
@@ -174,13 +174,15 @@ def _split(
     parts: dict[int, float] = {}
     while free := [part for part in range(len(weights)) if part not in parts]:
         rate = (total - sum(parts.values())) / sum(weights[part] for part in free)
-        wanted = {part: rate * weights[part] for part in free}
-        limited = {part: min(max(wanted[part], floors[part]), ceilings[part]) for part in free}
-        violation = sum(limited.values()) - sum(wanted.values())
+        proportional = {part: rate * weights[part] for part in free}
+        limited = {
+            part: min(max(proportional[part], floors[part]), ceilings[part]) for part in free
+        }
+        violation = sum(limited.values()) - sum(proportional.values())
         parts |= {
             part: size
             for part, size in limited.items()
-            if abs(violation) < _EXACT or (size - wanted[part]) * violation > 0
+            if abs(violation) < _EXACT or (size - proportional[part]) * violation > 0
         }
     return [parts[part] for part in range(len(weights))]
 

@@ -104,7 +104,7 @@ class Exporter:
         mailboxes = await self._client.list_mailboxes(self._account)
         spellings = KeywordSpellings(self._client, self._account)
         await spellings.load(word for each in messages.values() for word in each.keywords)
-        self._target.spell = spellings.restore_case
+        self._target.restore_keyword_case = spellings.restore_case
         paths = split_paths(mailboxes)
         chosen = [each for each in mailboxes if only_mailbox_id in ("", each.id)]
         entries_by_mailbox: dict[str, list[IndexEntry]] = {each.id: [] for each in chosen}
@@ -152,12 +152,15 @@ class Exporter:
         ]
         if without_account:
             ids = list({each.message_id for each in without_account})
-            known = {each.id: each for each in await self._get_messages(ids)}
+            messages_by_id = {each.id: each for each in await self._get_messages(ids)}
             same = [
                 (each.size_bytes, each.internal_time_ms)
-                == (known[each.message_id].size_bytes, known[each.message_id].internal_time_ms)
+                == (
+                    messages_by_id[each.message_id].size_bytes,
+                    messages_by_id[each.message_id].internal_time_ms,
+                )
                 for each in without_account
-                if each.message_id in known
+                if each.message_id in messages_by_id
             ]
             if not same or not all(same):
                 problem = f"{directory} contains mail that is not in account {account.account_id!r}"

@@ -41,7 +41,7 @@ class EmlTarget(ExportTarget):
         self,
         mailbox: IndexEntry,
         pairs: list[tuple[IndexEntry, IndexEntry]],
-        wanted: list[IndexEntry],
+        desired: list[IndexEntry],
     ) -> list[IndexEntry]:
         private_files.make_directory(self.directory / mailbox.file)
         present = []
@@ -123,14 +123,14 @@ class MaildirTarget(EmlTarget):
         self,
         mailbox: IndexEntry,
         pairs: list[tuple[IndexEntry, IndexEntry]],
-        wanted: list[IndexEntry],
+        desired: list[IndexEntry],
     ) -> list[IndexEntry]:
         directory = self.directory / mailbox.file
         for state in ("new", "tmp", "cur"):
             private_files.make_directory(directory / state)
         if directory != self.directory:
             mailfiles.write_file(directory / "maildirfolder", b"", directory / "tmp/maildirfolder")
-        used = {name for each in wanted for name in each.keywords}
+        used = {name for each in desired for name in each.keywords}
         # Letters keep their meaning until they run out, because Dovecot may already have read them.
         previous_keywords = [
             each.lower() for each in maildir.read_keyword_letters(directory).values()
@@ -147,10 +147,10 @@ class MaildirTarget(EmlTarget):
                 f"index: {excess}"
             )
             del self._letters[KEYWORDS_MAX:]
-        names = self.spell(self._letters)
+        names = self.restore_keyword_case(self._letters)
         lines = "".join(f"{number} {name}\n" for number, name in enumerate(names))
         mailfiles.write_file(directory / KEYWORDS_NAME, lines.encode(), directory / "tmp/keywords")
-        return super()._update(mailbox, pairs, wanted)
+        return super()._update(mailbox, pairs, desired)
 
     def _write(
         self, mailbox: IndexEntry, messages: list[tuple[IndexEntry, bytes]]

@@ -34,7 +34,7 @@ class MboxTarget(ExportTarget):
         self,
         mailbox: IndexEntry,
         pairs: list[tuple[IndexEntry, IndexEntry]],
-        wanted: list[IndexEntry],
+        desired: list[IndexEntry],
     ) -> list[IndexEntry]:
         before = self._previous_by_mailbox.get(mailbox.mailbox_id, {}).values()
         end_offsets = {each.number: each.end_bytes for each in before}

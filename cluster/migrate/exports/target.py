@@ -41,7 +41,7 @@ class ExportTarget(ABC):
         self.changed = self.removed = 0
         self.notes: list[str] = []
         # This restores the user's spelling of keywords, which the index holds in lower case.
-        self.spell: Callable[[Iterable[str]], list[str]] = list
+        self.restore_keyword_case: Callable[[Iterable[str]], list[str]] = list
         self._messages: list[IndexEntry] = []
         self._mailboxes: list[IndexEntry] = []
         for path in (directory, *directory.parents):
@@ -63,8 +63,8 @@ class ExportTarget(ABC):
         self._previous_by_mailbox: dict[str, dict[tuple[int, int], IndexEntry]] = {}
         for each in self.previous_entries:
             if each.message_id:
-                known = self._previous_by_mailbox.setdefault(each.mailbox_id, {})
-                known[each.uid_validity, each.uid] = each
+                entries_by_id = self._previous_by_mailbox.setdefault(each.mailbox_id, {})
+                entries_by_id[each.uid_validity, each.uid] = each
 
     def close(self) -> None:
         os.close(self._lock)
@@ -90,7 +90,7 @@ class ExportTarget(ABC):
             self._write_index(entries)
         return entries
 
-    def sync_mailbox(self, mailbox: IndexEntry, wanted: list[IndexEntry]) -> list[IndexEntry]:
+    def sync_mailbox(self, mailbox: IndexEntry, desired: list[IndexEntry]) -> list[IndexEntry]:
         """Update the exported copy of a mailbox, and return the messages that must still be added.
 
         `desired` holds the entries of all messages that the mailbox has now.
@@ -98,17 +98,17 @@ class ExportTarget(ABC):
         mailbox = replace(mailbox, file=self._build_mailbox_path(mailbox.mailbox))
         previous_entries = self._previous_by_mailbox.get(mailbox.mailbox_id, {})
         pairs = []
-        for current in wanted:
+        for current in desired:
             old = previous_entries.get((current.uid_validity, current.uid))
             if old and (old.message_id, old.size_bytes) == (current.message_id, current.size_bytes):
                 pairs.append((old, replace(current, file=old.file, sha256=old.sha256)))
         self._mailboxes.append(mailbox)
-        present = self._update(mailbox, pairs, wanted)
+        present = self._update(mailbox, pairs, desired)
         self._messages += present
         self.changed += sum(_is_changed(old, current) for old, current in pairs)
         self.removed += len(previous_entries) - len(pairs)
         uids = {each.uid for each in present}
-        return [each for each in wanted if each.uid not in uids]
+        return [each for each in desired if each.uid not in uids]
 
     def add(self, messages: list[tuple[IndexEntry, bytes]]) -> None:
         """Write messages to the mailbox that was synchronized last, and append them to the
@@ -131,11 +131,11 @@ class ExportTarget(ABC):
         this run did not visit are kept.
         """
         synced_ids = {each.mailbox_id for each in self._mailboxes}
-        others = [each for each in self.previous_entries if each.mailbox_id not in synced_ids]
+        unsynced = [each for each in self.previous_entries if each.mailbox_id not in synced_ids]
         if whole:
-            self.removed += sum(bool(each.message_id) for each in others)
-            others = []
-        entries = [*self._messages, *others, *self._mailboxes]
+            self.removed += sum(bool(each.message_id) for each in unsynced)
+            unsynced = []
+        entries = [*self._messages, *unsynced, *self._mailboxes]
         current_paths = {each.file for each in entries} | {
             self._get_mailbox_path(each) for each in entries
         }
@@ -177,7 +177,7 @@ class ExportTarget(ABC):
         self,
         mailbox: IndexEntry,
         pairs: list[tuple[IndexEntry, IndexEntry]],
-        wanted: list[IndexEntry],
+        desired: list[IndexEntry],
     ) -> list[IndexEntry]:
         """Create a mailbox on disk if necessary, and update its previously exported messages.
 

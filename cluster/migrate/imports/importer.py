@@ -177,8 +177,8 @@ class _SourceReader:
                 continue
             if self._is_full() or item.key in self._pending.keys:
                 yield self._send
-            if known := self._state.get(item.key):
-                self._update_known(item, target, known)
+            if previous := self._state.get(item.key):
+                self._update_imported(item, target, previous)
             elif (
                 target.keeps_uids
                 and 0 < item.uid < target.uid_next
@@ -211,17 +211,17 @@ class _SourceReader:
         self._pending.keys.add(record.key)
         self._bar.advance(record.size_bytes)
 
-    def _update_known(
-        self, message: SourceMessage, target: TargetMailbox, known: ImportRecord
+    def _update_imported(
+        self, message: SourceMessage, target: TargetMailbox, previous: ImportRecord
     ) -> None:
-        self._count(known)
+        self._count(previous)
         self._report.before += 1
-        self._state.mark_seen(known.key)  # The first pass may have missed it.
-        target.check_uid(message.uid, known.uid)
-        current = replace(known, keywords=message.keywords, deleted=message.deleted)
-        if current != known:
+        self._state.mark_seen(previous.key)  # The first pass may have missed it.
+        target.check_uid(message.uid, previous.uid)
+        current = replace(previous, keywords=message.keywords, deleted=message.deleted)
+        if current != previous:
             self._report.changed += 1
-            self._pending.changes.append((known, current))
+            self._pending.changes.append((previous, current))
 
     def _queue_new(self, message: SourceMessage, target: TargetMailbox) -> None:
         arrival = self._read(message, target)

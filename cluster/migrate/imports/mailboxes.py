@@ -43,11 +43,11 @@ class TargetMailbox:
     keeps_uids: bool = False
     changed_uids: int = 0  # The number of messages that could not keep their UIDs.
 
-    def check_uid(self, wanted: int, uid: int) -> None:
+    def check_uid(self, expected_uid: int, uid: int) -> None:
         """Count a message whose UID in the account differs from its UID in the source
         (`expected_uid`).
         """
-        self.changed_uids += self.keeps_uids and wanted not in (0, uid)
+        self.changed_uids += self.keeps_uids and expected_uid not in (0, uid)
 
 
 class MailboxMapper:

@@ -54,13 +54,17 @@ class ImportWriter:
         """
         await self._spellings.register(word for each in arrivals for word in each.record.keywords)
         for batch in _split_into_batches(arrivals):
-            known = [each.previous or self._find_original(target, each.record) for each in batch]
-            existing = await self._account.get_messages(each.message_id for each in known if each)
+            previous_records = [
+                each.previous or self._find_original(target, each.record) for each in batch
+            ]
+            existing = await self._account.get_messages(
+                each.message_id for each in previous_records if each
+            )
             # Each message is paired with the ID of the mailbox that it leaves. An empty ID means
             # that it is only linked, and None that it is uploaded.
             actions: list[tuple[str | None, Arrival]] = []
             settled: list[RecordChange] = []
-            for each, old in zip(batch, known, strict=True):
+            for each, old in zip(batch, previous_records, strict=True):
                 memberships = (
                     existing[old.message_id].memberships
                     if old and old.message_id in existing
@@ -69,14 +73,18 @@ class ImportWriter:
                 if not old or not (each.previous or 0 < len(memberships) < TARGETS_PER_MESSAGE_MAX):
                     actions.append((None, each))
                     continue
-                done = replace(each.record, message_id=old.message_id)
+                updated_record = replace(each.record, message_id=old.message_id)
                 if each.previous and not (
                     find_uid(memberships, old.mailbox_id) or find_uid(memberships, target.id)
                 ):
-                    settled.append((old, done))  # Keep the user's move or expunge in the account.
+                    settled.append(
+                        (old, updated_record)
+                    )  # Keep the user's move or expunge in the account.
                 else:
                     leaves = each.previous and find_uid(memberships, old.mailbox_id)
-                    actions.append((old.mailbox_id if leaves else "", replace(each, record=done)))
+                    actions.append(
+                        (old.mailbox_id if leaves else "", replace(each, record=updated_record))
+                    )
             for source_mailbox_id, group in groupby(actions, key=lambda action: action[0]):
                 group_items = [each for _, each in group]
                 await (
@@ -86,43 +94,43 @@ class ImportWriter:
                 )
             await self.apply_changes(settled)
 
-    def _find_original(self, target: TargetMailbox, done: ImportRecord) -> ImportRecord | None:
+    def _find_original(self, target: TargetMailbox, record: ImportRecord) -> ImportRecord | None:
         """Return the record of the same message if it was imported from another folder, or None.
 
         A second copy within one folder is a separate message.
         """
-        records = self._state.find_by_original_id(done.original_id)
+        records = self._state.find_by_original_id(record.original_id)
         if target.folder.path and any(each.mailbox_id == target.id for each in records):
             return None
-        same = (done.digest, done.keywords)
+        same = (record.digest, record.keywords)
         return next((each for each in records if (each.digest, each.keywords) == same), None)
 
     async def _append(
         self, target: TargetMailbox, new: list[Arrival], *, any_uid: bool = False
     ) -> None:
         with_uids = target.keeps_uids and not any_uid
-        done = [
-            replace(it.record, uid=uid)
-            for it, uid in zip(new, _assign_uids(target, new), strict=True)
+        imported = [
+            replace(pending_message.record, uid=uid)
+            for pending_message, uid in zip(new, _assign_uids(target, new), strict=True)
         ]
         messages = [
             NewMessage(
                 each.raw,
-                it.keywords,
-                _to_datetime(it.received_ms),
-                it.deleted,
-                uid=it.uid if with_uids else 0,
+                pending_message.keywords,
+                _to_datetime(pending_message.received_ms),
+                pending_message.deleted,
+                uid=pending_message.uid if with_uids else 0,
             )
-            for each, it in zip(new, done, strict=True)
+            for each, pending_message in zip(new, imported, strict=True)
         ]
         request_id = request_ids.next()
-        self._state.record_request(request_id, done)
+        self._state.record_request(request_id, imported)
         try:
             stored = await self._client.append(
                 self._account.name, messages, target.id, request_id=request_id
             )
         except (errors.InvalidArgumentError, errors.LimitReachedError) as error:
-            self._state.record_response(done, [])
+            self._state.record_response(imported, [])
             if len(new) > 1:
                 for each in new:  # Retry one by one to find the rejected message.
                     await self._append(target, [each])
@@ -132,7 +140,7 @@ class ImportWriter:
                 self._report.skipped.append(f"{new[0].name}: {error.message}")
             return
         ids = [(each.message_id, each.memberships[0].uid) for each in stored]
-        self._state.record_response(done, ids)
+        self._state.record_response(imported, ids)
         self._report.imported += len(stored)
         for each, (_, uid) in zip(new, ids, strict=True):
             target.check_uid(each.record.uid, uid)
@@ -214,7 +222,7 @@ def _split_into_batches(arrivals: list[Arrival]) -> Iterator[list[Arrival]]:
         if batch and (
             len(batch) == BATCH_MESSAGES_MAX
             or size_bytes + len(each.raw) > BATCH_MAX_BYTES
-            or (original and any(it.record.original_id == original for it in batch))
+            or (original and any(batched.record.original_id == original for batched in batch))
         ):
             yield batch
             batch, size_bytes = [], 0

@@ -17,7 +17,7 @@ from pathlib import Path, PurePath
 from xml.parsers.expat import ExpatError
 
 from mailraft.cluster.migrate.corpus import escapes_directory
-from mailraft.cluster.migrate.folders import decoded
+from mailraft.cluster.migrate.folders import decode_name
 from mailraft.cluster.migrate.sources import saved
 
 SUFFIX = ".emlx"
@@ -69,7 +69,7 @@ def read_emlx(path: Path) -> Emlx:
 def get_mailbox_path(path: PurePath) -> tuple[str, ...]:
     """Return the mailbox path of an .emlx file, taken from the NAME.mbox directories above it."""
     names = [part for part in path.parts if part.lower().endswith((".mbox", ".imapmbox"))]
-    return tuple(decoded(name.rpartition(".")[0]) for name in names)
+    return tuple(decode_name(name.rpartition(".")[0]) for name in names)
 
 
 def _parse_properties(text: bytes) -> dict[str, object]:

@@ -26,7 +26,7 @@ from mailraft.cluster.errors import (
     SettingsError,
     UnreachableError,
 )
-from mailraft.cluster.migrate.folders import INBOX, decoded, infer_role
+from mailraft.cluster.migrate.folders import INBOX, decode_name, infer_role
 from mailraft.cluster.migrate.marks import to_keyword
 from mailraft.cluster.migrate.sources import imap_responses
 from mailraft.cluster.migrate.sources.imap_throttling import ThrottleBackoff, is_temporary
@@ -402,7 +402,7 @@ def _to_path(name: bytes, separator: bytes | None, own: tuple[bytes, ...]) -> tu
     prefix = max((each for each in own if name.startswith(each)), key=len, default=b"")
     rest = name.removeprefix(prefix)
     parts = rest.split(separator) if separator else [rest]
-    return tuple(decoded(_decode_name(part)) for part in parts if part)
+    return tuple(decode_name(_decode_name(part)) for part in parts if part)
 
 
 def _decode_name(name: bytes) -> str:

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from mailraft.cluster.migrate import marks
 from mailraft.cluster.migrate.corpus import escapes_directory
-from mailraft.cluster.migrate.folders import INBOX, decoded
+from mailraft.cluster.migrate.folders import INBOX, decode_name
 from mailraft.cluster.migrate.sources import saved
 from mailraft.cluster.migrate.sources.disk_map import DiskMap
 
@@ -252,14 +252,14 @@ def read_subscriptions(path: Path) -> set[tuple[str, ...]]:
     for line in (*_read_lines(path, "subscriptions"), *courier):
         if line not in ("", "V\t2"):
             paths.add(parse_directory_name("." + line.replace("\t", ".")))
-            paths.add(tuple(map(decoded, re.split(r"[\t/]", line))))
+            paths.add(tuple(map(decode_name, re.split(r"[\t/]", line))))
     return paths
 
 
 def parse_directory_name(directory: str) -> tuple[str, ...]:
     """Convert a Maildir++ directory name to a mailbox path. mbsync's "..sub" is INBOX/sub."""
     first, *rest = (
-        _ESCAPED.sub(_unescape_character, decoded(part)) for part in directory[1:].split(".")
+        _ESCAPED.sub(_unescape_character, decode_name(part)) for part in directory[1:].split(".")
     )
     return tuple(part for part in (first or INBOX, *rest) if part)
 

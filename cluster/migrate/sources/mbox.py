@@ -85,7 +85,7 @@ def read(
     """
 
     @cache
-    def quotes_nothing() -> bool:
+    def has_unquoted_from_lines() -> bool:
         messages = _split_messages(file, max_bytes)
         return any(
             raw and has_valid_length and _NOT_QUOTED.search(raw)
@@ -98,7 +98,7 @@ def read(
             if dialect in (MboxDialect.MBOXO, MboxDialect.MBOXCL):
                 raw = _QUOTED_ONCE.sub(b"", raw)
             elif dialect is MboxDialect.MBOXRD or not (
-                dialect or (has_valid_length and quotes_nothing())
+                dialect or (has_valid_length and has_unquoted_from_lines())
             ):
                 raw = unquote_from_lines(raw)
         if raw is None or len(raw) > max_bytes:

@@ -156,21 +156,31 @@ class FileSource:
             )
 
     def _read_maildir(
-        self, directory: Path, box: Maildir, names: tuple[str, ...], metadata: ExportMetadata
+        self,
+        directory: Path,
+        maildir_contents: Maildir,
+        names: tuple[str, ...],
+        metadata: ExportMetadata,
     ) -> Iterator[SourceItem]:
         subscribed = not self._subscribed or names in self._subscribed
         folder = SourceFolder(
-            _to_mailbox_path(names), None, box.uid_validity, box.uid_next, subscribed
+            _to_mailbox_path(names),
+            None,
+            maildir_contents.uid_validity,
+            maildir_contents.uid_next,
+            subscribed,
         )
-        files: Iterable[maildir.MaildirFile] = box
+        files: Iterable[maildir.MaildirFile] = maildir_contents
         if indexed_folder := metadata.find_folder(directory, folder):
             folder = replace(folder, path=indexed_folder.path, role=indexed_folder.role)
             yield folder
         else:  # Version 0.3.0 wrote the UIDs only to the index.
-            files = sorted(box, key=lambda file: metadata.get_uid(box.get_path(file)))
+            files = sorted(
+                maildir_contents, key=lambda file: metadata.get_uid(maildir_contents.get_path(file))
+            )
         unnamed: set[str] = set()
         for file in files:
-            path = box.get_path(file)
+            path = maildir_contents.get_path(file)
             if path.is_symlink() and escapes_directory(self._root, path):
                 yield SkippedItem(self._format_name(path), ESCAPES_DIRECTORY)
                 continue
@@ -179,16 +189,18 @@ class FileSource:
                 folder,
                 _make_key(folder, file),
                 self._format_name(path),
-                partial(self._read, partial(box.find, file)),
+                partial(self._read, partial(maildir_contents.find, file)),
                 keywords=file.keywords,
                 deleted=file.deleted,
-                received_ms=box.read_received_ms(file),
+                received_ms=maildir_contents.read_received_ms(file),
                 uid=file.uid,
             )
             if entry := metadata.find_entry(path):
                 # Other programs record flag changes in the file name and do not update the index.
-                others = {each for each in entry.keywords if not box.has_letter(each)}
-                keywords = tuple(sorted(others.union(file.keywords)))
+                keywords_without_letter = {
+                    each for each in entry.keywords if not maildir_contents.has_letter(each)
+                }
+                keywords = tuple(sorted(keywords_without_letter.union(file.keywords)))
                 yield replace(
                     metadata.apply_entry(message, entry), keywords=keywords, deleted=file.deleted
                 )
@@ -198,12 +210,12 @@ class FileSource:
                 )
             else:
                 yield replace(message, read=partial(self._read_decompressed, message.read))
-        for file in box.deferred:
-            name = self._format_name(box.get_path(file))
+        for file in maildir_contents.deferred:
+            name = self._format_name(maildir_contents.get_path(file))
             yield SkippedItem(
                 name, "arrived during the import", lost=False, key=_make_key(folder, file)
             )
-        for path in sorted(box.stray_directories):
+        for path in sorted(maildir_contents.stray_directories):
             yield from self._read_directory(
                 path, (*names, path.parent.name, *_parse_path_components(path, False)), metadata
             )
@@ -409,9 +421,9 @@ def _make_key(folder: SourceFolder, file: maildir.MaildirFile) -> str:
     return f"{'/'.join(folder.path)}/{folders.readable(file.unique)} {file.uid}"
 
 
-def _measure_directory(folder: Path) -> int:
+def _measure_directory(directory: Path) -> int:
     total_bytes = 0
-    with suppress(OSError), os.scandir(folder) as inside:
+    with suppress(OSError), os.scandir(directory) as inside:
         for each in inside:
             with suppress(OSError):  # The file may have just been renamed.
                 is_folder = each.is_dir(follow_symlinks=False)
@@ -436,12 +448,12 @@ def _parse_path_components(path: Path, in_maildir: bool) -> tuple[str, ...]:
     name = path.name
     is_maildir = any(os.access(path / state, os.F_OK) for state in maildir.STATES)
     if name.startswith(".") and name.endswith(".directory") and not is_maildir:  # KMail's layout.
-        return (folders.decoded(name[1:].removesuffix(".directory")),)
+        return (folders.decode_name(name[1:].removesuffix(".directory")),)
     if name.startswith(".") and (in_maildir or is_maildir):
         return maildir.parse_directory_name(name)
     if name.lower().endswith(_FOLDER_SUFFIXES):
         name = name.rpartition(".")[0]
-    return (folders.decoded(name),)
+    return (folders.decode_name(name),)
 
 
 def _apply_header_flags(

@@ -134,12 +134,12 @@ def read_role(folder: Path, name: str) -> Role | None:
     return parse_role(_read_info(path).role) if path.is_file() else None
 
 
-def _read_restrictions(folder: Path, name: str) -> tuple[tuple[str, ...], tuple[str, ...]]:
+def _read_restrictions(directory: Path, name: str) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return the hosts and account patterns of an existing certificate.
 
     If a replacement of the certificate was interrupted, they are read from its backup file.
     """
-    for path in (folder / f"{name}.pem", folder / f"{name}.pem{_BACKUP_SUFFIX}"):
+    for path in (directory / f"{name}.pem", directory / f"{name}.pem{_BACKUP_SUFFIX}"):
         if path.exists():
             info = _read_info(path)
             return info.hosts, info.accounts
@@ -285,19 +285,19 @@ def roll(folder: Path, step: Step, *, dry_run: bool = False) -> list[str]:
 
 
 def _switch_signing_authority(
-    next_authority: _Identity, trusted: Sequence[x509.Certificate], folder: Path
+    next_authority: _Identity, trusted: Sequence[x509.Certificate], directory: Path
 ) -> list[str]:
     """Make the new CA the signing CA and reissue all certificates.
 
     ca-next.pem is removed last, so its presence shows that this step is unfinished.
     """
-    others = [each for each in trusted if each != next_authority.certificate]
-    pems = b"".join(map(_encode_certificate, [next_authority.certificate, *others]))
-    _replace(folder / f"{CA_NAME}.pem", pems, 0o644)
-    _replace(folder / f"{CA_NAME}.key", _encode_key(next_authority), 0o600)
-    created = rotate(folder)
-    (folder / f"{_NEXT}.pem").unlink()
-    (folder / f"{_NEXT}.key").unlink()
+    other_authorities = [each for each in trusted if each != next_authority.certificate]
+    pems = b"".join(map(_encode_certificate, [next_authority.certificate, *other_authorities]))
+    _replace(directory / f"{CA_NAME}.pem", pems, 0o644)
+    _replace(directory / f"{CA_NAME}.key", _encode_key(next_authority), 0o600)
+    created = rotate(directory)
+    (directory / f"{_NEXT}.pem").unlink()
+    (directory / f"{_NEXT}.key").unlink()
     return created
 
 
@@ -355,30 +355,30 @@ def _get_uris(certificate: x509.Certificate) -> list[str]:
 
 
 def _is_usable(
-    folder: Path, name: str, role: Role, hosts: Sequence[str], authority: _Identity
+    directory: Path, name: str, role: Role, hosts: Sequence[str], authority: _Identity
 ) -> bool:
     """Return whether an existing certificate can be kept.
 
     It must be intact, signed by this CA, not about to expire, and valid for the role and the hosts.
     """
-    if _read(folder, name) is None or not _is_signed_by(folder, name, authority):
+    if _read(directory, name) is None or not _is_signed_by(directory, name, authority):
         return False
-    info = _read_info(folder / f"{name}.pem")
+    info = _read_info(directory / f"{name}.pem")
     is_fresh = info.days_left(dt.datetime.now(dt.UTC)) >= RENEW_DAYS
     return is_fresh and parse_role(info.role) is role and set(hosts) <= set(info.hosts)
 
 
-def _is_signed_by(folder: Path, name: str, authority: _Identity) -> bool:
+def _is_signed_by(directory: Path, name: str, authority: _Identity) -> bool:
     try:
-        certificate = _load_certificate(folder / f"{name}.pem")
+        certificate = _load_certificate(directory / f"{name}.pem")
         certificate.verify_directly_issued_by(authority.certificate)
     except (ValueError, TypeError, InvalidSignature):
         return False
     return True
 
 
-def _load_trusted(folder: Path) -> list[x509.Certificate]:
-    path = folder / f"{CA_NAME}.pem"
+def _load_trusted(directory: Path) -> list[x509.Certificate]:
+    path = directory / f"{CA_NAME}.pem"
     try:
         return x509.load_pem_x509_certificates(path.read_bytes())
     except (OSError, ValueError) as error:
@@ -387,27 +387,27 @@ def _load_trusted(folder: Path) -> list[x509.Certificate]:
         ) from error
 
 
-def _load_authority(folder: Path) -> _Identity:
-    next_authority = _read(folder, _NEXT)
-    if next_authority is not None and next_authority.certificate == _load_trusted(folder)[0]:
-        key = _load_key(folder / f"{CA_NAME}.key")
+def _load_authority(directory: Path) -> _Identity:
+    next_authority = _read(directory, _NEXT)
+    if next_authority is not None and next_authority.certificate == _load_trusted(directory)[0]:
+        key = _load_key(directory / f"{CA_NAME}.key")
         if key.public_key() != next_authority.key.public_key():
             raise CertificateError(
-                f"the replacement of the authority in {folder} was interrupted",
+                f"the replacement of the authority in {directory} was interrupted",
                 "run the step again: mailraft certs rotate --authority sign",
             )
-    authority = _read(folder, CA_NAME)
+    authority = _read(directory, CA_NAME)
     if authority is None:
-        raise CertificateError(f"no ca.pem and ca.key in {folder}", "restore ca.key")
+        raise CertificateError(f"no ca.pem and ca.key in {directory}", "restore ca.key")
     return authority
 
 
-def _read(folder: Path, name: str) -> _Identity | None:
+def _read(directory: Path, name: str) -> _Identity | None:
     """Load a certificate and its key, or return None if either file is missing.
 
     Raises CertificateError if a file is invalid or the two do not match.
     """
-    certificate_path, key_path = folder / f"{name}.pem", folder / f"{name}.key"
+    certificate_path, key_path = directory / f"{name}.pem", directory / f"{name}.key"
     if not certificate_path.exists() or not key_path.exists():
         return None
     certificate = _load_certificate(certificate_path)
@@ -446,7 +446,7 @@ def _build_name(common_name: str, role: Role | None) -> x509.Name:
 
 
 def _start_certificate(
-    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, lasts: dt.timedelta
+    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, lifetime: dt.timedelta
 ) -> x509.CertificateBuilder:
     now = dt.datetime.now(dt.UTC)
     return (
@@ -455,8 +455,8 @@ def _start_certificate(
         .issuer_name(issuer)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - BACKDATE + min(lasts, dt.timedelta()))
-        .not_valid_after(now + lasts)
+        .not_valid_before(now - BACKDATE + min(lifetime, dt.timedelta()))
+        .not_valid_after(now + lifetime)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
     )
 
@@ -492,7 +492,7 @@ def _make_identity(
     role: Role,
     alternatives: Sequence[x509.GeneralName],
     authority: _Identity,
-    lasts: dt.timedelta,
+    lifetime: dt.timedelta,
 ) -> _Identity:
     key = ec.generate_private_key(ec.SECP256R1())
     # Nodes and routers are also clients of other nodes.
@@ -501,7 +501,7 @@ def _make_identity(
         uses.append(ExtendedKeyUsageOID.SERVER_AUTH)
     issuer = authority.certificate
     certificate = (
-        _start_certificate(_build_name(name, role), issuer.subject, key, lasts)
+        _start_certificate(_build_name(name, role), issuer.subject, key, lifetime)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_build_key_usage(authority=False), critical=True)
         .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
@@ -522,22 +522,22 @@ def _parse_alternative_name(host: str) -> x509.GeneralName:
         return x509.DNSName(host)
 
 
-def _write(folder: Path, name: str, identity: _Identity) -> None:
+def _write(directory: Path, name: str, identity: _Identity) -> None:
     """Write a certificate and its key.
 
     The key is written first, so that a certificate never exists without its key.
     """
-    path, backup = folder / f"{name}.pem", folder / f"{name}.pem{_BACKUP_SUFFIX}"
+    path, backup = directory / f"{name}.pem", directory / f"{name}.pem{_BACKUP_SUFFIX}"
     if path.exists():
         path.replace(backup)
-    _replace(folder / f"{name}.key", _encode_key(identity), 0o600)
+    _replace(directory / f"{name}.key", _encode_key(identity), 0o600)
     _replace(path, _encode_certificate(identity.certificate), 0o644)
     backup.unlink(missing_ok=True)
 
 
-def _restore_backups(folder: Path) -> None:
+def _restore_backups(directory: Path) -> None:
     """Restore the backup files of certificates whose replacement was interrupted."""
-    for backup in folder.glob(f"*.pem{_BACKUP_SUFFIX}"):
+    for backup in directory.glob(f"*.pem{_BACKUP_SUFFIX}"):
         path = backup.with_suffix("")
         if path.exists():
             backup.unlink()

@@ -218,10 +218,10 @@ class LocalCluster:
         if self._node_pool is not None:
             await self._node_pool.close()
             self._node_pool = None
-        for front in (self._gateway, self._router):
-            if front is not None:
-                front.terminate()
-                await front.wait_stopped(STOP_DEADLINE_S)
+        for frontend in (self._gateway, self._router):
+            if frontend is not None:
+                frontend.terminate()
+                await frontend.wait_stopped(STOP_DEADLINE_S)
         for child in self._nodes.values():
             child.terminate()
         await asyncio.gather(
@@ -288,13 +288,13 @@ class LocalCluster:
         It holds no replicas until a rebalance.
         """
         number = max(node.id for node in self.map.nodes) + 1
-        taken = [split_address(node.address)[1] for node in self.map.nodes]
-        [port] = ports.choose(1, taken=taken)
-        wanted = _build_node(number, port)
-        wanted.zone, wanted.host = zone, host
+        used_ports = [split_address(node.address)[1] for node in self.map.nodes]
+        [port] = ports.choose(1, in_use=used_ports)
+        new_node = _build_node(number, port)
+        new_node.zone, new_node.host = zone, host
         self._create_node_directory(number)
         async with AdminClient(self.router_address, self.credentials()) as operator:
-            admitted = (await operator.add_node(wanted)).id
+            admitted = (await operator.add_node(new_node)).id
             async with asyncio.timeout(GROW_DEADLINE_S):
                 while admitted not in self.nodes:
                     self.map = await operator.map()
@@ -451,29 +451,31 @@ class LocalCluster:
             count = options.nodes or DEFAULT_NODES
             if not 1 <= count <= NODES_MAX:
                 raise ClusterError(f"a local cluster can have 1 to {NODES_MAX} nodes, not {count}")
-            kept = list(range(first, first + count)) if first else []
-            kept = ports.choose(count, wanted=kept, taken=[options.port])
+            fixed_ports = list(range(first, first + count)) if first else []
+            fixed_ports = ports.choose(count, preferred=fixed_ports, in_use=[options.port])
             self.map = mapfile.make(
-                [_build_node(number, port) for number, port in enumerate(kept, 1)],
+                [_build_node(number, port) for number, port in enumerate(fixed_ports, 1)],
                 options.shards or DEFAULT_SHARDS,
             )
             for number in self.nodes:
                 self._create_node_directory(number)
             mapfile.save(path, self.map)
         members = [node for node in self.map.nodes if node.state != _REMOVED]
-        kept = [split_address(node.address)[1] for node in members]
+        fixed_ports = [split_address(node.address)[1] for node in members]
         moved = [
             node
-            for node, port in zip(members, kept, strict=True)
+            for node, port in zip(members, fixed_ports, strict=True)
             if self._has_data_directory(node.id) and not ports.is_free(port)
         ]
         if moved:
-            fresh = ports.choose(len(moved), taken=[*kept, options.port])
+            fresh = ports.choose(len(moved), in_use=[*fixed_ports, options.port])
             for node, port in zip(moved, fresh, strict=True):
                 node.address = f"{ports.LOOPBACK}:{port}"
             mapfile.save(path, self.map)
-        taken = [split_address(node.address)[1] for node in members]
-        return ports.choose(1, wanted=[options.port] if options.port else [], taken=taken)[0]
+        used_ports = [split_address(node.address)[1] for node in members]
+        return ports.choose(1, preferred=[options.port] if options.port else [], in_use=used_ports)[
+            0
+        ]
 
     def _load_newest_map(self, path: Path) -> cluster_pb2.ClusterMap:
         """Return the newest of the map file and the nodes' own copies, and update the file with
@@ -503,8 +505,8 @@ class LocalCluster:
         """Return the HOST:PORT of /metrics for the process n1, n2, ..., router or gateway."""
         if name not in self._metrics:
             used = [self.router_address, *(each.address for each in self.map.nodes)]
-            taken = [split_address(each)[1] for each in (*used, *self._metrics.values())]
-            self._metrics[name] = f"{ports.LOOPBACK}:{ports.choose(1, taken=taken)[0]}"
+            used_ports = [split_address(each)[1] for each in (*used, *self._metrics.values())]
+            self._metrics[name] = f"{ports.LOOPBACK}:{ports.choose(1, in_use=used_ports)[0]}"
         return self._metrics[name]
 
     def _build_process_settings(
@@ -543,10 +545,14 @@ class LocalCluster:
         directory = self.folder / "gateway"
         directory.mkdir(mode=0o700, exist_ok=True)
         used = (self.router_address, *(each.address for each in self.map.nodes))
-        taken = [split_address(each)[1] for each in (*used, *self._metrics.values())]
-        for wanted in (self.options.imap_port, self.options.lmtp_port):
-            taken += ports.choose(1, wanted=[wanted] if wanted else [], taken=taken)
-        self.imap_address, self.lmtp_address = (f"{ports.LOOPBACK}:{port}" for port in taken[-2:])
+        used_ports = [split_address(each)[1] for each in (*used, *self._metrics.values())]
+        for requested_port in (self.options.imap_port, self.options.lmtp_port):
+            used_ports += ports.choose(
+                1, preferred=[requested_port] if requested_port else [], in_use=used_ports
+            )
+        self.imap_address, self.lmtp_address = (
+            f"{ports.LOOPBACK}:{port}" for port in used_ports[-2:]
+        )
         values: dict[str, str | int | float | bool | Path] = {
             "server": self.router_address,
             "name": "localhost",
@@ -582,8 +588,10 @@ class LocalCluster:
             describe_process(child, node, self.address_of(node))
             for node, child in self._nodes.items()
         )
-        folder = "" if self.options.insecure else "certs"
-        run = runfile.RunFile(self.map.cluster_id, os.getpid(), folder, router, tuple(nodes))
+        certs_directory = "" if self.options.insecure else "certs"
+        run = runfile.RunFile(
+            self.map.cluster_id, os.getpid(), certs_directory, router, tuple(nodes)
+        )
         runfile.write(self.folder, run)
 
 
@@ -611,7 +619,7 @@ def _load_map_copy(path: Path) -> cluster_pb2.ClusterMap:
         return cluster_pb2.ClusterMap()
 
 
-def _is_cluster_process(pid: int, folder: Path) -> bool:
+def _is_cluster_process(pid: int, directory: Path) -> bool:
     """Return whether the process is running and belongs to this directory.
 
     The command line is checked because process IDs are reused.
@@ -620,4 +628,4 @@ def _is_cluster_process(pid: int, folder: Path) -> bool:
         command = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
     except OSError:
         return False
-    return any(part.startswith(os.fsencode(folder) + b"/") for part in command)
+    return any(part.startswith(os.fsencode(directory) + b"/") for part in command)

@@ -46,14 +46,14 @@ def accepts(port: int) -> bool:
         return probe.connect_ex((LOOPBACK, port)) == 0
 
 
-def choose(count: int, *, wanted: Iterable[int] = (), taken: Iterable[int] = ()) -> list[int]:
+def choose(count: int, *, preferred: Iterable[int] = (), in_use: Iterable[int] = ()) -> list[int]:
     """Return `count` free ports, trying `preferred` first and excluding `in_use`.
 
     Raises ClusterError if too few ports are free.
     """
-    used = set(taken)
+    used = set(in_use)
     chosen: list[int] = []
-    for port in itertools.chain(wanted, itertools.islice(_reserve_block(), BLOCK_PORTS)):
+    for port in itertools.chain(preferred, itertools.islice(_reserve_block(), BLOCK_PORTS)):
         if len(chosen) == count:
             break
         if port not in used and is_free(port):

@@ -36,22 +36,22 @@ class RunFile:
         return folder / self.certs if self.certs else None
 
 
-def write(folder: Path, run: RunFile) -> None:
+def write(directory: Path, run: RunFile) -> None:
     """Replace run.json atomically."""
-    temporary = folder / f".{RUN_FILE}.{os.getpid()}"
+    temporary = directory / f".{RUN_FILE}.{os.getpid()}"
     with open(temporary, "w", encoding="utf-8", opener=private_files.opener) as file:
         file.write(json.dumps({"version": VERSION, **asdict(run)}, indent=1) + "\n")
-    temporary.replace(folder / RUN_FILE)
+    temporary.replace(directory / RUN_FILE)
 
 
-def read(folder: Path) -> RunFile | None:
+def read(directory: Path) -> RunFile | None:
     """Read run.json from a cluster directory, or return None if it is missing or invalid.
 
     Raises PermissionError if it cannot be read, because another user's cluster may be running
     there.
     """
     try:
-        content = json.loads((folder / RUN_FILE).read_text("utf-8"))
+        content = json.loads((directory / RUN_FILE).read_text("utf-8"))
         return RunFile(
             cluster_id=str(content["cluster_id"]),
             pid=int(content["pid"]),
@@ -65,5 +65,5 @@ def read(folder: Path) -> RunFile | None:
         return None
 
 
-def remove(folder: Path) -> None:
-    (folder / RUN_FILE).unlink(missing_ok=True)
+def remove(directory: Path) -> None:
+    (directory / RUN_FILE).unlink(missing_ok=True)

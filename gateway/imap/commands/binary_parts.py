@@ -62,7 +62,7 @@ async def encode_binary_parts(message: SpooledMessage, spool: Spool) -> SpooledM
         segments += message.segments(position, part.label_start)
         segments.append(part.label)
         segments += message.segments(part.label_end, part.body_start)
-        segments.append(spool.extent_from(encoded_start))
+        segments.append(spool.get_extent_from(encoded_start))
         position = part.body_end
     return SpooledMessage([*segments, *message.segments(position, len(message))])
 

@@ -48,7 +48,7 @@ async def assemble(
         if isinstance(part, str):
             start = len(spool)
             await _copy_url(connection, part, spool, remaining_bytes)
-            segments.append(spool.extent_from(start))
+            segments.append(spool.get_extent_from(start))
         else:
             segments.append(part)
         check_size(len(segments[-1]), remaining_bytes)

@@ -45,7 +45,13 @@ async def _handle_store(connection: ImapConnection, command: c.StoreCommand) -> 
             await _send_flags(connection, reply, False, by_uid)
         elif not reply.modified_ranges and single_batch:
             # The condition held, so each newer MODSEQ is the result of this command.
-            selected.record_own_changes([it for it in reply.changed if it.modseq > selected.modseq])
+            selected.record_own_changes(
+                [
+                    changed_message
+                    for changed_message in reply.changed
+                    if changed_message.modseq > selected.modseq
+                ]
+            )
         modified += uids.from_flat(reply.modified_ranges)
     if modified:
         numbers = uids.merge(modified)

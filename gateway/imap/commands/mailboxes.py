@@ -146,10 +146,10 @@ def _is_in_trash(account_folders: folders.MailboxTree, path: str) -> bool:
 async def _rename_inbox(connection: ImapConnection, inbox: mailbox_pb2.Mailbox, target: str) -> str:
     """Move all messages of INBOX to a new mailbox (RFC 9051 section 6.3.6)."""
     created = await folders.create(connection.mail, connection.account, target)
-    everything = common_pb2.UidSet(
+    all_uids = common_pb2.UidSet(
         mailbox_id=inbox.id, uid_validity=inbox.uid_validity, ranges=[1, 2**32 - 1]
     )
-    await write_once(connection.mail.move_messages, connection.account, everything, created.id)
+    await write_once(connection.mail.move_messages, connection.account, all_uids, created.id)
     return "RENAME completed"
 
 

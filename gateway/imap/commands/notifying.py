@@ -69,7 +69,9 @@ class _MailboxNotifier:
             _EventFilter(groups, current),
             current,
         )
-        self._selected_group = next((it for it in groups if it.kind.startswith("SELECTED")), None)
+        self._selected_group = next(
+            (group for group in groups if group.kind.startswith("SELECTED")), None
+        )
 
     async def send_initial_status(self) -> None:
         async for path, mailbox in iterate_paced(self._folders.by_path.items()):
@@ -94,8 +96,14 @@ class _MailboxNotifier:
 
     async def _send_name_events(self, before: folders.MailboxTree) -> None:
         """Send LIST responses for created, deleted and renamed mailboxes (RFC 5465 section 5.4)."""
-        old_paths = {it.id: path async for path, it in iterate_paced(before.by_path.items())}
-        new_paths = {it.id: path async for path, it in iterate_paced(self._folders.by_path.items())}
+        old_paths = {
+            old_mailbox.id: path
+            async for path, old_mailbox in iterate_paced(before.by_path.items())
+        }
+        new_paths = {
+            old_mailbox.id: path
+            async for path, old_mailbox in iterate_paced(self._folders.by_path.items())
+        }
         parents: dict[str, None] = {}
         async for mailbox_id in iterate_paced(old_paths | new_paths):
             old, new = old_paths.get(mailbox_id, ""), new_paths.get(mailbox_id, "")
@@ -133,7 +141,10 @@ class _MailboxNotifier:
         """Send STATUS for the changed mailboxes that are not selected (RFC 5465 sections
         5.1-5.3).
         """
-        previous = {it.id: it async for it in iterate_paced(before.by_path.values())}
+        previous = {
+            old_mailbox.id: old_mailbox
+            async for old_mailbox in iterate_paced(before.by_path.values())
+        }
         async for path, new_mailbox in iterate_paced(self._folders.by_path.items()):
             empty = mailbox_pb2.Mailbox(
                 uid_next=1,

@@ -74,7 +74,7 @@ async def _handle_select(connection: ImapConnection, command: c.SelectCommand) -
 
 async def _resynchronize(connection: ImapConnection, resync: c.QresyncParameter) -> None:
     """Send the expunges and flag changes since the client's MODSEQ (RFC 7162 section 3.2.5)."""
-    known = resync.known.ranges if resync.known else ()
+    known = resync.known_uids.ranges if resync.known_uids else ()
     expunged, changed = await connection.require_selected().read_changes_since(
         connection.mail, resync.modseq, known
     )

@@ -78,7 +78,7 @@ class QresyncParameter:
 
     uid_validity: int
     modseq: int
-    known: SequenceSet | None
+    known_uids: SequenceSet | None
 
 
 @dataclass(frozen=True, slots=True)

@@ -122,9 +122,9 @@ def _parse_select_parameter(scanner: CommandScanner) -> c.QresyncParameter | Non
     scanner.expect(b" (")
     uid_validity = scanner.read_number()
     scanner.expect_space()
-    modseq, known = scanner.read_number(MODSEQ_MAX), None
+    modseq, known_uids = scanner.read_number(MODSEQ_MAX), None
     if scanner.skip(b" ") and not scanner.peek(b"("):
-        known = scanner.read_sequence_set(by_uid=True)
+        known_uids = scanner.read_sequence_set(by_uid=True)
         scanner.skip(b" ")
     # The sequence match data is ignored, because it would only make the response shorter.
     if scanner.skip(b"("):
@@ -133,7 +133,7 @@ def _parse_select_parameter(scanner: CommandScanner) -> c.QresyncParameter | Non
         scanner.read_sequence_set(by_uid=True)
         scanner.expect(b")")
     scanner.expect(b")")
-    return c.QresyncParameter(uid_validity, modseq, known)
+    return c.QresyncParameter(uid_validity, modseq, known_uids)
 
 
 def _parse_create(scanner: CommandScanner) -> c.Command:
@@ -208,12 +208,12 @@ def _parse_list_return_option(scanner: CommandScanner) -> tuple[str, tuple[str, 
 
 
 def _parse_status_items(scanner: CommandScanner) -> tuple[str, ...]:
-    known = {
+    supported = {
         *("MESSAGES", "UIDNEXT", "UIDVALIDITY", "UNSEEN", "DELETED", "SIZE", "RECENT"),
         *("HIGHESTMODSEQ", "MAILBOXID", "APPENDLIMIT", "DELETED-STORAGE"),
     }
     items = scanner.read_list(scanner.read_atom)
-    if unknown := {*items} - known:
+    if unknown := {*items} - supported:
         raise BadError(f"Unknown STATUS item {' '.join(unknown)}")
     return tuple(items)
 

@@ -151,7 +151,7 @@ class CommandReader:
                 spool.close()
                 await self._discard(size_bytes)
                 raise
-        return bytes(data) if spool is None else spool.extent_from(start)
+        return bytes(data) if spool is None else spool.get_extent_from(start)
 
     async def read_command(
         self,

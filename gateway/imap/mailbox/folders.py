@@ -15,7 +15,7 @@ from mailraft.v1 import mailbox_pb2
 
 INBOX = "INBOX"
 # The other roles of the store have no attribute in IMAP (RFC 6154, RFC 8457).
-_USES: dict[int, str] = {
+_SPECIAL_USE_ATTRIBUTES: dict[int, str] = {
     MailboxRole.ALL: "\\All",
     MailboxRole.ARCHIVE: "\\Archive",
     MailboxRole.DRAFTS: "\\Drafts",
@@ -25,7 +25,7 @@ _USES: dict[int, str] = {
     MailboxRole.SENT: "\\Sent",
     MailboxRole.TRASH: "\\Trash",
 }
-ROLES = {use.lower(): MailboxRole(number) for number, use in _USES.items()}
+ROLES = {use.lower(): MailboxRole(number) for number, use in _SPECIAL_USE_ATTRIBUTES.items()}
 
 
 def is_inbox(mailbox: mailbox_pb2.Mailbox) -> bool:
@@ -35,7 +35,7 @@ def is_inbox(mailbox: mailbox_pb2.Mailbox) -> bool:
 
 def get_special_use(mailbox: mailbox_pb2.Mailbox) -> str:
     """Return the special-use attribute of the mailbox, or an empty string."""
-    return _USES.get(int(mailbox.role), "")
+    return _SPECIAL_USE_ATTRIBUTES.get(int(mailbox.role), "")
 
 
 class MailboxTree:

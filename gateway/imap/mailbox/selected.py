@@ -75,7 +75,7 @@ class SelectedMailbox:
         """The MODSEQ from which the client can resynchronize without missing a change."""
         return min(self.expunges_modseq, self.flags_modseq)
 
-    def note_modseq(self, modseq: int) -> None:
+    def record_exposed_modseq(self, modseq: int) -> None:
         """Record that a response may send this MODSEQ to the client."""
         self.exposed_modseq = max(self.exposed_modseq, modseq)
 
@@ -119,7 +119,7 @@ class SelectedMailbox:
 
     def drop_superseded_flags(self) -> None:
         """Discard pending flag changes of messages whose newer flags the client already has."""
-        self.note_modseq(max(self.reported_modseqs.values(), default=0))
+        self.record_exposed_modseq(max(self.reported_modseqs.values(), default=0))
         for uid in self.pending_flags.keys() & self.reported_modseqs.keys():
             if self.pending_flags[uid].modseq <= self.reported_modseqs[uid]:
                 del self.pending_flags[uid]
@@ -178,7 +178,7 @@ class SelectedMailbox:
             consistency, since = Consistency.SESSION, page.new_modseq
 
     async def read_changes_since(
-        self, mail: AsyncClient, modseq: int, known: Iterable[tuple[int, int]] = ()
+        self, mail: AsyncClient, modseq: int, known_ranges: Iterable[tuple[int, int]] = ()
     ) -> tuple[uids.Ranges, list[change_pb2.MailboxChange]]:
         """Return the UIDs expunged and the messages changed after a MODSEQ (RFC 7162, 3.2.5).
 
@@ -190,7 +190,7 @@ class SelectedMailbox:
             expunged, changed = await self._collect_changes(mail, modseq, modseq)
         except errors.StateTooOldError:
             expunged, changed = await self._collect_changes(mail, 0, modseq)
-        requested = uids.intersect(uids.merge(known), [(1, STAR - 1)]) or [(1, STAR - 1)]
+        requested = uids.intersect(uids.merge(known_ranges), [(1, STAR - 1)]) or [(1, STAR - 1)]
         # Messages that still have a sequence number get a regular expunge response later.
         return uids.subtract(uids.intersect(expunged, requested), self.uid_map.ranges), changed
 
@@ -204,7 +204,7 @@ class SelectedMailbox:
             for change in page.changed:
                 if change.modseq > above and self.uid_map.to_sequence_number(change.uid):
                     changed[change.uid] = change
-                    self.note_modseq(change.modseq)
+                    self.record_exposed_modseq(change.modseq)
         return uids.merge(expunged), list(changed.values())
 
     def resolve_uids(self, numbers: SequenceSet, *, any_number: bool = False) -> uids.Ranges:
@@ -215,7 +215,7 @@ class SelectedMailbox:
         """
         if numbers.saved:
             return uids.intersect(self.saved, self.uid_map.ranges)
-        known = len(self.uid_map)
+        message_count = len(self.uid_map)
         spans: list[tuple[int, int]] = []
         for first, last in numbers.ranges:
             if numbers.by_uid:
@@ -224,15 +224,20 @@ class SelectedMailbox:
                 low, high = (min(each, top) if each == STAR else each for each in (first, last))
                 spans.append((min(low, high), max(low, high)))
                 continue
-            if known < last < STAR:
+            if message_count < last < STAR:
                 if not any_number:
-                    raise BadError(f"Invalid sequence number: the mailbox has {known} messages")
-                if first > known:
+                    raise BadError(
+                        f"Invalid sequence number: the mailbox has {message_count} messages"
+                    )
+                if first > message_count:
                     continue
             # Clients send 1:* without checking whether the mailbox is empty.
-            if known:
+            if message_count:
                 spans.append(
-                    (self.uid_map.to_uid(min(first, known)), self.uid_map.to_uid(min(last, known)))
+                    (
+                        self.uid_map.to_uid(min(first, message_count)),
+                        self.uid_map.to_uid(min(last, message_count)),
+                    )
                 )
         return uids.intersect(uids.merge(spans), self.uid_map.ranges)
 
@@ -251,7 +256,7 @@ class SelectedMailbox:
                     self.account, uid_set, view=view, page_token=token, consistency=consistency
                 )
                 for message in page.messages:
-                    self.note_modseq(self.get_membership(message).modseq)
+                    self.record_exposed_modseq(self.get_membership(message).modseq)
                 yield page.messages
                 token = page.next_page_token
                 if not token:

@@ -51,7 +51,7 @@ async def read(
         except KeyError:
             table = await _read_missing_values(mail, selected, batch, names)
         if MUTABLE_COLUMNS.keys() & names:
-            selected.note_modseq(selected.index.modseq)
+            selected.record_exposed_modseq(selected.index.modseq)
         yield table
         if len(batch) == rows_max:
             await asyncio.sleep(0)  # Yield to other connections between full tables.

@@ -74,6 +74,6 @@ async def _match(key: SearchKey, table: tables.MessageTable, pacer: Pacer) -> se
     return _select(table, column, {each for each in distinct if contains(each.decode())})
 
 
-def _select(table: tables.MessageTable, column: str, wanted: set[bytes]) -> set[int]:
+def _select(table: tables.MessageTable, column: str, accepted_values: set[bytes]) -> set[int]:
     pairs = zip(table.uids, table.columns[column], strict=True)
-    return {uid for uid, value in pairs if value in wanted}
+    return {uid for uid, value in pairs if value in accepted_values}

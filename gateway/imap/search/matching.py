@@ -182,13 +182,13 @@ class _SearchRun:
 
         The keys compare RFC822.SIZE, which lies between the stored size and twice that size.
         """
-        least = key.number + (key.name == "LARGER")
-        candidates = await self._query_store(MessageFilter(size_min_bytes=least // 2), within)
-        large = await self._query_store(MessageFilter(size_min_bytes=least), candidates)
+        minimum = key.number + (key.name == "LARGER")
+        candidates = await self._query_store(MessageFilter(size_min_bytes=minimum // 2), within)
+        large = await self._query_store(MessageFilter(size_min_bytes=minimum), candidates)
         sizes = await tables.read_sizes(
             self._client, self._selected, uids.subtract(candidates, large)
         )
-        large = uids.unite(large, await self._select_at_least(sizes, least))
+        large = uids.unite(large, await self._select_at_least(sizes, minimum))
         if key.name == "LARGER":
             return large
         return uids.subtract(within, uids.unite(large, self._selected.pending_expunges))
@@ -218,11 +218,11 @@ class _SearchRun:
             self.modseqs = {each.uid: each.modseq async for each in iterate_paced(changed)}
         return uids.intersect(await self._select_at_least(self.modseqs, key.number), within)
 
-    async def _select_at_least(self, values: dict[int, int], least: int) -> uids.Ranges:
+    async def _select_at_least(self, values: dict[int, int], minimum: int) -> uids.Ranges:
         """Return the UIDs whose value is at least `minimum`."""
         matches: uids.Ranges = []
         async for uid in iterate_paced(sorted(values)):
-            if values[uid] >= least:
+            if values[uid] >= minimum:
                 _append_uid(matches, uid)
         return matches
 

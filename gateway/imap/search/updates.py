@@ -94,13 +94,13 @@ class SearchUpdates:
         """Remove all update contexts, because the mailbox is being closed."""
         self._searches.clear()
 
-    def send_vanished(self, selected: SelectedMailbox, gone: uids.Ranges) -> None:
+    def send_vanished(self, selected: SelectedMailbox, vanished: uids.Ranges) -> None:
         """Remove expunged messages from the search results, and send the corresponding updates.
 
         This must happen while their sequence numbers are still valid.
         """
         for search in self._searches.values():
-            self._send_difference(selected, search, uids.subtract(search.matches, gone))
+            self._send_difference(selected, search, uids.subtract(search.matches, vanished))
 
     async def send_updates(self, selected: SelectedMailbox, changes: MailboxChanges) -> None:
         """Search the new and changed messages, and report how the results have changed."""

@@ -147,7 +147,7 @@ def list_kept(directory: Path) -> list[str]:
     return [each.name for each in list_retained(directory) if each.name != QUARANTINE_DIRECTORY]
 
 
-def drop_kept(directory: Path, names: Iterable[str]) -> None:
+def delete_kept_stores(directory: Path, names: Iterable[str]) -> None:
     """Delete the named kept stores, ignoring names that no longer exist.
 
     The call blocks on the disk, and raises OSError.

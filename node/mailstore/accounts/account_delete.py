@@ -61,13 +61,13 @@ def clear(context: CommandContext, prefix: bytes) -> bool:
     """
     txn, now_ms, budget = context.txn, context.now_ms, context.step_messages
     start = keys.message_record(prefix)
-    for key, value in islice(txn.scan(start, keys.after(start[:-8])), budget):
+    for key, value in islice(txn.scan(start, keys.prefix_end(start[:-8])), budget):
         message = record_pb2.MessageRecord.FromString(value)
         blobs.release(txn, prefix, message.body, now_ms)
         txn.delete(key)
         budget -= 1
-    start = keys.expunged(prefix)
-    for key, value in islice(txn.scan(start, keys.after(start[:-8])), budget):
+    start = keys.expunged_record(prefix)
+    for key, value in islice(txn.scan(start, keys.prefix_end(start[:-8])), budget):
         row = record_pb2.ExpungedRecord.FromString(value)
         blobs.release(txn, prefix, row.message.body, now_ms)
         txn.delete(key)

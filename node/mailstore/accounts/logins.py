@@ -46,7 +46,10 @@ def set_password(context: CommandContext, command: command_pb2.SetPassword) -> c
     else:
         start = keys.password(account.prefix)
         limit = rules.PASSWORDS_PER_ACCOUNT_MAX
-        if not exists and len(tuple(islice(txn.scan(start, keys.after(start)), limit))) == limit:
+        if (
+            not exists
+            and len(tuple(islice(txn.scan(start, keys.prefix_end(start)), limit))) == limit
+        ):
             raise limit_reached_error("passwords", limit)
         record = record_pb2.PasswordRecord(
             format=rules.FORMAT, hash=command.hash, created_ms=context.now_ms

@@ -162,7 +162,7 @@ def _check_height(account: AccountChange, number: int, levels: int) -> None:
 
 def _list_children(account: AccountChange, number: int, count: int | None = None) -> list[int]:
     start = keys.mailbox_name(account.prefix, number)
-    rows = account.txn.scan(start, keys.after(start))
+    rows = account.txn.scan(start, keys.prefix_end(start))
     return [int.from_bytes(value) for _, value in islice(rows, count)]
 
 
@@ -210,7 +210,7 @@ def delete(context: CommandContext, command: command_pb2.DeleteMailbox) -> comma
         context.txn.delete(keys.mailbox_role(prefix, mailbox.role))
     retention.set_rule(account, mailbox, None, keep_window=True)
     context.txn.delete(keys.mailbox_record(prefix, mailbox.mailbox))
-    context.txn.put(keys.doomed_mailbox(prefix, mailbox.mailbox), mailbox)
+    context.txn.put(keys.deleted_mailbox_record(prefix, mailbox.mailbox), mailbox)
     account.record.mailbox_count -= 1
     account.record.doomed_mailboxes += 1
     account.record_destroyed(_MAILBOX, mailbox.mailbox)
@@ -231,14 +231,14 @@ def clear(account: AccountChange, number: int, limit: int) -> bool:
     """
     txn, prefix = account.txn, account.prefix
     start = keys.uid_mailbox(prefix, number)
-    for count, (_, value) in enumerate(txn.scan(start, keys.after(start))):
+    for count, (_, value) in enumerate(txn.scan(start, keys.prefix_end(start))):
         if count >= limit:
             return True
         _remove_message(account, number, int(keys.U64.unpack(value)[0]))
     changes_rows.delete_all(txn, prefix, number)
     keyword_prefix = keys.keyword(prefix, number)
-    txn.delete_range(keyword_prefix, keys.after(keyword_prefix))
-    txn.delete(keys.doomed_mailbox(prefix, number))
+    txn.delete_range(keyword_prefix, keys.prefix_end(keyword_prefix))
+    txn.delete(keys.deleted_mailbox_record(prefix, number))
     account.record.doomed_mailboxes -= 1
     return False
 

@@ -58,7 +58,7 @@ def find_next_batch(view: View, parser_version: int, start: bytes) -> ReparseBat
                 outdated.append(message)
             if len(outdated) == MESSAGES_MAX or rows_scanned >= ROWS_MAX:
                 return ReparseBatch(account.decode(), outdated, row + b"\0")
-        start = keys.after(prefix)
+        start = keys.prefix_end(prefix)
         rows_scanned += 1
         if outdated or rows_scanned >= ROWS_MAX:
             return ReparseBatch(account.decode(), outdated, start)
@@ -70,10 +70,10 @@ def _scan_messages(
 ) -> Iterator[tuple[bytes, record_pb2.MessageRecord]]:
     """Yield the keys and records of an account's messages, including recoverable expunged ones."""
     first = keys.message_record(prefix)
-    for key, value in view.scan(max(start, first), keys.after(first[:-8])):
+    for key, value in view.scan(max(start, first), keys.prefix_end(first[:-8])):
         yield key, record_pb2.MessageRecord.FromString(value)
-    first = keys.expunged(prefix)
-    for key, value in view.scan(max(start, first), keys.after(first[:-8])):
+    first = keys.expunged_record(prefix)
+    for key, value in view.scan(max(start, first), keys.prefix_end(first[:-8])):
         yield key, record_pb2.ExpungedRecord.FromString(value).message
 
 
@@ -84,7 +84,7 @@ def replace(context: CommandContext, command: command_pb2.Command) -> command_pb
     for item in arguments.messages:
         message = txn.edit(keys.message_record(prefix, item.message), record_pb2.MessageRecord)
         if message is None:
-            row = txn.edit(keys.expunged(prefix, item.message), record_pb2.ExpungedRecord)
+            row = txn.edit(keys.expunged_record(prefix, item.message), record_pb2.ExpungedRecord)
             message = None if row is None else row.message
         if message is not None:
             message.derived = item.derived

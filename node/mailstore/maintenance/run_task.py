@@ -57,7 +57,7 @@ def _clear_account(context: CommandContext, prefix: bytes) -> bool:
 
 
 def _clear_mailbox(account: AccountChange, task: command_pb2.DoChore) -> bool:
-    if account.txn.get(keys.doomed_mailbox(account.prefix, task.number)) is None:
+    if account.txn.get(keys.deleted_mailbox_record(account.prefix, task.number)) is None:
         return False
     return mailbox_change.clear(account, task.number, account.context.step_messages)
 
@@ -75,7 +75,7 @@ def _trim_changes(account: AccountChange, task: command_pb2.DoChore) -> bool:
     mailboxes: set[int] = set()
     last = next_ms = 0
     start = keys.change(prefix)
-    for count, (key, value) in enumerate(txn.scan(start, keys.after(start[:-8]))):
+    for count, (key, value) in enumerate(txn.scan(start, keys.prefix_end(start[:-8]))):
         change = record_pb2.ChangeRecord.FromString(value)
         if change.time_ms > oldest_ms or count >= rules.MESSAGES_PER_COMMAND_MAX:
             next_ms = change.time_ms

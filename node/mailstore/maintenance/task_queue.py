@@ -60,7 +60,7 @@ def next_clearing_command(view: View, prefix: bytes) -> command_pb2.Command | No
     """
     for kind in (CLEAR_MAILBOX, CLEAR_ACCOUNT):
         first = keys.maintenance_task(NOW, kind, prefix)
-        for key, _ in view.scan(first, keys.after(first[:-4])):
+        for key, _ in view.scan(first, keys.prefix_end(first[:-4])):
             return _to_command(key)
     return None
 

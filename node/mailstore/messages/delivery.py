@@ -119,8 +119,8 @@ def _skip_to_uid(account: AccountChange, item: command_pb2.AppendItem) -> None:
 
     UIDs may have gaps but must ascend, so a UID below UIDNEXT is rejected with BAD_FIELD.
     """
-    mailbox, *others = messages.resolve_targets(account, item.targets)
-    if others:
+    mailbox, *other_mailboxes = messages.resolve_targets(account, item.targets)
+    if other_mailboxes:
         raise bad_field_error("uid: can only be set if the message has exactly one target mailbox")
     if item.uid < mailbox.uid_next:
         raise bad_field_error(f"uid: must be at least {mailbox.uid_next}")

@@ -22,7 +22,9 @@ from mailraft.node.mailstore.messages.selection import SelectedMessage
 from mailraft.node.mailstore.transaction import CommandContext, Transaction
 
 _MESSAGE = record_pb2.OBJECT_KIND_MESSAGE
-ANY_MAILBOX = 0  # The mailbox number of the expunged_at rows that index the entire account.
+ANY_MAILBOX = (
+    0  # The mailbox number of the expunged_modseq_index rows that index the entire account.
+)
 
 
 def expunge(context: CommandContext, command: command_pb2.ExpungeMessages) -> command_pb2.Reply:
@@ -95,7 +97,7 @@ def destroy(account: AccountChange, snapshot: record_pb2.MessageRecord) -> None:
 
 
 def _resolve_undelete_window_ms(account: AccountChange, number: int) -> int:
-    for key in (keys.mailbox_record, keys.doomed_mailbox):
+    for key in (keys.mailbox_record, keys.deleted_mailbox_record):
         mailbox = account.txn.read(key(account.prefix, number), record_pb2.MailboxRecord)
         if mailbox is not None and mailbox.retention.HasField("undelete_window_ms"):
             return mailbox.retention.undelete_window_ms
@@ -114,7 +116,7 @@ def _store_expunged(
         modseq=account.modseq,
     )
     txn, prefix = account.txn, account.prefix
-    txn.put(keys.expunged(prefix, snapshot.message), row)
+    txn.put(keys.expunged_record(prefix, snapshot.message), row)
     for key in _build_index_keys(prefix, row):
         txn.put(key, b"")
     # One task covers all messages that expire in the same interval, because a task per message
@@ -128,7 +130,7 @@ def _store_expunged(
 def delete_expunged_rows(account: AccountChange, row: record_pb2.ExpungedRecord) -> None:
     """Delete the rows of an expunged message that is being undeleted or purged."""
     txn, prefix = account.txn, account.prefix
-    txn.delete(keys.expunged(prefix, row.message.message))
+    txn.delete(keys.expunged_record(prefix, row.message.message))
     for key in _build_index_keys(prefix, row):
         txn.delete(key)
     account.record.kept_bytes -= row.message.size_bytes
@@ -139,8 +141,11 @@ def _build_index_keys(prefix: bytes, row: record_pb2.ExpungedRecord) -> list[byt
     number = row.message.message
     mailboxes = {ANY_MAILBOX, *(membership.mailbox for membership in row.message.memberships)}
     return [
-        keys.expires(prefix, row.expires_ms, number),
-        *(keys.expunged_at(prefix, mailbox, row.modseq, number) for mailbox in sorted(mailboxes)),
+        keys.expiry_index(prefix, row.expires_ms, number),
+        *(
+            keys.expunged_modseq_index(prefix, mailbox, row.modseq, number)
+            for mailbox in sorted(mailboxes)
+        ),
     ]
 
 
@@ -155,7 +160,7 @@ def purge_expired(account: AccountChange, due_ms: int) -> bool:
     Returns whether more remain. Readers see no change, so no MODSEQ is consumed.
     """
     last_ms = min(due_ms, account.context.now_ms)
-    start, end = keys.expires(account.prefix), keys.expires(account.prefix, last_ms + 1)
+    start, end = keys.expiry_index(account.prefix), keys.expiry_index(account.prefix, last_ms + 1)
     for count, (key, _) in enumerate(account.txn.scan(start, end)):
         if count >= account.context.step_messages:
             return True
@@ -169,4 +174,4 @@ def purge_expired(account: AccountChange, due_ms: int) -> bool:
 def read_expunged_row(
     txn: Transaction, prefix: bytes, number: int
 ) -> record_pb2.ExpungedRecord | None:
-    return txn.read(keys.expunged(prefix, number), record_pb2.ExpungedRecord)
+    return txn.read(keys.expunged_record(prefix, number), record_pb2.ExpungedRecord)

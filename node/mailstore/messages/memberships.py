@@ -53,7 +53,7 @@ def join(
     txn, prefix = account.txn, account.prefix
     target = keys.U64.pack(message.message)
     txn.put(keys.uid(prefix, number, uid), target)
-    txn.put(keys.received(prefix, number, message.internal_time_ms, uid), target)
+    txn.put(keys.received_index(prefix, number, message.internal_time_ms, uid), target)
     if keywords:
         _adjust_keyword_counts(account, number, keywords, 1)
     membership = memberships.add()
@@ -97,7 +97,7 @@ def drop_index(
     number, uid = membership.mailbox, membership.uid
     txn, prefix = account.txn, account.prefix
     txn.delete(keys.uid(prefix, number, uid))
-    txn.delete(keys.received(prefix, number, message.internal_time_ms, uid))
+    txn.delete(keys.received_index(prefix, number, message.internal_time_ms, uid))
 
 
 def set_keywords(

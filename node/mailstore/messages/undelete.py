@@ -125,11 +125,11 @@ def _scan_expunged_since(
 
     Returns the `end` for the next call, or empty bytes if the scan is complete.
     """
-    start = keys.expunged_at(prefix, selector.mailbox)
-    rows = txn.scan(start, end or keys.after(start[:-16]), reverse=True)
+    start = keys.expunged_modseq_index(prefix, selector.mailbox)
+    rows = txn.scan(start, end or keys.prefix_end(start[:-16]), reverse=True)
     for scanned, (key, _) in enumerate(rows):
         row = expunge.read_expunged_row(txn, prefix, keys.parse_message_number(key))
-        assert row is not None, "an expunged_at row refers to a missing expunged message"
+        assert row is not None, "an expunged_modseq_index row refers to a missing expunged message"
         if row.expunged_ms < selector.from_ms:
             return b""
         if len(rows_out) >= rules.MESSAGES_PER_COMMAND_MAX or scanned >= _SCANNED_ROWS_MAX:

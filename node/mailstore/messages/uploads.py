@@ -47,7 +47,7 @@ def begin(context: CommandContext, command: command_pb2.Command) -> command_pb2.
             "quota exceeded",
             {"used_bytes": account.used_bytes, "max_bytes": account.quota_bytes},
         )
-    rows = context.txn.scan(keys.upload(prefix), keys.after(keys.upload(prefix)))
+    rows = context.txn.scan(keys.upload(prefix), keys.prefix_end(keys.upload(prefix)))
     if sum(1 for _ in islice(rows, rules.UPLOADS_PER_ACCOUNT_MAX)) == rules.UPLOADS_PER_ACCOUNT_MAX:
         raise MailstoreError(
             error_pb2.ERROR_REASON_OVERLOADED, "the account has too many open uploads; retry later"
@@ -153,7 +153,7 @@ def _is_complete(upload: record_pb2.UploadRecord) -> bool:
 
 def _list_rows(txn: Transaction, prefix: bytes) -> list[tuple[bytes, bytes]]:
     start = keys.upload(prefix)
-    return list(txn.scan(start, keys.after(start)))
+    return list(txn.scan(start, keys.prefix_end(start)))
 
 
 def _read_account(txn: Transaction, prefix: bytes) -> record_pb2.AccountRecord:

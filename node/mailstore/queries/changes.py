@@ -101,7 +101,7 @@ class _ChangePage:
     """Collects changes until the page contains the requested number of object ids."""
 
     def __init__(self, kinds: Collection[ObjectKind] | None, count: int) -> None:
-        self._threads_wanted = kinds is None or THREAD in kinds
+        self._includes_threads = kinds is None or THREAD in kinds
         self._kinds, self._count = kinds, count
         self._net_changes: dict[tuple[ObjectKind, int], _NetChange] = {}
         self._scanned = 0
@@ -111,16 +111,16 @@ class _ChangePage:
     def try_add(self, change: record_pb2.ObjectChange) -> bool:
         """Add a change to the page and return True, or return False if the page is full."""
         key = change.object, change.number
-        wanted = self._kinds is None or change.object in self._kinds
-        thread = change.thread if self._threads_wanted else 0
-        new = (wanted and key not in self._net_changes) + (
+        is_requested = self._kinds is None or change.object in self._kinds
+        thread = change.thread if self._includes_threads else 0
+        new = (is_requested and key not in self._net_changes) + (
             thread > 0 and thread not in self.threads
         )
         ids = len(self._net_changes) + len(self.threads)
         if (ids and new and ids + new > self._count) or self._scanned >= SCANNED_CHANGES_MAX:
             return False
         self._scanned += 1
-        if wanted:
+        if is_requested:
             _merge_change(self._net_changes, key, change.change)
         if thread:
             _merge_change(self.threads.setdefault(thread, {}), change.number, change.change)

@@ -91,9 +91,11 @@ def _scan_changes(
 
     Each item is (MODSEQ, UID, encoded message number), with None as the number of a vanished UID.
     """
-    touched = view.scan(keys.touched(prefix, number, since + 1), keys.touched(prefix, number + 1))
+    touched = view.scan(
+        keys.modseq_index(prefix, number, since + 1), keys.modseq_index(prefix, number + 1)
+    )
     vanished = view.scan(
-        keys.vanished(prefix, number, since + 1), keys.vanished(prefix, number + 1)
+        keys.vanished_record(prefix, number, since + 1), keys.vanished_record(prefix, number + 1)
     )
     changes = ((*keys.parse_mailbox_change(key), value) for key, value in touched)
     if not since:

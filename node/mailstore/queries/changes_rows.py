@@ -47,24 +47,26 @@ def record_changed(
     if previous_modseq == modseq:
         return
     if previous_modseq:
-        txn.delete(keys.touched(prefix, mailbox, previous_modseq, uid))
-    txn.put(keys.touched(prefix, mailbox, modseq, uid), keys.U64.pack(message))
+        txn.delete(keys.modseq_index(prefix, mailbox, previous_modseq, uid))
+    txn.put(keys.modseq_index(prefix, mailbox, modseq, uid), keys.U64.pack(message))
 
 
 def record_vanished(
     txn: Transaction, prefix: bytes, mailbox: int, uid: int, previous_modseq: int, modseq: int
 ) -> None:
     """Record that a UID, last changed at `previous_modseq`, left a mailbox at `modseq`."""
-    txn.delete(keys.touched(prefix, mailbox, previous_modseq, uid))
-    txn.put(keys.vanished(prefix, mailbox, modseq, uid), b"")
+    txn.delete(keys.modseq_index(prefix, mailbox, previous_modseq, uid))
+    txn.put(keys.vanished_record(prefix, mailbox, modseq, uid), b"")
 
 
 def trim(txn: Transaction, prefix: bytes, mailbox: int, modseq: int) -> None:
     """Delete a mailbox's records of vanished UIDs up to and including `modseq`."""
-    txn.delete_range(keys.vanished(prefix, mailbox), keys.vanished(prefix, mailbox, modseq + 1))
+    txn.delete_range(
+        keys.vanished_record(prefix, mailbox), keys.vanished_record(prefix, mailbox, modseq + 1)
+    )
 
 
 def delete_all(txn: Transaction, prefix: bytes, mailbox: int) -> None:
     """Delete all change rows of a deleted mailbox."""
-    for family in (keys.touched, keys.vanished):
+    for family in (keys.modseq_index, keys.vanished_record):
         txn.delete_range(family(prefix, mailbox), family(prefix, mailbox + 1))

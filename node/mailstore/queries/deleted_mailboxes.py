@@ -32,8 +32,8 @@ def find_clearing_mailboxes(
     """
     if not account.doomed_mailboxes:
         return _NONE
-    start = keys.doomed_mailbox(prefix)
-    rows = view.scan(start, keys.after(start[:-4]))
+    start = keys.deleted_mailbox_record(prefix)
+    rows = view.scan(start, keys.prefix_end(start[:-4]))
     return frozenset(int.from_bytes(key[-4:]) for key, _ in rows)
 
 
@@ -91,7 +91,7 @@ def count_next_range(
     it was counted is counted again.
     """
     index_prefix = keys.uid_mailbox(prefix, mailbox)
-    lowest, _ = next(view.scan(index_prefix, keys.after(index_prefix)), (b"", b""))
+    lowest, _ = next(view.scan(index_prefix, keys.prefix_end(index_prefix)), (b"", b""))
     if not lowest:
         parts.clear()
         return True
@@ -111,7 +111,7 @@ def _count_range(
     view: View, prefix: bytes, cleared: ClearingMailboxes, mailbox: int, below: int | None
 ) -> UidRangeUsage:
     index_prefix = keys.uid_mailbox(prefix, mailbox)
-    end = keys.after(index_prefix) if below is None else keys.uid(prefix, mailbox, below)
+    end = keys.prefix_end(index_prefix) if below is None else keys.uid(prefix, mailbox, below)
     rows = list(islice(view.scan(index_prefix, end, reverse=True), ROWS_MAX))
     messages = size_bytes = 0
     for stored in view.get_many(keys.message_records(prefix, [message for _, message in rows])):

@@ -131,7 +131,7 @@ class FilterCompiler:
                 return _combine(True, self._compile_list(condition.any_of, level))
             case "none_of":
                 test = _combine(True, self._compile_list(condition.none_of, level))
-                return lambda each: None if (found := test(each)) is None else not found
+                return lambda each: None if (verdict := test(each)) is None else not verdict
             case "header" | "text" | "sent" | "has_attachment":
                 if self._record_only:
                     raise unsupported_error(f"{kind} in a listing (use search instead)")
@@ -161,8 +161,8 @@ class FilterCompiler:
     ) -> MessagePredicate:
         match kind:
             case "in_mailbox_id":
-                wanted = _parse_mailbox_number(condition.in_mailbox_id)
-                return lambda each: any(m.mailbox == wanted for m in each.record.memberships)
+                expected = _parse_mailbox_number(condition.in_mailbox_id)
+                return lambda each: any(m.mailbox == expected for m in each.record.memberships)
             case "in_other_than":
                 excluded = {_parse_mailbox_number(each) for each in condition.in_other_than.ids}
                 return lambda each: any(m.mailbox not in excluded for m in each.record.memberships)
@@ -202,16 +202,16 @@ class FilterCompiler:
 
     # ---- Conditions on all messages of the thread, including the candidate -----------------------
 
-    def _compile_thread(self, kind: str, wanted: str) -> MessagePredicate:
+    def _compile_thread(self, kind: str, requested_keyword: str) -> MessagePredicate:
         get_thread_keywords = self._get_thread_keywords
         by_all, expected = kind.startswith("all_"), not kind.startswith("none_")
 
         def test(each: SearchCandidate) -> bool | None:
-            known = get_thread_keywords(each.record.thread)
-            if known is None:
+            thread_keywords = get_thread_keywords(each.record.thread)
+            if thread_keywords is None:
                 return None
-            in_all, in_any = known
-            return (wanted in (in_all if by_all else in_any)) is expected
+            in_all, in_any = thread_keywords
+            return (requested_keyword in (in_all if by_all else in_any)) is expected
 
         return test
 
@@ -223,8 +223,8 @@ class FilterCompiler:
                 begin, end = _to_bounds(condition.sent)
                 return lambda each: each.sent_ms is not None and begin <= each.sent_ms < end
             case "has_attachment":
-                wanted = condition.has_attachment
-                return lambda each: each.derived.has_attachment == wanted
+                expected = condition.has_attachment
+                return lambda each: each.derived.has_attachment == expected
             case "header":
                 return self._compile_header(condition.header.name.lower(), condition.header.value)
             case _:
@@ -266,13 +266,13 @@ def _combine(decisive: bool, tests: Sequence[MessagePredicate]) -> MessagePredic
     """
 
     def test(each: SearchCandidate) -> bool | None:
-        known = True
-        for one in tests:
-            found = one(each)
-            if found is decisive:
+        is_decided = True
+        for predicate in tests:
+            verdict = predicate(each)
+            if verdict is decisive:
                 return decisive
-            known = known and found is not None
-        return (not decisive) if known else None
+            is_decided = is_decided and verdict is not None
+        return (not decisive) if is_decided else None
 
     return test
 
@@ -283,7 +283,9 @@ def _match_text(matches: Callable[[SearchableText], bool]) -> MessagePredicate:
 
 def _match_full_header(name: str, contains: Callable[[str], bool]) -> MessagePredicate:
     return _match_text(
-        lambda text: any(name == field and contains(found) for field, found in text.fields)
+        lambda text: any(
+            name == field and contains(field_value) for field, field_value in text.fields
+        )
     )
 
 
@@ -293,11 +295,11 @@ def _match_derived_header(name: str, value: str) -> MessagePredicate:
     If the metadata was truncated, the predicate falls back to the full header of the message.
     """
     contains = build_matcher(value, name)
-    in_text = _match_full_header(name, lambda found: contains(found.replace('"', "")))
+    in_text = _match_full_header(name, lambda field_value: contains(field_value.replace('"', "")))
 
     def test(each: SearchCandidate) -> bool | None:
-        found = each.fold_field(name)
-        if found is not None and contains(found):
+        field_value = each.fold_field(name)
+        if field_value is not None and contains(field_value):
             return True
         return in_text(each) if each.derived.truncated else False
 
@@ -307,14 +309,14 @@ def _match_derived_header(name: str, value: str) -> MessagePredicate:
 def _compile_record_condition(kind: str, condition: search_pb2.MessageFilter) -> MessagePredicate:
     match kind:
         case "has_keyword":
-            wanted = condition.has_keyword.lower()
-            return lambda each: wanted in each.record.keywords
+            expected = condition.has_keyword.lower()
+            return lambda each: expected in each.record.keywords
         case "not_keyword":
             unwanted = condition.not_keyword.lower()
             return lambda each: unwanted not in each.record.keywords
         case "size_min_bytes":
-            least = condition.size_min_bytes
-            return lambda each: each.record.size_bytes >= least
+            min_bytes = condition.size_min_bytes
+            return lambda each: each.record.size_bytes >= min_bytes
         case "size_below_bytes":
             above = condition.size_below_bytes
             return lambda each: each.record.size_bytes < above

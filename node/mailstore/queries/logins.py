@@ -24,7 +24,7 @@ def list_passwords(view: View, account_id: str) -> list[tuple[str, record_pb2.Pa
     start = keys.password(prefix)
     return [
         (key[len(start) :].decode(), record_pb2.PasswordRecord.FromString(value))
-        for key, value in view.scan(start, keys.after(start))
+        for key, value in view.scan(start, keys.prefix_end(start))
     ]
 
 

@@ -108,11 +108,11 @@ def scan_account_names(view: View, after: str) -> Iterator[tuple[str, bytes]]:
     An empty `after` starts at the first account. Each account costs one seek, however many messages
     it has. The order is stable but not alphabetical.
     """
-    start = keys.after(account_key_prefix(after)) if after else b""
+    start = keys.prefix_end(account_key_prefix(after)) if after else b""
     while key := next(view.scan(start, keys.SHARD_ROWS), (b"", b""))[0]:
         name = keys.parse_account(key)
         prefix = key[: keys.ACCOUNT_HEADER_BYTES + len(name)]
-        start = keys.after(prefix)
+        start = keys.prefix_end(prefix)
         yield name.decode(), prefix
 
 
@@ -214,10 +214,10 @@ def get_messages(
 def is_any_being_cleared(view: View, account_id: str, messages: Sequence[int]) -> bool:
     """Return whether any of the messages is only in deleted mailboxes that await emptying."""
     prefix, cleared = get_read_scope(view, account_id)
-    found = view.get_many([keys.message_record(prefix, each) for each in messages])
+    rows = view.get_many([keys.message_record(prefix, each) for each in messages])
     return any(
         stored and deleted_mailboxes.decode_visible_message(stored, cleared) is None
-        for stored in found
+        for stored in rows
     )
 
 
@@ -240,8 +240,8 @@ def get_messages_by_uid(
     rows = (row for first, last in ranges for row in scan_uids(view, prefix, number, first, last))
     page_rows = list(islice(rows, _clamp_page_size(count)))
     resume_uid = next(rows, (0, b""))[0]
-    found = read_indexed_messages(view, prefix, [target for _, target in page_rows], cleared)
-    return [(uid, each) for (uid, _), each in zip(page_rows, found, strict=True)], resume_uid
+    records = read_indexed_messages(view, prefix, [target for _, target in page_rows], cleared)
+    return [(uid, each) for (uid, _), each in zip(page_rows, records, strict=True)], resume_uid
 
 
 def list_messages(
@@ -313,7 +313,7 @@ def check_uid_validity(record: record_pb2.MailboxRecord, uid_validity: int) -> N
 def list_keywords(view: View, account_id: str, number: int) -> list[str]:
     """Return up to 1,000 sorted keywords that are in use in a mailbox (RFC 9051 section 7.3.5)."""
     start = keys.keyword(account_key_prefix(account_id), number)
-    rows = view.scan(start, keys.after(start))
+    rows = view.scan(start, keys.prefix_end(start))
     return [key[len(start) :].decode() for key, _ in islice(rows, KEYWORDS_REPORTED_MAX)]
 
 
@@ -434,7 +434,7 @@ def scan_uids(
         if stored is not None:
             yield first, stored
         return
-    end = keys.after(keys.uid(prefix, number, min(last, rules.UINT32_MAX)))
+    end = keys.prefix_end(keys.uid(prefix, number, min(last, rules.UINT32_MAX)))
     for key, value in view.scan(start, end):
         yield keys.parse_uid(key), value
 
@@ -445,14 +445,14 @@ def _scan_after_cursor(
     """Return an iterator over a mailbox's index rows that follow `cursor` in the given order."""
     by_uid = order in (ListingOrder.UID_ASCENDING, ListingOrder.UID_DESCENDING)
     index_prefix = (keys.uid_mailbox if by_uid else keys.received_mailbox)(prefix, number)
-    start, end = index_prefix, keys.after(index_prefix)
+    start, end = index_prefix, keys.prefix_end(index_prefix)
     descending = order in (ListingOrder.UID_DESCENDING, ListingOrder.RECEIVED_DESCENDING)
     if cursor is not None:
         uid, received_ms = cursor.last_uid, cursor.last_received_ms
         last = (
             keys.uid(prefix, number, uid)
             if by_uid
-            else keys.received(prefix, number, received_ms, uid)
+            else keys.received_index(prefix, number, received_ms, uid)
         )
         start, end = (start, last) if descending else (last + b"\x00", end)
     return view.scan(start, end, reverse=descending)

@@ -294,7 +294,7 @@ def _scan_mailboxes(
             message
             for each in mailboxes
             for _, message in view.scan(
-                keys.uid_mailbox(prefix, each), keys.after(keys.uid_mailbox(prefix, each))
+                keys.uid_mailbox(prefix, each), keys.prefix_end(keys.uid_mailbox(prefix, each))
             )
         )
     )
@@ -310,7 +310,7 @@ def _scan_mailboxes(
 
 def _scan_account(view: View, prefix: bytes) -> Iterator[list[record_pb2.MessageRecord]]:
     start = keys.message_record(prefix)
-    end = keys.after(start[:-8])
+    end = keys.prefix_end(start[:-8])
     while chunk := list(islice(view.scan(start, end), search_scans.CHUNK_ROWS)):
         yield [record_pb2.MessageRecord.FromString(stored) for _, stored in chunk]
         start = chunk[-1][0] + b"\0"

@@ -107,7 +107,7 @@ class MailboxScan:
         index_prefix = (keys.uid_mailbox if self._by_uid else keys.received_mailbox)(
             prefix, mailbox
         )
-        start, end = index_prefix, keys.after(index_prefix)
+        start, end = index_prefix, keys.prefix_end(index_prefix)
         if cursor is not None:
             bound = self._compute_bound(mailbox, prefix, cursor)
             start, end = (start, bound) if self._descending else (bound, end)
@@ -125,11 +125,11 @@ class MailboxScan:
         if self._by_uid:
             sort_key = keys.uid(prefix, mailbox, uid)
         elif mailbox == last_mailbox:
-            sort_key = keys.received(prefix, mailbox, time_ms, uid)
+            sort_key = keys.received_index(prefix, mailbox, time_ms, uid)
         else:
             # In another mailbox, the rows with the same time all precede or all follow the cursor.
             before = mailbox < last_mailbox
-            return keys.received(prefix, mailbox, time_ms + 1 if before else time_ms, 0)
+            return keys.received_index(prefix, mailbox, time_ms + 1 if before else time_ms, 0)
         return sort_key if self._descending else sort_key + b"\x00"
 
 
@@ -173,8 +173,8 @@ class LegacyAccountScan(MailboxScan):
         self, view: View, prefix: bytes, cursor: tuple[int, int, int] | None
     ) -> Iterator[_Row]:
         each = [
-            self._scan_mailbox(found.mailbox, view, prefix, cursor)
-            for found in list_nonempty_mailboxes(view, self._account_id)
+            self._scan_mailbox(mailbox_record.mailbox, view, prefix, cursor)
+            for mailbox_record in list_nonempty_mailboxes(view, self._account_id)
         ]
         return merge(*each, key=lambda row: row[:3], reverse=self._descending)
 
@@ -223,10 +223,10 @@ class AccountScan:
     def _sort_after(self, messages: list[bytes], last: bytes) -> list[bytes]:
         if len(messages) == 1 and not last:  # This is by far the most common case.
             return messages
-        found = sorted(set(messages), reverse=self._descending)
+        ordered = sorted(set(messages), reverse=self._descending)
         if not last:
-            return found
-        return [each for each in found if (each < last if self._descending else each > last)]
+            return ordered
+        return [each for each in ordered if (each < last if self._descending else each > last)]
 
     def _scan_by_time(
         self, view: View, prefix: bytes, from_ms: int | None, last: bytes
@@ -236,13 +236,13 @@ class AccountScan:
         If `last` is not empty, the rows at exactly `from_ms` are included.
         """
         each = []
-        for found in list_nonempty_mailboxes(view, self._account_id):
-            mailbox = found.mailbox
+        for mailbox_record in list_nonempty_mailboxes(view, self._account_id):
+            mailbox = mailbox_record.mailbox
             index_prefix = keys.received_mailbox(prefix, mailbox)
-            start, end = index_prefix, keys.after(index_prefix)
+            start, end = index_prefix, keys.prefix_end(index_prefix)
             if from_ms is not None:
                 later = bool(last) == self._descending
-                bound = keys.received(prefix, mailbox, from_ms + 1 if later else from_ms)
+                bound = keys.received_index(prefix, mailbox, from_ms + 1 if later else from_ms)
                 start, end = (start, bound) if self._descending else (bound, end)
             rows = _scan_index(view, mailbox, start, end, by_uid=False, descending=self._descending)
             each.append(rows)
@@ -251,7 +251,7 @@ class AccountScan:
     def _scan_by_number(self, view: View, prefix: bytes, last: bytes) -> Iterator[bytes]:
         """Yield the encoded numbers of all the account's messages that follow the number `last`."""
         index_prefix = keys.message_record(prefix)[:-8]
-        start, end = index_prefix, keys.after(index_prefix)
+        start, end = index_prefix, keys.prefix_end(index_prefix)
         if last:
             start, end = (
                 (start, index_prefix + last)

@@ -39,7 +39,7 @@ def _scan_newest_first(
 ) -> Iterator[record_pb2.MessageRecord]:
     """Yield all messages of a thread, the most recently stored message first."""
     start = keys.thread_member(prefix, thread)
-    end = keys.after(start[:-8])
+    end = keys.prefix_end(start[:-8])
     while chunk := [key for key, _ in islice(view.scan(start, end, reverse=True), _CHUNK_ROWS)]:
         for stored in view.get_many(
             [keys.message_record(prefix, keys.parse_message_number(key)) for key in chunk]
@@ -96,9 +96,9 @@ class ThreadReader:
 
         Returns None if the thread has not been read yet; evaluate() then reads it.
         """
-        known = self._keywords.get(thread)
-        self._missed |= known is None
-        return known
+        cached = self._keywords.get(thread)
+        self._missed |= cached is None
+        return cached
 
     def evaluate(
         self, test: MessagePredicate, candidate: SearchCandidate
@@ -142,7 +142,7 @@ class ThreadCollapser:
         self._test, self._sort_key = test, sort_key
         # For each thread: the sort key of its first match, and the messages whose result depends on
         # their text.
-        self._known: dict[int, tuple[Any, list[tuple[Any, record_pb2.MessageRecord]]]] = {}
+        self._by_thread: dict[int, tuple[Any, list[tuple[Any, record_pb2.MessageRecord]]]] = {}
 
     def find_earlier_candidates(
         self, candidate: SearchCandidate
@@ -154,9 +154,9 @@ class ThreadCollapser:
         many thread members must be read.
         """
         thread = candidate.record.thread
-        if thread not in self._known:
-            self._known[thread] = yield from self._read(thread)
-        first, unknown = self._known[thread]
+        if thread not in self._by_thread:
+            self._by_thread[thread] = yield from self._read(thread)
+        first, unknown = self._by_thread[thread]
         key = self._sort_key(candidate)
         if first is not None and first < key:
             return None

@@ -30,11 +30,13 @@ def compute_uid_ranges(
     prefix, number = account_key_prefix(account_id), record.mailbox
     index_prefix = keys.uid_mailbox(prefix, number)
     first, last = (
-        keys.parse_uid(next(view.scan(index_prefix, keys.after(index_prefix), reverse=reverse))[0])
+        keys.parse_uid(
+            next(view.scan(index_prefix, keys.prefix_end(index_prefix), reverse=reverse))[0]
+        )
         for reverse in (False, True)
     )
     missing = last - first + 1 - record.total_messages
-    start, end = keys.vanished(prefix, number), keys.vanished(prefix, number + 1)
+    start, end = keys.vanished_record(prefix, number), keys.vanished_record(prefix, number + 1)
     gaps: set[int] = set()
     # Beyond this number of rows, a scan of the mailbox is faster.
     rows_left = min(GAPS_MAX, record.total_messages)

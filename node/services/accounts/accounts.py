@@ -142,7 +142,7 @@ class AccountHandler:
             replica = local_replicas.get(shard)
             try:
                 if replica is None:
-                    raise _no_local_replica_error(shard, call.node.cluster)
+                    raise _make_no_local_replica_error(shard, call.node.cluster)
                 full = await page.add(replica, resume, level, call)
             except errors.UnavailableError:
                 if not request.return_partial_success:
@@ -229,7 +229,7 @@ def _build_update_action(request: pb.UpdateAccountRequest) -> command_pb2.Update
     return action
 
 
-def _no_local_replica_error(shard: int, cluster: ClusterView) -> errors.StaleRouteError:
+def _make_no_local_replica_error(shard: int, cluster: ClusterView) -> errors.StaleRouteError:
     return errors.StaleRouteError(
         f"shard {shard} has no replica on this node",
         detail=error_pb2.StaleRoute(

@@ -303,11 +303,11 @@ class _TextMatcher:
 
     def reset_budget(self) -> None:
         """Reset the budget of messages and bytes that may be read."""
-        self._left, self._left_bytes = TEXTS_MAX, TEXTS_MAX_BYTES
+        self._remaining_texts, self._remaining_bytes = TEXTS_MAX, TEXTS_MAX_BYTES
 
     @property
     def is_exhausted(self) -> bool:
-        return self._left <= 0 or self._left_bytes <= 0
+        return self._remaining_texts <= 0 or self._remaining_bytes <= 0
 
     async def matches(self, record: record_pb2.MessageRecord) -> bool:
         """Return whether a message matches, reading its text at most once. Raises BLOB_CORRUPT."""
@@ -327,16 +327,16 @@ class _TextMatcher:
 
     async def _evaluate(self, record: record_pb2.MessageRecord) -> bool:
         test = self._query.test
-        if (known := test(filters.SearchCandidate(record))) is not None:
-            return known
+        if (verdict := test(filters.SearchCandidate(record))) is not None:
+            return verdict
         try:
             row = queries.get_message_body(
                 self._replica.view, self._query.account_id, record.message
             )
         except MailstoreError:
             return False  # The message was expunged after the index scan.
-        self._left -= 1
-        self._left_bytes -= min(row.size_bytes, message_text.MESSAGE_MAX_BYTES)
+        self._remaining_texts -= 1
+        self._remaining_bytes -= min(row.size_bytes, message_text.MESSAGE_MAX_BYTES)
         raw = await self._read_prefix(row)
         if not self._in_body:
             raw = headers.extract_header(raw) or raw

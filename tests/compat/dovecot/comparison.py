@@ -82,7 +82,8 @@ class ComparisonSession:
             else reference.execute(command),
         )
         return [
-            it.extract_facts(each) for it, each in zip(self._normalizers, responses, strict=True)
+            entry.extract_facts(each)
+            for entry, each in zip(self._normalizers, responses, strict=True)
         ]
 
     async def _compare(self, step: int, command: str) -> None:
@@ -96,7 +97,7 @@ class ComparisonSession:
         await align(
             command,
             *self._clients,
-            [it["status",] == "OK" for it in (mailraft_facts, dovecot_facts)],
+            [entry["status",] == "OK" for entry in (mailraft_facts, dovecot_facts)],
         )
         if copies := [uid for _, uid in dovecot_facts.get(("COPYUID",), ())]:
             await undelete_copies(

@@ -106,17 +106,17 @@ INTENDED = (
     Difference(
         "A partial fetch of header fields may begin with the final LF",
         "Dovecot returns CR for that byte, although its complete section ends with LF.",
-        lambda it: it.item.startswith("BODY[HEADER.FIELDS") and it.values == ("\n", "\r"),
+        lambda entry: entry.item.startswith("BODY[HEADER.FIELDS") and entry.values == ("\n", "\r"),
     ),
     Difference(
         "SUBSCRIBE accepts a name without a mailbox",
         "RFC 9051 section 6.3.7 allows both. Some clients subscribe before they create.",
-        lambda it: it.verb == "SUBSCRIBE" and it.values == ("OK", "NO"),
+        lambda entry: entry.verb == "SUBSCRIBE" and entry.values == ("OK", "NO"),
     ),
     Difference(
         "DELETE rejects a mailbox with children",
         "RFC 9051 section 6.3.5 allows HASCHILDREN. The store has no unselectable mailboxes.",
-        lambda it: it.verb == "DELETE" and ("HASCHILDREN",) in it.mailraft_facts,
+        lambda entry: entry.verb == "DELETE" and ("HASCHILDREN",) in entry.mailraft_facts,
     ),
     Difference(
         "CREATE and RENAME create selectable superiors",
@@ -137,17 +137,19 @@ INTENDED = (
     Difference(
         "A write to a read-only mailbox gets NO",
         "Dovecot ignores the command and answers OK, which hides the failure from the client.",
-        lambda it: it.read_only and it.verb in ("STORE", "EXPUNGE") and it.values == ("NO", "OK"),
+        lambda entry: (
+            entry.read_only and entry.verb in ("STORE", "EXPUNGE") and entry.values == ("NO", "OK")
+        ),
     ),
     Difference(
         "STORE also reports messages that it did not change",
         "RFC 9051 section 6.4.6 asks for the new value. A FETCH after each STORE compares flags.",
-        lambda it: it.verb == "STORE" and bool(it.item) and it.dovecot == ABSENT,
+        lambda entry: entry.verb == "STORE" and bool(entry.item) and entry.dovecot == ABSENT,
     ),
     Difference(
         "A flag update includes the UID once CONDSTORE is enabled",
         "RFC 7162 section 3.1 requires it.",
-        lambda it: it.item == "UID" and it.dovecot == ABSENT,
+        lambda entry: entry.item == "UID" and entry.dovecot == ABSENT,
     ),
     Difference(
         "A body part that does not exist is NIL",
@@ -157,28 +159,28 @@ INTENDED = (
     Difference(
         "COPY and MOVE to a missing mailbox fail even if no UID matches",
         "RFC 9051 section 6.4.7 requires TRYCREATE. Dovecot replies OK without checking.",
-        lambda it: (
-            it.verb in ("COPY", "MOVE")
-            and it.command.endswith(" missing")
-            and it.values == ("NO", "OK")
+        lambda entry: (
+            entry.verb in ("COPY", "MOVE")
+            and entry.command.endswith(" missing")
+            and entry.values == ("NO", "OK")
         ),
     ),
     Difference(
         "THREAD=REFS orders threads by their latest INTERNALDATE",
         "draft-ietf-morg-inthread specifies that. Dovecot uses the latest Date header.",
-        lambda it: (
-            "THREAD REFS " in it.command
-            and it.key == ("THREAD",)
-            and sorted(map(repr, it.mailraft)) == sorted(map(repr, it.dovecot))
+        lambda entry: (
+            "THREAD REFS " in entry.command
+            and entry.key == ("THREAD",)
+            and sorted(map(repr, entry.mailraft)) == sorted(map(repr, entry.dovecot))
         ),
     ),
     Difference(
         "SEARCH does not define the spelling of a keyword",
         "Dovecot keeps the first spelling that it sees, even in a search key.",
-        lambda it: (
-            it.item == "FLAGS"
-            and "WORK" in it.dovecot
-            and it.mailraft == sorted(each.replace("WORK", "work") for each in it.dovecot)
+        lambda entry: (
+            entry.item == "FLAGS"
+            and "WORK" in entry.dovecot
+            and entry.mailraft == sorted(each.replace("WORK", "work") for each in entry.dovecot)
         ),
     ),
 )

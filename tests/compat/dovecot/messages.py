@@ -47,7 +47,7 @@ def make_message(rng: Random, number: int, depth: int = 0) -> str:
         (0.9, "Subject", rng.choice(_PREFIXES) + subject + rng.choice(("", "", "", " (fwd)"))),
         (0.9, "Date", make_date_time(rng, " ")),
         (0.9, "Message-ID", f"<m{number}@example.org>"),
-        (0.3 * bool(earlier), "References", " ".join(f"<m{it}@example.org>" for it in earlier)),
+        (0.3 * bool(earlier), "References", " ".join(f"<m{each}@example.org>" for each in earlier)),
         (0.3 * bool(earlier), "In-Reply-To", f"<m{max(earlier, default=0)}@example.org>"),
         (0.3, "X-Label", rng.choice(words[:6])),
         (0.2, "X-Label", rng.choice(words[:6])),

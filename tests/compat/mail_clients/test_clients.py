@@ -136,8 +136,8 @@ def test_synchronization_works_in_both_directions(
     def synchronize() -> dict[int, Path]:
         run(tmp_path, *command.split(), "-c", config)
         return {
-            int(it.read_bytes().split(b"Subject: mail")[1].split()[0]): it
-            for it in inbox.glob("*/*")
+            int(entry.read_bytes().split(b"Subject: mail")[1].split()[0]): entry
+            for entry in inbox.glob("*/*")
         }
 
     files = synchronize()

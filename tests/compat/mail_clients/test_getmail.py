@@ -68,6 +68,10 @@ async def test_new_account(tmp_path: Path) -> None:
         await mail.append("alice", [b"Subject: mail 3\r\n\r\ntext\r\n"])
         retrieved = await asyncio.to_thread(run_getmail, tmp_path, port, '("INBOX",)', delete=True)
         assert [retrieved.count(b"Subject: mail %d" % n) for n in range(4)] == [1] * 4
-        async with connect_client(port) as talk:
-            assert await talk.ok("STATUS INBOX (MESSAGES)") == ['* STATUS "INBOX" (MESSAGES 0)']
-            assert await talk.ok("STATUS Trash (MESSAGES)") == ['* STATUS "Trash" (MESSAGES 4)']
+        async with connect_client(port) as imap_client:
+            assert await imap_client.ok("STATUS INBOX (MESSAGES)") == [
+                '* STATUS "INBOX" (MESSAGES 0)'
+            ]
+            assert await imap_client.ok("STATUS Trash (MESSAGES)") == [
+                '* STATUS "Trash" (MESSAGES 4)'
+            ]

@@ -10,7 +10,7 @@ from tests.compat.migration.store import MigrationCluster
 
 
 @pytest.fixture
-def folder() -> Iterator[Path]:
+def directory() -> Iterator[Path]:
     """Create a temporary directory that Dovecot's unprivileged users can enter."""
     with tempfile.TemporaryDirectory(prefix="mailraft-moving-") as name:
         Path(name).chmod(0o711)
@@ -18,8 +18,8 @@ def folder() -> Iterator[Path]:
 
 
 @pytest.fixture
-async def store(folder: Path, request: pytest.FixtureRequest) -> AsyncIterator[MigrationCluster]:
+async def store(directory: Path, request: pytest.FixtureRequest) -> AsyncIterator[MigrationCluster]:
     """Run a cluster with a router and as many nodes as the test module's NODES specifies."""
     nodes = request.module.NODES
     async with local_cluster(nodes, nodes) as cluster, cluster.client(deadline_s=60) as client:
-        yield MigrationCluster(cluster, client, folder)
+        yield MigrationCluster(cluster, client, directory)

@@ -55,32 +55,37 @@ class MaildirDovecot:
                     continue
                 validity = client.select_folder(name, readonly=True)[b"UIDVALIDITY"]
                 fetched = client.fetch(client.search(), ["FLAGS", "INTERNALDATE", "BODY.PEEK[]"])
-                for uid, it in fetched.items():
+                for uid, entry in fetched.items():
                     flags = frozenset(
-                        each.decode().lower().replace("\\", "$") for each in it[b"FLAGS"]
+                        each.decode().lower().replace("\\", "$") for each in entry[b"FLAGS"]
                     )
-                    when_s = int(it[b"INTERNALDATE"].timestamp())
+                    when_s = int(entry[b"INTERNALDATE"].timestamp())
                     messages[name, validity, uid] = ComparedMessage(
-                        it[b"BODY[]"], when_s, flags - {"$recent"}
+                        entry[b"BODY[]"], when_s, flags - {"$recent"}
                     )
         return messages
 
 
-def convert_as_served(mails: ComparedMessages) -> ComparedMessages:
+def convert_as_served(messages: ComparedMessages) -> ComparedMessages:
     """Return messages as an IMAP server sends them, with CRLF line endings and without NUL
     bytes.
     """
     return {
         key: each._replace(raw=re.sub(rb"\r?\n", b"\r\n", each.raw).replace(b"\0", b"\x80"))
-        for key, each in mails.items()
+        for key, each in messages.items()
     }
 
 
-def run(*command: object, folder: Path) -> None:
+def run(*command: object, directory: Path) -> None:
     """Run a command with the given working and home directory, and assert that it succeeds."""
-    env = {"PATH": os.environ["PATH"], "HOME": str(folder), "TERM": "vt100", "LANG": "C.UTF-8"}
+    env = {"PATH": os.environ["PATH"], "HOME": str(directory), "TERM": "vt100", "LANG": "C.UTF-8"}
     result = subprocess.run(
-        list(map(str, command)), cwd=folder, env=env, capture_output=True, timeout=300, check=False
+        list(map(str, command)),
+        cwd=directory,
+        env=env,
+        capture_output=True,
+        timeout=300,
+        check=False,
     )
     assert result.returncode == 0, result.stderr + result.stdout[-500:]
 
@@ -88,13 +93,13 @@ def run(*command: object, folder: Path) -> None:
 @asynccontextmanager
 async def dovecot(mail: Path) -> AsyncIterator[MaildirDovecot]:
     """Run Dovecot on the directory `mail`, which contains one Maildir per user."""
-    folder = make_directory(mail.with_suffix(".dovecot"))
-    run("chown", "-R", "mail:mail", mail, folder=folder)
-    run(*CERTIFICATE.split(), folder=folder)
+    directory = make_directory(mail.with_suffix(".dovecot"))
+    run("chown", "-R", "mail:mail", mail, directory=directory)
+    run(*CERTIFICATE.split(), directory=directory)
     [port] = choose(1)
-    settings = SETTINGS.format(folder=folder, mail=mail)
-    (folder / "conf").write_text(render_dovecot_config(folder, settings, imaps_port=port))
-    daemon = Daemon(["dovecot", "-F", "-c", str(folder / "conf")], folder / "log")
+    settings = SETTINGS.format(folder=directory, mail=mail)
+    (directory / "conf").write_text(render_dovecot_config(directory, settings, imaps_port=port))
+    daemon = Daemon(["dovecot", "-F", "-c", str(directory / "conf")], directory / "log")
     daemon.start()
 
     async def is_listening() -> bool:
@@ -103,12 +108,12 @@ async def dovecot(mail: Path) -> AsyncIterator[MaildirDovecot]:
 
     try:
         await wait_until_ready([daemon], is_listening)
-        yield MaildirDovecot(port, folder / "cert.pem")
+        yield MaildirDovecot(port, directory / "cert.pem")
     finally:
         await daemon.stop()
 
 
-def search_with_mutt(box: Path, patterns: list[str], folder: Path) -> list[list[bytes]]:
+def search_with_mutt(mailbox: Path, patterns: list[str], directory: Path) -> list[list[bytes]]:
     """Return, for each mutt pattern, the messages in a mailbox that match it."""
     keys = "".join(
         f"<untag-pattern>~A<enter><tag-pattern>{pattern}<enter>"
@@ -116,10 +121,10 @@ def search_with_mutt(box: Path, patterns: list[str], folder: Path) -> list[list[
         for number, pattern in enumerate(patterns)
     )
     settings = f"nowait_key nopipe_decode sleep_time=0 folder=. pipe_sep='{END}'"
-    (folder / "muttrc").write_text(f"set {settings}\npush '{keys}<exit>'\n")
-    files = [folder / f"piped{number}" for number in range(len(patterns))]
+    (directory / "muttrc").write_text(f"set {settings}\npush '{keys}<exit>'\n")
+    files = [directory / f"piped{number}" for number in range(len(patterns))]
     for each in files:
         each.write_bytes(b"")
-    command = shlex.join(["mutt", "-n", "-R", "-F", "muttrc", "-f", str(box)])
-    run("script", "--quiet", "--return", "--command", command, "screen", folder=folder)
+    command = shlex.join(["mutt", "-n", "-R", "-F", "muttrc", "-f", str(mailbox)])
+    run("script", "--quiet", "--return", "--command", command, "screen", directory=directory)
     return [each.read_bytes().split(END.encode())[:-1] for each in files]

@@ -64,7 +64,7 @@ class MigrationCluster:
 
     cluster: LocalCluster
     client: AsyncClient
-    folder: Path
+    directory: Path
 
     async def run(self, *arguments: object) -> dict[str, Any]:
         """Run `mailraft mail` with the given arguments, assert success, and return its JSON
@@ -75,7 +75,7 @@ class MigrationCluster:
             *("--server", self.cluster.router_address, "--certs", str(self.cluster.certs_folder)),
             "--json",
             stdout=asyncio.subprocess.PIPE,
-            cwd=self.folder,
+            cwd=self.directory,
         )
         out, _ = await process.communicate()
         assert process.returncode == 0, out.decode()
@@ -90,9 +90,9 @@ class MigrationCluster:
 
         async def fetch(message: message_pb2.Message) -> None:
             raw = await self.client.fetch_body(account, message.id)
-            for it in message.memberships:
-                flags = frozenset((*message.keywords, *["$deleted"] * it.deleted))
-                key = ("/".join(paths[it.mailbox_id]), it.uid_validity, it.uid)
+            for entry in message.memberships:
+                flags = frozenset((*message.keywords, *["$deleted"] * entry.deleted))
+                key = ("/".join(paths[entry.mailbox_id]), entry.uid_validity, entry.uid)
                 actual[key] = ComparedMessage(raw, message.internal_time_ms // 1000, flags)
 
         for mailbox in paths:

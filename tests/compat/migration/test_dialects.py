@@ -87,7 +87,7 @@ FILES: dict[str, tuple[str, Callable[[bytes, int], bytes]]] = {
 }
 
 
-def write_mbox(folder: Path, style: MboxStyle) -> list[bytes]:
+def write_mbox(directory: Path, style: MboxStyle) -> list[bytes]:
     """Write the corpus as an mbox file, and return the messages that an import should find."""
     parts, messages = [], []
     for when_s, each in enumerate(load_corpus(), FIRST_S):
@@ -102,7 +102,7 @@ def write_mbox(folder: Path, style: MboxStyle) -> list[bytes]:
         line = time.strftime(style.line, time.gmtime(when_s)).encode()
         parts.append(style.text(b"%b\n%b%b\n" % (line, length, quoted)))
         messages.append(length + raw)
-    write(folder / style.file, style.saved(b"".join(parts)))
+    write(directory / style.file, style.saved(b"".join(parts)))
     return messages
 
 
@@ -115,31 +115,34 @@ async def import_and_compare(
     """
     await store.run("import", name, name, "--create", *options)
     actual = {
-        (mailbox, uid): it for (mailbox, _, uid), it in (await store.fetch_messages(name)).items()
+        (mailbox, uid): entry
+        for (mailbox, _, uid), entry in (await store.fetch_messages(name)).items()
     }
     expected = {
         ("Work", index + 1): ComparedMessage(raw, FIRST_S + index, SEEN)
         for index, raw in enumerate(raws)
     }
     if name.split("-", maxsplit=1)[0] == "eml":
-        actual = {key: expected[key]._replace(raw=it.raw) for key, it in actual.items()}
+        actual = {key: expected[key]._replace(raw=entry.raw) for key, entry in actual.items()}
     compare(name, actual, expected)
 
 
 @pytest.mark.parametrize("name", MBOXES)
-async def test_mbox_formats(name: str, store: MigrationCluster, folder: Path) -> None:
+async def test_mbox_formats(name: str, store: MigrationCluster, directory: Path) -> None:
     """An import preserves bytes, dates, flags, folder and order for each mbox format."""
     await import_and_compare(
-        store, name, write_mbox(folder / name, MBOXES[name]), *MBOXES[name].options
+        store, name, write_mbox(directory / name, MBOXES[name]), *MBOXES[name].options
     )
 
 
 @pytest.mark.parametrize("name", FILES)
-async def test_file_per_message_formats(name: str, store: MigrationCluster, folder: Path) -> None:
+async def test_file_per_message_formats(
+    name: str, store: MigrationCluster, directory: Path
+) -> None:
     """An import preserves bytes, dates, flags, folder and order for each file-per-message
     format.
     """
     (path, content), raws = FILES[name], load_corpus()
     for when_s, raw in enumerate(raws, FIRST_S):
-        write(folder / name / path.format(when_s), content(raw, when_s))
+        write(directory / name / path.format(when_s), content(raw, when_s))
     await import_and_compare(store, name, raws)

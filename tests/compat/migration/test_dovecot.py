@@ -45,7 +45,7 @@ FLAGS = (
     "Travel",
     "Junk",
 )
-MAILS = 5_000
+MESSAGES = 5_000
 MUTT_FLAGS = {"$seen": "~R", "$flagged": "~F", "$answered": "~Q"}
 MBSYNC = """\
 IMAPStore far
@@ -77,7 +77,7 @@ class SimulatedUsers:
 
     def __init__(self, server: MaildirDovecot) -> None:
         self._server, self._random = server, random.Random(20)
-        self._mails: Iterator[bytes] = iter(load_corpus(3 * MAILS))
+        self._messages: Iterator[bytes] = iter(load_corpus(3 * MESSAGES))
         self.stop = threading.Event()
 
     def fill(self) -> None:
@@ -85,13 +85,13 @@ class SimulatedUsers:
             with self._server.login(user) as client:
                 for name in (*FOLDERS[1:], "Before"):
                     client.create_folder(name)
-                for _ in range(number, MAILS, len(USERS)):
+                for _ in range(number, MESSAGES, len(USERS)):
                     self._receive(client, self._random.choice((*FOLDERS, "Before")))
 
     def _receive(self, client: IMAPClient, name: str) -> None:
         when = dt.datetime.fromtimestamp(self._random.randrange(10**9, 16 * 10**8), dt.UTC)
         flags = self._random.sample(FLAGS, self._random.randrange(4))
-        client.append(name, next(self._mails), flags, when)
+        client.append(name, next(self._messages), flags, when)
 
     def work(self) -> None:
         users = cycle(USERS)
@@ -109,14 +109,14 @@ class SimulatedUsers:
 
 
 async def test_migration_from_live_server(
-    store: MigrationCluster, folder: Path, monkeypatch: pytest.MonkeyPatch
+    store: MigrationCluster, directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Repeated imports from a live Dovecot preserve bytes, dates, flags, folders and UIDs.
 
     Three imports run while users are active and one after they stop, both over IMAP and from the
     Maildir. A repeated export has the same content.
     """
-    old = make_directory(folder / "old")
+    old = make_directory(directory / "old")
     async with dovecot(old) as server:
         monkeypatch.setenv("MAILRAFT_IMAP_PASSWORD", PASSWORD)
         monkeypatch.setenv("SSL_CERT_FILE", str(server.certificate))
@@ -154,12 +154,12 @@ async def test_migration_from_live_server(
             assert not on_disk ^ {each.raw for each in stored[user].values()}
         await check_mbsync_import(store, server, served["one"])
     await export_all()
-    async with dovecot(folder / "maildir") as server:
+    async with dovecot(directory / "maildir") as server:
         for user in USERS:
             compare(f"{user}, exported to Dovecot", server.fetch_messages(user), served[user])
     for user in USERS:
         for format_ in ("maildir", "mbox"):
-            check_with_mutt(folder, format_, user, stored[user])
+            check_with_mutt(directory, format_, user, stored[user])
 
 
 def get_message_number(raw: bytes) -> int:
@@ -174,26 +174,26 @@ async def check_mbsync_import(
 
     Bytes and keywords are not compared, because mbsync adds a header field and drops keywords.
     """
-    near = make_directory(store.folder / "mbsync")
+    near = make_directory(store.directory / "mbsync")
     settings = MBSYNC.format(port=server.port, certificate=server.certificate, near=near)
-    (store.folder / ".mbsyncrc").write_text(f"FSync no\n\n{settings}")
-    run("mbsync", "--all", folder=store.folder)
+    (store.directory / ".mbsyncrc").write_text(f"FSync no\n\n{settings}")
+    run("mbsync", "--all", directory=store.directory)
     await store.run("import", "mbsync", near, "--create")
     fetched = {get_message_number(each.read_bytes()) for each in near.rglob("[cn][ue][rw]/*")}
     actual, expected = (
         {
-            (name, get_message_number(it.raw)): ComparedMessage(
-                b"", it.received_s, it.flags - {"travel", "junk"}
+            (name, get_message_number(entry.raw)): ComparedMessage(
+                b"", entry.received_s, entry.flags - {"travel", "junk"}
             )
-            for (name, _, _), it in mails.items()
-            if get_message_number(it.raw) in fetched
+            for (name, _, _), entry in messages.items()
+            if get_message_number(entry.raw) in fetched
         }
-        for mails in (await store.fetch_messages("mbsync"), served)
+        for messages in (await store.fetch_messages("mbsync"), served)
     )
     compare("one, from mbsync's Maildir", actual, expected)
 
 
-def check_with_mutt(folder: Path, format_: str, user: str, stored: ComparedMessages) -> None:
+def check_with_mutt(directory: Path, format_: str, user: str, stored: ComparedMessages) -> None:
     """Check that mutt sees the right folder, flags and text of each exported message.
 
     The received year is checked only for mbox, because mutt takes it from the header in a Maildir.
@@ -202,10 +202,10 @@ def check_with_mutt(folder: Path, format_: str, user: str, stored: ComparedMessa
     years = {str(year): f"~r {year}0101-{year}1231" for year in range(2001, 2021) if is_mbox}
     patterns = MUTT_FLAGS | years
     actual, expected = {}, {}
-    for (name, _, _), it in stored.items():
-        flags = it.flags | {str(dt.datetime.fromtimestamp(it.received_s, dt.UTC).year)}
-        text = normalize_text(files.quote_from_lines(it.raw) if is_mbox else it.raw)
-        expected[name, get_message_number(it.raw)] = ComparedMessage(
+    for (name, _, _), entry in stored.items():
+        flags = entry.flags | {str(dt.datetime.fromtimestamp(entry.received_s, dt.UTC).year)}
+        text = normalize_text(files.quote_from_lines(entry.raw) if is_mbox else entry.raw)
+        expected[name, get_message_number(entry.raw)] = ComparedMessage(
             text, 0, flags.intersection(patterns)
         )
     for name in {name for name, _ in expected}:
@@ -216,7 +216,7 @@ def check_with_mutt(folder: Path, format_: str, user: str, stored: ComparedMessa
             else files.format_maildir_directory(path)
         )
         every, *chosen = search_with_mutt(
-            folder / format_ / user / file, ["~A", *patterns.values()], folder
+            directory / format_ / user / file, ["~A", *patterns.values()], directory
         )
         having = {flag: set(raws) for flag, raws in zip(patterns, chosen, strict=True)}
         for raw in every:

@@ -298,9 +298,9 @@ async def test_cli_of_last_release_works_with_upgraded_cluster(
         await client.create_account("alice")
     message = tmp_path / "message.eml"
     message.write_bytes(b"Subject: from before\r\n\r\nhello\r\n")
-    folder = cluster.certs_folder
-    assert folder is not None
-    options = ("--server", cluster.router_address, "--certs", str(folder))
+    directory = cluster.certs_folder
+    assert directory is not None
+    options = ("--server", cluster.router_address, "--certs", str(directory))
     for command in (
         ("mail", "deliver", "--to", "alice", str(message), *options),
         ("mail", "list", "alice", *options),

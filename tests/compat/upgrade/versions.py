@@ -57,8 +57,8 @@ class VersionedCluster(LocalCluster):
 
     entries_max = 0
 
-    def __init__(self, folder: Path, options: LocalOptions, python: Path) -> None:
-        super().__init__(folder, options)
+    def __init__(self, directory: Path, options: LocalOptions, python: Path) -> None:
+        super().__init__(directory, options)
         self._python = python
 
     def child(self, node: int) -> VersionedChild:
@@ -136,6 +136,8 @@ async def _leaders(cluster: VersionedCluster) -> set[int]:
     """Return the nodes that lead at least one group, according to the nodes' own maps."""
     maps = (await cluster.maps(cluster.nodes)).values()
     groups = [group for each in maps for group in (each.meta, *each.shards)]
-    newest = {group.id: group.leader for group in sorted(groups, key=lambda it: it.leader.term)}
+    newest = {
+        group.id: group.leader for group in sorted(groups, key=lambda entry: entry.leader.term)
+    }
     assert META_GROUP in newest
     return {leader.node_id for leader in newest.values()}

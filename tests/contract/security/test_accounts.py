@@ -148,7 +148,7 @@ async def test_delivery_checks_each_recipient(ports: ServingPorts, port: str) ->
         ports.addresses["router"], certs=ports.certs, name="client"
     ) as unrestricted:
         assert not (await unrestricted.list_messages(OTHER)).messages
-    assert "board" not in (ports.folder / f"{port}.audit.jsonl").read_text()
+    assert "board" not in (ports.directory / f"{port}.audit.jsonl").read_text()
     assert ports.read_audit_log(port)[-1]["caller"] == "service/team"
 
 

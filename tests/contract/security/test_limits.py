@@ -349,14 +349,14 @@ def parse_frames(raw: bytes) -> Iterator[tuple[int, bytes]]:
 
 
 async def exchange_frames(
-    address: str, folder: Path, data: bytes, within_s: float
+    address: str, directory: Path, data: bytes, within_s: float
 ) -> list[tuple[int, bytes]]:
     """Send bytes on a new HTTP/2 connection, and return the frames received until close or
     timeout.
     """
     host, number = split_address(address)
     reader, writer = await asyncio.open_connection(
-        host, number, ssl=create_tls_context(folder, "client"), server_hostname="mailraft"
+        host, number, ssl=create_tls_context(directory, "client"), server_hostname="mailraft"
     )
     writer.write(HTTP2_PREFACE + b"\x00\x00\x00\x04\x00\x00\x00\x00\x00" + data)
     received = b""

@@ -40,7 +40,7 @@ NAMES = {
     Role.AUDITOR: "auditor",
 }
 DENIAL_TIMEOUT_S = 30.0  # A denial is immediate, but the machine may be busy.
-CALLS_AT_ONCE = 16
+CONCURRENT_CALLS = 16
 MAP = "/mailraft.v1.ClusterService/GetClusterMap"
 SETTINGS = "/mailraft.v1.AdminService/GetSettings"
 ROLE_DENIAL_TEXT = "may not call"
@@ -63,7 +63,7 @@ async def test_access_table_is_enforced(ports: ServingPorts) -> None:
 
     Run with -s to print the matrix.
     """
-    at_once = asyncio.Semaphore(CALLS_AT_ONCE)
+    at_once = asyncio.Semaphore(CONCURRENT_CALLS)
     cells: dict[tuple[str, str, Role], str] = {}
 
     async def record_status(port: str, channel: grpc.aio.Channel, path: str, role: Role) -> None:
@@ -184,7 +184,7 @@ async def test_certificate_needs_exactly_one_role(ports: ServingPorts, tmp_path:
 
 
 def sign_certificate(
-    authority: Path, folder: Path, subject: list[tuple[x509.ObjectIdentifier, str]]
+    authority: Path, directory: Path, subject: list[tuple[x509.ObjectIdentifier, str]]
 ) -> Any:
     """Return credentials with a certificate for an arbitrary subject, signed by the cluster's
     CA.
@@ -205,10 +205,10 @@ def sign_certificate(
         .sign(signer, hashes.SHA256())
     )
     key_format = (Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-    (folder / "strange.pem").write_bytes(certificate.public_bytes(Encoding.PEM))
-    (folder / "strange.key").write_bytes(key.private_bytes(*key_format))
-    (folder / "ca.pem").write_bytes((authority / "ca.pem").read_bytes())
-    return Credentials(folder, "strange")
+    (directory / "strange.pem").write_bytes(certificate.public_bytes(Encoding.PEM))
+    (directory / "strange.key").write_bytes(key.private_bytes(*key_format))
+    (directory / "ca.pem").write_bytes((authority / "ca.pem").read_bytes())
+    return Credentials(directory, "strange")
 
 
 async def test_denials_and_operator_actions_are_audited(ports: ServingPorts) -> None:
@@ -227,7 +227,7 @@ async def test_denials_and_operator_actions_are_audited(ports: ServingPorts) -> 
     assert denied["method"] == "mailraft.v1.AccountService/GetAccount"
     assert ROLE_DENIAL_TEXT in denied["reason"]
     assert (allowed["outcome"], allowed["caller"]) == ("allowed", "operator/admin")
-    assert "somebody" not in (ports.folder / "node.audit.jsonl").read_text()
+    assert "somebody" not in (ports.directory / "node.audit.jsonl").read_text()
 
 
 async def test_operator_reads_are_audited(ports: ServingPorts) -> None:
@@ -263,7 +263,7 @@ async def test_operator_reads_are_audited(ports: ServingPorts) -> None:
             "DownloadBlob",
             "GetBlob",
         ]
-        assert "somebody" not in (ports.folder / f"{port}.audit.jsonl").read_text()
+        assert "somebody" not in (ports.directory / f"{port}.audit.jsonl").read_text()
 
 
 ACCOUNT_TAKEOVER_CALLS = (
@@ -287,7 +287,7 @@ async def test_account_management_is_denied_or_audited(
     calls["/mailraft.v1.BatchService/Execute"] = batch.SerializeToString()
     for port, address in ports.addresses.items():
         # Only the first entry would create the file.
-        (ports.folder / f"{port}.audit.jsonl").touch()
+        (ports.directory / f"{port}.audit.jsonl").touch()
         async with open_channel(address, Credentials(ports.certs, name)) as channel:
             for path, request in calls.items():
                 before = len(ports.read_audit_log(port))

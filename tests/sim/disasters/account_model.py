@@ -39,7 +39,7 @@ class AccountModel:
     """
 
     # Maps the original name of each mailbox to its current name.
-    boxes: Mapping[str, str] = field(default_factory=lambda: {INBOX: INBOX})
+    mailboxes: Mapping[str, str] = field(default_factory=lambda: {INBOX: INBOX})
     messages: Mapping[int, MessageModel] = field(
         default_factory=dict
     )  # keyed by the number in the subject
@@ -57,27 +57,27 @@ class AccountModel:
     def without(self, number: int) -> AccountModel:
         return replace(self, messages={n: each for n, each in self.messages.items() if n != number})
 
-    def with_box(self, box: str, name: str) -> AccountModel:
-        return replace(self, boxes={**self.boxes, box: name})
+    def with_mailbox(self, mailbox: str, name: str) -> AccountModel:
+        return replace(self, mailboxes={**self.mailboxes, mailbox: name})
 
     def restore_over(self, now: AccountModel) -> AccountModel:
         """Return the expected result of restoring these contents over `now`, keeping new data.
 
         Mailboxes keep their current names, and messages stay in mailboxes that were created later.
         """
-        newer = now.boxes.keys() - self.boxes.keys()
+        newer = now.mailboxes.keys() - self.mailboxes.keys()
         messages = dict(now.messages)
         for number, mail in self.messages.items():
             known = now.messages.get(number)
             kept = known.mailboxes & newer if known is not None else frozenset[str]()
             messages[number] = replace(mail, mailboxes=mail.mailboxes | kept)
-        return AccountModel({**self.boxes, **now.boxes}, messages)
+        return AccountModel({**self.mailboxes, **now.mailboxes}, messages)
 
     def differences(self, other: AccountModel) -> list[str]:
         """Describe how `other` differs from these contents."""
         lines = [
             *_missing("mail", self.messages, other.messages),
-            *_missing("mailbox", self.boxes, other.boxes),
+            *_missing("mailbox", self.mailboxes, other.mailboxes),
         ]
         lines += [
             f"message {number} is {other.messages[number]}, expected {self.messages[number]}"
@@ -85,9 +85,9 @@ class AccountModel:
             if self.messages[number] != other.messages[number]
         ]
         return lines + [
-            f"{self.boxes[box]} is named {other.boxes[box]}"
-            for box in sorted(self.boxes.keys() & other.boxes.keys())
-            if self.boxes[box] != other.boxes[box]
+            f"{self.mailboxes[mailbox]} is named {other.mailboxes[mailbox]}"
+            for mailbox in sorted(self.mailboxes.keys() & other.mailboxes.keys())
+            if self.mailboxes[mailbox] != other.mailboxes[mailbox]
         ]
 
 
@@ -128,7 +128,7 @@ class AccountReading:
     """An account as read from a shard, with the identifiers that clients see."""
 
     contents: AccountModel
-    boxes: dict[str, int]
+    mailboxes: dict[str, int]
     messages: dict[int, int]
     # Maps each identifier that a client may cache to its object, which must never change.
     names: dict[tuple[Any, ...], object]
@@ -138,7 +138,7 @@ class MessageFactory:
     """A generator of numbered messages that later recognizes them by their content."""
 
     def __init__(self) -> None:
-        self.count = self.boxes = 0
+        self.count = self.mailboxes = 0
         self._numbers: dict[bytes, int] = {}
         self._raw: dict[int, bytes] = {}
 
@@ -166,8 +166,8 @@ class MessageFactory:
         incarnation = record.restore_epoch, record.creation_index
         names: dict[tuple[Any, ...], object] = {}
         original_names = {each.mailbox: each.name.split(".")[0] for each in stored.mailboxes}
-        boxes = {each.name.split(".")[0]: each.name for each in stored.mailboxes}
-        if len(boxes) < len(stored.mailboxes):
+        mailboxes = {each.name.split(".")[0]: each.name for each in stored.mailboxes}
+        if len(mailboxes) < len(stored.mailboxes):
             raise CorruptAccountError(
                 f"{account} contains a mailbox twice: {sorted(original_names.values())}"
             )
@@ -178,20 +178,26 @@ class MessageFactory:
                 raise CorruptAccountError(f"{account} contains message {number} twice")
             if bodies:
                 self._compare(number, lambda each=each: stored.read_raw(each))  # type: ignore[misc]
-            places = frozenset(original_names[place.mailbox] for place in each.memberships)
-            messages[number] = MessageModel(places, each.internal_time_ms, frozenset(each.keywords))
+            memberships = frozenset(
+                original_names[membership.mailbox] for membership in each.memberships
+            )
+            messages[number] = MessageModel(
+                memberships, each.internal_time_ms, frozenset(each.keywords)
+            )
             numbers[number] = each.message
             names["message", account, *incarnation, each.message] = number
             names["blob", account, each.body.index, each.body.ordinal] = number
-            for place in each.memberships:
+            for membership in each.memberships:
                 validity = next(
-                    box.uid_validity for box in stored.mailboxes if box.mailbox == place.mailbox
+                    mailbox.uid_validity
+                    for mailbox in stored.mailboxes
+                    if mailbox.mailbox == membership.mailbox
                 )
-                names["UID", account, place.mailbox, validity, place.uid] = number
-        contents = AccountModel(boxes, messages)
+                names["UID", account, membership.mailbox, validity, membership.uid] = number
+        contents = AccountModel(mailboxes, messages)
         names["state", account, *incarnation, record.modseq] = contents
         return AccountReading(
-            contents, {box: n for n, box in original_names.items()}, numbers, names
+            contents, {mailbox: n for n, mailbox in original_names.items()}, numbers, names
         )
 
     def _compare(self, number: int, read: Callable[[], bytes]) -> None:

@@ -53,7 +53,7 @@ class SimulatedCluster:
     def __init__(
         self,
         name: str,
-        folder: Path,
+        directory: Path,
         clock: SimulatedWallClock,
         rng: Random,
         *,
@@ -67,7 +67,7 @@ class SimulatedCluster:
         that a leader applies.
         """
         self.id, self.clock, self.rng = name, clock, rng
-        self._directory = folder
+        self._directory = directory
         self._on_proposed, self._on_applied = proposed, applied
         self.epoch = 1
         self.leader: SimulatedNode | None = None
@@ -157,7 +157,7 @@ class SimulatedCluster:
         for each in nodes:
             each.crash()
             del self.nodes[each.number]
-            shutil.rmtree(each.folder)
+            shutil.rmtree(each.directory)
             if each is self.leader:
                 self.leader = None
 

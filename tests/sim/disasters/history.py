@@ -110,7 +110,7 @@ class DisasterHistory:
     cluster: SimulatedCluster
     client: SimulatedClient
 
-    def __init__(self, folder: Path, seed: int) -> None:
+    def __init__(self, directory: Path, seed: int) -> None:
         self.clock, self.message_factory, self.timeline = (
             SimulatedWallClock(),
             MessageFactory(),
@@ -119,7 +119,7 @@ class DisasterHistory:
         self.counts, self.story = HistoryCounts(), list[str]()
         self.account_readings: dict[str, AccountReading] = {}  # as read from the most recent leader
         self.restoring = ""  # the account that a restore is writing to
-        self.backups = Backups(folder / "backups", folder / "scratch")
+        self.backups = Backups(directory / "backups", directory / "scratch")
         # The state that each backup must restore, by backup ID; "" stands for the newest backup.
         self.promised: dict[str, ShardMoment] = {}
         self.stream: LogArchiver | None = None
@@ -132,7 +132,7 @@ class DisasterHistory:
         self._calls_by_entry: dict[tuple[int, int], ClientCall] = {}
         # Every identifier that clients have seen, and the object that it identified.
         self._names: dict[tuple[Any, ...], object] = {}
-        self.folder = folder
+        self.directory = directory
         self._seed = seed
 
     def log(self, line: str) -> None:
@@ -223,7 +223,7 @@ class DisasterHistory:
         """Start the cluster and create the accounts."""
         self.cluster = SimulatedCluster(
             "cluster-a",
-            self.folder,
+            self.directory,
             self.clock,
             Random(self._seed),
             proposed=self._proposed,
@@ -333,10 +333,10 @@ class DisasterHistory:
         if self.streamed and self.streamed[-1].behind_s < 1 and not self.streamed[-1].failed:
             self.promised[""] = self.timeline.now
 
-    def on_stream_backup(self, manifest: BackupManifest, why: str) -> None:
+    def on_stream_backup(self, manifest: BackupManifest, reason: str) -> None:
         """Record a backup that the backup stream has taken."""
         self.record_backup(manifest)
-        self.log(f"the stream takes {self.format_backup_name(manifest.id)}: {why}")
+        self.log(f"the stream takes {self.format_backup_name(manifest.id)}: {reason}")
 
     def record_backup(self, manifest: BackupManifest) -> None:
         """Record that the given backup must restore the current state."""
@@ -474,7 +474,7 @@ class DisasterHistory:
         elif at_ms is None:
             moments = list(self.timeline.since(self.promised[backup]))
         else:
-            moments = self.timeline.at(at_ms)
+            moments = self.timeline.get_states_at(at_ms)
         name = (
             self.format_backup_name(backup)
             if at_ms is None

@@ -30,10 +30,10 @@ Patches = Callable[[], AbstractContextManager[None]]
 def hide_quarantined_copies() -> Iterator[None]:
     """Hide quarantined copies, so they are neither reported nor examined before removal."""
 
-    async def look(_self: KeptCopies, _within_s: float = 0.0) -> SurveyResult:
+    async def fake_survey(_self: KeptCopies, _within_s: float = 0.0) -> SurveyResult:
         return SurveyResult()
 
-    with mock.patch.object(KeptCopies, "survey", look):
+    with mock.patch.object(KeptCopies, "survey", fake_survey):
         yield
 
 
@@ -64,10 +64,10 @@ def reuse_ids_unchecked() -> Iterator[None]:
 @contextmanager
 def match_by_number() -> Iterator[None]:
     """Make a restore identify messages by their number instead of their content."""
-    are = AccountContents.is_same_message
+    is_same_message = AccountContents.is_same_message
 
     async def by_number(self: AccountContents, message: Any, record: Any) -> bool:
-        return message.id == tokens.format_message_id(record.message) or await are(
+        return message.id == tokens.format_message_id(record.message) or await is_same_message(
             self, message, record
         )
 
@@ -119,11 +119,11 @@ def keep_new_by_date() -> Iterator[None]:
     """Make --keep-new decide which messages are new by their internal date."""
     plan = AccountWriter._plan_messages
 
-    async def expunge_older(self: AccountWriter, there: dict[str, Any]) -> Any:
-        found = await plan(self, there)
+    async def expunge_older(self: AccountWriter, existing: dict[str, Any]) -> Any:
+        found = await plan(self, existing)
         if self._policy.keep:
             until_ms = self._snapshot.shard.clock_ms
-            old = [each for each in found.surplus if there[each].internal_time_ms <= until_ms]
+            old = [each for each in found.surplus if existing[each].internal_time_ms <= until_ms]
             await self._expunge(old)
         return found
 

@@ -44,8 +44,8 @@ SILENT_S = 3600.0  # the reported time since the last leader contact if there is
 class SimulatedNode:
     """A simulated node. It serves once started, and its data directory survives crashes."""
 
-    def __init__(self, cluster: SimulatedCluster, number: int, folder: Path) -> None:
-        self.cluster, self.number, self.folder = cluster, number, folder
+    def __init__(self, cluster: SimulatedCluster, number: int, directory: Path) -> None:
+        self.cluster, self.number, self.directory = cluster, number, directory
         self.up = False
         self.quarantined_log_end = (
             0,
@@ -62,16 +62,16 @@ class SimulatedNode:
         """Open the store and host the replicas in the same way as NodeServer.start."""
         view: Any = FakeClusterView(self)
         others: Any = self
-        self.copies = KeptCopies(self.folder)
-        self.store = open_store(self.folder, view, StoreOptions())
-        rebuilds = quarantine.read_reason(self.folder) is not None
+        self.copies = KeptCopies(self.directory)
+        self.store = open_store(self.directory, view, StoreOptions())
+        rebuilds = quarantine.read_reason(self.directory) is not None
         runtime: Any = FakeRuntime(self)
         self.replicas = runtime.replicas
         self.hosting = ReplicaManager(view, runtime, rebuilds=rebuilds)
         self.hosting.start()
-        files = FileDamageHandler(self.folder, view, lambda _: None)
+        files = FileDamageHandler(self.directory, view, lambda _: None)
         self.repairs = RepairManager(
-            self.folder, view, runtime, self.hosting, others, self.copies, files
+            self.directory, view, runtime, self.hosting, others, self.copies, files
         )
         self.recovery = RecoveryService(view, runtime, self.hosting, self.copies, "simulated")
         self.backup = BackupService(cast("Any", self.cluster), runtime, lambda: 0.0)

@@ -20,8 +20,8 @@ from mailraft.cluster.backup.format.store import DirectoryStore
 from mailraft.cluster.backup.restoring.base_backups import NotArchivedError
 from mailraft.cluster.backup.restoring.replay import RestoredShard, reconstruct_shard
 from mailraft.cluster.backup.restoring.restore import (
+    AccountAbsentAtTimeError,
     ClusterRestoreResult,
-    NoAccountThenError,
     RestoreTarget,
     restore_account,
     restore_cluster,
@@ -30,10 +30,10 @@ from mailraft.cluster.backup.stream import ArchiveProgress, LogArchiver
 from mailraft.cluster.backup.verify import verify
 from mailraft.cluster.ops import recovery
 from mailraft.internal.v1 import recovery_service_pb2 as pb
-from mailraft.node.consensus.forcing import times_forced
+from mailraft.node.consensus.forcing import count_forced_recoveries
 from mailraft.node.engine.files import quarantine
 
-__all__ = ["GROUP", "BackupManifest", "NoAccountThenError", "NotArchivedError"]
+__all__ = ["GROUP", "AccountAbsentAtTimeError", "BackupManifest", "NotArchivedError"]
 
 
 @contextmanager
@@ -81,12 +81,12 @@ async def force(cluster: SimulatedCluster, lost: recovery.LostGroup) -> Simulate
 
 def damage_store(node: SimulatedNode) -> None:
     """Mark a node's store as damaged, so that the next start quarantines it."""
-    quarantine.mark_damaged(node.folder, "a file is damaged")
+    quarantine.mark_damaged(node.directory, "a file is damaged")
 
 
 def has_quarantined_copy(node: SimulatedNode) -> bool:
     """Return whether a node's quarantine holds a copy of damaged data."""
-    return quarantine.read_reason(node.folder) is not None
+    return quarantine.read_reason(node.directory) is not None
 
 
 # ---- backups
@@ -95,8 +95,8 @@ def has_quarantined_copy(node: SimulatedNode) -> bool:
 class Backups:
     """A backup store with the operations of `mailraft backup` and `mailraft restore`."""
 
-    def __init__(self, folder: Path, scratch: Path) -> None:
-        self.store, self._scratch = DirectoryStore(folder, create=True), scratch
+    def __init__(self, directory: Path, scratch: Path) -> None:
+        self.store, self._scratch = DirectoryStore(directory, create=True), scratch
         scratch.mkdir()
 
     async def create(self, cluster: SimulatedCluster, *, full: bool = False) -> BackupManifest:
@@ -123,7 +123,7 @@ class Backups:
 
     def problems(self, cluster: SimulatedCluster) -> list[str]:
         """Return the problems that `backup verify` reports."""
-        return verify(self.store, cluster.id, folder=self._scratch).problems
+        return verify(self.store, cluster.id, scratch_directory=self._scratch).problems
 
     @contextmanager
     def shard_at(
@@ -135,7 +135,7 @@ class Backups:
         before_recovery: bool = False,
     ) -> Iterator[RestoredShard]:
         """Yield the shard state that a restore would read, or raise NotArchivedError."""
-        history = times_forced(cluster.configuration.version) if before_recovery else 0
+        history = count_forced_recoveries(cluster.configuration.version) if before_recovery else 0
         with reconstruct_shard(
             self.store,
             cluster.id,
@@ -143,7 +143,7 @@ class Backups:
             at_ms,
             backup=backup,
             before_history=history,
-            folder=self._scratch,
+            scratch_directory=self._scratch,
         ) as shard:
             yield shard
 
@@ -168,7 +168,7 @@ class Backups:
             into=into,
             keep_new=keep_new,
             before_recovery=before_recovery,
-            folder=self._scratch,
+            scratch_directory=self._scratch,
         )
 
     async def restore_cluster(
@@ -176,7 +176,7 @@ class Backups:
     ) -> ClusterRestoreResult:
         """Run `mailraft restore cluster`."""
         return await restore_cluster(
-            self.store, cluster.id, _target(into, before), folder=self._scratch
+            self.store, cluster.id, _target(into, before), scratch_directory=self._scratch
         )
 
 

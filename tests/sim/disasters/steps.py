@@ -65,15 +65,15 @@ async def import_old_message(history: DisasterHistory, rng: Random) -> bool:
     account = rng.choice(ACCOUNTS)
     number, raw = history.message_factory.write(20)
     received_ms = history.clock.now_ms - rng.randrange(1, 400) * DAY_MS // 10
-    box = rng.choice(sorted(history.account_readings[account].boxes))
+    mailbox = rng.choice(sorted(history.account_readings[account].mailboxes))
 
     def add_message(contents: AccountModel, _clock_ms: int) -> AccountModel:
-        return contents.with_mail(number, MessageModel(frozenset({box}), received_ms))
+        return contents.with_mail(number, MessageModel(frozenset({mailbox}), received_ms))
 
     received = dt.datetime.fromtimestamp(received_ms / 1000, dt.UTC)
-    mailbox_id = tokens.format_mailbox_id(history.account_readings[account].boxes[box])
+    mailbox_id = tokens.format_mailbox_id(history.account_readings[account].mailboxes[mailbox])
     call = history.client.append(account, [NewMessage(raw, (), received)], mailbox_id)
-    description = f"message {number} is imported into {box}, received {received:%Y-%m-%d}"
+    description = f"message {number} is imported into {mailbox}, received {received:%Y-%m-%d}"
     history.counts.acknowledged += await history.run_call(account, description, add_message, call)
     return True
 
@@ -82,25 +82,25 @@ async def move_or_link(history: DisasterHistory, rng: Random) -> bool:
     """Move a message, or link it into an additional mailbox."""
     account = rng.choice(ACCOUNTS)
     chosen, reading = _choose_message(history, account, rng), history.account_readings[account]
-    others = sorted(reading.boxes.keys() - chosen[1].mailboxes) if chosen is not None else []
+    others = sorted(reading.mailboxes.keys() - chosen[1].mailboxes) if chosen is not None else []
     if chosen is None or not others:
         return False
     number, mail = chosen
-    box = rng.choice(others)
+    mailbox = rng.choice(others)
     left = mail.mailboxes if rng.random() < 0.6 else frozenset[str]()
 
     def update_mailboxes(contents: AccountModel, _clock_ms: int) -> AccountModel:
         return contents.with_changed(
-            number, lambda each: replace(each, mailboxes=each.mailboxes - left | {box})
+            number, lambda each: replace(each, mailboxes=each.mailboxes - left | {mailbox})
         )
 
     call = history.client.update_memberships(
         account,
         [tokens.format_message_id(reading.messages[number])],
-        add=[tokens.format_mailbox_id(reading.boxes[box])],
-        remove=[tokens.format_mailbox_id(reading.boxes[each]) for each in sorted(left)],
+        add=[tokens.format_mailbox_id(reading.mailboxes[mailbox])],
+        remove=[tokens.format_mailbox_id(reading.mailboxes[each]) for each in sorted(left)],
     )
-    description = f"message {number} is {'moved' if left else 'linked'} to {box}"
+    description = f"message {number} is {'moved' if left else 'linked'} to {mailbox}"
     await history.run_call(account, description, update_mailboxes, call)
     return True
 
@@ -143,29 +143,29 @@ async def expunge(history: DisasterHistory, rng: Random) -> bool:
 async def create_mailbox(history: DisasterHistory, rng: Random) -> bool:
     """Create a mailbox, which the model identifies by this original name."""
     account = rng.choice(ACCOUNTS)
-    history.message_factory.boxes += 1
-    box = f"box{history.message_factory.boxes}"
-    call = history.client.create_mailbox(account, box)
-    description = f"{box} is created"
+    history.message_factory.mailboxes += 1
+    mailbox = f"box{history.message_factory.mailboxes}"
+    call = history.client.create_mailbox(account, mailbox)
+    description = f"{mailbox} is created"
     return await history.run_call(
-        account, description, lambda contents, _: contents.with_box(box, box), call
+        account, description, lambda contents, _: contents.with_mailbox(mailbox, mailbox), call
     )
 
 
 async def rename(history: DisasterHistory, rng: Random) -> bool:
     """Rename a random mailbox other than INBOX."""
     account = rng.choice(ACCOUNTS)
-    boxes = sorted(history.account_readings[account].boxes.keys() - {INBOX})
-    if not boxes:
+    mailboxes = sorted(history.account_readings[account].mailboxes.keys() - {INBOX})
+    if not mailboxes:
         return False
-    box = rng.choice(boxes)
-    history.message_factory.boxes += 1
-    name = f"{box}.{history.message_factory.boxes}"
-    mailbox_id = tokens.format_mailbox_id(history.account_readings[account].boxes[box])
+    mailbox = rng.choice(mailboxes)
+    history.message_factory.mailboxes += 1
+    name = f"{mailbox}.{history.message_factory.mailboxes}"
+    mailbox_id = tokens.format_mailbox_id(history.account_readings[account].mailboxes[mailbox])
     call = history.client.update_mailbox(account, mailbox_id, name=name)
-    description = f"{box} is renamed to {name}"
+    description = f"{mailbox} is renamed to {name}"
     await history.run_call(
-        account, description, lambda contents, _: contents.with_box(box, name), call
+        account, description, lambda contents, _: contents.with_mailbox(mailbox, name), call
     )
     return True
 
@@ -173,8 +173,8 @@ async def rename(history: DisasterHistory, rng: Random) -> bool:
 def _choose_message(
     history: DisasterHistory, account: str, rng: Random
 ) -> tuple[int, MessageModel] | None:
-    mails = history.account_readings[account].contents.messages
-    return rng.choice(sorted(mails.items(), key=lambda each: each[0])) if mails else None
+    messages = history.account_readings[account].contents.messages
+    return rng.choice(sorted(messages.items(), key=lambda each: each[0])) if messages else None
 
 
 # ---- nodes ---------------------------------------------------------------------------------------
@@ -193,7 +193,7 @@ async def crash(history: DisasterHistory, rng: Random) -> bool:
     return True
 
 
-async def heal_all(history: DisasterHistory, _chance: Random) -> bool:
+async def heal_all(history: DisasterHistory, _rng: Random) -> bool:
     """Start all stopped nodes and make every node reachable."""
     down = [each for each in history.cluster.members() if not each.up]
     if not down and not history.cluster.unreachable:
@@ -315,7 +315,7 @@ async def jump_clocks(history: DisasterHistory, rng: Random) -> bool:
     return True
 
 
-async def compact_logs(history: DisasterHistory, _chance: Random) -> bool:
+async def compact_logs(history: DisasterHistory, _rng: Random) -> bool:
     """Compact the logs, which leaves a gap in the archive if entries were not yet archived."""
     history.cluster.compact()
     history.log("the logs are compacted")
@@ -325,7 +325,7 @@ async def compact_logs(history: DisasterHistory, _chance: Random) -> bool:
 # ---- backups -------------------------------------------------------------------------------------
 
 
-async def backup(history: DisasterHistory, _chance: Random, *, full: bool = False) -> bool:
+async def backup(history: DisasterHistory, _rng: Random, *, full: bool = False) -> bool:
     """Take a backup, which reuses the bodies of the previous one unless `full` is set."""
     if not history.cluster.serves:
         return False
@@ -343,7 +343,7 @@ async def full_backup(history: DisasterHistory, rng: Random) -> bool:
     return await backup(history, rng, full=True)
 
 
-async def archive(history: DisasterHistory, _chance: Random) -> bool:
+async def archive(history: DisasterHistory, _rng: Random) -> bool:
     """Start or restart `backup stream`."""
     if not history.cluster.serves:
         return False
@@ -395,7 +395,7 @@ def _classify_violation(
         return ViolationKind.NEW_LOST
     return (
         ViolationKind.NEW_RENAMED
-        if before.boxes.keys() - actual.boxes.keys()
+        if before.mailboxes.keys() - actual.mailboxes.keys()
         else ViolationKind.WRONG_RESTORE
     )
 
@@ -422,7 +422,7 @@ async def restore_lost(history: DisasterHistory, rng: Random) -> bool:
     actual = history.timeline.now.accounts[account]
     if before.messages.keys() | arrived.messages.keys() | lost != actual.messages.keys():
         back = {number: backed_up[account].messages[number] for number in lost}
-        expected = AccountModel(actual.boxes, {**back, **before.messages, **arrived.messages})
+        expected = AccountModel(actual.mailboxes, {**back, **before.messages, **arrived.messages})
         raise GuaranteeViolation.from_difference(
             ViolationKind.WRONG_RESTORE, {account: expected}, {account: actual}
         )
@@ -458,7 +458,9 @@ async def restore_all(history: DisasterHistory, rng: Random) -> bool:
         return False
     backed_up = history.compare_backup(None)
     history.others += 1
-    new = SimulatedCluster(f"cluster-b{history.others}", history.folder, history.clock, rng, size=1)
+    new = SimulatedCluster(
+        f"cluster-b{history.others}", history.directory, history.clock, rng, size=1
+    )
     fail_at_call = rng.choice((0, rng.randrange(1, 40)))
     history.log("restore cluster into a new cluster")
     ended = await history.restore_all(new, fail_at_call)

@@ -61,7 +61,7 @@ class ShardTimeline:
             if moment in history:
                 yield from history[history.index(moment) :]
 
-    def at(self, time_ms: int) -> list[ShardMoment]:
+    def get_states_at(self, time_ms: int) -> list[ShardMoment]:
         """Return the state of each history at the given time."""
         return [
             [each for each in history if each.clock_ms <= time_ms][-1] for history in self.histories

@@ -63,7 +63,7 @@ class ModelClient:
     ) -> None:
         self.name, self.extension, self.push = name, extension, push
         self._report, self._log = report, log
-        self.talk: ImapTestClient | None = None
+        self.connection: ImapTestClient | None = None
         self.mailbox = ""
         self.view: list[ViewEntry] = []
         self.idling = False
@@ -73,8 +73,10 @@ class ModelClient:
 
     async def connect(self, port: int, account: str) -> None:
         """Open a connection and log in."""
-        self.talk = ImapTestClient(*await asyncio.open_connection("127.0.0.1", port, limit=2**20))
-        await self.talk.read_line()
+        self.connection = ImapTestClient(
+            *await asyncio.open_connection("127.0.0.1", port, limit=2**20)
+        )
+        await self.connection.read_line()
         await self.ok(f"LOGIN {account} {PASSWORD}")
         if self.extension:
             await self.ok(f"ENABLE {self.extension}")
@@ -83,9 +85,9 @@ class ModelClient:
         """Drop the connection without LOGOUT."""
         self._log.append(f"{self.name} disconnects")
         self.leave_mailbox()
-        if self.talk is not None:
-            self.talk.writer.close()
-        self.talk, self.idling = None, False
+        if self.connection is not None:
+            self.connection.writer.close()
+        self.connection, self.idling = None, False
 
     def leave_mailbox(self) -> None:
         """Leave the selected mailbox, and cache its messages up to the first that is not fetched
@@ -107,9 +109,9 @@ class ModelClient:
         If `on_tagged` is given, it is called with the tagged response before the responses are
         applied.
         """
-        assert self.talk is not None
+        assert self.connection is not None
         self._log.append(f"{self.name} C: {command:.200}")
-        lines = await self.talk(command, *literals)
+        lines = await self.connection(command, *literals)
         if on_tagged is not None:
             on_tagged(lines[-1])
         for line in lines:
@@ -156,7 +158,7 @@ class ModelClient:
         if self.extension == "CONDSTORE":
             lines = await self.ok(f"UID FETCH 1:* (FLAGS) (CHANGEDSINCE {modseq})")
             search_response = next(
-                it for it in await self.ok("UID SEARCH ALL") if it.startswith("* SEARCH")
+                each for each in await self.ok("UID SEARCH ALL") if each.startswith("* SEARCH")
             )
             for uid in cached.keys() - set(map(int, search_response.split()[2:])):
                 del cached[uid]
@@ -169,22 +171,22 @@ class ModelClient:
 
     async def fetch_unknown(self) -> None:
         """Fetch the UID and flags of those messages for which the client does not know them yet."""
-        unknown = [n for n, it in enumerate(self.view, 1) if not it.uid or it.flags is None]
+        unknown = [n for n, each in enumerate(self.view, 1) if not each.uid or each.flags is None]
         if unknown:
             await self.ok(f"FETCH {','.join(map(str, unknown))} (UID FLAGS)")
 
     async def start_idle(self) -> None:
         """Send IDLE and wait for the continuation request."""
-        assert self.talk is not None
-        self.talk.send("idle IDLE\r\n")
+        assert self.connection is not None
+        self.connection.send("idle IDLE\r\n")
         self.idling = True
         while not (await self.receive()).startswith("+"):
             pass
 
     async def stop_idle(self) -> None:
         """Send DONE and wait for the tagged response."""
-        assert self.talk is not None
-        self.talk.send("DONE\r\n")
+        assert self.connection is not None
+        self.connection.send("DONE\r\n")
         self.idling = False
         while not (await self.receive()).startswith("idle OK"):
             pass
@@ -192,8 +194,8 @@ class ModelClient:
 
     async def receive(self) -> str:
         """Wait for one response from the server, apply it to the client's view, and return it."""
-        assert self.talk is not None
-        line = await self.talk.read_line()
+        assert self.connection is not None
+        line = await self.connection.read_line()
         self._report.check(line, f"{self.name}: the connection ended without BYE")
         self._apply(line, expunges_allowed=True)
         return line
@@ -233,7 +235,7 @@ class ModelClient:
     def _apply_vanished(self, uids: list[int]) -> None:
         for uid in uids:
             # If the UID is unknown, it belongs to the last entry before the next higher UID.
-            end = next((n for n, it in enumerate(self.view) if it.uid > uid), len(self.view))
+            end = next((n for n, each in enumerate(self.view) if each.uid > uid), len(self.view))
             known = end and self.view[end - 1].uid in (0, uid)
             position = next(
                 (n for n in range(end) if self.view[n].uid == uid), end - 1 if known else -1

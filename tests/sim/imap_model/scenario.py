@@ -116,7 +116,7 @@ class Scenario:
         """Bring the client into the selected state, and wait for the updates that must be pushed to
         it.
         """
-        if client.talk is None:
+        if client.connection is None:
             await client.connect(self._random.choice(self._ports), self._account)
         if not client.mailbox:
             await self._select(client)
@@ -148,7 +148,7 @@ class Scenario:
         """Choose random messages, and return the command prefix, the sequence set and their
         UIDs.
         """
-        known = [(n, it.uid) for n, it in enumerate(client.view, 1) if it.uid]
+        known = [(n, each.uid) for n, each in enumerate(client.view, 1) if each.uid]
         count = len(known) if self._random.random() < 0.08 else self._random.randint(1, 3)
         chosen = self._random.sample(known, min(count, len(known)))
         uids = [uid for _, uid in chosen]
@@ -184,7 +184,7 @@ class Scenario:
         """
         name = client.mailbox
         if others := [
-            it for it in self._active_clients() if it.mailbox == name and it is not client
+            each for each in self._active_clients() if each.mailbox == name and each is not client
         ]:
             await self._copy_or_move(self._random.choice(others))
         await self._random.choice((self._store, self._store, self._fetch))(client)
@@ -275,7 +275,9 @@ class Scenario:
         await client.ok(command)
         client.leave_mailbox()
         if command == "CLOSE":
-            mailbox.messages = {uid: it for uid, it in mailbox.messages.items() if not it.deleted}
+            mailbox.messages = {
+                uid: each for uid, each in mailbox.messages.items() if not each.deleted
+            }
 
     async def _copy_or_move(self, client: ModelClient) -> None:
         name, move = self._random.choice(MAILBOXES), self._random.random() < 0.6
@@ -338,7 +340,7 @@ class Scenario:
             flags = self._mailboxes[client.mailbox].flags_by_uid()
             expected = [uid for uid in flags if not keys[key] or keys[key] in flags[uid]]
             self._report.check_equal(
-                [int(it) for it in search_response.split()[2:]], expected, f"SEARCH {key}"
+                [int(each) for each in search_response.split()[2:]], expected, f"SEARCH {key}"
             )
 
     def _active_clients(self) -> list[ModelClient]:
@@ -388,20 +390,21 @@ class Scenario:
         for port in self._ports:
             for name, mailbox in self._mailboxes.items():
                 expected = {
-                    uid: (it.message.subject, it.flags) for uid, it in mailbox.messages.items()
+                    uid: (each.message.subject, each.flags)
+                    for uid, each in mailbox.messages.items()
                 }
                 self._report.check_equal(await self._read_mailbox(port, name), expected, name)
 
     async def _recreate_mailbox(self, client: ModelClient) -> None:
-        name = self._random.choice([it for it in MAILBOXES[1:] if it != client.mailbox])
+        name = self._random.choice([each for each in MAILBOXES[1:] if each != client.mailbox])
         await client.ok(f"DELETE {name}")
         await client.ok(f"CREATE {name}")
         self._mailboxes[name] = Mailbox()
         for other in self._clients:
             if other.mailbox == name:
-                assert other.talk is not None
+                assert other.connection is not None
                 if not other.idling and other.push != "NOTIFY":
-                    other.talk.send("last NOOP\r\n")
+                    other.connection.send("last NOOP\r\n")
                 await self._expect_bye(other)
 
     async def _expect_bye(self, client: ModelClient) -> None:
@@ -421,7 +424,7 @@ class Scenario:
         The clients keep their caches, which only a new UIDVALIDITY can invalidate.
         """
         for client in self._clients:
-            if client.talk is not None:
+            if client.connection is not None:
                 await self._expect_bye(client)
 
     async def _recreate_account(self, _: ModelClient) -> None:
@@ -454,7 +457,7 @@ class Scenario:
         unpaired: dict[frozenset[object], list[dict[str, Membership]]] = {}
         for by_name in memberships.values():
             signature = frozenset(
-                (name, (it.message.subject, it.flags)) for name, it in by_name.items()
+                (name, (each.message.subject, each.flags)) for name, each in by_name.items()
             )
             unpaired.setdefault(signature, []).append(by_name)
         contents = {name: await self._read_mailbox(self._ports[0], name) for name in MAILBOXES}
@@ -463,7 +466,9 @@ class Scenario:
             self._report.check(unpaired.get(signature), f"the rename created {set(signature)}")
             for name, membership in unpaired[signature].pop().items():
                 self._mailboxes[name].messages[uids[name]] = membership
-        self._report.check_equal([it for it in unpaired if unpaired[it]], [], "lost in the rename")
+        self._report.check_equal(
+            [each for each in unpaired if unpaired[each]], [], "lost in the rename"
+        )
         for name, mailbox in self._mailboxes.items():
             self._report.check_equal(contents[name], {}, f"messages of {name} that only IMAP shows")
             mailbox.messages = dict(sorted(mailbox.messages.items()))
@@ -474,13 +479,16 @@ class Scenario:
         mailboxes = await self._mail.list_mailboxes(
             self._account, consistency=Consistency.LINEARIZABLE
         )
-        return {"INBOX" if int(it.role) == MailboxRole.INBOX else it.name: it for it in mailboxes}
+        return {
+            "INBOX" if int(each.role) == MailboxRole.INBOX else each.name: each
+            for each in mailboxes
+        }
 
     async def _read_uids_by_message(self) -> list[dict[str, int]]:
         """Return, for each message, its UID in every mailbox that contains it."""
         names = {mailbox.id: name for name, mailbox in (await self._list_mailboxes()).items()}
         uids_by_id = {
-            message.id: {names[it.mailbox_id]: it.uid for it in message.memberships}
+            message.id: {names[each.mailbox_id]: each.uid for each in message.memberships}
             for mailbox_id, name in names.items()
             if name in MAILBOXES
             async for message in self._mail.iter_messages(self._account, mailbox_id)

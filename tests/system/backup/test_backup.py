@@ -162,7 +162,7 @@ async def restore_into_copies(
         await restore_account(
             store, target.map.cluster_id, target, each.account, at_ms=at_ms, into=into
         )
-        allowed = each.at(at_ms)
+        allowed = each.get_contents_at(at_ms)
         assert await read_contents(target.client, into) in allowed, f"{each.account} at {at_ms}"
         exact += len(allowed) == 1
     meanwhile = sum(len(each.steps) for each in accounts) - before
@@ -183,15 +183,15 @@ async def restore_in_place(
     The restore is a new change, so MODSEQ and UIDNEXT do not decrease and UIDVALIDITY is unchanged.
     """
     at_ms = recorded.steps[len(recorded.steps) // 2].acked_ms
-    before = {box.id: box for box in await client.list_mailboxes(recorded.account)}
+    before = {mailbox.id: mailbox for mailbox in await client.list_mailboxes(recorded.account)}
     modseq = (await client.get_account(recorded.account)).highest_modseq
     at = dt.datetime.fromtimestamp(at_ms / 1000, dt.UTC).isoformat()
     print(
         await commands.run("restore", "account", recorded.account, "--at", at, *connection_options),
         end="",
     )
-    assert await read_contents(client, recorded.account) in recorded.at(at_ms)
+    assert await read_contents(client, recorded.account) in recorded.get_contents_at(at_ms)
     assert (await client.get_account(recorded.account)).highest_modseq > modseq
-    for box in await client.list_mailboxes(recorded.account):
-        assert box.uid_validity == before[box.id].uid_validity
-        assert box.uid_next >= before[box.id].uid_next
+    for mailbox in await client.list_mailboxes(recorded.account):
+        assert mailbox.uid_validity == before[mailbox.id].uid_validity
+        assert mailbox.uid_next >= before[mailbox.id].uid_next

@@ -61,7 +61,7 @@ async def test_bundle_contains_no_mail_account_names_or_keys(
     (home / ".mailraft").symlink_to(cluster.folder)
     for redact in ("--redact", "--no-redact"):
         path.unlink(missing_ok=True)
-        print(await commands.run("debug", "bundle", str(path), redact, folder=home))
+        print(await commands.run("debug", "bundle", str(path), redact, directory=home))
         content = gzip.decompress(path.read_bytes())
         leaked = [word for word in words if word in content or base64.b64encode(word) in content]
         assert not leaked, leaked

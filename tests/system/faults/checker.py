@@ -144,7 +144,7 @@ def _check_reads(
 
 
 @dataclass(frozen=True, slots=True)
-class _Positioned:
+class _PositionedOperation:
     """An operation and its position in the total order. A read follows the last write it saw."""
 
     operation: Operation
@@ -153,23 +153,23 @@ class _Positioned:
 
 def _assign_positions(
     operations: Sequence[Operation], messages: Sequence[FinalMessage]
-) -> list[_Positioned]:
+) -> list[_PositionedOperation]:
     modseqs = {message.number: message.modseq for message in messages}
-    positioned: list[_Positioned] = []
+    positioned: list[_PositionedOperation] = []
     for each in operations:
         if each.kind is OperationKind.DELIVER:
             modseq = modseqs.get(each.number, each.modseq)
             if modseq:
-                positioned.append(_Positioned(each, 2 * modseq))
+                positioned.append(_PositionedOperation(each, 2 * modseq))
         elif each.kind is OperationKind.LIST and each.acknowledged:
-            positioned.append(_Positioned(each, 2 * each.modseq + 1))
+            positioned.append(_PositionedOperation(each, 2 * each.modseq + 1))
     return positioned
 
 
-class _Floor:
+class _PositionFloor:
     """An index of the highest position among the operations that completed before a given time."""
 
-    def __init__(self, positioned: Iterable[_Positioned]) -> None:
+    def __init__(self, positioned: Iterable[_PositionedOperation]) -> None:
         ordered = sorted(positioned, key=lambda each: each.operation.end_s)
         self._ends_s = [each.operation.end_s for each in ordered]
         self._positions = list(accumulate((each.position for each in ordered), max))
@@ -182,21 +182,23 @@ class _Floor:
 class _SessionFloor:
     """The highest positions that one session had written and read before a given time."""
 
-    def __init__(self, positioned: Sequence[_Positioned]) -> None:
-        self.written = _Floor(
+    def __init__(self, positioned: Sequence[_PositionedOperation]) -> None:
+        self.written = _PositionFloor(
             each for each in positioned if each.operation.kind is OperationKind.DELIVER
         )
-        self.read = _Floor(each for each in positioned if each.operation.kind is OperationKind.LIST)
+        self.read = _PositionFloor(
+            each for each in positioned if each.operation.kind is OperationKind.LIST
+        )
 
 
-def _check_real_time(positioned: Sequence[_Positioned]) -> list[Violation]:
+def _check_real_time(positioned: Sequence[_PositionedOperation]) -> list[Violation]:
     """Check that the order of the operations agrees with real time.
 
     A write must follow every operation that completed before it began. A read must do so as far as
     its consistency level and its reported staleness promise.
     """
-    complete = _Floor(positioned)
-    by_session: dict[int, list[_Positioned]] = {}
+    complete = _PositionFloor(positioned)
+    by_session: dict[int, list[_PositionedOperation]] = {}
     for each in positioned:
         by_session.setdefault(each.operation.session, []).append(each)
     violations: list[Violation] = []
@@ -208,7 +210,9 @@ def _check_real_time(positioned: Sequence[_Positioned]) -> list[Violation]:
     return violations
 
 
-def _check_write(write: _Positioned, complete: _Floor, own: _SessionFloor) -> Iterator[Violation]:
+def _check_write(
+    write: _PositionedOperation, complete: _PositionFloor, own: _SessionFloor
+) -> Iterator[Violation]:
     """Yield violations unless the write is strictly after all previously completed operations."""
     start_s = write.operation.start_s
     if write.position <= (highest := own.read.before(start_s)):
@@ -219,7 +223,9 @@ def _check_write(write: _Positioned, complete: _Floor, own: _SessionFloor) -> It
         yield Violation(ViolationKind.REORDERED, text)
 
 
-def _check_read(read: _Positioned, complete: _Floor, own: _SessionFloor) -> Iterator[Violation]:
+def _check_read(
+    read: _PositionedOperation, complete: _PositionFloor, own: _SessionFloor
+) -> Iterator[Violation]:
     operation = read.operation
     if operation.bound_s < operation.age_s < NEVER:
         yield Violation(ViolationKind.STALE, f"{operation} reports an age above its bound")

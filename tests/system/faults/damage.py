@@ -149,14 +149,14 @@ class SupervisedNode:
     async def _watch(self) -> None:
         async with self.checks() as checks:
             while True:
-                before = await self._fetching(checks)
+                before = await self._find_fetching_nodes(checks)
                 leaders = await self.cluster.leaders()
-                both = before & await self._fetching(checks)
+                both = before & await self._find_fetching_nodes(checks)
                 led = {group for group, node in leaders.items() if node == self.node}
                 self.led_while_fetching += [f"shard {group}" for group in both & led]
                 await asyncio.sleep(0.05)
 
-    async def _fetching(self, checks: IntegrityChecker) -> set[int]:
+    async def _find_fetching_nodes(self, checks: IntegrityChecker) -> set[int]:
         status = await self.scrub_status(checks)
         return set(status.scrub.fetching) if status.scrub is not None else set()
 

@@ -52,15 +52,17 @@ class TracedFile:
 
 
 @dataclass(frozen=True, slots=True)
-class Dropped:
+class DiscardedWrites:
     """The number of unsynced bytes, torn ranges and files that a power failure discarded."""
 
     bytes: int = 0
     torn: int = 0
     files: int = 0
 
-    def __add__(self, other: Dropped) -> Dropped:
-        return Dropped(self.bytes + other.bytes, self.torn + other.torn, self.files + other.files)
+    def __add__(self, other: DiscardedWrites) -> DiscardedWrites:
+        return DiscardedWrites(
+            self.bytes + other.bytes, self.torn + other.torn, self.files + other.files
+        )
 
 
 class PowerCut:
@@ -96,12 +98,12 @@ class PowerCut:
             else:
                 self._handle_call(text, self._sync_begins(text))
 
-    def cut(self) -> Dropped:
+    def cut(self) -> DiscardedWrites:
         """Discard all data that was not durable from the directory.
 
         The node must not be running.
         """
-        dropped = Dropped()
+        dropped = DiscardedWrites()
         for path in _files_in(self._directory):
             file = self._files.get(path)
             assert file is not None, f"the creation of {path} was not traced"
@@ -109,7 +111,7 @@ class PowerCut:
             counted = not _UNREAD.fullmatch(path.name)
             if not file.named:
                 path.unlink()
-                dropped += Dropped(bytes=size * counted, files=int(counted))
+                dropped += DiscardedWrites(bytes=size * counted, files=int(counted))
                 continue
             kept = min(size, file.synced)
             os.truncate(path, kept)
@@ -117,7 +119,7 @@ class PowerCut:
                 for start, end in file.torn:
                     torn.seek(start)
                     torn.write(bytes(max(0, min(end, kept) - start)))
-            dropped += Dropped((size - kept) * counted, len(file.torn))
+            dropped += DiscardedWrites((size - kept) * counted, len(file.torn))
         return dropped
 
     # ---- transcript processing -------------------------------------------------------------------

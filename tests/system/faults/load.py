@@ -67,7 +67,9 @@ class Load:
         for account in ACCOUNTS:
             await self._clients[0].create_account(account)
         for number in range(self._workers):
-            self._tasks.append(asyncio.create_task(self._work(number), name=f"worker {number}"))
+            self._tasks.append(
+                asyncio.create_task(self._run_worker(number), name=f"worker {number}")
+            )
         return self
 
     async def __aexit__(
@@ -132,7 +134,7 @@ class Load:
 
     # ---- one worker ------------------------------------------------------------------------------
 
-    async def _work(self, number: int) -> None:
+    async def _run_worker(self, number: int) -> None:
         rng = Random(self._seed * 1_000 + number)
         account, session = ACCOUNTS[number % len(ACCOUNTS)], number % CLIENTS
         while not self._stop:

@@ -132,8 +132,8 @@ class ProxyNetwork:
 class ProxiedCluster(LocalCluster):
     """A local cluster whose nodes reach each other only through the proxies of `network`."""
 
-    def __init__(self, folder: Path, options: LocalOptions) -> None:
-        super().__init__(folder, options)
+    def __init__(self, directory: Path, options: LocalOptions) -> None:
+        super().__init__(directory, options)
         self.network = ProxyNetwork()
 
     async def stop(self) -> None:

@@ -226,9 +226,9 @@ def test_one_violation_is_found_in_a_long_history() -> None:
         operations.append(delivery(2 * uid, clock_s, clock_s + rng.random() * 0.9, uid))
         operations.append(listing(2 * uid + 1, clock_s + 0.95, clock_s + 0.99, uid))
         final.append(stored(2 * uid, uid))
-    began_s = time.thread_time()
+    started_s = time.thread_time()
     assert violation_kinds(operations, final) == set()
-    print(f"checked in {time.thread_time() - began_s:.1f} s of CPU time")
+    print(f"checked in {time.thread_time() - started_s:.1f} s of CPU time")
     operations.append(listing(60_001, clock_s + 2, clock_s + 3, 24_999))
     assert violation_kinds(operations, final) == {ViolationKind.STALE}
 

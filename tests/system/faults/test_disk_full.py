@@ -28,7 +28,7 @@ DISK_MIB, MEMTABLES_MIB, SHARDS = 60, 4, 2
 # The reserve must cover the writes between two disk checks, including a memtable flush.
 RESERVE_RATIO = 0.2
 RESERVE_BYTES = int(DISK_MIB * 1024**2 * RESERVE_RATIO)
-FOR_MAIL_BYTES = 2 * RESERVE_BYTES
+MESSAGE_CAPACITY_BYTES = 2 * RESERVE_BYTES
 ACCOUNTS = tuple(f"account-{number}" for number in range(4))
 MESSAGE_BYTES, SMALL_BYTES, PAUSE_S = 128 * 1024, 1024, 0.1
 MESSAGES_MAX = 400  # This is more than the disks can hold.
@@ -139,7 +139,7 @@ async def test_disks_that_fill_up(small: LocalCluster) -> None:
         disks[full].clear()
 
         for disk in disks.values():
-            disk.fill(left_bytes=FOR_MAIL_BYTES)
+            disk.fill(left_bytes=MESSAGE_CAPACITY_BYTES)
         kept |= await deliver_until_full(client, MESSAGES_MAX, MESSAGE_BYTES)
         acknowledged = len(kept)
         assert acknowledged < MESSAGES_MAX, "no disk was full"

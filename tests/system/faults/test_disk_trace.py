@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from tests.system.faults.disk_trace import Dropped, PowerCut
+from tests.system.faults.disk_trace import DiscardedWrites, PowerCut
 
 OPEN = '7 openat(AT_FDCWD</x>, "{f}", O_WRONLY|O_CREAT|O_CLOEXEC, 0644) = 9<{f}>\n'
 NAMED = "7 fsync(4<{d}>) = 0\n"
@@ -77,7 +77,7 @@ def test_unsynced_overwrite_is_torn(tmp_path: Path) -> None:
     write = f'7 pwrite64(9<{path}>, ""..., 4, {{}}) = 4\n'
     cut.follow((write.format(0) + SYNC.format(f=path) + write.format(4)).splitlines())
     path.write_bytes(b"bbbbcccc")
-    assert cut.cut() == Dropped(torn=1)
+    assert cut.cut() == DiscardedWrites(torn=1)
     assert path.read_bytes() == b"bbbb\0\0\0\0"
 
 
@@ -88,7 +88,7 @@ def test_rename_preserves_synced_data(tmp_path: Path) -> None:
     cut = PowerCut(tmp_path)
     moved = OPEN + TEN + SYNC + f'7 rename("{fresh}", "{current}") = 0\n'
     cut.follow(moved.format(f=fresh).splitlines())
-    assert cut.cut() == Dropped()
+    assert cut.cut() == DiscardedWrites()
     assert current.stat().st_size == 10
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from tests.system.faults.checker import ViolationKind, check
 from tests.system.faults.conftest import OPTIONS
-from tests.system.faults.disk_trace import Dropped
+from tests.system.faults.disk_trace import DiscardedWrites
 from tests.system.faults.load import Load
 from tests.system.faults.rows import add_row, verify_run
 from tests.system.faults.traced import TracedChild, tracing_error
@@ -33,12 +33,12 @@ async def traced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
         yield running
 
 
-def power_cut(cluster: LocalCluster, nodes: Iterable[int]) -> Dropped:
+def power_cut(cluster: LocalCluster, nodes: Iterable[int]) -> DiscardedWrites:
     """Kill the given nodes simultaneously and discard their unsynced data."""
     children = [each for each in cluster.children() if each.name in {f"n{node}" for node in nodes}]
     for child in children:
         child.kill_soon()
-    dropped = Dropped()
+    dropped = DiscardedWrites()
     for child in children:
         child.kill()
         assert isinstance(child, TracedChild)
@@ -50,7 +50,7 @@ async def test_power_loss(traced: LocalCluster) -> None:
     """No acknowledged write is lost when one node, a majority or all nodes lose power under
     load.
     """
-    dropped = Dropped()
+    dropped = DiscardedWrites()
     async with Load(traced, seed=20) as load:
         await load.wait_for_more(300)
         for nodes in ROUNDS:

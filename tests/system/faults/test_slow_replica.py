@@ -50,7 +50,7 @@ async def one_shard(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIte
 
 
 @asynccontextmanager
-async def slowed(pid: int) -> AsyncIterator[None]:
+async def slow_down_process(pid: int) -> AsyncIterator[None]:
     """Suspend a process for two thirds of the time while the block runs."""
 
     async def stop_and_go() -> None:
@@ -127,7 +127,7 @@ async def test_reads_avoid_a_slow_follower(one_shard: LocalCluster) -> None:
         healthy_s, healthy = p99_s(workload.reads_s), workload.by_node
         healthy_writes_s = p99_s(workload.writes_s)
         workload.reset()
-        async with slowed(one_shard.pid_of(slow)):
+        async with slow_down_process(one_shard.pid_of(slow)):
             await asyncio.sleep(SLOW_S)
         reads, writes = len(workload.reads_s), len(workload.writes_s)
         share = workload.by_node[slow] / reads

@@ -10,7 +10,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from tests.system.faults.disk_trace import CALLS, Dropped, PowerCut
+from tests.system.faults.disk_trace import CALLS, DiscardedWrites, PowerCut
 
 from mailraft.cluster.ops.local.child import ChildProcess
 
@@ -65,7 +65,7 @@ class TracedChild(ChildProcess):
         self._command = (*trace, "-o", str(self._transcript), *node)
         super().start()
 
-    def cut_power(self) -> Dropped:
+    def cut_power(self) -> DiscardedWrites:
         """Discard the unsynced data of this node, which must already have been killed."""
         assert self._disk is not None
         last = re.compile(rf"^{self.pid} +\+\+\+ killed by SIGKILL", re.MULTILINE)

@@ -66,7 +66,7 @@ class LevelLoad(Load):
 
     # ---- one worker ------------------------------------------------------------------------------
 
-    async def _work(self, number: int) -> None:
+    async def _run_worker(self, number: int) -> None:
         rng = Random(self._seed * 1_000 + number)
         account, role = ACCOUNTS[number % len(ACCOUNTS)], ROLES[number // len(ACCOUNTS)]
         while not self._stop:

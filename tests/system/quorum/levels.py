@@ -33,9 +33,9 @@ QUORUM: tuple[Any, ...] = ({"ack": Ack.QUORUM}, {"ack": Ack.REPLICAS, "replicas"
 ACCEPTED: Any = {"ack": Ack.ACCEPTED}
 
 LINEARIZABLE: Any = {"consistency": Consistency.LINEARIZABLE}
-OF_ONE: Any = {"consistency": Consistency.QUORUM, "replicas": 1}
-OF_MAJORITY: Any = {"consistency": Consistency.QUORUM}
-OF_ALL: Any = {"consistency": Consistency.QUORUM, "replicas": 3}
+QUORUM_OF_ONE: Any = {"consistency": Consistency.QUORUM, "replicas": 1}
+QUORUM_OF_MAJORITY: Any = {"consistency": Consistency.QUORUM}
+QUORUM_OF_ALL: Any = {"consistency": Consistency.QUORUM, "replicas": 3}
 SESSION: Any = {"consistency": Consistency.SESSION}
 BOUNDED: Any = {"consistency": Consistency.BOUNDED, "max_staleness_ms": BOUND_MS}
 LOCAL: Any = {"consistency": Consistency.LOCAL}

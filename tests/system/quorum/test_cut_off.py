@@ -19,10 +19,10 @@ from tests.system.quorum.levels import (
     MESSAGE,
     NO_COMMIT,
     NO_QUORUM,
-    OF_ALL,
-    OF_MAJORITY,
-    OF_ONE,
     QUORUM,
+    QUORUM_OF_ALL,
+    QUORUM_OF_MAJORITY,
+    QUORUM_OF_ONE,
     SESSION,
     STRONGER,
     assert_committed,
@@ -87,20 +87,20 @@ async def test_a_leader_that_is_cut_off(proxied: ProxiedCluster, mail: AsyncClie
             await assert_committed(mail, args)
         for args in STRONGER:
             await assert_level_not_met(mail, args)
-        for args in (LINEARIZABLE, OF_ONE, OF_MAJORITY, SESSION, BOUNDED, LOCAL):
+        for args in (LINEARIZABLE, QUORUM_OF_ONE, QUORUM_OF_MAJORITY, SESSION, BOUNDED, LOCAL):
             await read(mail, args)
 
         for args in (*QUORUM, *STRONGER, ACCEPTED):
             await assert_rejected(write(isolated, **with_short_deadline(args)), *NO_COMMIT)
         await assert_rejected(read(mail, pin_to(leader, LINEARIZABLE)), *NO_QUORUM)
-        for args in (OF_MAJORITY, OF_ALL):
+        for args in (QUORUM_OF_MAJORITY, QUORUM_OF_ALL):
             await assert_rejected(read(mail, pin_to(leader, args)), errors.QuorumUnavailableError)
         newest = mail.session.state_of(ALICE)
         await assert_rejected(
             read(mail, {**pin_to(leader, SESSION), "min_state": newest}), errors.ReplicaLaggingError
         )
         await read(mail, {**pin_to(leader, SESSION), "min_state": seen})
-        assert not (await read(mail, pin_to(leader, OF_ONE))).complete
+        assert not (await read(mail, pin_to(leader, QUORUM_OF_ONE))).complete
         await asyncio.sleep(max(0.0, cut_s + BOUND_MS / 1000 - time.monotonic()))
         await assert_rejected(read(mail, pin_to(leader, BOUNDED)), errors.ReplicaLaggingError)
         cut_ms = (time.monotonic() - cut_s) * 1000
@@ -147,22 +147,24 @@ async def test_a_follower_that_lags(proxied: ProxiedCluster, mail: AsyncClient) 
         await assert_committed(mail, args)
     for args in STRONGER:
         await assert_level_not_met(mail, args)
-    for args in (LINEARIZABLE, OF_ONE, OF_MAJORITY, SESSION, BOUNDED, LOCAL):
+    for args in (LINEARIZABLE, QUORUM_OF_ONE, QUORUM_OF_MAJORITY, SESSION, BOUNDED, LOCAL):
         await read(mail, args)
         await read(mail, pin_to(other, args))
 
     assert await count(mail, pin_to(lagging, LOCAL)) == before
-    assert await count(mail, pin_to(lagging, OF_ONE)) == before
+    assert await count(mail, pin_to(lagging, QUORUM_OF_ONE)) == before
     await assert_rejected(read(mail, pin_to(lagging, SESSION)), errors.ReplicaLaggingError)
     await assert_rejected(read(mail, pin_to(lagging, LINEARIZABLE)), *NO_QUORUM)
-    await assert_rejected(read(mail, pin_to(lagging, OF_MAJORITY)), errors.ReplicaLaggingError)
-    await assert_rejected(read(mail, pin_to(lagging, OF_ALL)), errors.QuorumUnavailableError)
+    await assert_rejected(
+        read(mail, pin_to(lagging, QUORUM_OF_MAJORITY)), errors.ReplicaLaggingError
+    )
+    await assert_rejected(read(mail, pin_to(lagging, QUORUM_OF_ALL)), errors.QuorumUnavailableError)
     await asyncio.sleep(max(0.0, cut_s + BOUND_MS / 1000 - time.monotonic()))
     await assert_rejected(read(mail, pin_to(lagging, BOUNDED)), errors.ReplicaLaggingError)
     assert (await read(mail, pin_to(lagging, LOCAL))).age_ms >= BOUND_MS
     await proxied.network.heal()
     await wait_until_caught_up(mail, lagging)
-    for args in (SESSION, OF_MAJORITY, OF_ALL, BOUNDED):
+    for args in (SESSION, QUORUM_OF_MAJORITY, QUORUM_OF_ALL, BOUNDED):
         await read(mail, pin_to(lagging, args))
 
 

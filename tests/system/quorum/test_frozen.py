@@ -19,9 +19,9 @@ from tests.system.quorum.levels import (
     LOCAL,
     NO_COMMIT,
     NO_QUORUM,
-    OF_MAJORITY,
-    OF_ONE,
     QUORUM,
+    QUORUM_OF_MAJORITY,
+    QUORUM_OF_ONE,
     SESSION,
     SHARD,
     STRONGER,
@@ -66,7 +66,14 @@ async def test_a_leader_that_is_stopped_and_continued(
                     await assert_rejected(
                         write(mail, **with_short_deadline(args)), *NO_COMMIT, LevelNotMetError
                     )
-                for args in (LINEARIZABLE, OF_ONE, OF_MAJORITY, SESSION, BOUNDED, LOCAL):
+                for args in (
+                    LINEARIZABLE,
+                    QUORUM_OF_ONE,
+                    QUORUM_OF_MAJORITY,
+                    SESSION,
+                    BOUNDED,
+                    LOCAL,
+                ):
                     await read(mail, args)
                 newest = await count(mail, LINEARIZABLE)
                 await asyncio.sleep(TIGHT["max_staleness_ms"] / 1000)
@@ -105,7 +112,7 @@ async def assert_no_stale_write(resumed: AsyncClient, args: Any) -> None:
 
 async def test_reads_through_an_election(cluster: LocalCluster, mail: AsyncClient) -> None:
     """QUORUM(2), SESSION and LOCAL reads are served while the shard has no leader."""
-    two: Any = {**OF_MAJORITY, "replicas": 2}
+    two: Any = {**QUORUM_OF_MAJORITY, "replicas": 2}
     for _ in range(ROUNDS):
         leader, _ = await leader_and_others(cluster)
         for args in (two, SESSION, LOCAL):
@@ -114,9 +121,9 @@ async def test_reads_through_an_election(cluster: LocalCluster, mail: AsyncClien
         served, slowest_s = 0, 0.0
         while await cluster.leader_of(SHARD) is None:
             for args in (two, SESSION, LOCAL):
-                began_s = time.monotonic()
+                start_s = time.monotonic()
                 await read(mail, args)
-                slowest_s = max(slowest_s, time.monotonic() - began_s)
+                slowest_s = max(slowest_s, time.monotonic() - start_s)
             served += 1
         assert served, "inconclusive: the shard was never without a leader"
         print(f"the slowest read during the election took {slowest_s:.2f} s")

@@ -18,10 +18,10 @@ from tests.system.quorum.levels import (
     MESSAGE,
     NO_COMMIT,
     NO_QUORUM,
-    OF_ALL,
-    OF_MAJORITY,
-    OF_ONE,
     QUORUM,
+    QUORUM_OF_ALL,
+    QUORUM_OF_MAJORITY,
+    QUORUM_OF_ONE,
     SESSION,
     SHARD,
     STRONGER,
@@ -63,10 +63,10 @@ async def test_every_level_is_met_when_all_are_up(cluster: LocalCluster, mail: A
     assert not receipt.recipients[0].message_id
     assert await mail.wait_committed(ALICE, receipt.request_id)
     assert (await read(mail, LINEARIZABLE)).age_ms == 0
-    for args, replicas in ((OF_ONE, 1), (OF_MAJORITY, 2), (OF_ALL, 3)):
+    for args, replicas in ((QUORUM_OF_ONE, 1), (QUORUM_OF_MAJORITY, 2), (QUORUM_OF_ALL, 3)):
         assert (await read(mail, args)).replicas == replicas
     await asyncio.sleep(0.5)  # This lets every replica apply all writes.
-    assert (await read(mail, OF_MAJORITY)).complete
+    assert (await read(mail, QUORUM_OF_MAJORITY)).complete
     await read(mail, SESSION)
     assert (await read(mail, BOUNDED)).age_ms <= BOUND_MS
     pinned = pin_to(cluster.nodes[0], LOCAL)
@@ -107,9 +107,11 @@ async def test_levels_with_one_node_down(cluster: LocalCluster, mail: AsyncClien
             write(mail, **with_short_deadline(args)), errors.QuorumUnavailableError
         )
     assert await count(mail, LINEARIZABLE) == before
-    for args in (OF_ONE, OF_MAJORITY, SESSION, BOUNDED, LOCAL):
+    for args in (QUORUM_OF_ONE, QUORUM_OF_MAJORITY, SESSION, BOUNDED, LOCAL):
         await read(mail, args)
-    await assert_rejected(read(mail, with_short_deadline(OF_ALL)), errors.QuorumUnavailableError)
+    await assert_rejected(
+        read(mail, with_short_deadline(QUORUM_OF_ALL)), errors.QuorumUnavailableError
+    )
 
 
 async def test_levels_with_the_leader_down(cluster: LocalCluster, mail: AsyncClient) -> None:
@@ -117,12 +119,12 @@ async def test_levels_with_the_leader_down(cluster: LocalCluster, mail: AsyncCli
     leader = await cluster.leader_of(SHARD)
     assert leader is not None
     await write(mail)
-    await read(mail, OF_MAJORITY)
+    await read(mail, QUORUM_OF_MAJORITY)
     cluster.kill(leader)
-    for args in (OF_MAJORITY, SESSION, LOCAL):
-        began_s = time.monotonic()
+    for args in (QUORUM_OF_MAJORITY, SESSION, LOCAL):
+        start_s = time.monotonic()
         await read(mail, args)
-        print(f"{args} was served in {time.monotonic() - began_s:.2f} s")
+        print(f"{args} was served in {time.monotonic() - start_s:.2f} s")
     assert (await write(mail)).served.committed
     await read(mail, LINEARIZABLE)
 
@@ -164,11 +166,11 @@ async def test_levels_with_two_nodes_down(cluster: LocalCluster, mail: AsyncClie
     await asyncio.sleep(1.0)
     assert (await read(mail, LOCAL)).age_ms >= 500
     await read(mail, SESSION)
-    assert not (await read(mail, OF_ONE)).complete
+    assert not (await read(mail, QUORUM_OF_ONE)).complete
     assert (await read(mail, BOUNDED)).age_ms <= BOUND_MS
     for args in (*QUORUM, *STRONGER, ACCEPTED):
         await assert_rejected(write(mail, **with_short_deadline(args)), *NO_COMMIT)
-    for level in (LINEARIZABLE, OF_MAJORITY, OF_ALL):
+    for level in (LINEARIZABLE, QUORUM_OF_MAJORITY, QUORUM_OF_ALL):
         await assert_rejected(read(mail, with_short_deadline(level)), *NO_QUORUM)
     await asyncio.sleep(max(0.0, bounded_since_s + BOUND_MS / 1000 + 0.5 - time.monotonic()))
     await assert_rejected(

@@ -20,7 +20,7 @@ from tests.system.readers.report import ReaderReport, Transcript
 from tests.system.readers.versions import (
     POINTS_PER_INCARNATION,
     AccountVersion,
-    Points,
+    StateNumbering,
     Versions,
     deletion_point,
     incarnation_number,
@@ -65,7 +65,7 @@ class AccountHistory:
         self.uid_validity: dict[str, int] = {}  # as reported by the server, by mailbox ID
         self.chooser = CallGenerator(account, rng, self.uid_validity)
         self.versions = Versions()
-        self._points = Points()
+        self._points = StateNumbering()
         self.exact = True  # It becomes false once background cleanup may raise MODSEQs.
         self.clearing = False  # The last call deleted a large mailbox.
         self.over = False
@@ -73,23 +73,23 @@ class AccountHistory:
         self._acks: list[tuple[float, int]] = []
         self._writing = False
         self._settled = asyncio.Event()
-        self._done: list[tuple[bytes, ClientCall, d.Done]] = []
+        self._done: list[tuple[bytes, ClientCall, d.Success]] = []
 
     @property
     def model_account(self) -> ModelAccount:
         """The model's current state of the account."""
         return self._model.accounts[self.account]
 
-    def report_violation(self, kind: str, text: str, who: str = WRITER) -> None:
+    def report_violation(self, kind: str, text: str, actor: str = WRITER) -> None:
         """Report a violation with the recent steps of the writer and of the client that saw it."""
-        steps = self.steps.merge_steps(WRITER, who)
-        self.report.add_violation(kind, f"{self.account}, {who}: {text}", steps)
+        steps = self.steps.merge_steps(WRITER, actor)
+        self.report.add_violation(kind, f"{self.account}, {actor}: {text}", steps)
 
-    def check(self, kind: str, ok: object, text: str, who: str = WRITER) -> None:
+    def check(self, kind: str, ok: object, text: str, actor: str = WRITER) -> None:
         """Count one check of a guarantee and report a violation if `right` is false."""
         self.report.checks[kind] += 1
         if not ok:
-            self.report_violation(kind, text, who)
+            self.report_violation(kind, text, actor)
 
     # ---- writing
 
@@ -112,7 +112,7 @@ class AccountHistory:
             self._writing = False
             self._settled.set()
             self._settled = asyncio.Event()
-        if isinstance(outcome, d.Done):
+        if isinstance(outcome, d.Success):
             self._done.append((request, client_call, outcome))
 
     async def retry_write(self) -> None:
@@ -152,19 +152,21 @@ class AccountHistory:
                 continue
             except MailraftError as error:
                 self.steps.note(writer.name, f"rejected: {error!r}")
-                return d.Refusal(error.name)
+                return d.RejectedCall(error.name)
             return result
 
-    def _compare(self, call: d.Call, client_call: ClientCall, outcome: d.Done | d.Refusal) -> None:
+    def _compare(
+        self, call: d.Call, client_call: ClientCall, outcome: d.Success | d.RejectedCall
+    ) -> None:
         """Run the call on the model and report any difference in the outcome as a violation."""
         kind = f"{client_call.method} matches the model"
         self.report.checks[kind] += 1
         before = self._model.accounts.get(self.account)
-        if isinstance(outcome, d.Done) and _is_large(before, call):
+        if isinstance(outcome, d.Success) and _is_large(before, call):
             self.exact, self.clearing = False, True
         predicted = self._run(call, outcome)
-        if isinstance(predicted, str) or isinstance(outcome, d.Refusal):
-            if outcome != d.Refusal(str(predicted)):
+        if isinstance(predicted, str) or isinstance(outcome, d.RejectedCall):
+            if outcome != d.RejectedCall(str(predicted)):
                 self.report_violation(
                     kind, f"{client_call}: {_describe(outcome)}, expected {predicted}"
                 )
@@ -184,7 +186,7 @@ class AccountHistory:
             gone = deletion_point(self.versions.last.point)
             self._acknowledged(AccountVersion(gone, exists=False))
             return
-        after, point = self.model_account, self._point_of_session()
+        after, point = self.model_account, self._get_session_point()
         modseq = point % POINTS_PER_INCARNATION
         if after.modseq < modseq and not self.exact and before is not None:
             before.modseq += modseq - after.modseq  # Background cleanup has raised the MODSEQ.
@@ -200,7 +202,7 @@ class AccountHistory:
         version = take_snapshot(after, point, last, self.uid_validity, exact=self.exact)
         self._acknowledged(version)
 
-    def _point_of_session(self) -> int:
+    def _get_session_point(self) -> int:
         """Return the account's state from the writer's session, since most results do not include
         it.
         """
@@ -211,32 +213,34 @@ class AccountHistory:
         self._acks.append((now_s(), version.point))
         self.writers[0].observe(self.account, version.point, "its own write")
 
-    def _run(self, call: d.Call, outcome: d.Done | d.Refusal) -> dict[str, object] | str:
+    def _run(self, call: d.Call, outcome: d.Success | d.RejectedCall) -> dict[str, object] | str:
         self._model.begin()
         if isinstance(call, d.Undelete) and not call.ids and not self.exact:
             call = self._resolve_undelete(call, outcome)
         return self._model.run(call, call.to[0] if isinstance(call, d.Deliver) else None)
 
-    def _resolve_undelete(self, call: d.Undelete, outcome: d.Done | d.Refusal) -> d.Undelete:
+    def _resolve_undelete(
+        self, call: d.Undelete, outcome: d.Success | d.RejectedCall
+    ) -> d.Undelete:
         """Rewrite an undelete by time as one by IDs, because cleanup makes its order unpredictable.
 
         Also check that the undelete restored every message or reported that more remain.
         """
         kept = [row.mail.id for row in self.model_account.kept.values()]
-        if isinstance(outcome, d.Refusal):
+        if isinstance(outcome, d.RejectedCall):
             return d.Undelete(call.account, tuple(kept), target=call.target)
         text = (
             f"{len(outcome.restored)} of {len(kept)} were restored, and none is reported to remain"
         )
-        complete = outcome.rest or len(outcome.restored) == len(kept)
+        complete = outcome.resume_uid or len(outcome.restored) == len(kept)
         self.check("undelete restores every message", complete, text)
         return d.Undelete(call.account, outcome.restored, target=call.target)
 
     def _comparable(self, name: str, value: Any) -> object:
         """Reduce a result field to the part that the model can predict."""
         match name:
-            case "mapped" if value and isinstance(value[0], d.Mapped):
-                return tuple((each.message, each.source_uid, each.place.uid) for each in value)
+            case "mapped" if value and isinstance(value[0], d.CopyMapping):
+                return tuple((each.message, each.source_uid, each.membership.uid) for each in value)
             case "missing":
                 return set(value)
             case "changed" if not self.exact:
@@ -294,12 +298,12 @@ class AccountHistory:
 def _is_large(before: ModelAccount | None, call: d.Call) -> bool:
     if not isinstance(call, d.DeleteMailbox) or before is None:
         return False
-    return call.mailbox in before.boxes and len(before.listed(call.mailbox)) > STEP_MAX
+    return call.mailbox in before.mailboxes and len(before.listed(call.mailbox)) > STEP_MAX
 
 
-def _describe(outcome: d.Done | d.Refusal) -> str:
+def _describe(outcome: d.Success | d.RejectedCall) -> str:
     """Return a short description of an outcome for a transcript."""
-    if isinstance(outcome, d.Refusal):
+    if isinstance(outcome, d.RejectedCall):
         return outcome.reason
     parts = [f"{each.name}={getattr(outcome, each.name)}" for each in fields(outcome)[1:]]
     return (

@@ -13,8 +13,8 @@ WORDS = ("$seen", "$flagged", "work", "later")
 NAMES = ("Archive", "Lists", "Trash", "Work")
 # There are few distinct times, so that many messages share one.
 TIMES_MS = tuple(d.START_MS + 1_000 * number for number in range(4))
-BOXES_MAX = 6
-MAILS_MAX = 60
+MAILBOXES_MAX = 6
+MESSAGES_MAX = 60
 SOME = 4
 BATCH = 250
 BY_IDS_MAX = 1_000
@@ -53,7 +53,7 @@ class CallGenerator:
             kinds = ["deliver"]
         else:
             kinds = self.rng.choices(list(_WEIGHTS), list(_WEIGHTS.values()))
-        if kinds[0] in {"deliver", "append", "copy"} and len(model.messages) > MAILS_MAX:
+        if kinds[0] in {"deliver", "append", "copy"} and len(model.messages) > MESSAGES_MAX:
             kinds = ["expunge"]
         call: d.Call = getattr(self, kinds[0])(model)
         return call
@@ -62,8 +62,8 @@ class CallGenerator:
         """Return calls that build a mailbox too large to delete in one step, by repeated
         copying.
         """
-        box = str(model.next_box)
-        items = tuple(d.Item(self.raw(), mailboxes=(box,)) for _ in range(BATCH))
+        mailbox = str(model.next_mailbox)
+        items = tuple(d.MessageToAppend(self.raw(), mailboxes=(mailbox,)) for _ in range(BATCH))
         calls: list[d.Call] = [
             d.CreateMailbox(self.account, "Large"),
             d.Append(self.account, items),
@@ -72,75 +72,77 @@ class CallGenerator:
         while count < LARGE:
             more = min(count, LARGE - count, BY_IDS_MAX)
             ids = tuple(str(first + number) for number in range(more))
-            calls.append(d.Copy(self.account, d.Which(ids), box, duplicate=True))
+            calls.append(d.Copy(self.account, d.Selector(ids), mailbox, duplicate=True))
             count += more
         last = first + count
         linked = tuple(str(last - 1 - number) for number in range(self.rng.randrange(1, 300)))
-        calls.append(d.Copy(self.account, d.Which(linked), INBOX))
+        calls.append(d.Copy(self.account, d.Selector(linked), INBOX))
         return calls
 
     def raw(self) -> bytes:
         """Return a small message that is unique within this account."""
         self._number += 1
-        who = self.rng.choice(("ann", "bob", "cy"))
+        sender = self.rng.choice(("ann", "bob", "cy"))
         day = self.rng.randrange(1, 5)
         return (
             f"Subject: {self.rng.choice(('Re: ', ''))}topic {self.rng.randrange(5)}\r\n"
-            f"From: {who}@example.org\r\nTo: {self.rng.choice(NAMES)} <x@example.org>\r\n"
+            f"From: {sender}@example.org\r\nTo: {self.rng.choice(NAMES)} <x@example.org>\r\n"
             f"Date: {day} Jan 2024 10:00:00 +0000\r\n\r\n{self._number} of {self.account}\r\n"
         ).encode()
 
     # ---- call types ------------------------------------------------------------------------------
 
     def deliver(self, model: ModelAccount) -> d.Call:
-        boxes = tuple(self.sample(list(model.boxes), 2)) if self.rng.random() < 0.3 else ()
-        to = d.To(self.account, boxes, self._words() if self.rng.random() < 0.3 else ())
+        mailboxes = tuple(self.sample(list(model.mailboxes), 2)) if self.rng.random() < 0.3 else ()
+        to = d.CallRecipient(
+            self.account, mailboxes, self._words() if self.rng.random() < 0.3 else ()
+        )
         return d.Deliver(self.raw(), (to,), received_ms=self.rng.choice(TIMES_MS))
 
     def append(self, model: ModelAccount) -> d.Call:
-        boxes = (self.box(model),)
+        mailboxes = (self.choose_mailbox(model),)
         items = [
-            d.Item(self.raw(), "", boxes, self._words(), self.rng.choice(TIMES_MS))
+            d.MessageToAppend(self.raw(), "", mailboxes, self._words(), self.rng.choice(TIMES_MS))
             for _ in range(self.rng.randrange(1, 5))
         ]
         return d.Append(self.account, tuple(items))
 
     def modify(self, model: ModelAccount) -> d.Call:
-        which, words = self.which(model), self._words()
-        deleted = self.rng.choice((None, True, False)) if which.mailbox else None
+        selector, words = self.choose_selector(model), self._words()
+        deleted = self.rng.choice((None, True, False)) if selector.mailbox else None
         match self.rng.randrange(3):
             case 0:
-                return d.ModifyKeywords(self.account, which, add=words, deleted=deleted)
+                return d.ModifyKeywords(self.account, selector, add=words, deleted=deleted)
             case 1:
-                return d.ModifyKeywords(self.account, which, remove=words, deleted=deleted)
+                return d.ModifyKeywords(self.account, selector, remove=words, deleted=deleted)
             case _:
-                return d.ModifyKeywords(self.account, which, replace=words, deleted=deleted)
+                return d.ModifyKeywords(self.account, selector, replace=words, deleted=deleted)
 
     def move(self, model: ModelAccount) -> d.Call:
-        which = self.which(model)
-        source = "" if which.mailbox else self._choose_source(model, which)
-        others = [box for box in model.boxes if box != (which.mailbox or source)]
-        target = self.rng.choice(others) if others else self.box(model)
-        return d.Move(self.account, which, target, source)
+        selector = self.choose_selector(model)
+        source = "" if selector.mailbox else self._choose_source(model, selector)
+        others = [mailbox for mailbox in model.mailboxes if mailbox != (selector.mailbox or source)]
+        target = self.rng.choice(others) if others else self.choose_mailbox(model)
+        return d.Move(self.account, selector, target, source)
 
     def copy(self, model: ModelAccount) -> d.Call:
-        which, to = self.which(model), self.box(model)
-        return d.Copy(self.account, which, to, duplicate=self.rng.random() < 0.2)
+        selector, to = self.choose_selector(model), self.choose_mailbox(model)
+        return d.Copy(self.account, selector, to, duplicate=self.rng.random() < 0.2)
 
     def update_memberships(self, model: ModelAccount) -> d.Call:
-        boxes = self.sample(list(model.boxes), 3)
-        add, remove, marked = tuple(boxes[:1]), tuple(boxes[1:2]), tuple(boxes[2:])
-        marks = tuple((box, self.rng.random() < 0.5) for box in (*marked, *add))
-        return d.UpdateMemberships(self.account, self.which(model), add, remove, marks)
+        mailboxes = self.sample(list(model.mailboxes), 3)
+        add, remove, marked = tuple(mailboxes[:1]), tuple(mailboxes[1:2]), tuple(mailboxes[2:])
+        marks = tuple((mailbox, self.rng.random() < 0.5) for mailbox in (*marked, *add))
+        return d.UpdateMemberships(self.account, self.choose_selector(model), add, remove, marks)
 
     def expunge(self, model: ModelAccount) -> d.Call:
-        which = self.which(model)
-        only_deleted = bool(which.mailbox) and self.rng.random() < 0.5
-        return d.Expunge(self.account, which, only_deleted=only_deleted)
+        selector = self.choose_selector(model)
+        only_deleted = bool(selector.mailbox) and self.rng.random() < 0.5
+        return d.Expunge(self.account, selector, only_deleted=only_deleted)
 
     def undelete(self, model: ModelAccount) -> d.Call:
         kept = list(model.kept)
-        to = self.box(model) if self.rng.random() < 0.3 else ""
+        to = self.choose_mailbox(model) if self.rng.random() < 0.3 else ""
         if self.rng.random() < 0.5 or not kept:
             return d.Undelete(self.account, target=to)
         if self.rng.random() < 0.5:
@@ -148,19 +150,23 @@ class CallGenerator:
         return d.Undelete(self.account, tuple(self.sample(kept, SOME)), target=to)
 
     def create_mailbox(self, model: ModelAccount) -> d.Call:
-        if len(model.boxes) >= BOXES_MAX:
+        if len(model.mailboxes) >= MAILBOXES_MAX:
             return self.delete_mailbox(model)
-        parent = self.rng.choice(("", "", *model.boxes))
+        parent = self.rng.choice(("", "", *model.mailboxes))
         return d.CreateMailbox(self.account, self.rng.choice(NAMES), parent)
 
     def update_mailbox(self, model: ModelAccount) -> d.Call:
-        parent = self.rng.choice((None, "", *model.boxes))
-        return d.UpdateMailbox(self.account, self.box(model), self.rng.choice(NAMES), parent)
+        parent = self.rng.choice((None, "", *model.mailboxes))
+        return d.UpdateMailbox(
+            self.account, self.choose_mailbox(model), self.rng.choice(NAMES), parent
+        )
 
     def delete_mailbox(self, model: ModelAccount) -> d.Call:
-        large = max(model.boxes, key=lambda box: len(model.listed(box)) * (box != INBOX))
-        box = large if self.rng.random() < 0.5 else self.box(model)
-        return d.DeleteMailbox(self.account, box, force=self.rng.random() < 0.8)
+        large = max(
+            model.mailboxes, key=lambda mailbox: len(model.listed(mailbox)) * (mailbox != INBOX)
+        )
+        mailbox = large if self.rng.random() < 0.5 else self.choose_mailbox(model)
+        return d.DeleteMailbox(self.account, mailbox, force=self.rng.random() < 0.8)
 
     def set_quota(self, model: ModelAccount) -> d.Call:
         quota_bytes = model.used_bytes() + 200 * self.rng.randrange(10)
@@ -172,28 +178,30 @@ class CallGenerator:
         """Return between one and `count` distinct random items."""
         return self.rng.sample(among, min(len(among), self.rng.randrange(1, count + 1)))
 
-    def box(self, model: ModelAccount) -> str:
+    def choose_mailbox(self, model: ModelAccount) -> str:
         """Return a random mailbox ID, which occasionally does not exist."""
         if self.rng.random() < 0.02:
-            return str(model.next_box + 7)
-        return self.rng.choice(list(model.boxes))
+            return str(model.next_mailbox + 7)
+        return self.rng.choice(list(model.mailboxes))
 
-    def which(self, model: ModelAccount) -> d.Which:
+    def choose_selector(self, model: ModelAccount) -> d.Selector:
         """Return a random message selector, either by IDs or by UIDs in a nonempty mailbox."""
-        mails: list[ModelMessage] = list(model.messages.values())
-        chosen = self.rng.choice(mails)
-        box = self.rng.choice(list(chosen.memberships))
+        messages: list[ModelMessage] = list(model.messages.values())
+        chosen = self.rng.choice(messages)
+        mailbox = self.rng.choice(list(chosen.memberships))
         if self.rng.random() < 0.6:
-            ids = self.sample([mail.id for mail in mails], SOME)
+            ids = self.sample([mail.id for mail in messages], SOME)
             if self.rng.random() < 0.05:
                 ids.append(str(model.next_message + 7))
-            return d.Which(ids=tuple(ids))
-        first = chosen.memberships[box].uid
+            return d.Selector(ids=tuple(ids))
+        first = chosen.memberships[mailbox].uid
         pair = (first, first + self.rng.randrange(SOME))
-        return d.Which(mailbox=box, uids=(pair,), uid_validity=self._uid_validity[mailbox_id(box)])
+        return d.Selector(
+            mailbox=mailbox, uids=(pair,), uid_validity=self._uid_validity[mailbox_id(mailbox)]
+        )
 
-    def _choose_source(self, model: ModelAccount, which: d.Which) -> str:
-        messages = [model.messages[number] for number in which.ids if number in model.messages]
+    def _choose_source(self, model: ModelAccount, selector: d.Selector) -> str:
+        messages = [model.messages[number] for number in selector.ids if number in model.messages]
         return self.rng.choice(list(messages[0].memberships)) if messages else INBOX
 
     def _words(self) -> tuple[str, ...]:

@@ -56,27 +56,27 @@ def to_client_call(call: d.Call) -> ClientCall:
             return _change(call)
 
 
-def to_outcome(result: Any) -> d.Done | d.Refusal:
+def to_outcome(result: Any) -> d.Success | d.RejectedCall:
     """Convert the return value of a client method into a model outcome."""
     match result:
-        case d.Refusal():
+        case d.RejectedCall():
             return result
         case Receipt():
             done = grpc_outcomes.to_delivery_outcome(result.recipients)
-            assert isinstance(done, d.Delivered)
-            (one,) = done.each
-            assert isinstance(one, d.Done)
-            return d.Done(_STATELESS, stored=one.stored)
+            assert isinstance(done, d.DeliveryOutcomes)
+            (one,) = done.results
+            assert isinstance(one, d.Success)
+            return d.Success(_STATELESS, stored=one.stored)
         case mailbox_pb2.Mailbox():
-            return d.Done(_STATELESS, mailbox=grpc_outcomes.mailbox_number(result.id))
+            return d.Success(_STATELESS, mailbox=grpc_outcomes.mailbox_number(result.id))
         case Sequence():
             reply = delivery_pb2.AppendMessagesResponse(state=_NO_STATE, messages=result)
             return grpc_outcomes.to_outcome(reply)
         case _ if hasattr(result, "served"):
             done = grpc_outcomes.to_outcome(result)
-            return replace(done, rest=1) if getattr(result, "more", False) else done
+            return replace(done, resume_uid=1) if getattr(result, "more", False) else done
         case _:
-            return d.Done(_STATELESS)
+            return d.Success(_STATELESS)
 
 
 def _mailbox_call(call: d.CreateMailbox | d.UpdateMailbox | d.DeleteMailbox) -> ClientCall:
@@ -97,8 +97,8 @@ def _mailbox_call(call: d.CreateMailbox | d.UpdateMailbox | d.DeleteMailbox) -> 
 def _delivery_call(call: d.Deliver | d.Append) -> ClientCall:
     if isinstance(call, d.Deliver):
         (to,) = call.to
-        boxes = [mailbox_id(box) for box in to.mailboxes]
-        recipient = Recipient(to.account, boxes, to.keywords)
+        mailboxes = [mailbox_id(mailbox) for mailbox in to.mailboxes]
+        recipient = Recipient(to.account, mailboxes, to.keywords)
         when = _time(call.received_ms)
         return ClientCall("deliver", (call.raw, [recipient]), {"internal_time": when})
     messages = [
@@ -106,8 +106,8 @@ def _delivery_call(call: d.Deliver | d.Append) -> ClientCall:
         for item in call.items
     ]
     (boxes_of_all,) = {item.mailboxes for item in call.items}
-    (box,) = boxes_of_all
-    return ClientCall("append", (call.account, messages, mailbox_id(box)), {})
+    (mailbox,) = boxes_of_all
+    return ClientCall("append", (call.account, messages, mailbox_id(mailbox)), {})
 
 
 def _undelete(call: d.Undelete) -> ClientCall:
@@ -124,12 +124,12 @@ def _change(call: d.Call) -> ClientCall:
     assert isinstance(call, d.ModifyKeywords | d.UpdateMemberships | d.Move | d.Copy | d.Expunge), (
         call
     )
-    selector: Any = message_ids(call.which.ids)
-    if call.which.mailbox:
+    selector: Any = message_ids(call.selector.ids)
+    if call.selector.mailbox:
         selector = common_pb2.UidSet(
-            mailbox_id=mailbox_id(call.which.mailbox),
-            uid_validity=call.which.uid_validity,
-            ranges=[uid for pair in call.which.uids for uid in pair],
+            mailbox_id=mailbox_id(call.selector.mailbox),
+            uid_validity=call.selector.uid_validity,
+            ranges=[uid for pair in call.selector.uids for uid in pair],
         )
     chosen = (call.account, selector)
     match call:
@@ -144,9 +144,9 @@ def _change(call: d.Call) -> ClientCall:
             return ClientCall("modify_keywords", chosen, _drop_defaults(options))
         case d.UpdateMemberships():
             options = {
-                "add": [mailbox_id(box) for box in call.add],
-                "remove": [mailbox_id(box) for box in call.remove],
-                "deleted": {mailbox_id(box): flag for box, flag in call.deleted},
+                "add": [mailbox_id(mailbox) for mailbox in call.add],
+                "remove": [mailbox_id(mailbox) for mailbox in call.remove],
+                "deleted": {mailbox_id(mailbox): flag for mailbox, flag in call.deleted},
                 "unchanged_since": call.unchanged_since,
             }
             return ClientCall("update_memberships", chosen, _drop_defaults(options))

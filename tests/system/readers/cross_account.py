@@ -23,7 +23,7 @@ from mailraft.v1 import change_pb2
 # A shard watch that has not reported the last change after this long is considered stuck.
 CAUGHT_UP_S = 60.0
 COUNT_EVERY_S = 2.0
-WHO = "index"
+READER_NAME = "index"
 
 
 class ShardIndex:
@@ -62,8 +62,12 @@ class ShardIndex:
             self._reported.get(history.account, {}),
         )
         text = f"reported {reached} after {CAUGHT_UP_S:.0f} s, but the last state is {last.point}"
-        history.check("watch_shard reports the last change", reached >= last.point, text, WHO)
-        expected = {number: history.versions.last.mails[number].modseq for number in last.mails}
+        history.check(
+            "watch_shard reports the last change", reached >= last.point, text, READER_NAME
+        )
+        expected = {
+            number: history.versions.last.messages[number].modseq for number in last.messages
+        }
         if not last.exact:  # Background cleanup is reported gradually.
             reported = {number: 0 for number in reported if number in expected}
         wrong = list(
@@ -72,7 +76,9 @@ class ShardIndex:
                 expected,
             )
         )
-        history.check("watch_shard is complete", not wrong, f"at {last.point}: {wrong}", WHO)
+        history.check(
+            "watch_shard is complete", not wrong, f"at {last.point}: {wrong}", READER_NAME
+        )
 
     def forget(self, account: str) -> None:
         """Remove a deleted account from the index."""
@@ -124,4 +130,4 @@ def _check_listed(history: AccountHistory, before: AccountVersion, times: int) -
             f"listed {times} times, {'present' if before.exists else 'deleted'} since "
             f"{before.point}"
         )
-        history.check("accounts are listed once", times == existence.pop(), text, WHO)
+        history.check("accounts are listed once", times == existence.pop(), text, READER_NAME)

@@ -33,8 +33,8 @@ class AccountFollower:
     def __init__(self, reader: CheckedReader) -> None:
         self.reader = reader
         self._state = ""
-        self._mails: dict[str, MessageSnapshot] = {}
-        self._boxes: dict[str, MailboxSnapshot] = {}
+        self._messages: dict[str, MessageSnapshot] = {}
+        self._mailboxes: dict[str, MailboxSnapshot] = {}
 
     async def follow(self) -> None:
         """Apply all changes up to the latest state and compare the copy with the model."""
@@ -71,7 +71,10 @@ class AccountFollower:
         result = await self.reader.read("list_messages", exists=lambda _: True, page_size=1)
         if result is not None:
             self._state = result.reply.state
-            self._mails, self._boxes = dict(result.version.mails), dict(result.version.boxes)
+            self._messages, self._mailboxes = (
+                dict(result.version.messages),
+                dict(result.version.mailboxes),
+            )
 
     async def _page(self) -> CheckedRead | None:
         size = self.reader.rng.choice((1, 3, 10, 1000))
@@ -85,42 +88,46 @@ class AccountFollower:
         """
         for (kind, number), exists in touched.items():
             if kind == ObjectType.MESSAGE:
-                self._mails.pop(number, None)
-                if exists and number in version.mails:
-                    self._mails[number] = version.mails[number]
+                self._messages.pop(number, None)
+                if exists and number in version.messages:
+                    self._messages[number] = version.messages[number]
             elif kind == ObjectType.MAILBOX:
-                self._boxes.pop(number, None)
-                if exists and number in version.boxes:
-                    self._boxes[number] = version.boxes[number]
+                self._mailboxes.pop(number, None)
+                if exists and number in version.mailboxes:
+                    self._mailboxes[number] = version.mailboxes[number]
                 elif not exists:
                     self._drop(number)
 
-    def _drop(self, box: str) -> None:
+    def _drop(self, mailbox: str) -> None:
         """Remove the memberships of a destroyed mailbox, and any message that has no other."""
-        for number, mail in list(self._mails.items()):
-            if box in mail.places:
-                places = {name: place for name, place in mail.places.items() if name != box}
-                if places:
-                    self._mails[number] = mail._replace(places=places)
+        for number, mail in list(self._messages.items()):
+            if mailbox in mail.memberships:
+                memberships = {
+                    name: membership
+                    for name, membership in mail.memberships.items()
+                    if name != mailbox
+                }
+                if memberships:
+                    self._messages[number] = mail._replace(memberships=memberships)
                 else:
-                    del self._mails[number]
+                    del self._messages[number]
 
     def _compare(self, version: AccountVersion) -> None:
-        mails, expected = self._mails, version.mails
+        messages, expected = self._messages, version.messages
         if not version.exact:
-            mails, expected = strip_modseqs(mails), strip_modseqs(expected)
-        wrong = list(differences(mails, expected))
+            messages, expected = strip_modseqs(messages), strip_modseqs(expected)
+        wrong = list(differences(messages, expected))
         text = f"followed to {version.point}: {wrong}"
         self.reader.check("list_changes is complete (messages)", not wrong, text)
-        boxes = self._boxes if version.exact else _counts(self._boxes)
-        wrong = list(differences(boxes, version.boxes))
+        mailboxes = self._mailboxes if version.exact else _counts(self._mailboxes)
+        wrong = list(differences(mailboxes, version.mailboxes))
         text = f"followed to {version.point}: {wrong}"
         self.reader.check("list_changes is complete (mailboxes)", not wrong, text)
-        self._mails, self._boxes = dict(version.mails), dict(version.boxes)
+        self._messages, self._mailboxes = dict(version.messages), dict(version.mailboxes)
 
 
-def _counts(boxes: dict[str, MailboxSnapshot]) -> dict[str, MailboxSnapshot]:
-    return {number: box._replace(highest_modseq=0) for number, box in boxes.items()}
+def _counts(mailboxes: dict[str, MailboxSnapshot]) -> dict[str, MailboxSnapshot]:
+    return {number: mailbox._replace(highest_modseq=0) for number, mailbox in mailboxes.items()}
 
 
 class MailboxFollower:
@@ -128,7 +135,7 @@ class MailboxFollower:
 
     def __init__(self, reader: CheckedReader) -> None:
         self.reader = reader
-        self._box = ""
+        self._mailbox = ""
         self._validity = 0
         self._modseq = 0
         self._copy: dict[str, tuple[str, tuple[str, ...], bool]] = {}
@@ -141,10 +148,10 @@ class MailboxFollower:
         if not self._mailbox_exists(history.versions.last):
             self._begin()
         attempts = 0
-        while self._box:
+        while self._mailbox:
             result = await self.reader.read(
                 "list_mailbox_changes",
-                self._box,
+                self._mailbox,
                 self._validity,
                 self._modseq,
                 exists=self._mailbox_exists,
@@ -153,7 +160,7 @@ class MailboxFollower:
             if result is None:
                 attempts += 1
                 if attempts == ATTEMPTS_MAX or not self._mailbox_exists(history.versions.last):
-                    self._box = ""
+                    self._mailbox = ""
                 continue
             reply, version = result
             self._apply(reply)
@@ -163,14 +170,14 @@ class MailboxFollower:
                 return
 
     def _mailbox_exists(self, version: AccountVersion) -> bool:
-        box = version.boxes.get(self._box)
-        return box is not None and box.uid_validity == self._validity
+        mailbox = version.mailboxes.get(self._mailbox)
+        return mailbox is not None and mailbox.uid_validity == self._validity
 
     def _begin(self) -> None:
         """Choose a random mailbox and start with an empty copy."""
-        boxes = self.reader.history.versions.last.boxes
-        self._box = self.reader.rng.choice([*boxes]) if boxes else ""
-        self._validity = boxes[self._box].uid_validity if boxes else 0
+        mailboxes = self.reader.history.versions.last.mailboxes
+        self._mailbox = self.reader.rng.choice([*mailboxes]) if mailboxes else ""
+        self._validity = mailboxes[self._mailbox].uid_validity if mailboxes else 0
         self._modseq, self._copy = 0, {}
 
     def _apply(self, reply: change_pb2.ListMailboxChangesResponse) -> None:
@@ -185,18 +192,18 @@ class MailboxFollower:
         self, reply: change_pb2.ListMailboxChangesResponse, version: AccountVersion
     ) -> None:
         expected = {
-            str(mail.places[self._box].uid): (
+            str(mail.memberships[self._mailbox].uid): (
                 number,
                 mail.keywords,
-                mail.places[self._box].deleted,
+                mail.memberships[self._mailbox].deleted,
             )
-            for number, mail in version.listed(self._box).items()
+            for number, mail in version.listed(self._mailbox).items()
         }
         wrong = list(differences(self._copy, expected))
-        text = f"{self._box} followed to {version.point}: {wrong}"
+        text = f"{self._mailbox} followed to {version.point}: {wrong}"
         self.reader.check("list_mailbox_changes is complete", not wrong, text)
-        uid_next = version.boxes[self._box].uid_next
-        text = f"{self._box}: {reply.uid_next}, not {uid_next}"
+        uid_next = version.mailboxes[self._mailbox].uid_next
+        text = f"{self._mailbox}: {reply.uid_next}, not {uid_next}"
         self.reader.check("uid_next is exact", reply.uid_next == uid_next, text)
 
 
@@ -262,11 +269,11 @@ class AccountWatcher:
         if not version.exact or not change.mailboxes:
             return
         named = {each.mailbox_id for each in change.mailboxes}
-        boxes = version.boxes.items()
+        mailboxes = version.mailboxes.items()
         changed = {
             number
-            for number, box in boxes
-            if self.last_point % POINTS_PER_INCARNATION < box.highest_modseq
+            for number, mailbox in mailboxes
+            if self.last_point % POINTS_PER_INCARNATION < mailbox.highest_modseq
         }
         text = f"from {self.last_point} to {state}: {changed - named} are not among {named}"
         self.reader.check("a watch reports every changed mailbox", changed <= named, text)

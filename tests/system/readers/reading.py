@@ -71,7 +71,7 @@ class CheckedReader:
         """Count one check of a guarantee and report a violation if it does not hold."""
         self.history.check(kind, ok, text, self.client.name)
 
-    async def rest(self) -> None:
+    async def pause(self) -> None:
         """Sleep for a short random time so that other tasks make progress."""
         await asyncio.sleep(self.rng.random() * REST_S)
 
@@ -151,7 +151,7 @@ class CheckedReader:
         self,
         client_call: ClientCall,
         error: MailraftError,
-        must: tuple[int, str],
+        minimum: tuple[int, str],
         known: int,
         exists: ExistsPredicate,
     ) -> None:
@@ -159,7 +159,7 @@ class CheckedReader:
 
         `known` is the state that the request referred to.
         """
-        history, (least, reason) = self.history, must
+        history, (least, reason) = self.history, minimum
         await history.wait_until_idle()
         versions = list(history.versions.between(least, POINT_MAX))
         match error:

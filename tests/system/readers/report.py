@@ -59,13 +59,13 @@ class Transcript:
         self._report = report
         self._steps: dict[str, deque[str]] = {}
 
-    def note(self, who: str, text: str) -> None:
+    def note(self, actor: str, text: str) -> None:
         """Record a step taken by the named client."""
-        steps = self._steps.setdefault(who.partition(" (")[0], deque(maxlen=STEPS_KEPT))
-        steps.append(f"{self._report.now()} {who}: {text}")
+        steps = self._steps.setdefault(actor.partition(" (")[0], deque(maxlen=STEPS_KEPT))
+        steps.append(f"{self._report.now()} {actor}: {text}")
 
     def merge_steps(self, *names: str) -> list[str]:
         """Return the recorded steps of the named clients in chronological order."""
-        who = dict.fromkeys(name.partition(" (")[0] for name in names)
-        each = [self._steps.get(name, ()) for name in who]
+        actor = dict.fromkeys(name.partition(" (")[0] for name in names)
+        each = [self._steps.get(name, ()) for name in actor]
         return list(merge(*each))

@@ -30,7 +30,7 @@ class MembershipSnapshot(NamedTuple):
 class MessageSnapshot(NamedTuple):
     size_bytes: int
     keywords: tuple[str, ...]
-    places: Mapping[str, MembershipSnapshot]  # keyed by mailbox ID
+    memberships: Mapping[str, MembershipSnapshot]  # keyed by mailbox ID
     modseq: int
 
 
@@ -57,60 +57,63 @@ class AccountVersion:
     point: int
     exists: bool = True
     exact: bool = True
-    mails: Mapping[str, MessageSnapshot] = field(default_factory=dict)
-    boxes: Mapping[str, MailboxSnapshot] = field(default_factory=dict)
+    messages: Mapping[str, MessageSnapshot] = field(default_factory=dict)
+    mailboxes: Mapping[str, MailboxSnapshot] = field(default_factory=dict)
 
     @property
     def used_bytes(self) -> int:
-        return sum(mail.size_bytes for mail in self.mails.values())
+        return sum(mail.size_bytes for mail in self.messages.values())
 
-    def listed(self, box: str) -> dict[str, MessageSnapshot]:
+    def listed(self, mailbox: str) -> dict[str, MessageSnapshot]:
         """Return the messages of a mailbox, or of the whole account if `mailbox` is empty."""
-        if not box:
-            return dict(self.mails)
-        mails = self.mails.items()
-        return {number: mail for number, mail in mails if box in mail.places}
+        if not mailbox:
+            return dict(self.messages)
+        messages = self.messages.items()
+        return {number: mail for number, mail in messages if mailbox in mail.memberships}
 
 
 def to_message_snapshot(message: message_pb2.Message, *, exact: bool) -> MessageSnapshot:
     """Convert a message in a response into the form that is compared with the model."""
-    places = {
+    memberships = {
         each.mailbox_id: MembershipSnapshot(each.uid, each.deleted, each.modseq if exact else 0)
         for each in message.memberships
     }
     modseq = message.modseq if exact else 0
-    return MessageSnapshot(message.size_bytes, tuple(message.keywords), places, modseq)
+    return MessageSnapshot(message.size_bytes, tuple(message.keywords), memberships, modseq)
 
 
-def to_mailbox_snapshot(box: mailbox_pb2.Mailbox, *, exact: bool) -> MailboxSnapshot:
+def to_mailbox_snapshot(mailbox: mailbox_pb2.Mailbox, *, exact: bool) -> MailboxSnapshot:
     """Convert a mailbox in a response into the form that is compared with the model."""
     return MailboxSnapshot(
-        box.name,
-        box.parent_id,
-        box.uid_next,
-        box.total_messages,
-        box.unseen_messages,
-        box.deleted_messages,
-        box.size_bytes,
-        box.highest_modseq if exact else 0,
-        box.uid_validity,
+        mailbox.name,
+        mailbox.parent_id,
+        mailbox.uid_next,
+        mailbox.total_messages,
+        mailbox.unseen_messages,
+        mailbox.deleted_messages,
+        mailbox.size_bytes,
+        mailbox.highest_modseq if exact else 0,
+        mailbox.uid_validity,
     )
 
 
-def strip_modseqs(mails: Mapping[str, MessageSnapshot]) -> dict[str, MessageSnapshot]:
+def strip_modseqs(messages: Mapping[str, MessageSnapshot]) -> dict[str, MessageSnapshot]:
     """Return the messages with zeroed MODSEQs, so that exact and inexact versions can be
     compared.
     """
     return {
         number: mail._replace(
             modseq=0,
-            places={box: place._replace(modseq=0) for box, place in mail.places.items()},
+            memberships={
+                mailbox: membership._replace(modseq=0)
+                for mailbox, membership in mail.memberships.items()
+            },
         )
-        for number, mail in mails.items()
+        for number, mail in messages.items()
     }
 
 
-class Points:
+class StateNumbering:
     """A numbering of an account's states across all of its incarnations.
 
     For example, 2,000,017 is MODSEQ 17 of the second incarnation. The last number of each
@@ -150,44 +153,46 @@ def take_snapshot(
     exact: bool,
 ) -> AccountVersion:
     """Return a snapshot of the model account, sharing unchanged messages with the previous one."""
-    mails = {}
+    messages = {}
     for mail in account.messages.values():
-        places = {
-            tokens.format_mailbox_id(int(box)): MembershipSnapshot(
-                place.uid, place.deleted, place.modseq if exact else 0
+        memberships = {
+            tokens.format_mailbox_id(int(mailbox)): MembershipSnapshot(
+                membership.uid, membership.deleted, membership.modseq if exact else 0
             )
-            for box, place in mail.memberships.items()
+            for mailbox, membership in mail.memberships.items()
         }
         modseq = mail.modseq if exact else 0
-        snapshot = MessageSnapshot(len(mail.raw), tuple(sorted(mail.keywords)), places, modseq)
+        snapshot = MessageSnapshot(len(mail.raw), tuple(sorted(mail.keywords)), memberships, modseq)
         number = tokens.format_message_id(int(mail.id))
-        known = before.mails.get(number)
-        mails[number] = known if known == snapshot else snapshot
-    boxes = {
-        tokens.format_mailbox_id(int(box.id)): _box(account, box, validity, exact=exact)
-        for box in account.boxes.values()
+        known = before.messages.get(number)
+        messages[number] = known if known == snapshot else snapshot
+    mailboxes = {
+        tokens.format_mailbox_id(int(mailbox.id)): _to_mailbox(
+            account, mailbox, validity, exact=exact
+        )
+        for mailbox in account.mailboxes.values()
     }
-    return AccountVersion(point, True, exact, mails, boxes)
+    return AccountVersion(point, True, exact, messages, mailboxes)
 
 
-def _box(
+def _to_mailbox(
     account: mail_model.ModelAccount,
-    box: mail_model.ModelMailbox,
+    mailbox: mail_model.ModelMailbox,
     validity: Mapping[str, int],
     *,
     exact: bool,
 ) -> MailboxSnapshot:
-    messages = [mail for mail in account.messages.values() if box.id in mail.memberships]
+    messages = [mail for mail in account.messages.values() if mailbox.id in mail.memberships]
     return MailboxSnapshot(
-        box.name,
-        tokens.format_mailbox_id(int(box.parent)) if box.parent else "",
-        box.uid_next,
+        mailbox.name,
+        tokens.format_mailbox_id(int(mailbox.parent)) if mailbox.parent else "",
+        mailbox.uid_next,
         len(messages),
         sum(mail_model.SEEN not in mail.keywords for mail in messages),
-        sum(mail.memberships[box.id].deleted for mail in messages),
+        sum(mail.memberships[mailbox.id].deleted for mail in messages),
         sum(len(mail.raw) for mail in messages),
-        box.highest_modseq if exact else 0,
-        validity[tokens.format_mailbox_id(int(box.id))],
+        mailbox.highest_modseq if exact else 0,
+        validity[tokens.format_mailbox_id(int(mailbox.id))],
     )
 
 

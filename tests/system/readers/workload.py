@@ -33,7 +33,7 @@ from mailraft.node.common.interfaces import replica_id
 CALLS = (20, 80)
 LARGE_CALLS = (6, 20)  # This many calls precede and follow the deletion of a large mailbox.
 READER_TASKS = 2  # Each account has this many reader tasks.
-BOXES = 4  # An account starts with at most this many mailboxes.
+MAILBOXES = 4  # An account starts with at most this many mailboxes.
 LARGE = 4  # One in this many accounts has a large mailbox.
 PAUSE_S = 0.05
 RECREATE_PROBABILITY = 0.3  # This is the probability that a deleted account is created again.
@@ -135,18 +135,18 @@ class AccountWorkload:
 
     async def _write(self, history: AccountHistory, *, large: bool) -> None:
         rng = history.rng
-        for _ in range(rng.randrange(1, BOXES)):
+        for _ in range(rng.randrange(1, MAILBOXES)):
             await history.write(history.chooser.create_mailbox(history.model_account))
         if large:
             for call in history.chooser.fill(history.model_account):
                 await history.write(call)
             await self._some_calls(history, rng.randrange(*LARGE_CALLS))
-            box = max(
-                history.model_account.boxes,
+            mailbox = max(
+                history.model_account.mailboxes,
                 key=lambda each: len(history.model_account.listed(each)),
             )
-            if box != INBOX:
-                await self._call(history, d.DeleteMailbox(history.account, box, force=True))
+            if mailbox != INBOX:
+                await self._call(history, d.DeleteMailbox(history.account, mailbox, force=True))
             await self._some_calls(history, rng.randrange(*LARGE_CALLS))
         else:
             await self._some_calls(history, rng.randrange(*CALLS))
@@ -194,7 +194,7 @@ class AccountWorkload:
                 await of_box.follow()
             else:
                 await rng.choice(_READ_CHECKS)(reader)
-            await reader.rest()
+            await reader.pause()
 
     async def _check_session_transfer(self, history: AccountHistory) -> None:
         """Check that a new client with the writer's session token sees all writes at every

@@ -103,7 +103,7 @@ class DeliveryLoad:
 
 
 async def tally_messages(
-    client: AsyncClient, messages: Sequence[SentMessage], but: Collection[bytes] = ()
+    client: AsyncClient, messages: Sequence[SentMessage], excluded: Collection[bytes] = ()
 ) -> DeliveryTally:
     """Compare the sent messages with the stored ones by content, ignoring those in `but`."""
     tally = DeliveryTally(acknowledged=sum(each.acked_ms > 0 for each in messages))
@@ -111,7 +111,7 @@ async def tally_messages(
         stored: Counter[bytes] = Counter()
         async for message in client.iter_messages(account, consistency=Consistency.LINEARIZABLE):
             stored[await client.fetch_body(account, message.id)] += 1
-        for each in but:
+        for each in excluded:
             stored.pop(each, None)
         for mail in messages:
             if mail.account != account:

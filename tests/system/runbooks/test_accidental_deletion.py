@@ -17,7 +17,7 @@ from recorded_account import now_ms
 pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(300)]
 
 PAUSE_S = 1.5  # The runbook's timestamps have a resolution of one second.
-MAILS, KEPT = {f"mail {each}" for each in range(5)}, {f"kept {each}" for each in range(2)}
+MESSAGES, KEPT = {f"mail {each}" for each in range(5)}, {f"kept {each}" for each in range(2)}
 
 
 async def create_sample_account(client: AsyncClient, account: str) -> None:
@@ -74,13 +74,13 @@ async def test_runbook(site: RunbookSite) -> None:
             }
             async for step in site.rehearsal(names).run("accidental-deletion"):
                 if step.command.startswith("mailraft mail undelete") and "dry" not in step.command:
-                    assert await subjects(client, "alice") == {"INBOX": {*MAILS, *KEPT}}
+                    assert await subjects(client, "alice") == {"INBOX": {*MESSAGES, *KEPT}}
                 if step.command == "mailraft mail list alice-then":
                     await assert_restored(client, "alice-then")
             await assert_restored(client, "alice")
             await assert_restored(client, "bob")
             await arriving.pause()
-            own = [b"Subject: %s\r\n\r\n" % each.encode() for each in (*MAILS, *KEPT)]
+            own = [b"Subject: %s\r\n\r\n" % each.encode() for each in (*MESSAGES, *KEPT)]
             tally = await tally_messages(client, arriving.messages, own)
             print(f"\n{tally}")
             assert not tally.lost
@@ -94,15 +94,15 @@ async def subjects(client: AsyncClient, account: str) -> dict[str, set[str]]:
     """Return the subjects of the sample messages in each mailbox."""
     by_mailbox = {}
     for mailbox in await client.list_mailboxes(account):
-        mails = client.iter_messages(account, mailbox.id, view=MessageView.ENVELOPE)
-        messages = [each async for each in mails]
+        listed = client.iter_messages(account, mailbox.id, view=MessageView.ENVELOPE)
+        messages = [each async for each in listed]
         all_subjects = {each.derived.envelope.subject for each in messages}
-        by_mailbox[mailbox.name] = all_subjects & {*MAILS, *KEPT}
+        by_mailbox[mailbox.name] = all_subjects & {*MESSAGES, *KEPT}
     return by_mailbox
 
 
 async def assert_restored(client: AsyncClient, account: str) -> None:
     """Assert that the account has the sample mailboxes, messages and flags."""
-    assert await subjects(client, account) == {"INBOX": MAILS, "Kept": KEPT}
+    assert await subjects(client, account) == {"INBOX": MESSAGES, "Kept": KEPT}
     messages = [each async for each in client.iter_messages(account)]
     assert sum("$seen" in each.keywords for each in messages) == 2

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from tests.system.faults.test_disk_full import (
     ACCOUNTS,
-    FOR_MAIL_BYTES,
     MESSAGE_BYTES,
+    MESSAGE_CAPACITY_BYTES,
     MESSAGES_MAX,
     check,
     deliver_until_full,
@@ -35,7 +35,7 @@ async def test_runbook(small: LocalCluster, tmp_path: Path) -> None:
         for account in ACCOUNTS:
             await client.create_account(account)
         for node in small.nodes:
-            get_child(small, node).fill(left_bytes=FOR_MAIL_BYTES)
+            get_child(small, node).fill(left_bytes=MESSAGE_CAPACITY_BYTES)
         kept = await deliver_until_full(client, MESSAGES_MAX, MESSAGE_BYTES)
         assert len(kept) < MESSAGES_MAX, "no disk was full"
         await site.wait_for_alarm("disk-full")

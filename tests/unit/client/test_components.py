@@ -89,13 +89,13 @@ def test_a_session_knows_what_it_deleted(handed: bool) -> None:
 def test_a_concurrently_observed_incarnation_does_not_expose_the_old_one() -> None:
     """A read never accepts a deleted incarnation, even if another thread observes a new one."""
 
-    class Shared(Session):
+    class SharedSession(Session):
         def state_of(self, account_id: str) -> str:
             value = super().state_of(account_id)
             self.observe(account_id, make_state(1, incarnation=2))
             return value
 
-    session = Shared()
+    session = SharedSession()
     session.deleted("alice", make_state(5))
     request = calls.build_read_options("alice", session, {}, {})
     assert request.min_state or request.consistency == common_pb2.CONSISTENCY_LINEARIZABLE

@@ -37,9 +37,9 @@ class MailboxFixture:
         mail.create_account(ALICE)
         mail.create_account(BOB)
         inbox = mail.get_mailbox(ALICE, "INBOX")
-        self.box = mail.create_mailbox(ALICE, "Box").id
+        self.mailbox = mail.create_mailbox(ALICE, "Box").id
         mail.append(ALICE, MESSAGES)
-        [gone] = mail.append(ALICE, [b"gone"], self.box)
+        [gone] = mail.append(ALICE, [b"gone"], self.mailbox)
         mail.expunge_messages(ALICE, [gone.message_id])
         self.uids = common_pb2.UidSet(
             mailbox_id=inbox.id, uid_validity=inbox.uid_validity, ranges=[1, 2, 3, 3, 5, 6]
@@ -52,13 +52,13 @@ CALLS: dict[str, Callable[[Client, MailboxFixture, Args], object]] = {
         ALICE, fixture.uids, add=["a"], **args
     ),
     "links": lambda mail, fixture, args: mail.update_memberships(
-        ALICE, fixture.uids, add=[fixture.box], **args
+        ALICE, fixture.uids, add=[fixture.mailbox], **args
     ),
     "moves": lambda mail, fixture, args: mail.move_messages(
-        ALICE, fixture.uids, fixture.box, **args
+        ALICE, fixture.uids, fixture.mailbox, **args
     ),
     "copies": lambda mail, fixture, args: mail.copy_messages(
-        ALICE, fixture.uids, fixture.box, duplicate=True, **args
+        ALICE, fixture.uids, fixture.mailbox, duplicate=True, **args
     ),
     "expunges": lambda mail, fixture, args: mail.expunge_messages(ALICE, fixture.uids, **args),
     "undeletes": lambda mail, _, args: mail.undelete_messages(ALICE, ExpungedSince(), **args),
@@ -66,7 +66,7 @@ CALLS: dict[str, Callable[[Client, MailboxFixture, Args], object]] = {
     "deliveries": lambda mail, _, args: _deliver(mail, b"small", args),
     "large deliveries": lambda mail, _, args: _deliver(mail, LARGE, args),
     "deletions": lambda mail, fixture, args: mail.delete_mailbox(
-        ALICE, fixture.box, force=True, **args
+        ALICE, fixture.mailbox, force=True, **args
     ),
 }
 
@@ -183,10 +183,10 @@ async def test_a_partly_applied_call_is_reported_as_commit_unknown(
     def half(mail: Client, fixture: MailboxFixture, dropper: ResponseDropper) -> None:
         dropper.reject, dropper.lose = True, 0
         with pytest.raises(errors.NoLeaderError):
-            mail.move_messages(ALICE, fixture.uids, fixture.box, request_id=request_id)
+            mail.move_messages(ALICE, fixture.uids, fixture.mailbox, request_id=request_id)
         dropper.lose, dropper.commands = 2, 0
         with pytest.raises(errors.CommitUnknownError) as raised:
-            mail.move_messages(ALICE, fixture.uids, fixture.box, request_id=request_id)
+            mail.move_messages(ALICE, fixture.uids, fixture.mailbox, request_id=request_id)
         assert isinstance(raised.value.detail, error_pb2.CommitUnknown)
         assert raised.value.detail.request_id == request_id
 

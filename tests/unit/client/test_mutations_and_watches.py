@@ -39,7 +39,7 @@ async def test_messages_are_changed_moved_and_restored() -> None:
     async with connect_to_node() as (_, mail, _):
         await mail.create_account(ALICE)
         inbox = await mail.get_mailbox(ALICE, "INBOX")
-        box = await mail.create_mailbox(ALICE, "Box")
+        mailbox = await mail.create_mailbox(ALICE, "Box")
         stored = await mail.append(ALICE, [MAIL, MAIL + b"2", MAIL + b"3"])
         ids = [each.message_id for each in stored]
         uids = make_uid_set(inbox.id, inbox.uid_validity, 1, 2)
@@ -48,13 +48,13 @@ async def test_messages_are_changed_moved_and_restored() -> None:
         skipped = await mail.modify_keywords(ALICE, ids, replace=[], unchanged_since=1)
         assert list(skipped.modified_ids) == ids
         marked = await mail.update_memberships(
-            ALICE, [ids[2]], add=[box.id], deleted={box.id: True}
+            ALICE, [ids[2]], add=[mailbox.id], deleted={mailbox.id: True}
         )
         assert len(marked.changed[0].memberships) == 2
-        copied = await mail.copy_messages(ALICE, [ids[0]], box.id, duplicate=True)
+        copied = await mail.copy_messages(ALICE, [ids[0]], mailbox.id, duplicate=True)
         assert copied.copied[0].new_message_id
-        moved = await mail.move_messages(ALICE, [ids[1]], box.id, source=inbox.id)
-        assert moved.moved[0].mailbox_id == box.id
+        moved = await mail.move_messages(ALICE, [ids[1]], mailbox.id, source=inbox.id)
+        assert moved.moved[0].mailbox_id == mailbox.id
         gone = await mail.expunge_messages(
             ALICE, make_uid_set(inbox.id, inbox.uid_validity, 1, 2**32 - 1), only_deleted=True
         )
@@ -63,11 +63,11 @@ async def test_messages_are_changed_moved_and_restored() -> None:
         assert [each.id for each in back.messages] == [ids[0]]
         since = message_service_pb2.ExpungedSince(mailbox_id=inbox.id)
         assert not (await mail.undelete_messages(ALICE, since, validate_only=True)).messages
-        renamed = await mail.update_mailbox(ALICE, box.id, name="Case", sort_order=0)
-        assert (renamed.name, renamed.id) == ("Case", box.id)
+        renamed = await mail.update_mailbox(ALICE, mailbox.id, name="Case", sort_order=0)
+        assert (renamed.name, renamed.id) == ("Case", mailbox.id)
         with pytest.raises(errors.MailboxNotEmptyError):
-            await mail.delete_mailbox(ALICE, box.id)
-        await mail.delete_mailbox(ALICE, box.id, force=True, etag=renamed.etag)
+            await mail.delete_mailbox(ALICE, mailbox.id)
+        await mail.delete_mailbox(ALICE, mailbox.id, force=True, etag=renamed.etag)
         assert await mail.list_uids(ALICE) == [(3, 4)]
         with pytest.raises(errors.AccountNotEmptyError):
             await mail.delete_account(ALICE)
@@ -227,8 +227,8 @@ async def test_errors_and_listings_update_the_session() -> None:
     """The session learns account states from precondition errors and from account listings."""
     async with connect_to_node() as (_, mail, target):
         state = await _create_account_and_get_state(mail)
-        box = await mail.create_mailbox(ALICE, "Box")
-        await mail.update_mailbox(ALICE, box.id, name="Case")
+        mailbox = await mail.create_mailbox(ALICE, "Box")
+        await mail.update_mailbox(ALICE, mailbox.id, name="Case")
         now = mail.session.state_of(ALICE)
         async with AsyncClient(target, insecure=True, direct=False) as other:
             with pytest.raises(errors.StateMismatchError):
@@ -236,7 +236,7 @@ async def test_errors_and_listings_update_the_session() -> None:
             assert other.session.state_of(ALICE) == now
             other.session.forget(ALICE)
             with pytest.raises(errors.EtagMismatchError):
-                await other.update_mailbox(ALICE, box.id, name="Crate", etag=box.etag)
+                await other.update_mailbox(ALICE, mailbox.id, name="Crate", etag=mailbox.etag)
             assert other.session.state_of(ALICE) == now
             await mail.deliver(MAIL, to=[ALICE])
             assert [each.account_id async for each in other.list_accounts()] == [ALICE]

@@ -41,9 +41,9 @@ def _read_service_section(unit: Path) -> configparser.SectionProxy:
     return parser["Service"]
 
 
-def _copy_unit(unit: Path, folder: Path, text: str = "") -> Path:
+def _copy_unit(unit: Path, directory: Path, text: str = "") -> Path:
     """Copy a unit as an instance whose ExecStart program exists, as systemd-analyze requires."""
-    copy = folder / unit.name.replace("@", "@3")
+    copy = directory / unit.name.replace("@", "@3")
     program = _read_service_section(unit)["ExecStart"].split()[0]
     copy.write_text((text or unit.read_text("utf-8")).replace(program, shutil.which("true") or ""))
     return copy
@@ -147,7 +147,7 @@ def test_each_container_has_its_own_key_only(tmp_path: Path) -> None:
 def test_the_image_includes_every_package() -> None:
     """The container build context includes every top-level package, which the wheel needs."""
     included = (ROOT / "deploy/container/Containerfile.dockerignore").read_text("utf-8").split()
-    assert {f"!{folder.split('/')[0]}" for folder in PACKAGES.values()} <= set(included)
+    assert {f"!{directory.split('/')[0]}" for directory in PACKAGES.values()} <= set(included)
 
 
 def test_the_gateway_accepts_its_environment(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -39,7 +39,7 @@ async def port(node: str) -> AsyncIterator[int]:
 
 
 @pytest.fixture
-async def talk(port: int) -> AsyncIterator[ImapTestClient]:
+async def imap_client(port: int) -> AsyncIterator[ImapTestClient]:
     """Yield an IMAP test client that is logged in as alice."""
     async with connect_client(port) as client:
         yield client

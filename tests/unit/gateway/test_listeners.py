@@ -50,14 +50,14 @@ async def test_the_imap_connection_limit_does_not_block_lmtp(
     async with AsyncClient(node, insecure=True) as mail:
         gateway = Gateway(mail, options)
         addresses = await gateway.start()
-        async with connect_client(int(addresses["imap"].partition(":")[2]), "") as talk:
+        async with connect_client(int(addresses["imap"].partition(":")[2]), "") as imap_client:
             assert (
                 await read_last_line(addresses["imap"])
                 == b"* BYE [UNAVAILABLE] Too many connections"
             )
             assert await read_last_line(addresses["lmtp"]) == b"421 4.4.2 timeout exceeded"
             await gateway.stop(0)
-            assert await talk.read_line() == "* BYE Server shutting down"
+            assert await imap_client.read_line() == "* BYE Server shutting down"
     metric_name = "mailraft_gateway_connections_refused_total"
     assert registry.get_sample_value(metric_name, {"door": "imap"}) == 1
 

@@ -22,7 +22,7 @@ from mailraft.gateway.postfix.sasl import SaslServer
 from mailraft.v1 import login_pb2
 from mailraft.wire import passwords
 
-HOME, STRANGER = "192.0.2.1", "198.51.100.7"
+HOME, UNKNOWN_ADDRESS = "192.0.2.1", "198.51.100.7"
 HASH = passwords.hash_password("secret")
 
 
@@ -56,7 +56,7 @@ async def guess_wrong_password(authenticator: PasswordAuthenticator, *names: str
     """Log in with a wrong password for each name, and assert that no attempt is throttled."""
     for name in names:
         with pytest.raises(AuthenticationError) as failure:
-            await authenticator.authenticate(name, "wrong", STRANGER)
+            await authenticator.authenticate(name, "wrong", UNKNOWN_ADDRESS)
         assert not isinstance(failure.value, LoginThrottledError)
 
 
@@ -92,7 +92,7 @@ async def test_an_unknown_name_is_throttled_like_an_account(
     """
     await guess_wrong_password(authenticator, "nobody", "NOBODY")
     with pytest.raises(LoginThrottledError):
-        await authenticator.authenticate("Nobody", "wrong", STRANGER)
+        await authenticator.authenticate("Nobody", "wrong", UNKNOWN_ADDRESS)
 
 
 async def test_a_catch_all_is_no_login_name(

@@ -25,7 +25,7 @@ async def test_memory_stays_within_the_budget_and_data_intact() -> None:
             expected += data
             assert budget.memory_bytes <= 50_000
         for spool, expected in spools:
-            message = SpooledMessage([b"head", b"", spool.extent_from(0)])
+            message = SpooledMessage([b"head", b"", spool.get_extent_from(0)])
             assert message.open().read() == expected
             for _ in range(50):
                 start, count = rng.randrange(len(expected)), rng.randrange(40_000)

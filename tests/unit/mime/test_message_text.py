@@ -14,7 +14,7 @@ from mailraft.node.mailstore.queries import filters
 from mailraft.node.services.mime.derive import derive
 from mailraft.v1 import search_pb2
 
-SUBJECT, TO, BODY, WHOLE = (
+SUBJECT, TO, BODY, WHOLE_MESSAGE = (
     search_pb2.TEXT_FIELD_SUBJECT,
     search_pb2.TEXT_FIELD_TO,
     search_pb2.TEXT_FIELD_BODY,
@@ -188,7 +188,7 @@ def test_attachment_file_names() -> None:
     """
     part = b"--b\nContent-Type: application/pdf; name*=utf-8''B%C3%BCcher.pdf\n\nx\n"
     raw = b"Content-Type: multipart/mixed; boundary=b\n\n" + part + b"--b--\n"
-    assert matches(raw, text(WHOLE, "bucher.pdf"))
+    assert matches(raw, text(WHOLE_MESSAGE, "bucher.pdf"))
     assert not matches(raw, text(BODY, "bucher.pdf"))
 
 
@@ -223,7 +223,7 @@ def test_a_folded_subject(subject: str) -> None:
     """A folded or encoded subject is found as it is displayed, with whitespace collapsed."""
     raw = f"Subject: {subject}\r\n\r\nx".encode()
     assert matches(raw, text(SUBJECT, "lunch on friday"))
-    assert matches(raw, text(WHOLE, "lunch on friday"))
+    assert matches(raw, text(WHOLE_MESSAGE, "lunch on friday"))
     assert not matches(raw, text(SUBJECT, "lunch on fri "))
 
 

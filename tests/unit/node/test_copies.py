@@ -82,7 +82,7 @@ class NoPeers:
     async def run_round(self) -> None:
         """Do nothing, because no peer responds."""
 
-    def others_serving(self, _: GroupId) -> frozenset[int]:
+    def list_serving_peers(self, _: GroupId) -> frozenset[int]:
         return frozenset()
 
     def is_served(self, _: GroupId) -> bool:
@@ -390,21 +390,21 @@ async def test_a_former_member_is_removed_only_when_that_is_safe(
     If the shard was forced elsewhere, the replica is removed after one copy of the store is kept.
     """
 
-    class Elsewhere(FakeView):
+    class NewerConfigurationView(FakeView):
         def configuration_version(self, _: GroupId) -> int:
             return FORCED_VERSION if forced else THREE.version + 1
 
         def groups(self) -> list[tuple[GroupId, Configuration]]:
             return []
 
-    class Others(NoPeers):
+    class OtherPeers(NoPeers):
         def is_served(self, _: GroupId) -> bool:
             return served
 
     async with running(half_rebuilt) as node:
-        view = cast("Any", Elsewhere())
+        view = cast("Any", NewerConfigurationView())
         node.hosting._view = view
-        removal = RemovalPolicy(view, node.runtime, cast("Any", Others()), node.copies)
+        removal = RemovalPolicy(view, node.runtime, cast("Any", OtherPeers()), node.copies)
         for _ in range(2):
             await node.runtime.run_between_steps(lambda: node.hosting.apply_map(removal.may_remove))
         assert (GROUP in node.replicas) == (not served and not forced)

@@ -30,7 +30,7 @@ from three_nodes import SHARD, ThreeNodes, break_apply, deliver, run_three_nodes
 
 A, B = bytes(15) + b"a", bytes(15) + b"b"
 # Two rounds are enough on an idle machine.
-FOUND_S = 8 * digest_exchange.COMPARE_S
+DETECTION_TIMEOUT_S = 8 * digest_exchange.COMPARE_S
 
 # ---- compare -------------------------------------------------------------------------------------
 
@@ -50,7 +50,7 @@ def test_the_majority_digest_overrules_the_leader() -> None:
     comparison = compare({1: [(7, B)], 2: [(7, A)], 3: [(7, A)]}, voters=(1, 2, 3), leader=1)
     assert comparison is not None
     assert comparison.differing == {1}
-    assert comparison.certain
+    assert comparison.is_certain
 
 
 def test_of_two_replicas_the_one_that_differs_from_the_leader_is_reported() -> None:
@@ -58,7 +58,7 @@ def test_of_two_replicas_the_one_that_differs_from_the_leader_is_reported() -> N
     comparison = compare({1: [(7, B)], 2: [(7, A)]}, voters=(1, 2, 3), leader=2)
     assert comparison is not None
     assert comparison.differing == {1}
-    assert not comparison.certain
+    assert not comparison.is_certain
 
 
 def test_all_replicas_differ_without_a_majority_or_leader() -> None:
@@ -66,7 +66,7 @@ def test_all_replicas_differ_without_a_majority_or_leader() -> None:
     comparison = compare({1: [(7, B)], 3: [(7, A)]}, voters=(1, 2, 3), leader=2)
     assert comparison is not None
     assert comparison.differing == {1, 3}
-    assert not comparison.certain
+    assert not comparison.is_certain
 
 
 def test_learners_do_not_count_towards_a_majority() -> None:
@@ -75,7 +75,7 @@ def test_learners_do_not_count_towards_a_majority() -> None:
     comparison = compare(reported, voters=(1, 2, 3), leader=1)
     assert comparison is not None
     assert comparison.differing == {4, 5}
-    assert not comparison.certain
+    assert not comparison.is_certain
 
 
 def test_nothing_to_compare() -> None:
@@ -112,12 +112,12 @@ def diverged_metric(nodes: ThreeNodes, number: int) -> float | None:
     )
 
 
-async def status(nodes: ThreeNodes, number: int, whose: int) -> cluster_pb2.ReplicaStatus:
+async def status(nodes: ThreeNodes, number: int, owner: int) -> cluster_pb2.ReplicaStatus:
     """Return the status of the replica on node `whose`, as node `number` reports it over gRPC."""
     async with open_channel(nodes.map.nodes[number - 1].address, Insecure()) as channel:
         stub = cluster_pb2_grpc.ClusterServiceStub(channel)
         reply = await stub.GetShard(cluster_pb2.GetShardRequest(shard=SHARD), timeout=10)
-        return next(each for each in reply.shard.replicas if each.replica_id >> 32 == whose)
+        return next(each for each in reply.shard.replicas if each.replica_id >> 32 == owner)
 
 
 @pytest.mark.timeout(90)
@@ -163,7 +163,8 @@ async def test_a_wrong_byte_is_found_within_seconds(
         with caplog.at_level(logging.ERROR):
             await deliver(mail, 1)
             await wait_until(
-                lambda: all(differing(nodes, number) == {broken} for number in (1, 2, 3)), FOUND_S
+                lambda: all(differing(nodes, number) == {broken} for number in (1, 2, 3)),
+                DETECTION_TIMEOUT_S,
             )
         replica = next(iter(nodes.running[broken].replicas()))
         errors = [each for each in caplog.records if each.levelno == logging.ERROR]
@@ -200,22 +201,26 @@ async def test_a_diverged_replica_is_rebuilt(nodes: ThreeNodes, owner: str) -> N
         break_apply(nodes, broken)
         await deliver(mail, 1)
         await wait_until(
-            lambda: quarantine.read_reason(nodes.folder(broken)) is not None, 4 * FOUND_S
+            lambda: quarantine.read_reason(nodes.directory(broken)) is not None,
+            4 * DETECTION_TIMEOUT_S,
         )
         assert wrong.stopped
         await deliver(mail, 3)
-        await wait_until(lambda: quarantine.read_reason(nodes.folder(broken)) is None, 4 * FOUND_S)
+        await wait_until(
+            lambda: quarantine.read_reason(nodes.directory(broken)) is None, 4 * DETECTION_TIMEOUT_S
+        )
         again = next(iter(nodes.running[broken].replicas()))
         assert again is not wrong
         assert not again.stopped
         await wait_until(nodes.is_converged)
         await wait_until(
-            lambda: not any(differing(nodes, number) for number in (1, 2, 3)), 2 * FOUND_S
+            lambda: not any(differing(nodes, number) for number in (1, 2, 3)),
+            2 * DETECTION_TIMEOUT_S,
         )
         other = next(number for number in (1, 2, 3) if number not in {leader, broken})
         await nodes.stop(other)
         await deliver(mail, 1)  # This write needs the rebuilt replica for its quorum.
-        assert not (nodes.folder(broken) / quarantine.QUARANTINE_DIRECTORY).exists()
+        assert not (nodes.directory(broken) / quarantine.QUARANTINE_DIRECTORY).exists()
 
 
 @pytest.mark.timeout(90)
@@ -228,7 +233,7 @@ async def test_a_flipped_byte_in_a_stopped_node_is_found(nodes: ThreeNodes) -> N
         await wait_until(nodes.is_converged)
         broken = next(number for number in (1, 2, 3) if number != nodes.leader)
         await nodes.stop(broken)
-        store = Store.open(nodes.folder(broken), cluster_id=nodes.map.cluster_id, node=broken)
+        store = Store.open(nodes.directory(broken), cluster_id=nodes.map.cluster_id, node=broken)
         key = keys.account_record(account_key_prefix("alice"))
         record = record_pb2.AccountRecord.FromString(store.view(SHARD).get(key) or b"")
         record.used_bytes ^= 1
@@ -242,9 +247,12 @@ async def test_a_flipped_byte_in_a_stopped_node_is_found(nodes: ThreeNodes) -> N
         await deliver(mail, 1)
         others = {1, 2, 3} - {broken}
         await wait_until(
-            lambda: all(differing(nodes, number) == {broken} for number in others), 2 * FOUND_S
+            lambda: all(differing(nodes, number) == {broken} for number in others),
+            2 * DETECTION_TIMEOUT_S,
         )
-        await wait_until(lambda: next(iter(nodes.running[broken].replicas())).stopped, FOUND_S)
+        await wait_until(
+            lambda: next(iter(nodes.running[broken].replicas())).stopped, DETECTION_TIMEOUT_S
+        )
 
 
 @pytest.mark.timeout(90)
@@ -273,7 +281,7 @@ async def test_a_bounded_number_of_digests_is_kept(tmp_path: Path) -> None:
     only = ThreeNodes(tmp_path)
 
     def open_store() -> Store:
-        return Store.open(only.folder(1), cluster_id=only.map.cluster_id, node=1)
+        return Store.open(only.directory(1), cluster_id=only.map.cluster_id, node=1)
 
     store = open_store()
     store.create_group(SHARD, 1 << 32, Configuration(1, (1 << 32,)))

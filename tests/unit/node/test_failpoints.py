@@ -149,5 +149,5 @@ def test_the_environment_variable_arms_failpoints() -> None:
     died = subprocess.run(line, env=environment, capture_output=True, check=False, timeout=60)
     assert died.returncode == -signal.SIGKILL
     environment.pop(failpoints.VARIABLE)
-    lived = subprocess.run(line, env=environment, capture_output=True, check=False, timeout=60)
-    assert lived.stdout == b"alive\n"
+    survived = subprocess.run(line, env=environment, capture_output=True, check=False, timeout=60)
+    assert survived.stdout == b"alive\n"

@@ -99,7 +99,7 @@ def test_the_forced_identity_exceeds_any_that_the_lost_voters_can_have_used() ->
     once = forcing.build_forced_configuration(stored)
     assert once.voters == (replica_id(1, 1 + forcing.FORCED_INCARNATION),)
     assert once.version > 7 + 1_000_000
-    assert forcing.times_forced(once.version) == 1
+    assert forcing.count_forced_recoveries(once.version) == 1
     again = StoredLog(once.voters[0], LogBase(1, 0, once), *_end(9))
     assert forcing.build_forced_configuration(again).version > once.version + 1_000_000
     assert forcing.build_forced_configuration(again).voters > once.voters
@@ -181,7 +181,7 @@ async def test_identifiers_of_lost_messages_are_never_reused(
     await wait_until(lambda: nodes.leader != 0)
     async with nodes.client() as mail:  # Only nodes 2 and 3 receive the following writes.
         lost = (await mail.deliver(b"Subject: lost\r\n\r\n", to=["alice"])).recipients[0]
-        box = await mail.create_mailbox("alice", "lost")
+        mailbox = await mail.create_mailbox("alice", "lost")
         [before] = [each for each in await mail.list_mailboxes("alice") if each.name == "INBOX"]
         state = mail.session.state_of("alice")
     await stop_nodes(nodes, monkeypatch, 2, 3)
@@ -195,7 +195,7 @@ async def test_identifiers_of_lost_messages_are_never_reused(
             assert new.message_id != lost.message_id
             assert new.memberships[0].uid > lost.memberships[0].uid
             assert new.memberships[0].uid_validity == lost.memberships[0].uid_validity
-        assert (await mail.create_mailbox("alice", "lost")).id != box.id
+        assert (await mail.create_mailbox("alice", "lost")).id != mailbox.id
         result = await mail.list_messages("alice", page_size=100)
         assert len(result.messages) == 13
         assert min(each.modseq for each in result.messages[-3:]) > before.highest_modseq

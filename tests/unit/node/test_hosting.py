@@ -35,7 +35,7 @@ def test_only_replicas_of_the_damaged_store_count_as_lost() -> None:
         replica_id=replica_id(4, 2), node_id=4, role=cluster_pb2.REPLICA_ROLE_LEARNER
     )
     store, host = SimDisk(node=4), RaftHost(4, seed=1)
-    maps = ClusterMaps(current, 4, known=before)
+    maps = ClusterMaps(current, 4, stored_map=before)
     runtime = SimpleNamespace(store=store, host=host, replicas={})
     ReplicaManager(maps, cast("Any", runtime), rebuilds=True).start()
     assert held
@@ -63,7 +63,7 @@ def test_a_shard_that_moved_away_and_back_while_the_node_was_down(seen) -> None:
     store = SimDisk(node=node)
     for maps in (
         ClusterMaps(before, node),
-        ClusterMaps(current, node, known=current if seen else before),
+        ClusterMaps(current, node, stored_map=current if seen else before),
     ):
         hosting = ReplicaManager(
             maps, SimpleNamespace(store=store, host=RaftHost(node, seed=1), replicas={})

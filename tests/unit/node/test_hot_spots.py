@@ -51,30 +51,30 @@ def test_the_last_complete_interval_is_reported(meter: HotSpots, clock: Clock) -
     empty.
     """
     for account in ("a1", "a1", "b2"):
-        meter.ended(listing(account))
+        meter.on_call_end(listing(account))
     clock.now_s += 4
-    first = meter.latest()
+    first = meter.get_latest_window()
     assert (first.length_s, first.total) == (4, 3)
     clock.now_s += INTERVAL_S - 4
-    meter.ended(listing("c3"))
-    complete = meter.latest()
+    meter.on_call_end(listing("c3"))
+    complete = meter.get_latest_window()
     assert complete.length_s == INTERVAL_S
     assert complete.accounts.counts == {"a1": 2, "b2": 1}
     assert complete.shards.counts == {"1": 2, "2": 1}
     assert complete.methods.counts == {LIST: 3}
     clock.now_s += INTERVAL_S
-    assert meter.latest().accounts.counts == {"c3": 1}
+    assert meter.get_latest_window().accounts.counts == {"c3": 1}
     clock.now_s += 3 * INTERVAL_S
-    assert meter.latest().total == 0
+    assert meter.get_latest_window().total == 0
 
 
 def test_a_hot_account_is_found_among_more_accounts_than_are_kept(meter: HotSpots) -> None:
     """The busiest account is found although the counter keeps only a bounded number of keys."""
     for number in range(20 * KEYS_MAX):
-        meter.ended(listing(f"rare-{number}"))
+        meter.on_call_end(listing(f"rare-{number}"))
         if number % 10 == 0:
-            meter.ended(listing("hot-1"))
-    window = meter.latest()
+            meter.on_call_end(listing("hot-1"))
+    window = meter.get_latest_window()
     assert window.accounts.counts.most_common(1)[0][0] == "hot-1"
     assert len(window.accounts.counts) <= KEYS_MAX
     assert window.total == 22 * KEYS_MAX
@@ -133,4 +133,4 @@ async def test_a_node_measures_its_disk_and_its_peers(nodes: ThreeNodes) -> None
         2: (5, ""),
         3: (0, "UNAVAILABLE"),
     }
-    assert not (nodes.folder(1) / inspect.PROBE_FILE).exists()
+    assert not (nodes.directory(1) / inspect.PROBE_FILE).exists()

@@ -79,7 +79,7 @@ def test_the_plan_reports_what_is_abandoned_and_what_is_known_committed() -> Non
     assert lost.abandoned_nodes == [2, 3]
     assert lost.available_voters == 1
     assert lost.committed == 9
-    assert lost.others == {replica_id(3, 1): 3}
+    assert lost.other_replicas == {replica_id(3, 1): 3}
 
 
 def test_an_empty_disk_is_not_chosen() -> None:
@@ -107,7 +107,7 @@ def test_the_most_advanced_copy_is_chosen_wherever_it_is() -> None:
     assert lost is not None
     assert lost.survivor == quarantined(1, 20)
     assert [each.last_index for each in lost.copies] == [20, 19, 5]
-    assert lost.others == {replica_id(2, 1): 1}
+    assert lost.other_replicas == {replica_id(2, 1): 1}
     assert lost.abandoned_nodes == [2, 3]
     reported = [describe_condition(each, lost.generation) for each in lost.copies]
     assert reported == ["quarantined: a bit", "runs", "is being rebuilt after damage"]

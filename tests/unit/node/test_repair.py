@@ -29,7 +29,7 @@ from mailraft.node.repair import repairs as repair
 from three_nodes import SHARD, ThreeNodes, run_three_nodes, wait_until
 
 MESSAGES = 20
-FOUND_S, REPAIRED_S = 10.0, 40.0
+DETECTION_TIMEOUT_S, REPAIRED_S = 10.0, 40.0
 
 
 @pytest.fixture(autouse=True)
@@ -83,14 +83,14 @@ async def test_a_flipped_bit_in_a_table(nodes: ThreeNodes, owner: str) -> None:
     """
     leader = nodes.leader
     broken = leader if owner == "leader" else next(n for n in (1, 2, 3) if n != leader)
-    node, directory = nodes.running[broken], nodes.folder(broken)
+    node, directory = nodes.running[broken], nodes.directory(broken)
     scrub = node._scrub
     await scrub.run_pass()
     assert scrub.state.errors == 0
     flip(directory, "db/*.sst")
     await scrub.run_pass()
     with pytest.raises(FileDamagedError, match=r"\.sst"):
-        await asyncio.wait_for(node.failed, FOUND_S)
+        await asyncio.wait_for(node.failed, DETECTION_TIMEOUT_S)
     assert all(replica.stopped for replica in node.replicas())
     await nodes.stop(broken)
     assert ".sst" in (quarantine.read_damage_marker(directory) or "")
@@ -99,7 +99,7 @@ async def test_a_flipped_bit_in_a_table(nodes: ThreeNodes, owner: str) -> None:
     await nodes.start(broken)
     assert ".sst" in (quarantine.read_reason(directory) or "")
     assert nodes.store(broken).load(SHARD).lost
-    assert nodes.running[broken]._repairs.fetching() == [SHARD]
+    assert nodes.running[broken]._repairs.list_rebuilding_groups() == [SHARD]
     await wait_until(lambda: quarantine.read_reason(directory) is None, REPAIRED_S)
     assert not nodes.store(broken).load(SHARD).lost
     assert not (directory / quarantine.QUARANTINE_DIRECTORY).exists()
@@ -121,7 +121,7 @@ async def test_a_damaged_body_is_never_served(nodes: ThreeNodes) -> None:
     store._backend.write(batch)
     node = nodes.running[broken]
     assert node.body(SHARD, *keys.body_position(key)) is None
-    await wait_until(lambda: node._repairs.counters.begun == 1, FOUND_S)
+    await wait_until(lambda: node._repairs.counters.begun == 1, DETECTION_TIMEOUT_S)
     await wait_until(lambda: node._repairs.counters.completed == 1, REPAIRED_S)
     await wait_until(nodes.is_converged)
     async with nodes.client() as mail:
@@ -138,7 +138,7 @@ async def test_an_entry_that_is_damaged_before_it_was_applied(nodes: ThreeNodes)
         for number in range(5):
             await mail.create_mailbox("alice", f"box {number}")
     entries = nodes.store(nodes.leader).log(SHARD).entries(held + 1, held + 5, 1 << 20)
-    store = Store.open(nodes.folder(broken), cluster_id=nodes.map.cluster_id, node=broken)
+    store = Store.open(nodes.directory(broken), cluster_id=nodes.map.cluster_id, node=broken)
     store.write([AppendEntries(SHARD, tuple(entries))])
     batch = store._backend.batch()
     row = store._backend.get(keys.LOG, keys.log_entry(SHARD, held + 3))
@@ -187,9 +187,9 @@ async def test_nothing_is_discarded_while_too_few_peers_are_healthy(nodes: Three
     repairs = nodes.running[broken]._repairs
     await repairs.on_damaged(SHARD, "for a test")
     await asyncio.sleep(3.0)
-    assert repairs.waiting() == [SHARD]
+    assert repairs.list_waiting_groups() == [SHARD]
     assert repairs.counters.begun == 0
-    assert not (nodes.folder(broken) / quarantine.QUARANTINE_DIRECTORY).exists()
+    assert not (nodes.directory(broken) / quarantine.QUARANTINE_DIRECTORY).exists()
     await nodes.start(gone)
     await wait_until(lambda: repairs.counters.completed == 1, REPAIRED_S)
     await wait_until(nodes.is_converged)

@@ -132,7 +132,7 @@ async def test_a_snapshot_damaged_in_transit_is_rejected_and_resent(
     await wait_until(nodes.is_converged)
     assert damaged
     await wait_until(lambda: sum(metrics.sent for metrics in nodes.metrics()) == 1)
-    assert not list((nodes.folder(behind) / "incoming").glob("*"))
+    assert not list((nodes.directory(behind) / "incoming").glob("*"))
 
 
 @pytest.mark.timeout(120)
@@ -204,7 +204,7 @@ def test_a_feed_resumes_after_the_acknowledged_packs() -> None:
 async def test_a_node_with_an_empty_directory_is_rebuilt_by_its_peers(nodes: ThreeNodes) -> None:
     """A node that lost its data directory catches up from its leader, and then votes again."""
     lost = await leave_behind(nodes)
-    shutil.rmtree(nodes.folder(lost))
+    shutil.rmtree(nodes.directory(lost))
     await nodes.start(lost)
     store = nodes.running[lost]._store
     await wait_until(nodes.is_converged)
@@ -226,7 +226,7 @@ async def test_a_replica_with_a_damaged_log_is_quarantined(
     await wait_until(nodes.is_converged)
     damaged = next(number for number in nodes.running if number != nodes.leader)
     await nodes.stop(damaged)
-    store = Store.open(nodes.folder(damaged), cluster_id=nodes.map.cluster_id, node=damaged)
+    store = Store.open(nodes.directory(damaged), cluster_id=nodes.map.cluster_id, node=damaged)
     batch = store._backend.batch()
     last = store.load(SHARD).last_index
     batch.put(keys.LOG, keys.log_entry(SHARD, last), b"\x08\x01\x10\x01\x18\x02\x22\x01x")

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 from bench.compare import message_source, report
 from bench.compare.results import ComparisonScale, Results, TimedRun
-from bench.compare.rows import OURS, PEERS, ROWS, ComparisonRow, cpu_s_per_1000
+from bench.compare.rows import MAILRAFT, PEERS, ROWS, ComparisonRow, cpu_s_per_1000
 from bench.harness import WorkloadResult
 
 RATE = ComparisonRow("rate", "some work", "messages/s", "etcd")
@@ -39,15 +39,15 @@ def test_every_row_is_measurable() -> None:
     for row in ROWS:
         assert bool(row.work) == (row.figure is not None), row.name
         assert not row.baseline or row.baseline in row.others, row.name
-        assert {OURS, *row.others} <= report.NAMES.keys()
+        assert {MAILRAFT, *row.others} <= report.NAMES.keys()
 
 
 def test_report_shows_ratios() -> None:
     """The report has a ratio for each row whose baseline was measured."""
     samples = {
-        "rate": {OURS: [3_000.0], "etcd": [2_000.0]},
-        "wait": {OURS: [0.5], "etcd": [1.0]},
-        "restart": {OURS: [4.2]},
+        "rate": {MAILRAFT: [3_000.0], "etcd": [2_000.0]},
+        "wait": {MAILRAFT: [0.5], "etcd": [1.0]},
+        "restart": {MAILRAFT: [4.2]},
     }
     assert report.ratios_table([RATE, LATENCY, ABSOLUTE, TAIL], samples)[2:] == [
         "| some work | etcd (opaque bytes) | 1.50 |",
@@ -60,8 +60,8 @@ def test_report_is_complete() -> None:
     results = Results(
         ComparisonScale(),
         peers={"etcd": "etcd, 3 members (etcd Version: 9)"},
-        samples={"bulk": {OURS: [500.0], "etcd": [400.0]}},
-        slices={"bulk": {OURS: [build_slice(), build_slice(took_s=4.0)]}},
+        samples={"bulk": {MAILRAFT: [500.0], "etcd": [400.0]}},
+        slices={"bulk": {MAILRAFT: [build_slice(), build_slice(took_s=4.0)]}},
         failed={"failover": "RuntimeError: no leader"},
     )
     text = report.markdown(ROWS, results)
@@ -79,10 +79,10 @@ def test_the_page_shows_other_systems() -> None:
     """
     routed = next(row for row in ROWS if row.name == "router")
     samples = {
-        "rate": {OURS: [3_000.0], "etcd": [2_000.0]},
-        "router": {OURS: [3.0], "direct": [6.5]},
+        "rate": {MAILRAFT: [3_000.0], "etcd": [2_000.0]},
+        "router": {MAILRAFT: [3.0], "direct": [6.5]},
     }
-    lines = report.figures_table([RATE, routed], samples, (OURS, *PEERS)).splitlines()
+    lines = report.figures_table([RATE, routed], samples, (MAILRAFT, *PEERS)).splitlines()
     assert lines[0] == "|  | mailraft | etcd |"
     assert lines[2] == "| some work, messages/s | 3,000 | 2,000 |"
     assert lines[3].endswith(", ms | 3.00 (direct 6.50) | – |")
@@ -92,7 +92,7 @@ def test_page_shows_ratios_and_failures() -> None:
     """The page shows each ratio, marks peers that store opaque bytes, and lists
     failures.
     """
-    samples = {"rate": {OURS: [3_000.0], "etcd": [2_000.0]}}
+    samples = {"rate": {MAILRAFT: [3_000.0], "etcd": [2_000.0]}}
     lines = list(
         report.section([RATE], Results(ComparisonScale(), samples=samples, failed={"tls": "late"}))
     )
@@ -104,10 +104,10 @@ def test_two_trees_are_compared_round_by_round() -> None:
     """Two trees are compared by the median and range of their ratios, if a second tree was
     measured.
     """
-    samples = {"rate": {OURS: [100.0, 300.0, 900.0], "there": [50.0, 200.0, 900.0]}}
+    samples = {"rate": {MAILRAFT: [100.0, 300.0, 900.0], "there": [50.0, 200.0, 900.0]}}
     [line] = report.ratios([RATE, LATENCY], samples)
     assert line == "some work, messages/s: 1.50 (1.00 to 2.00) times the other tree's"
-    assert not list(report.ratios([RATE], {"rate": {OURS: [1.0], "etcd": [1.0]}}))
+    assert not list(report.ratios([RATE], {"rate": {MAILRAFT: [1.0], "etcd": [1.0]}}))
 
 
 def test_costs_are_per_unit() -> None:
@@ -121,7 +121,7 @@ def test_failed_peer_does_not_hide_other_results() -> None:
     """A peer without results is omitted from the table, and the other results are still
     reported.
     """
-    table = report.costs_table({"fanout": {OURS: [build_slice()], "dovecot": []}})
+    table = report.costs_table({"fanout": {MAILRAFT: [build_slice()], "dovecot": []}})
     assert "mailraft" in table
     assert "Dovecot" not in table
 
@@ -131,9 +131,9 @@ def test_generated_messages_are_distinct() -> None:
     mailboxes.
     """
     given = message_source.MessageSource([b"a\r\n", b"b\r\n"], mailboxes=3)
-    numbers, boxes, raws = zip(*(given.next() for _ in range(6)), strict=True)
+    numbers, mailboxes, raws = zip(*(given.next() for _ in range(6)), strict=True)
     assert numbers == (0, 1, 2, 3, 4, 5)
-    assert boxes == (0, 1, 2, 0, 1, 2)
+    assert mailboxes == (0, 1, 2, 0, 1, 2)
     assert len(set(raws)) == 6
     assert all(raw.endswith((b"a\r\n", b"b\r\n")) for raw in raws)
 

@@ -83,7 +83,9 @@ def fill_store(shard: BackedUpShard, store: DirectoryStore) -> None:
 def restore_subjects(store: DirectoryStore, at_ms: int | None, scratch: Path) -> list[int]:
     """Restore the shard to a time and return the subjects of alice's messages."""
     restore_ms = None if at_ms is None else START_MS + at_ms
-    with reconstruct_shard(store, CLUSTER, GROUP, restore_ms, folder=scratch) as restored:
+    with reconstruct_shard(
+        store, CLUSTER, GROUP, restore_ms, scratch_directory=scratch
+    ) as restored:
         account = read_account(restored, "alice")
         assert account is not None
         raws = [account.read_raw(each) for each in account.messages]
@@ -335,14 +337,14 @@ def test_replay_gives_the_state_of_every_replica(
     fill_store(shard, store)
     for backup in ("b-1", "b-2"):
         with reconstruct_shard(
-            store, CLUSTER, GROUP, None, backup=backup, folder=tmp_path
+            store, CLUSTER, GROUP, None, backup=backup, scratch_directory=tmp_path
         ) as restored:
             index, _, digest = restored.position
             assert (index, digest) == (shard.index, shard.digests[shard.index])
             assert list(iter_account_ids(restored)) == ["alice"]
     for number in range(9, 19):
         with reconstruct_shard(
-            store, CLUSTER, GROUP, START_MS + number, folder=tmp_path
+            store, CLUSTER, GROUP, START_MS + number, scratch_directory=tmp_path
         ) as restored:
             index, _, digest = restored.position
             assert digest == shard.digests[index]

@@ -19,7 +19,7 @@ from mailraft.cluster.cli.backup.restore import parse_time_ms
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Path:
+def directory(tmp_path: Path) -> Path:
     """Return the directory of a store with two backups and one log segment."""
     store = DirectoryStore(tmp_path / "store", create=True)
     shard = BackedUpShard(tmp_path / "engine")
@@ -38,40 +38,40 @@ def run(*arguments: str) -> Result:
     return CliRunner().invoke(app, arguments)
 
 
-def test_list_shows_backups_and_the_end_of_the_archive(folder: Path) -> None:
+def test_list_shows_backups_and_the_end_of_the_archive(directory: Path) -> None:
     """`backup list` shows the backups and how far the log is archived, as a table and as JSON."""
-    result = run("backup", "list", "--store", str(folder))
+    result = run("backup", "list", "--store", str(directory))
     lines = result.stdout.splitlines()
     assert [line.split()[0] for line in lines] == ["BACKUP", "b-1", "b-2", "archived"]
     assert lines[-1] == "archived until 2027-01-15T08:00:00Z"
-    reported = json.loads(run("backup", "list", "--store", str(folder), "-o", "json").stdout)
+    reported = json.loads(run("backup", "list", "--store", str(directory), "-o", "json").stdout)
     assert [each["parent"] for each in reported["backups"]] == ["", "b-1"]
     assert reported["archived_until_ms"] == START_MS
 
 
-def test_verify_exits_with_1_for_damage(folder: Path) -> None:
+def test_verify_exits_with_1_for_damage(directory: Path) -> None:
     """`backup verify` prints each problem on standard error and exits with status 1."""
-    result = run("backup", "verify", "--store", str(folder))
+    result = run("backup", "verify", "--store", str(directory))
     assert (result.exit_code, result.stdout[:24]) == (0, "OK backups=2 shards=2 ro")
-    chunk = next(path for path in (folder / "chunks").rglob("*") if path.is_file())
+    chunk = next(path for path in (directory / "chunks").rglob("*") if path.is_file())
     chunk.write_bytes(chunk.read_bytes()[:-1])
-    result = run("backup", "verify", "--store", str(folder))
+    result = run("backup", "verify", "--store", str(directory))
     assert (result.exit_code, result.stdout.split()[0]) == (1, "DAMAGED")
     assert f"chunks/{chunk.parent.name}/{chunk.name} is damaged" in result.stderr
-    reported = json.loads(run("backup", "verify", "--store", str(folder), "-o", "json").stdout)
+    reported = json.loads(run("backup", "verify", "--store", str(directory), "-o", "json").stdout)
     assert reported["problems"]
-    assert run("backup", "verify", "b-3", "--store", str(folder)).exit_code != 0
+    assert run("backup", "verify", "b-3", "--store", str(directory)).exit_code != 0
 
 
-def test_prune_supports_a_dry_run(folder: Path) -> None:
+def test_prune_supports_a_dry_run(directory: Path) -> None:
     """`backup prune --dry-run` reports what would be removed and changes nothing."""
-    before = sorted(folder.rglob("*"))
-    result = run("backup", "prune", "--keep", "1", "--dry-run", "--store", str(folder))
+    before = sorted(directory.rglob("*"))
+    result = run("backup", "prune", "--keep", "1", "--dry-run", "--store", str(directory))
     assert result.stdout.startswith("dry run: removed backups=1 ")
-    assert [path for path in sorted(folder.rglob("*")) if path.name != ".lock"] == before
-    result = run("backup", "prune", "--keep", "1", "--store", str(folder))
+    assert [path for path in sorted(directory.rglob("*")) if path.name != ".lock"] == before
+    result = run("backup", "prune", "--keep", "1", "--store", str(directory))
     assert result.stdout.startswith("removed backups=1 ")
-    assert run("backup", "verify", "--store", str(folder)).exit_code == 0
+    assert run("backup", "verify", "--store", str(directory)).exit_code == 0
 
 
 def test_a_wrong_store_or_time_is_a_usage_error(tmp_path: Path) -> None:
@@ -89,15 +89,15 @@ def test_a_time_without_a_zone_is_utc() -> None:
     assert parse_time_ms("2027-01-15T09:00:00.001+01:00") == START_MS + 1
 
 
-def test_cluster_settings_come_from_the_selected_backup(folder: Path) -> None:
+def test_cluster_settings_come_from_the_selected_backup(directory: Path) -> None:
     """Settings come from the named backup or the newest before the time; unknown fields are
     ignored.
     """
-    store = DirectoryStore(folder)
+    store = DirectoryStore(directory)
     base = list_backups(store, CLUSTER)[-1]
     wanted = {"replicasPerShard": 5, "undeleteWindowMs": "1000", "etag": "s7", "ofLater": True}
-    for name, began_ms, settings in (("b-3", 3_000, wanted), ("b-4", 4_000, {})):
-        later = replace(base, id=name, began_ms=began_ms, settings=settings)
+    for name, begun_ms, settings in (("b-3", 3_000, wanted), ("b-4", 4_000, {})):
+        later = replace(base, id=name, began_ms=begun_ms, settings=settings)
         store.put(later.name, later.encode())
     reported = read_settings(store, CLUSTER, at_ms=3_500)
     assert reported is not None

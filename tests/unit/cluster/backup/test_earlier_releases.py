@@ -26,10 +26,10 @@ STORES = Path(__file__).parents[3] / "data" / "backups"
 NEW = list(range(101, 109))
 
 
-def open_store_copy(name: str, folder: Path) -> DirectoryStore:
+def open_store_copy(name: str, directory: Path) -> DirectoryStore:
     """Open a temporary copy of one of the recorded stores."""
-    shutil.copytree(STORES / name, folder / "store")
-    return DirectoryStore(folder / "store")
+    shutil.copytree(STORES / name, directory / "store")
+    return DirectoryStore(directory / "store")
 
 
 def restore_subjects(
@@ -39,7 +39,7 @@ def restore_subjects(
     restore_ms = None if at_ms is None else START_MS + at_ms
     numbers = []
     with reconstruct_shard(
-        store, CLUSTER, GROUP, restore_ms, backup=backup, folder=scratch
+        store, CLUSTER, GROUP, restore_ms, backup=backup, scratch_directory=scratch
     ) as restored:
         account = read_account(restored, "alice")
         assert account is not None
@@ -55,7 +55,7 @@ def restore_subjects(
 def test_a_store_of_an_earlier_release_is_read(version: str, tmp_path: Path) -> None:
     """Every backup of an earlier release can be restored, as can the log that follows it."""
     store = open_store_copy(f"{version}/plain", tmp_path)
-    assert verify(store, CLUSTER, folder=tmp_path).problems == []
+    assert verify(store, CLUSTER, scratch_directory=tmp_path).problems == []
     everything = [*range(1, 9), *NEW]
     assert restore_subjects(store, tmp_path) == everything
     assert restore_subjects(store, tmp_path, backup="b-1") == everything
@@ -79,7 +79,7 @@ def test_two_histories_in_one_store_are_kept_apart(name: str, kept: int, tmp_pat
     later = restore_subjects(store, tmp_path, 107)
     assert len(later) == kept + 7
     assert set(later) <= {0, *range(1, kept + 1), *NEW}
-    problems = verify(store, CLUSTER, folder=tmp_path).problems
+    problems = verify(store, CLUSTER, scratch_directory=tmp_path).problems
     mixed = [each for each in problems if "continued in another history" in each]
     assert [each.split()[0] for each in mixed] == ["b-2"]
     assert "times up to 2027-01-15T08:00:00.008Z can be restored" in mixed[0]
@@ -99,7 +99,7 @@ async def test_archiving_resumes_in_an_old_store_with_a_full_backup(tmp_path: Pa
     reasons: list[str] = []
 
     async def take() -> BackupManifest:
-        return shard.backup(store, "b-4", list_backups(store, CLUSTER)[-1], began_ms=300)
+        return shard.backup(store, "b-4", list_backups(store, CLUSTER)[-1], begun_ms=300)
 
     stream = LogArchiver(
         ShardNodes(shard, 300),  # type: ignore[arg-type]  # a partial fake
@@ -115,5 +115,5 @@ async def test_archiving_resumes_in_an_old_store_with_a_full_backup(tmp_path: Pa
     assert restore_subjects(store, tmp_path) == list(range(1, 16))
     assert restore_subjects(store, tmp_path, 8) == list(range(1, 9))
     prune(store, CLUSTER, 1)
-    assert verify(store, CLUSTER, folder=tmp_path).problems == []
+    assert verify(store, CLUSTER, scratch_directory=tmp_path).problems == []
     shard.close()

@@ -33,9 +33,9 @@ def build_message(number: int) -> bytes:
 class RecoveryScenario:
     """A forced recovery scenario: eight messages are archived, but the survivor has only five."""
 
-    def __init__(self, folder: Path) -> None:
-        self.store = DirectoryStore(folder / "store", create=True)
-        self.old, self.new = BackedUpShard(folder / "old"), BackedUpShard(folder / "new")
+    def __init__(self, directory: Path) -> None:
+        self.store = DirectoryStore(directory / "store", create=True)
+        self.old, self.new = BackedUpShard(directory / "old"), BackedUpShard(directory / "new")
         self.nodes = ShardNodes(self.old)
         self.reasons: list[str] = []
         self.now_ms = 0
@@ -45,7 +45,7 @@ class RecoveryScenario:
         manifests = list_backups(self.store, CLUSTER)
         name = f"b-{len(manifests) + 1}"
         shard, parent = self.nodes.shard, manifests[-1] if manifests else None
-        return shard.backup(self.store, name, parent, began_ms=self.now_ms)
+        return shard.backup(self.store, name, parent, begun_ms=self.now_ms)
 
     async def stream(self) -> LogArchiver:
         """Start a log archiver, which resumes if the store already has an archive."""
@@ -88,7 +88,7 @@ def restore_subjects(
     """Restore the shard to a time and return the subjects of alice's hash-verified messages."""
     restore_ms = None if at_ms is None else START_MS + at_ms
     with reconstruct_shard(
-        store, CLUSTER, GROUP, restore_ms, backup=backup, folder=scratch
+        store, CLUSTER, GROUP, restore_ms, backup=backup, scratch_directory=scratch
     ) as restored:
         account = read_account(restored, "alice")
         assert account is not None
@@ -132,7 +132,7 @@ async def test_a_stream_keeps_both_histories(
     assert restore_subjects(scenario.store, tmp_path) == NEW
     assert restore_subjects(scenario.store, tmp_path, backup="b-2") == OLD
     with reconstruct_shard(
-        scenario.store, CLUSTER, GROUP, None, before_history=1, folder=tmp_path
+        scenario.store, CLUSTER, GROUP, None, before_history=1, scratch_directory=tmp_path
     ) as restored:
         assert (restored.position[0], restored.clock_ms) == (scenario.old.index, START_MS + 8)
     if stopped:
@@ -156,9 +156,9 @@ def test_backups_with_equal_times_are_ordered_by_log_position(
     """Backups with the same start time are ordered by log position, not by their random IDs."""
     scenario.old.create("alice")
     scenario.deliver(*OLD)
-    scenario.old.backup(scenario.store, "b-z", began_ms=100)
+    scenario.old.backup(scenario.store, "b-z", begun_ms=100)
     scenario.force()
-    scenario.new.backup(scenario.store, "b-a", began_ms=100)
+    scenario.new.backup(scenario.store, "b-a", begun_ms=100)
     assert restore_subjects(scenario.store, tmp_path) == NEW[:5]
 
 

@@ -71,18 +71,18 @@ def store(tmp_path: Path) -> DirectoryStore:
 
 async def list_account(mail: AsyncClient, account: str) -> AccountListing:
     """Return, by mailbox path and in UID order, the message properties that a restore preserves."""
-    boxes = {each.id: each for each in await mail.list_mailboxes(account)}
+    mailboxes = {each.id: each for each in await mail.list_mailboxes(account)}
     listing: AccountListing = {}
-    for box in boxes.values():
-        path, parent_id = [box.name], box.parent_id
+    for mailbox in mailboxes.values():
+        path, parent_id = [mailbox.name], mailbox.parent_id
         while parent_id:
-            path, parent_id = [boxes[parent_id].name, *path], boxes[parent_id].parent_id
+            path, parent_id = [mailboxes[parent_id].name, *path], mailboxes[parent_id].parent_id
         rows = []
         async for each in mail.iter_messages(
-            account, box.id, consistency=Consistency.LINEARIZABLE, page_size=1000
+            account, mailbox.id, consistency=Consistency.LINEARIZABLE, page_size=1000
         ):
             raw = await mail.fetch_body(account, each.id)
-            deleted = next(m.deleted for m in each.memberships if m.mailbox_id == box.id)
+            deleted = next(m.deleted for m in each.memberships if m.mailbox_id == mailbox.id)
             row = (hashlib.sha256(raw).hexdigest(), tuple(each.keywords))
             rows.append((*row, each.internal_time_ms, deleted))
         listing[tuple(path)] = rows

@@ -87,16 +87,16 @@ def to_datetime(ms: int) -> dt.datetime:
 
 async def list_numbers(client: AsyncClient, account: str) -> NumbersByMailbox:
     """Return the sorted message numbers of each mailbox, keyed by its path such as a/b."""
-    boxes = {each.id: each for each in await client.list_mailboxes(account)}
+    mailboxes = {each.id: each for each in await client.list_mailboxes(account)}
     numbers = {}
-    for box in boxes.values():
-        path, up = box.name, box.parent_id
+    for mailbox in mailboxes.values():
+        path, up = mailbox.name, mailbox.parent_id
         while up:
-            path, up = f"{boxes[up].name}/{path}", boxes[up].parent_id
+            path, up = f"{mailboxes[up].name}/{path}", mailboxes[up].parent_id
         raws = [
             await client.fetch_body(account, each.id)
             async for each in client.iter_messages(
-                account, box.id, consistency=Consistency.LINEARIZABLE
+                account, mailbox.id, consistency=Consistency.LINEARIZABLE
             )
         ]
         numbers[path] = sorted(int(raw.split()[1]) for raw in raws)
@@ -105,11 +105,13 @@ async def list_numbers(client: AsyncClient, account: str) -> NumbersByMailbox:
 
 @contextmanager
 def back_up_alice(
-    shard: BackedUpShard, store: DirectoryStore, folder: Path
+    shard: BackedUpShard, store: DirectoryStore, directory: Path
 ) -> Iterator[AccountSnapshot]:
     """Back up the shard and yield the snapshot of alice's account from that backup."""
     shard.backup(store, "b-1")
-    with reconstruct_shard(store, CLUSTER, GROUP, None, folder=folder) as restored_shard:
+    with reconstruct_shard(
+        store, CLUSTER, GROUP, None, scratch_directory=directory
+    ) as restored_shard:
         snapshot = read_account(restored_shard, "alice")
         assert snapshot is not None
         yield snapshot
@@ -223,8 +225,8 @@ async def test_keep_new_keeps_later_messages_and_mailboxes(
     plans = await client.create_mailbox("alice", "plans")
     work = await client.create_mailbox("alice", "work")
     below = await client.create_mailbox("alice", "below", parent_id=work.id)
-    for number, box in enumerate((archive, plans, work, below), 1):
-        await client.append("alice", [build_message(number)], box.id)
+    for number, mailbox in enumerate((archive, plans, work, below), 1):
+        await client.append("alice", [build_message(number)], mailbox.id)
     await create(target.nodes, store)
 
     await client.delete_mailbox("alice", archive.id, force=True)
@@ -298,8 +300,8 @@ def fill(shard: BackedUpShard, accounts: list[str]) -> NumbersByMailbox:
     """
     for account in accounts:
         shard.create(account)
-        box = command_pb2.CreateMailbox(account_id=account, name="work", subscribed=True)
-        shard.execute(command_pb2.Command(time_ms=START_MS, create_mailbox=box))
+        mailbox = command_pb2.CreateMailbox(account_id=account, name="work", subscribed=True)
+        shard.execute(command_pb2.Command(time_ms=START_MS, create_mailbox=mailbox))
         for number in range(1, 13):
             shard.deliver(account, build_message(number), number)
         both = command_pb2.UpdateMemberships(account_id=account)
@@ -409,10 +411,10 @@ async def test_restoring_into_another_account_keeps_its_messages(
     await client.deliver(build_message(2_000), to=["bob"])
     delivered = [2_000]
 
-    async def into(destination: RestoreTarget) -> None:
+    async def restore_into(destination: RestoreTarget) -> None:
         await restore_account(store, CLUSTER, destination, "alice", into="bob")
 
-    async for number in restore_until_done(target, rng, into):
+    async for number in restore_until_done(target, rng, restore_into):
         delivered.append(2_001 + number)
         await client.deliver(build_message(delivered[-1]), to=["bob"])
     expected = {"INBOX": [*wanted["INBOX"], *delivered], "work": wanted["work"]}
@@ -426,8 +428,8 @@ async def test_a_second_inbox_is_restored_under_another_name(
     created.
     """
     shard.create("alice")
-    box = command_pb2.CreateMailbox(account_id="alice", name="Inbox")
-    shard.execute(command_pb2.Command(time_ms=START_MS, create_mailbox=box))
+    mailbox = command_pb2.CreateMailbox(account_id="alice", name="Inbox")
+    shard.execute(command_pb2.Command(time_ms=START_MS, create_mailbox=mailbox))
     shard.deliver("alice", build_message(1), 1)
     both = command_pb2.UpdateMemberships(account_id="alice")
     both.messages.messages.append(1)

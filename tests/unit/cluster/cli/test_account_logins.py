@@ -24,8 +24,8 @@ HASH = "{SSHA}" + DIGEST  # The hash of "geheim".
 class Admin:
     """Runs `mailraft account` against one node."""
 
-    def __init__(self, address: str, folder: Path) -> None:
-        self.client, self.file = Client(address, insecure=True), folder / "users"
+    def __init__(self, address: str, directory: Path) -> None:
+        self.client, self.file = Client(address, insecure=True), directory / "users"
         self._options = ("--server", address, "--insecure")
 
     def run(self, *words: str, group: str = "account", status: ExitCode = ExitCode.OK) -> Result:

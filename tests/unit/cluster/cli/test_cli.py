@@ -246,10 +246,10 @@ def test_certificates_are_issued_and_rotated(tmp_path: Path) -> None:
     """Certificates can be issued and rotated, dry runs change nothing, and steps name their
     successor.
     """
-    folder = tmp_path / ".mailraft/certs"
+    directory = tmp_path / ".mailraft/certs"
     _run("certs", "init", "--nodes", "1")
     assert "would be created" in _run("certs", "issue", "imap", "--dry-run").output
-    assert not (folder / "imap.pem").exists()
+    assert not (directory / "imap.pem").exists()
     assert "created in" in _run("certs", "issue", "imap", "--role", "service").output
     _run("certs", "issue", "imap", "--accounts", "team-*", "--accounts", "ada")
     listed = {each["name"]: each for each in json.loads(_run("certs", "list", "-o", "json").output)}
@@ -261,12 +261,12 @@ def test_certificates_are_issued_and_rotated(tmp_path: Path) -> None:
     assert listed["imap"]["accounts"] == ["team-*", "ada"]
     rejected = _run("certs", "issue", "imap", "--role", "operator", "--accounts", "team-*")
     assert rejected.exit_code == ExitCode.USAGE
-    before = (folder / "imap.pem").read_bytes()
+    before = (directory / "imap.pem").read_bytes()
     result = json.loads(_run("certs", "rotate", "--dry-run", "-o", "json").output)
     assert result["made"] == ["admin", "auditor", "client", "gateway", "imap", "node-1", "router"]
-    assert (folder / "imap.pem").read_bytes() == before
+    assert (directory / "imap.pem").read_bytes() == before
     _run("certs", "rotate")
-    assert (folder / "imap.pem").read_bytes() != before
+    assert (directory / "imap.pem").read_bytes() != before
     assert "--authority sign" in _run("certs", "rotate", "--authority", "trust").output
     rejected = _run("certs", "rotate", "--authority", "forget")
     assert rejected.exit_code == ExitCode.USAGE
@@ -388,14 +388,14 @@ def forbidden(tmp_path: Path) -> Iterator[Path]:
 
     If the tests run as root, switch to another user.
     """
-    folder = tmp_path / "forbidden"
-    folder.mkdir(mode=0)
+    directory = tmp_path / "forbidden"
+    directory.mkdir(mode=0)
     if os.geteuid():
-        yield folder
+        yield directory
         return
     os.seteuid(65534)
     try:
-        yield folder
+        yield directory
     finally:
         os.seteuid(0)
 

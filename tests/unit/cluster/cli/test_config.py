@@ -81,21 +81,21 @@ def test_router_settings_are_recognized(node: Path) -> None:
 
 
 def _damage(file: str) -> Callable[[Path], object]:
-    return lambda folder: (folder / file).write_text("damaged")
+    return lambda directory: (directory / file).write_text("damaged")
 
 
-def _swap_certificates(folder: Path) -> None:
+def _swap_certificates(directory: Path) -> None:
     for suffix in ("pem", "key"):
-        (folder / f"certs/node-1.{suffix}").replace(folder / f"certs/node-3.{suffix}")
+        (directory / f"certs/node-1.{suffix}").replace(directory / f"certs/node-3.{suffix}")
 
 
-def _another_authority(folder: Path) -> None:
-    authority.ensure(folder / "others", [])
-    (folder / "others/ca.pem").replace(folder / "certs/ca.pem")
+def _another_authority(directory: Path) -> None:
+    authority.ensure(directory / "others", [])
+    (directory / "others/ca.pem").replace(directory / "certs/ca.pem")
 
 
-def _a_file_where_the_data_goes(folder: Path) -> None:
-    (folder / "data").write_text("")
+def _replace_data_directory_with_file(directory: Path) -> None:
+    (directory / "data").write_text("")
 
 
 def _do_nothing(_: Path) -> None:
@@ -145,7 +145,7 @@ def _do_nothing(_: Path) -> None:
         ({}, _damage("certs/node-3.pem"), "certs_folder", "is not a certificate"),
         ({}, _swap_certificates, "certs_folder", "is the certificate of node-1, but peers expect"),
         ({}, _another_authority, "certs_folder", "was not signed by"),
-        ({}, _a_file_where_the_data_goes, "data_dir", "is not a directory"),
+        ({}, _replace_data_directory_with_file, "data_dir", "is not a directory"),
         ({"data_dir": "map.json/data"}, _do_nothing, "data_dir", "is not a directory"),
         ({"audit_file": "map.json/audit.jsonl"}, _do_nothing, "audit_file", "is not a directory"),
         ({"log_key_file": "absent.key"}, _do_nothing, "log_key_file", "No such file"),
@@ -213,8 +213,8 @@ def test_an_unwritable_data_directory(node: Path, monkeypatch: pytest.MonkeyPatc
 def test_an_unreadable_key(node: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A key file that this user cannot read is reported in one line."""
 
-    def deny(folder: Path, name: str) -> None:
-        raise PermissionError(13, "Permission denied", str(folder / f"{name}.key"))
+    def deny(directory: Path, name: str) -> None:
+        raise PermissionError(13, "Permission denied", str(directory / f"{name}.key"))
 
     monkeypatch.setattr(authority, "check", deny)
     result = _check(node)
@@ -248,13 +248,13 @@ def test_no_secret_is_printed(node: Path, monkeypatch: pytest.MonkeyPatch) -> No
     key = (node.parent / "certs/node-3.key").read_text().splitlines()[1]
     assert key not in _check(node, "--show").output
 
-    class WithSecret(RouterSettings):
+    class SettingsWithSecret(RouterSettings):
         token: SecretStr = SecretStr("hush")
 
     monkeypatch.setenv("MAILRAFT_TOKEN", "hush-hush")
     path = node.with_name("router.toml")
     path.write_text('listen_address = "127.0.0.1:0"\nmap_file = "map.json"\ninsecure = true\n')
-    values = settings.list_effective(settings.load(WithSecret, path), path)
+    values = settings.list_effective(settings.load(SettingsWithSecret, path), path)
     assert ("token", "environment") in [(each.name, each.origin) for each in values]
     assert "hush" not in repr(values)
 

@@ -89,7 +89,7 @@ def test_conditions(words: list[str], conditions: list[MessageFilter]) -> None:
     ("words", "query"),
     [
         ([], MessageQuery()),
-        (["all"], MessageQuery(everything=True)),
+        (["all"], MessageQuery(matches_all=True)),
         (["M1v", "M2"], MessageQuery(ids=["M1v", "M2"])),
         (["17", "20:25,30:*"], MessageQuery(uids=[(17, 17), (20, 25), (30, 2**32 - 1)])),
         (["uid", "25:20", "in", "Work"], MessageQuery(mailbox="Work", uids=[(20, 25)])),

@@ -103,14 +103,14 @@ class FakeCluster:
         return result
 
     async def change_settings(
-        self, wanted: admin_pb2.Settings, fields: list[str], *, validate: bool = False
+        self, new_settings: admin_pb2.Settings, fields: list[str], *, validate: bool = False
     ) -> admin_pb2.Settings:
         self._record(
-            "settings", {each: getattr(wanted, each) for each in fields}, validate=validate
+            "settings", {each: getattr(new_settings, each) for each in fields}, validate=validate
         )
         result = await self.settings()
         for each in fields:
-            setattr(result, each, getattr(wanted, each))
+            setattr(result, each, getattr(new_settings, each))
         return result
 
     async def job(self, job_id: str) -> job_pb2.Job:
@@ -220,17 +220,17 @@ def test_a_dry_run_changes_nothing(
 
 def test_node_add_writes_a_usable_configuration(fake: FakeCluster, tmp_path: Path) -> None:
     """`node add` writes settings and a map that pass `config check`, and prints the next steps."""
-    folder = tmp_path / "n4"
-    result = run_for_lines("node", "add", "n4", "127.0.0.1:7404", "--write-config", str(folder))
+    directory = tmp_path / "n4"
+    result = run_for_lines("node", "add", "n4", "127.0.0.1:7404", "--write-config", str(directory))
     assert result[0] == "n4 is node 4 at 127.0.0.1:7404"
-    assert any(f"mailraft node --config {folder / 'node.toml'}" in line for line in result)
+    assert any(f"mailraft node --config {directory / 'node.toml'}" in line for line in result)
     assert result[-1].endswith("mailraft rebalance start")
-    values = tomllib.loads((folder / "node.toml").read_text())
+    values = tomllib.loads((directory / "node.toml").read_text())
     assert (values["node"], values["listen_address"]) == (4, "127.0.0.1:7404")
-    assert mapfile.load(folder / "map.json") == fake.observation.map
-    checked = CliRunner().invoke(app, ["config", "check", str(folder / "node.toml")])
+    assert mapfile.load(directory / "map.json") == fake.observation.map
+    checked = CliRunner().invoke(app, ["config", "check", str(directory / "node.toml")])
     assert checked.stdout.startswith("OK node n=4 listen 127.0.0.1:7404"), checked.stderr
-    again = run("node", "add", "n4", "127.0.0.1:7404", "--write-config", str(folder))
+    again = run("node", "add", "n4", "127.0.0.1:7404", "--write-config", str(directory))
     assert again.exit_code == ExitCode.USAGE
     assert "already exists" in again.stderr
 

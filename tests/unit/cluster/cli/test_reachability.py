@@ -28,10 +28,10 @@ def _shorten_connect_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(scope="module")
 def certs(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return a certificate directory, with the certificates of another cluster in others/."""
-    folder = tmp_path_factory.mktemp("certs")
-    authority.ensure(folder, authority.names_of([1]))
-    authority.ensure(folder / "others", authority.names_of([1]))
-    return folder
+    directory = tmp_path_factory.mktemp("certs")
+    authority.ensure(directory, authority.names_of([1]))
+    authority.ensure(directory / "others", authority.names_of([1]))
+    return directory
 
 
 def _serve(identity: AnyCredentials) -> Iterator[str]:

@@ -7,7 +7,7 @@ import pytest
 from mailraft.cluster.cli import describe
 from mailraft.cluster.control.overview import CLOCK_OFF_MS_MAX, build_overview
 from mailraft.cluster.errors import ExitCode
-from mailraft.cluster.ops.status import ClusterStatus, NoSuchThingError
+from mailraft.cluster.ops.status import ClusterStatus, ResourceNotFoundError
 from mailraft.v1 import admin_pb2, cluster_pb2
 from observed_cluster import GIB, SHARDS, make_observation, with_silent_node
 
@@ -87,7 +87,7 @@ def test_a_removed_node_raises_no_alarm() -> None:
     assert not any("/4" in alarm for alarm in list_alarm_ids(cluster.reply))
     assert len(cluster.nodes) == 3
     assert cluster.name(4) == "n4"
-    with pytest.raises(NoSuchThingError, match="no such node 'n4'"):
+    with pytest.raises(ResourceNotFoundError, match="no such node 'n4'"):
         cluster.node("n4")
 
 
@@ -160,13 +160,13 @@ def test_nodes_are_found_by_name_or_number() -> None:
     """
     cluster = ClusterStatus(build_overview(make_observation()))
     assert cluster.node("n2").node.id == cluster.node("2").node.id == 2
-    with pytest.raises(NoSuchThingError) as caught:
+    with pytest.raises(ResourceNotFoundError) as caught:
         cluster.node("n9")
     assert (caught.value.exit_code, caught.value.hint) == (
         ExitCode.NOT_FOUND,
         "the nodes are n1 n2 n3",
     )
-    with pytest.raises(NoSuchThingError, match="no shard 3"):
+    with pytest.raises(ResourceNotFoundError, match="no shard 3"):
         cluster.shard(3)
 
 

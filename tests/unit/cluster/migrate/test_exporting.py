@@ -54,13 +54,13 @@ async def running_store() -> AsyncIterator[tuple[AsyncClient, FakeNode]]:
 
 async def export(
     client: AsyncClient,
-    folder: Path,
+    directory: Path,
     format_: ExportFormat,
     account: str = ALICE,
     mailbox: str = "",
 ) -> ExportReport:
     """Run the equivalent of `mailraft mail export` once."""
-    return await Exporter(client, account, open_target(folder, format_), mailbox).run()
+    return await Exporter(client, account, open_target(directory, format_), mailbox).run()
 
 
 def read_mbox(path: Path) -> list[tuple[bytes, mailbox.mboxMessage]]:
@@ -69,11 +69,11 @@ def read_mbox(path: Path) -> list[tuple[bytes, mailbox.mboxMessage]]:
         return [(box.get_bytes(key).replace(b">From", b"From"), box[key]) for key in box.iterkeys()]
 
 
-def read_tree(folder: Path) -> dict[str, object]:
+def read_tree(directory: Path) -> dict[str, object]:
     """Return the content of all files below a directory, with the index as sorted lines."""
     contents: dict[str, object] = {}
-    for path in folder.rglob("*"):
-        name = path.relative_to(folder).as_posix()
+    for path in directory.rglob("*"):
+        name = path.relative_to(directory).as_posix()
         if path.name.endswith(INDEX_NAME):
             contents[name] = sorted(path.read_text("utf-8").splitlines())
         elif path.is_file():
@@ -140,21 +140,21 @@ async def test_maildir_export_for_dovecot_and_mutt(tmp_path: Path) -> None:
             ALICE, [make_new_message("two", "$draft", "$flagged", "$answered")], drafts.id
         )
         await export(client, tmp_path / "out", ExportFormat.MAILDIR)
-    folder = ".Work.Entw&APw-rfe &- v1\\2e2"
+    directory = ".Work.Entw&APw-rfe &- v1\\2e2"
     assert {each.name for each in (tmp_path / "out").iterdir() if each.is_dir()} == {
-        *("cur", "new", "tmp", ".Work", folder)
+        *("cur", "new", "tmp", ".Work", directory)
     }
     [one] = (tmp_path / "out" / "cur").iterdir()
-    [two] = (tmp_path / "out" / folder / "cur").iterdir()
+    [two] = (tmp_path / "out" / directory / "cur").iterdir()
     assert one.name.endswith(":2,PSTab")
     assert two.name.endswith(":2,DFR")
     assert one.stat().st_mtime == two.stat().st_mtime == WHEN.timestamp()
     assert (tmp_path / "out" / "dovecot-keywords").read_text() == "0 $forwarded\n1 travel\n"
-    header, line = (tmp_path / "out" / folder / "dovecot-uidlist").read_text().splitlines()
+    header, line = (tmp_path / "out" / directory / "dovecot-uidlist").read_text().splitlines()
     assert header.startswith(f"3 V{drafts.uid_validity} N2 G")
     assert line == f"1 :{two.name.partition(':')[0]}"
     assert (tmp_path / "out" / ".Work" / "maildirfolder").is_file()
-    assert (tmp_path / "out" / "subscriptions").read_text() == f"INBOX\n{folder[1:]}\n"
+    assert (tmp_path / "out" / "subscriptions").read_text() == f"INBOX\n{directory[1:]}\n"
 
 
 @pytest.mark.parametrize(
@@ -240,9 +240,9 @@ async def test_export_by_earlier_release_is_continued(
         assert read_tree(tmp_path / "out") == read_tree(tmp_path / "new")
 
 
-def _convert_to_030(export_directory: Path, folder: Path, format_: ExportFormat) -> None:
+def _convert_to_030(export_directory: Path, directory: Path, format_: ExportFormat) -> None:
     """Copy the messages of an export into a directory, in the layout of version 0.3.0."""
-    folder.mkdir()
+    directory.mkdir()
     end_bytes = 0
     for entry in ExportIndex.read(export_directory / INDEX_NAME).entries.values():
         if not entry.message_id:
@@ -257,12 +257,12 @@ def _convert_to_030(export_directory: Path, folder: Path, format_: ExportFormat)
         else:
             name = f"{'.' * (format_ is ExportFormat.MAILDIR)}Entw%C3%BCrfe"
             name, message = name + entry.file[entry.file.index("/") :], raw
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        with (folder / name).open("ab") as file:
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        with (directory / name).open("ab") as file:
             file.write(message)
         line = dataclasses.asdict(dataclasses.replace(entry, file=name, end_bytes=end_bytes))
         del line["account"], line["account_created_ms"]
-        with (folder / INDEX_NAME).open("a", encoding="utf-8") as file:
+        with (directory / INDEX_NAME).open("a", encoding="utf-8") as file:
             file.write(json.dumps(line, ensure_ascii=False) + "\n")
 
 
@@ -346,7 +346,7 @@ async def test_unwritable_directory_is_reported(
 def node() -> Iterator[OneNode]:
     """Run a node with three accounts, two of which have a mailbox Work."""
     instance = OneNode()
-    instance.at(time.time_ns() // 1_000_000)
+    instance.set_clock(time.time_ns() // 1_000_000)
     for account in ("ann@example.org", "bob", ".."):
         instance.wait(instance.client.create_account(account))
         instance.wait(instance.client.append(account, [make_new_message(account)]))

@@ -55,19 +55,19 @@ def read_items(
 
 def test_folder_and_message_metadata() -> None:
     """An IMAP source decodes names, translates special uses and flags, and keeps UIDs and dates."""
-    mails = {
+    messages = {
         3: ScriptedMessage(b"one", r"\Seen \Recent $Forwarded Travel"),
         9: ScriptedMessage(
             b"two", r"\Answered \Flagged \Draft \Deleted", "02-Mar-2010 11:11:12 +0100"
         ),
     }
-    boxes = {
-        "INBOX": ScriptedMailbox(mails),
+    mailboxes = {
+        "INBOX": ScriptedMailbox(messages),
         "Entw&APw-rfe": ScriptedMailbox({1: ScriptedMessage(b"three")}, 8, r"\HasChildren \Drafts"),
         "Entw&APw-rfe/2010": ScriptedMailbox(uid_validity=9, subscribed=False),
         "Above": ScriptedMailbox(attributes=r"\Noselect"),
     }
-    with ScriptedImapServer(boxes).run() as server:
+    with ScriptedImapServer(mailboxes).run() as server:
         items = read_items(server)
     drafts = SourceFolder(("Entwürfe",), MailboxRole.DRAFTS, 8, 2)
     assert [each for each in items if isinstance(each, SourceFolder)] == [
@@ -87,12 +87,12 @@ def test_namespaces() -> None:
     """The INBOX prefix of Courier and Cyrus is removed from names, and shared folders are
     skipped.
     """
-    boxes = {
+    mailboxes = {
         each: ScriptedMailbox()
         for each in ("INBOX", "INBOX.Sent", "INBOX.a.b", "shared.all", "2010")
     }
     namespaces = '(("INBOX." ".")) NIL (("shared." "."))'
-    server = ScriptedImapServer(boxes, "IMAP4rev1 AUTH=PLAIN NAMESPACE", namespaces, ".")
+    server = ScriptedImapServer(mailboxes, "IMAP4rev1 AUTH=PLAIN NAMESPACE", namespaces, ".")
     with server.run():
         items = read_items(server)
     paths = [each.path for each in items if isinstance(each, SourceFolder)]
@@ -104,11 +104,11 @@ def test_namespaces() -> None:
 def test_copies_share_an_original_id() -> None:
     """Copies of a message in two folders are recognized by EMAILID or by Gmail's X-GM-MSGID."""
     for capability, item in (("OBJECTID", "EMAILID (M1)"), ("X-GM-EXT-1", "X-GM-MSGID 12")):
-        boxes = {
+        mailboxes = {
             name: ScriptedMailbox({1: ScriptedMessage(b"one", extra_items=f" {item}")})
             for name in ("INBOX", "All")
         }
-        server = ScriptedImapServer(boxes, f"IMAP4rev1 AUTH=PLAIN {capability}")
+        server = ScriptedImapServer(mailboxes, f"IMAP4rev1 AUTH=PLAIN {capability}")
         with server.run():
             ids = {
                 each.original_id for each in read_items(server) if isinstance(each, SourceMessage)
@@ -118,15 +118,15 @@ def test_copies_share_an_original_id() -> None:
 
 def test_bodies_are_fetched_in_batches() -> None:
     """Bodies read in order are fetched in batches, byte for byte and without being marked seen."""
-    mails = {
+    messages = {
         uid: ScriptedMessage(b"* %d FETCH (\r\n) {3}\r\n\x00\xff" % uid) for uid in range(1, 100)
     }
     with ScriptedImapServer(
-        {"INBOX": ScriptedMailbox(mails), "Other": ScriptedMailbox({1: ScriptedMessage(b"x")})}
+        {"INBOX": ScriptedMailbox(messages), "Other": ScriptedMailbox({1: ScriptedMessage(b"x")})}
     ).run() as server:
         source = open_source(server)
         items = [each for each in source if isinstance(each, SourceMessage)]
-        assert [each.read() for each in items] == [*(mail.raw for mail in mails.values()), b"x"]
+        assert [each.read() for each in items] == [*(mail.raw for mail in messages.values()), b"x"]
         source.close()
     bodies = [each for each in server.commands if "BODY" in each]
     assert len(bodies) < 15
@@ -139,13 +139,13 @@ def test_server_errors_do_not_stop_the_import() -> None:
 
     An expunged message is not an error, and an invalid date is treated as unknown.
     """
-    mails = {uid: ScriptedMessage(b"%d" % uid) for uid in range(1, 9)}
-    mails[5].date = "yesterday"
-    boxes = {"INBOX": ScriptedMailbox(mails), "Closed": ScriptedMailbox()}
-    with ScriptedImapServer(boxes, refused={6}).run() as server:
+    messages = {uid: ScriptedMessage(b"%d" % uid) for uid in range(1, 9)}
+    messages[5].date = "yesterday"
+    mailboxes = {"INBOX": ScriptedMailbox(messages), "Closed": ScriptedMailbox()}
+    with ScriptedImapServer(mailboxes, refused={6}).run() as server:
         source = open_source(server)
         items = list(source)
-        del mails[7]
+        del messages[7]
         read = {}
         for each in items:
             if isinstance(each, SourceMessage) and each.uid != 6:
@@ -155,8 +155,8 @@ def test_server_errors_do_not_stop_the_import() -> None:
                     each.read()
         source.close()
     assert read == {1: b"1", 2: b"2", 3: b"3", 4: b"4", 5: b"5", 7: None, 8: b"8"}
-    left_out = [(each.name, each.lost) for each in items if isinstance(each, SkippedItem)]
-    assert left_out == [("Closed", True)]
+    skipped = [(each.name, each.lost) for each in items if isinstance(each, SkippedItem)]
+    assert skipped == [("Closed", True)]
     assert [
         each.uid for each in items if isinstance(each, SourceMessage) and not each.received_ms
     ] == [5]
@@ -178,11 +178,13 @@ def test_lost_connection_is_reopened() -> None:
 
     A second loss in a row is an error.
     """
-    mails = {uid: ScriptedMessage(b"%d" % uid) for uid in range(1, 50)}
-    with ScriptedImapServer({"INBOX": ScriptedMailbox(mails)}, disconnect_after=5).run() as server:
+    messages = {uid: ScriptedMessage(b"%d" % uid) for uid in range(1, 50)}
+    with ScriptedImapServer(
+        {"INBOX": ScriptedMailbox(messages)}, disconnect_after=5
+    ).run() as server:
         source = open_source(server)
         items = [each for each in source if isinstance(each, SourceMessage)]
-        assert [each.read() for each in items] == [mail.raw for mail in mails.values()]
+        assert [each.read() for each in items] == [mail.raw for mail in messages.values()]
         server.disconnect_after = 2
         with pytest.raises(UnreachableError, match="lost twice"):
             list(source)
@@ -245,16 +247,16 @@ def test_invalid_urls_are_rejected(url: str) -> None:
 
 async def test_repeated_import_applies_server_changes(tmp_path: Path) -> None:
     """A repeated import applies the server's new messages, flag changes, moves and expunges."""
-    boxes = {
+    mailboxes = {
         "INBOX": ScriptedMailbox({uid: ScriptedMessage(b"%d" % uid) for uid in range(1, 7)}),
         "Work": ScriptedMailbox(),
     }
-    inbox, work = boxes["INBOX"].messages, boxes["Work"].messages
+    inbox, work = mailboxes["INBOX"].messages, mailboxes["Work"].messages
     async with start_fake_node() as (node, _):
         node.time_ms = time.time_ns() // 1_000_000
         async with AsyncClient(f"127.0.0.1:{node.port}", insecure=True, direct=False) as client:
             await client.create_account(ALICE)
-            with ScriptedImapServer(boxes).run() as server:
+            with ScriptedImapServer(mailboxes).run() as server:
 
                 async def run() -> tuple[int, int, int, int]:
                     with (

@@ -45,13 +45,13 @@ def test_unusual_folder_names() -> None:
         ('"Büro"'.encode(), "Büro", "Büro (2)"),
         (b'"K\xf6ln"', "K\udcf6ln", "Köln"),
     ]
-    boxes = {
+    mailboxes = {
         stored: ScriptedMailbox({1: ScriptedMessage(imported.encode())}, subscribed=False)
         for _, stored, imported in names
     }
     lines = [b'* LIST () "/" ' + wire for wire, _, _ in (*names, names[0])]
     messages, skipped = download(
-        ScriptedImapServer(boxes, raw_list=b"\r\n".join([*lines, b"* LIST odd"]))
+        ScriptedImapServer(mailboxes, raw_list=b"\r\n".join([*lines, b"* LIST odd"]))
     )
     assert sorted((each.folder.path, raw) for each, raw in messages) == sorted(
         ((imported,), imported.encode()) for _, _, imported in names
@@ -69,8 +69,10 @@ def test_unusual_folder_names() -> None:
 )
 def test_unsolicited_fetch_responses(response: str) -> None:
     """The sequence number in an unsolicited FETCH response is never mistaken for a UID."""
-    boxes = {"INBOX": ScriptedMailbox({2: ScriptedMessage(b"two"), 5: ScriptedMessage(b"five")})}
-    messages, skipped = download(ScriptedImapServer(boxes, unsolicited=response))
+    mailboxes = {
+        "INBOX": ScriptedMailbox({2: ScriptedMessage(b"two"), 5: ScriptedMessage(b"five")})
+    }
+    messages, skipped = download(ScriptedImapServer(mailboxes, unsolicited=response))
     assert [(each.deleted, raw) for each, raw in messages] == [(False, b"two"), (False, b"five")]
     assert not skipped
 
@@ -101,6 +103,6 @@ def test_persistent_throttling_ends_the_import(delays: list[float]) -> None:
 
 def test_highest_modseq_is_requested() -> None:
     """The source reports HIGHESTMODSEQ, so that MODSEQ never decreases for existing clients."""
-    boxes = {"INBOX": ScriptedMailbox({2: ScriptedMessage(b"two")}, highest_modseq=2**60)}
-    messages, _ = download(ScriptedImapServer(boxes, "IMAP4rev1 AUTH=PLAIN ENABLE CONDSTORE"))
+    mailboxes = {"INBOX": ScriptedMailbox({2: ScriptedMessage(b"two")}, highest_modseq=2**60)}
+    messages, _ = download(ScriptedImapServer(mailboxes, "IMAP4rev1 AUTH=PLAIN ENABLE CONDSTORE"))
     assert [each.folder.highest_modseq for each, _ in messages] == [2**60]

@@ -60,7 +60,9 @@ async def read_account(client: AsyncClient) -> dict[str, dict[str, str]]:
         async for message in client.iter_messages(ALICE, mailbox.id):
             raw = await client.fetch_body(ALICE, message.id)
             subject = raw.decode().split("Subject: ")[1].split("\n")[0]
-            deleted = any(it.deleted for it in message.memberships if it.mailbox_id == mailbox.id)
+            deleted = any(
+                entry.deleted for entry in message.memberships if entry.mailbox_id == mailbox.id
+            )
             assert subject not in found[mailbox.name]
             found[mailbox.name][subject] = " ".join([*message.keywords, *["deleted"] * deleted])
     return found
@@ -260,7 +262,9 @@ async def test_move_across_two_runs(copy_stays: bool, client: AsyncClient, tmp_p
         write(source / f"{name}.mbox", make_mbox(make_message("one")))
     await run(client, source)
     if not copy_stays:
-        await client.expunge_messages(ALICE, [it.id async for it in client.iter_messages(ALICE)])
+        await client.expunge_messages(
+            ALICE, [entry.id async for entry in client.iter_messages(ALICE)]
+        )
     write(source / "Work.mbox", "")
     await run(client, source)
     occupied, other = ("INBOX", "Work") if copy_stays else ("Work", "INBOX")
@@ -327,8 +331,8 @@ async def test_exports_of_several_accounts(
         await run_export(client, account, tmp_path / "all" / account, format_)
     assert not (await run(client, tmp_path / "all")).skipped
     for account, raw in raws.items():
-        box = await client.find_mailbox(ALICE, f"{account}/INBOX")
-        [message] = [each async for each in client.iter_messages(ALICE, box.id)]
+        mailbox = await client.find_mailbox(ALICE, f"{account}/INBOX")
+        [message] = [each async for each in client.iter_messages(ALICE, mailbox.id)]
         assert (await client.fetch_body(ALICE, message.id), message.keywords) == (raw, [])
 
 

@@ -22,20 +22,20 @@ async def test_a_client_of_the_old_server_resynchronizes(
     fill_maildir(tmp_path / "Maildir/.Emptied", "V78 N9", {})
     await run(client, tmp_path / "Maildir", keep_uids=True)
     assert min([each.modseq async for each in client.iter_messages(ALICE)]) > old_modseq
-    for box in await client.list_mailboxes(ALICE):
-        assert box.highest_modseq > old_modseq
+    for mailbox in await client.list_mailboxes(ALICE):
+        assert mailbox.highest_modseq > old_modseq
         with pytest.raises(errors.StateTooOldError):
-            await client.list_mailbox_changes(ALICE, box.id, box.uid_validity, old_modseq)
+            await client.list_mailbox_changes(ALICE, mailbox.id, mailbox.uid_validity, old_modseq)
 
 
 async def test_a_later_run_keeps_the_history(client: AsyncClient, tmp_path: Path) -> None:
     """After a repeated import, a client that is already synchronized gets only the changes."""
     fill_maildir(tmp_path / "Maildir", "V77 N5", {1: 1})
     await run(client, tmp_path / "Maildir", keep_uids=True)
-    box = await client.get_mailbox(ALICE, "INBOX")
+    mailbox = await client.get_mailbox(ALICE, "INBOX")
     fill_maildir(tmp_path / "Maildir", "V77 N6", {1: 1, 2: 5})
     await run(client, tmp_path / "Maildir")
-    changes = await client.list_mailbox_changes(ALICE, box.id, 77, box.highest_modseq)
+    changes = await client.list_mailbox_changes(ALICE, mailbox.id, 77, mailbox.highest_modseq)
     assert [each.uid for each in changes.changed] == [5]
 
 

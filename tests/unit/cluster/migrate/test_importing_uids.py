@@ -14,31 +14,31 @@ from mailraft.cluster.migrate.imports.state import ImportState
 __all__ = ["client"]
 
 
-def fill_maildir(folder: Path, head: str, uids: dict[int, int]) -> None:
+def fill_maildir(directory: Path, head: str, uids: dict[int, int]) -> None:
     """Replace the content of a Dovecot Maildir folder.
 
     `head` is the header of its UID list. `uids` maps each message number to its UID, or to 0 if it
     has none yet.
     """
-    for each in folder.glob("cur/*"):
+    for each in directory.glob("cur/*"):
         each.unlink()
     for each in uids:
-        deliver(folder / "cur", f"{NAME.format(each, each)}:2,", str(each))
+        deliver(directory / "cur", f"{NAME.format(each, each)}:2,", str(each))
     lines = "".join(f"{uid} :{NAME.format(each, each)}\n" for each, uid in uids.items() if uid)
-    write(folder / "dovecot-uidlist", f"3 {head}\n{lines}")
+    write(directory / "dovecot-uidlist", f"3 {head}\n{lines}")
 
 
 async def read_uids(client: AsyncClient, path: str = "INBOX") -> tuple[str, dict[int, int]]:
     """Return the UIDVALIDITY, UIDNEXT and UIDs of a mailbox in the form that `fill_maildir`
     takes.
     """
-    box = await client.find_mailbox(ALICE, path)
-    listed = client.iter_messages(ALICE, box.id, view=MessageView.ENVELOPE)
+    mailbox = await client.find_mailbox(ALICE, path)
+    listed = client.iter_messages(ALICE, mailbox.id, view=MessageView.ENVELOPE)
     uids_by_message = {
-        int(it.derived.envelope.subject): it.memberships[0].uid async for it in listed
+        int(entry.derived.envelope.subject): entry.memberships[0].uid async for entry in listed
     }
-    assert len(uids_by_message) == box.total_messages
-    return f"V{box.uid_validity} N{box.uid_next}", uids_by_message
+    assert len(uids_by_message) == mailbox.total_messages
+    return f"V{mailbox.uid_validity} N{mailbox.uid_next}", uids_by_message
 
 
 async def test_uids_are_kept_across_runs(client: AsyncClient, tmp_path: Path) -> None:

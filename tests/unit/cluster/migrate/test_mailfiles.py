@@ -159,9 +159,9 @@ def test_mailbox_paths_become_valid_file_names(path: tuple[str, ...]) -> None:
     assert "/" not in name
     assert not name.startswith(".")
     assert len(name) <= mailfiles.NAME_MAX_CHARS
-    folder = mailfiles.format_maildir_directory(path)
+    directory = mailfiles.format_maildir_directory(path)
     if len("".join(path).encode()) < 40 and path != ("INBOX",):
-        assert maildir.parse_directory_name(folder) == path
+        assert maildir.parse_directory_name(directory) == path
     assert len(mailfiles.format_file_name(("ä" * 85,) * 16)) <= mailfiles.NAME_MAX_CHARS
 
 
@@ -274,8 +274,8 @@ def test_small_archive_does_not_exhaust_memory(tmp_path: Path, where: str) -> No
     large = 100_000_000
     path = tmp_path / "a.tar.zst"
     with (
-        zstandard.open(path, "wb") as packed,
-        tarfile.open(fileobj=packed, mode="w|") as archive,
+        zstandard.open(path, "wb") as compressed,
+        tarfile.open(fileobj=compressed, mode="w|") as archive,
     ):
         member = tarfile.TarInfo("large.eml")
         member.size = large
@@ -323,10 +323,10 @@ async def run_import(mail: AsyncClient, account: str, source: Path, state: Path)
 
 
 async def run_export(
-    mail: AsyncClient, account: str, folder: Path, format_: ExportFormat
+    mail: AsyncClient, account: str, directory: Path, format_: ExportFormat
 ) -> Exported:
     """Run the equivalent of `mailraft mail export` once."""
-    return await Exporter(mail, account, open_target(folder, format_), "").run()
+    return await Exporter(mail, account, open_target(directory, format_), "").run()
 
 
 async def fetch_all_bodies(mail: AsyncClient, account: str) -> list[bytes]:
@@ -359,10 +359,10 @@ async def test_corpus_round_trip(path: Path, tmp_path: Path) -> None:
         assert report.imported == len(expected)
         assert hash_messages(await fetch_all_bodies(mail, ALICE)) == expected
         for account, format_ in ((BOB, ExportFormat.MBOX), (CAROL, ExportFormat.MAILDIR)):
-            folder = tmp_path / format_
-            out = await run_export(mail, ALICE, folder, format_)
+            directory = tmp_path / format_
+            out = await run_export(mail, ALICE, directory, format_)
             assert (out.exported, out.skipped) == (len(expected), [])
-            back = await run_import(mail, account, folder, tmp_path / f"state-{format_}")
+            back = await run_import(mail, account, directory, tmp_path / f"state-{format_}")
             assert (back.imported, back.skipped) == (len(expected), [])
             assert hash_messages(await fetch_all_bodies(mail, account)) == expected
 
@@ -431,7 +431,7 @@ async def test_interrupted_import_resumes(tmp_path: Path, monkeypatch: pytest.Mo
     async with start_fake_node() as (node, _), connect_to(sync_clock_and_get_port(node)) as mail:
         await mail.create_account(ALICE)
         state = tmp_path / "state"
-        for step in ("sending", "answered", "answered"):
+        for step in ("record_request", "record_response", "record_response"):
             with monkeypatch.context() as broken:
                 broken.setattr(ImportState, step, raise_interrupt)
                 with pytest.raises(KeyboardInterrupt):
@@ -470,14 +470,14 @@ async def test_large_message_round_trip(
         for account in (ALICE, BOB):
             await mail.create_account(account)
         state = tmp_path / "state"
-        answered = ImportState.record_response
+        record_response = ImportState.record_response
 
         def broken(
             state: ImportState, messages: list[ImportRecord], ids: list[tuple[str, int]]
         ) -> None:
             if messages[0].size_bytes == len(large):
                 raise KeyboardInterrupt
-            answered(state, messages, ids)
+            record_response(state, messages, ids)
 
         with monkeypatch.context() as patched:
             patched.setattr(ImportState, "record_response", broken)
@@ -541,25 +541,25 @@ async def test_interrupted_export_resumes(format_: ExportFormat, tmp_path: Path)
     async with start_fake_node() as (node, _), connect_to(sync_clock_and_get_port(node)) as mail:
         await mail.create_account(ALICE)
         await mail.append(ALICE, [b"mail %d" % number for number in range(20)])
-        folder = tmp_path / "out"
-        await run_export(mail, ALICE, folder, format_)
-        index = next(folder.glob("*index.jsonl"))
+        directory = tmp_path / "out"
+        await run_export(mail, ALICE, directory, format_)
+        index = next(directory.glob("*index.jsonl"))
         lines = index.read_text().splitlines(keepends=True)
         index.write_text("".join(lines[:7]) + lines[7][:30])
         if format_ is ExportFormat.MBOX:
-            with (folder / "INBOX.mbox").open("ab") as file:
+            with (directory / "INBOX.mbox").open("ab") as file:
                 file.write(b"From x half a mess")
         await mail.append(ALICE, [b"later"])
-        report = await run_export(mail, ALICE, folder, format_)
+        report = await run_export(mail, ALICE, directory, format_)
         assert (report.exported, report.before) == (14, 7)
-        raws = [record.raw for record in read_results(folder, MAX)]
+        raws = [record.raw for record in read_results(directory, MAX)]
         assert hash_messages(raws) == hash_messages(
             [*(b"mail %d" % number for number in range(20)), b"later"]
         )
-        assert not any(record.problem for record in read_results(folder, MAX))
+        assert not any(record.problem for record in read_results(directory, MAX))
         other = ExportFormat.EML if format_ is ExportFormat.MBOX else ExportFormat.MBOX
         with pytest.raises(SettingsError, match="another format"):
-            open_target(folder, other)
+            open_target(directory, other)
         with pytest.raises(SettingsError, match="not empty"):
             open_target(default_path(), format_)
 

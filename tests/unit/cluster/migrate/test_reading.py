@@ -46,7 +46,7 @@ class SourceContent:
     """The content of an import source: its messages by folder path, and its skipped items."""
 
     messages: dict[str, list[SourceMessage]]
-    left_out: list[SkippedItem]
+    skipped: list[SkippedItem]
 
     def subjects(self) -> dict[str, list[str]]:
         return {
@@ -78,7 +78,7 @@ def read_source(path: Path) -> SourceContent:
             case SourceMessage():
                 source.messages.setdefault("/".join(each.folder.path), []).append(each)
             case SkippedItem():
-                source.left_out.append(each)
+                source.skipped.append(each)
     return source
 
 
@@ -209,7 +209,7 @@ def test_hidden_messages_are_skipped(tmp_path: Path) -> None:
     gone = make_message("gone", "X-Mozilla-Status: 0009\n")
     source = read_source(write(tmp_path / "in.mbox", pine + make_mbox(gone, make_message("one"))))
     assert source.subjects() == {"INBOX": ["one"]}
-    assert [(each.name, each.lost) for each in source.left_out] == [
+    assert [(each.name, each.lost) for each in source.skipped] == [
         ("in.mbox#1", False),
         ("in.mbox#2", False),
     ]
@@ -260,15 +260,15 @@ def test_thunderbird_profile(tmp_path: Path) -> None:
         "Work/2007": ["two"],
         "Work/2007/July": ["three"],
     }
-    assert [(each.name, each.lost) for each in source.left_out] == [("filterlog.html", False)]
+    assert [(each.name, each.lost) for each in source.skipped] == [("filterlog.html", False)]
 
 
 # ---- Maildir -------------------------------------------------------------------------------------
 
 
-def deliver(folder: Path, name: str, subject: str) -> Path:
+def deliver(directory: Path, name: str, subject: str) -> Path:
     """Write a message file into a Maildir, with the timestamp in its name as its mtime."""
-    path = write(folder / name, make_message(subject))
+    path = write(directory / name, make_message(subject))
     when_s = int(path.name.partition(".")[0])
     os.utime(path, (when_s, when_s))
     return path
@@ -319,7 +319,7 @@ def test_dovecot_metadata_files(tmp_path: Path) -> None:
     assert first.folder.uid_validity == 1_183_537_000
     assert second.keywords == ("$Label1", "$flagged", "$seen", "Travel")
     assert (third.deleted, second.deleted) == (True, False)
-    assert ["z" in each.reason for each in source.left_out] == [True]
+    assert ["z" in each.reason for each in source.skipped] == [True]
 
 
 def test_courier_and_mbsync_metadata(tmp_path: Path) -> None:
@@ -415,11 +415,11 @@ def test_detached_apple_mail_attachments(tmp_path: Path) -> None:
     write(tmp_path / "Messages" / "7.partial.emlx", make_emlx(raw, 0))
     source = read_source(tmp_path)
     assert source.subjects() == {"INBOX": ["one"]}
-    assert [each.lost for each in source.left_out] == [True]
+    assert [each.lost for each in source.skipped] == [True]
     write(tmp_path / "Attachments" / "7" / "2" / "a.pdf", b"%PDF-1.4")
     source = read_source(tmp_path)
     assert "JVBERi0xLjQ=" in read_text(source.only())
-    assert not source.left_out
+    assert not source.skipped
 
 
 def test_directory_tree_of_messages(tmp_path: Path) -> None:
@@ -441,7 +441,7 @@ def test_unrecognized_files_are_reported(tmp_path: Path) -> None:
     write(tmp_path / "old.mbox", "Dear diary")
     write(tmp_path / "Outlook.pst", b"!BDN\0")
     write(tmp_path / "photo.jpg", b"\xff\xd8\xff")
-    source = {each.name: each for each in read_source(tmp_path).left_out}
+    source = {each.name: each for each in read_source(tmp_path).skipped}
     assert {name: each.lost for name, each in source.items()} == {
         "old.mbox": True,
         "Outlook.pst": True,
@@ -454,10 +454,10 @@ def test_unrecognized_files_are_reported(tmp_path: Path) -> None:
 def test_source_without_mail(tmp_path: Path) -> None:
     """The error for a source without mail describes what was found instead."""
     write(tmp_path / "takeout.zip", b"PK\x03\x04")
-    assert [each.lost for each in read_source(tmp_path).left_out] == [True]
-    with pytest.raises(CorpusError) as told:
+    assert [each.lost for each in read_source(tmp_path).skipped] == [True]
+    with pytest.raises(CorpusError) as caught:
         read_source(tmp_path / "takeout.zip")
-    assert "zip" in told.value.hint
+    assert "zip" in caught.value.hint
     with pytest.raises(CorpusError, match="no mail"):
         read_source(write(tmp_path / "other" / "notes.txt", "Dear diary").parent)
     assert read_source(write(tmp_path / "empty.mbox", "")).subjects() == {"INBOX": []}
@@ -512,7 +512,7 @@ def test_mail_under_awkward_names(tmp_path: Path, files: list[str], paths: list[
         int(each): path for path, subjects in source.subjects().items() for each in subjects
     }
     assert paths_by_number == dict(enumerate(paths))
-    assert len({it.key for each in source.messages.values() for it in each}) == len(files)
+    assert len({entry.key for each in source.messages.values() for entry in each}) == len(files)
 
 
 @pytest.mark.parametrize(
@@ -542,7 +542,7 @@ def test_a_compressed_maildir(tmp_path: Path, pack: Callable[[bytes], bytes]) ->
 def test_mail_that_cannot_be_read(tmp_path: Path, name: str, content: bytes, cause: str) -> None:
     """A file in an unsupported or corrupt mail format is reported as lost, with the cause."""
     write(tmp_path / name, content)
-    [skipped] = read_source(tmp_path).left_out
+    [skipped] = read_source(tmp_path).skipped
     assert (skipped.lost, cause in skipped.reason) == (True, True)
 
 
@@ -578,7 +578,9 @@ def test_less_common_maildir_metadata(tmp_path: Path) -> None:
     (tmp_path / ".C" / "cur").mkdir(parents=True)
     write(tmp_path / "subscriptions", "V\t2\n\nA\tB\n")
     assert read_source(tmp_path).only().keywords == ("$flagged", "Travel")
-    assert [it.subscribed for it in FileSource(tmp_path, MAX) if isinstance(it, SourceFolder)] == [
+    assert [
+        entry.subscribed for entry in FileSource(tmp_path, MAX) if isinstance(entry, SourceFolder)
+    ] == [
         True,
         False,
     ]

@@ -20,8 +20,8 @@ from mailraft.wire.server.access import Role
 NAMES = authority.names_of([1])
 
 
-def _load_certificate(folder: Path, name: str) -> x509.Certificate:
-    return x509.load_pem_x509_certificate((folder / f"{name}.pem").read_bytes())
+def _load_certificate(directory: Path, name: str) -> x509.Certificate:
+    return x509.load_pem_x509_certificate((directory / f"{name}.pem").read_bytes())
 
 
 def test_a_cluster_gets_an_authority_and_its_certificates(tmp_path: Path) -> None:
@@ -43,12 +43,12 @@ def test_a_cluster_gets_an_authority_and_its_certificates(tmp_path: Path) -> Non
 
 def test_keys_are_readable_only_by_their_owner(tmp_path: Path) -> None:
     """Other users can neither read a private key nor list the certificate directory."""
-    folder = tmp_path / "certs"
-    authority.ensure(folder, NAMES)
-    keys = list(folder.glob("*.key"))
+    directory = tmp_path / "certs"
+    authority.ensure(directory, NAMES)
+    keys = list(directory.glob("*.key"))
     assert len(keys) == 7
     assert {stat.S_IMODE(path.stat().st_mode) for path in keys} == {0o600}
-    assert stat.S_IMODE(folder.stat().st_mode) == 0o700
+    assert stat.S_IMODE(directory.stat().st_mode) == 0o700
 
 
 def test_ensure_is_idempotent(tmp_path: Path) -> None:

@@ -89,19 +89,19 @@ def test_an_audit_line_keeps_only_the_role_of_the_caller() -> None:
     assert "192.168" not in json.dumps(result)
 
 
-def write_node_files(folder: Path) -> tuple[str, ...]:
+def write_node_files(directory: Path) -> tuple[str, ...]:
     """Write the settings and logs of a stopped node, and return the CLI options that refer to
     them.
     """
-    (folder / "certs").mkdir()
-    config = folder / "node-1.toml"
+    (directory / "certs").mkdir()
+    config = directory / "node-1.toml"
     config.write_text(
         'node = 1\ndata_dir = "/srv/of-ada/node-1"\nlisten_address = "10.0.0.1:7400"\n'
         'map_file = "map.json"\ncerts_folder = "certs"\naudit_file = "node-1.audit.jsonl"\n'
     )
-    log = folder / "node-1.log"
+    log = directory / "node-1.log"
     log.write_text(json.dumps({"event": "serving"}) + "\n" + json.dumps(SLOW) + "\nnot json\n")
-    (folder / "node-1.audit.jsonl").write_text('{"time": "t", "caller": "operator/ada"}\n')
+    (directory / "node-1.audit.jsonl").write_text('{"time": "t", "caller": "operator/ada"}\n')
     return ("--config", str(config), "--log", str(log), "--server", "127.0.0.1:1", "--insecure")
 
 

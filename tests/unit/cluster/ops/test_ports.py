@@ -46,4 +46,4 @@ def test_the_port_of_a_stopped_node_is_not_reused_soon() -> None:
 def test_requested_ports_are_used_first() -> None:
     """Requested ports are used first, unless they are in use or excluded."""
     free, taken, *_ = ports.choose(2)
-    assert ports.choose(2, wanted=[free, taken], taken=[taken])[0] == free
+    assert ports.choose(2, preferred=[free, taken], in_use=[taken])[0] == free

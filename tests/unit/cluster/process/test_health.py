@@ -62,7 +62,7 @@ async def test_a_node_that_is_still_fetching_its_data(nodes: ThreeNodes) -> None
         [empty, *_] = {1, 2, 3} - {nodes.leader}
         [leader_replica] = nodes.running[nodes.leader].replicas()
         await nodes.stop(empty)
-        shutil.rmtree(nodes.folder(empty))
+        shutil.rmtree(nodes.directory(empty))
         await nodes.start(empty)
         assert get_failing_checks(nodes, empty)["data"] == f"still catching up on shard {SHARD}"
         await wait_until(lambda: not get_failing_checks(nodes, empty))

@@ -84,8 +84,8 @@ async def test_a_non_loopback_address_requires_a_cluster_certificate(
     monkeypatch.setattr(probes, "is_loopback", lambda _: False)
     with pytest.raises(InsecureAddressError):
         await ProbeServer(dict).start("127.0.0.1:0", Insecure())
-    for folder in (tmp_path / "ours", tmp_path / "foreign"):
-        authority.ensure(folder, authority.names_of([1]))
+    for directory in (tmp_path / "ours", tmp_path / "foreign"):
+        authority.ensure(directory, authority.names_of([1]))
     port = ProbeServer(dict)
     await port.start("127.0.0.1:0", Credentials(tmp_path / "ours", "node-1"))
 

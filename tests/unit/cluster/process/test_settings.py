@@ -12,9 +12,9 @@ from mailraft.cluster.process.settings import NodeSettings, RouterSettings
 NODE = {"node": 1, "data_dir": "data", "listen_address": "127.0.0.1:7401", "map_file": "map.json"}
 
 
-def _write_settings(folder: Path, **changes: object) -> Path:
+def _write_settings(directory: Path, **changes: object) -> Path:
     values = {**NODE, "insecure": True, **changes}
-    path = folder / "node.toml"
+    path = directory / "node.toml"
     settings.dump(path, {name: value for name, value in values.items() if value is not None})  # type: ignore[misc]
     return path
 

@@ -42,22 +42,24 @@ async def test_a_sasl_exchange_authenticates_only_after_ok(
     port: int, arguments: str, exchange: list[tuple[str, str]], result: str
 ) -> None:
     """After a SASL exchange the connection stays usable, and is authenticated only after OK."""
-    async with connect_client(port, "") as talk:
-        talk.send(f"a AUTHENTICATE {arguments}\r\n")
+    async with connect_client(port, "") as imap_client:
+        imap_client.send(f"a AUTHENTICATE {arguments}\r\n")
         for challenge, response in exchange:
-            assert await talk.read_line() == challenge
-            talk.send(f"{response}\r\n")
-        assert (await talk.read_line()).startswith(f"a {result} ")
-        assert (await talk("NAMESPACE"))[-1].startswith("OK" if result == "OK" else "BAD")
+            assert await imap_client.read_line() == challenge
+            imap_client.send(f"{response}\r\n")
+        assert (await imap_client.read_line()).startswith(f"a {result} ")
+        assert (await imap_client("NAMESPACE"))[-1].startswith("OK" if result == "OK" else "BAD")
 
 
 async def test_no_challenge_without_tls(node: str) -> None:
     """Without TLS, AUTHENTICATE sends no challenge that would invite a plaintext password."""
-    async with run_gateway(node, ImapSettings()) as port, connect_client(port, "") as talk:
+    async with run_gateway(node, ImapSettings()) as port, connect_client(port, "") as imap_client:
         for mechanism in ("PLAIN", "LOGIN"):
-            assert (await talk(f"AUTHENTICATE {mechanism}"))[0].startswith("NO [PRIVACYREQUIRED]")
+            assert (await imap_client(f"AUTHENTICATE {mechanism}"))[0].startswith(
+                "NO [PRIVACYREQUIRED]"
+            )
 
 
-async def test_no_challenge_after_login(talk: ImapTestClient) -> None:
+async def test_no_challenge_after_login(imap_client: ImapTestClient) -> None:
     """AUTHENTICATE is rejected without a challenge in the authenticated state."""
-    assert await talk("AUTHENTICATE LOGIN") == ["BAD Already logged in"]
+    assert await imap_client("AUTHENTICATE LOGIN") == ["BAD Already logged in"]

@@ -9,10 +9,10 @@ from mailraft.gateway.imap import ImapSettings
 
 async def test_capabilities_follow_the_state(port: int) -> None:
     """Mechanisms are listed before the login, and extensions after it, each exactly once."""
-    async with connect_client(port, "") as talk:
-        before = (await talk.ok("CAPABILITY"))[0].split()[2:]
-        [result] = await talk(f"LOGIN alice {PASSWORD}")
-        after = (await talk.ok("CAPABILITY"))[0].split()[2:]
+    async with connect_client(port, "") as imap_client:
+        before = (await imap_client.ok("CAPABILITY"))[0].split()[2:]
+        [result] = await imap_client(f"LOGIN alice {PASSWORD}")
+        after = (await imap_client.ok("CAPABILITY"))[0].split()[2:]
     assert {"IMAP4rev1", "IMAP4rev2", "AUTH=PLAIN", "AUTH=LOGIN", "SASL-IR"} <= set(before)
     assert not {"LOGINDISABLED", "STARTTLS"} & set(before)
     assert {"QRESYNC", "MOVE", "THREAD=REFS"} <= set(after)
@@ -23,7 +23,7 @@ async def test_capabilities_follow_the_state(port: int) -> None:
 
 async def test_no_mechanism_is_offered_without_tls(node: str) -> None:
     """Without TLS, CAPABILITY lists LOGINDISABLED instead of authentication mechanisms."""
-    async with run_gateway(node, ImapSettings()) as port, connect_client(port, "") as talk:
-        [listed] = await talk.ok("CAPABILITY")
+    async with run_gateway(node, ImapSettings()) as port, connect_client(port, "") as imap_client:
+        [listed] = await imap_client.ok("CAPABILITY")
     assert "LOGINDISABLED" in listed.split()
     assert "AUTH=" not in listed

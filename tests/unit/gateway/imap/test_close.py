@@ -8,22 +8,24 @@ MAIL = b"Subject: one\r\n\r\ntext\r\n"
 
 
 async def test_close_expunges_silently_unless_the_mailbox_is_read_only(
-    talk: ImapTestClient,
+    imap_client: ImapTestClient,
 ) -> None:
     """CLOSE silently expunges a writable mailbox, and leaves no mailbox selected."""
-    await talk.append("INBOX", MAIL, flags="\\Deleted")
+    await imap_client.append("INBOX", MAIL, flags="\\Deleted")
     for command, left in (("EXAMINE", 1), ("SELECT", 0)):
-        await talk.ok(f"{command} INBOX")
-        assert await talk.ok("CLOSE") == []
-        assert await talk.ok("STATUS INBOX (MESSAGES)") == [f'* STATUS "INBOX" (MESSAGES {left})']
-        assert (await talk("CLOSE"))[-1].startswith("BAD")
+        await imap_client.ok(f"{command} INBOX")
+        assert await imap_client.ok("CLOSE") == []
+        assert await imap_client.ok("STATUS INBOX (MESSAGES)") == [
+            f'* STATUS "INBOX" (MESSAGES {left})'
+        ]
+        assert (await imap_client("CLOSE"))[-1].startswith("BAD")
 
 
-async def test_a_deleted_mailbox_can_be_closed(port: int, talk: ImapTestClient) -> None:
+async def test_a_deleted_mailbox_can_be_closed(port: int, imap_client: ImapTestClient) -> None:
     """CLOSE succeeds and keeps the connection open if the selected mailbox was deleted."""
-    await talk.ok("CREATE Work")
-    await talk.ok("SELECT Work")
+    await imap_client.ok("CREATE Work")
+    await imap_client.ok("SELECT Work")
     async with connect_client(port) as other:
         await other.ok("DELETE Work")
-    await talk.ok("CLOSE")
-    await talk.ok("NOOP")
+    await imap_client.ok("CLOSE")
+    await imap_client.ok("NOOP")

@@ -22,83 +22,87 @@ NESTED = (
 
 async def test_commands_require_a_login(port: int) -> None:
     """SELECT needs a login, and the fifth wrong password closes the connection."""
-    async with connect_client(port, "") as talk:
-        assert (await talk("SELECT INBOX"))[-1] == "BAD Command is not allowed before login"
+    async with connect_client(port, "") as imap_client:
+        assert (await imap_client("SELECT INBOX"))[-1] == "BAD Command is not allowed before login"
         for _ in range(4):
-            assert (await talk("LOGIN alice x"))[-1].startswith("NO [AUTHENTICATIONFAILED]")
-        assert (await talk("LOGIN alice x"))[-1].startswith("* BYE")
+            assert (await imap_client("LOGIN alice x"))[-1].startswith("NO [AUTHENTICATIONFAILED]")
+        assert (await imap_client("LOGIN alice x"))[-1].startswith("* BYE")
 
 
 async def test_authenticate_plain_with_and_without_an_initial_response(port: int) -> None:
     """AUTHENTICATE PLAIN works with an initial response (RFC 4959) and after a challenge."""
     credentials = base64.b64encode(b"\0alice\0secret").decode()
-    async with connect_client(port, "") as talk:
-        assert (await talk(f"AUTHENTICATE PLAIN {credentials}"))[-1].startswith("OK [CAPABILITY ")
-    async with connect_client(port, "") as talk:
-        talk.send("a AUTHENTICATE PLAIN\r\n")
-        assert await talk.read_line() == "+ "
-        talk.send(f"{credentials}\r\n")
-        assert (await talk.read_until_tag("a"))[-1].startswith("OK ")
+    async with connect_client(port, "") as imap_client:
+        assert (await imap_client(f"AUTHENTICATE PLAIN {credentials}"))[-1].startswith(
+            "OK [CAPABILITY "
+        )
+    async with connect_client(port, "") as imap_client:
+        imap_client.send("a AUTHENTICATE PLAIN\r\n")
+        assert await imap_client.read_line() == "+ "
+        imap_client.send(f"{credentials}\r\n")
+        assert (await imap_client.read_until_tag("a"))[-1].startswith("OK ")
 
 
 async def test_no_password_without_tls(node: str) -> None:
     """With the default settings, a login without TLS is rejected."""
     async with (
         imap_gateway.run_gateway(node, ImapSettings()) as port,
-        connect_client(port, "") as talk,
+        connect_client(port, "") as imap_client,
     ):
-        assert "LOGINDISABLED" in (await talk("CAPABILITY"))[0]
-        assert (await talk("LOGIN alice secret"))[-1].startswith("NO [PRIVACYREQUIRED]")
+        assert "LOGINDISABLED" in (await imap_client("CAPABILITY"))[0]
+        assert (await imap_client("LOGIN alice secret"))[-1].startswith("NO [PRIVACYREQUIRED]")
 
 
-async def test_mailboxes_are_created_renamed_listed_and_deleted(talk: ImapTestClient) -> None:
+async def test_mailboxes_are_created_renamed_listed_and_deleted(
+    imap_client: ImapTestClient,
+) -> None:
     """CREATE adds superior mailboxes, RENAME moves inferior ones, and LIST matches patterns."""
-    await talk.ok("CREATE Work/2026/Plans")
-    await talk.ok("CREATE Sent (USE (\\Sent))")
-    assert await talk.ok('LIST "" %') == [
+    await imap_client.ok("CREATE Work/2026/Plans")
+    await imap_client.ok("CREATE Sent (USE (\\Sent))")
+    assert await imap_client.ok('LIST "" %') == [
         '* LIST (\\HasNoChildren) "/" "INBOX"',
         '* LIST (\\HasNoChildren \\Sent) "/" "Sent"',
         '* LIST (\\HasChildren) "/" "Work"',
     ]
-    await talk.ok("RENAME Work/2026 Old")
-    assert await talk.ok('LIST "" *ans') == ['* LIST (\\HasNoChildren) "/" "Old/Plans"']
-    assert (await talk("DELETE Old"))[-1].startswith("NO [HASCHILDREN]")
-    await talk.ok("DELETE Old/Plans")
-    await talk.ok("DELETE Old")
-    assert (await talk("SELECT Old"))[-1].startswith("NO [NONEXISTENT]")
-    assert (await talk("CREATE INBOX"))[-1].startswith("NO [ALREADYEXISTS]")
-    assert (await talk("DELETE inbox"))[-1].startswith("NO [CANNOT]")
+    await imap_client.ok("RENAME Work/2026 Old")
+    assert await imap_client.ok('LIST "" *ans') == ['* LIST (\\HasNoChildren) "/" "Old/Plans"']
+    assert (await imap_client("DELETE Old"))[-1].startswith("NO [HASCHILDREN]")
+    await imap_client.ok("DELETE Old/Plans")
+    await imap_client.ok("DELETE Old")
+    assert (await imap_client("SELECT Old"))[-1].startswith("NO [NONEXISTENT]")
+    assert (await imap_client("CREATE INBOX"))[-1].startswith("NO [ALREADYEXISTS]")
+    assert (await imap_client("DELETE inbox"))[-1].startswith("NO [CANNOT]")
 
 
-async def test_non_ascii_mailbox_names(talk: ImapTestClient) -> None:
+async def test_non_ascii_mailbox_names(imap_client: ImapTestClient) -> None:
     """Mailbox names are in modified UTF-7 until the client enables UTF-8."""
-    await talk.ok("CREATE Entw&APw-rfe")
-    assert '"Entw&APw-rfe"' in (await talk.ok('LIST "" E*'))[0]
-    await talk.ok("ENABLE UTF8=ACCEPT")
-    assert '"Entwürfe"' in (await talk.ok('LIST "" E*'))[0]
-    await talk.ok('STATUS "Entwürfe" (MESSAGES)')
+    await imap_client.ok("CREATE Entw&APw-rfe")
+    assert '"Entw&APw-rfe"' in (await imap_client.ok('LIST "" E*'))[0]
+    await imap_client.ok("ENABLE UTF8=ACCEPT")
+    assert '"Entwürfe"' in (await imap_client.ok('LIST "" E*'))[0]
+    await imap_client.ok('STATUS "Entwürfe" (MESSAGES)')
 
 
-async def test_subscriptions(talk: ImapTestClient) -> None:
+async def test_subscriptions(imap_client: ImapTestClient) -> None:
     """LSUB lists subscribed names, and their superiors only where the pattern stops at them."""
-    await talk.ok("CREATE a/b")
-    await talk.ok("SUBSCRIBE a/b")
-    assert await talk.ok('LSUB "" a*') == ['* LSUB () "/" "a/b"']
-    assert await talk.ok('LSUB "" a%') == ['* LSUB (\\Noselect) "/" "a"']
-    response = await talk.ok('LIST (SUBSCRIBED RECURSIVEMATCH) "" a%')
+    await imap_client.ok("CREATE a/b")
+    await imap_client.ok("SUBSCRIBE a/b")
+    assert await imap_client.ok('LSUB "" a*') == ['* LSUB () "/" "a/b"']
+    assert await imap_client.ok('LSUB "" a%') == ['* LSUB (\\Noselect) "/" "a"']
+    response = await imap_client.ok('LIST (SUBSCRIBED RECURSIVEMATCH) "" a%')
     assert response == ['* LIST (\\HasChildren) "/" "a" ("CHILDINFO" ("SUBSCRIBED"))']
-    await talk.ok("DELETE a/b")
-    response = await talk.ok('LIST (SUBSCRIBED) "" a*')
+    await imap_client.ok("DELETE a/b")
+    response = await imap_client.ok('LIST (SUBSCRIBED) "" a*')
     assert response == ['* LIST (\\Subscribed \\NonExistent) "/" "a/b"']
-    await talk.ok("UNSUBSCRIBE a/b")
-    assert await talk.ok('LSUB "" a*') == []
+    await imap_client.ok("UNSUBSCRIBE a/b")
+    assert await imap_client.ok('LSUB "" a*') == []
 
 
-async def test_fetch_returns_the_appended_bytes(talk: ImapTestClient) -> None:
+async def test_fetch_returns_the_appended_bytes(imap_client: ImapTestClient) -> None:
     """FETCH returns the exact bytes of a message, of parts, of ranges and of header fields."""
-    await talk.append("INBOX", PLAIN, NESTED)
-    await talk.ok("SELECT INBOX")
-    [response] = await talk.ok("FETCH 1 BODY.PEEK[]")
+    await imap_client.append("INBOX", PLAIN, NESTED)
+    await imap_client.ok("SELECT INBOX")
+    [response] = await imap_client.ok("FETCH 1 BODY.PEEK[]")
     assert response == f"* 1 FETCH (BODY[] {{{len(PLAIN)}}}\r\n{PLAIN.decode()})"
     cases = {
         "1 BODY.PEEK[TEXT]<6.4>": "BODY[TEXT]<6> {4}\r\nline",
@@ -113,18 +117,18 @@ async def test_fetch_returns_the_appended_bytes(talk: ImapTestClient) -> None:
     }
     for request, expected in cases.items():
         number = request[0]
-        assert await talk.ok(f"FETCH {request}") == [f"* {number} FETCH ({expected})"]
+        assert await imap_client.ok(f"FETCH {request}") == [f"* {number} FETCH ({expected})"]
 
 
-async def test_structure_and_envelope(talk: ImapTestClient) -> None:
+async def test_structure_and_envelope(imap_client: ImapTestClient) -> None:
     """ENVELOPE and BODY have the format of RFC 9051 section 7.5.2."""
-    await talk.append("INBOX", PLAIN, NESTED)
-    await talk.ok("SELECT INBOX")
+    await imap_client.append("INBOX", PLAIN, NESTED)
+    await imap_client.ok("SELECT INBOX")
     ann = '(("Ann" NIL "ann" "x.org"))'
-    assert await talk.ok("FETCH 1 ENVELOPE") == [
+    assert await imap_client.ok("FETCH 1 ENVELOPE") == [
         f'* 1 FETCH (ENVELOPE (NIL "one" {ann} {ann} {ann} NIL NIL NIL NIL NIL))'
     ]
-    [response] = await talk.ok("FETCH 2 BODY")
+    [response] = await imap_client.ok("FETCH 2 BODY")
     inner = '((NIL NIL "i" "x"))'
     assert response == (
         '* 2 FETCH (BODY (("text" "plain" ("charset" "us-ascii") NIL NIL "7bit" 4 1)'
@@ -135,20 +139,20 @@ async def test_structure_and_envelope(talk: ImapTestClient) -> None:
     )
 
 
-async def test_fetching_a_body_sets_seen(talk: ImapTestClient) -> None:
+async def test_fetching_a_body_sets_seen(imap_client: ImapTestClient) -> None:
     """Fetching a body sets the Seen flag, except with PEEK or in a read-only mailbox."""
-    await talk.append("INBOX", PLAIN)
-    await talk.ok("EXAMINE INBOX")
-    await talk.ok("FETCH 1 BODY[]")
-    await talk.ok("SELECT INBOX")
-    await talk.ok("FETCH 1 BODY.PEEK[]")
-    assert await talk.ok("SEARCH SEEN") == ["* SEARCH"]
-    assert (await talk.ok("FETCH 1 BODY[TEXT]"))[0].startswith(
+    await imap_client.append("INBOX", PLAIN)
+    await imap_client.ok("EXAMINE INBOX")
+    await imap_client.ok("FETCH 1 BODY[]")
+    await imap_client.ok("SELECT INBOX")
+    await imap_client.ok("FETCH 1 BODY.PEEK[]")
+    assert await imap_client.ok("SEARCH SEEN") == ["* SEARCH"]
+    assert (await imap_client.ok("FETCH 1 BODY[TEXT]"))[0].startswith(
         "* 1 FETCH (FLAGS (\\Seen) BODY[TEXT]"
     )
-    assert await talk.ok("SEARCH SEEN") == ["* SEARCH 1"]
-    await talk.ok("STORE 1 +FLAGS ($Junk)")
-    expected = await talk.ok("SELECT INBOX")
+    assert await imap_client.ok("SEARCH SEEN") == ["* SEARCH 1"]
+    await imap_client.ok("STORE 1 +FLAGS ($Junk)")
+    expected = await imap_client.ok("SELECT INBOX")
     assert "* FLAGS (\\Answered \\Flagged \\Draft \\Seen \\Deleted $Junk)" in expected
 
 
@@ -199,11 +203,11 @@ async def test_idle(port: int) -> None:
         assert (await ben.read_until_tag("i"))[-1].startswith("OK ")
 
 
-async def test_searches(talk: ImapTestClient) -> None:
+async def test_searches(imap_client: ImapTestClient) -> None:
     """SEARCH and SORT accept keys that the store evaluates, sequence sets, and combinations."""
     old = b"Date: Thu, 15 Feb 2007 23:30:00 -0800\r\nSubject: old\r\n\r\nx\r\n"
-    await talk.append("INBOX", PLAIN, NESTED, old)
-    await talk.ok("SELECT INBOX")
+    await imap_client.append("INBOX", PLAIN, NESTED, old)
+    await imap_client.ok("SELECT INBOX")
     cases = {
         "ALL": "1 2 3",
         "SUBJECT two": "2",
@@ -217,25 +221,25 @@ async def test_searches(talk: ImapTestClient) -> None:
         'HEADER Subject ""': "1 2 3",
     }
     for key, numbers in cases.items():
-        assert await talk.ok(f"SEARCH {key}") == [f"* SEARCH {numbers}".rstrip()], key
-    [response] = await talk.ok("UID SEARCH RETURN (MIN MAX COUNT SAVE) ALL")
+        assert await imap_client.ok(f"SEARCH {key}") == [f"* SEARCH {numbers}".rstrip()], key
+    [response] = await imap_client.ok("UID SEARCH RETURN (MIN MAX COUNT SAVE) ALL")
     assert response.endswith("UID MIN 1 MAX 3 COUNT 3")
-    assert await talk.ok("SORT (REVERSE SUBJECT) UTF-8 ALL") == ["* SORT 2 1 3"]
-    [response] = await talk.ok("SORT RETURN (ALL) (REVERSE SUBJECT) UTF-8 2:3")
+    assert await imap_client.ok("SORT (REVERSE SUBJECT) UTF-8 ALL") == ["* SORT 2 1 3"]
+    [response] = await imap_client.ok("SORT RETURN (ALL) (REVERSE SUBJECT) UTF-8 2:3")
     assert response.endswith(") ALL 2:3")
 
 
-async def test_copies_and_moves(talk: ImapTestClient) -> None:
+async def test_copies_and_moves(imap_client: ImapTestClient) -> None:
     """COPY and MOVE report the new UIDs with COPYUID (RFC 4315, RFC 6851)."""
-    await talk.append("INBOX", PLAIN, NESTED, flags="\\Flagged")
-    await talk.ok("SELECT INBOX")
-    assert (await talk("COPY 1:2 Old"))[-1].startswith("NO [TRYCREATE]")
-    await talk.ok("CREATE Old")
-    assert "1:2 1:2] COPY completed" in (await talk("COPY 1:2 Old"))[-1]
-    code, expunged = await talk.ok("UID MOVE 1 Old")
+    await imap_client.append("INBOX", PLAIN, NESTED, flags="\\Flagged")
+    await imap_client.ok("SELECT INBOX")
+    assert (await imap_client("COPY 1:2 Old"))[-1].startswith("NO [TRYCREATE]")
+    await imap_client.ok("CREATE Old")
+    assert "1:2 1:2] COPY completed" in (await imap_client("COPY 1:2 Old"))[-1]
+    code, expunged = await imap_client.ok("UID MOVE 1 Old")
     assert code.endswith(" 1 3] Moved")
     assert expunged == "* 1 EXPUNGE"
-    assert await talk.ok("STATUS Old (MESSAGES)") == ['* STATUS "Old" (MESSAGES 3)']
+    assert await imap_client.ok("STATUS Old (MESSAGES)") == ['* STATUS "Old" (MESSAGES 3)']
 
 
 async def test_changes_since_a_modseq(port: int) -> None:
@@ -258,76 +262,85 @@ async def test_changes_since_a_modseq(port: int) -> None:
         assert response == "* VANISHED (EARLIER) 1"
 
 
-async def test_an_oversized_literal_is_rejected_before_it_is_sent(talk: ImapTestClient) -> None:
+async def test_an_oversized_literal_is_rejected_before_it_is_sent(
+    imap_client: ImapTestClient,
+) -> None:
     """An oversized synchronizing literal gets TOOBIG, and the connection stays usable."""
-    assert "TOOBIG" in (await talk("APPEND INBOX {10000000000}"))[-1]
-    await talk.ok("NOOP")
+    assert "TOOBIG" in (await imap_client("APPEND INBOX {10000000000}"))[-1]
+    await imap_client.ok("NOOP")
 
 
-async def test_a_large_message(talk: ImapTestClient) -> None:
+async def test_a_large_message(imap_client: ImapTestClient) -> None:
     """A message of several megabytes is appended and fetched in chunks without any change."""
     large = b"Subject: large\r\n\r\n" + b"0123456789abcdef\r\n" * 200_000
-    await talk.append("INBOX", large)
-    await talk.ok("SELECT INBOX")
-    [response] = await talk.ok("FETCH 1 BODY.PEEK[]")
+    await imap_client.append("INBOX", large)
+    await imap_client.ok("SELECT INBOX")
+    [response] = await imap_client.ok("FETCH 1 BODY.PEEK[]")
     assert response.encode() == b"* 1 FETCH (BODY[] {%d}\r\n%b)" % (len(large), large)
 
 
 async def test_a_mailbox_that_is_deleted_ends_the_connection(node: str, port: int) -> None:
     """The server sends BYE if another client deletes the selected mailbox."""
-    async with connect_client(port) as talk, AsyncClient(node, insecure=True) as mail:
+    async with connect_client(port) as imap_client, AsyncClient(node, insecure=True) as mail:
         mailbox = await mail.create_mailbox("alice", "Gone")
-        await talk.ok("SELECT Gone")
+        await imap_client.ok("SELECT Gone")
         await mail.delete_mailbox("alice", mailbox.id)
-        assert (await talk("NOOP"))[-1].startswith("* BYE ")
+        assert (await imap_client("NOOP"))[-1].startswith("* BYE ")
         await asyncio.sleep(0)
 
 
-async def test_a_draft_is_replaced(talk: ImapTestClient) -> None:
+async def test_a_draft_is_replaced(imap_client: ImapTestClient) -> None:
     """REPLACE swaps a draft (RFC 8508), and CATENATE builds a message from parts (RFC 4469)."""
-    await talk.append("INBOX", PLAIN, PLAIN)
-    await talk.ok("SELECT INBOX")
-    code, *updates = await talk.ok("REPLACE 1 INBOX (\\Draft) {}", b"Subject: new\r\n\r\nx\r\n")
+    await imap_client.append("INBOX", PLAIN, PLAIN)
+    await imap_client.ok("SELECT INBOX")
+    code, *updates = await imap_client.ok(
+        "REPLACE 1 INBOX (\\Draft) {}", b"Subject: new\r\n\r\nx\r\n"
+    )
     assert code.endswith(" 3] APPEND completed")
     assert updates == ["* 1 EXPUNGE", "* 2 EXISTS", "* 1 RECENT"]
     catenate = (
         'CATENATE (URL "/INBOX/;UID=3/;SECTION=HEADER" TEXT {} URL "/INBOX/;UID=3/;SECTION=1")'
     )
-    await talk.ok(f"APPEND INBOX {catenate}", b"joined ")
-    [response] = await talk.ok("UID FETCH 4 BODY.PEEK[]")
+    await imap_client.ok(f"APPEND INBOX {catenate}", b"joined ")
+    [response] = await imap_client.ok("UID FETCH 4 BODY.PEEK[]")
     assert "Subject: new\r\n\r\njoined x\r\n" in response
-    assert "BADURL" in (await talk('APPEND INBOX CATENATE (URL "/INBOX/;UID=99")'))[-1]
+    assert "BADURL" in (await imap_client('APPEND INBOX CATENATE (URL "/INBOX/;UID=99")'))[-1]
 
 
-async def test_quota(node: str, talk: ImapTestClient) -> None:
+async def test_quota(node: str, imap_client: ImapTestClient) -> None:
     """GETQUOTAROOT reports usage in KiB (RFC 9208), and an APPEND over the quota is rejected."""
     async with AsyncClient(node, insecure=True) as mail:
         await mail.update_account("alice", max_bytes=2048, max_messages=2)
-    await talk.append("INBOX", PLAIN)
-    response = await talk.ok("GETQUOTAROOT INBOX")
+    await imap_client.append("INBOX", PLAIN)
+    response = await imap_client.ok("GETQUOTAROOT INBOX")
     assert response == ['* QUOTAROOT "INBOX" ""', '* QUOTA "" (STORAGE 1 2 MESSAGE 1 2)']
-    assert "OVERQUOTA" in (await talk("APPEND INBOX {}", b"Subject: x\r\n\r\n" + b"x" * 3000))[-1]
+    assert (
+        "OVERQUOTA"
+        in (await imap_client("APPEND INBOX {}", b"Subject: x\r\n\r\n" + b"x" * 3000))[-1]
+    )
 
 
-async def test_decoded_parts_and_previews(talk: ImapTestClient) -> None:
+async def test_decoded_parts_and_previews(imap_client: ImapTestClient) -> None:
     """BINARY decodes a part (RFC 3516), and PREVIEW returns the start of the text (RFC 8970)."""
-    await talk.append("INBOX", PLAIN, NESTED)
-    await talk.ok("SELECT INBOX")
-    response = await talk.ok("FETCH 2 (BINARY.PEEK[3] BINARY.SIZE[3])")
+    await imap_client.append("INBOX", PLAIN, NESTED)
+    await imap_client.ok("SELECT INBOX")
+    response = await imap_client.ok("FETCH 2 (BINARY.PEEK[3] BINARY.SIZE[3])")
     assert response == ["* 2 FETCH (BINARY[3] {5}\r\nhello BINARY.SIZE[3] 5)"]
-    assert await talk.ok("FETCH 1 PREVIEW") == ['* 1 FETCH (PREVIEW "First line second")']
+    assert await imap_client.ok("FETCH 1 PREVIEW") == ['* 1 FETCH (PREVIEW "First line second")']
 
 
-async def test_binary_parts_are_stored_in_base64(talk: ImapTestClient) -> None:
+async def test_binary_parts_are_stored_in_base64(imap_client: ImapTestClient) -> None:
     """A part with NUL bytes that is appended as a literal8 is stored in base64."""
     binary = b"Content-Type: image/png\r\n\r\n\0\1\xff\r\n"
-    await talk.ok("APPEND INBOX ~{}", binary)
-    await talk.ok("SELECT INBOX")
-    assert await talk.ok("FETCH 1 BODY.PEEK[1]") == ["* 1 FETCH (BODY[1] {10}\r\nAAH/DQo=\r\n)"]
-    assert (await talk.ok("FETCH 1 BINARY.SIZE[1]")) == ["* 1 FETCH (BINARY.SIZE[1] 5)"]
+    await imap_client.ok("APPEND INBOX ~{}", binary)
+    await imap_client.ok("SELECT INBOX")
+    assert await imap_client.ok("FETCH 1 BODY.PEEK[1]") == [
+        "* 1 FETCH (BODY[1] {10}\r\nAAH/DQo=\r\n)"
+    ]
+    assert (await imap_client.ok("FETCH 1 BINARY.SIZE[1]")) == ["* 1 FETCH (BINARY.SIZE[1] 5)"]
     parts = b"Content-Type: multipart/mixed; boundary=b\r\n\r\n--b\r\n\r\n\0\r\n--b--\r\n"
-    await talk.ok("APPEND INBOX ~{}", parts)
-    assert await talk.ok("FETCH 2 BINARY.PEEK[1]") == ["* 2 FETCH (BINARY[1] ~{1}\r\n\0)"]
+    await imap_client.ok("APPEND INBOX ~{}", parts)
+    assert await imap_client.ok("FETCH 2 BINARY.PEEK[1]") == ["* 2 FETCH (BINARY[1] ~{1}\r\n\0)"]
 
 
 async def test_recent_messages(port: int) -> None:
@@ -346,32 +359,34 @@ async def test_recent_messages(port: int) -> None:
         assert await ben.ok("SEARCH RECENT") == ["* SEARCH 3"]
 
 
-async def test_searches_with_deep_nesting_and_extreme_dates(talk: ImapTestClient) -> None:
+async def test_searches_with_deep_nesting_and_extreme_dates(imap_client: ImapTestClient) -> None:
     """SEARCH handles keys nested deeper than a store filter allows, and the date 31-Dec-9999."""
-    await talk.append("INBOX", PLAIN, NESTED)
-    await talk.ok("SELECT INBOX")
-    assert await talk.ok(f"SEARCH {'OR SUBJECT x ' * 40}SUBJECT two") == ["* SEARCH 2"]
-    assert await talk.ok(f"SEARCH {'NOT ' * 31}SUBJECT two") == ["* SEARCH 1"]
-    assert await talk.ok("SEARCH BEFORE 31-Dec-9999 SAVEDATESUPPORTED") == ["* SEARCH 1 2"]
-    assert (await talk("SEARCH KEYWORD \\Recent"))[-1].startswith("BAD")
+    await imap_client.append("INBOX", PLAIN, NESTED)
+    await imap_client.ok("SELECT INBOX")
+    assert await imap_client.ok(f"SEARCH {'OR SUBJECT x ' * 40}SUBJECT two") == ["* SEARCH 2"]
+    assert await imap_client.ok(f"SEARCH {'NOT ' * 31}SUBJECT two") == ["* SEARCH 1"]
+    assert await imap_client.ok("SEARCH BEFORE 31-Dec-9999 SAVEDATESUPPORTED") == ["* SEARCH 1 2"]
+    assert (await imap_client("SEARCH KEYWORD \\Recent"))[-1].startswith("BAD")
 
 
-async def test_a_common_name_implies_a_special_use(talk: ImapTestClient) -> None:
+async def test_a_common_name_implies_a_special_use(imap_client: ImapTestClient) -> None:
     """Only the first mailbox with a common name gets the special use, so all clients use it."""
-    await talk.ok("CREATE Sent")
-    await talk.ok('CREATE "Sent Messages"')
-    assert await talk.ok('LIST (SPECIAL-USE) "" *') == [
+    await imap_client.ok("CREATE Sent")
+    await imap_client.ok('CREATE "Sent Messages"')
+    assert await imap_client.ok('LIST (SPECIAL-USE) "" *') == [
         '* LIST (\\HasNoChildren \\Sent) "/" "Sent"'
     ]
 
 
-async def test_out_of_range_dates_and_uids(talk: ImapTestClient) -> None:
+async def test_out_of_range_dates_and_uids(imap_client: ImapTestClient) -> None:
     """A date outside the years 1 to 9999 in UTC is clamped, and a huge UID gets BADURL."""
     for when in ("01-Jan-0001 00:00:00 +0100", "31-Dec-9999 23:59:00 -0900"):
-        await talk.ok(f'APPEND INBOX "{when}" {{}}', PLAIN)
-    await talk.ok("SELECT INBOX")
-    assert await talk.ok("FETCH 1:* INTERNALDATE") == [
+        await imap_client.ok(f'APPEND INBOX "{when}" {{}}', PLAIN)
+    await imap_client.ok("SELECT INBOX")
+    assert await imap_client.ok("FETCH 1:* INTERNALDATE") == [
         '* 1 FETCH (INTERNALDATE "01-Jan-0001 00:00:00 +0000")',
         '* 2 FETCH (INTERNALDATE "31-Dec-9999 23:59:59 +0000")',
     ]
-    assert "BADURL" in (await talk('APPEND INBOX CATENATE (URL "/INBOX/;UID=9999999999")'))[-1]
+    assert (
+        "BADURL" in (await imap_client('APPEND INBOX CATENATE (URL "/INBOX/;UID=9999999999")'))[-1]
+    )

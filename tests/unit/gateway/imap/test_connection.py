@@ -30,11 +30,11 @@ async def test_deleting_an_account_ends_its_connections(tmp_path: Path, level: i
             await idling.read_line()
             await mail.delete_account("alice", force=True)
             await mail.create_account("alice")
-            for talk in (quiet, idling):
-                assert await talk.read_line() == "* BYE The account was deleted"
-                assert await talk.read_line() == ""
-        async with connect_client(first) as talk:
-            await talk.ok("SELECT INBOX")
+            for imap_client in (quiet, idling):
+                assert await imap_client.read_line() == "* BYE The account was deleted"
+                assert await imap_client.read_line() == ""
+        async with connect_client(first) as imap_client:
+            await imap_client.ok("SELECT INBOX")
 
 
 async def test_a_connection_cannot_reach_the_next_account_of_its_name(
@@ -42,10 +42,10 @@ async def test_a_connection_cannot_reach_the_next_account_of_its_name(
 ) -> None:
     """A connection cannot access a re-created account, even before it learns of the deletion."""
     monkeypatch.setattr(ImapConnection, "account_deleted", lambda _: None)
-    async with connect_client(port) as talk, AsyncClient(node, insecure=True) as mail:
+    async with connect_client(port) as imap_client, AsyncClient(node, insecure=True) as mail:
         await mail.delete_account("alice", force=True)
         await mail.create_account("alice")
-        assert await talk("SELECT INBOX") == ["* BYE The account was deleted"]
+        assert await imap_client("SELECT INBOX") == ["* BYE The account was deleted"]
 
 
 @pytest.mark.parametrize("setting", ["connections_per_user_max", "connections_per_address_max"])

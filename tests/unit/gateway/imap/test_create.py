@@ -8,9 +8,9 @@ from mailraft.client import AsyncClient
 INBOX = '* LIST (\\HasNoChildren) "/" "INBOX"'
 
 
-async def test_invalid_name_creates_nothing(talk: ImapTestClient) -> None:
+async def test_invalid_name_creates_nothing(imap_client: ImapTestClient) -> None:
     """CREATE with an invalid name leaves no superior mailboxes behind."""
-    await talk.ok("ENABLE IMAP4rev2")
+    await imap_client.ok("ENABLE IMAP4rev2")
     for name, code in [
         ("a//b", "CANNOT"),
         ("/a", "CANNOT"),
@@ -21,56 +21,58 @@ async def test_invalid_name_creates_nothing(talk: ImapTestClient) -> None:
         ("a/" + "x" * 256, "CANNOT"),
         ("a/" * 16 + "a", "LIMIT"),
     ]:
-        [response] = await talk("CREATE {}", name.encode())
+        [response] = await imap_client("CREATE {}", name.encode())
         assert response.startswith(f"NO [{code}]"), name
-    assert await talk.ok('LIST "" *') == [INBOX]
+    assert await imap_client.ok('LIST "" *') == [INBOX]
 
 
-async def test_names_are_normalized(talk: ImapTestClient) -> None:
+async def test_names_are_normalized(imap_client: ImapTestClient) -> None:
     """Both normalization forms name one mailbox, and the client learns the stored name."""
-    await talk.ok("ENABLE IMAP4rev2")
-    assert await talk.ok('CREATE "Cafe\u0301"') == [
+    await imap_client.ok("ENABLE IMAP4rev2")
+    assert await imap_client.ok('CREATE "Cafe\u0301"') == [
         '* LIST () "/" "Caf\u00e9" ("OLDNAME" ("Cafe\u0301"))'
     ]
     for name in ("Caf\u00e9", "Cafe\u0301"):
-        assert (await talk(f'CREATE "{name}"'))[-1].startswith("NO [ALREADYEXISTS]")
-        assert await talk.ok(f'LIST "" "{name}"') == ['* LIST (\\HasNoChildren) "/" "Caf\u00e9"']
-        await talk.ok(f'STATUS "{name}" (MESSAGES)')
+        assert (await imap_client(f'CREATE "{name}"'))[-1].startswith("NO [ALREADYEXISTS]")
+        assert await imap_client.ok(f'LIST "" "{name}"') == [
+            '* LIST (\\HasNoChildren) "/" "Caf\u00e9"'
+        ]
+        await imap_client.ok(f'STATUS "{name}" (MESSAGES)')
 
 
-async def test_stored_names_stay_reachable(node: str, talk: ImapTestClient) -> None:
+async def test_stored_names_stay_reachable(node: str, imap_client: ImapTestClient) -> None:
     """Mailboxes that were stored in both forms remain distinct."""
     async with AsyncClient(node, insecure=True) as mail:
         for name in ("e\u0301", "\u00e9"):
             await mail.create_mailbox("alice", name)
-    await talk.ok("ENABLE IMAP4rev2")
-    await talk.ok('DELETE "\u00e9"')
-    await talk.ok('CREATE "\u00e9/x"')
-    assert await talk.ok('LIST "" *') == [
+    await imap_client.ok("ENABLE IMAP4rev2")
+    await imap_client.ok('DELETE "\u00e9"')
+    await imap_client.ok('CREATE "\u00e9/x"')
+    assert await imap_client.ok('LIST "" *') == [
         INBOX,
         '* LIST (\\HasChildren) "/" "e\u0301"',
         '* LIST (\\HasNoChildren) "/" "e\u0301/x"',
     ]
 
 
-async def test_special_use(talk: ImapTestClient) -> None:
+async def test_special_use(imap_client: ImapTestClient) -> None:
     """A common name gets its special use if that is free, and a use cannot be assigned twice."""
     for name in ('"Sent Items"', "Sent", "INBOX/spam", "Work/Drafts", "Old (USE (\\Archive))"):
-        await talk.ok(f"CREATE {name}")
-    assert (await talk("CREATE a/b (USE (\\Sent))"))[-1].startswith("NO [USEATTR]")
-    assert (await talk("CREATE a (USE (\\Unknown))"))[-1].startswith("NO [USEATTR]")
-    assert (await talk("CREATE a (USE (\\Drafts \\Trash))"))[-1].startswith("NO [USEATTR]")
-    assert await talk.ok('LIST "" a') == []
-    assert await talk.ok('LIST (SPECIAL-USE) "" *') == [
+        await imap_client.ok(f"CREATE {name}")
+    assert (await imap_client("CREATE a/b (USE (\\Sent))"))[-1].startswith("NO [USEATTR]")
+    assert (await imap_client("CREATE a (USE (\\Unknown))"))[-1].startswith("NO [USEATTR]")
+    assert (await imap_client("CREATE a (USE (\\Drafts \\Trash))"))[-1].startswith("NO [USEATTR]")
+    assert await imap_client.ok('LIST "" a') == []
+    assert await imap_client.ok('LIST (SPECIAL-USE) "" *') == [
         '* LIST (\\HasNoChildren \\Junk) "/" "INBOX/spam"',
         '* LIST (\\HasNoChildren \\Archive) "/" "Old"',
         '* LIST (\\HasNoChildren \\Sent) "/" "Sent Items"',
     ]
 
 
-async def test_concurrent_creation(port: int, talk: ImapTestClient) -> None:
+async def test_concurrent_creation(port: int, imap_client: ImapTestClient) -> None:
     """Two connections that need the same superior or imply the same use both succeed."""
     async with connect_client(port) as other:
-        await asyncio.gather(talk.ok("CREATE a/b/one"), other.ok("CREATE a/b/two"))
-        await asyncio.gather(talk.ok("CREATE Junk"), other.ok("CREATE Spam"))
-    assert len(await talk.ok('LIST "" *')) == 7
+        await asyncio.gather(imap_client.ok("CREATE a/b/one"), other.ok("CREATE a/b/two"))
+        await asyncio.gather(imap_client.ok("CREATE Junk"), other.ok("CREATE Spam"))
+    assert len(await imap_client.ok('LIST "" *')) == 7

@@ -19,7 +19,7 @@ async def client(node: str) -> AsyncIterator[AsyncClient]:
 async def read_subscribed_names(client: AsyncClient) -> dict[int, str]:
     """Return the names of the subscribed mailboxes by role."""
     mailboxes = await client.list_mailboxes("alice")
-    return {it.role: it.name for it in mailboxes if it.subscribed and it.name != "INBOX"}
+    return {each.role: each.name for each in mailboxes if each.subscribed and each.name != "INBOX"}
 
 
 async def test_default_mailboxes_are_created_only_once(client: AsyncClient) -> None:

@@ -46,21 +46,21 @@ def build_base64_message(data: bytes, content_type: str = "application/pdf") -> 
     return build_part("base64", base64.encodebytes(data).replace(b"\n", b"\r\n"), content_type)
 
 
-async def load(store: AsyncClient, talk: ImapTestClient, *messages: bytes) -> None:
+async def load(store: AsyncClient, imap_client: ImapTestClient, *messages: bytes) -> None:
     """Store messages in the INBOX, and select it."""
     for message in messages:
         await store.append("alice", [message])
-    await talk.ok("SELECT INBOX")
+    await imap_client.ok("SELECT INBOX")
 
 
-async def fetch_literals(talk: ImapTestClient, arguments: str) -> list[tuple[bytes, bytes]]:
+async def fetch_literals(imap_client: ImapTestClient, arguments: str) -> list[tuple[bytes, bytes]]:
     """Return the marker (empty, or a tilde for a literal8) and the bytes of each literal."""
-    talk.send(f"raw FETCH {arguments}\r\n")
+    imap_client.send(f"raw FETCH {arguments}\r\n")
     fetched = []
-    while not (line := await talk.reader.readline()).startswith(b"raw "):
+    while not (line := await imap_client.reader.readline()).startswith(b"raw "):
         assert line, "the connection was closed"
         if prefix := re.search(rb"(~?)\{(\d+)\}\r\n\Z", line):
-            fetched.append((prefix[1], await talk.reader.readexactly(int(prefix[2]))))
+            fetched.append((prefix[1], await imap_client.reader.readexactly(int(prefix[2]))))
     assert line.startswith(b"raw OK"), line
     return fetched
 
@@ -82,86 +82,92 @@ async def no_checkpoint() -> None:
     """Do nothing, as a replacement for the checkpoint of a pacer."""
 
 
-async def test_seen_is_reported_with_the_body(store: AsyncClient, talk: ImapTestClient) -> None:
+async def test_seen_is_reported_with_the_body(
+    store: AsyncClient, imap_client: ImapTestClient
+) -> None:
     """FETCH reports Seen in the response with the body, even if the item also appears with PEEK."""
-    await load(store, talk, SMALL, SMALL)
-    assert await talk.ok("FETCH 1 (BODY[TEXT] BODY.PEEK[TEXT])") == [
+    await load(store, imap_client, SMALL, SMALL)
+    assert await imap_client.ok("FETCH 1 (BODY[TEXT] BODY.PEEK[TEXT])") == [
         "* 1 FETCH (FLAGS (\\Seen) BODY[TEXT] {6}\r\ntext\r\n)"
     ]
-    await talk.ok("ENABLE CONDSTORE")
-    [response] = [each for each in await talk.ok("FETCH 2 BODY[TEXT]") if " FETCH " in each]
-    [stored] = await talk.ok("FETCH 2 (FLAGS MODSEQ)")
+    await imap_client.ok("ENABLE CONDSTORE")
+    [response] = [each for each in await imap_client.ok("FETCH 2 BODY[TEXT]") if " FETCH " in each]
+    [stored] = await imap_client.ok("FETCH 2 (FLAGS MODSEQ)")
     assert "\\Seen" in stored
     assert response == "* 2 FETCH (UID 2 BODY[TEXT] {6}\r\ntext\r\n " + stored.partition("(")[2]
-    assert await talk.ok("SEARCH UNSEEN") == ["* SEARCH"]
+    assert await imap_client.ok("SEARCH UNSEEN") == ["* SEARCH"]
 
 
 @pytest.mark.parametrize("enable", ["NOOP", "ENABLE CONDSTORE"])
 async def test_an_interrupted_fetch_leaves_unsent_messages_unseen(
-    store: AsyncClient, port: int, talk: ImapTestClient, enable: str
+    store: AsyncClient, port: int, imap_client: ImapTestClient, enable: str
 ) -> None:
     """An interrupted FETCH sets Seen neither on the truncated message nor on later ones."""
-    await load(store, talk, SMALL + b"x" * (16 * MIB), SMALL, SMALL)
+    await load(store, imap_client, SMALL + b"x" * (16 * MIB), SMALL, SMALL)
     async with connect_client(port) as phone:
         await phone.ok(enable)
         await phone.ok("SELECT INBOX")
         phone.send("a FETCH 1:3 BODY[]\r\n")
         assert b"FETCH" in await phone.reader.readline()
-        assert await talk.ok("SEARCH SEEN") == ["* SEARCH"]
+        assert await imap_client.ok("SEARCH SEEN") == ["* SEARCH"]
         phone.writer.transport.abort()
-    assert await talk.ok("SEARCH SEEN") == ["* SEARCH"]
+    assert await imap_client.ok("SEARCH SEEN") == ["* SEARCH"]
 
 
-async def test_a_refused_fetch_sets_no_flag(store: AsyncClient, talk: ImapTestClient) -> None:
+async def test_a_refused_fetch_sets_no_flag(
+    store: AsyncClient, imap_client: ImapTestClient
+) -> None:
     """An unknown encoding gets UNKNOWN-CTE and no partial response (RFC 3516 section 4.3)."""
-    await load(store, talk, build_part("x-uuencode", b"begin"))
-    [response] = await talk("FETCH 1 (BODY[] BINARY[1])")
+    await load(store, imap_client, build_part("x-uuencode", b"begin"))
+    [response] = await imap_client("FETCH 1 (BODY[] BINARY[1])")
     assert response.startswith("NO [UNKNOWN-CTE]")
-    assert await talk.ok("SEARCH SEEN") == ["* SEARCH"]
+    assert await imap_client.ok("SEARCH SEEN") == ["* SEARCH"]
 
 
 @pytest.mark.parametrize("enable", ["NOOP", "ENABLE CONDSTORE"])
 async def test_seen_is_reverted_if_it_cannot_be_stored(
-    store: AsyncClient, talk: ImapTestClient, monkeypatch: pytest.MonkeyPatch, enable: str
+    store: AsyncClient, imap_client: ImapTestClient, monkeypatch: pytest.MonkeyPatch, enable: str
 ) -> None:
     """If storing Seen fails, FETCH sends the stored flags again to correct the client."""
 
     async def fail(*_: Any, **__: Any) -> None:
         raise errors.OverloadedError("test")
 
-    await talk.ok(enable)
-    await load(store, talk, SMALL)
+    await imap_client.ok(enable)
+    await load(store, imap_client, SMALL)
     monkeypatch.setattr(AsyncClient, "modify_keywords", fail)
-    *responses, status = await talk("FETCH 1 BODY[]")
+    *responses, status = await imap_client("FETCH 1 BODY[]")
     assert status.startswith("NO [UNAVAILABLE]")
     assert "FLAGS ()" in responses[-1]
 
 
 async def test_the_requested_response_comes_first(
-    store: AsyncClient, port: int, talk: ImapTestClient
+    store: AsyncClient, port: int, imap_client: ImapTestClient
 ) -> None:
     """The requested FETCH response precedes unsolicited ones, because scripts read the first."""
-    await load(store, talk, SMALL, SMALL)
+    await load(store, imap_client, SMALL, SMALL)
     async with connect_client(port) as other:
         await other.ok("SELECT INBOX")
         await other.ok("STORE 2 +FLAGS (\\Flagged)")
-    requested, unsolicited = await talk.ok("UID FETCH 1 BODY.PEEK[]")
+    requested, unsolicited = await imap_client.ok("UID FETCH 1 BODY.PEEK[]")
     assert requested.startswith("* 1 FETCH (UID 1 BODY[]")
     assert unsolicited.startswith("* 2 FETCH")
 
 
 @pytest.mark.parametrize("padding_bytes", [0, MIB])
 async def test_nul_appears_only_in_a_literal8(
-    store: AsyncClient, talk: ImapTestClient, padding_bytes: int
+    store: AsyncClient, imap_client: ImapTestClient, padding_bytes: int
 ) -> None:
     """A plain literal has 0x80 in place of NUL, so that sizes and offsets stay the same."""
     body = b"x" * padding_bytes + b"a\0b"
     message = b"Subject: c\0d\r\nContent-Description: =?utf-8?q?e=00=0D=0Af?=\r\n\r\n" + body
-    await load(store, talk, message)
-    assert await fetch_literals(talk, "1 BODY.PEEK[]") == [(b"", message.replace(b"\0", b"\x80"))]
-    assert await fetch_literals(talk, "1 BINARY.PEEK[1]") == [(b"~", body)]
-    assert await fetch_literals(talk, "1 BINARY.PEEK[1]<0.1>") == [(b"", body[:1])]
-    [response] = await talk.ok(
+    await load(store, imap_client, message)
+    assert await fetch_literals(imap_client, "1 BODY.PEEK[]") == [
+        (b"", message.replace(b"\0", b"\x80"))
+    ]
+    assert await fetch_literals(imap_client, "1 BINARY.PEEK[1]") == [(b"~", body)]
+    assert await fetch_literals(imap_client, "1 BINARY.PEEK[1]<0.1>") == [(b"", body[:1])]
+    [response] = await imap_client.ok(
         "FETCH 1 (ENVELOPE BODYSTRUCTURE BODY.PEEK[HEADER.FIELDS (Subject)])"
     )
     assert "\0" not in response
@@ -186,26 +192,30 @@ def test_quoted_printable() -> None:
 
 
 async def test_any_range_of_a_decoded_part(
-    store: AsyncClient, talk: ImapTestClient, monkeypatch: pytest.MonkeyPatch
+    store: AsyncClient, imap_client: ImapTestClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Partial BINARY fetches in any order agree with the complete part and with BINARY.SIZE."""
     monkeypatch.setattr(decoded, "BLOCK_BYTES", 7)
     generator = random.Random(2)
     data = generator.randbytes(600)
     quoted = binascii.b2a_qp(data, istext=False)
-    await load(store, talk, build_base64_message(data), build_part("quoted-printable", quoted))
+    await load(
+        store, imap_client, build_base64_message(data), build_part("quoted-printable", quoted)
+    )
     for number in (1, 2):
         for _ in range(30):
             start, count = generator.randrange(650), generator.randrange(1, 200)
-            [(_, fetched)] = await fetch_literals(talk, f"{number} BINARY.PEEK[1]<{start}.{count}>")
+            [(_, fetched)] = await fetch_literals(
+                imap_client, f"{number} BINARY.PEEK[1]<{start}.{count}>"
+            )
             assert fetched == data[start : start + count]
-        assert await talk.ok(f"FETCH {number} BINARY.SIZE[1]") == [
+        assert await imap_client.ok(f"FETCH {number} BINARY.SIZE[1]") == [
             f"* {number} FETCH (BINARY.SIZE[1] 600)"
         ]
 
 
 async def test_binary_ends_lines_of_text_with_crlf(
-    store: AsyncClient, talk: ImapTestClient
+    store: AsyncClient, imap_client: ImapTestClient
 ) -> None:
     """BINARY returns text with CRLF (RFC 3516), but leaves files, UTF-16 and base64 unchanged."""
     data = b"a\nb"
@@ -215,33 +225,39 @@ async def test_binary_ends_lines_of_text_with_crlf(
         "8bit", b"--b\r\n%b\r\n--b--\r\n", "multipart/mixed; boundary=b"
     ) % build_part("binary", data)
     wide = build_part("quoted-printable", b"a=0Ab", "text/plain; charset=UTF-16")
-    await load(store, talk, text, wide, attached, nested, build_base64_message(data, "text/plain"))
-    fetched = [value for _, value in await fetch_literals(talk, "1:5 BINARY.PEEK[1]")]
+    await load(
+        store, imap_client, text, wide, attached, nested, build_base64_message(data, "text/plain")
+    )
+    fetched = [value for _, value in await fetch_literals(imap_client, "1:5 BINARY.PEEK[1]")]
     assert fetched == [b"a\r\nb", data, data, data, data]
-    assert await fetch_literals(talk, "4 BINARY.PEEK[]") == [(b"", nested)]
+    assert await fetch_literals(imap_client, "4 BINARY.PEEK[]") == [(b"", nested)]
 
 
 async def test_runs_of_blanks_are_decoded_in_linear_time(
-    store: AsyncClient, talk: ImapTestClient
+    store: AsyncClient, imap_client: ImapTestClient
 ) -> None:
     """A megabyte of quoted-printable spaces decodes quickly; a quadratic decoder needs hours."""
     body = b" " * MIB + b"x"
-    await load(store, talk, build_part("quoted-printable", body))
+    await load(store, imap_client, build_part("quoted-printable", body))
     start_s = time.process_time()
-    assert await fetch_literals(talk, "1 BINARY.PEEK[1]") == [(b"", body)]
+    assert await fetch_literals(imap_client, "1 BINARY.PEEK[1]") == [(b"", body)]
     assert time.process_time() - start_s < 10
 
 
 @pytest.mark.parametrize("item", ["BODY", "BINARY"])
 async def test_a_partial_fetch_reads_only_its_part(
-    store: AsyncClient, port: int, talk: ImapTestClient, monkeypatch: pytest.MonkeyPatch, item: str
+    store: AsyncClient,
+    port: int,
+    imap_client: ImapTestClient,
+    monkeypatch: pytest.MonkeyPatch,
+    item: str,
 ) -> None:
     """After one pass over a part, a partial FETCH on any connection reads only near its range."""
-    await load(store, talk, build_base64_message(random.Random(3).randbytes(3 * MIB)))
+    await load(store, imap_client, build_base64_message(random.Random(3).randbytes(3 * MIB)))
     reads = count_reads(monkeypatch)
-    await fetch_literals(talk, f"1 {item}.PEEK[1]<0.1000>")
+    await fetch_literals(imap_client, f"1 {item}.PEEK[1]<0.1000>")
     assert 0 < sum(reads) <= 2 * decoded.BLOCK_BYTES
-    [(_, whole)] = await fetch_literals(talk, f"1 {item}.PEEK[1]")
+    [(_, whole)] = await fetch_literals(imap_client, f"1 {item}.PEEK[1]")
     reads.clear()
     async with connect_client(port) as other:
         await other.ok("EXAMINE INBOX")
@@ -250,17 +266,19 @@ async def test_a_partial_fetch_reads_only_its_part(
     assert 0 < sum(reads) <= 2 * decoded.BLOCK_BYTES
 
 
-async def test_many_items_are_not_held_in_memory(store: AsyncClient, talk: ImapTestClient) -> None:
+async def test_many_items_are_not_held_in_memory(
+    store: AsyncClient, imap_client: ImapTestClient
+) -> None:
     """A FETCH response of 24 MB is sent with only a few megabytes of memory."""
-    await load(store, talk, b"X: " + b"h" * 240_000 + b"\r\n\r\n")
+    await load(store, imap_client, b"X: " + b"h" * 240_000 + b"\r\n\r\n")
     kinds = ("BODY.PEEK[]", "BINARY.PEEK[]", "BODY.PEEK[HEADER.FIELDS (X)]")
     items = " ".join(f"{kinds[number % 3]}<{number}.240000>" for number in range(99))
     tracemalloc.start()
     try:
-        talk.send(f"a FETCH 1 ({items})\r\n")
+        imap_client.send(f"a FETCH 1 ({items})\r\n")
         received, tail = 0, b""
         while b"\r\na OK" not in tail:
-            chunk = await talk.reader.read(MIB)
+            chunk = await imap_client.reader.read(MIB)
             assert chunk
             received, tail = received + len(chunk), (tail + chunk)[-100:]
         peak_bytes = tracemalloc.get_traced_memory()[1]
@@ -319,40 +337,40 @@ async def test_a_slow_download_outlasts_every_deadline(
 
     monkeypatch.setattr(bodies.BodyCalls, "download", tracked)
     monkeypatch.setattr(ResponseWriter, "flush", checked_flush)
-    async with imap_gateway.run_gateway(node) as port, connect_client(port) as talk:
-        await talk.ok("EXAMINE INBOX")
-        assert await fetch_literals(talk, "1 (BODY[] BINARY[])") == [(b"", message)] * 2
+    async with imap_gateway.run_gateway(node) as port, connect_client(port) as imap_client:
+        await imap_client.ok("EXAMINE INBOX")
+        assert await fetch_literals(imap_client, "1 (BODY[] BINARY[])") == [(b"", message)] * 2
     assert not waited_with_open_call
 
 
 async def test_an_expunge_does_not_cut_off_a_download(
-    store: AsyncClient, port: int, talk: ImapTestClient
+    store: AsyncClient, port: int, imap_client: ImapTestClient
 ) -> None:
     """A literal that is being sent is completed even if its message is expunged."""
     message = SMALL + b"x" * (16 * MIB)
-    await load(store, talk, message)
-    talk.send("a FETCH 1 BODY.PEEK[]\r\n")
-    assert b"FETCH" in await talk.reader.readline()
+    await load(store, imap_client, message)
+    imap_client.send("a FETCH 1 BODY.PEEK[]\r\n")
+    assert b"FETCH" in await imap_client.reader.readline()
     async with connect_client(port) as other:
         await other.ok("SELECT INBOX")
         await other.ok("STORE 1 +FLAGS (\\Deleted)")
         await other.ok("EXPUNGE")
-    assert await talk.reader.readexactly(len(message)) == message
-    assert (await talk.read_until_tag("a"))[-1].startswith("OK")
+    assert await imap_client.reader.readexactly(len(message)) == message
+    assert (await imap_client.read_until_tag("a"))[-1].startswith("OK")
 
 
 async def test_the_write_timeout_counts_from_the_last_progress() -> None:
     """A client that keeps reading is served indefinitely, and one that stops is disconnected."""
-    ours, theirs = socket.socketpair()
-    ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
-    _, writer = await asyncio.open_connection(sock=ours)
+    local_socket, peer_socket = socket.socketpair()
+    local_socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
+    _, writer = await asyncio.open_connection(sock=local_socket)
     out = ResponseWriter(writer, timeout_s=0.5)
     out.write_raw(bytes(MIB))
     flushing = asyncio.create_task(out.flush())
-    with theirs:
+    with peer_socket:
         for _ in range(20):
             await asyncio.sleep(0.05)
-            theirs.recv(4096, socket.MSG_DONTWAIT)
+            peer_socket.recv(4096, socket.MSG_DONTWAIT)
         assert not flushing.done()
         with pytest.raises(TimeoutError):
             await flushing
@@ -360,12 +378,12 @@ async def test_the_write_timeout_counts_from_the_last_progress() -> None:
 
 
 async def test_message_global_has_an_envelope_in_rev2(
-    store: AsyncClient, port: int, talk: ImapTestClient
+    store: AsyncClient, port: int, imap_client: ImapTestClient
 ) -> None:
     """Only IMAP4rev2 clients see an envelope for message/global, although the index is shared."""
-    await load(store, talk, build_part("8bit", SMALL, "message/global"))
+    await load(store, imap_client, build_part("8bit", SMALL, "message/global"))
     basic = '* 1 FETCH (BODY ("message" "global" NIL NIL NIL "8bit" 20'
-    assert await talk.ok("FETCH 1 BODY") == [basic + "))"]
+    assert await imap_client.ok("FETCH 1 BODY") == [basic + "))"]
     async with connect_client(port) as modern:
         await modern.ok("ENABLE IMAP4rev2")
         await modern.ok("SELECT INBOX")
@@ -374,35 +392,35 @@ async def test_message_global_has_an_envelope_in_rev2(
     assert response.startswith(basic + ' (NIL "s" ')
     assert response.endswith('"7bit" 6 1) 3))')
     assert with_section.startswith(response[:-1])
-    assert await talk.ok("FETCH 1 BODY") == [basic + "))"]
+    assert await imap_client.ok("FETCH 1 BODY") == [basic + "))"]
 
 
 async def test_decoded_header_text_is_encoded_again(
-    store: AsyncClient, talk: ImapTestClient
+    store: AsyncClient, imap_client: ImapTestClient
 ) -> None:
     """BODYSTRUCTURE has no raw line breaks or 8-bit text where the header had none."""
     header = b"Content-Description: =?utf-8?q?=C3=A4?=\r\n"
-    await load(store, talk, header + build_part("7bit", b"", "a/b; name*=utf-8''x%01%22y"))
-    [response] = await talk.ok("FETCH 1 BODY")
+    await load(store, imap_client, header + build_part("7bit", b"", "a/b; name*=utf-8''x%01%22y"))
+    [response] = await imap_client.ok("FETCH 1 BODY")
     assert '("name*" "utf-8\'\'x%01%22y") NIL "=?utf-8?b?w6Q=?="' in response
 
 
 async def test_a_field_name_cannot_break_the_response(
-    store: AsyncClient, talk: ImapTestClient
+    store: AsyncClient, imap_client: ImapTestClient
 ) -> None:
     """A special header field name is quoted in the FETCH response, or the command is rejected."""
-    await load(store, talk, SMALL)
-    [response] = await talk.ok('FETCH 1 BODY.PEEK[HEADER.FIELDS ("a)] \\"")]')
+    await load(store, imap_client, SMALL)
+    [response] = await imap_client.ok('FETCH 1 BODY.PEEK[HEADER.FIELDS ("a)] \\"")]')
     assert response == '* 1 FETCH (BODY[HEADER.FIELDS ("a)] \\"")] {2}\r\n\r\n)'
-    [response] = await talk("FETCH 1 BODY.PEEK[HEADER.FIELDS ({})]", b"a\r\n* BYE")
+    [response] = await imap_client("FETCH 1 BODY.PEEK[HEADER.FIELDS ({})]", b"a\r\n* BYE")
     assert response.startswith("BAD")
 
 
-async def test_preview(store: AsyncClient, talk: ImapTestClient) -> None:
+async def test_preview(store: AsyncClient, imap_client: ImapTestClient) -> None:
     """PREVIEW has at most 200 characters, and is an empty string for a message without text."""
     text = build_part("8bit", "ä".encode() * 300, "text/plain; charset=utf-8")
-    await load(store, talk, text, build_base64_message(b"\1"))
-    assert await talk.ok("FETCH 1:2 (PREVIEW (LAZY))") == [
+    await load(store, imap_client, text, build_base64_message(b"\1"))
+    assert await imap_client.ok("FETCH 1:2 (PREVIEW (LAZY))") == [
         f"* 1 FETCH (PREVIEW {{400}}\r\n{'ä' * 200})",
         '* 2 FETCH (PREVIEW "")',
     ]

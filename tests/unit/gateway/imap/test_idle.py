@@ -13,24 +13,24 @@ from mailraft.gateway.imap import ImapServer, ImapSettings
 MAIL = b"Subject: one\r\n\r\ntext\r\n"
 
 
-async def start_idle(talk: ImapTestClient) -> None:
+async def start_idle(imap_client: ImapTestClient) -> None:
     """Send IDLE and wait for the continuation request."""
-    talk.send("i IDLE\r\n")
-    assert (await talk.read_line()).startswith("+")
+    imap_client.send("i IDLE\r\n")
+    assert (await imap_client.read_line()).startswith("+")
 
 
-async def test_changes_arrive_until_done(port: int, talk: ImapTestClient) -> None:
+async def test_changes_arrive_until_done(port: int, imap_client: ImapTestClient) -> None:
     """IDLE sends changes until the client sends DONE, and any other line ends it with BAD."""
-    await talk.ok("SELECT INBOX")
-    await start_idle(talk)
+    await imap_client.ok("SELECT INBOX")
+    await start_idle(imap_client)
     async with connect_client(port) as other:
         await other.append("INBOX", MAIL)
-    assert await talk.read_line() == "* 1 EXISTS"
-    talk.send("done\r\n")
-    assert (await talk.read_until_tag("i"))[-1].startswith("OK")
-    await start_idle(talk)
-    talk.send("x NOOP\r\n")
-    assert (await talk.read_until_tag("i"))[-1].startswith("BAD")
+    assert await imap_client.read_line() == "* 1 EXISTS"
+    imap_client.send("done\r\n")
+    assert (await imap_client.read_until_tag("i"))[-1].startswith("OK")
+    await start_idle(imap_client)
+    imap_client.send("x NOOP\r\n")
+    assert (await imap_client.read_until_tag("i"))[-1].startswith("BAD")
 
 
 async def test_a_bye_during_idle_leaves_no_read_pending(node: str) -> None:
@@ -50,10 +50,10 @@ async def test_a_bye_during_idle_leaves_no_read_pending(node: str) -> None:
 
         work = await mail.create_mailbox("alice", "Work")
         async with run_listener(serve) as port:
-            async with connect_client(port) as talk:
-                await talk.ok("SELECT Work")
-                await start_idle(talk)
+            async with connect_client(port) as imap_client:
+                await imap_client.ok("SELECT Work")
+                await start_idle(imap_client)
                 await mail.delete_mailbox("alice", work.id)
-                assert (await talk.read_line()).startswith("* BYE")
+                assert (await imap_client.read_line()).startswith("* BYE")
             assert await outcome == b""
         await server.close()

@@ -19,20 +19,20 @@ from mailraft.wire import limits
 MAIL = b"Subject: one\r\n\r\ntext\r\n"
 
 
-async def read_cached_responses(talk: ImapTestClient, select: bool) -> list[str]:
+async def read_cached_responses(imap_client: ImapTestClient, select: bool) -> list[str]:
     """Return the responses that the index can serve, without the gateway-local Recent flag."""
-    select_responses = await talk.ok("SELECT INBOX (CONDSTORE)" if select else "NOOP")
+    select_responses = await imap_client.ok("SELECT INBOX (CONDSTORE)" if select else "NOOP")
     responses = [
         each for each in select_responses if select and ("UNSEEN" in each or "EXISTS" in each)
     ]
     for command in ("FETCH 1:* (UID FLAGS MODSEQ ENVELOPE)", "SEARCH UNSEEN SUBJECT 1"):
-        responses += await talk.ok(command)
+        responses += await imap_client.ok(command)
     return [each.replace(" \\Recent", "").replace("\\Recent", "") for each in responses]
 
 
 @pytest.mark.parametrize("page_size", [1, 1000])
 async def test_responses_are_the_same_with_and_without_the_cache(
-    node: str, talk: ImapTestClient, page_size: int, monkeypatch: pytest.MonkeyPatch
+    node: str, imap_client: ImapTestClient, page_size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Gateways with and without a cache agree, whichever made the changes and after any lag."""
     monkeypatch.setattr(limits, "PAGE_SIZE_MAX", page_size)
@@ -41,33 +41,35 @@ async def test_responses_are_the_same_with_and_without_the_cache(
     rng = random.Random(page_size)
     uncached = ImapSettings(plain_login=True, cache_bytes=0)
     async with run_gateway(node, uncached) as port, connect_client(port) as other:
-        assert await read_cached_responses(talk, True) == await read_cached_responses(other, True)
+        assert await read_cached_responses(imap_client, True) == await read_cached_responses(
+            other, True
+        )
         for last in range(1, 16):
             new = b"Subject: %d\r\n\r\n" % last
             flags = rng.choice(["", "work \\Seen"])
-            await rng.choice([talk, other]).append("INBOX", new, flags=flags)
+            await rng.choice([imap_client, other]).append("INBOX", new, flags=flags)
             for _ in range(rng.randrange(4)):
-                client = rng.choice([talk, other, other])
+                client = rng.choice([imap_client, other, other])
                 change = rng.choice(["+FLAGS \\Seen", "FLAGS ()", "FLAGS \\Deleted"])
                 await client.ok(f"UID STORE {rng.randint(1, last)} {change}")
                 if "Deleted" in change:
                     await client.ok("EXPUNGE")
             select = rng.random() < 0.7
-            assert await read_cached_responses(talk, select) == await read_cached_responses(
+            assert await read_cached_responses(imap_client, select) == await read_cached_responses(
                 other, select
             )
 
 
 async def test_a_command_needs_one_request(
-    talk: ImapTestClient, monkeypatch: pytest.MonkeyPatch
+    imap_client: ImapTestClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With a warm index, each command needs one request to the store, even after changes."""
-    await talk.append("INBOX", MAIL, flags="\\Seen")
+    await imap_client.append("INBOX", MAIL, flags="\\Seen")
     # The first use of a keyword in an account also stores its spelling.
-    await talk.append("INBOX", MAIL, flags="work")
+    await imap_client.append("INBOX", MAIL, flags="work")
     reads = ("SELECT INBOX", "FETCH 1:* FULL", "SEARCH UNSEEN SUBJECT one")
     for command in reads:
-        await talk.ok(command)
+        await imap_client.ok(command)
     calls, call = [], AsyncClient._call
 
     def count_call(client: AsyncClient, request: Any, *more: Any) -> Any:
@@ -77,31 +79,33 @@ async def test_a_command_needs_one_request(
     monkeypatch.setattr(AsyncClient, "_call", count_call)
     for command in ("STORE 1 +FLAGS (work)", *reads, "APPEND INBOX {1+}\r\nx", "FETCH 1:* FLAGS"):
         calls.clear()
-        await talk.ok(command)
+        await imap_client.ok(command)
         assert len(calls) == 1, command
 
 
 async def test_a_redundant_store_does_not_hide_the_changes_of_another_session(
-    port: int, talk: ImapTestClient
+    port: int, imap_client: ImapTestClient
 ) -> None:
     """A STORE that sees the next MODSEQ from another session's write reports all its changes."""
-    await talk.append("INBOX", MAIL, MAIL)
-    await talk.ok("SELECT INBOX")
+    await imap_client.append("INBOX", MAIL, MAIL)
+    await imap_client.ok("SELECT INBOX")
     async with connect_client(port) as other:
         await other.ok("SELECT INBOX")
         await other.ok("STORE 1:2 +FLAGS (\\Seen)")
-    assert "* 2 FETCH (FLAGS (\\Seen))" in await talk.ok("STORE 1 +FLAGS (\\Seen)")
+    assert "* 2 FETCH (FLAGS (\\Seen))" in await imap_client.ok("STORE 1 +FLAGS (\\Seen)")
 
 
 async def test_the_index_finds_what_the_store_finds(
-    talk: ImapTestClient, monkeypatch: pytest.MonkeyPatch
+    imap_client: ImapTestClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """SEARCH gives the same results from the index and from the store, also for truncated
     fields.
     """
-    await talk.append("INBOX", 'From: "Müller, A" <a@example.org>\r\n\r\n'.encode(), flags="$junk")
-    await talk.append("INBOX", b"Subject: %b end\r\n\r\n" % (b"long " * 600), MAIL)
-    await talk.ok("SELECT INBOX")
+    await imap_client.append(
+        "INBOX", 'From: "Müller, A" <a@example.org>\r\n\r\n'.encode(), flags="$junk"
+    )
+    await imap_client.append("INBOX", b"Subject: %b end\r\n\r\n" % (b"long " * 600), MAIL)
+    await imap_client.ok("SELECT INBOX")
     searches = {
         'FROM "\\"MULLER, a"': " 1",
         "SUBJECT end": " 2",
@@ -113,20 +117,22 @@ async def test_the_index_finds_what_the_store_finds(
     for messages_max in (100, 0):
         monkeypatch.setattr(indexed, "MESSAGES_MAX", messages_max)
         for keys, expected in searches.items():
-            assert await talk.ok(f"SEARCH {keys}") == [f"* SEARCH{expected}"], keys
+            assert await imap_client.ok(f"SEARCH {keys}") == [f"* SEARCH{expected}"], keys
 
 
 async def test_the_first_unseen_message_is_searched_at_both_ends(
-    talk: ImapTestClient, monkeypatch: pytest.MonkeyPatch
+    imap_client: ImapTestClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """SELECT omits UNSEEN if the first unseen message is far from both ends of the mailbox."""
     monkeypatch.setattr(initial_state, "SEEN_MAX", 1)
-    await talk.append("INBOX", *[MAIL] * 9)
-    await talk.ok("SELECT INBOX")
+    await imap_client.append("INBOX", *[MAIL] * 9)
+    await imap_client.ok("SELECT INBOX")
     for unseen, first in (("7,9", ["7]"]), ("2,9", ["2]"]), ("5,9", [])):
-        await talk.ok("STORE 1:* FLAGS (\\Seen)")
-        await talk.ok(f"STORE {unseen} FLAGS ()")
-        assert [it.split()[3] for it in await talk.ok("SELECT INBOX") if "UNSEEN" in it] == first
+        await imap_client.ok("STORE 1:* FLAGS (\\Seen)")
+        await imap_client.ok(f"STORE {unseen} FLAGS ()")
+        assert [
+            entry.split()[3] for entry in await imap_client.ok("SELECT INBOX") if "UNSEEN" in entry
+        ] == first
 
 
 def test_stale_values_do_not_enter_the_index() -> None:

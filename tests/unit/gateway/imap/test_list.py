@@ -10,39 +10,41 @@ from mailraft.mime import utf7
 CHILDINFO = '("CHILDINFO" ("SUBSCRIBED"))'
 
 
-async def test_patterns(talk: ImapTestClient) -> None:
+async def test_patterns(imap_client: ImapTestClient) -> None:
     """INBOX matches in any case, and a name that matches several patterns is listed once."""
-    await talk.ok("CREATE a/b")
-    assert await talk.ok('LIST "" inb%') == ['* LIST (\\HasNoChildren) "/" "INBOX"']
-    assert await talk.ok('LIST "" A*') == []
-    assert await talk.ok('LIST a/ ("%" "b" "")') == ['* LIST (\\HasNoChildren) "/" "a/b"']
-    assert await talk.ok('LIST "" ""') == ['* LIST (\\Noselect) "/" ""']
-    assert await talk.ok('LIST a "" RETURN (CHILDREN)') == []
+    await imap_client.ok("CREATE a/b")
+    assert await imap_client.ok('LIST "" inb%') == ['* LIST (\\HasNoChildren) "/" "INBOX"']
+    assert await imap_client.ok('LIST "" A*') == []
+    assert await imap_client.ok('LIST a/ ("%" "b" "")') == ['* LIST (\\HasNoChildren) "/" "a/b"']
+    assert await imap_client.ok('LIST "" ""') == ['* LIST (\\Noselect) "/" ""']
+    assert await imap_client.ok('LIST a "" RETURN (CHILDREN)') == []
 
 
-async def test_recursive_match(talk: ImapTestClient) -> None:
+async def test_recursive_match(imap_client: ImapTestClient) -> None:
     """CHILDINFO marks superiors of subscribed names, and only selected mailboxes get STATUS."""
-    await talk.ok("UNSUBSCRIBE INBOX")
+    await imap_client.ok("UNSUBSCRIBE INBOX")
     for command in ("CREATE a/x", "CREATE b/x"):
-        await talk.ok(command)
+        await imap_client.ok(command)
     for name in ("a", "a/x", "b/x", "c/x"):
-        await talk.ok(f"SUBSCRIBE {name}")
-    assert await talk.ok('LIST (SUBSCRIBED RECURSIVEMATCH) "" % RETURN (STATUS (MESSAGES))') == [
+        await imap_client.ok(f"SUBSCRIBE {name}")
+    assert await imap_client.ok(
+        'LIST (SUBSCRIBED RECURSIVEMATCH) "" % RETURN (STATUS (MESSAGES))'
+    ) == [
         f'* LIST (\\HasChildren \\Subscribed) "/" "a" {CHILDINFO}',
         '* STATUS "a" (MESSAGES 0)',
         f'* LIST (\\HasChildren) "/" "b" {CHILDINFO}',
         f'* LIST (\\NonExistent) "/" "c" {CHILDINFO}',
     ]
-    assert (await talk('LIST (SPECIAL-USE RECURSIVEMATCH) "" %'))[-1].startswith("BAD")
+    assert (await imap_client('LIST (SPECIAL-USE RECURSIVEMATCH) "" %'))[-1].startswith("BAD")
 
 
-async def test_stored_name_with_separator(node: str, talk: ImapTestClient) -> None:
+async def test_stored_name_with_separator(node: str, imap_client: ImapTestClient) -> None:
     """A client that descends level by level finds a mailbox whose stored name has a slash."""
     async with AsyncClient(node, insecure=True) as mail:
         await mail.create_mailbox("alice", "a/b")
-    assert await talk.ok('LIST "" a%') == ['* LIST (\\Noselect \\HasChildren) "/" "a"']
-    assert await talk.ok('LIST () "" a%') == ['* LIST (\\NonExistent \\HasChildren) "/" "a"']
-    assert await talk.ok('LIST "" a/%') == ['* LIST (\\HasNoChildren) "/" "a/b"']
+    assert await imap_client.ok('LIST "" a%') == ['* LIST (\\Noselect \\HasChildren) "/" "a"']
+    assert await imap_client.ok('LIST () "" a%') == ['* LIST (\\NonExistent \\HasChildren) "/" "a"']
+    assert await imap_client.ok('LIST "" a/%') == ['* LIST (\\HasNoChildren) "/" "a/b"']
 
 
 async def test_pattern_limit(talk: ImapTestClient) -> None:
@@ -64,23 +66,23 @@ def test_worst_case_patterns_take_bounded_cpu_time() -> None:
     assert time.thread_time() - start_s < 0.2
 
 
-async def test_inferiors_of_inbox(talk: ImapTestClient) -> None:
+async def test_inferiors_of_inbox(imap_client: ImapTestClient) -> None:
     """Only the INBOX level of a name is case-insensitive."""
     for name in ("INBOX/a", "INBOXa"):
-        await talk.ok(f"CREATE {name}")
-    assert await talk.ok('LIST "" inb*a') == ['* LIST (\\HasNoChildren) "/" "INBOX/a"']
-    assert await talk.ok('LIST "" inb*A') == []
+        await imap_client.ok(f"CREATE {name}")
+    assert await imap_client.ok('LIST "" inb*a') == ['* LIST (\\HasNoChildren) "/" "INBOX/a"']
+    assert await imap_client.ok('LIST "" inb*A') == []
 
 
-async def test_children_of_a_missing_mailbox(talk: ImapTestClient) -> None:
+async def test_children_of_a_missing_mailbox(imap_client: ImapTestClient) -> None:
     """RETURN (CHILDREN) also applies to a subscribed name without a mailbox."""
-    await talk.ok("SUBSCRIBE a")
-    assert await talk.ok('LIST (SUBSCRIBED) "" a RETURN (CHILDREN)') == [
+    await imap_client.ok("SUBSCRIBE a")
+    assert await imap_client.ok('LIST (SUBSCRIBED) "" a RETURN (CHILDREN)') == [
         '* LIST (\\HasNoChildren \\Subscribed \\NonExistent) "/" "a"'
     ]
 
 
-async def test_an_extended_list_does_not_return_the_delimiter(talk: ImapTestClient) -> None:
+async def test_an_extended_list_does_not_return_the_delimiter(imap_client: ImapTestClient) -> None:
     """In every extended form of LIST, an empty pattern matches nothing (RFC 5258 section 3)."""
     for command in ('LIST () "" ""', 'LIST "" ("")', 'LIST "" "" RETURN ()'):
-        assert await talk.ok(command) == [], command
+        assert await imap_client.ok(command) == [], command

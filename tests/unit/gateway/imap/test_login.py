@@ -27,16 +27,16 @@ async def port(node: str, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[int]
 
 async def test_literals_are_accepted(port: int) -> None:
     """LOGIN accepts literals, and its response lists the capabilities for a logged-in client."""
-    async with connect_client(port, "") as talk:
-        [result] = await talk("LOGIN {} {}", b"alice", PASSWORD.encode())
+    async with connect_client(port, "") as imap_client:
+        [result] = await imap_client("LOGIN {} {}", b"alice", PASSWORD.encode())
         assert result.startswith("OK [CAPABILITY IMAP4rev1 ")
 
 
 async def test_refusals_do_not_reveal_accounts(port: int) -> None:
     """A wrong password, an empty password and an unknown user get the same response."""
     for arguments in ("alice wrong", 'alice ""', f"nobody {PASSWORD}", '"" x'):
-        async with connect_client(port, "") as talk:
-            assert await talk(f"LOGIN {arguments}") == [
+        async with connect_client(port, "") as imap_client:
+            assert await imap_client(f"LOGIN {arguments}") == [
                 "NO [AUTHENTICATIONFAILED] Authentication failed"
             ]
 
@@ -46,27 +46,27 @@ async def test_a_throttled_login_fails_temporarily(
 ) -> None:
     """A throttled login gets a temporary error, so the client does not discard its password."""
     monkeypatch.setattr(logins, "FAILURES_PER_ACCOUNT_MAX", 1)
-    async with connect_client(port, "") as talk:
-        await talk("LOGIN alice wrong")
-        assert (await talk(f"LOGIN alice {PASSWORD}"))[0].startswith("NO [UNAVAILABLE]")
+    async with connect_client(port, "") as imap_client:
+        await imap_client("LOGIN alice wrong")
+        assert (await imap_client(f"LOGIN alice {PASSWORD}"))[0].startswith("NO [UNAVAILABLE]")
 
 
 async def test_repeated_failures_close_the_connection(port: int) -> None:
     """The server responds with BYE when a connection reaches the limit of failed logins."""
-    async with connect_client(port, "") as talk:
-        responses = [(await talk("LOGIN alice wrong"))[0] for _ in range(FAILED_LOGINS_MAX)]
+    async with connect_client(port, "") as imap_client:
+        responses = [(await imap_client("LOGIN alice wrong"))[0] for _ in range(FAILED_LOGINS_MAX)]
     assert [each.startswith("* BYE") for each in responses] == [False] * (FAILED_LOGINS_MAX - 1) + [
         True
     ]
 
 
-async def test_a_second_login_is_invalid(talk: ImapTestClient) -> None:
+async def test_a_second_login_is_invalid(imap_client: ImapTestClient) -> None:
     """A second LOGIN gets BAD, and the connection stays authenticated."""
-    assert await talk(f"LOGIN alice {PASSWORD}") == ["BAD Already logged in"]
-    await talk.ok("SELECT INBOX")
+    assert await imap_client(f"LOGIN alice {PASSWORD}") == ["BAD Already logged in"]
+    await imap_client.ok("SELECT INBOX")
 
 
 async def test_plaintext_needs_permission(node: str) -> None:
     """By default, LOGIN without TLS is rejected even with the correct password."""
-    async with run_gateway(node, ImapSettings()) as port, connect_client(port, "") as talk:
-        assert (await talk(f"LOGIN alice {PASSWORD}"))[0].startswith("NO [PRIVACYREQUIRED]")
+    async with run_gateway(node, ImapSettings()) as port, connect_client(port, "") as imap_client:
+        assert (await imap_client(f"LOGIN alice {PASSWORD}"))[0].startswith("NO [PRIVACYREQUIRED]")

@@ -3,18 +3,18 @@
 from imap_client import ImapTestClient
 
 
-async def test_unsubscribed_superior(talk: ImapTestClient) -> None:
+async def test_unsubscribed_superior(imap_client: ImapTestClient) -> None:
     """A superior is listed as Noselect only if the pattern stops above the subscribed name."""
-    await talk.ok("UNSUBSCRIBE INBOX")
-    await talk.ok("CREATE a/b/c")
-    await talk.ok("SUBSCRIBE a/b/c")
-    assert await talk.ok('LSUB "" *') == ['* LSUB () "/" "a/b/c"']
-    assert await talk.ok("LSUB a/ %") == ['* LSUB (\\Noselect) "/" "a/b"']
-    assert await talk.ok('LSUB "" a/b') == []
-    await talk.ok("SUBSCRIBE a/b")
-    assert await talk.ok("LSUB a/ %") == ['* LSUB () "/" "a/b"']
+    await imap_client.ok("UNSUBSCRIBE INBOX")
+    await imap_client.ok("CREATE a/b/c")
+    await imap_client.ok("SUBSCRIBE a/b/c")
+    assert await imap_client.ok('LSUB "" *') == ['* LSUB () "/" "a/b/c"']
+    assert await imap_client.ok("LSUB a/ %") == ['* LSUB (\\Noselect) "/" "a/b"']
+    assert await imap_client.ok('LSUB "" a/b') == []
+    await imap_client.ok("SUBSCRIBE a/b")
+    assert await imap_client.ok("LSUB a/ %") == ['* LSUB () "/" "a/b"']
 
 
-async def test_empty_pattern(talk: ImapTestClient) -> None:
+async def test_empty_pattern(imap_client: ImapTestClient) -> None:
     """In LSUB, unlike in LIST, the empty pattern has no special meaning."""
-    assert await talk.ok('LSUB "" ""') == []
+    assert await imap_client.ok('LSUB "" ""') == []

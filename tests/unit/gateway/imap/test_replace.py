@@ -12,34 +12,36 @@ from mailraft.client import AsyncClient, errors
 OLD, NEW = b"Subject: old\r\n\r\ntext\r\n", b"Subject: new\r\n\r\ntext\r\n"
 
 
-async def test_the_new_uid_comes_before_the_expunge(talk: ImapTestClient) -> None:
+async def test_the_new_uid_comes_before_the_expunge(imap_client: ImapTestClient) -> None:
     """REPLACE sends APPENDUID first, inherits no flags, and expunges no other deleted message."""
-    await talk.append("INBOX", OLD, OLD, flags="\\Deleted \\Flagged")
-    await talk.ok("SELECT INBOX")
-    first, *updates = await talk.ok("UID REPLACE 2 INBOX (\\Draft) {}", NEW)
+    await imap_client.append("INBOX", OLD, OLD, flags="\\Deleted \\Flagged")
+    await imap_client.ok("SELECT INBOX")
+    first, *updates = await imap_client.ok("UID REPLACE 2 INBOX (\\Draft) {}", NEW)
     assert first.startswith("* OK [APPENDUID ")
     assert "* 2 EXPUNGE" in updates
-    assert await talk.ok("UID SEARCH ALL") == ["* SEARCH 1 3"]
-    assert await talk.ok("UID SEARCH DRAFT UNFLAGGED UNDELETED SUBJECT new") == ["* SEARCH 3"]
+    assert await imap_client.ok("UID SEARCH ALL") == ["* SEARCH 1 3"]
+    assert await imap_client.ok("UID SEARCH DRAFT UNFLAGGED UNDELETED SUBJECT new") == [
+        "* SEARCH 3"
+    ]
 
 
-async def test_catenate_can_refer_to_the_replaced_message(talk: ImapTestClient) -> None:
+async def test_catenate_can_refer_to_the_replaced_message(imap_client: ImapTestClient) -> None:
     """CATENATE may refer to the message that is replaced, and QRESYNC reports VANISHED."""
-    await talk.append("INBOX", OLD)
-    await talk.ok("CREATE Other")
-    await talk.ok("ENABLE QRESYNC")
-    await talk.ok("SELECT INBOX")
+    await imap_client.append("INBOX", OLD)
+    await imap_client.ok("CREATE Other")
+    await imap_client.ok("ENABLE QRESYNC")
+    await imap_client.ok("SELECT INBOX")
     command = 'REPLACE 1 Other CATENATE (URL "/INBOX/;UID=1" TEXT {})'
-    assert "* VANISHED 1" in await talk.ok(command, b"more")
-    await talk.ok("SELECT Other")
-    assert (OLD + b"more").decode() in (await talk.ok("FETCH 1 BODY.PEEK[]"))[0]
+    assert "* VANISHED 1" in await imap_client.ok(command, b"more")
+    await imap_client.ok("SELECT Other")
+    assert (OLD + b"more").decode() in (await imap_client.ok("FETCH 1 BODY.PEEK[]"))[0]
 
 
-async def test_a_failure_changes_nothing(talk: ImapTestClient) -> None:
+async def test_a_failure_changes_nothing(imap_client: ImapTestClient) -> None:
     """After a failed REPLACE, the old message remains and no new one exists."""
-    await talk.append("INBOX", OLD, OLD)
-    assert (await talk("REPLACE 1 INBOX {}", NEW))[-1].startswith("BAD")
-    await talk.ok("SELECT INBOX")
+    await imap_client.append("INBOX", OLD, OLD)
+    assert (await imap_client("REPLACE 1 INBOX {}", NEW))[-1].startswith("BAD")
+    await imap_client.ok("SELECT INBOX")
     for command, literal, response in (
         ("REPLACE 1 Missing {}", NEW, "NO [TRYCREATE]"),
         ("REPLACE 1 INBOX {}", b"", "NO"),
@@ -47,20 +49,20 @@ async def test_a_failure_changes_nothing(talk: ImapTestClient) -> None:
         ("REPLACE 3 INBOX {}", NEW, "BAD"),
         ("UID REPLACE 9 INBOX {}", NEW, "NO"),
     ):
-        assert (await talk(command, literal))[-1].startswith(response), command
-    await talk.ok("EXAMINE INBOX")
-    assert (await talk("REPLACE 1 INBOX {}", NEW))[-1].startswith("NO")
-    assert await talk.ok("UID SEARCH ALL") == ["* SEARCH 1 2"]
+        assert (await imap_client(command, literal))[-1].startswith(response), command
+    await imap_client.ok("EXAMINE INBOX")
+    assert (await imap_client("REPLACE 1 INBOX {}", NEW))[-1].startswith("NO")
+    assert await imap_client.ok("UID SEARCH ALL") == ["* SEARCH 1 2"]
 
 
-async def test_a_draft_is_replaced_once(port: int, talk: ImapTestClient) -> None:
+async def test_a_draft_is_replaced_once(port: int, imap_client: ImapTestClient) -> None:
     """A session that has not yet seen the expunge cannot create a second successor."""
-    await talk.append("INBOX", OLD)
-    await talk.ok("SELECT INBOX")
+    await imap_client.append("INBOX", OLD)
+    await imap_client.ok("SELECT INBOX")
     async with connect_client(port) as other:
         await other.ok("SELECT INBOX")
         await other.ok("REPLACE 1 INBOX {}", NEW)
-        assert (await talk("REPLACE 1 INBOX {}", NEW))[-1].startswith("NO")
+        assert (await imap_client("REPLACE 1 INBOX {}", NEW))[-1].startswith("NO")
         assert await other.ok("UID SEARCH ALL") == ["* SEARCH 2"]
 
 
@@ -69,24 +71,24 @@ async def test_a_draft_is_replaced_once(port: int, talk: ImapTestClient) -> None
     ("error", "remaining"), [(errors.OverloadedError(), "1"), (errors.CommitUnknownError(), "1 2")]
 )
 async def test_a_failed_expunge_removes_the_new_message(
-    talk: ImapTestClient,
+    imap_client: ImapTestClient,
     monkeypatch: pytest.MonkeyPatch,
     command: str,
     error: Exception,
     remaining: str,
 ) -> None:
     """A failed REPLACE or MOVE keeps the new message only if the old one may be expunged."""
-    await talk.append("INBOX", OLD)
-    await talk.ok("SELECT INBOX")
+    await imap_client.append("INBOX", OLD)
+    await imap_client.ok("SELECT INBOX")
 
     async def fail_once(*_: Any, **__: Any) -> None:
         monkeypatch.undo()
         raise error
 
     monkeypatch.setattr(AsyncClient, "expunge_messages", fail_once)
-    [response] = await talk(command)
+    [response] = await imap_client(command)
     assert response.startswith("NO [UNAVAILABLE]")
-    assert (await talk.ok("UID SEARCH ALL"))[-1] == f"* SEARCH {remaining}"
+    assert (await imap_client.ok("UID SEARCH ALL"))[-1] == f"* SEARCH {remaining}"
 
 
 @pytest.mark.parametrize("command", ["REPLACE 1 INBOX {1+}\r\nx", "MOVE 1 INBOX"])

@@ -16,20 +16,20 @@ from mailraft.gateway.imap.search import matching, updates
 COUNT = 8
 
 
-async def search(talk: ImapTestClient, keys: str) -> list[int]:
+async def search(imap_client: ImapTestClient, keys: str) -> list[int]:
     """Return the sequence numbers that match."""
-    *_, line = await talk.ok(f"SEARCH {keys}")
+    *_, line = await imap_client.ok(f"SEARCH {keys}")
     return [int(each) for each in line.removeprefix("* SEARCH").split()]
 
 
 @pytest.fixture
-async def inbox(talk: ImapTestClient) -> ImapTestClient:
+async def inbox(imap_client: ImapTestClient) -> ImapTestClient:
     """Select a mailbox in which message n has the subject sn, and the even ones are seen."""
     for number in range(1, COUNT + 1):
         raw = f"Subject: s{number}\r\nIn-Reply-To: <m{number}@example.org>\r\n\r\nb{number}\r\n"
-        await talk.append("INBOX", raw.encode(), flags="" if number % 2 else "\\Seen Work")
-    await talk.ok("SELECT INBOX")
-    return talk
+        await imap_client.append("INBOX", raw.encode(), flags="" if number % 2 else "\\Seen Work")
+    await imap_client.ok("SELECT INBOX")
+    return imap_client
 
 
 def random_key(generator: random.Random, size: int) -> tuple[str, set[int]]:
@@ -88,7 +88,7 @@ async def test_keywords_compare_without_case(inbox: ImapTestClient) -> None:
     assert await search(inbox, "UNKEYWORD WORK BODY b") == [1, 3, 5, 7]
 
 
-async def test_sent_dates_of_every_form(talk: ImapTestClient) -> None:
+async def test_sent_dates_of_every_form(imap_client: ImapTestClient) -> None:
     """SENTON and related keys compare the day as written in the Date field, in any zone or
     format.
     """
@@ -104,22 +104,22 @@ async def test_sent_dates_of_every_form(talk: ImapTestClient) -> None:
         "1 Jan 2030 00:00:00 +0000",
         "never",
     )
-    await talk.append("INBOX", *(f"Date: {each}\r\n\r\n".encode() for each in dates))
-    await talk.ok("SELECT INBOX")
-    assert await search(talk, "SENTON 1-Dec-2026") == [1, 2, 3, 4, 5]
-    assert await search(talk, "SENTBEFORE 1-Dec-2026") == [6, 7]
-    assert await search(talk, "SENTSINCE 2-Dec-2026") == [8, 9]
-    assert await search(talk, "SENTON 1-Jan-1970") == [7]
+    await imap_client.append("INBOX", *(f"Date: {each}\r\n\r\n".encode() for each in dates))
+    await imap_client.ok("SELECT INBOX")
+    assert await search(imap_client, "SENTON 1-Dec-2026") == [1, 2, 3, 4, 5]
+    assert await search(imap_client, "SENTBEFORE 1-Dec-2026") == [6, 7]
+    assert await search(imap_client, "SENTSINCE 2-Dec-2026") == [8, 9]
+    assert await search(imap_client, "SENTON 1-Jan-1970") == [7]
 
 
-async def test_links_in_html(talk: ImapTestClient) -> None:
+async def test_links_in_html(imap_client: ImapTestClient) -> None:
     """BODY finds the target of a link, and a phrase that runs across the link."""
     html = b'Pay <A title="a > b" HREF="https://pay.example.org/?a=1&amp;b=2&copy=3">here</a> now'
-    await talk.append("INBOX", b"Content-Type: text/html\r\n\r\n%b\r\n" % html)
-    await talk.ok("SELECT INBOX")
-    assert await search(talk, 'BODY "pay.example.org/?a=1&b=2&copy=3"') == [1]
-    assert await search(talk, 'BODY "pay here now"') == [1]
-    assert await search(talk, "BODY href") == []
+    await imap_client.append("INBOX", b"Content-Type: text/html\r\n\r\n%b\r\n" % html)
+    await imap_client.ok("SELECT INBOX")
+    assert await search(imap_client, 'BODY "pay.example.org/?a=1&b=2&copy=3"') == [1]
+    assert await search(imap_client, 'BODY "pay here now"') == [1]
+    assert await search(imap_client, "BODY href") == []
 
 
 async def test_modseq_of_the_results(inbox: ImapTestClient) -> None:
@@ -162,20 +162,20 @@ async def test_an_unsupported_charset_empties_the_saved_result(inbox: ImapTestCl
         assert await search(inbox, "$") == saved
 
 
-async def test_intervals(talk: ImapTestClient, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_intervals(imap_client: ImapTestClient, monkeypatch: pytest.MonkeyPatch) -> None:
     """OLDER and YOUNGER include their bound, and an update context follows the clock."""
     now_s = 1_767_225_600 + 60
     clock = SimpleNamespace(time=lambda: now_s, monotonic=time.monotonic)
     for module in (matching, updates):
         monkeypatch.setattr(module, "time", clock)
-    await talk.ok('APPEND INBOX "01-Jan-2026 00:00:00 +0000" {}', b"\r\n")
-    await talk.ok("SELECT INBOX")
-    assert await search(talk, "OLDER 60 YOUNGER 60") == [1]
-    assert await search(talk, "OR OLDER 61 YOUNGER 59") == []
-    assert await search(talk, "ON 1-Jan-2026 SAVEDSINCE 2-Jan-2020 SAVEDATESUPPORTED") == [1]
-    await talk.ok("SEARCH RETURN (UPDATE) YOUNGER 60")
+    await imap_client.ok('APPEND INBOX "01-Jan-2026 00:00:00 +0000" {}', b"\r\n")
+    await imap_client.ok("SELECT INBOX")
+    assert await search(imap_client, "OLDER 60 YOUNGER 60") == [1]
+    assert await search(imap_client, "OR OLDER 61 YOUNGER 59") == []
+    assert await search(imap_client, "ON 1-Jan-2026 SAVEDSINCE 2-Jan-2020 SAVEDATESUPPORTED") == [1]
+    await imap_client.ok("SEARCH RETURN (UPDATE) YOUNGER 60")
     now_s += 1
-    [line] = await talk.ok("NOOP")
+    [line] = await imap_client.ok("NOOP")
     assert line.endswith("REMOVEFROM (0 1)")
 
 
@@ -190,13 +190,13 @@ async def test_object_ids(inbox: ImapTestClient) -> None:
         assert await search(inbox, f"{name} unknown") == []
 
 
-async def test_text_includes_the_header_fields_of_mime_parts(talk):
+async def test_text_includes_the_header_fields_of_mime_parts(imap_client):
     """Header fields of MIME parts match TEXT (RFC 9051 section 6.4.4), but do not match HEADER."""
-    await talk.append(
+    await imap_client.append(
         "INBOX",
         b"Content-Type: multipart/mixed; boundary=b\r\n\r\n--b\r\n"
         b"Content-Description: quarterly figures\r\n\r\ntext\r\n--b--\r\n",
     )
-    await talk.ok("SELECT INBOX")
-    assert await talk.ok("SEARCH TEXT quarterly") == ["* SEARCH 1"]
-    assert await talk.ok("SEARCH HEADER Content-Description quarterly") == ["* SEARCH"]
+    await imap_client.ok("SELECT INBOX")
+    assert await imap_client.ok("SEARCH TEXT quarterly") == ["* SEARCH 1"]
+    assert await imap_client.ok("SEARCH HEADER Content-Description quarterly") == ["* SEARCH"]

@@ -13,29 +13,29 @@ from mailraft.wire import limits
 MAIL = b"Subject: one\r\n\r\ntext\r\n"
 
 
-async def test_a_failed_select_closes_the_previous_mailbox(talk: ImapTestClient) -> None:
+async def test_a_failed_select_closes_the_previous_mailbox(imap_client: ImapTestClient) -> None:
     """After a failed SELECT, the connection is in the authenticated state without a mailbox."""
-    assert (await talk("SELECT INBOX"))[-1].startswith("OK [READ-WRITE]")
-    assert (await talk("EXAMINE INBOX"))[-1].startswith("OK [READ-ONLY]")
-    closed, tagged = await talk("SELECT Missing")
+    assert (await imap_client("SELECT INBOX"))[-1].startswith("OK [READ-WRITE]")
+    assert (await imap_client("EXAMINE INBOX"))[-1].startswith("OK [READ-ONLY]")
+    closed, tagged = await imap_client("SELECT Missing")
     assert closed.startswith("* OK [CLOSED]")
     assert tagged.startswith("NO [NONEXISTENT]")
-    assert (await talk("FETCH 1:* FLAGS"))[-1].startswith("BAD")
+    assert (await imap_client("FETCH 1:* FLAGS"))[-1].startswith("BAD")
 
 
-async def test_qresync_reports_changes_of_the_known_uids(talk: ImapTestClient) -> None:
+async def test_qresync_reports_changes_of_the_known_uids(imap_client: ImapTestClient) -> None:
     """QRESYNC reports the changes to the known UIDs, and nothing if the UIDVALIDITY differs."""
-    await talk.append("INBOX", *[MAIL] * 4)
-    await talk.ok("ENABLE QRESYNC")
-    select_responses = " ".join(await talk.ok("SELECT INBOX"))
+    await imap_client.append("INBOX", *[MAIL] * 4)
+    await imap_client.ok("ENABLE QRESYNC")
+    select_responses = " ".join(await imap_client.ok("SELECT INBOX"))
     [validity], [modseq] = (
         re.findall(rf"{name} (\d+)", select_responses) for name in ("VALIDITY", "MODSEQ")
     )
-    await talk.ok("STORE 1:* +FLAGS (\\Deleted)")
-    await talk.ok("UID EXPUNGE 1,3")
+    await imap_client.ok("STORE 1:* +FLAGS (\\Deleted)")
+    await imap_client.ok("UID EXPUNGE 1,3")
 
     async def changes(parameters: str) -> list[str]:
-        lines = await talk.ok(f"SELECT INBOX (QRESYNC ({parameters}))")
+        lines = await imap_client.ok(f"SELECT INBOX (QRESYNC ({parameters}))")
         return [line.split(" FLAGS")[0] for line in lines if re.search("VANISHED|FETCH", line)]
 
     assert await changes(f"{validity} {modseq} 1:2") == [
@@ -48,29 +48,31 @@ async def test_qresync_reports_changes_of_the_known_uids(talk: ImapTestClient) -
 
 @pytest.mark.parametrize("command", ["UID SEARCH MODSEQ 1", "UID FETCH 1:* FLAGS (CHANGEDSINCE 0)"])
 async def test_a_listing_from_modseq_zero_does_not_corrupt_the_index(
-    node: str, port: int, talk: ImapTestClient, monkeypatch: pytest.MonkeyPatch, command: str
+    node: str, port: int, imap_client: ImapTestClient, monkeypatch: pytest.MonkeyPatch, command: str
 ) -> None:
     """A change listing from MODSEQ 0 has no expunges, so it must not update the shared index."""
-    await talk.append("INBOX", *[MAIL] * 6)
-    await talk.ok("SELECT INBOX")
-    await talk.ok("FETCH 1:* FLAGS")
+    await imap_client.append("INBOX", *[MAIL] * 6)
+    await imap_client.ok("SELECT INBOX")
+    await imap_client.ok("FETCH 1:* FLAGS")
     async with imap_gateway.run_gateway(node) as other_port, connect_client(other_port) as other:
         await other.ok("SELECT INBOX")
         for uid in range(1, 6):
             await other.ok(f"UID STORE {uid} +FLAGS (\\Deleted)")
             await other.ok("EXPUNGE")
     monkeypatch.setattr(limits, "PAGE_SIZE_MAX", 2)
-    await talk.ok(command)
+    await imap_client.ok(command)
     async with connect_client(port) as later:
         assert "* 1 EXISTS" in await later.ok("SELECT INBOX")
 
 
 async def test_the_list_response_has_the_stored_name_and_the_special_use(
-    talk: ImapTestClient,
+    imap_client: ImapTestClient,
 ) -> None:
     """A name that is not normalized is reported as OLDNAME (RFC 9051 section 6.3.2)."""
-    await talk.ok("ENABLE IMAP4rev2")
-    await talk.ok('CREATE "Envoy\u00e9" (USE (\\Sent))')
+    await imap_client.ok("ENABLE IMAP4rev2")
+    await imap_client.ok('CREATE "Envoy\u00e9" (USE (\\Sent))')
     response = '* LIST (\\Sent) "/" "Envoy\u00e9"'
-    assert response in await talk.ok('SELECT "Envoy\u00e9"')
-    assert f'{response} ("OLDNAME" ("Envoye\u0301"))' in await talk.ok('EXAMINE "Envoye\u0301"')
+    assert response in await imap_client.ok('SELECT "Envoy\u00e9"')
+    assert f'{response} ("OLDNAME" ("Envoye\u0301"))' in await imap_client.ok(
+        'EXAMINE "Envoye\u0301"'
+    )

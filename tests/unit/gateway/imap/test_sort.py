@@ -21,12 +21,14 @@ HEADERS = (
 
 
 @pytest.fixture
-async def inbox(talk: ImapTestClient) -> ImapTestClient:
+async def inbox(imap_client: ImapTestClient) -> ImapTestClient:
     """Select a mailbox with the four messages, all of which have the same internal date."""
     for header in HEADERS:
-        await talk.ok('APPEND INBOX "01-Jan-2026 00:00:00 +0000" {}', f"{header}\r\n\r\n".encode())
-    await talk.ok("SELECT INBOX")
-    return talk
+        await imap_client.ok(
+            'APPEND INBOX "01-Jan-2026 00:00:00 +0000" {}', f"{header}\r\n\r\n".encode()
+        )
+    await imap_client.ok("SELECT INBOX")
+    return imap_client
 
 
 async def test_criteria(inbox: ImapTestClient) -> None:

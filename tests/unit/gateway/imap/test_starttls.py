@@ -27,27 +27,27 @@ async def tls_port(node: str, tmp_path: Path) -> AsyncIterator[int]:
 async def test_tls_enables_logins(tls_port: int, tmp_path: Path) -> None:
     """STARTTLS changes the capabilities and enables logins, and cannot be used a second time."""
     context = ssl.create_default_context(cafile=str(tmp_path / "certs/ca.pem"))
-    async with connect_client(tls_port, "") as talk:
-        assert (await talk.ok("CAPABILITY"))[0].endswith(" STARTTLS LOGINDISABLED")
-        await talk.ok("STARTTLS")
-        await talk.writer.start_tls(context, server_hostname="127.0.0.1")
-        [listed] = await talk.ok("CAPABILITY")
+    async with connect_client(tls_port, "") as imap_client:
+        assert (await imap_client.ok("CAPABILITY"))[0].endswith(" STARTTLS LOGINDISABLED")
+        await imap_client.ok("STARTTLS")
+        await imap_client.writer.start_tls(context, server_hostname="127.0.0.1")
+        [listed] = await imap_client.ok("CAPABILITY")
         assert "AUTH=PLAIN" in listed
         assert "STARTTLS" not in listed
-        assert (await talk("STARTTLS"))[0].startswith("BAD")
-        await talk.ok(f"LOGIN alice {PASSWORD}")
+        assert (await imap_client("STARTTLS"))[0].startswith("BAD")
+        await imap_client.ok(f"LOGIN alice {PASSWORD}")
 
 
 async def test_pipelined_plaintext_is_not_run(tls_port: int) -> None:
     """Plaintext pipelined after STARTTLS is not run, because TLS has not protected it."""
-    async with connect_client(tls_port, "") as talk:
-        talk.send("a STARTTLS\r\nb NOOP\r\n")
-        assert (await talk.read_line()).startswith("* BYE ")
-        assert not await talk.read_line()
+    async with connect_client(tls_port, "") as imap_client:
+        imap_client.send("a STARTTLS\r\nb NOOP\r\n")
+        assert (await imap_client.read_line()).startswith("* BYE ")
+        assert not await imap_client.read_line()
 
 
 async def test_a_gateway_without_a_certificate_refuses(port: int) -> None:
     """Without a certificate, STARTTLS is rejected and the connection stays usable."""
-    async with connect_client(port, "") as talk:
-        assert (await talk("STARTTLS"))[0].startswith("BAD")
-        await talk.ok("NOOP")
+    async with connect_client(port, "") as imap_client:
+        assert (await imap_client("STARTTLS"))[0].startswith("BAD")
+        await imap_client.ok("NOOP")

@@ -5,28 +5,32 @@ from imap_client import ImapTestClient
 MESSAGE = b"Subject: x\r\n\r\ntext\r\n"
 
 
-async def test_status_reports_items_in_request_order(talk: ImapTestClient) -> None:
+async def test_status_reports_items_in_request_order(imap_client: ImapTestClient) -> None:
     """STATUS reports each requested item once, in the order of the request."""
-    await talk.append("INBOX", MESSAGE)
-    await talk.append("INBOX", MESSAGE + b"more\r\n", flags="\\Seen \\Deleted")
+    await imap_client.append("INBOX", MESSAGE)
+    await imap_client.append("INBOX", MESSAGE + b"more\r\n", flags="\\Seen \\Deleted")
     items = "UIDNEXT MESSAGES UNSEEN DELETED SIZE DELETED-STORAGE MESSAGES"
-    assert await talk.ok(f"STATUS inbox ({items})") == [
+    assert await imap_client.ok(f"STATUS inbox ({items})") == [
         '* STATUS "INBOX" (UIDNEXT 3 MESSAGES 2 UNSEEN 1 DELETED 1 SIZE 46 DELETED-STORAGE 26)'
     ]
 
 
-async def test_invalid_requests_are_rejected(talk: ImapTestClient) -> None:
+async def test_invalid_requests_are_rejected(imap_client: ImapTestClient) -> None:
     """A missing mailbox gets NO without an echo of its name, and an unknown item gets BAD."""
-    await talk.ok("ENABLE UTF8=ACCEPT")
-    [response] = await talk("STATUS {} (MESSAGES)", b"a\r\n* BYE")
+    await imap_client.ok("ENABLE UTF8=ACCEPT")
+    [response] = await imap_client("STATUS {} (MESSAGES)", b"a\r\n* BYE")
     assert response.startswith("NO [NONEXISTENT]")
-    assert (await talk("STATUS INBOX (COLOUR)"))[-1].startswith("BAD")
+    assert (await imap_client("STATUS INBOX (COLOUR)"))[-1].startswith("BAD")
 
 
-async def test_size_is_the_sum_of_the_message_sizes(talk: ImapTestClient) -> None:
+async def test_size_is_the_sum_of_the_message_sizes(imap_client: ImapTestClient) -> None:
     """SIZE counts the CR that FETCH adds to a bare LF, and follows expunges."""
-    await talk.append("INBOX", MESSAGE.replace(b"\r", b""), MESSAGE, flags="\\Deleted")
-    assert await talk.ok("STATUS INBOX (SIZE)") == [f'* STATUS "INBOX" (SIZE {2 * len(MESSAGE)})']
-    await talk.ok("SELECT INBOX")
-    await talk.ok("UID EXPUNGE 2")
-    assert await talk.ok("STATUS INBOX (SIZE)") == [f'* STATUS "INBOX" (SIZE {len(MESSAGE)})']
+    await imap_client.append("INBOX", MESSAGE.replace(b"\r", b""), MESSAGE, flags="\\Deleted")
+    assert await imap_client.ok("STATUS INBOX (SIZE)") == [
+        f'* STATUS "INBOX" (SIZE {2 * len(MESSAGE)})'
+    ]
+    await imap_client.ok("SELECT INBOX")
+    await imap_client.ok("UID EXPUNGE 2")
+    assert await imap_client.ok("STATUS INBOX (SIZE)") == [
+        f'* STATUS "INBOX" (SIZE {len(MESSAGE)})'
+    ]

@@ -3,33 +3,33 @@
 from imap_client import ImapTestClient
 
 
-async def test_subscription_belongs_to_the_name(talk: ImapTestClient) -> None:
+async def test_subscription_belongs_to_the_name(imap_client: ImapTestClient) -> None:
     """A mailbox that is renamed to a subscribed name is subscribed until UNSUBSCRIBE."""
-    await talk.ok("UNSUBSCRIBE INBOX")
+    await imap_client.ok("UNSUBSCRIBE INBOX")
     for command in ("SUBSCRIBE b", "SUBSCRIBE b", "CREATE a", "RENAME a b"):
-        await talk.ok(command)
-    assert await talk.ok('LIST (SUBSCRIBED) "" *') == [
+        await imap_client.ok(command)
+    assert await imap_client.ok('LIST (SUBSCRIBED) "" *') == [
         '* LIST (\\HasNoChildren \\Subscribed) "/" "b"'
     ]
     for _ in range(2):
-        await talk.ok("UNSUBSCRIBE b")
-        assert await talk.ok('LSUB "" *') == []
+        await imap_client.ok("UNSUBSCRIBE b")
+        assert await imap_client.ok('LSUB "" *') == []
 
 
-async def test_name_cannot_break_a_response(talk: ImapTestClient) -> None:
+async def test_name_cannot_break_a_response(imap_client: ImapTestClient) -> None:
     """SUBSCRIBE rejects a name with a line break, because LSUB would echo it."""
-    await talk.ok("UNSUBSCRIBE INBOX")
-    await talk.ok("ENABLE UTF8=ACCEPT")
-    assert (await talk("SUBSCRIBE {}", b"a\r\n* BYE"))[-1].startswith("NO [CANNOT]")
-    assert await talk.ok('LSUB "" *') == []
+    await imap_client.ok("UNSUBSCRIBE INBOX")
+    await imap_client.ok("ENABLE UTF8=ACCEPT")
+    assert (await imap_client("SUBSCRIBE {}", b"a\r\n* BYE"))[-1].startswith("NO [CANNOT]")
+    assert await imap_client.ok('LSUB "" *') == []
 
 
-async def test_limit_is_reported(talk: ImapTestClient) -> None:
+async def test_limit_is_reported(imap_client: ImapTestClient) -> None:
     """A subscription that cannot be kept is never dropped silently."""
     for number in range(64):
-        response = await talk(f"SUBSCRIBE missing{number}")
+        response = await imap_client(f"SUBSCRIBE missing{number}")
     assert response[-1].startswith("NO [LIMIT]")
-    await talk.ok("CREATE a")
-    await talk.ok("SUBSCRIBE a")
-    [warning] = await talk.ok("DELETE a")
+    await imap_client.ok("CREATE a")
+    await imap_client.ok("SUBSCRIBE a")
+    [warning] = await imap_client.ok("DELETE a")
     assert warning.startswith("* NO ")

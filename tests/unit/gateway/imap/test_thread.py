@@ -61,7 +61,7 @@ async def test_references(messages: list[Message], expected: str) -> None:
     assert await thread(messages) == expected
 
 
-async def test_the_algorithms_differ_in_subjects_and_order(talk: ImapTestClient) -> None:
+async def test_the_algorithms_differ_in_subjects_and_order(imap_client: ImapTestClient) -> None:
     """REFS ignores subjects, and puts the thread with the latest arrival last."""
     headers = (
         "Subject: Trip\r\nMessage-ID: <trip@example.org>",
@@ -69,17 +69,17 @@ async def test_the_algorithms_differ_in_subjects_and_order(talk: ImapTestClient)
         "Subject: Invoice",
         "Subject: Changed\r\nIn-Reply-To: <trip@example.org>",
     )
-    await talk.append("INBOX", b"\r\n", *(f"{each}\r\n\r\n".encode() for each in headers))
-    await talk.ok("SELECT INBOX")
-    await talk.ok("STORE 1 +FLAGS (\\Deleted)")
-    await talk.ok("EXPUNGE")
-    assert await talk.ok("THREAD REFS UTF-8 ALL") == ["* THREAD (2)(3)(1 4)"]
-    assert await talk.ok("UID THREAD REFS UTF-8 ALL") == ["* THREAD (3)(4)(2 5)"]
-    assert await talk.ok("THREAD REFERENCES UTF-8 ALL") == ["* THREAD (1 4)((2)(3))"]
-    assert await talk.ok("THREAD ORDEREDSUBJECT UTF-8 ALL") == ["* THREAD (1)(2 3)(4)"]
-    assert await talk.ok("THREAD REFS UTF-8 SUBJECT absent") == ["* THREAD"]
-    assert (await talk("THREAD REFS KOI8-R ALL"))[-1].startswith("NO [BADCHARSET")
-    assert (await talk("THREAD UNKNOWN UTF-8 ALL"))[-1].startswith("BAD")
+    await imap_client.append("INBOX", b"\r\n", *(f"{each}\r\n\r\n".encode() for each in headers))
+    await imap_client.ok("SELECT INBOX")
+    await imap_client.ok("STORE 1 +FLAGS (\\Deleted)")
+    await imap_client.ok("EXPUNGE")
+    assert await imap_client.ok("THREAD REFS UTF-8 ALL") == ["* THREAD (2)(3)(1 4)"]
+    assert await imap_client.ok("UID THREAD REFS UTF-8 ALL") == ["* THREAD (3)(4)(2 5)"]
+    assert await imap_client.ok("THREAD REFERENCES UTF-8 ALL") == ["* THREAD (1 4)((2)(3))"]
+    assert await imap_client.ok("THREAD ORDEREDSUBJECT UTF-8 ALL") == ["* THREAD (1)(2 3)(4)"]
+    assert await imap_client.ok("THREAD REFS UTF-8 SUBJECT absent") == ["* THREAD"]
+    assert (await imap_client("THREAD REFS KOI8-R ALL"))[-1].startswith("NO [BADCHARSET")
+    assert (await imap_client("THREAD UNKNOWN UTF-8 ALL"))[-1].startswith("BAD")
 
 
 async def test_a_long_chain_is_one_thread() -> None:

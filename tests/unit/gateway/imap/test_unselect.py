@@ -7,10 +7,10 @@ from imap_client import ImapTestClient
 MAIL = b"Subject: one\r\n\r\ntext\r\n"
 
 
-async def test_unselect_expunges_nothing(talk: ImapTestClient) -> None:
+async def test_unselect_expunges_nothing(imap_client: ImapTestClient) -> None:
     """UNSELECT expunges no message, and leaves no mailbox selected."""
-    await talk.append("INBOX", MAIL, flags="\\Deleted")
-    await talk.ok("SELECT INBOX")
-    assert await talk.ok("UNSELECT") == []
-    assert (await talk("UNSELECT"))[-1].startswith("BAD")
-    assert "* 1 EXISTS" in await talk.ok("SELECT INBOX")
+    await imap_client.append("INBOX", MAIL, flags="\\Deleted")
+    await imap_client.ok("SELECT INBOX")
+    assert await imap_client.ok("UNSELECT") == []
+    assert (await imap_client("UNSELECT"))[-1].startswith("BAD")
+    assert "* 1 EXISTS" in await imap_client.ok("SELECT INBOX")

@@ -9,15 +9,15 @@ from imap_client import ImapTestClient, connect_client
 MAIL = b"Subject: one\r\n\r\ntext\r\n"
 
 
-async def read_until_prefix(talk: ImapTestClient, prefix: str) -> str:
+async def read_until_prefix(imap_client: ImapTestClient, prefix: str) -> str:
     """Read responses until one starts with the given prefix, and return that response."""
-    while not (line := await talk.read_line()).startswith(prefix):
+    while not (line := await imap_client.read_line()).startswith(prefix):
         assert line, "the connection ended"
     return line
 
 
 async def test_reselecting_a_mailbox_shows_its_current_state(
-    port: int, talk: ImapTestClient
+    port: int, imap_client: ImapTestClient
 ) -> None:
     """EXAMINE is accurate despite the cache, even if appends and expunges were equally many."""
     rng, last = random.Random(1), 0
@@ -33,84 +33,86 @@ async def test_reselecting_a_mailbox_shows_its_current_state(
                 await other.ok(f"UID STORE {uid} +FLAGS (\\Deleted)")
                 await other.ok("EXPUNGE")
                 del unseen[uid]
-            select_responses = " ".join(await talk.ok("EXAMINE INBOX"))
+            select_responses = " ".join(await imap_client.ok("EXAMINE INBOX"))
             assert f"* {len(unseen)} EXISTS" in select_responses
             if any(unseen.values()):
                 assert f"[UNSEEN {list(unseen.values()).index(True) + 1}]" in select_responses
-            assert await talk.ok("UID SEARCH ALL") == [" ".join(["* SEARCH", *map(str, unseen)])]
+            assert await imap_client.ok("UID SEARCH ALL") == [
+                " ".join(["* SEARCH", *map(str, unseen)])
+            ]
 
 
 async def test_store_reports_earlier_changes_of_other_sessions(
-    port: int, talk: ImapTestClient
+    port: int, imap_client: ImapTestClient
 ) -> None:
     """STORE skips reading the mailbox changes only when no other session can have made any."""
-    await talk.append("INBOX", MAIL)
-    await talk.ok("SELECT INBOX")
-    assert await talk.ok("STORE 1 +FLAGS.SILENT (\\Seen)") == []
+    await imap_client.append("INBOX", MAIL)
+    await imap_client.ok("SELECT INBOX")
+    assert await imap_client.ok("STORE 1 +FLAGS.SILENT (\\Seen)") == []
     async with connect_client(port) as other:
         await other.append("INBOX", MAIL)
-    assert "* 2 EXISTS" in await talk.ok("STORE 1 +FLAGS (\\Flagged)")
+    assert "* 2 EXISTS" in await imap_client.ok("STORE 1 +FLAGS (\\Flagged)")
 
 
-async def test_a_search_is_kept_up_to_date(talk: ImapTestClient) -> None:
+async def test_a_search_is_kept_up_to_date(imap_client: ImapTestClient) -> None:
     """An update context reports changes until it is cancelled, with REMOVEFROM before EXPUNGE."""
-    await talk.append("INBOX", MAIL, MAIL, MAIL)
-    await talk.ok("SELECT INBOX")
-    talk.send("s SEARCH RETURN (UPDATE PARTIAL 2:9) UNSEEN\r\n")
+    await imap_client.append("INBOX", MAIL, MAIL, MAIL)
+    await imap_client.ok("SELECT INBOX")
+    imap_client.send("s SEARCH RETURN (UPDATE PARTIAL 2:9) UNSEEN\r\n")
     search = '* ESEARCH (TAG "s")'
-    assert (await talk.read_until_tag("s"))[0] == f"{search} PARTIAL (2:9 2:3)"
-    assert await talk.ok("STORE 1 +FLAGS.SILENT (\\Seen)") == [f"{search} REMOVEFROM (0 1)"]
-    await talk.ok("STORE 2 +FLAGS (\\Deleted)")
-    assert await talk.ok("EXPUNGE") == [f"{search} REMOVEFROM (0 2)", "* 2 EXPUNGE"]
-    assert (await talk.ok("APPEND INBOX {}", MAIL))[-1] == f"{search} ADDTO (0 3)"
-    await talk.ok('CANCELUPDATE "s"')
-    assert await talk.ok("STORE 1 -FLAGS.SILENT (\\Seen)") == []
+    assert (await imap_client.read_until_tag("s"))[0] == f"{search} PARTIAL (2:9 2:3)"
+    assert await imap_client.ok("STORE 1 +FLAGS.SILENT (\\Seen)") == [f"{search} REMOVEFROM (0 1)"]
+    await imap_client.ok("STORE 2 +FLAGS (\\Deleted)")
+    assert await imap_client.ok("EXPUNGE") == [f"{search} REMOVEFROM (0 2)", "* 2 EXPUNGE"]
+    assert (await imap_client.ok("APPEND INBOX {}", MAIL))[-1] == f"{search} ADDTO (0 3)"
+    await imap_client.ok('CANCELUPDATE "s"')
+    assert await imap_client.ok("STORE 1 -FLAGS.SILENT (\\Seen)") == []
 
 
-async def test_notify_sends_events_between_commands(port: int, talk: ImapTestClient) -> None:
+async def test_notify_sends_events_between_commands(port: int, imap_client: ImapTestClient) -> None:
     """NOTIFY sends the requested events of any mailbox between commands, and no others."""
-    await talk.ok("SELECT INBOX")
-    assert "BADEVENT" in (await talk("NOTIFY SET (personal (AnnotationChange))"))[-1]
-    await talk.ok(
+    await imap_client.ok("SELECT INBOX")
+    assert "BADEVENT" in (await imap_client("NOTIFY SET (personal (AnnotationChange))"))[-1]
+    await imap_client.ok(
         "NOTIFY SET (selected (MessageNew (UID) MessageExpunge)) "
         "(subtree Lists (MessageNew MessageExpunge MailboxName))"
     )
     async with connect_client(port) as other:
         await other.ok("CREATE Quiet")
         await other.ok("CREATE Lists")
-        assert await talk.read_line() == '* LIST () "/" "Lists"'
+        assert await imap_client.read_line() == '* LIST () "/" "Lists"'
         await other.append("Lists", MAIL)
-        assert (await talk.read_line()).startswith('* STATUS "Lists" (MESSAGES 1 UIDNEXT 2 ')
+        assert (await imap_client.read_line()).startswith('* STATUS "Lists" (MESSAGES 1 UIDNEXT 2 ')
         await other.append("INBOX", MAIL)
-        assert await read_until_prefix(talk, "* 1 FETCH") == "* 1 FETCH (UID 1)"
+        assert await read_until_prefix(imap_client, "* 1 FETCH") == "* 1 FETCH (UID 1)"
         await other.ok("RENAME Lists Old")
-        assert await talk.read_line() == '* LIST () "/" "Old" ("OLDNAME" ("Lists"))'
-    await talk.ok("NOTIFY NONE")
+        assert await imap_client.read_line() == '* LIST () "/" "Old" ("OLDNAME" ("Lists"))'
+    await imap_client.ok("NOTIFY NONE")
 
 
 async def test_a_disconnect_does_not_end_the_updates_of_another_session(
-    port: int, talk: ImapTestClient
+    port: int, imap_client: ImapTestClient
 ) -> None:
     """Two idle sessions share the watch of an account, which continues when one disconnects."""
     async with connect_client(port) as other:
-        for each in (talk, other):
+        for each in (imap_client, other):
             await each.ok("SELECT INBOX")
             each.send("i IDLE\r\n")
             await read_until_prefix(each, "+")
     async with connect_client(port) as third:
         await third.append("INBOX", MAIL)
-    await read_until_prefix(talk, "* 1 EXISTS")
+    await read_until_prefix(imap_client, "* 1 EXISTS")
 
 
 async def test_all_sessions_of_a_mailbox_learn_the_same_keywords(
-    port: int, talk: ImapTestClient
+    port: int, imap_client: ImapTestClient
 ) -> None:
     """A session learns a keyword even if it was set and removed between two of its commands."""
     # The command has two spaces between the literals, as imapclient sends it.
-    await talk.ok("APPEND INBOX {}  {}", MAIL, MAIL)
-    await talk.ok("SELECT INBOX")
+    await imap_client.ok("APPEND INBOX {}  {}", MAIL, MAIL)
+    await imap_client.ok("SELECT INBOX")
     async with connect_client(port) as other:
         await other.ok("SELECT INBOX")
         for sign in "+-":
             await other.ok(f"STORE 1 {sign}FLAGS.SILENT (work)")
-    assert (await talk.ok("NOOP"))[0].endswith(" work)")
+    assert (await imap_client.ok("NOOP"))[0].endswith(" work)")

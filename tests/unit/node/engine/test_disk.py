@@ -116,12 +116,12 @@ def test_what_was_flushed_survives_kill_9(path: Path) -> None:
 def test_a_kill_during_initialization_leaves_a_directory_that_opens(path: Path) -> None:
     """A data directory that has no identity yet is claimed at the next start."""
     store = open_at(path)
-    store._backend.write(_deleting(store, keys.META, keys.NODE))
+    store._backend.write(_build_delete_batch(store, keys.META, keys.NODE))
     store.close()
     assert open_at(path).groups() == []
 
 
-def _deleting(store: Store, family: str, key: bytes) -> rocks.RocksBatch:
+def _build_delete_batch(store: Store, family: str, key: bytes) -> rocks.RocksBatch:
     assert isinstance(store._backend, rocks.RocksBackend)
     batch = store._backend.batch()
     batch.delete(family, key)
@@ -311,7 +311,7 @@ def test_a_failed_flush_is_never_retried(store: Store, monkeypatch: pytest.Monke
     """After one failed flush, every later write and flush fails too."""
     text = "IO error: No space left on device: While appending to file: 000004.log"
 
-    class Broken:
+    class BrokenDatabase:
         def flush_wal(self, *, sync: bool) -> None:
             raise RuntimeError(text)
 
@@ -319,7 +319,7 @@ def test_a_failed_flush_is_never_retried(store: Store, monkeypatch: pytest.Monke
             return 1
 
     with monkeypatch.context() as patch:
-        patch.setattr(store._backend, "_db", Broken())
+        patch.setattr(store._backend, "_db", BrokenDatabase())
         with pytest.raises(NoSpaceError, match="No space left"):
             store.flush()
     with pytest.raises(NoSpaceError, match="an earlier write failed"):

@@ -15,11 +15,11 @@ from apply_driver import ApplyDriver
 from mailbox_driver import (
     DAY_MS,
     START_MS,
+    CallRecipient,
     CreateAccount,
     CreateMailbox,
     Deliver,
     SetQuota,
-    To,
     request_id,
 )
 from mailraft.internal.v1 import command_pb2 as pb
@@ -255,13 +255,13 @@ def test_while_a_mailbox_is_being_cleared():
 def test_the_first_change_after_all_were_trimmed():
     """A change that must queue a new trim task gives the same state in both implementations."""
     mail = ApplyDriver()
-    mail.at(START_MS - 40 * DAY_MS)
+    mail.set_clock(START_MS - 40 * DAY_MS)
     mail.run(CreateAccount("ann"))
-    mail.at(START_MS)
-    mail.work()
-    mail.run(Deliver(b"mail", (To("ann"),)))
-    mail.at(START_MS + 40 * DAY_MS)
-    assert mail.work()
+    mail.set_clock(START_MS)
+    mail.run_maintenance()
+    mail.run(Deliver(b"mail", (CallRecipient("ann"),)))
+    mail.set_clock(START_MS + 40 * DAY_MS)
+    assert mail.run_maintenance()
 
 
 def test_a_full_request_table():
@@ -272,5 +272,7 @@ def test_a_full_request_table():
     clock.request_count = rules.REQUESTS_PER_SHARD_MAX - 1
     for view in mail.views:
         view.apply([Put(keys.SHARD_CLOCK, clock.SerializeToString())])
-    mail.run(*(Deliver(b"mail", (To("ann"),), request=request_id(n)) for n in (901, 902)))
+    mail.run(
+        *(Deliver(b"mail", (CallRecipient("ann"),), request=request_id(n)) for n in (901, 902))
+    )
     assert mail.account("ann").used_messages == 1

@@ -132,8 +132,8 @@ async def test_damaged_requests(runs):
 async def test_runs_are_short(runs):
     """The native core processes few enough deliveries per run not to block the event loop."""
     call, _ = await start_with_accounts()
-    mails = [MAIL] * 64 + [MAIL + b"x" * 100_000] * 4
-    request = pb.DeliverMessagesRequest(deliveries=[delivery(each, ALICE) for each in mails])
+    messages = [MAIL] * 64 + [MAIL + b"x" * 100_000] * 4
+    request = pb.DeliverMessagesRequest(deliveries=[delivery(each, ALICE) for each in messages])
     await DeliverMessages(request, call)
     assert runs == [32, 32, 2, 2]
 

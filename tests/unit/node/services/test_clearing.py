@@ -38,7 +38,7 @@ ALL_TIME = ExpungedSince(from_ms=0)
 def _running() -> Iterator[OneNode]:
     """A node that all tests of this module share."""
     running = OneNode()
-    running.at(time.time_ns() // 1_000_000)
+    running.set_clock(time.time_ns() // 1_000_000)
     yield running
     running.close()
 
@@ -52,12 +52,12 @@ def node(_running: OneNode, monkeypatch: pytest.MonkeyPatch) -> OneNode:
     return _running
 
 
-async def append(mail: AsyncClient, name: str, box: str, sizes: Sequence[int]) -> list[str]:
+async def append(mail: AsyncClient, name: str, mailbox: str, sizes: Sequence[int]) -> list[str]:
     """Append messages of the given sizes to a mailbox, and return their ids."""
     ids: list[str] = []
     for start in range(0, len(sizes), STEP):
         raws = [b"x" * size for size in sizes[start : start + STEP]]
-        ids += [each.message_id for each in await mail.append(name, raws, box)]
+        ids += [each.message_id for each in await mail.append(name, raws, mailbox)]
     return ids
 
 
@@ -68,11 +68,11 @@ async def create_and_delete_large_mailbox(
 
     The first `linked` messages are also in the INBOX.
     """
-    box = (await mail.create_mailbox(name, "large")).id
-    ids = await append(mail, name, box, range(1, 13))
+    mailbox = (await mail.create_mailbox(name, "large")).id
+    ids = await append(mail, name, mailbox, range(1, 13))
     for each in ids[:linked]:
         await mail.copy_messages(name, [each], "INBOX")
-    await mail.delete_mailbox(name, box, force=True)
+    await mail.delete_mailbox(name, mailbox, force=True)
     return ids
 
 
@@ -95,56 +95,56 @@ class AccountModel:
         self.sizes: dict[str, int] = {}
         self.memberships: dict[str, set[str]] = {}  # The mailboxes of each existing message.
         self.expunged: set[str] = set()
-        self.boxes: list[str] = []
+        self.mailboxes: list[str] = []
 
     async def act(self) -> None:
         """Perform one random operation on the account and on the model."""
         rng, mail, name = self.rng, self.mail, self.name
-        box = rng.choice(self.boxes)
+        mailbox = rng.choice(self.mailboxes)
         one = rng.choice(sorted(self.memberships)) if self.memberships else ""
         match rng.randint(0, 9):
             case 0:
-                await mail.delete_mailbox(name, box, force=True)
-                self.boxes.remove(box)
+                await mail.delete_mailbox(name, mailbox, force=True)
+                self.mailboxes.remove(mailbox)
                 for each in sorted(self.memberships):
-                    self._leave(each, {box})
+                    self._leave(each, {mailbox})
                 await self.create()
             case 1 | 2 | 3:
                 sizes = [rng.randint(1, 99) for _ in range(rng.randint(1, 9))]
-                ids = await append(mail, name, box, sizes)
+                ids = await append(mail, name, mailbox, sizes)
                 self.sizes |= dict(zip(ids, sizes, strict=True))
-                self.memberships |= {each: {box} for each in ids}
+                self.memberships |= {each: {mailbox} for each in ids}
             case 4 | 5 if one:
-                await mail.copy_messages(name, [one], box)
-                self.memberships[one].add(box)
+                await mail.copy_messages(name, [one], mailbox)
+                self.memberships[one].add(mailbox)
             case 6 if one:
                 source = rng.choice(sorted(self.memberships[one]))
-                await mail.move_messages(name, [one], box, source=source)
-                self.memberships[one] = self.memberships[one] - {source} | {box}
+                await mail.move_messages(name, [one], mailbox, source=source)
+                self.memberships[one] = self.memberships[one] - {source} | {mailbox}
             case 7 if one:
                 await mail.expunge_messages(name, [one])
-                self._leave(one, set(self.boxes))
+                self._leave(one, set(self.mailboxes))
             case 8 if self.expunged:
                 ids = rng.sample(sorted(self.expunged), min(len(self.expunged), STEP))
-                await self.undelete(ids, box)
+                await self.undelete(ids, mailbox)
 
     async def create(self) -> None:
         """Create another mailbox."""
         created = await self.mail.create_mailbox(self.name, f"box{self.rng.random()}")
-        self.boxes.append(created.id)
+        self.mailboxes.append(created.id)
 
-    async def undelete(self, selector: Sequence[str] | ExpungedSince, box: str) -> bool:
+    async def undelete(self, selector: Sequence[str] | ExpungedSince, mailbox: str) -> bool:
         """Undelete messages into a mailbox, and return whether more remain."""
-        reply = await self.mail.undelete_messages(self.name, selector, to=box)
+        reply = await self.mail.undelete_messages(self.name, selector, to=mailbox)
         assert not reply.not_found_ids
         restored = {each.id for each in reply.messages}
         assert restored <= self.expunged
         self.expunged -= restored
-        self.memberships |= {each: {box} for each in restored}
+        self.memberships |= {each: {mailbox} for each in restored}
         return reply.more
 
-    def _leave(self, message: str, boxes: set[str]) -> None:
-        self.memberships[message] -= boxes
+    def _leave(self, message: str, mailboxes: set[str]) -> None:
+        self.memberships[message] -= mailboxes
         if not self.memberships[message]:
             del self.memberships[message]
             self.expunged.add(message)
@@ -165,7 +165,7 @@ def test_usage_and_undeletion_are_exact_at_any_moment(node: OneNode, seed: int) 
                 await node.run_maintenance_pass()
             total = sum(model.sizes[each] for each in model.memberships)
             assert await get_usage(node.client, model.name) == (len(model.memberships), total)
-        while await model.undelete(ALL_TIME, model.boxes[0]):
+        while await model.undelete(ALL_TIME, model.mailboxes[0]):
             pass
         assert not model.expunged
 
@@ -334,16 +334,20 @@ def test_the_change_feed_reports_each_removed_message(node: OneNode) -> None:
 
     async def begin() -> tuple[list[str], str]:
         await mail.create_account("followed")
-        box = (await mail.create_mailbox("followed", "large")).id
-        ids = await append(mail, "followed", box, range(1, 13))
+        mailbox = (await mail.create_mailbox("followed", "large")).id
+        ids = await append(mail, "followed", mailbox, range(1, 13))
         await mail.copy_messages("followed", ids[:2], "INBOX")
         state = (await mail.search_messages("followed")).state
-        await mail.delete_mailbox("followed", box, force=True)
+        await mail.delete_mailbox("followed", mailbox, force=True)
         return ids, state
 
     ids, state = node.wait(begin())
     existing = set(ids)
-    for run_maintenance in (lambda: node.wait(node.run_maintenance_pass()), node.work, node.work):
+    for run_maintenance in (
+        lambda: node.wait(node.run_maintenance_pass()),
+        node.run_maintenance,
+        node.run_maintenance,
+    ):
         page = node.wait(mail.list_changes("followed", state, types=[ObjectType.MESSAGE]))
         state = page.new_state
         for each in page.changes:

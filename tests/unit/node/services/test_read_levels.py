@@ -20,7 +20,7 @@ from tests.unit.node.services.test_node import (
     start_fake_node,
 )
 
-from mailraft.node.consensus.quorum_reads import ReplicaPosition, covers, freshest
+from mailraft.node.consensus.quorum_reads import ReplicaPosition, covers, find_freshest
 from mailraft.node.replica.shard import REFRESH_S, Leadership, Replica
 from mailraft.node.services import read_levels
 from mailraft.v1 import common_pb2, error_pb2
@@ -94,7 +94,9 @@ def test_a_complete_read_needs_a_majority_without_later_entries(
 def test_the_freshest_replica_has_the_highest_applied_index() -> None:
     """The freshest replica is the one with the highest applied index, not the longest log."""
     assert (
-        freshest([make_position(1, 4, 9), make_position(2, 5, 5), make_position(3, 3, 9)]).replica
+        find_freshest(
+            [make_position(1, 4, 9), make_position(2, 5, 5), make_position(3, 3, 9)]
+        ).replica
         == 2
     )
 

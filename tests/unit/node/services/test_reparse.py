@@ -28,9 +28,9 @@ def _small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
 def read_records(node: FakeNode, account: str) -> list[record_pb2.MessageRecord]:
     """Return the records of an account's messages, both existing and expunged."""
     view, prefix = node.shard_of(account).view, account_key_prefix(account)
-    first, kept = keys.message_record(prefix), keys.expunged(prefix)
-    live = view.scan(first, keys.after(first[:-8]))
-    expunged = view.scan(kept, keys.after(kept[:-8]))
+    first, kept = keys.message_record(prefix), keys.expunged_record(prefix)
+    live = view.scan(first, keys.prefix_end(first[:-8]))
+    expunged = view.scan(kept, keys.prefix_end(kept[:-8]))
     return [
         *(record_pb2.MessageRecord.FromString(value) for _, value in live),
         *(record_pb2.ExpungedRecord.FromString(value).message for _, value in expunged),
@@ -75,7 +75,7 @@ async def test_stored_messages_are_reparsed() -> None:
         view = node.shard_of(ALICE).view
         row = record_pb2.ExpungedRecord(format=1, message=first)
         expunged = Put(
-            keys.expunged(account_key_prefix(ALICE), first.message), row.SerializeToString()
+            keys.expunged_record(account_key_prefix(ALICE), first.message), row.SerializeToString()
         )
         view.apply(
             (expunged, Delete(keys.message_record(account_key_prefix(ALICE), first.message)))

@@ -193,7 +193,7 @@ def send_oversized_account_id(number: int) -> None:
         message_service_pb2.GetMessageRequest(account_id=account_id),
         delivery_pb2.DeliverMessagesRequest(deliveries=[delivery]),
     ):
-        HOT.ended(ServedCall("S/M", request, code="INVALID_ARGUMENT"))
+        HOT.on_call_end(ServedCall("S/M", request, code="INVALID_ARGUMENT"))
 
 
 @pytest.mark.parametrize("send_request", [send_oversized_keywords, send_oversized_account_id])

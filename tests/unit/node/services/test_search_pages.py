@@ -18,6 +18,7 @@ from tests.unit.node.services.test_node import (
 
 from apply_driver import ApplyDriver
 from mailbox_driver import (
+    CallRecipient,
     Copy,
     CreateAccount,
     CreateMailbox,
@@ -26,9 +27,8 @@ from mailbox_driver import (
     Expunge,
     ModifyKeywords,
     Move,
-    To,
+    Selector,
     UpdateMemberships,
-    Which,
 )
 from mailraft.node.mailstore.queries import search, search_scans
 from mailraft.node.mailstore.queries.search import SortKey, SortProperty
@@ -36,7 +36,7 @@ from mailraft.node.mailstore.queries.threads import ThreadReader
 from mailraft.v1 import mailbox_pb2, message_pb2, search_pb2
 from mailraft.wire import feature_levels
 
-BOXES = ("1", "2", "3", "4")
+MAILBOXES = ("1", "2", "3", "4")
 RECEIVED, SIZE, UID = SortProperty.RECEIVED, SortProperty.SIZE, SortProperty.UID
 SEEDS = 12
 
@@ -66,30 +66,30 @@ class RandomAccount:
         number, rng = len(self.ids) + 1, self.rng
         self.ids.append(f"{number}")
         references = (f"{rng.randint(1, number)}",) if rng.random() < 0.5 else ()
-        boxes = tuple(rng.sample(BOXES, rng.choice((1, 1, 2))))
+        mailboxes = tuple(rng.sample(MAILBOXES, rng.choice((1, 1, 2))))
         raw, received_ms = b"x" * rng.randint(1, 2), rng.randint(1, 3)
-        to = (To("ann", boxes),)
+        to = (CallRecipient("ann", mailboxes),)
         return Deliver(
             raw, to, received_ms=received_ms, message_id=f"{number}", references=references
         )
 
     def change(self) -> None:
         """Make one random change, as a user might between two pages of a search."""
-        which = Which((self.rng.choice(self.ids),))
-        source, target = self.rng.sample(BOXES, 2)
+        selector = Selector((self.rng.choice(self.ids),))
+        source, target = self.rng.sample(MAILBOXES, 2)
         match self.rng.randint(0, 9):
             case 0:
                 self.deliver()
             case 1:
-                self.mail.run(Expunge("ann", which))
+                self.mail.run(Expunge("ann", selector))
             case 2:
-                self.mail.run(ModifyKeywords("ann", which, add=("seen",)))
+                self.mail.run(ModifyKeywords("ann", selector, add=("seen",)))
             case 3:
-                self.mail.run(UpdateMemberships("ann", which, remove=(source,)))
+                self.mail.run(UpdateMemberships("ann", selector, remove=(source,)))
             case 4 | 5 | 6:
-                self.mail.run(Copy("ann", which, target))
+                self.mail.run(Copy("ann", selector, target))
             case _:
-                self.mail.run(Move("ann", which, target, source=source))
+                self.mail.run(Move("ann", selector, target, source=source))
 
     def threads(self) -> dict[str, str]:
         """Return the thread id of each existing message, by message id."""
@@ -188,7 +188,7 @@ def test_messages_of_a_deleted_mailbox_are_excluded(monkeypatch: pytest.MonkeyPa
 # ---- Page tokens of earlier releases -------------------------------------------------------------
 
 
-async def _two_boxes(calls: ServiceStubs) -> list[str]:
+async def _fill_two_mailboxes(calls: ServiceStubs) -> list[str]:
     """Append messages with equal received times alternately to two mailboxes."""
     inbox = await calls.create(ALICE)
     created = await calls.mailboxes.CreateMailbox(
@@ -207,7 +207,7 @@ async def _two_boxes(calls: ServiceStubs) -> list[str]:
 async def test_a_page_token_of_0_3_0_is_accepted() -> None:
     """A node issues 0.3.0 page tokens below the feature level, and still accepts them at it."""
     async with start_fake_node() as (node, calls):
-        ids = await _two_boxes(calls)
+        ids = await _fill_two_mailboxes(calls)
         request = search_pb2.SearchMessagesRequest(account_id=ALICE, page_size=1)
         node.cluster.feature_level = feature_levels.SEARCH_PLACES - 1
         first = await calls.messages.SearchMessages(request)

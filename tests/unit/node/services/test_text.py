@@ -19,7 +19,7 @@ from mailraft.node.services.writing import uploads
 from mailraft.v1 import delivery_pb2, search_pb2
 from mailraft.wire import errors
 
-ANY, BODY, WHOLE = (
+ANY, BODY, WHOLE_MESSAGE = (
     search_pb2.TEXT_FIELD_ANY,
     search_pb2.TEXT_FIELD_BODY,
     search_pb2.TEXT_FIELD_WHOLE,
@@ -34,7 +34,7 @@ MULTIPART = (
     b"--b\r\nContent-Type: application/pdf\r\n\r\nattached\r\n"
     b"--b\r\nContent-Type: message/rfc822\r\n\r\nSubject: inner\r\n\r\nforwarded words\r\n--b--\r\n"
 )
-MAILS = {
+MESSAGES = {
     "parts": MULTIPART,
     "plain": b"Subject: plain\r\n\r\nNothing to see",
     "seen": b"Subject: seen\r\n\r\nforwarded words",
@@ -51,8 +51,8 @@ FOUND = [
     (text(ANY, "möbel"), "parts"),
     (text(ANY, "nothing"), "plain"),
     (text(ANY, "acme"), ""),
-    (text(WHOLE, "acme mail"), "parts"),
-    (text(WHOLE, "see"), "plain seen"),
+    (text(WHOLE_MESSAGE, "acme mail"), "parts"),
+    (text(WHOLE_MESSAGE, "see"), "plain seen"),
     (header("x-mailer", "acme MAIL"), "parts"),
     (header("X-Mailer"), "parts"),
     (header("x-other"), ""),
@@ -69,10 +69,10 @@ async def create_sample_messages(calls: ServiceStubs) -> dict[str, str]:
         ALICE,
         *(
             item(raw, keywords=["$seen"] if name == "seen" else [], internal_time_ms=100 - number)
-            for number, (name, raw) in enumerate(MAILS.items())
+            for number, (name, raw) in enumerate(MESSAGES.items())
         ),
     )
-    return {one.message_id: name for one, name in zip(stored.messages, MAILS, strict=True)}
+    return {one.message_id: name for one, name in zip(stored.messages, MESSAGES, strict=True)}
 
 
 async def test_search_by_body_and_header_text() -> None:
@@ -110,7 +110,7 @@ async def test_reading_per_page_is_limited(monkeypatch: pytest.MonkeyPatch) -> N
         monkeypatch.setattr(message_text, "extract_searchable_text", count_reads)
         both = Filter(all_of=filter_list(Filter(has_keyword="$seen"), text(BODY, "words")))
         await calls.messages.SearchMessages(Request(account_id=ALICE, filter=both))
-        assert read_sizes == [len(MAILS["seen"])]
+        assert read_sizes == [len(MESSAGES["seen"])]
         forwarded = text(BODY, "forwarded")
         for limit, value in (("TEXTS_MAX", 1), ("TEXTS_MAX_BYTES", 1), ("REPLY_RESERVE_S", 1e9)):
             with monkeypatch.context() as patch:
@@ -141,12 +141,12 @@ async def test_only_truncated_envelopes_are_read(
     )
     monkeypatch.setattr(search, "TEXTS_MAX", 2)
     many = ", ".join(f"p{number}@example.org" for number in range(150))
-    mails = [b"To: p149@example.org\r\n\r\n" + b"x" * size for size in range(1, 9)]
-    mails.append(f"To: {many}\r\n\r\n".encode())
-    mails.append(f"To: {many.replace('p149', 'q')}\r\n\r\n".encode())
+    messages = [b"To: p149@example.org\r\n\r\n" + b"x" * size for size in range(1, 9)]
+    messages.append(f"To: {many}\r\n\r\n".encode())
+    messages.append(f"To: {many.replace('p149', 'q')}\r\n\r\n".encode())
     async with start_fake_node() as (_, calls):
         await calls.create(ALICE)
-        responses = await calls.append(ALICE, *map(item, mails))
+        responses = await calls.append(ALICE, *map(item, messages))
         message_filter = text(search_pb2.TEXT_FIELD_TO, "p149@example.org")
         request = Request(account_id=ALICE, filter=message_filter, sort=sort, page_size=100)
         found = await fetch_all_pages(calls.messages.SearchMessages, request)
@@ -154,7 +154,7 @@ async def test_only_truncated_envelopes_are_read(
             each.message_id for each in responses.messages[:-1]
         )
         assert len(found) <= 2
-        assert sorted(read) == sorted(map(len, mails[-2:]))
+        assert sorted(read) == sorted(map(len, messages[-2:]))
 
 
 async def test_all_stored_parts_of_a_large_message_are_searched(

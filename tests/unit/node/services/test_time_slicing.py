@@ -36,8 +36,8 @@ async def test_time_slices_of_several_calls_alternate(monkeypatch: pytest.Monkey
             await step.yield_if_expired()
             ran.append((iteration, call))
 
-    works = [asyncio.create_task(work(call)) for call in range(3)]
-    while not all(each.done() for each in works):
+    tasks = [asyncio.create_task(work(call)) for call in range(3)]
+    while not all(each.done() for each in tasks):
         await asyncio.sleep(0)
         iteration += 1
     assert [call for _, call in ran] == [0, 1, 2] * 5

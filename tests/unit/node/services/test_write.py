@@ -83,8 +83,8 @@ async def test_bodies_are_stored_with_a_dictionary_that_every_node_has(
         await calls.create(ALICE)
         one = delivery(MAIL * 10, ALICE)
         if sent is not None:
-            packing = BodyCompression(True, sent)
-            one.content.CopyFrom(encode(MAIL * 10, packing))
+            compression = BodyCompression(True, sent)
+            one.content.CopyFrom(encode(MAIL * 10, compression))
         [[result]] = await calls.deliver(one)
         assert await calls.fetch(ALICE, result.message_id) == MAIL * 10
         [compressed] = node.shard_of(ALICE).bodies.values()

@@ -27,8 +27,8 @@ from mailraft.node.replica.durability import (
     DurabilityRequirement,
     Shortfall,
     all_voters,
-    at_least,
-    each_zone,
+    require_at_least,
+    require_each_zone,
 )
 from mailraft.node.replica.shard import Leadership
 from mailraft.v1 import common_pb2, delivery_pb2, error_pb2, message_service_pb2
@@ -60,13 +60,13 @@ ZONES = {1: "a", 2: "a", 3: "b"}
 @pytest.mark.parametrize(
     ("need", "there", "short"),
     [
-        (at_least(3), {1, 2, 3}, None),
-        (at_least(3), {1, 2}, Shortfall(3, 2)),
-        (at_least(1), {1}, Shortfall(2, 1)),  # A majority is always required.
+        (require_at_least(3), {1, 2, 3}, None),
+        (require_at_least(3), {1, 2}, Shortfall(3, 2)),
+        (require_at_least(1), {1}, Shortfall(2, 1)),  # A majority is always required.
         (all_voters, {1, 2, 3}, None),
         (all_voters, {1, 2}, Shortfall(3, 2)),
-        (each_zone(ZONES.__getitem__), {1, 3}, None),
-        (each_zone(ZONES.__getitem__), {1, 2}, Shortfall(2, 1, ("b",))),
+        (require_each_zone(ZONES.__getitem__), {1, 3}, None),
+        (require_each_zone(ZONES.__getitem__), {1, 2}, Shortfall(2, 1, ("b",))),
     ],
 )
 def test_the_requirement_of_each_level(
@@ -77,7 +77,9 @@ def test_the_requirement_of_each_level(
 
 
 @pytest.mark.parametrize(
-    "need", [at_least(1), all_voters, each_zone(str)], ids=["at least", "everyone", "each zone"]
+    "need",
+    [require_at_least(1), all_voters, require_each_zone(str)],
+    ids=["at least", "everyone", "each zone"],
 )
 def test_a_level_is_never_met_without_voters(need: DurabilityRequirement) -> None:
     """No level is met if the set of voters is unknown, as it is without a leader."""

@@ -22,7 +22,7 @@ from tests.unit.router.fakes import (
 from mailraft.client import AsyncClient, Receipt, Recipient
 from mailraft.router.aio.batching import BatchQueue
 from mailraft.router.aio.dispatch import Dispatcher
-from mailraft.router.core.failures import NoAnswerError
+from mailraft.router.core.failures import AttemptTimeoutError
 from mailraft.router.server.service import serve
 from mailraft.v1 import (
     batch_pb2,
@@ -227,7 +227,7 @@ def test_an_oversized_delivery_does_not_fail_others_at_a_router() -> None:
     router.
     """
     node = OneNode()
-    node.at(time.time_ns() // 1_000_000)  # The node's clock must match the request ids.
+    node.set_clock(time.time_ns() // 1_000_000)  # The node's clock must match the request ids.
     mailbox_ids = [
         tokens.format_mailbox_id(number) for number in range(limits.TARGETS_PER_MESSAGE_MAX)
     ]
@@ -289,7 +289,7 @@ async def test_each_item_ends_at_its_own_deadline() -> None:
     async def submit(item: str, seconds: float) -> None:
         try:
             outcomes.append(await queue.submit(item, 1, deadline_in(seconds)))
-        except NoAnswerError:
+        except AttemptTimeoutError:
             outcomes.append(f"{item}: too late")
 
     async with asyncio.TaskGroup() as group:

@@ -80,8 +80,8 @@ class FakeReplicas:
         self.after_s, self.called, self.cancelled = after_s, [], []  # type: ignore[var-annotated]
         self.failing: set[str] = set()
 
-    async def __call__(self, ask: AttemptPlan) -> str:
-        endpoint = ask.endpoint
+    async def __call__(self, attempt: AttemptPlan) -> str:
+        endpoint = attempt.endpoint
         self.called.append(endpoint.address)
         try:
             await asyncio.sleep(self.after_s[endpoint.address])
@@ -97,21 +97,21 @@ async def test_a_slow_replica_is_not_waited_for() -> None:
     """If the second replica responds first, its response is used and the slow attempt is
     cancelled.
     """
-    reads, ask = HedgedReads(), FakeReplicas(a=30, b=0)
+    reads, attempt = HedgedReads(), FakeReplicas(a=30, b=0)
     async with asyncio.timeout(5):
-        assert await reads.request_index(ask) == "b"
+        assert await reads.request_index(attempt) == "b"
     await asyncio.sleep(0)
-    assert (ask.called, ask.cancelled) == (["a", "b"], ["a"])
+    assert (attempt.called, attempt.cancelled) == (["a", "b"], ["a"])
     assert (reads.hedging.budget.spent, reads.hedging.won) == (1, 1)
 
 
 async def test_a_timely_response_is_not_hedged() -> None:
     """A read is not hedged if it responds in time, or if the latency of its kind is unknown."""
-    reads, ask = HedgedReads(), FakeReplicas(a=0, b=0)
-    assert await reads.request_index(ask) == "a"
+    reads, attempt = HedgedReads(), FakeReplicas(a=0, b=0)
+    assert await reads.request_index(attempt) == "a"
     slow = FakeReplicas(a=5 * HEDGE_DELAY_MIN_S + FAST_S, b=0)
     assert await reads.request_index(slow, "another kind") == "a"
-    assert (ask.called, slow.called, reads.hedging.budget.spent) == (["a"], ["a"], 0)
+    assert (attempt.called, slow.called, reads.hedging.budget.spent) == (["a"], ["a"], 0)
 
 
 async def test_simultaneous_responses_yield_one_result() -> None:
@@ -120,14 +120,16 @@ async def test_simultaneous_responses_yield_one_result() -> None:
     for order in ("ab", "ba"):
         reads = HedgedReads()
         gates = {name: loop.create_future() for name in order}
-        asked = asyncio.Semaphore(0)
+        attempt_started = asyncio.Semaphore(0)
 
         async def send(
-            ask: AttemptPlan, gates: dict[str, Any] = gates, asked: asyncio.Semaphore = asked
+            attempt: AttemptPlan,
+            gates: dict[str, Any] = gates,
+            attempt_started: asyncio.Semaphore = attempt_started,
         ) -> str:
-            asked.release()
-            await gates[ask.endpoint.address]
-            return ask.endpoint.address
+            attempt_started.release()
+            await gates[attempt.endpoint.address]
+            return attempt.endpoint.address
 
         async def caller(reads: HedgedReads = reads, send: Any = send) -> tuple[str, int]:
             address = await reads.request_index(send)
@@ -138,7 +140,7 @@ async def test_simultaneous_responses_yield_one_result() -> None:
 
         calling = asyncio.create_task(caller())
         for _ in order:
-            await asked.acquire()
+            await attempt_started.acquire()
         for name in order:
             gates[name].set_result(None)
         address, cancelling = await calling
@@ -148,59 +150,59 @@ async def test_simultaneous_responses_yield_one_result() -> None:
 
 async def test_cancelling_the_caller_cancels_both_attempts() -> None:
     """Cancelling a hedged read raises CancelledError and cancels the attempts at both replicas."""
-    reads, ask = HedgedReads(), FakeReplicas(a=30, b=30)
-    calling = asyncio.create_task(reads.request_index(ask))
+    reads, attempt = HedgedReads(), FakeReplicas(a=30, b=30)
+    calling = asyncio.create_task(reads.request_index(attempt))
     await asyncio.sleep(6 * FAST_S)
-    assert ask.called == ["a", "b"]
+    assert attempt.called == ["a", "b"]
     calling.cancel()
     with pytest.raises(asyncio.CancelledError):
         await calling
     await asyncio.sleep(0)
-    assert sorted(ask.cancelled) == ["a", "b"]
+    assert sorted(attempt.cancelled) == ["a", "b"]
 
 
 async def test_a_hedged_read_fails_only_if_both_attempts_fail() -> None:
     """A success wins over a failure. If both attempts fail, the first attempt's error is raised."""
     reads = HedgedReads()
-    ask = FakeReplicas(a=6 * FAST_S, b=FAST_S)
-    ask.failing = {"b"}
-    assert await reads.request_index(ask) == "a"
-    ask.failing = {"a", "b"}
+    attempt = FakeReplicas(a=6 * FAST_S, b=FAST_S)
+    attempt.failing = {"b"}
+    assert await reads.request_index(attempt) == "a"
+    attempt.failing = {"a", "b"}
     with pytest.raises(LostError, match="a"):
-        await reads.request_index(ask)
-    ask = FakeReplicas(a=2 * FAST_S, b=4 * FAST_S)
-    ask.failing = {"a"}
-    assert await reads.request_index(ask) == "b"
+        await reads.request_index(attempt)
+    attempt = FakeReplicas(a=2 * FAST_S, b=4 * FAST_S)
+    attempt.failing = {"a"}
+    assert await reads.request_index(attempt) == "b"
 
 
 async def test_without_a_spare_replica_the_first_is_waited_for() -> None:
     """With only one replica, a slow read is awaited and nothing is taken from the hedging
     budget.
     """
-    reads, ask = HedgedReads("a"), FakeReplicas(a=2 * FAST_S)
-    assert await reads.request_index(ask) == "a"
+    reads, attempt = HedgedReads("a"), FakeReplicas(a=2 * FAST_S)
+    assert await reads.request_index(attempt) == "a"
     assert not reads.hedging.budget.spent
 
 
 async def test_few_reads_are_hedged_when_all_replicas_are_slow() -> None:
     """At most one read in twenty is hedged, plus the reserve of the budget."""
-    reads, ask = HedgedReads(), FakeReplicas(a=4 * FAST_S, b=4 * FAST_S)
+    reads, attempt = HedgedReads(), FakeReplicas(a=4 * FAST_S, b=4 * FAST_S)
     calls = 200
-    await asyncio.gather(*(reads.request_index(ask) for _ in range(calls)))
-    hedged = len(ask.called) - calls
+    await asyncio.gather(*(reads.request_index(attempt) for _ in range(calls)))
+    hedged = len(attempt.called) - calls
     assert 0 < hedged <= HEDGE_RATIO * calls + HEDGE_RESERVE
     assert reads.hedging.budget.denied == calls - hedged
 
 
 async def test_a_cancelled_caller_leaves_no_attempt_running() -> None:
     """Both attempts of a hedged read are cancelled together with the caller's task."""
-    reads, ask = HedgedReads(), FakeReplicas(a=30, b=30)
-    call = asyncio.create_task(reads.request_index(ask))
+    reads, attempt = HedgedReads(), FakeReplicas(a=30, b=30)
+    call = asyncio.create_task(reads.request_index(attempt))
     await asyncio.sleep(FAST_S + 0.05)
     call.cancel()
     await asyncio.wait([call])
     await asyncio.sleep(0)
-    assert sorted(ask.cancelled) == ["a", "b"]
+    assert sorted(attempt.cancelled) == ["a", "b"]
 
 
 # ---- in the dispatcher ---------------------------------------------------------------------------

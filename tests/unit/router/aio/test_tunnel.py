@@ -16,7 +16,7 @@ from tests.unit.router.fakes import INSECURE, find_method
 
 from mailraft.router.aio import tunnel
 from mailraft.router.aio.pool import ConnectionPool
-from mailraft.router.core.failures import LostError, NoAnswerError
+from mailraft.router.core.failures import AttemptTimeoutError, LostError
 from mailraft.v1 import error_pb2, tunnel_pb2, tunnel_pb2_grpc
 from mailraft.v1.message_service_pb2 import GetMessageRequest, GetMessageResponse
 from mailraft.wire import errors, limits
@@ -187,7 +187,7 @@ async def test_an_abandoned_call_does_not_affect_others() -> None:
     async with run_server() as fixture:
         long_running, cancelled = await fixture.start_held_call(), await fixture.start_held_call()
         cancelled.cancel()
-        with pytest.raises(NoAnswerError):
+        with pytest.raises(AttemptTimeoutError):
             await fixture.get("wait", 0.01)
         fixture.gate.set()
         assert await long_running == TUNNELLED

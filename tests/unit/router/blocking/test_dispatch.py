@@ -58,7 +58,7 @@ async def test_a_silent_leader_is_abandoned_once_another_is_known(kind: str) -> 
         for name in ("CreateMailbox", "DeliverMessages", "GetMessage"):
             delay(cluster.find_leader(account), name, 30)
 
-        def ask(dispatcher: BlockingDispatcher) -> None:
+        def send_request(dispatcher: BlockingDispatcher) -> None:
             if kind == "mutation":
                 call(dispatcher, create_mailbox(account), 60.0)
             elif kind == "delivery":
@@ -70,12 +70,12 @@ async def test_a_silent_leader_is_abandoned_once_another_is_known(kind: str) -> 
 
         def work(dispatcher: BlockingDispatcher) -> None:
             assert dispatcher.nodes.balancer.table.epoch == 1  # This map predates the election.
-            ask(dispatcher)
+            send_request(dispatcher)
 
         cluster_map = cluster.map()
         cluster.elect(0, 3)
-        newer, told = cluster.map(), iter([cluster_map])
-        cluster.map = lambda **_: next(told, newer)  # type: ignore[method-assign]
+        newer, maps = cluster.map(), iter([cluster_map])
+        cluster.map = lambda **_: next(maps, newer)  # type: ignore[method-assign]
         await run_with_dispatcher(cluster, work)
         # The old leader would have responded after 30 s, so only a probe leads to the new one.
         name = {"mutation": "CreateMailbox", "delivery": "DeliverMessages", "read": "GetMessage"}
@@ -88,7 +88,7 @@ async def test_a_leader_that_is_only_slow_is_waited_for() -> None:
     async with fake_cluster() as cluster:
         account = cluster.find_account_in(0)
         delay(cluster.find_leader(account), "CreateMailbox", 0.9)
-        await run_with_dispatcher(cluster, lambda it: call(it, create_mailbox(account), 8.0))
+        await run_with_dispatcher(cluster, lambda entry: call(entry, create_mailbox(account), 8.0))
         assert cluster.count_calls("CreateMailbox") == 1
         assert cluster.count_calls("GetClusterMap") <= 7
 
@@ -197,7 +197,7 @@ async def test_a_stale_route_refreshes_the_map() -> None:
 async def test_cancellation_by_a_stopping_server_has_an_unknown_outcome() -> None:
     """A gRPC CANCELLED status without an API reason is classified as LostError."""
 
-    class Cancelled(grpc.RpcError):
+    class CancelledRpcError(grpc.RpcError):
         def code(self) -> grpc.StatusCode:
             return grpc.StatusCode.CANCELLED
 
@@ -210,7 +210,7 @@ async def test_cancellation_by_a_stopping_server_has_an_unknown_outcome() -> Non
     async with fake_cluster() as cluster:
 
         def work(dispatcher: BlockingDispatcher) -> None:
-            error = dispatcher.nodes.classify_failure("host:1", Cancelled())
+            error = dispatcher.nodes.classify_failure("host:1", CancelledRpcError())
             assert isinstance(error, LostError)
 
         await run_with_dispatcher(cluster, work)

@@ -18,9 +18,9 @@ from mailraft.router.core.attempts import (
     record_attempt_latency,
 )
 from mailraft.router.core.failures import (
+    AttemptTimeoutError,
+    ConnectFailedError,
     LostError,
-    NoAnswerError,
-    UnreachableError,
     classify_transport_error,
 )
 from mailraft.router.core.methods import Duration
@@ -61,7 +61,7 @@ def fail_attempt(
         errors.NoLeaderError(),
         errors.StaleRouteError(),
         errors.ShuttingDownError(),
-        UnreachableError("not sent"),
+        ConnectFailedError("not sent"),
         errors.ReplyFullError(),
     ],
 )
@@ -74,7 +74,9 @@ def test_an_attempt_without_effect_is_retried_for_free(error: errors.MailraftErr
     assert fail_attempt(attempts, error) is None
 
 
-@pytest.mark.parametrize("error", [LostError("?"), NoAnswerError("?"), errors.CommitUnknownError()])
+@pytest.mark.parametrize(
+    "error", [LostError("?"), AttemptTimeoutError("?"), errors.CommitUnknownError()]
+)
 def test_an_unknown_outcome_is_retried_only_if_idempotent(
     error: errors.MailraftError,
 ) -> None:
@@ -88,7 +90,7 @@ def test_an_unknown_outcome_is_retried_only_if_idempotent(
 
 def test_a_mutation_with_an_unknown_outcome_ends_as_commit_unknown() -> None:
     """An unknown outcome survives later temporary errors, but a definite error replaces it."""
-    for later in (errors.NoLeaderError(), errors.OverloadedError(), NoAnswerError("?")):
+    for later in (errors.NoLeaderError(), errors.OverloadedError(), AttemptTimeoutError("?")):
         attempts = AttemptHistory(WRITE, make_retry_state(reserve=1))
         assert fail_attempt(attempts, LostError("broke")) is None
         assert isinstance(fail_attempt(attempts, later, remaining_s=0), errors.CommitUnknownError)
@@ -103,7 +105,7 @@ def test_the_budget_limits_retries_when_many_calls_fail() -> None:
     """At most ratio * calls + reserve calls are retried; the others get a random retry delay."""
     shared, retried, rejections = make_retry_state(reserve=10, ratio=0.2), 0, []
     for _ in range(500):
-        final_error = fail_attempt(AttemptHistory(READ, shared), NoAnswerError("slow"))
+        final_error = fail_attempt(AttemptHistory(READ, shared), AttemptTimeoutError("slow"))
         retried += final_error is None
         if final_error is not None:
             rejections.append(final_error)
@@ -118,12 +120,12 @@ def test_calls_that_succeed_fill_the_budget_again() -> None:
     """Each call adds tokens to the retry budget, up to the reserve."""
     budget = RetryBudget(0.5, 2)
     assert [budget.spend() for _ in range(3)] == [True, True, False]
-    budget.earn()
+    budget.add_tokens()
     assert not budget.spend()
-    budget.earn()
+    budget.add_tokens()
     assert budget.spend()
     for _ in range(100):
-        budget.earn()
+        budget.add_tokens()
     assert [budget.spend() for _ in range(3)] == [True, True, False]
 
 
@@ -179,7 +181,7 @@ def test_quorum_unavailable_is_retried_for_one_round() -> None:
     assert fail_attempt(attempts, rejection) is rejection
 
 
-@pytest.mark.parametrize("late", [NoAnswerError("?"), errors.DeadlineExceededError("late")])
+@pytest.mark.parametrize("late", [AttemptTimeoutError("?"), errors.DeadlineExceededError("late")])
 def test_a_last_timeout_does_not_hide_an_earlier_rejection(late: errors.MailraftError) -> None:
     """If the last attempt runs out of time, the caller gets the earlier, more informative error."""
     attempts = AttemptHistory(READ, make_retry_state())
@@ -195,7 +197,7 @@ def test_the_attempt_timeout_grows() -> None:
     attempts = AttemptHistory(READ, make_retry_state())
     assert attempts.next_timeout_s(9.0) == ATTEMPT_TIMEOUT_S
     assert attempts.next_timeout_s(0.5) == 0.5
-    fail_attempt(attempts, NoAnswerError("slow"))
+    fail_attempt(attempts, AttemptTimeoutError("slow"))
     assert attempts.next_timeout_s(9.0) == 2 * ATTEMPT_TIMEOUT_S
     long_running = AttemptHistory(
         Destination(1, ReplicaTarget.LEADER, Duration.LONG), make_retry_state()
@@ -217,7 +219,7 @@ def test_the_timeout_adapts_to_a_slow_cluster() -> None:
     shared = make_retry_state()
     slow = AttemptHistory(BY_ROUTER, shared)
     assert slow.next_timeout_s(30.0) == ATTEMPT_TIMEOUT_S
-    assert fail_attempt(slow, NoAnswerError("slow")) is None
+    assert fail_attempt(slow, AttemptTimeoutError("slow")) is None
     assert AttemptHistory(BY_ROUTER, shared).next_timeout_s(30.0) == 2 * ATTEMPT_TIMEOUT_S
     for _ in range(100):
         record_attempt_latency(BY_ROUTER, shared, 3.0)
@@ -235,7 +237,7 @@ def test_an_expired_deadline_does_not_change_the_adaptive_timeout() -> None:
     shared = make_retry_state()
     hasty = AttemptHistory(BY_ROUTER, shared)
     hasty.next_timeout_s(0.1)
-    assert fail_attempt(hasty, NoAnswerError("late"), remaining_s=0.0) is not None
+    assert fail_attempt(hasty, AttemptTimeoutError("late"), remaining_s=0.0) is not None
     assert AttemptHistory(BY_ROUTER, shared).next_timeout_s(30.0) == ATTEMPT_TIMEOUT_S
 
 
@@ -265,12 +267,12 @@ def test_lagging_and_not_leader_errors_guide_the_next_attempt() -> None:
 @pytest.mark.parametrize(
     ("code", "message", "kind"),
     [
-        (grpc.StatusCode.UNAVAILABLE, "failed to connect to all", UnreachableError),
+        (grpc.StatusCode.UNAVAILABLE, "failed to connect to all", ConnectFailedError),
         (grpc.StatusCode.UNAVAILABLE, "Socket closed", LostError),
         (grpc.StatusCode.CANCELLED, "", LostError),
         (grpc.StatusCode.UNKNOWN, "Stream removed", LostError),
         (grpc.StatusCode.INTERNAL, "Received RST_STREAM", LostError),
-        (grpc.StatusCode.DEADLINE_EXCEEDED, "", NoAnswerError),
+        (grpc.StatusCode.DEADLINE_EXCEEDED, "", AttemptTimeoutError),
         (grpc.StatusCode.INTERNAL, "a bug", errors.InternalError),
     ],
 )
