@@ -51,7 +51,10 @@ def build_registries() -> list[CollectorRegistry]:
     space, lag = cast("Any", SimpleNamespace(full=False)), LoopLag()
     scrub: Any = SimpleNamespace(state=ScrubState(), running=False)
     repairs: Any = SimpleNamespace(
-        counters=RepairCounters(), waiting=list, fetching=list, quarantine_reason=""
+        counters=RepairCounters(),
+        list_waiting_groups=list,
+        list_rebuilding_groups=list,
+        quarantine_reason="",
     )
     node.register(NodeCollector(runtime, SnapshotMetrics(), space, lag, scrub, repairs))
     dispatcher = cast("Any", _fake_dispatcher())

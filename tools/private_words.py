@@ -62,7 +62,8 @@ def find_private_words(text: str, released_names: Collection[str]) -> Iterator[t
         before, after = match.string[: match.start()], match.string[match.end() :]
         is_name = (
             words != match[0]
-            or before.endswith((".", "`", '"', "'"))
+            or before.endswith((".", '"', "'"))
+            or before.count("`") % 2 == 1
             or after.startswith(("=", " = ", " {"))
         )
         return "-" if is_name and match[0] in released_names else words

@@ -304,9 +304,7 @@ def expiry_index(prefix: bytes, time_ms: int = 0, message: int = 0) -> bytes:
 
 
 def parse_message_number(key: bytes) -> int:
-    """Return the message number in a thread_member(), expunged(), expunged_modseq_index() or
-    expires() key.
-    """
+    """Return the message number in a key of a thread member, expunged message or expiry index."""
     return int(U64.unpack(key[-8:])[0])
 
 
