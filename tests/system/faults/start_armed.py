@@ -12,12 +12,9 @@ import runpy
 import signal
 import sys
 
+# The upgrade tests also run this script under the last release, so it uses released import names.
 from mailraft.node.consensus.compaction import CompactionLimits
-
-try:
-    from mailraft.node.common import failpoints
-except ImportError:  # Release 0.3.0 has the module at its old location.
-    from mailraft.node import failpoints
+from mailraft.node.runtime import failpoints
 
 
 def main() -> None:
