@@ -67,14 +67,14 @@ def test_a_shard_that_can_elect_a_leader_is_left_alone() -> None:
 def test_the_most_up_to_date_log_is_chosen() -> None:
     """A higher term beats a higher index, and a rejoining voter's log counts but not its vote."""
     assert survivor(plan_shard(replica(1, 10))) == 1
-    rejoining = replica(3, 12, rejoining=True)
+    rejoining = replica(3, 12, amnesic=True)
     assert survivor(plan_shard(replica(1, 10), rejoining)) == 3
     assert survivor(plan_shard(replica(1, 10, term=4), rejoining)) == 1
 
 
 def test_the_plan_reports_what_is_abandoned_and_what_is_known_committed() -> None:
     """The plan lists the abandoned nodes, including one that responds but is not chosen."""
-    lost = plan_shard(replica(1, 10), replica(3, 7, rejoining=True))
+    lost = plan_shard(replica(1, 10), replica(3, 7, amnesic=True))
     assert lost is not None
     assert lost.abandoned_nodes == [2, 3]
     assert lost.available_voters == 1
@@ -84,7 +84,7 @@ def test_the_plan_reports_what_is_abandoned_and_what_is_known_committed() -> Non
 
 def test_an_empty_disk_is_not_chosen() -> None:
     """Neither an empty replica nor a stopped one that release 0.3.0 cannot describe is chosen."""
-    assert survivor(plan_shard(replica(1, 1, term=0, rejoining=True))) == 0
+    assert survivor(plan_shard(replica(1, 1, term=0, amnesic=True))) == 0
     silent = pb.SurveyedReplica(group=SHARD, replica_id=replica_id(1, 1), stopped=True)
     lost = plan_shard(silent)
     assert survivor(lost) == 0
@@ -102,7 +102,7 @@ def test_the_most_advanced_copy_is_chosen_wherever_it_is() -> None:
 
     The plan lists all copies, most advanced first.
     """
-    refilling = replica(1, 5, refilling=True, rejoining=True)
+    refilling = replica(1, 5, refilling=True, amnesic=True)
     lost = plan_shard(refilling, quarantined(1, 20), replica(2, 19))
     assert lost is not None
     assert lost.survivor == quarantined(1, 20)

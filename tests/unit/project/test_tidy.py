@@ -139,11 +139,14 @@ def test_import_linter_reports_violations(tmp_path: Path) -> None:
         "client/api": "from mailraft.node import shard",
         "node/replica/shard": "from ...cluster import map",
         "node/replica/host": "import mailraft.router",
+        "node/engine/store": "import mailraft.node.runtime",
+        "mime/dates": "import mailraft.wire",
         "node/consensus/group": "import asyncio",
         "node/mailstore/messages": "from time import monotonic as m",
         "node/mailstore/accounts": "from grpc import aio",
     }
-    packages = [*tidy.PACKAGES, *tidy.PURE, "mailraft.node.replica"]
+    node_layers = [f"mailraft.node.{each.parent.name}" for each in ROOT.glob("node/*/__init__.py")]
+    packages = [*tidy.PACKAGES, *node_layers, "mailraft.node.server", "mailraft.router.core"]
     for directory in (tmp_path / package.replace(".", "/") for package in packages):
         directory.mkdir(parents=True, exist_ok=True)
         (directory / "__init__.py").touch()

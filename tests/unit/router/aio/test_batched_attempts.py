@@ -23,7 +23,7 @@ def long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in (
         "aio.pool.CONNECT_TIMEOUT_S",
         "core.attempts.ATTEMPT_TIMEOUT_S",
-        "core.call.SILENT_S",
+        "core.call.LEADER_SILENT_S",
     ):
         monkeypatch.setattr(f"mailraft.router.{name}", 60.0)
 

@@ -213,7 +213,7 @@ async def test_closing_cancels_a_leader_probe(
         )
         await asyncio.sleep(LEADER_SILENT_S / 2)
         monkeypatch.setattr(
-            "mailraft.router.aio.pool.Node._wait_connected", lambda _: reached.wait()
+            "mailraft.router.aio.pool.NodeConnection._wait_connected", lambda _: reached.wait()
         )
         await asyncio.sleep(LEADER_SILENT_S)
         reached.set()
