@@ -101,9 +101,8 @@ class AccountWatchProgress(_StreamBackoff):
         if isinstance(accounts, WatchList):
             self._list, self._fixed, accounts = accounts, False, ()
         initial_states = accounts if isinstance(accounts, Mapping) else dict.fromkeys(accounts, "")
-        self.accounts: dict[str, str] = dict(
-            initial_states
-        )  # The value is the last delivered state.
+        # The value is the last delivered state.
+        self.accounts: dict[str, str] = dict(initial_states)
         self.broken = False
         self._types = types
         self._started: set[str] = set()  # These accounts have had their `subscribed` event.

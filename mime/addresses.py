@@ -36,9 +36,8 @@ _TOKEN = re.compile(
 # Some senders quote or encode the display name and the address together.
 _EMBEDDED_ADDRESS = re.compile(r"([^<>]*)<([^\s<>@]+)@([^\s<>@]+)>")
 _ADDRESS_LAST = re.compile(r"[^\s.@] [^\s@.][^\s@]*+@[^\s@?]++\Z")
-_OBFUSCATED_ADDRESS = re.compile(
-    r"([^\s@]++) at ([^\s@]++)"
-)  # Mailman archives obfuscate addresses like this.
+# Mailman archives obfuscate addresses like this.
+_OBFUSCATED_ADDRESS = re.compile(r"([^\s@]++) at ([^\s@]++)")
 
 # The display name, local part and domain of an address, as in the Address of message.proto. The
 # domain is None if the address has none.

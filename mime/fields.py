@@ -52,9 +52,8 @@ _PARAMETER = re.compile(
 _ESCAPED = re.compile(r"\\(.)", re.DOTALL)
 _COMMENT = re.compile(r"\([^()]*\)")
 _AFTER_CHARSET = re.compile(r" (?:\(|\w+=)")
-_SECTION_NAME = re.compile(
-    r"([^*]+)(?:\*(\d{1,3}))?(\*)?"
-)  # RFC 2231: name, section, encoded flag.
+# RFC 2231: name, section, encoded flag.
+_SECTION_NAME = re.compile(r"([^*]+)(?:\*(\d{1,3}))?(\*)?")
 
 
 def find_header_end(block: bytes) -> int:

@@ -346,9 +346,8 @@ class NodeServer:
         if is_healthy:
             await self._runtime.prepare_shutdown(deadline_s=now_s() + LEADERSHIP_TRANSFER_S)
         self._stopping.set()
-        await (
-            health_service.enter_graceful_shutdown()
-        )  # All services report NOT_SERVING from here on.
+        # All services report NOT_SERVING from here on.
+        await health_service.enter_graceful_shutdown()
         stopping = asyncio.ensure_future(server.stop(self._grace_s))
         if is_healthy:
             # The new leaders commit the entries proposed here and report that on their streams, so

@@ -23,6 +23,5 @@ def _hash_to_slot(account_id: str) -> int:
     return xxhash.xxh3_64_intdigest(account_id.encode()) % SLOTS
 
 
-_cached_slot = functools.lru_cache(maxsize=8192)(
-    _hash_to_slot
-)  # Each call needs the slot several times.
+# Each call needs the slot several times.
+_cached_slot = functools.lru_cache(maxsize=8192)(_hash_to_slot)

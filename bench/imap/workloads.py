@@ -256,9 +256,8 @@ def command_bytes(session: WorkloadSession, size_bytes: int) -> Iterator[Workloa
     }
     for step_name, command in commands.items():
         yield WorkloadStep(step_name, partial(session.imap.run_unchecked, command))
-        session.imap.run_command(
-            "NOOP"
-        )  # Too many BAD responses in a row would end the connection.
+        # Too many BAD responses in a row would end the connection.
+        session.imap.run_command("NOOP")
     recipients = size_bytes // 100
     yield WorkloadStep(
         "LMTP RCPT", partial(session.deliver, _small_message(0), recipients=recipients)

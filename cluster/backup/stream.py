@@ -68,18 +68,16 @@ class LogArchiver:
     store: BackupStore
     take_backup: Callable[[], Awaitable[BackupManifest]]  # Takes a base backup.
     on_progress: Callable[[ArchiveProgress], None] = lambda _: None
-    on_backup: Callable[[BackupManifest, str], None] = lambda *_: (
-        None
-    )  # Receives a new backup and its reason.
+    # Receives a new backup and its reason.
+    on_backup: Callable[[BackupManifest, str], None] = lambda *_: None
     schedule: BackupSchedule = field(default_factory=BackupSchedule)
     poll_s: float = POLL_S
     segment_s: float = SEGMENT_S
     bytes_per_s: int = 0
     _archive: LogArchive = field(init=False)
     _buffered: dict[int, list[raft_pb2.LogEntry]] = field(default_factory=dict)
-    _positions: dict[int, ArchivePosition] = field(
-        default_factory=dict
-    )  # Includes the buffered entries.
+    # Includes the buffered entries.
+    _positions: dict[int, ArchivePosition] = field(default_factory=dict)
     _failed: dict[int, str] = field(default_factory=dict)
     _buffered_bytes: int = 0
     _last_write_s: float = 0.0

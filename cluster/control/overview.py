@@ -116,9 +116,8 @@ def _build_shard_status(
     desired_replicas = (
         META_REPLICATION if group.id == META_GROUP else observed.settings.replicas_per_shard
     )
-    status.under_replicated = live < max(
-        1, min(desired_replicas, hosts)
-    )  # A host holds at most one replica.
+    # A host holds at most one replica.
+    status.under_replicated = live < max(1, min(desired_replicas, hosts))
     return status
 
 

@@ -317,9 +317,8 @@ def read_entries(path: Path, problems: list[str]) -> Iterator[IndexEntry]:
 class ExportIndex:
     """The parsed content of an export's index.jsonl. `problems` describes its invalid lines."""
 
-    entries: dict[tuple[str, int], IndexEntry] = field(
-        default_factory=dict
-    )  # Keyed by file and number.
+    # Keyed by file and number.
+    entries: dict[tuple[str, int], IndexEntry] = field(default_factory=dict)
     problems: list[str] = field(default_factory=list)
 
     @classmethod

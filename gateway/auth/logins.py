@@ -20,10 +20,11 @@ from mailraft.wire import errors, limits
 FAILURES_PER_NETWORK_MAX: Final = 60
 FAILURES_PER_ACCOUNT_MAX: Final = 20
 FAILURE_DECAY_S: Final = 30.0
+# The delay of a rejection doubles with each failure.
 FAILURE_DELAY_MIN_S, FAILURE_DELAY_MAX_S = (
     0.25,
     5.0,
-)  # The delay of a rejection doubles with each failure.
+)
 TRACKED_KEYS_MAX: Final = 100_000  # The number of networks and of accounts that are tracked.
 # Further attempts wait for a slot and are then subject to the failure limits, so that guessing in
 # parallel gains nothing.

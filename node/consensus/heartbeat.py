@@ -15,9 +15,8 @@ from mailraft.internal.v1 import raft_pb2
 from mailraft.node.common.interfaces import GroupId, ReplicaId, get_node_number
 from mailraft.node.consensus.messages import NodeNumber
 
-LedGroups = tuple[
-    tuple[GroupId, int, ReplicaId], ...
-]  # (group, term, leader) tuples in ascending order.
+# (group, term, leader) tuples in ascending order.
+LedGroups = tuple[tuple[GroupId, int, ReplicaId], ...]
 NEVER_S = float("-inf")
 
 

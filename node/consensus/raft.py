@@ -176,9 +176,8 @@ class Raft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     election_deadline: PrivateAttribute[float] = PrivateAttribute("raftElectionDeadline")
     append_deadline: PrivateAttribute[float] = PrivateAttribute("newAppendEntriesTime")
     transfer_in_progress: PrivateAttribute[bool] = PrivateAttribute("transferInProgress")
-    other_nodes: PrivateAttribute[set[RaftNode]] = PrivateAttribute(
-        "otherNodes"
-    )  # The other voters.
+    # The other voters.
+    other_nodes: PrivateAttribute[set[RaftNode]] = PrivateAttribute("otherNodes")
     connected_nodes: PrivateAttribute[set[RaftNode]] = PrivateAttribute("connectedNodes")
     votes_count: PrivateAttribute[int] = PrivateAttribute("votesCount")
     awaited_commits: PrivateAttribute[dict[int, list[Any]]] = PrivateAttribute(

@@ -50,9 +50,8 @@ PURGE_INTERVAL_MS = 3600 * 1000  # Expunged messages are purged at most this lon
 RETENTION_PERIOD_MS = 3600 * 1000  # The interval at which a mailbox's retention rule is applied.
 # Changes and vanished UIDs are guaranteed for 30 days, and an extra day is a cheap margin.
 CHANGES_KEPT_MS = 31 * 24 * 3600 * 1000
-TRIM_INTERVAL_MS = (
-    24 * 3600 * 1000
-)  # The minimum interval between two trims of an account's history.
+# The minimum interval between two trims of an account's history.
+TRIM_INTERVAL_MS = 24 * 3600 * 1000
 BODY_GRACE_MS = 3600 * 1000
 UID_PAIRS_PER_COMMAND_MAX = 1_000
 

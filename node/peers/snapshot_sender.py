@@ -59,9 +59,8 @@ class _PackFeed:
     def __init__(self, source: SnapshotSource) -> None:
         self._source = source
         self._packs: Iterator[SnapshotPack] = source.packs()
-        self._unacknowledged: deque[SnapshotPack] = (
-            deque()
-        )  # The packs that were read but not acknowledged.
+        # The packs that were read but not acknowledged.
+        self._unacknowledged: deque[SnapshotPack] = deque()
         self._next = 0  # The number of unacknowledged packs already sent on the current stream.
         self.in_flight_bytes = self.sent_bytes = 0
         self.held_loop_ms = 0.0

@@ -54,9 +54,8 @@ class KeptCopies:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._surveys: dict[tuple[str, int], asyncio.Task[list[pb.SurveyedReplica]]] = {}
-        self._read_slot = asyncio.Semaphore(
-            1
-        )  # The stores share a disk, so only one is read at a time.
+        # The stores share a disk, so only one is read at a time.
+        self._read_slot = asyncio.Semaphore(1)
         # The position of each replica in the newest kept copy.
         self._newest_positions: dict[GroupId, _Position] = {}
         self._newest = ""  # The name of the newest copy that this process has kept.

@@ -192,9 +192,8 @@ class MessageConverter:
                 for number, uid_validity in versions
             ):
                 return False
-            self._verified_versions.add(
-                versions
-            )  # Other messages of the same mailbox have the same pairs.
+            # Other messages of the same mailbox have the same pairs.
+            self._verified_versions.add(versions)
         return True
 
     def _look_up_mailbox(self, number: int) -> tuple[str, int]:
@@ -225,9 +224,8 @@ def add_memberships(
             sorted_memberships, key=lambda each: tokens.format_mailbox_id(each.mailbox)
         )
     for each in sorted_memberships:
-        membership = (
-            memberships.add()
-        )  # Assigning fields is faster than passing them to the constructor.
+        # Assigning fields is faster than passing them to the constructor.
+        membership = memberships.add()
         membership.mailbox_id, membership.uid_validity = (
             tokens.format_mailbox_id(each.mailbox),
             each.uid_validity,

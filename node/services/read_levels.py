@@ -223,9 +223,8 @@ async def wait_for_level(
     shared_point = call.points.get(replica.group)
     if shared_point is not None and level.requested == common_pb2.CONSISTENCY_LINEARIZABLE:
         if isinstance(shared_point, errors.MailraftError):
-            raise copy.copy(
-                shared_point
-            )  # Raising the same object repeatedly would grow its traceback.
+            # Raising the same object repeatedly would grow its traceback.
+            raise copy.copy(shared_point)
         if shared_point.index == replica.applied_index:
             return shared_point
         return replace(shared_point, view=replica.view, index=replica.applied_index)

@@ -122,9 +122,8 @@ def resolve_write_level(options: common_pb2.WriteOptions, call: HandlerCall) -> 
             return _get_simple_level(requested)
 
 
-_get_simple_level = functools.lru_cache(maxsize=16)(
-    ResolvedWriteLevel
-)  # Almost every write uses one of these.
+# Almost every write uses one of these.
+_get_simple_level = functools.lru_cache(maxsize=16)(ResolvedWriteLevel)
 
 
 def make_accepted_served(replica: Replica, call: HandlerCall) -> common_pb2.Served:

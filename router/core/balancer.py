@@ -143,10 +143,11 @@ class Balancer:
             if leader is not None and all(
                 leader.address != endpoint.address for endpoint in shard_endpoints
             ):
+                # A leader hint can name a node before the map lists it.
                 shard_endpoints = (
                     *shard_endpoints,
                     leader,
-                )  # A leader hint can name a node before the map lists it.
+                )
         untried = [
             endpoint for endpoint in shard_endpoints if endpoint.address not in attempts.tried
         ]

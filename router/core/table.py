@@ -56,9 +56,8 @@ class ClusterTopology:
         self.epoch = cluster_map.epoch
         self.policy = cluster_map.policy
         self.feature_level = cluster_map.feature_level
-        self.dictionary = bodies.max_dictionary_for_level(
-            cluster_map.feature_level
-        )  # All nodes support it.
+        # All nodes support it.
+        self.dictionary = bodies.max_dictionary_for_level(cluster_map.feature_level)
         self.nodes: Mapping[int, cluster_pb2.Node] = {node.id: node for node in cluster_map.nodes}
         self.shards: Mapping[int, cluster_pb2.Shard] = {
             shard.id: shard for shard in cluster_map.shards

@@ -128,7 +128,7 @@ class MailMachine(RuleBasedStateMachine):
         if account != "nobody":
             self.call(CreateAccount(account, quota_bytes=quota, request=request))
 
-    @rule(account=ACCOUNTS, force=st.booleans(), sure=st.integers(0, 5), request=REQUESTS)
+    @rule(account=ACCOUNTS, force=st.booleans(), die_roll=st.integers(0, 5), request=REQUESTS)
     def delete(self, account: str, force: bool, die_roll: int, request: bytes) -> None:
         if not die_roll:
             self.call(DeleteAccount(account, force=force, request=request))
@@ -243,7 +243,7 @@ class MailMachine(RuleBasedStateMachine):
         since_ms = START_MS + hours * DAY_MS // 24
         self.call(Undelete(account, mailbox=box, since_ms=since_ms))
 
-    @rule(account=ACCOUNTS, raw=UPLOADED, request=UPLOADS, whole=st.booleans())
+    @rule(account=ACCOUNTS, raw=UPLOADED, request=UPLOADS, complete=st.booleans())
     def upload(self, account: str, raw: bytes, request: bytes, complete: bool) -> None:
         self.call(BeginUpload(account, raw, request))
         if complete:

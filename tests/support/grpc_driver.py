@@ -43,9 +43,8 @@ _ORDERS = {
 }
 CHANGES_PAGE = 3
 _TYPES = (ObjectType.ACCOUNT, ObjectType.MAILBOX, ObjectType.MESSAGE)
-_FIRST_GENERATED_ID = (
-    1 << 60
-)  # the first number used to generate request IDs for calls that have none
+# the first number used to generate request IDs for calls that have none
+_FIRST_GENERATED_ID = 1 << 60
 _numbers = itertools.count(_FIRST_GENERATED_ID)
 _drivers = itertools.count(1)
 

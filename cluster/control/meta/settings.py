@@ -49,9 +49,8 @@ def change(transaction: Transaction, command: meta_pb2.MetaCommand, _: int) -> m
         setattr(head.settings, name, getattr(request.settings, name))
     _check(head.settings)  # A rejection rolls the change back.
     head.settings_version += 1
-    head.epoch += (
-        build_level_policy(head) != before
-    )  # A new epoch distributes the policy to all nodes.
+    # A new epoch distributes the policy to all nodes.
+    head.epoch += build_level_policy(head) != before
     return meta_pb2.MetaReply(settings=get_current(head))
 
 

@@ -41,9 +41,8 @@ PAGE_SIZE = 500
 COPIES_MAX = 64  # The most copies of one message that are examined.
 
 
-ImportDestination = tuple[
-    str, str, str
-]  # The cluster ID, account incarnation and optional mailbox ID.
+# The cluster ID, account incarnation and optional mailbox ID.
+ImportDestination = tuple[str, str, str]
 
 
 @dataclass(frozen=True, slots=True)

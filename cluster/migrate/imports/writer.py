@@ -36,9 +36,8 @@ class Arrival:
     previous: ImportRecord | None = None
 
 
-RecordChange = tuple[
-    ImportRecord, ImportRecord
-]  # The saved record of a message, and its current record.
+# The saved record of a message, and its current record.
+RecordChange = tuple[ImportRecord, ImportRecord]
 
 
 class ImportWriter:
@@ -77,9 +76,8 @@ class ImportWriter:
                 if each.previous and not (
                     find_uid(memberships, old.mailbox_id) or find_uid(memberships, target.id)
                 ):
-                    settled.append(
-                        (old, updated_record)
-                    )  # Keep the user's move or expunge in the account.
+                    # Keep the user's move or expunge in the account.
+                    settled.append((old, updated_record))
                 else:
                     leaves = each.previous and find_uid(memberships, old.mailbox_id)
                     actions.append(

@@ -126,9 +126,8 @@ class Maildir:
         if other not in ("", relative_path) and _files_differ(
             self._resolve(other), self._resolve(relative_path)
         ):
-            relative_path, second = sorted(
-                (relative_path, other)
-            )  # Two different messages have the same name.
+            # Two different messages have the same name.
+            relative_path, second = sorted((relative_path, other))
             files.put(second, second)
         files.put(unique_name, relative_path)
 

@@ -71,9 +71,8 @@ def _reserve_block() -> Iterator[int]:
     for first in random.sample(blocks, len(blocks)):
         reservation = socket.socket()
         try:
-            reservation.bind(
-                (LOOPBACK, first)
-            )  # The socket does not listen, so nobody can connect.
+            # The socket does not listen, so nobody can connect.
+            reservation.bind((LOOPBACK, first))
         except OSError:
             reservation.close()
         else:

@@ -55,9 +55,8 @@ class MessageContent:
         self._client, self._account, self.message = client, account, message
         self.checkpoint = (pacer or _SharedPacer()).checkpoint
         self._is_small = message.size_bytes <= SINGLE_READ_MAX_BYTES
-        self._prefix = convert_to_crlf(
-            message.header
-        )  # The leading bytes that have already been read.
+        # The leading bytes that have already been read.
+        self._prefix = convert_to_crlf(message.header)
         self._header: bytes | None = None
         self._converted: bytes | None = None
         self._stored: bytes | None = None

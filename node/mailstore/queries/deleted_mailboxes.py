@@ -15,9 +15,8 @@ from mailraft.internal.v1 import record_pb2
 from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
 
-ClearingMailboxes = frozenset[
-    int
-]  # The numbers of the deleted mailboxes that are still being emptied.
+# The numbers of the deleted mailboxes that are still being emptied.
+ClearingMailboxes = frozenset[int]
 _NONE: ClearingMailboxes = frozenset()
 # The number of rows that are counted at a time, to limit the time spent on the event loop.
 ROWS_MAX = 1_000

@@ -132,9 +132,8 @@ class SearchPage:
         return len(self.messages) - undecided >= query.count or undecided >= query.texts
 
 
-SearchTask = Generator[
-    None, None, SearchPage
-]  # The generator yields wherever the search may be paused.
+# The generator yields wherever the search may be paused.
+SearchTask = Generator[None, None, SearchPage]
 
 
 def search(view: View, query: SearchQuery, position: bytes = b"") -> SearchTask:

@@ -25,12 +25,10 @@ CHUNK_ROWS = 64
 # The maximum number of rows with the same received time that a page sorts by message number.
 TIED_MAX = 2_000
 
-_MAILBOX_CURSOR = struct.Struct(
-    ">qII"
-)  # The received time (0 in UID order), the mailbox and the UID.
-_ACCOUNT_CURSOR = struct.Struct(
-    ">Bq8s"
-)  # The byte 1, the received time and the encoded message number.
+# The received time (0 in UID order), the mailbox and the UID.
+_MAILBOX_CURSOR = struct.Struct(">qII")
+# The byte 1, the received time and the encoded message number.
+_ACCOUNT_CURSOR = struct.Struct(">Bq8s")
 _TIME = itemgetter(0)
 
 _Key = tuple[int, ...]

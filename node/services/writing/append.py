@@ -18,9 +18,8 @@ async def AppendMessages(
     request: pb.AppendMessagesRequest, call: HandlerCall
 ) -> pb.AppendMessagesResponse:
     mutations.validate_request(request)
-    mutations.parse_if_in_state(
-        request.write_options
-    )  # Reject a malformed token before reading bodies.
+    # Reject a malformed token before reading bodies.
+    mutations.parse_if_in_state(request.write_options)
     if not 1 <= len(request.messages) <= ITEMS_MAX:
         raise validate.bad_field_error("messages", f"must contain 1 to {ITEMS_MAX} messages")
     replica = mutations.require_leader(request.account_id, call)

@@ -38,9 +38,8 @@ _SHA256_BYTES = 32
 # The fields of a Zstd message: data, size, SHA-256 and dictionary. If the hash is empty, the data
 # is not compressed.
 ReceivedContent = tuple[bytes, int, bytes, int]
-VerifiedContent = tuple[
-    bytes, bytes, bytes
-]  # The raw bytes, the compressed bytes and the SHA-256 hash.
+# The raw bytes, the compressed bytes and the SHA-256 hash.
+VerifiedContent = tuple[bytes, bytes, bytes]
 
 
 class PreparedBody(NamedTuple):

@@ -27,9 +27,8 @@ class ComparedMessage(NamedTuple):
     flags: frozenset[str]
 
 
-ComparedMessages = dict[
-    tuple[str, int, int], ComparedMessage
-]  # Keyed by folder, UIDVALIDITY and UID.
+# Keyed by folder, UIDVALIDITY and UID.
+ComparedMessages = dict[tuple[str, int, int], ComparedMessage]
 
 
 def load_corpus(count: int = 0) -> list[bytes]:

@@ -40,9 +40,8 @@ class AccountModel:
 
     # Maps the original name of each mailbox to its current name.
     mailboxes: Mapping[str, str] = field(default_factory=lambda: {INBOX: INBOX})
-    messages: Mapping[int, MessageModel] = field(
-        default_factory=dict
-    )  # keyed by the number in the subject
+    # keyed by the number in the subject
+    messages: Mapping[int, MessageModel] = field(default_factory=dict)
 
     def with_mail(self, number: int, mail: MessageModel) -> AccountModel:
         return replace(self, messages={**self.messages, number: mail})

@@ -23,9 +23,8 @@ from mailraft.wire import bodies
 from mailraft.wire.credentials import Insecure
 
 _END: Any = object()
-BeforeCallHook = Callable[
-    [], Awaitable[None]
-]  # a hook that is awaited before each call and may raise
+# a hook that is awaited before each call and may raise
+BeforeCallHook = Callable[[], Awaitable[None]]
 
 
 async def no_op_hook() -> None:

@@ -47,10 +47,11 @@ class SimulatedNode:
     def __init__(self, cluster: SimulatedCluster, number: int, directory: Path) -> None:
         self.cluster, self.number, self.directory = cluster, number, directory
         self.up = False
+        # The last (term, index) of the most recently quarantined log.
         self.quarantined_log_end = (
             0,
             0,
-        )  # The last (term, index) of the most recently quarantined log.
+        )
         self.commit = 0  # the highest commit index that this node knows of
         # The replicas in the cluster map that this data directory has already seen.
         self.adopted_replicas: set[ReplicaId] = set()

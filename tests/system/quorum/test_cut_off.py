@@ -123,9 +123,8 @@ async def test_an_accepted_write_that_is_lost(proxied: ProxiedCluster, mail: Asy
         await proxied.network.cut(both_ways([leader], others))
         receipt = await isolated.deliver(MESSAGE, to=[ALICE], **ACCEPTED)
         assert not receipt.recipients[0].served.committed
-        await assert_rejected(
-            write(isolated, ack=QUORUM[0]["ack"]), *NO_COMMIT
-        )  # The leader steps down.
+        # The leader steps down.
+        await assert_rejected(write(isolated, ack=QUORUM[0]["ack"]), *NO_COMMIT)
         await assert_rejected(write(isolated, **ACCEPTED), *NO_COMMIT)
         await assert_committed(mail, QUORUM[0])
         await proxied.network.heal()

@@ -29,9 +29,8 @@ NODES = (1, 2, 3)
 PINNED_DEADLINE_S = 3.0
 REST_S = 0.1
 
-ExistsPredicate = Callable[
-    [AccountVersion], bool
-]  # This predicate tests whether the target of a call exists.
+# This predicate tests whether the target of a call exists.
+ExistsPredicate = Callable[[AccountVersion], bool]
 _MISSING = (
     errors.MailboxNotFoundError | errors.MessageNotFoundError | errors.UidValidityMismatchError
 )

@@ -20,9 +20,8 @@ class ReaderReport:
     started_s: float = field(default_factory=time.monotonic)
     calls: Counter[str] = field(default_factory=Counter)
     checks: Counter[str] = field(default_factory=Counter)
-    temporary_errors: Counter[str] = field(
-        default_factory=Counter
-    )  # temporary errors, by type name
+    # temporary errors, by type name
+    temporary_errors: Counter[str] = field(default_factory=Counter)
     injected_faults: Counter[str] = field(default_factory=Counter)
     violations: Counter[str] = field(default_factory=Counter)
 

@@ -257,9 +257,8 @@ async def test_the_complete_copy_in_quarantine_is_recovered(half_rebuilt: Path) 
         await wait_until(lambda: node.replicas[GROUP].leadership.leading)
         await finish_repair(node)
         assert node.count_messages() == MESSAGES
-        assert (
-            quarantine.read_reason(half_rebuilt) is None
-        )  # The quarantine is free for a future repair.
+        # The quarantine is free for a future repair.
+        assert quarantine.read_reason(half_rebuilt) is None
         stores = {each.name: each for each in quarantine.list_retained(half_rebuilt)}
         assert len(stores) == len(node.copies.kept_names) == 2
         reaches = [each.last_index for each in (await node.survey()).copies]

@@ -208,9 +208,8 @@ async def test_a_repeated_request_joins_the_first() -> None:
     assert not replica.has_waiting
     apply(replica, 11, "reply")
     assert [(await call).index for call in calls] == [11, 11, 11]
-    calls = await start_proposals(
-        replica, [request()]
-    )  # The original request is no longer pending.
+    # The original request is no longer pending.
+    calls = await start_proposals(replica, [request()])
     assert replica.commands_waiting == 1
     calls[0].cancel()
 

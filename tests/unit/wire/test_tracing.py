@@ -124,7 +124,7 @@ def test_disabled_tracing_needs_no_opentelemetry() -> None:
     """The client imports neither OpenTelemetry nor prometheus-client while tracing is disabled."""
     code = (
         "import sys, mailraft.client; from mailraft.wire import tracing;"
-        "assert not tracing.enabled(); assert tracing.metadata() == ();"
+        "assert not tracing.is_enabled(); assert tracing.build_metadata() == ();"
         "exec('with tracing.span(\"x\"): pass');"
         "found = {'opentelemetry', 'prometheus_client'} & set(sys.modules);"
         "sys.exit(str(found) if found else 0)"

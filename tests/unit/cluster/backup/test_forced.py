@@ -140,9 +140,8 @@ async def test_a_stream_keeps_both_histories(
             restore_subjects(scenario.store, tmp_path, 101)
         assert raised.value.hint == "the next time that can be restored is 2027-01-15T08:00:00.102Z"
     assert verify(scenario.store, CLUSTER).problems == []
-    prune(
-        scenario.store, CLUSTER, 2
-    )  # The older kept backup has an index that the new history reuses.
+    # The older kept backup has an index that the new history reuses.
+    prune(scenario.store, CLUSTER, 2)
     if not stopped:
         assert restore_subjects(scenario.store, tmp_path, 101) == [*range(1, 6), 101]
     prune(scenario.store, CLUSTER, 1)

@@ -141,9 +141,8 @@ class FakeCluster:
 def fake(monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
     """Return the fake cluster that every command connects to."""
     cluster = FakeCluster()
-    monkeypatch.setattr(
-        "mailraft.cluster.cli.reachability.check", lambda *_: None
-    )  # No server listens.
+    # No server listens.
+    monkeypatch.setattr("mailraft.cluster.cli.reachability.check", lambda *_: None)
     monkeypatch.setattr("mailraft.cluster.ops.operator.AdminClient", cluster)
     monkeypatch.setattr("mailraft.cluster.ops.status.AdminClient", cluster)
     return cluster

@@ -65,9 +65,8 @@ class FakeCluster:
 def fake(monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
     """Return the fake cluster that every command connects to. Node n3 is not upgraded yet."""
     cluster = FakeCluster(4, 4, 3)
-    monkeypatch.setattr(
-        "mailraft.cluster.cli.reachability.check", lambda *_: None
-    )  # No server listens.
+    # No server listens.
+    monkeypatch.setattr("mailraft.cluster.cli.reachability.check", lambda *_: None)
     monkeypatch.setattr("mailraft.cluster.ops.operator.AdminClient", cluster)
     monkeypatch.setattr("mailraft.cluster.ops.status.AdminClient", cluster)
     return cluster

@@ -95,9 +95,8 @@ async def test_every_kind_of_item_has_a_handler() -> None:
 
 async def test_a_full_batch_marks_the_reads_to_retry(monkeypatch: pytest.MonkeyPatch) -> None:
     """Reads that exceed a batch's response limit get REPLY_FULL, and writes still get results."""
-    monkeypatch.setattr(
-        time_slicing, "CALL_SLICE_S", 0.0
-    )  # Make the batch span several loop iterations.
+    # Make the batch span several loop iterations.
+    monkeypatch.setattr(time_slicing, "CALL_SLICE_S", 0.0)
     noise = bytes(range(256)) * 4_000  # 1,024,000 bytes
     async with start_fake_node() as (_, calls):
         await calls.create(ALICE)

@@ -118,10 +118,11 @@ async def test_messages_expunged_while_a_search_pauses(monkeypatch: pytest.Monke
         names, inbox, _ = await create_sample_account(calls)
         request = Request(account_id=ALICE, mailbox_id=inbox, sort=[BY_SIZE])
         before = await calls.messages.SearchMessages(request)
+        # The first call comes before the read.
         real, to_expunge = (
             time_slicing.ReadScheduler.wait_for_slice,
             [*names, None],
-        )  # The first call comes before the read.
+        )
 
         async def turn(self: time_slicing.ReadScheduler, call: object) -> None:
             if to_expunge and (message := to_expunge.pop()):
