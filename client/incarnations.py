@@ -53,7 +53,10 @@ class IncarnationGuard:
             raise errors.AccountNotFoundError(_DELETED)
 
     def apply(self, options: common_pb2.ReadOptions, *, explicit_min_state: bool) -> None:
-        """Add the incarnation precondition to the options of a read."""
+        """Make a read conditional on the account still being the expected incarnation.
+
+        `explicit_min_state` means that the caller, not the session, set `options.min_state`.
+        """
         options.incarnation = self.incarnation
         if not explicit_min_state and not self.admits(options.min_state):
             # The session has seen another incarnation. Only a quorum knows which one is current.

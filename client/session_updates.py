@@ -13,9 +13,15 @@ from mailraft.wire import errors, tokens
 def record_error(
     session: Session, account_id: str, since: str, error: errors.MailraftError
 ) -> None:
-    """Update the session with the information in the error of a call about an account.
+    """Update the session's record of an account from the error of a failed call.
 
-    `since` is an account state that the serving replica was required to have reached.
+    A state or etag mismatch reveals the account's current state, which the session records. An
+    error that shows that the account was deleted or has lost changes marks the account as deleted
+    in the session.
+
+    `since` is an account state that the serving replica was required to have reached. Without it,
+    AccountNotFoundError proves no deletion, because the replica may not have seen the account's
+    creation yet.
     """
     if isinstance(error, errors.StateTooOldError):
         # The account has a new incarnation, or has lost the requested changes. Only a quorum read

@@ -46,7 +46,7 @@ class WatchList:
 
 
 class _StreamBackoff:
-    """The exponential backoff between the streams of one watch."""
+    """The exponential backoff between the reconnections of one watch for changes."""
 
     def __init__(self) -> None:
         self._failures = 0

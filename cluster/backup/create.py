@@ -150,9 +150,10 @@ async def _read_shard(
     bytes_per_s: int,
     on_progress: ProgressCallback,
 ) -> _ShardResult:
-    """Read one shard from one node into the store.
+    """Read one shard from one node into the backup store.
 
-    Raises _DivergedHistoryError if the parent backup cannot be used.
+    Raises _DivergedHistoryError if the parent backup cannot be used as the base of this incremental
+    backup.
     """
     base = parent.shard(group) if parent is not None else None
     request = pb.ReadShardRequest(

@@ -18,7 +18,7 @@ from mailraft.internal.v1 import backup_service_pb2 as pb
 
 @dataclass(frozen=True, slots=True)
 class PruneResult:
-    """What a prune removed, or would remove in a dry run."""
+    """The backup data that `backup prune` removed, or would remove in a dry run."""
 
     backups: tuple[str, ...]
     chunks: int
@@ -92,9 +92,10 @@ def _find_obsolete_segments(
 
 
 def _is_obsolete(shard: pb.ShardLog, floor: ArchivePosition) -> bool:
-    """Return whether no kept backup needs this part of a segment.
+    """Return whether no kept backup needs this part of an archived log segment.
 
-    Histories are compared first, because a forced recovery may reuse indexes.
+    History numbers (counts of forced recoveries) are compared first, because a forced recovery may
+    reuse log indexes.
     """
     position = get_position(shard)
     if shard.configuration_version and position.history != floor.history:

@@ -167,7 +167,7 @@ class LogArchiver:
         return read
 
     def _get_archived_history(self, group: int) -> int:
-        """Return the history number of the shard's archived position."""
+        """Return how many forced recoveries precede the end of the shard's archived log."""
         return self._positions[group].history
 
     def _buffer(self, group: int, read: LogRead) -> None:

@@ -113,7 +113,7 @@ def _get_voter_nodes(shard: cluster_pb2.Shard) -> tuple[int, ...]:
 
 
 def build_job_spec(move: ReplicaMove) -> job_pb2.JobSpec:
-    """Build the job specification for a move."""
+    """Build the specification of a job that moves a replica."""
     return job_pb2.JobSpec(
         move=job_pb2.MoveSpec(
             shard=move.shard, from_node_id=move.remove or 0, to_node_id=move.add or 0

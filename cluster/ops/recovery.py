@@ -123,7 +123,7 @@ class RecoveryPlan:
 
     @property
     def abandoned_nodes(self) -> list[int]:
-        """The nodes whose replicas this plan abandons."""
+        """The nodes whose replicas this forced recovery drops from the group."""
         return sorted({node for each in self.recoverable for node in each.abandoned_nodes})
 
     def choose(self, group: GroupId, node: int, copy: str) -> RecoveryPlan:
@@ -355,7 +355,7 @@ async def open_recovery(
 
 
 def _is_still_reading(surveys: Surveys) -> bool:
-    """Return whether any node is still reading its copies."""
+    """Return whether any node is still inspecting its stored copies of shards."""
     return any(each.pending for node in surveys.values() for each in node.unread)  # tidy: a dict
 
 

@@ -52,7 +52,7 @@ class BackupHost(Protocol):
 
 
 class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
-    """Implements BackupService of mailraft.internal.v1."""
+    """The internal gRPC service through which backup tools access a node's shards."""
 
     def __init__(
         self,

@@ -31,7 +31,7 @@ Context = grpc.aio.ServicerContext[Any, Any]
 
 
 class ControlService(control_pb2_grpc.ControlServiceServicer):
-    """Implements ControlService of mailraft.internal.v1."""
+    """The internal gRPC service through which the controller manages a node's replicas."""
 
     def __init__(
         self,

@@ -56,7 +56,7 @@ class FlushTimer:
         self._unflushed.append((sequence, times))
 
     def record_flush(self, durable: int, now_s: float) -> None:
-        """Record the flush time of all entries up to the write sequence number `durable`."""
+        """Record the flush time of the log entries in all disk writes numbered up to `durable`."""
         while self._unflushed and self._unflushed[0][0] <= durable:
             self._unflushed.popleft()[1].flushed_s = now_s
 

@@ -47,12 +47,12 @@ def count_forced_recoveries(version: int) -> int:
 
 
 def history_number(index: int) -> int:
-    """Return the number of the history that a log index belongs to; 0 before any forcing."""
+    """Return the history number of a log index: the count of forced recoveries before it."""
     return index >> HISTORY_BITS
 
 
 def first_index(history: int) -> int:
-    """Return the index of the first log entry of a history."""
+    """Return the first log index of a history, the period that a forced recovery starts."""
     return history << HISTORY_BITS
 
 

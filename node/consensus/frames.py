@@ -1,4 +1,4 @@
-"""Holds outgoing envelopes until the writes that they depend on are durable.
+"""Holds outgoing Raft messages (envelopes) until the writes that they depend on are durable.
 
 Envelopes that are ready to be sent are batched into frames of bounded size.
 """
@@ -15,7 +15,7 @@ FRAME_BYTES_MAX = 2 * 1024 * 1024
 
 
 class PendingEnvelopes:
-    """The outgoing envelopes of all groups, each waiting for a write sequence to be durable."""
+    """The outgoing Raft messages of all groups, each waiting for a disk write to be durable."""
 
     def __init__(self) -> None:
         # Each item is (write sequence, insertion order, envelope).
@@ -27,12 +27,15 @@ class PendingEnvelopes:
         heapq.heappush(self._heap, (required_sequence, self._order, envelope))
 
     def drop(self, group: int) -> None:
-        """Discard the envelopes of a removed replica; the data they acknowledge may be gone."""
+        """Discard a removed replica's unsent Raft messages, which may acknowledge deleted data."""
         self._heap = [each for each in self._heap if each[2].group != group]
         heapq.heapify(self._heap)
 
     def take(self, durable: int) -> list[raft_pb2.Envelope]:
-        """Remove and return the envelopes whose writes are durable, in insertion order."""
+        """Remove and return the Raft messages whose disk writes are durable, in insertion order.
+
+        `durable` is the sequence number of the latest durable write.
+        """
         ready: list[tuple[int, raft_pb2.Envelope]] = []
         while self._heap and self._heap[0][0] <= durable:
             _, order, envelope = heapq.heappop(self._heap)
@@ -50,7 +53,7 @@ def is_bulk(frame: raft_pb2.ExchangeRequest) -> bool:
 
 
 class FrameBuilder:
-    """Batches envelopes into frames for each peer, preserving their order.
+    """Batches Raft messages into stream frames for each peer, preserving their order.
 
     AppendEntries messages never share a frame with messages that must not wait behind them, such as
     heartbeats and votes. Correctness does not depend on the order between the two kinds of frame:

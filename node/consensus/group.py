@@ -176,7 +176,7 @@ class RaftGroup:
     # ---- messages --------------------------------------------------------------------------------
 
     def receive(self, envelope: raft_pb2.Envelope) -> None:
-        """Process one envelope from a peer.
+        """Process one Raft message from a peer.
 
         Raises ConsensusError if the replica must stop, or DamagedEntryError if only this message is
         corrupt.
@@ -310,7 +310,11 @@ class RaftGroup:
         return CommittedEntries(self.id, tuple(entries))
 
     def take_writes(self, sequence: int) -> tuple[LogWrite, ...]:
-        """Return this step's writes, which the caller executes as write sequence `sequence`."""
+        """Return the log and state writes of this Raft step, for the caller to write to disk.
+
+        `sequence` is the sequence number of that disk write, by which the caller later reports that
+        the write is durable.
+        """
         writes = self.journal.take_writes()
         if writes:
             self._last_write = sequence
@@ -320,17 +324,18 @@ class RaftGroup:
         return writes
 
     def take_envelopes(self) -> list[tuple[raft_pb2.Envelope, int]]:
-        """Return the envelopes to send, each with the write sequence that must be durable first."""
+        """Return the Raft messages to send, each with the number of the disk write that it awaits.
+        """
         return [
             (envelope, self._required_sequence(envelope)) for envelope in self.raft.take_envelopes()
         ]
 
     def _required_sequence(self, envelope: raft_pb2.Envelope) -> int:
-        """Return the write sequence that must be durable before an envelope may be sent.
+        """Return the number of the disk write that must be durable before a Raft message is sent.
 
-        No promise is sent before it is durable. Entries can be sent immediately, because the
-        leader's own copy is counted separately and a follower replies only when its copy is
-        durable.
+        A vote or acknowledgement is never sent before the state that it reports is durable. Entries
+        can be sent immediately, because the leader's own copy is counted separately and a follower
+        replies only when its copy is durable.
         """
         kind = envelope.WhichOneof("body")
         if kind in _NEEDS_NO_FLUSH:

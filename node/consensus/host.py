@@ -421,7 +421,11 @@ class RaftHost:
         self._timers.set(group.id, min(urgent_step_s, max(next_tick_s, group.next_step_s())))
 
     def _build_frames(self) -> list[tuple[NodeNumber, raft_pb2.ExchangeRequest]]:
-        """Return the frames to send: released envelopes, heartbeats and their acknowledgements."""
+        """Return the frames to send to peers.
+
+        The frames carry the Raft messages that no longer wait for a disk write, heartbeats, and
+        acknowledgements of heartbeats.
+        """
         frames = FrameBuilder()
         for envelope in self._pending_envelopes.take(self._durable):
             peer = get_node_number(envelope.to_replica)

@@ -160,7 +160,7 @@ class Raft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     """The Raft state that all components of a replica share.
 
     It consists of the replica's ids, log, configuration, term and role, the leader's knowledge of
-    the other logs, and the outgoing envelopes.
+    the other logs, and the outgoing Raft messages.
     """
 
     term: PrivateAttribute[int] = PrivateAttribute("raftCurrentTerm")
@@ -320,7 +320,7 @@ class Raft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     # ---- messages --------------------------------------------------------------------------------
 
     def send(self, to: ReplicaId, **body: Any) -> raft_pb2.Envelope:
-        """Queue an envelope for the replica `to`, and return it.
+        """Queue a Raft message for the replica `to`, and return its Envelope.
 
         `body` sets one field of Envelope.body. Without it, the caller fills in the returned
         envelope.
@@ -332,7 +332,7 @@ class Raft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         return envelope
 
     def take_envelopes(self) -> list[raft_pb2.Envelope]:
-        """Return the queued envelopes and clear the queue."""
+        """Return the queued outgoing Raft messages and clear the queue."""
         taken, self.envelopes = self.envelopes, []
         return taken
 

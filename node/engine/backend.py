@@ -56,7 +56,7 @@ class TableWriter(Protocol):
         """
 
     def discard(self) -> None:
-        """Delete a table that will not be ingested."""
+        """Delete a table (SST) file that will not be ingested into the database."""
 
 
 class PinnedRows(Protocol):
@@ -128,7 +128,7 @@ class Backend(Protocol):
         """
 
     def drop_tables(self) -> None:
-        """Delete every table file that has not been ingested."""
+        """Delete every table (SST) file that has not been ingested into the database."""
 
     def usage(self) -> DiskUsage: ...
 

@@ -53,7 +53,10 @@ class Generations:
         return bool(self._retired)
 
     def drop_unreferenced(self, batch: WriteBatchBuilder) -> bool:
-        """Add deletions for retired generations without views, and return whether there were any.
+        """Add deletions for obsolete generations without readers, and return whether any exist.
+
+        A generation is one copy of a replica's state, which becomes obsolete when it is replaced or
+        removed.
 
         A scan that has already started is pinned, so it is not affected.
         """

@@ -340,7 +340,7 @@ def is_blob(key: bytes) -> bool:
 
 
 def parse_blob(key: bytes) -> tuple[int, int]:
-    """Return the log index and the ordinal in a blob() key."""
+    """Parse a blob's key into its log index and its position among that entry's bodies."""
     return relative_body_position(key[-_POSITION.size :])
 
 
@@ -357,7 +357,7 @@ def request_bucket(bucket: int) -> bytes:
 
 
 def request_count(bucket: int) -> bytes:
-    """Return the key that counts the request rows in a bucket."""
+    """Return the key that counts the request deduplication rows in a bucket."""
     return _REQUEST_COUNTS + U32.pack(bucket)
 
 
@@ -393,7 +393,7 @@ def free_body(due_ms: int, index: int = 0, ordinal: int = 0) -> bytes:
 
 
 def parse_free_body(key: bytes) -> tuple[int, int, int]:
-    """Return the scheduled time, the log index and the ordinal in a free_body() key."""
+    """Return the time, log index and ordinal in a key that schedules a body for deletion."""
     due_ms, index, ordinal = _FREE_BODY.unpack(key[-_FREE_BODY.size :])
     return due_ms, index, ordinal
 

@@ -64,7 +64,7 @@ class SnapshotTotals:
 
 
 def build_pack(number: int, family: int, row_count: int, rows: bytes) -> SnapshotPack:
-    """Build a snapshot pack, and compute its checksum."""
+    """Build a pack, one batch of rows in a snapshot transfer, and compute its checksum."""
     return SnapshotPack(number, family, row_count, rows, _checksum(number, family, row_count, rows))
 
 
@@ -212,7 +212,7 @@ def decode_pack(pack: SnapshotPack) -> list[tuple[bytes, bytes]]:
 
 
 def encode_row(key: bytes, value: bytes) -> bytes:
-    """Encode one row in the format used inside a snapshot pack."""
+    """Encode one key and value in the row format of a snapshot transfer."""
     return b"".join((_ROW.pack(len(key), len(value)), key, value))
 
 

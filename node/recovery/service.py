@@ -49,7 +49,7 @@ _T = TypeVar("_T")
 
 
 class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
-    """Implements RecoveryService of mailraft.internal.v1."""
+    """The internal gRPC service for the forced recovery of shards that lost their quorum."""
 
     def __init__(
         self,

@@ -142,7 +142,7 @@ class KeptCopies:
         self.kept_names = quarantine.list_kept(self._directory)
 
     async def close(self) -> None:
-        """Cancel the surveys that are in progress."""
+        """Cancel the running inspections of this node's stored copies of shards."""
         tasks = list(self._surveys.values())
         for task in tasks:
             task.cancel()

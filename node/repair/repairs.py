@@ -34,7 +34,7 @@ COMPLETE_CHECKS = 3
 
 @dataclass(slots=True)
 class RepairCounters:
-    """The repair counters of this process."""
+    """The counters of this process's repairs of corrupt data."""
 
     damaged: int = 0  # The replicas that were quarantined.
     begun: int = 0

@@ -126,7 +126,7 @@ class Scrub:
                 await self.run_pass()
 
     async def run_pass(self) -> None:
-        """Run one scrub pass, or resume one that was interrupted."""
+        """Run one scrub pass, which verifies the stored data, or resume an interrupted pass."""
         state = self.state
         self.running = True
         try:

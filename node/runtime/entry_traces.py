@@ -83,7 +83,8 @@ class EntryTraces:
                 _put(self._followed, (trace.group, trace.index), followed)
 
     def on_written(self, sequence: int, now_s: float) -> None:
-        """Assign this step's write sequence to the traced entries that were received before it."""
+        """Record the number of this Raft step's disk write in the traced entries received so far.
+        """
         for each in self._iter_follower_traces():
             if not each.sequence:
                 each.sequence, each.written_s = sequence, now_s

@@ -290,7 +290,7 @@ class ReplicaManager:
 
 @dataclass(frozen=True, slots=True)
 class _GroupConsensusStatus:
-    """Implements ConsensusStatus for one group."""
+    """Reports the Raft status of one group through the ConsensusStatus interface."""
 
     view: ClusterView
     host: RaftHost

@@ -77,7 +77,8 @@ async def register(
     """Add the mailraft.v1, health and reflection services to a server that has not started yet.
 
     Returns the health servicer, in which every service is SERVING. Authorization, rate limits and
-    tunnels are available only if the server was created with an Interceptor.
+    tunnels (streams that multiplex unary calls) are available only if the server was created with
+    an Interceptor.
 
     The arguments `node`, `maps` and `version` are required. They have defaults only so that `node`
     can also be passed as `shards`, its name in release 0.3.0. Set the event `stopping` before

@@ -41,7 +41,7 @@ Result = TypeVar("Result")
 
 
 class CallTimeSlice:
-    """The current time slice of one call, or of all calls in one batch."""
+    """The time for which a call, or a batch of calls, may run before yielding to other calls."""
 
     def __init__(self) -> None:
         self._until_s = time.monotonic() + CALL_SLICE_S
@@ -112,7 +112,7 @@ class ReadScheduler:
         self._queue = asyncio.Lock()
 
     def is_slice_expired(self) -> bool:
-        """Return whether the current time slice of a long read is used up."""
+        """Return whether a long read has used up its time slice and must yield to other calls."""
         return time.monotonic() >= self._until_s
 
     async def wait_for_slice(self, call: HandlerCall) -> None:

@@ -63,7 +63,8 @@ class NodeConnection:
         """Make one attempt of a unary call and return the response.
 
         Set `frequent` if similar calls will follow and the call is not made on behalf of another
-        caller. The call then uses a tunnel, if one is open.
+        caller. The call then uses a tunnel, a long-lived stream that multiplexes unary calls, if
+        one is open.
 
         Raises:
             OverloadedError: Too many calls or bytes are in flight, so the request was not sent.

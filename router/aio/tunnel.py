@@ -40,7 +40,9 @@ _ResponseFuture = asyncio.Future[bytes]
 
 
 class ClientTunnel:
-    """One tunnel stream, which opens in the background.
+    """The client side of a tunnel, a long-lived gRPC stream that multiplexes unary calls.
+
+    The stream opens in the background.
 
     `replace_after_s` is the earliest time at which a new tunnel may replace this one.
     """
@@ -58,18 +60,19 @@ class ClientTunnel:
 
     @staticmethod
     def is_worthwhile(calls: int) -> bool:
-        """Return True if a tunnel should be opened to a server that has served `calls` calls."""
+        """Return whether to open a multiplexing stream to a server that has served `calls` calls.
+        """
         return calls >= OPEN_AFTER_CALLS and len(_running) < TUNNELS_MAX
 
     def accepts(self, size_bytes: int) -> bool:
-        """Return True if the tunnel can currently carry a request of this size."""
+        """Return whether this multiplexing stream can currently carry a request of this size."""
         has_capacity = max(len(self._pending), self._unsent.qsize()) < limits.TUNNEL_CALLS_MAX
         return (
             has_capacity and self._opened and not self._retired and size_bytes <= REQUEST_MAX_BYTES
         )
 
     async def call(self, path: str, request: bytes, timeout_s: float, traceparent: str) -> bytes:
-        """Send a serialized request through the tunnel and return the serialized response.
+        """Send a serialized request over this shared stream and return the serialized response.
 
         A failure raises the same error that errors.from_rpc_error returns for an ordinary RPC.
         """
@@ -102,7 +105,7 @@ class ClientTunnel:
                 self.replace_after_s = min(self.replace_after_s, time.monotonic() + REOPEN_DELAY_S)
 
     def _on_timeout(self, future: _ResponseFuture) -> None:
-        """Fail a call whose deadline has expired, and retire the tunnel.
+        """Fail a call whose deadline has expired, and send no new calls over this shared stream.
 
         A healthy server responds before the deadline, so this server may be frozen. The stream is
         cancelled when no call waits any more, so that the server does not execute abandoned

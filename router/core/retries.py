@@ -35,7 +35,7 @@ class RetryBudget:
         self._lock = threading.Lock()
 
     def add_tokens(self) -> None:
-        """Add the tokens that one call earns."""
+        """Add the retry tokens that each call contributes to the retry budget."""
         if self._tokens < self._reserve:
             with self._lock:
                 self._tokens = min(self._reserve, self._tokens + self._ratio)

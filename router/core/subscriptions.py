@@ -33,7 +33,7 @@ class Subscriptions(Generic[Watch]):
 
     @property
     def watches(self) -> Mapping[str, Watch]:
-        """The watch of each subscribed account, by account id."""
+        """The watch that receives each subscribed account's change events, by account id."""
         return self._watches
 
     def can_subscribe(self, account_id: str) -> bool:

@@ -89,7 +89,10 @@ class Interceptor(_Interceptor):
         return method.handler
 
     async def serve_tunneled(self, call: tunnel.TunneledCall, handler: Handler) -> bytes:
-        """Serve one call from a tunnel like any other call, and return its serialized response."""
+        """Serve one tunneled call like any other call, and return its serialized response.
+
+        A tunnel is a long-lived stream that multiplexes unary calls.
+        """
         method = self._methods.get(call.method)
         if method is None:
             method = self._methods[call.method] = _InterceptedMethod(self, call.method, handler)

@@ -33,7 +33,10 @@ Metadata = Sequence[tuple[str, Any]]
 
 
 class TunneledCall:
-    """One call within a tunnel, which implements the needed parts of grpc.aio.ServicerContext."""
+    """The context of one unary call that is multiplexed over a tunnel stream.
+
+    This class implements the needed parts of grpc.aio.ServicerContext.
+    """
 
     def __init__(self, tunnel_request: pb.TunnelRequest, tunnel: TunnelSession) -> None:
         self.method, self.request = tunnel_request.method, tunnel_request.request
@@ -70,7 +73,7 @@ class TunneledCall:
 
 
 class AdmittedTunnel(NamedTuple):
-    """The request stream of an admitted tunnel, and the interceptor's function to serve a call."""
+    """An accepted stream of multiplexed calls, and the interceptor's function that serves each."""
 
     requests: RequestStream
     serve_tunneled: Callable[[TunneledCall, Any], Awaitable[bytes]]
@@ -81,7 +84,8 @@ def create_handler(
 ) -> grpc.GenericRpcHandler[Any, Any]:
     """Create the gRPC handler of TunnelService for the unary methods of the given services.
 
-    All tunnels end when `stopping` is set.
+    A tunnel is a long-lived stream that multiplexes unary calls. All tunnels end when `stopping` is
+    set.
     """
     unary: dict[str, Any] = {}  # The key is the gRPC path.
 
@@ -111,7 +115,7 @@ def create_handler(
 
 
 class TunnelSession:
-    """The server side of one tunnel stream.
+    """The server side of a tunnel, a long-lived gRPC stream that multiplexes unary calls.
 
     `serve` returns the serialized response to a call, or aborts the call.
     """
@@ -166,8 +170,9 @@ class TunnelSession:
         return task
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        """Fail the tunnel if a call's task failed, since `closed` must not follow a missing
-        response.
+        """Fail the whole stream if the task of one of its multiplexed calls failed.
+
+        The stream must not end with a regular `closed` message while a response is missing.
         """
         self._calls.discard(task)
         if task.cancelled():

@@ -39,7 +39,8 @@ class ArchivePosition:
 
     @property
     def history(self) -> int:
-        """The number of the shard's history that this position belongs to (see history.py)."""
+        """The history number of this position: the count of the shard's earlier forced recoveries.
+        """
         return compute_history(self.index, self.configuration_version)
 
 

@@ -12,7 +12,10 @@ from mailraft.node.consensus import forcing
 
 
 def compute_history(index: int, configuration_version: int) -> int:
-    """Return the history number of a log index, given the membership version in force there."""
+    """Return the history number of a log index: the count of forced recoveries before it.
+
+    `configuration_version` is the version of the shard's membership at that index.
+    """
     return max(
         forcing.history_number(index), forcing.count_forced_recoveries(configuration_version)
     )

@@ -102,7 +102,7 @@ class BackupManifest:
         return self.began_ms, positions, self.id
 
     def history(self, group: int) -> int:
-        """Return the number of the shard's history that this backup contains (see history.py).
+        """Return a shard's history number in this backup: the count of its forced recoveries.
 
         A `backup stream` of release 0.3.0 that ran during a forced recovery recorded the previous
         history instead.
@@ -114,7 +114,8 @@ class BackupManifest:
     def keeps_histories_apart(self) -> bool:
         """Whether the backup is from release 0.4 or later.
 
-        Earlier releases could wrongly reuse bodies from a different history.
+        Earlier releases could wrongly reuse message bodies that were backed up before a forced
+        recovery.
         """
         numbers = [int(each) for each in self.release.split(".")[:2] if each.isdecimal()]
         return numbers >= [0, 4]
@@ -126,7 +127,9 @@ class BackupManifest:
 def find_reusable_shard(
     parent: BackupManifest | None, group: int, history: int
 ) -> ShardBackup | None:
-    """Return the parent's shard backup if a new backup of this history may reuse its bodies.
+    """Return the parent's shard backup if a new backup may reuse its message bodies.
+
+    The history number counts the shard's forced recoveries, across which bodies cannot be reused.
 
     Returns None if all bodies must be read.
     """

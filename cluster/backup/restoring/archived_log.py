@@ -44,8 +44,8 @@ class LogAfterBackup:
     ) -> None:
         """Prepare to read the log that follows `base`.
 
-        With `trust`, reading continues past an entry that may belong to another history; see
-        `is_doubtful`. `names` restricts the segments that are read.
+        With `trust`, reading continues past an entry that may have been written after a forced
+        recovery of the shard; see `is_doubtful`. `names` restricts the segments that are read.
         """
         shard = base.shard(group)
         assert shard is not None, "the caller checked that the backup has this shard"
@@ -107,13 +107,17 @@ class LogAfterBackup:
             self.until_ms = max(self.until_ms, head.time_ms)
 
     def _is_earlier(self, name: str, shard: pb.ShardLog) -> bool:
-        """Return whether the segment is from an earlier history, whose later entries were lost."""
+        """Return whether a log segment predates a forced recovery that discarded its later entries.
+        """
         if shard.configuration_version:
             return get_position(shard).history < self.history
         return self.history > 0 and parse_segment_time_ms(name) < self._base.began_ms
 
     def _explain_discontinuity(self, entry: Entry, *, has_version: bool) -> str:
-        """Return why an entry does not continue the log, or "" if it does."""
+        """Return why an entry does not continue the log, or "" if it does.
+
+        `has_version` says whether the base backup records the shard's membership version.
+        """
         if entry.index != self.index + 1:
             return f"entries {self.index + 1} to {entry.index - 1} were not archived"
         if entry.term == self._term or self._is_forced(entry):

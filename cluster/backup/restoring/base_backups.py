@@ -55,9 +55,9 @@ class BaseBackups:
         return candidates[-1]
 
     def find_before(self, history: int) -> BackupManifest:
-        """Return the newest backup from before the given history.
+        """Return the newest backup from before the shard's forced recovery number `history`.
 
-        Replaying the log after it yields the data that the forced recovery lost.
+        Replaying the log after that backup yields the data that the forced recovery lost.
 
         Raises NotArchivedError if there is none.
         """
@@ -104,7 +104,10 @@ class BaseBackups:
         return next((each for each in earlier if at_ms <= self._find_end_ms(each)), last)
 
     def _find_end_ms(self, history: int) -> int:
-        """Return the latest time that is known to belong to the given history."""
+        """Return the latest time that backups and the archived log cover in one history.
+
+        A history is the period between two forced recoveries of the shard.
+        """
         newest = self._filter_by_history(history)[-1]
         log = LogAfterBackup(self._store, newest, self._group)
         last_ms = max((_get_time_ms(entry) for entry in log), default=0)

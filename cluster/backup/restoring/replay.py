@@ -111,8 +111,8 @@ def reconstruct_shard(
     """Reconstruct a shard at `at_ms`, or at the end of the archive if it is None, for the block.
 
     `backup` selects the base backup. A nonzero `before_history` instead reconstructs everything
-    that is archived of the history before that one. The temporary engine is created in
-    `scratch_directory`.
+    that was archived before the shard's forced recovery with that number. The temporary engine is
+    created in `scratch_directory`.
 
     Raises NotArchivedError, DamagedBackupError or NotStoredError.
     """

@@ -325,7 +325,7 @@ async def _create(
 
 
 def _get_current_history(target: RestoreTarget, cluster_id: str, group: int) -> int:
-    """Return the shard's current history number.
+    """Return the shard's current history number, which counts its forced recoveries.
 
     Raises ClusterError if the target is another cluster or the shard never had a forced recovery.
     """

@@ -85,7 +85,7 @@ async def warn_of_ambiguous(references: AliasReferences, account: str) -> None:
 
 
 def describe(changes: Sequence[AliasChange]) -> list[dict[str, object]]:
-    """Return the changes for JSON output."""
+    """Return the changes to aliases in the form used for JSON output."""
     return [
         {"alias": each.holder.name, "before": list(each.holder.targets), "targets": each.targets}
         for each in changes

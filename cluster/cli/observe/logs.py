@@ -58,8 +58,8 @@ def slow_log(
 
     The reason is the phase in which the call waited longest: queue (for the shard to process it),
     flush (for the leader's disk), replication (for a majority), apply, level (for replicas beyond
-    the majority) or read index. The reason stall means that the event loop was blocked. The reasons
-    handler and nodes mean that the time was spent outside these phases.
+    the majority) or read index. The reason stall means that the event loop was blocked. Time
+    outside these phases has the reason handler on a node, and the reason nodes on a router.
 
     Example: mailraft slow-log --reason flush
 

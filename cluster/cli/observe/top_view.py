@@ -35,7 +35,7 @@ class TopSnapshot:
 
 
 def to_json(snapshot: TopSnapshot) -> dict[str, object]:
-    """Return the snapshot as one JSON document."""
+    """Return one sample of `mailraft top` as a JSON document."""
     cluster = snapshot.cluster
     return {
         "status": cluster.health,
@@ -55,7 +55,7 @@ def to_json(snapshot: TopSnapshot) -> dict[str, object]:
 
 
 def render(snapshot: TopSnapshot) -> RenderableType:
-    """Render the snapshot for display on a terminal."""
+    """Render one sample of `mailraft top` for display on a terminal."""
     cluster = snapshot.cluster
     head = Text.assemble(
         (f" {cluster.health} ", f"bold reverse {_COLOURS[cluster.health]}"),

@@ -35,7 +35,7 @@ def spread_leaders(
 
 
 class _LeaderBalancer:
-    """The working state of one run of `spread_leaders`."""
+    """The working state of `spread_leaders`, which balances shard leaders across nodes."""
 
     def __init__(self, placement: Mapping[int, Sequence[int]], shares: Mapping[int, float]) -> None:
         self.leader: dict[int, int] = {}

@@ -119,7 +119,7 @@ def compute_leader_skew(
 
 
 class _PlacementBuilder:
-    """The working state of one placement computation."""
+    """The working state of one computation that assigns replicas to nodes."""
 
     def __init__(self, topology: Topology, shards: int, tolerance: float) -> None:
         self.nodes = topology.nodes

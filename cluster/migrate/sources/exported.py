@@ -52,7 +52,7 @@ class ExportMetadata:
         self._entries.put(_make_key(find_entry.file, find_entry.number), find_entry.to_line())
 
     def iter_problems(self) -> Iterator[SkippedItem]:
-        """Yield a skipped item for each invalid line of the index."""
+        """Yield a skipped item for each invalid line of the export's index file."""
         for problem in self._problems:
             name, _, reason = problem.partition(": ")
             yield SkippedItem(name, reason)
@@ -68,11 +68,12 @@ class ExportMetadata:
         return None if self._has_index and not self._mailboxes else default
 
     def iter_missing(self) -> Iterator[SkippedItem]:
-        """Yield the index entries whose messages were not found.
+        """Yield the messages that the export's index file lists but that were not found.
 
-        Call this after reading everything.
+        Call this after reading the whole export.
 
-        In a Maildir they do not count as lost, because mail software deletes and moves its files.
+        In a Maildir, missing messages do not count as lost, because mail software deletes and moves
+        its files.
         """
         for key, line in self._entries:
             if line and not self._seen.get(key):

@@ -278,7 +278,7 @@ class LocalCluster:
         self._write_run_file()
 
     def start_again(self, child: ChildProcess) -> None:
-        """Restart a process that `ended` returned."""
+        """Restart a child process that the method `ended` reported as exited."""
         child.start()
         self._write_run_file()
 

@@ -37,7 +37,7 @@ class RunFile:
 
 
 def write(directory: Path, run: RunFile) -> None:
-    """Replace run.json atomically."""
+    """Atomically replace run.json, the file that describes a running local cluster."""
     temporary = directory / f".{RUN_FILE}.{os.getpid()}"
     with open(temporary, "w", encoding="utf-8", opener=private_files.opener) as file:
         file.write(json.dumps({"version": VERSION, **asdict(run)}, indent=1) + "\n")

@@ -128,7 +128,7 @@ async def find(
 async def create(
     mail: AsyncClient, account: str, path: str, role: MailboxRole = MailboxRole.NONE
 ) -> mailbox_pb2.Mailbox:
-    """Create a mailbox and its missing superiors."""
+    """Create a mailbox and any of its parent mailboxes that are missing."""
     folders = await read(mail, account)
     if folders.get(path) is not None:
         raise NoError("Mailbox already exists", "ALREADYEXISTS")

@@ -46,7 +46,7 @@ class MailboxIndex:
         self.clear()
 
     def clear(self) -> None:
-        """Discard all cached UIDs and values of the mailbox."""
+        """Discard all cached UIDs and per-message values of the mailbox."""
         self.ranges: uids.Ranges | None = None
         self.first_unseen: int | None = None
         self._columns: dict[str, dict[int, bytes]] = {}

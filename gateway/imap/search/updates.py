@@ -44,7 +44,7 @@ class SearchUpdates:
 
     @property
     def has_contexts(self) -> bool:
-        """Whether the client has at least one update context."""
+        """Whether the client has a search whose results are kept up to date (RFC 5267)."""
         return bool(self._searches)
 
     def check_tag(self, tag: str) -> None:

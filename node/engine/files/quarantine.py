@@ -184,7 +184,7 @@ def _copy_into(store_path: Path, reason: str, copy: Callable[[Path], None]) -> N
 
 
 def _list_kept_paths(directory: Path) -> list[Path]:
-    """Return the directories of the kept stores, oldest first."""
+    """Return the directories of the damaged stores that are kept in quarantine, oldest first."""
     return sorted(
         each for each in (directory / KEPT_DIRECTORY).glob("*") if each.name != UNFINISHED
     )

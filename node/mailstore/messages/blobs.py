@@ -199,9 +199,9 @@ def _forget_upload(blob: record_pb2.BlobRecord) -> None:
 def free_unreferenced(context: CommandContext) -> None:
     """Schedule the bodies that a command left unreferenced for garbage collection.
 
-    This happens when the command was rejected or was a retry. A body that must be kept for some
-    time without a message needs its own BlobRecord before this call, and a free_body row for its
-    expiry time.
+    A command leaves bodies unreferenced if it was rejected or was a retry. A body that must be kept
+    for some time without a message needs its own BlobRecord before this call, and a row that
+    schedules its deletion (`keys.free_body`) at its expiry time.
     """
     for ordinal in range(context.body_base, context.body_base + context.body_count):
         if context.txn.read(keys.blob(context.entry_index, ordinal), record_pb2.BlobRecord) is None:

@@ -67,6 +67,6 @@ def trim(txn: Transaction, prefix: bytes, mailbox: int, modseq: int) -> None:
 
 
 def delete_all(txn: Transaction, prefix: bytes, mailbox: int) -> None:
-    """Delete all change rows of a deleted mailbox."""
+    """Delete all rows that record the changes of a deleted mailbox."""
     for family in (keys.modseq_index, keys.vanished_record):
         txn.delete_range(family(prefix, mailbox), family(prefix, mailbox + 1))

@@ -79,8 +79,9 @@ class SearchQuery:
 
     `mailbox` is 0 to search all mailboxes, and `sort` has at least one key. A page contains the
     messages that the predicate `test` does not rule out. It is full when it has `count` definite
-    matches, or `texts` messages whose match depends on their text. `threads` reads threads for the
-    predicate and notifies the search when its time slice has expired.
+    matches, or `texts` messages whose match depends on their text. `threads` reads mail threads
+    (conversations) for the predicate. Because that can be slow, `threads` also signals when the
+    search must pause so that other requests can run.
     """
 
     account_id: str
