@@ -55,7 +55,7 @@ def find(mailboxes: Sequence[mailbox_pb2.Mailbox], reference: str) -> mailbox_pb
         if matches:
             candidates = " or ".join(f"{paths_by_id[each.id]} ({each.id})" for each in matches)
             raise errors.BadFieldError(
-                f"{reference!r} is ambiguous and may be {candidates}: give the id"
+                f"{reference!r} is ambiguous and may be {candidates}: give the id of the mailbox"
             )
     spellings = {_fold_case(path): path for path in paths_by_id.values()}
     suggestions = difflib.get_close_matches(folded, spellings, 1)

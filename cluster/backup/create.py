@@ -137,7 +137,7 @@ async def _back_up_shard(
                     raise errors.from_rpc_error(error) from error
                 raise
         await asyncio.sleep(RETRY_DELAY_S)
-    raise AssertionError("unreachable: the last attempt raises")
+    raise AssertionError("unreachable code: the last attempt must return or raise")
 
 
 async def _read_shard(

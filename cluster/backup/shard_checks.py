@@ -38,7 +38,7 @@ class RowCounter:
     _last: tuple[int, bytes] = (0, b"")
 
     def add(self, pack: SnapshotPack) -> None:
-        """Count the rows of one pack.
+        """Count one batch of snapshot rows.
 
         Raises DamagedBackupError if they are damaged or out of order.
         """

@@ -175,7 +175,9 @@ class LogArchiver:
         if read.entries and [each.index for each in read.entries] != list(
             range(index + 1, index + 1 + len(read.entries))
         ):
-            raise AssertionError(f"shard {group}: entries do not follow {index}")
+            raise AssertionError(
+                f"shard {group}: the received log entries do not follow index {index}"
+            )
         if read.entries:
             self._buffered.setdefault(group, []).extend(read.entries)
             self._buffered_bytes += sum(each.ByteSize() for each in read.entries)

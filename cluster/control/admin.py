@@ -188,7 +188,7 @@ class AdminHandlers:
                 await self._observe(call)  # Later status requests then show the new level.
                 break
         else:
-            raise errors.NoLeaderError("the cluster map keeps changing: try again")
+            raise errors.NoLeaderError("the cluster map keeps changing concurrently: try again")
         return admin_pb2.FinalizeUpgradeResponse(feature_level=level)
 
     # ---- helpers ---------------------------------------------------------------------------------

@@ -63,7 +63,9 @@ def plan(observed: ClusterObservation, *, balance: bool = True) -> list[ControlA
 
 
 def count_free_move_slots(observed: ClusterObservation) -> int:
-    """Return how many more moves may start now. This is 0 while running moves overload a node."""
+    """Return how many more replica moves may start now. The result is 0 while running moves
+    overload a node.
+    """
     lags_ms = [
         each.loop_lag_ms for node, each in observed.reports.items() if observed.is_reachable(node)
     ]

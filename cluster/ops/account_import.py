@@ -115,7 +115,7 @@ class AccountImport:
         existing = await self._client.list_passwords(account, consistency=Consistency.LINEARIZABLE)
         if entry.locked and existing:
             raise ValueError(
-                f"{entry.locked}, but the account has a password here: "
+                f"{entry.locked}, but the account has a password in this cluster: "
                 "remove it with `mailraft account password --delete`"
             )
         if len(existing) >= limits.PASSWORDS_PER_ACCOUNT_MAX and all(

@@ -107,7 +107,7 @@ def _apply_quota_rules(options: Mapping[str, str], entry: PasswdEntry) -> None:
     for key, value in options.items():
         name = key.removeprefix("userdb_")
         if re.fullmatch(r"quota\d*", name) and re.search("(storage|bytes|messages)=", value):
-            raise ValueError("limits in the field quota are not supported: use quota_rule")
+            raise ValueError("limits in the extra field `quota` are not supported: use quota_rule")
         if not _QUOTA_RULE.fullmatch(name):
             continue
         mailbox, _, rules = value.partition(":")

@@ -153,7 +153,9 @@ class RecoveryPlan:
 
 
 def plan(cluster_map: cluster_pb2.ClusterMap, surveys: Surveys) -> RecoveryPlan:
-    """Compute a recovery plan from the newest surviving cluster map and the nodes' surveys."""
+    """Compute a recovery plan from the newest surviving cluster map and the nodes' reports of their
+    stored copies of shards.
+    """
     members = [each for each in cluster_map.nodes if each.state != cluster_pb2.NODE_STATE_REMOVED]
     groups = [cluster_map.meta, *cluster_map.shards]
     assessments = [_assess_group(shard, surveys) for shard in groups]

@@ -128,7 +128,9 @@ class AccountRename:
                 if change.holder.name == self._new:
                     await change.apply(self._client)
             return len(self._messages)
-        raise BusyAccountError(f"{self._old} keeps changing", "stop the clients that write to it")
+        raise BusyAccountError(
+            f"{self._old} keeps changing during the rename", "stop the clients that write to it"
+        )
 
     async def _copy_passwords(self) -> None:
         """Make the passwords of the copy equal to those of the old account."""

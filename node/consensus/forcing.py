@@ -63,7 +63,7 @@ def has_successor(replica: ReplicaId) -> bool:
 
 def successor_id(replica: ReplicaId) -> ReplicaId:
     """Return the new id that a replica receives when it is forced."""
-    assert has_successor(replica), f"replica {replica:#x} was forced too often"
+    assert has_successor(replica), f"replica {replica:#x} has had too many forced recoveries"
     return replica + FORCED_INCARNATION
 
 

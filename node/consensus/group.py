@@ -324,8 +324,7 @@ class RaftGroup:
         return writes
 
     def take_envelopes(self) -> list[tuple[raft_pb2.Envelope, int]]:
-        """Return the Raft messages to send, each with the number of the disk write that it awaits.
-        """
+        """Return the Raft messages to send, each with the number of the disk write it awaits."""
         return [
             (envelope, self._required_sequence(envelope)) for envelope in self.raft.take_envelopes()
         ]

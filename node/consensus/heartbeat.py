@@ -80,8 +80,7 @@ class IncomingHeartbeats:
     unfollowed: set[GroupId] = field(default_factory=set)
 
     def has_new_set(self, heartbeat: raft_pb2.Heartbeat) -> bool:
-        """Return whether a heartbeat carries a new list of the Raft groups that its sender leads.
-        """
+        """Return whether a heartbeat carries a new list of the groups that its sender leads."""
         return heartbeat.complete and heartbeat.led_version != self.version
 
     def replace_set(self, heartbeat: raft_pb2.Heartbeat) -> None:

@@ -197,7 +197,7 @@ class RaftHost:
     def _on_durable(self, durable: int) -> None:
         if durable > self._sequence:
             raise AssertionError(
-                f"write sequence {durable} cannot be durable: the last one issued is "
+                f"disk write number {durable} cannot be durable: the last one issued is "
                 f"{self._sequence}"
             )
         self._durable = max(self._durable, durable)

@@ -19,7 +19,10 @@ _Key = tuple[GroupId, int]
 
 
 class Generations:
-    """Holds one view per live generation, and the list of generations that await removal."""
+    """Holds one view per live generation, and the list of generations that await removal.
+
+    A generation is one copy of a replica's state. A snapshot is received into a new generation.
+    """
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
@@ -34,13 +37,15 @@ class Generations:
         return view
 
     def update_cache(self, state: GroupState, effects: Effects) -> None:
-        """Update the cached rows of the live generation after `effects` were written."""
+        """Update the cached rows of a replica's current state after `effects` were written."""
         view = self._views.get((state.group, state.metadata.generation))
         if view is not None:
             view.update_cache(effects)
 
     def read_applied(self, group: GroupId, generation: int) -> AppliedPosition | None:
-        """Return the applied position stored in a generation, or None if it has none."""
+        """Return the applied log position in one generation (copy) of a replica's state, or None if
+        that generation has none.
+        """
         prefix = keys.state_prefix(group, generation)
         row = self._backend.get(keys.STATE, prefix + keys.SHARD_RECORD)
         return records.decode_applied(row) if row is not None else None
@@ -70,7 +75,7 @@ class Generations:
 def sweep(
     backend: Backend, batch: WriteBatchBuilder, group: GroupId, metadata: ReplicaMetadata
 ) -> None:
-    """At startup, delete the rows of all generations of a group except the live one."""
+    """At startup, delete all generations (copies) of a group's state except the current one."""
     live = metadata.generation
     for first, end in ((0, live), (live + 1, metadata.reserved_generation + 1)):
         if first < end and _has_rows(backend, group, first, end):
@@ -80,7 +85,7 @@ def sweep(
 
 
 def sweep_all(backend: Backend, batch: WriteBatchBuilder, group: GroupId, last: int) -> None:
-    """At startup, delete the rows that a removed replica left in generations up to `last`."""
+    """At startup, delete a removed replica's generations (copies of its state) up to `last`."""
     if _has_rows(backend, group, 0, last + 1):
         _delete(batch, group, 0, last + 1)
 

@@ -36,7 +36,10 @@ def hard_state(group: int) -> bytes:
 
 
 def removed_group(group: int) -> bytes:
-    """Return the key that stores the highest generation used by a group's removed replica."""
+    """Return the key that stores the highest generation used by a group's removed replica.
+
+    A generation number identifies one copy of a replica's state.
+    """
     return b"gone" + U32.pack(group)
 
 
@@ -393,7 +396,10 @@ def free_body(due_ms: int, index: int = 0, ordinal: int = 0) -> bytes:
 
 
 def parse_free_body(key: bytes) -> tuple[int, int, int]:
-    """Return the time, log index and ordinal in a key that schedules a body for deletion."""
+    """Parse a key that schedules a message body for deletion.
+
+    Return the scheduled time, the body's log index, and its position among that entry's bodies.
+    """
     due_ms, index, ordinal = _FREE_BODY.unpack(key[-_FREE_BODY.size :])
     return due_ms, index, ordinal
 

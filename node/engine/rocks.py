@@ -87,7 +87,7 @@ class RocksTable:
         try:
             self._writer.open(str(path))
         except Exception as error:
-            raise _write_error("open a table", error) from error
+            raise _write_error("cannot create an SST file", error) from error
 
     @property
     def size_bytes(self) -> int:
@@ -97,14 +97,14 @@ class RocksTable:
         try:
             self._writer[key] = value
         except Exception as error:
-            raise _write_error("write a table", error) from error
+            raise _write_error("cannot write an SST file", error) from error
         self._bytes += len(key) + len(value)
 
     def finish(self) -> None:
         try:
             self._writer.finish()
         except Exception as error:
-            raise _write_error("finish a table", error) from error
+            raise _write_error("cannot finish an SST file", error) from error
 
     def discard(self) -> None:
         self.path.unlink(missing_ok=True)

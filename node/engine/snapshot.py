@@ -93,7 +93,9 @@ class SnapshotSource:
         )
 
     def packs(self) -> Iterator[SnapshotPack]:
-        """Yield the snapshot's packs in order, reading each on demand. Raises CorruptionError."""
+        """Yield the snapshot's packs (batches of rows) in order, reading each on demand. Raises
+        CorruptionError.
+        """
         count = rows = checksum = 0
         for family, scan in self._scans:
             for row_count, data in _split_into_packs(scan):
@@ -106,7 +108,7 @@ class SnapshotSource:
 
 
 class SnapshotSink:
-    """Writes received snapshot packs to SST files, under a generation that is not live yet."""
+    """Writes a received snapshot to SST files, as a copy of the state that is not in use yet."""
 
     def __init__(self, backend: Backend, group: GroupId, generation: int) -> None:
         self._backend, self._group, self._generation = backend, group, generation
@@ -120,7 +122,9 @@ class SnapshotSink:
         self.packs_received = 0
 
     def add(self, pack: SnapshotPack) -> None:
-        """Verify the next pack and write its rows. Raises SnapshotDamagedError or DiskError."""
+        """Verify the next pack (batch of snapshot rows) and write its rows. Raises
+        SnapshotDamagedError or DiskError.
+        """
         if pack.number != self.packs_received:
             raise SnapshotDamagedError(
                 f"received pack {pack.number}, but expected pack {self.packs_received}"
@@ -185,7 +189,7 @@ class SnapshotSink:
 
 
 def _split_into_packs(scan: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[int, bytes]]:
-    """Split a scan at the pack limits, and yield the row count and encoded rows of each pack."""
+    """Split a scan into batches of limited size, and yield their row counts and encoded rows."""
     parts: list[bytes] = []
     count = size_bytes = 0
     for key, value in scan:
@@ -202,7 +206,7 @@ def _split_into_packs(scan: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[int
 
 
 def decode_pack(pack: SnapshotPack) -> list[tuple[bytes, bytes]]:
-    """Verify a pack and return its rows. Raises SnapshotDamagedError."""
+    """Verify a pack (batch of snapshot rows) and return its rows. Raises SnapshotDamagedError."""
     if pack.crc32c != _checksum(pack.number, pack.family, pack.row_count, pack.rows):
         raise SnapshotDamagedError(f"pack {pack.number} is damaged: its checksum does not match")
     rows = _unpack(pack)

@@ -240,7 +240,10 @@ class Store:
         return GroupLog(self._backend, self._groups, group)
 
     def view(self, group: GroupId) -> StateView:
-        """Return a view of a group's live generation. Holding it keeps that generation on disk."""
+        """Return a view of a group's current state.
+
+        Holding the view keeps that copy of the state on disk, even if a snapshot replaces it.
+        """
         return self._generations.view(self._state(group))
 
     def body(self, group: GroupId, index: int, ordinal: int) -> bytes | None:
@@ -378,7 +381,10 @@ class Store:
         return number
 
     def receive(self, group: GroupId, generation: int) -> SnapshotSink:
-        """Return a sink for a snapshot's packs. `generation` must be reserved and flushed."""
+        """Return a sink that stores a received snapshot as a new copy of the group's state.
+
+        `generation` is the number of that copy. Its reservation must already be flushed.
+        """
         state = self._state(group)
         assert state.metadata.generation < generation <= state.metadata.reserved_generation
         return SnapshotSink(self._backend, group, generation)
@@ -391,7 +397,7 @@ class Store:
         self.drop_retired()
 
     def drop_retired(self) -> None:
-        """Delete the generations that are no longer live and have no remaining views."""
+        """Delete the obsolete copies of replica state that no view refers to any more."""
         if not self._generations.has_retired:
             return
         batch = self._backend.batch()

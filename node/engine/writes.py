@@ -175,7 +175,7 @@ def _write_effects(
             continue
         match effect:
             case Put():
-                raise AssertionError("Put has no subclasses")
+                raise AssertionError("unexpected subclass of Put")
             case Delete(key):
                 batch.delete(keys.STATE, prefix + key)
             case DeleteRange(start, end):

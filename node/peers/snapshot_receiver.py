@@ -107,8 +107,9 @@ class SnapshotReceiver:
         return status is not None and status.commit_index >= offer.index
 
     async def _begin(self, offer: snapshot_pb2.SnapshotOffer) -> _IncomingSnapshot:
-        """Resume the partial snapshot that matches an offer, or start one under a new
-        generation.
+        """Resume the partial snapshot that matches a sender's offer, or start a new one.
+
+        A new snapshot is stored under a new generation number, apart from the current state.
         """
         self._expire()
         existing = self._receiving.get(offer.group)

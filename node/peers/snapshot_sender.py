@@ -54,7 +54,10 @@ class SnapshotRejectedError(Exception):
 
 
 class _PackFeed:
-    """Supplies a snapshot's packs in order, and keeps unacknowledged ones for a resumed stream."""
+    """Supplies a snapshot's packs (batches of rows) in order.
+
+    Unacknowledged packs are kept, so that an interrupted stream can resume.
+    """
 
     def __init__(self, source: SnapshotSource) -> None:
         self._source = source
@@ -66,7 +69,9 @@ class _PackFeed:
         self.held_loop_ms = 0.0
 
     def take(self) -> SnapshotPack | None:
-        """Return the next pack to send, or None after the last one. Raises CorruptionError."""
+        """Return the next batch of snapshot rows to send, or None after the last one. Raises
+        CorruptionError.
+        """
         if self._next == len(self._unacknowledged):
             start_s = time.perf_counter()
             pack = next(self._packs, None)
@@ -81,7 +86,7 @@ class _PackFeed:
         return pack
 
     def acknowledge(self, count: int) -> None:
-        """Release the first `count` packs, which the receiver has acknowledged."""
+        """Release the first `count` batches of snapshot rows, which the receiver acknowledged."""
         while self._unacknowledged and self._unacknowledged[0].number < count:
             if self._next == 0:
                 self._unacknowledged.popleft()
@@ -98,7 +103,7 @@ class _PackFeed:
         self.acknowledge(count)
         if self._unacknowledged and self._unacknowledged[0].number != count:
             raise SnapshotRejectedError(
-                f"cannot resume, because pack {count} is no longer buffered"
+                f"cannot resume the snapshot transfer, because pack {count} is no longer buffered"
             )
 
     def end(self) -> snapshot_pb2.SnapshotEnd:

@@ -35,7 +35,7 @@ from mailraft.node.runtime.snapshot_frames import pack_from_wire
 
 @dataclass(frozen=True, slots=True)
 class ImportedCopy:
-    """A completely imported copy of a shard, stored in a generation that is not live yet."""
+    """A completely imported copy of a shard, which is not yet the replica's current state."""
 
     generation: int
     offer: snapshot_pb2.SnapshotOffer

@@ -321,7 +321,7 @@ def _shard_name(group: GroupId) -> str:
 
 def _check_successor(replica: ReplicaId) -> None:
     if not forcing.has_successor(replica):
-        raise errors.JobConflictError(f"replica {replica:#x} was forced too often")
+        raise errors.JobConflictError(f"replica {replica:#x} has had too many forced recoveries")
 
 
 def _is_done(request: recovery_service_pb2.ForceRequest, configuration: Configuration) -> bool:

@@ -42,7 +42,7 @@ class UnreadableCopyError(Exception):
 
 @dataclass(slots=True)
 class SurveyResult:
-    """The result of a survey: the copies that were read, and the stores that could not be read."""
+    """The shard copies found in a node's stores, and the stores that could not be read."""
 
     copies: list[pb.SurveyedReplica] = field(default_factory=list)
     unread: list[pb.UnreadCopies] = field(default_factory=list)

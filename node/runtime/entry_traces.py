@@ -83,8 +83,7 @@ class EntryTraces:
                 _put(self._followed, (trace.group, trace.index), followed)
 
     def on_written(self, sequence: int, now_s: float) -> None:
-        """Record the number of this Raft step's disk write in the traced entries received so far.
-        """
+        """Assign the number of this step's disk write to the traced entries received before it."""
         for each in self._iter_follower_traces():
             if not each.sequence:
                 each.sequence, each.written_s = sequence, now_s

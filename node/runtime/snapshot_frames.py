@@ -23,7 +23,7 @@ def pack_from_wire(message: snapshot_pb2.SnapshotPack) -> SnapshotPack:
 
 
 def end_to_wire(source: SnapshotSource) -> snapshot_pb2.SnapshotEnd:
-    """Return the final message of a snapshot, with its totals. All packs must have been read."""
+    """Return the final message of a snapshot, with its totals. All rows must have been read."""
     totals = source.totals
     assert totals is not None, "all packs must have been read"
     return snapshot_pb2.SnapshotEnd(

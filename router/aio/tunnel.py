@@ -60,8 +60,7 @@ class ClientTunnel:
 
     @staticmethod
     def is_worthwhile(calls: int) -> bool:
-        """Return whether to open a multiplexing stream to a server that has served `calls` calls.
-        """
+        """Return whether to open a multiplexing stream after `calls` calls to a server."""
         return calls >= OPEN_AFTER_CALLS and len(_running) < TUNNELS_MAX
 
     def accepts(self, size_bytes: int) -> bool:

@@ -132,7 +132,7 @@ def _check(method: str, request: Any, accounts: AccountScope) -> None:
         accounts.check(account_id)
     elif method not in _ACCOUNT_INDEPENDENT_PATHS and not method.startswith("/grpc."):
         raise errors.AccountNotAllowedError(
-            f"{method} covers all accounts, but the certificate is limited"
+            f"{method} covers all accounts, but the certificate is limited to some accounts"
         )
 
 

@@ -39,8 +39,7 @@ class ArchivePosition:
 
     @property
     def history(self) -> int:
-        """The history number of this position: the count of the shard's earlier forced recoveries.
-        """
+        """The history number of this position: the count of earlier forced recoveries."""
         return compute_history(self.index, self.configuration_version)
 
 

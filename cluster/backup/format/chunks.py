@@ -60,7 +60,9 @@ class ShardWriter:
         self.new_bytes = 0
 
     def add(self, family: int, key: bytes, value: bytes) -> None:
-        """Add the next row. The key must not include the group and generation prefix."""
+        """Add the next row to the backup. The key must lack the prefix that identifies the
+        replica's group and state generation.
+        """
         if family == BODY_FAMILY:
             index, _ = keys.relative_body_position(key)
             # All bodies of one log entry go into the same chunk, so that chunks have disjoint index
@@ -151,7 +153,7 @@ def read_chunk(store: BackupStore, kind: BackupFileKind, chunk: BackupChunk) -> 
 def iter_packs(
     store: BackupStore, shard: ShardBackup, on_progress: Callable[[int], None] = lambda _: None
 ) -> Iterator[SnapshotPack]:
-    """Yield the chunks of a shard backup as snapshot packs.
+    """Yield the chunks of a shard backup as snapshot packs (batches of rows).
 
     Raises DamagedBackupError or NotStoredError.
     """
@@ -168,7 +170,7 @@ def iter_packs(
 
 
 def decode_rows(name: str, pack: SnapshotPack) -> list[Row]:
-    """Decode the rows of a snapshot pack. Raises DamagedBackupError, with `name` in its message."""
+    """Decode one batch of snapshot rows. Raises DamagedBackupError, with `name` in its message."""
     try:
         return decode_pack(pack)
     except SnapshotDamagedError as error:

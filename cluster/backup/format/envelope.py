@@ -55,7 +55,9 @@ def unseal(kind: BackupFileKind, name: str, sealed: bytes) -> bytes:
             f"{name} has format {format_version}, but this release supports only format {FORMAT}",
             "use the release that created it",
         )
-    raise DamagedBackupError(f"{name} is damaged", "restore it from a copy of the store")
+    raise DamagedBackupError(
+        f"{name} is damaged", "restore the file from a copy of the backup store"
+    )
 
 
 def _build_header(kind: BackupFileKind, data: bytes) -> bytes:

@@ -130,7 +130,6 @@ def find_reusable_shard(
     """Return the parent's shard backup if a new backup may reuse its message bodies.
 
     The history number counts the shard's forced recoveries, across which bodies cannot be reused.
-
     Returns None if all bodies must be read.
     """
     if parent is None or parent.history(group) != history:
@@ -144,7 +143,7 @@ def decode(name: str, sealed: bytes) -> BackupManifest:
     fields["shards"] = tuple(_decode_shard(each) for each in fields["shards"])
     manifest = BackupManifest(**fields)
     if manifest.name != name:
-        raise DamagedBackupError(f"{name} holds the manifest {manifest.name}")
+        raise DamagedBackupError(f"{name} holds the manifest of another backup, {manifest.name}")
     return manifest
 
 

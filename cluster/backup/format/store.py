@@ -101,7 +101,7 @@ class DirectoryStore:
             return (self._root / name).read_bytes()
         except FileNotFoundError:
             raise NotStoredError(
-                f"{name} is missing", "check the store: mailraft backup verify"
+                f"{name} is missing", "check the backup store: mailraft backup verify"
             ) from None
 
     def has(self, name: str) -> bool:
@@ -125,7 +125,8 @@ class DirectoryStore:
                 fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 raise StoreBusyError(
-                    "another backup or prune is using this store", "wait until it has finished"
+                    "another backup or prune is using this backup store",
+                    "wait until it has finished",
                 ) from None
             yield
         finally:

@@ -42,7 +42,9 @@ class AccountSnapshot:
 def read_body(
     shard: RestoredShard, position: tuple[int, int], blob: record_pb2.BlobRecord
 ) -> bytes:
-    """Return the body at (index, ordinal) after verifying its hash. Raises DamagedBackupError."""
+    """Return message body number `ordinal` of log entry `index` after verifying its hash. Raises
+    DamagedBackupError.
+    """
     index, ordinal = position
     single_part = record_pb2.BlobPart(index=index, ordinal=ordinal, size_bytes=blob.size_bytes)
     raw = b"".join(_read_part(shard, part) for part in blob.parts or [single_part])

@@ -102,7 +102,7 @@ class AccountWriter:
             ):
                 if not attempts_left:
                     raise
-        raise AssertionError("unreachable: the last attempt raises")
+        raise AssertionError("unreachable code: the last attempt must return or raise")
 
     async def _write(self, *, dry_run: bool) -> AccountRestoreResult:
         snapshot, keep = self._snapshot, self._policy.keep

@@ -107,8 +107,7 @@ class LogAfterBackup:
             self.until_ms = max(self.until_ms, head.time_ms)
 
     def _is_earlier(self, name: str, shard: pb.ShardLog) -> bool:
-        """Return whether a log segment predates a forced recovery that discarded its later entries.
-        """
+        """Return whether a log segment predates the last forced recovery before the backup."""
         if shard.configuration_version:
             return get_position(shard).history < self.history
         return self.history > 0 and parse_segment_time_ms(name) < self._base.began_ms
@@ -116,7 +115,8 @@ class LogAfterBackup:
     def _explain_discontinuity(self, entry: Entry, *, has_version: bool) -> str:
         """Return why an entry does not continue the log, or "" if it does.
 
-        `has_version` says whether the base backup records the shard's membership version.
+        `has_version` says whether the entry's archived segment records the shard's membership
+        version.
         """
         if entry.index != self.index + 1:
             return f"entries {self.index + 1} to {entry.index - 1} were not archived"

@@ -187,7 +187,7 @@ def check_different_cluster(target: RestoreTarget, cluster_id: str) -> None:
     """Raise ClusterError if the target is the cluster that was backed up."""
     if target.map.cluster_id == cluster_id:
         raise ClusterError(
-            "this is the cluster that was backed up",
+            "the target of the restore is the cluster that was backed up",
             "restore into a new cluster, or restore single accounts: mailraft restore account",
         )
 

@@ -126,7 +126,9 @@ async def flag(
     if not added | removed:
         raise SettingsError("no flag was specified", "use --add FLAG or --remove FLAG")
     if added & removed:
-        raise SettingsError(f"{', '.join(added & removed)}: both added and removed")
+        raise SettingsError(
+            f"{', '.join(added & removed)}: a flag cannot be both added and removed"
+        )
     # The Deleted flag is stored per mailbox; all other flags are stored per message.
     mark = None
     if DELETED in added | removed:

@@ -42,7 +42,9 @@ def node(
     if context.invoked_subcommand is None:
         processes.node(config, with_parent)
     elif config is not None:
-        raise typer.BadParameter("it cannot be combined with a subcommand", param_hint="--config")
+        raise typer.BadParameter(
+            "this option cannot be combined with a subcommand", param_hint="--config"
+        )
 
 
 @app.command("list")

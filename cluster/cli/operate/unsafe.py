@@ -127,7 +127,8 @@ async def drop_copies(session: CommandSession, dry_run: DryRunOption = False) ->
         if plan.lost:
             names = _format_shard_names(plan.lost)
             raise recovery.QuorumStillLostError(
-                f"{names} cannot elect a leader: a copy may be needed", "mailraft unsafe recover"
+                f"{names} cannot elect a leader: a copy may be needed to recover from",
+                "mailraft unsafe recover",
             )
         if session.output is Output.TABLE:
             typer.echo("\n".join(kept))

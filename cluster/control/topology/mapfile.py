@@ -164,7 +164,7 @@ def _check_sealed(path: Path, text: str) -> None:
             text
         ) in _read_checksums(path)
     if not is_valid:
-        raise MapFileError("its checksum does not match")
+        raise MapFileError("the map's checksum does not match")
 
 
 def _compute_checksum(text: str) -> str:
@@ -185,17 +185,17 @@ def check(cluster_map: cluster_pb2.ClusterMap) -> None:
     nodes.
     """
     if not cluster_map.cluster_id:
-        raise MapFileError("it has no cluster_id")
+        raise MapFileError("the map has no cluster_id")
     if not cluster_map.epoch:
-        raise MapFileError("its epoch is 0")
+        raise MapFileError("the map's epoch is 0")
     if cluster_map.slot_count != SLOTS:
-        raise MapFileError(f"it has {cluster_map.slot_count} slots, not {SLOTS}")
+        raise MapFileError(f"the map has {cluster_map.slot_count} slots, not {SLOTS}")
     if cluster_map.feature_level > feature_levels.LEVEL:
         raise TooOldError(cluster_map.feature_level)
     _check_nodes(cluster_map)
     shards = [shard.id for shard in cluster_map.shards]
     if not shards or shards != sorted(set(shards)):
-        raise MapFileError("its shard numbers must be unique and ascending")
+        raise MapFileError("the shard numbers must be unique and ascending")
     _check_slots(cluster_map, set(shards))
     nodes = {node.id for node in cluster_map.nodes}
     if cluster_map.HasField("meta"):
@@ -207,14 +207,14 @@ def check(cluster_map: cluster_pb2.ClusterMap) -> None:
 def _check_nodes(cluster_map: cluster_pb2.ClusterMap) -> None:
     numbers = [node.id for node in cluster_map.nodes]
     if not numbers or len(numbers) > NODES_MAX:
-        raise MapFileError(f"it must have from 1 to {NODES_MAX} nodes, not {len(numbers)}")
+        raise MapFileError(f"the map must have from 1 to {NODES_MAX} nodes, not {len(numbers)}")
     if numbers != sorted(set(numbers)) or 0 in numbers:
-        raise MapFileError("its node numbers must be positive, unique and ascending")
+        raise MapFileError("the node numbers must be positive, unique and ascending")
     members = [node for node in cluster_map.nodes if node.state != cluster_pb2.NODE_STATE_REMOVED]
     for name in ("name", "address"):
         values = [getattr(node, name) for node in members]
         if len(set(values)) != len(values):
-            raise MapFileError(f"two of its nodes have the same {name}")
+            raise MapFileError(f"two nodes have the same {name}")
     for node in members:
         try:
             split_address(node.address)
@@ -226,14 +226,14 @@ def _check_slots(cluster_map: cluster_pb2.ClusterMap, shards: set[int]) -> None:
     expected = 0
     for part in cluster_map.slots:
         if part.first_slot != expected or part.last_slot < part.first_slot:
-            raise MapFileError(f"its slot ranges are not contiguous at slot {expected}")
+            raise MapFileError(f"the slot ranges are not contiguous at slot {expected}")
         if part.shard not in shards:
             raise MapFileError(
                 f"slots {part.first_slot} to {part.last_slot} belong to an unknown shard"
             )
         expected = part.last_slot + 1
     if expected != SLOTS:
-        raise MapFileError(f"its slots end at {expected - 1}, not at {SLOTS - 1}")
+        raise MapFileError(f"the slots end at {expected - 1}, not at {SLOTS - 1}")
 
 
 def _check_replicas(shard: cluster_pb2.Shard, nodes: set[int]) -> None:

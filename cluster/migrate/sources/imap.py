@@ -303,7 +303,10 @@ class ImapSource:
                     continue
                 if reconnected:
                     message = f"the connection to {self._host} was lost twice: {error}"
-                    raise UnreachableError(message, "run the import again to resume") from None
+                    raise UnreachableError(
+                        message,
+                        "when the source IMAP server is reachable, run the import again to resume",
+                    ) from None
                 reconnected = True
             except (IMAPClientError, ClusterError) as error:
                 if not backoff.wait(error):

@@ -270,7 +270,10 @@ def roll(folder: Path, step: Step, *, dry_run: bool = False) -> list[str]:
             "the new authority has not signed the certificates yet", "run --authority sign first"
         )
     if path.read_bytes() == _encode_certificate(old.certificate):
-        raise CertificateError(f"{path} trusts only one authority", "start with --authority trust")
+        raise CertificateError(
+            f"{path} trusts only one authority instead of the old and the new one",
+            "start with --authority trust",
+        )
     others = [
         each.name for each in inspect(folder)[1:] if not _is_signed_by(folder, each.name, old)
     ]

@@ -50,7 +50,7 @@ class SearchUpdates:
     def check_tag(self, tag: str) -> None:
         """Raise BadError if an update context has this tag (RFC 5267 section 4.3)."""
         if tag in self._searches:
-            raise BadError("An update context with this tag already exists")
+            raise BadError("A search with RETURN (UPDATE) already has this tag")
 
     async def add(
         self,
@@ -88,7 +88,7 @@ class SearchUpdates:
     def cancel(self, tag: str) -> None:
         """Remove an update context. Raise NoError if none has this tag."""
         if self._searches.pop(tag, None) is None:
-            raise NoError("No search has this tag")
+            raise NoError("No search with RETURN (UPDATE) has this tag")
 
     def clear(self) -> None:
         """Remove all update contexts, because the mailbox is being closed."""

@@ -63,7 +63,7 @@ def chain_digest(previous: bytes, effects: Iterable[Effect]) -> bytes:
             continue
         match effect:
             case Put():
-                raise AssertionError("Put has no subclasses")
+                raise AssertionError("unexpected subclass of Put")
             case Delete(key):
                 parts += (_DELETE, _LENGTH.pack(len(key)), key)
             case DeleteRange(start, end):

@@ -93,7 +93,7 @@ def test_import_reports_a_lock_that_it_cannot_apply(admin: Admin) -> None:
     """A locked user whose account already has a password is rejected, and the password is kept."""
     admin.import_(f"ann:{HASH}", "--create")
     result = admin.import_("ann:{PLAIN}new::::::nologin=y", status=ExitCode.FAILED)
-    assert "has a password here" in result.stderr
+    assert "has a password in this cluster" in result.stderr
     assert not admin.can_log_in("ann", "new")
 
 

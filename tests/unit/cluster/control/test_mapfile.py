@@ -119,12 +119,12 @@ def _no_shards(cluster_map: cluster_pb2.ClusterMap) -> None:
 @pytest.mark.parametrize(
     ("change", "expected_text"),
     [
-        (_no_epoch, "its epoch is 0"),
+        (_no_epoch, "the map's epoch is 0"),
         (_no_cluster, "no cluster_id"),
         (_other_slots, "1024 slots, not 16384"),
-        (_gap, "its slot ranges are not contiguous"),
-        (_overlap, "its slot ranges are not contiguous"),
-        (_short, "its slots end at"),
+        (_gap, "the slot ranges are not contiguous"),
+        (_overlap, "the slot ranges are not contiguous"),
+        (_short, "the slots end at"),
         (_unknown_shard, "belong to an unknown shard"),
         (_no_replicas, "shard 1 has no replicas"),
         (_unknown_node, "on the unknown node 1"),
@@ -132,8 +132,8 @@ def _no_shards(cluster_map: cluster_pb2.ClusterMap) -> None:
         (_foreign_replica, "does not belong to node"),
         (_same_address, "the same address"),
         (_bad_address, "must be HOST:PORT"),
-        (_unsorted_nodes, "its node numbers must be positive, unique and ascending"),
-        (_no_shards, "its shard numbers must be unique and ascending"),
+        (_unsorted_nodes, "the node numbers must be positive, unique and ascending"),
+        (_no_shards, "the shard numbers must be unique and ascending"),
     ],
 )
 def test_an_invalid_map_is_rejected(tmp_path: Path, change: MapChange, expected_text: str) -> None:
