@@ -127,7 +127,7 @@ async def drop_copies(session: CommandSession, dry_run: DryRunOption = False) ->
         if plan.lost:
             names = _format_shard_names(plan.lost)
             raise recovery.QuorumStillLostError(
-                f"{names} cannot elect a leader: a copy may be needed to recover from",
+                f"{names} cannot elect a leader: recovery from a stored copy may be needed",
                 "mailraft unsafe recover",
             )
         if session.output is Output.TABLE:
