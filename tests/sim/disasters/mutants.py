@@ -96,7 +96,7 @@ def mix_archive_histories() -> Iterator[None]:
     with ExitStack() as patches:
         patches.enter_context(reuse_ids_unchecked())
         for module in (archive, archived_log, manifest, stream):
-            patches.enter_context(mock.patch.object(module, "history_of", return_value=0))
+            patches.enter_context(mock.patch.object(module, "compute_history", return_value=0))
         patches.enter_context(
             mock.patch.object(archived_log.LogAfterBackup, "_explain_discontinuity", broken)
         )

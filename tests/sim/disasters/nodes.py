@@ -152,7 +152,7 @@ class SimulatedNode:
     async def run_round(self) -> None:
         """Do nothing, because the simulation queries the other replicas directly."""
 
-    def others_serving(self, _group: GroupId) -> frozenset[ReplicaId]:
+    def list_serving_peers(self, _group: GroupId) -> frozenset[ReplicaId]:
         return frozenset(
             each.replica.replica
             for each in self.cluster.members()

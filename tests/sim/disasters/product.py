@@ -41,7 +41,7 @@ def without_pauses() -> Iterator[None]:
     """Remove the pauses between retries while the block runs."""
     with ExitStack() as patches:
         for module in (create, node_client):
-            patches.enter_context(mock.patch.object(module, "PAUSE_S", 0.0))
+            patches.enter_context(mock.patch.object(module, "RETRY_DELAY_S", 0.0))
         yield
 
 
