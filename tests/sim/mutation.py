@@ -207,7 +207,8 @@ def find_detections(mutant: Mutant) -> Iterator[tuple[str, str]]:
 def _failure(mutant: Mutant, run: Callable[[], object]) -> str:
     """Run a check with a mutant applied, and return its error, or "" if it passes.
 
-    Any exception counts, whether it comes from a property, the engine or pysyncobj.
+    Any exception counts, whether it comes from a property, the engine or pysyncobj. If the
+    mutant's own text is invalid, `mutated` raises BrokenMutantError.
     """
     with apply_mutant(mutant), redirect_stderr(StringIO()):
         try:
