@@ -210,6 +210,7 @@ def run_step(store: SingleAccountStore, step: tuple[str, int, int]) -> None:
     store.run(command)
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(before=STEPS, between=STEPS, after=STEPS, count=st.integers(2, 6), pages=st.integers(0, 4))
 def test_applying_changes_to_a_copy_yields_the_current_state(

@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from apply_driver import ApplyDriver
 from dict_view import DictView
 from mailbox_driver import (
@@ -72,6 +74,7 @@ def get_rows(mail: ApplyDriver) -> dict[bytes, bytes]:
     return mail.view.rows
 
 
+@pytest.mark.slow
 def test_processes_agree_whatever_their_hash_seed() -> None:
     """Processes with different hash seeds reach identical state for the same commands."""
     code = "import test_determinism; print(test_determinism.scenario())"

@@ -196,6 +196,7 @@ def test_messages_elsewhere_outlive_a_mailbox(mail: Driver, alice: str) -> None:
     mail.audit()
 
 
+@pytest.mark.slow
 def test_a_large_mailbox_disappears_immediately(mail: Driver, alice: str) -> None:
     """A large mailbox and its messages disappear at once, although they are removed in steps.
 

@@ -9,6 +9,7 @@ import pytest
 ROOT = Path(__file__).parents[2]
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(240)  # Each mutant needs a test run.
 def test_no_mutant_survives() -> None:
     """The tests detect every mutant. This uses a subprocess because the mutants patch the code."""

@@ -125,6 +125,7 @@ def test_an_expired_request_id_is_rejected(mail: Driver, alice: str) -> None:
     assert len(mail.messages(alice, "1")) == 1
 
 
+@pytest.mark.slow
 def test_replies_outside_the_window_are_removed(mail: Driver, alice: str) -> None:
     """Stored replies are removed after the deduplication window and kept within it."""
     for day in range(10):

@@ -135,6 +135,7 @@ def deliveries_of_a_move() -> int:
     return len(world.delivered)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shard", [META_GROUP, 1])
 @pytest.mark.parametrize("away", [8, 60])
 @pytest.mark.parametrize("who", ["controller", "source", "target", "leader"])

@@ -107,6 +107,7 @@ def histories() -> None:
         run_history(seed)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("mutant", MUTANTS)
 def test_removing_a_safety_check_is_detected(

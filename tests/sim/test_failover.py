@@ -44,6 +44,7 @@ def _term(world: World, group: int) -> int:
     return max(term for led_group, term in world.watch.leaders if led_group == group)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [3, 5])
 def test_a_killed_leader_is_replaced_at_once(nodes: int) -> None:
     """Followers react to broken streams without an election timeout, and rarely split the vote."""

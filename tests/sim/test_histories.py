@@ -19,6 +19,7 @@ SEED0 = int(os.environ.get("MAILRAFT_SIM_SEED0", "0"))
 ACKNOWLEDGED_MIN, POWER_CUTS_MIN, ELECTIONS_MIN = 100, 2, 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", range(SEED0, SEED0 + SEEDS, CHUNK))
 def test_every_history_is_safe_and_recovers(first: int) -> None:
     """All safety properties hold during random faults, and the cluster recovers afterwards.
@@ -45,6 +46,7 @@ def test_histories_that_once_failed(seed: int) -> None:
     run_history(seed)
 
 
+@pytest.mark.slow
 def test_same_seed_same_transcript_in_another_process() -> None:
     """A history depends only on its seed, so a failure can be reproduced in any process."""
     code = (
@@ -67,6 +69,7 @@ def test_same_seed_same_transcript_in_another_process() -> None:
     assert transcripts[0] == transcripts[1]
 
 
+@pytest.mark.slow
 def test_a_failure_is_minimized() -> None:
     """A failure is reported with the fewest faults that cause it, and the end of its transcript."""
     with apply_mutant(COMMIT_BEFORE_OWN_FLUSH):

@@ -24,6 +24,7 @@ def assert_all_rejoined(history: History) -> None:
             assert not node.disk.load(group).rejoining
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", range(SEED0, SEED0 + SEEDS, 10))
 def test_a_lost_disk_loses_nothing(first: int) -> None:
     """A voter can restart with an empty disk during other faults without violating safety.
@@ -34,6 +35,7 @@ def test_a_lost_disk_loses_nothing(first: int) -> None:
         assert_all_rejoined(run_with_lost_disk(seed, damaged=seed % 2 == 0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", range(SEED0, SEED0 + SEEDS // 2, 5))
 def test_a_lost_disk_while_members_change(first: int) -> None:
     """A voter with a lost disk rejoins by itself while other nodes are being added.
@@ -57,6 +59,7 @@ def test_a_lost_disk_while_members_change(first: int) -> None:
     assert changed
 
 
+@pytest.mark.slow
 def test_a_cluster_whose_data_is_all_damaged_does_not_restart_empty() -> None:
     """Three nodes that have all quarantined their data elect no leader.
 

@@ -26,6 +26,7 @@ def run_and_check(seed: int, rule: Rule = covers) -> QuorumReads:
     return begun[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", range(SEED0, SEED0 + SEEDS, 10))
 def test_a_complete_read_includes_every_acknowledged_write(first: int) -> None:
     """A complete read includes all earlier acknowledged writes, whatever faults occur."""
@@ -51,6 +52,7 @@ def any_number(positions: Sequence[ReplicaPosition], index: int) -> bool:
     return index >= max(each.last_index for each in positions)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", [only_applied, any_number])
 def test_a_weaker_rule_is_caught(rule: Rule) -> None:
     """The histories detect a rule that lacks either of its two conditions."""

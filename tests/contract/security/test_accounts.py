@@ -77,6 +77,7 @@ async def collect_statuses(
     return statuses
 
 
+@pytest.mark.slow
 @BOTH_PORTS
 async def test_every_rpc_denies_other_accounts(ports: ServingPorts, port: str) -> None:
     """Every RPC that a service may call denies other accounts and allows the certificate's own."""

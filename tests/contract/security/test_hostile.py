@@ -39,6 +39,7 @@ def build_targets(ports: ServingPorts) -> FuzzTargets:
     return FuzzTargets(ports.addresses, [], ports.certs, "nobody's", ACCOUNTS)
 
 
+@pytest.mark.slow
 async def test_every_malformed_call_gets_a_clear_error(
     ports: ServingPorts, caplog: pytest.LogCaptureFixture
 ) -> None:

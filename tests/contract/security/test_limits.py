@@ -283,6 +283,7 @@ async def test_slow_upload_times_out(
         await admin.append(ACCOUNT, [b"Subject: large\r\n\r\n".ljust(1_500_000, b"x")])
 
 
+@pytest.mark.slow
 async def test_incomplete_handshake_times_out(ports: ServingPorts) -> None:
     """The server closes a connection that completes neither the TLS nor the HTTP/2 handshake."""
 

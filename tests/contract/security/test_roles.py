@@ -58,6 +58,7 @@ async def test_access_table_matches_the_rpcs() -> None:
     assert sorted(path for path, _ in methods()) == sorted(TABLE)
 
 
+@pytest.mark.slow
 async def test_access_table_is_enforced(ports: ServingPorts) -> None:
     """Both servers allow each role exactly the RPCs in the table.
 

@@ -9,6 +9,7 @@ from tests.sim.imap_model.model import ModelReport
 from tests.sim.imap_model.run import run_scenario
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("seed", [1, 2])
 async def test_every_client_converges_to_the_model(tmp_path: Path, seed: int) -> None:

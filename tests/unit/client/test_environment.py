@@ -95,6 +95,7 @@ async def resume(process: Process) -> None:
     await process.stdin.drain()
 
 
+@pytest.mark.slow
 async def test_greenlets_wait_concurrently() -> None:
     """Under gevent, calls wait concurrently, even for a slow leader or a hanging replica."""
     async with fake_cluster(shards=1) as cluster:
@@ -111,6 +112,7 @@ async def test_greenlets_wait_concurrently() -> None:
         assert cluster.count_calls("GetClusterMap") > 1, "the slow leader was not probed"
 
 
+@pytest.mark.slow
 async def test_a_client_created_before_a_fork_works_in_each_worker() -> None:
     """A client that is created before a fork connects separately in each worker process."""
     async with serve_store(FakeStore()) as store:
@@ -120,6 +122,7 @@ async def test_a_client_created_before_a_fork_works_in_each_worker() -> None:
         assert len(store.accounts) == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "call",
     [

@@ -154,6 +154,7 @@ async def test_the_blocking_client_has_views(mail: AsyncClient, address: str) ->
     assert await count_messages(mail) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("raw", [MESSAGE, LARGE], ids=["small", "large"])
 async def test_request_ids_are_not_inherited(mail: AsyncClient, raw: bytes) -> None:
     """A repeated request id delivers once to each incarnation, without duplicates for other

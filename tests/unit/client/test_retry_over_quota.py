@@ -9,6 +9,7 @@ from mailraft.client import AsyncClient, errors
 from mailraft.client.ids import request_ids
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("level", [3, 4])
 @pytest.mark.parametrize("lines", [10, 70_000], ids=["inline", "uploaded"])
 async def test_a_retry_into_a_full_account(tmp_path: Path, level: int, lines: int) -> None:

@@ -85,6 +85,7 @@ async def deliver(
     return await asyncio.to_thread(run)
 
 
+@pytest.mark.slow
 async def test_a_failing_shard_does_not_use_up_the_time_of_others() -> None:
     """The blocking client delivers to a healthy shard even if an earlier shard has no leader."""
     async with fake_cluster() as cluster:
@@ -96,6 +97,7 @@ async def test_a_failing_shard_does_not_use_up_the_time_of_others() -> None:
         assert not rejected.message_id
 
 
+@pytest.mark.slow
 async def test_a_shard_that_recovers_is_retried_at_the_end() -> None:
     """The time that other shards did not use goes to the shards that timed out."""
     async with fake_cluster() as cluster:

@@ -123,6 +123,7 @@ def test_the_container_is_marked_as_untested() -> None:
         assert not [image for image in images if "/" in image]
 
 
+@pytest.mark.slow
 def test_each_container_has_its_own_key_only(tmp_path: Path) -> None:
     """After the setup commands in compose.yaml, each container has only its own key and not the
     CA's.

@@ -79,6 +79,7 @@ async def send_pipelined(port: int, *lines: bytes) -> list[bytes]:
     return output.splitlines()
 
 
+@pytest.mark.slow
 async def test_a_message_is_stored_unchanged(mail: AsyncClient, port: int) -> None:
     """A delivered message is stored as it was sent, including leading dots, after a Return-Path."""
     assert await send(port, ["alice@example.org", "bob"], MESSAGE) == {}
@@ -86,6 +87,7 @@ async def test_a_message_is_stored_unchanged(mail: AsyncClient, port: int) -> No
     assert await fetch_messages(mail, "bob") == [RETURN_PATH + MESSAGE]
 
 
+@pytest.mark.slow
 async def test_each_recipient_gets_a_reply(mail: AsyncClient, port: int) -> None:
     """Each recipient gets a reply in order, and one recipient's failure does not affect the
     others.
@@ -124,6 +126,7 @@ async def test_a_retried_message_is_stored_once(mail: AsyncClient, port: int) ->
     )
 
 
+@pytest.mark.slow
 async def test_an_address_extension_selects_a_mailbox(mail: AsyncClient, port: int) -> None:
     """Mail for `user+name` goes to the mailbox of that name, or to the INBOX if there is none."""
     lists = await mail.create_mailbox("alice", "Lists")
@@ -135,6 +138,7 @@ async def test_an_address_extension_selects_a_mailbox(mail: AsyncClient, port: i
     assert len(await fetch_messages(mail, "bob")) == 1
 
 
+@pytest.mark.slow
 async def test_an_alias_delivers_to_each_local_target(mail: AsyncClient, port: int) -> None:
     """An alias delivers once to each local target.
 
@@ -207,6 +211,7 @@ async def test_an_oversized_message_is_rejected_and_discarded(
     assert await fetch_messages(mail, "alice") == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("commands", "code"),
     [

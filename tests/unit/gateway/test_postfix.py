@@ -43,6 +43,7 @@ async def look_up(port: int, *requests: str) -> list[str]:
     return replies
 
 
+@pytest.mark.slow
 async def test_socketmap_lookups(mail: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
     """Socketmap lookups find accounts, aliases and senders, and return TEMP while the store is
     down.
@@ -144,6 +145,7 @@ async def test_repeated_failures_throttle_an_account(
     assert (await authenticator.authenticate("alice", "geheim", "192.0.2.1")).account_id == "alice"
 
 
+@pytest.mark.slow
 async def test_repeated_failures_throttle_an_ip_address(
     authenticator: PasswordAuthenticator, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -18,6 +18,7 @@ INLINE_MESSAGES_MAX = 200  # This lower limit makes a single append a large comm
 MAIL = b"Subject: one\r\n\r\n1\r\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("calls", "messages", "apply_s"),
     [

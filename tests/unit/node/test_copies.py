@@ -232,6 +232,7 @@ async def finish_repair(node: RecoveryNode) -> None:
             await asyncio.sleep(0.05)
 
 
+@pytest.mark.slow
 async def test_the_complete_copy_in_quarantine_is_recovered(half_rebuilt: Path) -> None:
     """Recovery prefers the complete quarantined copy to the partly rebuilt replica.
 
@@ -277,6 +278,7 @@ def flip_state(store: Store, database: Path) -> None:
     (database / name).write_bytes(data)
 
 
+@pytest.mark.slow
 async def test_a_copy_that_cannot_be_read_changes_nothing(
     tmp_path: Path, entries: list[Entry]
 ) -> None:

@@ -120,6 +120,7 @@ async def status(nodes: ThreeNodes, number: int, owner: int) -> cluster_pb2.Repl
         return next(each for each in reply.shard.replicas if each.replica_id >> 32 == owner)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(90)
 async def test_equal_replicas_are_compared_under_writes(nodes: ThreeNodes) -> None:
     """During deliveries, every node compares at increasing indexes and finds no difference."""
@@ -144,6 +145,7 @@ async def test_equal_replicas_are_compared_under_writes(nodes: ThreeNodes) -> No
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(90)
 @pytest.mark.usefixtures("unrepaired")
 @pytest.mark.parametrize("owner", ["leader", "follower"])
@@ -185,6 +187,7 @@ async def test_a_wrong_byte_is_found_within_seconds(
         assert next(iter(nodes.running[broken].replicas())).stopped
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(90)
 @pytest.mark.parametrize("owner", ["leader", "follower"])
 async def test_a_diverged_replica_is_rebuilt(nodes: ThreeNodes, owner: str) -> None:
@@ -223,6 +226,7 @@ async def test_a_diverged_replica_is_rebuilt(nodes: ThreeNodes, owner: str) -> N
         assert not (nodes.directory(broken) / quarantine.QUARANTINE_DIRECTORY).exists()
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(90)
 @pytest.mark.usefixtures("unrepaired")
 async def test_a_flipped_byte_in_a_stopped_node_is_found(nodes: ThreeNodes) -> None:
@@ -255,6 +259,7 @@ async def test_a_flipped_byte_in_a_stopped_node_is_found(nodes: ThreeNodes) -> N
         )
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(90)
 async def test_with_two_replicas_neither_is_quarantined(nodes: ThreeNodes) -> None:
     """Two differing replicas are reported but keep serving, because the shard needs both."""

@@ -211,6 +211,7 @@ async def wait_until_known_full(nodes: ThreeNodes, *numbers: int) -> None:
     )
 
 
+@pytest.mark.slow
 async def test_a_leader_with_a_full_disk_transfers_only_to_a_node_with_free_space(
     nodes: ThreeNodes, fill: Callable[[int, DiskUsage], None]
 ) -> None:

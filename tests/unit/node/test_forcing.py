@@ -109,6 +109,7 @@ def _end(index: int) -> tuple[Any, ...]:
     return HardState(3, FIRST), index, 3, index
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(90)
 async def test_a_forced_replica_serves_its_data_and_accepts_writes(
     nodes: ThreeNodes, monkeypatch: pytest.MonkeyPatch
@@ -131,6 +132,7 @@ async def test_a_forced_replica_serves_its_data_and_accepts_writes(
     assert await count_messages(nodes) == 12
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(90)
 async def test_lost_voters_that_come_back_never_count(
     nodes: ThreeNodes, monkeypatch: pytest.MonkeyPatch
@@ -151,6 +153,7 @@ async def test_lost_voters_that_come_back_never_count(
     assert all(response.replica_id not in voters(nodes, number) for number in (2, 3))
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(90)
 async def test_forcing_is_rejected_if_there_is_a_leader_or_the_log_has_changed(
     nodes: ThreeNodes, monkeypatch: pytest.MonkeyPatch
@@ -170,6 +173,7 @@ async def test_forcing_is_rejected_if_there_is_a_leader_or_the_log_has_changed(
     assert voters(nodes, 1) == tuple(replica_id(number, 1) for number in (1, 2, 3))
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(90)
 async def test_identifiers_of_lost_messages_are_never_reused(
     nodes: ThreeNodes, monkeypatch: pytest.MonkeyPatch

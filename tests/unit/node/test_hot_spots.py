@@ -120,6 +120,7 @@ async def test_accounts_are_pseudonymized_unless_names_are_requested(nodes: Thre
     assert TABLE["/mailraft.internal.v1.InspectService/HotNamed"] == {Role.OPERATOR}
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(60)
 async def test_a_node_measures_its_disk_and_its_peers(nodes: ThreeNodes) -> None:
     """Measure reports disk and peer latency, names unreachable peers and leaves no file behind."""

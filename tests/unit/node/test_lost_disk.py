@@ -5,12 +5,15 @@ import shutil
 from pathlib import Path
 from unittest.mock import patch
 
+import pytest
+
 from mailraft.node.common.interfaces import replica_id
 from mailraft.node.consensus.rejoin import Rejoin
 from mailraft.node.runtime.loop import now_s
 from three_nodes import SHARD, run_three_nodes, wait_until
 
 
+@pytest.mark.slow
 async def test_a_rejoined_node_can_take_over_a_shard_that_gets_no_writes(tmp_path: Path) -> None:
     """The leader learns that a replica has rejoined even if no further entry is written."""
     async with run_three_nodes(tmp_path, messages=3) as nodes:

@@ -75,6 +75,7 @@ async def deliver_large(mail: AsyncClient, count: int) -> list[asyncio.Task[obje
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(90)
 async def test_a_stuck_bulk_stream_causes_no_election(nodes: ThreeNodes, stuck: set[int]) -> None:
     """A leader keeps its term while flow control blocks its appends to both followers.
@@ -103,6 +104,7 @@ async def test_a_stuck_bulk_stream_causes_no_election(nodes: ThreeNodes, stuck: 
     assert term(nodes, leader) == first_term
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(60)
 async def test_a_stuck_bulk_stream_does_not_delay_a_leadership_transfer(
     nodes: ThreeNodes, stuck: set[int]

@@ -74,6 +74,7 @@ async def assert_all_messages(mail: AsyncClient, number: int) -> None:
         assert body in {Random(each).randbytes(2_000) for each in range(MESSAGES)}
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("owner", ["leader", "follower"])
 async def test_a_flipped_bit_in_a_table(nodes: ThreeNodes, owner: str) -> None:
@@ -108,6 +109,7 @@ async def test_a_flipped_bit_in_a_table(nodes: ThreeNodes, owner: str) -> None:
         await assert_all_messages(mail, broken)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(120)
 async def test_a_damaged_body_is_never_served(nodes: ThreeNodes) -> None:
     """A body that only its own checksum shows to be damaged is not served, and triggers a
@@ -128,6 +130,7 @@ async def test_a_damaged_body_is_never_served(nodes: ThreeNodes) -> None:
         await assert_all_messages(mail, broken)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(120)
 async def test_an_entry_that_is_damaged_before_it_was_applied(nodes: ThreeNodes) -> None:
     """A damaged entry in the middle of a log rebuilds only that replica; the node keeps running."""
@@ -156,6 +159,7 @@ async def test_an_entry_that_is_damaged_before_it_was_applied(nodes: ThreeNodes)
         await assert_all_messages(mail, broken)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(120)
 async def test_check_repair(nodes: ThreeNodes) -> None:
     """`check repair` scrubs all nodes, repairs the damage and exits with 0 once all is intact."""
@@ -177,6 +181,7 @@ async def test_check_repair(nodes: ThreeNodes) -> None:
     assert nodes.running[broken]._repairs.counters.completed == 1
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(120)
 async def test_nothing_is_discarded_while_too_few_peers_are_healthy(nodes: ThreeNodes) -> None:
     """A quarantined replica is left untouched until a majority of its peers can rebuild it."""

@@ -54,6 +54,7 @@ async def leave_behind(nodes: ThreeNodes, *, messages: int = 40, size_bytes: int
     return behind
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(120)
 async def test_a_follower_below_the_log_is_caught_up(
     nodes: ThreeNodes, capsys: pytest.CaptureFixture[str]
@@ -82,6 +83,7 @@ async def test_a_follower_below_the_log_is_caught_up(
         )
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(120)
 async def test_an_interrupted_transfer_is_resumed(
     nodes: ThreeNodes, monkeypatch: pytest.MonkeyPatch
@@ -112,6 +114,7 @@ async def test_an_interrupted_transfer_is_resumed(
     assert len(sent) - len(set(sent)) <= 5
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(120)
 async def test_a_snapshot_damaged_in_transit_is_rejected_and_resent(
     nodes: ThreeNodes, monkeypatch: pytest.MonkeyPatch
@@ -200,6 +203,7 @@ def test_a_feed_resumes_after_the_acknowledged_packs() -> None:
         feed.resume(1)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(120)
 async def test_a_node_with_an_empty_directory_is_rebuilt_by_its_peers(nodes: ThreeNodes) -> None:
     """A node that lost its data directory catches up from its leader, and then votes again."""
@@ -216,6 +220,7 @@ async def test_a_node_with_an_empty_directory_is_rebuilt_by_its_peers(nodes: Thr
         assert len((await mail.list_messages("alice", "INBOX", page_size=50)).messages) == 42
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(120)
 async def test_a_replica_with_a_damaged_log_is_quarantined(
     nodes: ThreeNodes, caplog: pytest.LogCaptureFixture

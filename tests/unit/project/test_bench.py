@@ -289,6 +289,7 @@ def test_unmatched_layer_is_reported() -> None:
     assert len(regressions(RECORDED, {"apply": 100.0, "motor": 40.0})) == 2
 
 
+@pytest.mark.slow
 async def test_real_slowdown_is_detected() -> None:
     """A real measurement detects a layer that does four times the work as a regression."""
     measured = await measure({"as it is": MetricsLayer(), "slowed": SlowedLayer(MetricsLayer())})

@@ -45,6 +45,7 @@ NFKD_MAX_CHARS = 18  # NFKD expands one character to at most this many.
 LARGE = b"Subject: large\r\n\r\n".ljust(600_000, b"x")  # This is large enough for two upload parts.
 
 
+@pytest.mark.slow
 def test_header_and_mime_parsers() -> None:
     """Any bytes yield a bounded envelope, structure and text, with offsets inside the message."""
 
@@ -69,6 +70,7 @@ DECODERS: list[tuple[Callable[[bytes], object], tuple[type[Exception], ...]]] = 
 ]
 
 
+@pytest.mark.slow
 def test_record_decoders() -> None:
     """A corrupt stored record either decodes or raises the documented corruption error."""
     seeds = [
@@ -192,6 +194,7 @@ def _build_request(kind: type[Message], *, full: bool, depth: int = 1) -> Any:
     return request
 
 
+@pytest.mark.slow
 def test_request_handlers() -> None:
     """Any request is served or rejected with an API error, never an internal error or
     COMMIT_UNKNOWN.

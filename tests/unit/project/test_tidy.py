@@ -26,6 +26,7 @@ def check_packages(all_modules: Iterable[Module]) -> Iterator[str]:
     return tidy.find_unlisted_packages(all_modules, PACKAGES)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "check",
     [

@@ -23,6 +23,7 @@ async def send(mail: AsyncClient) -> str:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("build", ["build_wheel", "build_editable"])
 def test_misspelled_argument_is_a_type_error(tmp_path: Path, build: str) -> None:

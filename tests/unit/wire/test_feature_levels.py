@@ -85,6 +85,7 @@ def test_command_is_rejected_below_its_level() -> None:
     feature_levels.check(admit, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("gated")
 async def test_a_node_proposes_nothing_above_the_level(tmp_path: Path) -> None:
     """A leader rejects a command above the level before logging it, and keeps serving other

@@ -71,6 +71,7 @@ def slow_down_disks(nodes: ThreeNodes, numbers: list[int], monkeypatch: pytest.M
         monkeypatch.setattr(store, "flush", add_delay(store.flush))
 
 
+@pytest.mark.slow
 async def test_slow_flush_is_reported(
     nodes: ThreeNodes, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -81,6 +82,7 @@ async def test_slow_flush_is_reported(
     assert result == ["flush"]
 
 
+@pytest.mark.slow
 async def test_slow_replication_is_reported(
     nodes: ThreeNodes, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -92,6 +94,7 @@ async def test_slow_replication_is_reported(
     assert result == ["replication"]
 
 
+@pytest.mark.slow
 async def test_slow_apply_is_reported(
     nodes: ThreeNodes, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -104,6 +107,7 @@ async def test_slow_apply_is_reported(
     assert result == ["apply"]
 
 
+@pytest.mark.slow
 async def test_event_loop_stall_is_reported(
     nodes: ThreeNodes, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -109,6 +109,7 @@ def test_invalid_blob_id_is_rejected(text: str) -> None:
         tokens.parse_blob_id(text)
 
 
+@pytest.mark.slow
 @given(st.lists(st.one_of(st.text(), st.integers())), st.binary(max_size=64))
 def test_page_token_is_bound_to_its_request(request: list[str | int], place: bytes) -> None:
     """A page token decodes for the request that produced it, and for no other."""

@@ -168,6 +168,7 @@ def test_verify_counts_what_was_backed_up(shard: BackedUpShard, store: Directory
     assert (newest.accounts, newest.messages, newest.bodies) == (1, 20, 20)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_verify_finds_a_flipped_bit(
     shard: BackedUpShard, store: DirectoryStore, tmp_path: Path, kind: str
@@ -330,6 +331,7 @@ def test_a_store_with_several_clusters_requires_a_cluster_id(store: DirectorySto
 # ---- the log -------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_replay_gives_the_state_of_every_replica(
     shard: BackedUpShard, store: DirectoryStore, tmp_path: Path
 ) -> None:

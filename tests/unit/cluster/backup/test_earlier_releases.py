@@ -63,6 +63,7 @@ def test_a_store_of_an_earlier_release_is_read(version: str, tmp_path: Path) -> 
     assert restore_subjects(store, tmp_path, 106) == everything[:-2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "kept"), [("forced", 5), ("forced-one", 7)])
 def test_two_histories_in_one_store_are_kept_apart(name: str, kept: int, tmp_path: Path) -> None:
     """Times up to the recovery restore correctly.

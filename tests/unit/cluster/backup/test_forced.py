@@ -96,6 +96,7 @@ def restore_subjects(
         return [int(raw.split(b"\r\n")[0].split()[1]) for raw in raws]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stopped", [False, True], ids=["streaming", "stopped during the recovery"])
 async def test_a_stream_keeps_both_histories(
     scenario: RecoveryScenario, tmp_path: Path, stopped: bool

@@ -111,6 +111,7 @@ async def archive_all(stream: LogArchiver) -> None:
     stream.flush()
 
 
+@pytest.mark.slow
 async def test_a_cluster_is_restored_into_another(
     cluster: Cluster,
     mail: AsyncClient,
@@ -164,6 +165,7 @@ async def test_a_cluster_is_restored_into_another(
         await restore_cluster(store, cluster.map.cluster_id, RestoreTarget(mail, nodes))
 
 
+@pytest.mark.slow
 async def test_a_compacted_log_triggers_a_new_backup(tmp_path: Path, store: DirectoryStore) -> None:
     """If the log is compacted before it is archived, a new base backup covers the gap."""
     limits = CompactionLimits(entries_max=40)
@@ -194,6 +196,7 @@ async def test_a_compacted_log_triggers_a_new_backup(tmp_path: Path, store: Dire
             await running.stop(number)
 
 
+@pytest.mark.slow
 async def test_an_account_is_restored_to_its_earlier_state(
     cluster: Cluster, mail: AsyncClient, nodes: BackupNodeClient, store: DirectoryStore
 ) -> None:

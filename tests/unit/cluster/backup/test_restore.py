@@ -133,6 +133,7 @@ async def restore_in_place(
     return await AccountWriter(target.client, snapshot, "alice", policy, contents).write()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "expected_text", [True, False], ids=["hashes from nodes", "nodes of 0.3.0"]
 )
@@ -172,6 +173,7 @@ async def test_lost_messages_are_restored_although_their_numbers_were_reused(
         assert await list_numbers(client, "alice") == {"INBOX": list(range(1, 9))}
 
 
+@pytest.mark.slow
 async def test_before_recovery_restores_only_what_was_lost(
     target: RestoreTarget, shard: BackedUpShard, store: DirectoryStore
 ) -> None:
@@ -211,6 +213,7 @@ async def test_before_recovery_restores_only_what_was_lost(
     assert flagged == [[], ["$flagged"]]
 
 
+@pytest.mark.slow
 async def test_keep_new_keeps_later_messages_and_mailboxes(
     target: RestoreTarget, store: DirectoryStore
 ) -> None:
@@ -329,6 +332,7 @@ async def restore_until_done(
     raise AssertionError("the restore never completed")
 
 
+@pytest.mark.slow
 async def test_an_interrupted_restore_resumes(
     target: RestoreTarget,
     shard: BackedUpShard,
@@ -396,6 +400,7 @@ async def find_restored_message(client: AsyncClient, account: str) -> tuple[int,
     return None
 
 
+@pytest.mark.slow
 async def test_restoring_into_another_account_keeps_its_messages(
     target: RestoreTarget,
     shard: BackedUpShard,
@@ -421,6 +426,7 @@ async def test_restoring_into_another_account_keeps_its_messages(
     assert await list_numbers(client, "bob") == expected
 
 
+@pytest.mark.slow
 async def test_a_second_inbox_is_restored_under_another_name(
     target: RestoreTarget, shard: BackedUpShard, store: DirectoryStore
 ) -> None:

@@ -22,6 +22,7 @@ from three_nodes import run_three_nodes
 HASH = "{SSHA}sgbW9fZo06qDRCKMbO0niHiwm6W3byVD"  # The hash of "geheim".
 
 
+@pytest.mark.slow
 async def test_logins_are_restored(tmp_path: Path) -> None:
     """Passwords and aliases are restored, but never over newer ones or into another account."""
     store, shard = (

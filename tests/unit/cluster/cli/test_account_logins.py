@@ -72,6 +72,7 @@ def admin(tmp_path: Path) -> Iterator[Admin]:
             yield created
 
 
+@pytest.mark.slow
 def test_import_never_unlocks_a_user(admin: Admin) -> None:
     """A locked user gets mail but no password, and a later line does not override the first."""
     locked = {
@@ -89,6 +90,7 @@ def test_import_never_unlocks_a_user(admin: Admin) -> None:
     assert not any(map(admin.can_log_in, locked))
 
 
+@pytest.mark.slow
 def test_import_reports_a_lock_that_it_cannot_apply(admin: Admin) -> None:
     """A locked user whose account already has a password is rejected, and the password is kept."""
     admin.import_(f"ann:{HASH}", "--create")
@@ -97,6 +99,7 @@ def test_import_reports_a_lock_that_it_cannot_apply(admin: Admin) -> None:
     assert not admin.can_log_in("ann", "new")
 
 
+@pytest.mark.slow
 def test_import_reads_both_file_formats(admin: Admin) -> None:
     """Both formats work with CRLF, Latin-1 outside the password, and quota rules."""
     admin.client.create_account("Exact", max_messages=7)
@@ -114,6 +117,7 @@ def test_import_reads_both_file_formats(admin: Admin) -> None:
     assert (quota.max_bytes, quota.max_messages) == (10 << 10, 7)
 
 
+@pytest.mark.slow
 def test_import_rejects_bad_lines_without_printing_hashes(admin: Admin) -> None:
     """Invalid lines are rejected without printing their hashes, and the valid lines are
     imported.
@@ -151,6 +155,7 @@ def test_extra_fields_are_honored_or_rejected(extra: str, expected: object) -> N
         assert (entry.error, (entry.max_bytes, entry.max_messages)) == ("", expected)
 
 
+@pytest.mark.slow
 def test_rename_carries_passwords_and_aliases(admin: Admin) -> None:
     """A rename copies passwords and rewrites alias targets in every spelling, but not other
     people's.
@@ -193,6 +198,7 @@ def test_rename_keeps_the_copy_of_a_forwarded_address(admin: Admin) -> None:
     assert admin.aliases() == {"ann@example.org": ["amy", "x@external.test"]}
 
 
+@pytest.mark.slow
 def test_delete_removes_the_account_from_aliases(admin: Admin) -> None:
     """Deleting an account removes every alias target that could deliver to a later account of that
     name.
@@ -212,6 +218,7 @@ def test_delete_removes_the_account_from_aliases(admin: Admin) -> None:
     assert not admin.run("create", "ann").stderr
 
 
+@pytest.mark.slow
 def test_a_new_account_warns_of_aliases_that_already_name_it(admin: Admin) -> None:
     """Creating an account warns of existing aliases to its name, which API deletions leave
     behind.

@@ -150,6 +150,7 @@ def test_an_error_as_json() -> None:
     assert result.stdout == ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", NEEDS_A_CLUSTER[1:2])
 def test_an_unreachable_server(command: tuple[str, ...], monkeypatch: pytest.MonkeyPatch) -> None:
     """An unreachable server produces one error line and exit status 3."""

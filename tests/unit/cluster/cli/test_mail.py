@@ -86,6 +86,7 @@ def shell(address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iter
 # ---- accounts
 
 
+@pytest.mark.slow
 def test_the_lifecycle_of_an_account(shell: Shell) -> None:
     """An account can be created, updated and listed, and deleting it requires confirmation."""
     shell.run("account", "create", "team-1", "--max-bytes", "5G")
@@ -108,6 +109,7 @@ def test_the_lifecycle_of_an_account(shell: Shell) -> None:
     shell.run_failing("account", "delete", "team-1", "--yes", status=ExitCode.NOT_FOUND)
 
 
+@pytest.mark.slow
 def test_rename(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     """A rename copies the entire account, including changes that are made during the copy."""
     account, new, client = shell.account, f"{shell.account}-new", shell.client
@@ -161,6 +163,7 @@ def test_rename(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
 # ---- mailboxes
 
 
+@pytest.mark.slow
 def test_mailboxes_by_their_paths(shell: Shell) -> None:
     """Missing parent mailboxes are created, and children are renamed and deleted with their
     parent.
@@ -244,6 +247,7 @@ def test_json_is_as_documented(shell: Shell) -> None:
         assert list(result[0]) == list(documented[0]), command
 
 
+@pytest.mark.slow
 def test_search(shell: Shell) -> None:
     """`mail search` accepts conditions, IDs and UIDs, and reports when --limit truncates the
     result.
@@ -310,6 +314,7 @@ def test_flags(shell: Shell) -> None:
     )
 
 
+@pytest.mark.slow
 def test_expunge(shell: Shell) -> None:
     """`mail expunge` needs confirmation, and affects the named mailbox or else all mailboxes."""
     account = shell.account

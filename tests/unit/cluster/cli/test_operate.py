@@ -329,6 +329,7 @@ def test_an_unknown_node_or_shard(fake: FakeCluster, words: tuple[str, ...]) -> 
     assert fake.changed == []
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("fake")
 def test_a_shard_argument_accepts_names_and_numbers() -> None:
     """A shard can be given by its name in tables (s1, meta) or by its number."""
@@ -339,6 +340,7 @@ def test_a_shard_argument_accepts_names_and_numbers() -> None:
         assert run("shard", "show", name).exit_code == ExitCode.USAGE
 
 
+@pytest.mark.slow
 def test_tables_fit_a_terminal(fake: FakeCluster) -> None:
     """Tables fit into 80 columns, even when the cluster has alarms."""
     fake.observation = with_silent_node(make_observation(), 3)

@@ -188,6 +188,7 @@ def test_a_node_that_is_not_in_the_map() -> None:
         ClusterMaps(mapfile.make(_build_nodes(3), 1), 9)
 
 
+@pytest.mark.slow
 def test_every_flipped_bit_of_a_saved_map_is_detected(tmp_path: Path) -> None:
     """Any flipped bit in a saved map is detected, and the file is still plain JSON for older
     releases.
@@ -214,6 +215,7 @@ def test_a_saved_map_of_an_older_release_is_accepted(tmp_path: Path) -> None:
     assert mapfile.load(path, sealed=True) == written
 
 
+@pytest.mark.slow
 def test_a_saved_map_of_0_3_0_has_a_trailing_checksum(tmp_path: Path) -> None:
     """The whitespace checksum of 0.3.0 takes precedence, and the next save writes plain JSON
     again.

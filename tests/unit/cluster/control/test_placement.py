@@ -106,6 +106,7 @@ def test_replicas_are_separated_and_loads_bounded(
     assert_bounded(placement, nodes, replication, tolerance=0)
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(clusters(), clusters(), shard_counts, replications, st.randoms(use_true_random=False))
 def test_any_change_is_reached_by_safe_moves(

@@ -173,6 +173,7 @@ def test_large_folder_is_listed_in_batches(monkeypatch: pytest.MonkeyPatch) -> N
         assert [each.uid for each in read_items(server) if isinstance(each, SourceMessage)] == uids
 
 
+@pytest.mark.slow
 def test_lost_connection_is_reopened() -> None:
     """After a lost connection, no message is missed or repeated.
 
@@ -245,6 +246,7 @@ def test_invalid_urls_are_rejected(url: str) -> None:
     assert caught.value.hint == "imaps://user@host"
 
 
+@pytest.mark.slow
 async def test_repeated_import_applies_server_changes(tmp_path: Path) -> None:
     """A repeated import applies the server's new messages, flag changes, moves and expunges."""
     mailboxes = {

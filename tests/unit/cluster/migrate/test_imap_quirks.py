@@ -32,6 +32,7 @@ def download(
     return messages, [each for each in items if isinstance(each, SkippedItem)]
 
 
+@pytest.mark.slow
 def test_unusual_folder_names() -> None:
     """Every folder keeps its name and its mail, and a malformed LIST response is reported."""
     names = [  # The name on the wire, on the server and after the import.

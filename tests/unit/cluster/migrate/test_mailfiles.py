@@ -114,6 +114,7 @@ def test_quoting_can_be_undone(raw: bytes) -> None:
     assert not any(line.startswith(b"From ") for line in quoted.split(b"\n"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", list_corpora(), ids=lambda path: path.name)
 def test_mbox_round_trip_of_corpus(path: Path, tmp_path: Path) -> None:
     """Every corpus message is read back from an mbox file with the same bytes and in order."""
@@ -347,6 +348,7 @@ def sync_clock_and_get_port(node: FakeNode) -> int:
     return node.port
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("path", list_corpora(), ids=lambda path: path.name)
 async def test_corpus_round_trip(path: Path, tmp_path: Path) -> None:

@@ -128,6 +128,7 @@ class _SimulatedCrashError(Exception):
     pass
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", Step)
 def test_an_interrupted_step_can_be_repeated(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: Step

@@ -74,6 +74,7 @@ async def under_writes(nodes: ThreeNodes) -> AsyncIterator[None]:
 # ---- hash ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(90)
 async def test_hash_of_a_healthy_cluster(nodes: ThreeNodes) -> None:
     """`check hash` reports matching replicas, at rest and under writes, as text and as JSON."""
@@ -88,6 +89,7 @@ async def test_hash_of_a_healthy_cluster(nodes: ThreeNodes) -> None:
     assert document["shards"][0]["matching"] == ["n1", "n2", "n3"]
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(90)
 async def test_hash_names_the_replica_that_differs(
     nodes: ThreeNodes, monkeypatch: pytest.MonkeyPatch
@@ -114,6 +116,7 @@ async def test_hash_names_the_replica_that_differs(
     assert document["shards"][0]["differing"] == [f"n{broken}"]
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(90)
 async def test_hash_reports_an_unreachable_replica(nodes: ThreeNodes) -> None:
     """An unreachable replica is reported as unchecked, not as different, with exit status 3."""
@@ -147,6 +150,7 @@ def first_body(nodes: ThreeNodes, number: int) -> tuple[int, int]:
     return keys.body_position(next(nodes.store(number).bodies(SHARD))[0])
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(90)
 async def test_blobs_of_a_healthy_cluster(nodes: ThreeNodes) -> None:
     """`check blobs` finds every body referenced on each replica, at rest and under writes."""
@@ -162,6 +166,7 @@ async def test_blobs_of_a_healthy_cluster(nodes: ThreeNodes) -> None:
         assert (await check(nodes, "blobs"))[0] == OK
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(90)
 async def test_bodies_awaiting_removal_are_not_orphans(nodes: ThreeNodes) -> None:
     """The unused body of a retried delivery counts as waiting until it is removed."""
@@ -175,6 +180,7 @@ async def test_bodies_awaiting_removal_are_not_orphans(nodes: ThreeNodes) -> Non
     assert output_text.count("8 stored, 6 referenced, 2 waiting, 0 missing, 0 orphans") == 3
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(90)
 async def test_a_missing_body_and_an_orphan_are_named(nodes: ThreeNodes) -> None:
     """`check blobs` reports a missing body and an orphaned body, each by its ID."""
@@ -239,6 +245,7 @@ async def test_an_audit_reads_a_snapshot(nodes: ThreeNodes) -> None:
     assert (result.missing_count, result.orphan_count) == (0, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(90)
 async def test_suspects_are_bounded(nodes: ThreeNodes, monkeypatch: pytest.MonkeyPatch) -> None:
     """Too many orphans make the audit fail instead of exhausting the node's memory."""
@@ -255,6 +262,7 @@ async def test_suspects_are_bounded(nodes: ThreeNodes, monkeypatch: pytest.Monke
     )
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(90)
 async def test_a_node_runs_one_throttled_audit_at_a_time(
     nodes: ThreeNodes, monkeypatch: pytest.MonkeyPatch

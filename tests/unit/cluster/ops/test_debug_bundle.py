@@ -114,6 +114,7 @@ def read_bundle(path: Path) -> dict[str, str]:
         }
 
 
+@pytest.mark.slow
 def test_a_bundle_is_created_while_the_cluster_is_down(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -61,6 +61,7 @@ async def nodes(tmp_path: Path) -> AsyncIterator[ThreeNodes]:
         yield cluster
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(90)
 async def test_a_cluster_is_measured_and_left_unchanged(
     nodes: ThreeNodes, monkeypatch: pytest.MonkeyPatch

@@ -73,6 +73,7 @@ async def test_multiappend_of_mixed_sizes(node: str, imap_client: ImapTestClient
     assert await read_stored_messages(node) == messages
 
 
+@pytest.mark.slow
 async def test_a_large_message_is_not_held_in_memory(imap_client: ImapTestClient) -> None:
     """APPEND streams a large message, so peak memory stays low although the node is in-process."""
     line = b"0123456789" * 10_000 + b"\r\n"
@@ -89,6 +90,7 @@ async def test_a_large_message_is_not_held_in_memory(imap_client: ImapTestClient
         tracemalloc.stop()
 
 
+@pytest.mark.slow
 async def test_a_slow_upload_runs_while_it_makes_progress(node: str) -> None:
     """The idle timeout applies to each pause in an APPEND, not to the entire command."""
     settings = ImapSettings(plain_login=True, idle_timeout_s=1.5)

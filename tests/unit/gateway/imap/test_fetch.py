@@ -314,6 +314,7 @@ async def test_a_huge_address_field_is_parsed_in_steps() -> None:
     assert len(steps) > 100
 
 
+@pytest.mark.slow
 async def test_a_slow_download_outlasts_every_deadline(
     store: AsyncClient, node: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -343,6 +344,7 @@ async def test_a_slow_download_outlasts_every_deadline(
     assert not waited_with_open_call
 
 
+@pytest.mark.slow
 async def test_an_expunge_does_not_cut_off_a_download(
     store: AsyncClient, port: int, imap_client: ImapTestClient
 ) -> None:
@@ -359,6 +361,7 @@ async def test_an_expunge_does_not_cut_off_a_download(
     assert (await imap_client.read_until_tag("a"))[-1].startswith("OK")
 
 
+@pytest.mark.slow
 async def test_the_write_timeout_counts_from_the_last_progress() -> None:
     """A client that keeps reading is served indefinitely, and one that stops is disconnected."""
     local_socket, peer_socket = socket.socketpair()

@@ -30,6 +30,7 @@ async def read_cached_responses(imap_client: ImapTestClient, select: bool) -> li
     return [each.replace(" \\Recent", "").replace("\\Recent", "") for each in responses]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page_size", [1, 1000])
 async def test_responses_are_the_same_with_and_without_the_cache(
     node: str, imap_client: ImapTestClient, page_size: int, monkeypatch: pytest.MonkeyPatch

@@ -51,6 +51,7 @@ async def fetch_identical_response(imap_client: ImapTestClient, items: str) -> s
     return response
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_pieces", [False, True])
 async def test_responses_equal_those_for_the_message_with_crlf(
     node: str, imap_client: ImapTestClient, in_pieces: bool, monkeypatch: pytest.MonkeyPatch

@@ -3,6 +3,8 @@ from __future__ import annotations
 import random
 from pathlib import Path
 
+import pytest
+
 from mailraft.node.engine import keys
 from mailraft.node.engine.options import MIB, StoreOptions
 from mailraft.node.engine.rocks import RocksBackend
@@ -29,6 +31,7 @@ def key(number: int) -> bytes:
     return (number * SPREAD % PRIME).to_bytes(8)
 
 
+@pytest.mark.slow
 def test_a_get_reads_a_few_blocks_however_large_the_table(tmp_path: Path) -> None:
     """Filters and indexes are read in partitions, so a get does not slow down in a large table."""
     backend = RocksBackend(tmp_path / "db", OPTIONS)

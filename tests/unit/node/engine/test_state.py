@@ -213,6 +213,7 @@ def test_the_digest_is_the_documented_one() -> None:
 # ---- the simulator's disk ------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_the_simulated_disk_behaves_like_rocksdb(tmp_path: Path, seed: int) -> None:
     """The same random writes, scans and restarts give the same results on both kinds of disk."""

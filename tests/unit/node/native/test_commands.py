@@ -146,6 +146,7 @@ class RandomShard:
         return len(result.replies) if result else 0
 
 
+@pytest.mark.slow
 def test_histories():
     """Both implementations agree on random histories of fast-path and fallback commands."""
     rng, native = random.Random(fuzzing.get_seed()), Counter()

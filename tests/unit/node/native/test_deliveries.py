@@ -94,6 +94,7 @@ def runs(monkeypatch):
     return counts
 
 
+@pytest.mark.slow
 async def test_fast_path_and_fallback_deliveries_in_one_call(monkeypatch, runs):
     """Responses, stored bodies and rows are identical with and without the native core."""
     rng = random.Random(fuzzing.get_seed())

@@ -110,6 +110,7 @@ def measure_native_share(messages):
     return sum(each is not None and is_complete(each) for each in read) / len(read)
 
 
+@pytest.mark.slow
 def test_generated_messages():
     """Both parsers agree on generated edge-case messages, both intact and corrupted."""
     rng = random.Random(fuzzing.get_seed())
@@ -118,6 +119,7 @@ def test_generated_messages():
     assert measure_native_share(messages[:500]) > 0.2
 
 
+@pytest.mark.slow
 def test_corpus_messages():
     """Both parsers agree on the available corpus of real messages, both intact and corrupted."""
     directories = (default_path(), default_path().parents[2] / "shared" / "corpus")

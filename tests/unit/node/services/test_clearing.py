@@ -150,6 +150,7 @@ class AccountModel:
             self.expunged.add(message)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_usage_and_undeletion_are_exact_at_any_moment(node: OneNode, seed: int) -> None:
     """Usage and undelete are exact at every point during the removal of deleted mailboxes."""

@@ -13,6 +13,7 @@ from mailraft.v1 import error_pb2
 MANY = [account_in(0, f"reader{number}-") for number in range(300)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("noise_bytes", "copies"), [(0, 3), (24_000, 2), (40_000, 1)])
 @pytest.mark.parametrize("keywords", [[], ["$list"]], ids=["usual", "with keywords"])
 async def test_a_split_delivery_reaches_all_with_few_body_copies(

@@ -75,6 +75,7 @@ def check_offsets(raw: bytes, result: mime.MessageStructure) -> None:
     assert len({part.part_id for part in parts if part.part_id}) <= len(parts)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("path", list_corpora(), ids=lambda path: path.name)
 def test_parts_agree_with_the_standard_library(path: Path) -> None:
@@ -340,6 +341,7 @@ def test_few_chunks_are_in_memory() -> None:
     assert peak_bytes < 8 * size
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "raw",
     [

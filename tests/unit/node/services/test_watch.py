@@ -270,6 +270,7 @@ async def test_a_slow_reader_gets_fewer_changes_and_misses_none() -> None:
         stream.close()
 
 
+@pytest.mark.slow
 async def test_a_stalled_reader_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
     """A stream whose client reads nothing ends with OVERLOADED."""
     monkeypatch.setattr(base, "SLOW_READER_TIMEOUT_S", 0.2)

@@ -234,6 +234,7 @@ async def test_an_accepted_response_contains_only_served() -> None:
         assert await wait_committed(calls, request_id()) == lost
 
 
+@pytest.mark.slow
 async def test_wait_committed_reports_only_certain_outcomes() -> None:
     """WaitCommitted fails instead of guessing if it times out or the request id is too old."""
     async with three_voters() as (_, calls, shard):

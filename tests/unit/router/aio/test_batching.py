@@ -376,6 +376,7 @@ async def test_deliveries_with_different_ack_levels_are_batched_separately() -> 
         assert sorted(cluster.nodes[1].deliveries_per_call) == [4, 4]
 
 
+@pytest.mark.slow
 async def test_an_unmet_ack_level_is_reported_before_each_deadline() -> None:
     """Writes that wait for replicas are batched by timeout, so each gets its result in time."""
     async with fake_cluster(nodes=1, shards=1) as cluster, open_dispatcher(cluster) as dispatcher:

@@ -131,6 +131,7 @@ async def never_respond(_: Any) -> None:
     await asyncio.sleep(60)
 
 
+@pytest.mark.slow
 async def test_a_silent_node_costs_one_attempt() -> None:
     """An attempt at a node that never responds ends at its own timeout, and another node is
     tried.
@@ -148,6 +149,7 @@ async def test_a_silent_node_costs_one_attempt() -> None:
         assert timeout_s < LONG_ATTEMPT_TIMEOUT_S + 0.1
 
 
+@pytest.mark.slow
 async def test_a_slow_cluster_executes_each_request_once() -> None:
     """A request is not sent again to a slow leader as long as that node remains the leader."""
     async with fake_cluster() as cluster, open_dispatcher(cluster) as dispatcher:
