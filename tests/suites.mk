@@ -17,6 +17,11 @@ LONG_CLUSTER_TESTS := $(foreach subject,\
 	backup contract debug_bundle growing large_messages leaders load readers_mutants rotation,\
 	tests/system/cluster/test_$(subject).py)
 CLUSTER_TESTS := $(filter-out $(LONG_CLUSTER_TESTS),$(wildcard tests/system/cluster/test_*.py))
+SMOKE_TESTS := \
+	tests/system/faults/test_kills.py::test_kill_each_node_in_turn \
+	tests/system/quorum/test_levels.py::test_levels_with_one_node_down \
+	tests/system/cluster/test_backup.py \
+	tests/compat/upgrade/test_upgrade.py::test_rolling_upgrade_and_rollback
 
 # Run the tests that match a marker expression. Tests of real processes run one at a time, because
 # two clusters on a small machine cause timeouts. (pytest 9.2 ignores xdist 3.8's xdist_group.)
@@ -34,8 +39,6 @@ test-slow: $(VENV) ## the tests that `make test` leaves out because they are mar
 .PHONY: smoke
 smoke: $(VENV) ## a short selection from the fault, quorum, backup and upgrade suites
 	@$(PYTEST) $(SMOKE_TESTS)
-
-SMOKE_TESTS := tests/system/faults/test_kills.py::test_kill_each_node_in_turn
 
 .PHONY: cluster
 cluster: $(VENV) ## long tests of real processes: growth, leader changes, certificate rotation
