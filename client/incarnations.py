@@ -27,7 +27,7 @@ def with_incarnation(account: account_pb2.Account) -> account_pb2.Account:
 
 @dataclass(frozen=True, slots=True)
 class IncarnationGuard:
-    """The incarnation that a client view requires an account to have."""
+    """The incarnation that an account must have for the calls of a guarded client to succeed."""
 
     account_id: str
     incarnation: str

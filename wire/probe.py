@@ -23,7 +23,7 @@ UNTRUSTED_ISSUER_CODES = (2, 7, 18, 19, 20, 21)
 
 
 class WrongServerError(errors.UnavailableError):
-    """The address is in use by something other than a mailraft server for these credentials."""
+    """The listener at an address is not a mailraft server, or TLS authentication failed."""
 
 
 def probe_server(address: str, credentials: AnyCredentials) -> None:

@@ -81,7 +81,7 @@ class ClusterConnection:
 def resolve_connection(
     server: str | None, certs: Path | None, insecure: bool, name: str
 ) -> ClusterConnection:
-    """Build a Connection from the CLI options, using the local cluster for those left unset.
+    """Build the connection settings from the CLI options, defaulting to the local cluster.
 
     Raises ClusterError if no cluster or no certificates can be found.
     """

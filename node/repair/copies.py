@@ -137,7 +137,7 @@ class KeptCopies:
         log.warning("%s: the quarantined data is kept in %s", reason, self._directory / name)
 
     async def drop(self, names: Iterable[str]) -> None:
-        """Delete the named kept copies at an operator's request. Raises OSError."""
+        """Delete the named stores that were retained after a recovery. Raises OSError."""
         await asyncio.to_thread(quarantine.delete_kept_stores, self._directory, list(names))
         self.kept_names = quarantine.list_kept(self._directory)
 

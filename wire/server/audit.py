@@ -35,7 +35,11 @@ class AuditLog:
         self.omitted = 0  # This counts the denials that were omitted since the last line.
 
     def record(self, entry: AuditEntry) -> None:
-        """Append an entry to the audit log. A write error is logged and does not fail the call."""
+        """Append an entry to the audit log.
+
+        Entries for denied calls are rate-limited. A write error is logged and does not fail the
+        call.
+        """
         if entry.denial_reason and not self._take_token():
             self.omitted += 1
             return

@@ -431,7 +431,10 @@ def _load_key(path: Path) -> PrivateKeyTypes:
     try:
         return serialization.load_pem_private_key(path.read_bytes(), password=None)
     except (ValueError, TypeError, UnsupportedAlgorithm) as error:
-        raise CertificateError(f"{path} is not a private key: {error}", "remove it") from error
+        raise CertificateError(
+            f"{path} is not a private key in unencrypted PEM format: {error}",
+            "decrypt the file, restore it or remove it",
+        ) from error
 
 
 def _load_certificate(path: Path) -> x509.Certificate:

@@ -78,4 +78,4 @@ def _reserve_block() -> Iterator[int]:
         else:
             reservation.detach()  # Keep the socket open until this process exits.
             return itertools.cycle(range(first + 1, first + BLOCK_PORTS))
-    raise ClusterError(f"all ports between {FIRST_PORT} and {END_PORT} are in use")
+    raise ClusterError(f"no block of ports between {FIRST_PORT} and {END_PORT} can be reserved")
