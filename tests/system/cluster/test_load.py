@@ -29,5 +29,5 @@ def test_users_of_all_kinds_load_a_cluster() -> None:
     text = process.stdout
     assert all(f"| {kind} |" in text for kind in KINDS)
     assert "Failed after all retries: 0." in text
-    assert "each is there once" in text
-    assert "Retries, by who repeated a call" in text
+    assert "each is stored once" in text
+    assert "Retries by layer and reason" in text
