@@ -17,12 +17,13 @@ pytestmark = [pytest.mark.timeout(400), pytest.mark.slow]
 SECONDS = 180.0
 
 
-async def assert_detected(directory: Path, kind: str) -> None:
-    """Assert that random calls detect a violation of this kind and of no other kind."""
+async def assert_detected(directory: Path, *kinds: str) -> None:
+    """Assert that random calls detect a violation of one of these kinds, and of no other kind."""
     report = ReaderReport(seed=1)
     await run(directory / "cluster", report, SECONDS, enough=lambda: report.violations.total() > 0)
     print(report)
-    assert set(report.violations) == {kind}
+    assert report.violations
+    assert set(report.violations) <= set(kinds)
 
 
 async def test_session_that_ignores_watches_is_detected(
@@ -51,18 +52,22 @@ async def test_token_that_omits_deletions_is_detected(
 
 
 @pytest.mark.parametrize(
-    ("mutant", "kind"),
+    ("mutant", "kinds"),
     [
-        ("search_by_mailbox", "unchanged messages are listed once (search)"),
-        ("usage_as_it_is_stored", "usage is exact"),
-        ("undelete_what_is_cleared", "undelete_messages matches the model"),
+        ("search_by_mailbox", ["unchanged messages are listed once (search)"]),
+        ("usage_as_it_is_stored", ["usage is exact"]),
+        # An undelete by ID and an undelete by time have separate checks, and either may come first.
+        (
+            "undelete_what_is_cleared",
+            ["undelete_messages matches the model", "undelete restores every message"],
+        ),
     ],
 )
 async def test_mutant_nodes_are_detected(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mutant: str, kind: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mutant: str, kinds: list[str]
 ) -> None:
     """Each mutant node violates exactly the expected guarantee."""
     monkeypatch.setattr(
         "mailraft.cluster.ops.local.cluster.ChildProcess", partial(MutantChild, mutant)
     )
-    await assert_detected(tmp_path, kind)
+    await assert_detected(tmp_path, *kinds)

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from mailraft.client import AsyncClient
+from mailraft.client import AsyncClient, errors
 from mailraft.cluster.ops.certs import authority
 from mailraft.cluster.ops.certs.authority import Step
 from mailraft.cluster.ops.local.cluster import LocalCluster
@@ -56,8 +56,5 @@ async def test_no_call_fails_while_certificates_rotate(cluster: LocalCluster) ->
         ended = True
     print(f"{calls} calls, none failed")
     async with AsyncClient(target, certs=old, deadline_s=2.0, direct=False) as outdated_client:
-        with pytest.raises(Exception, match=r".") as rejected:
+        with pytest.raises(errors.UnavailableError, match="belongs to a different cluster"):
             await outdated_client.get_account(ACCOUNT)
-        assert (
-            "UNAVAILABLE" in repr(rejected.value) or "Unavailable" in type(rejected.value).__name__
-        )

@@ -113,6 +113,10 @@ class AccountHistory:
             self._settled.set()
             self._settled = asyncio.Event()
         if isinstance(outcome, d.Success):
+            if isinstance(call, d.CreateAccount):
+                # A new incarnation inherits the request ids of these two methods only.
+                inherited = ("create_account", "delete_account")
+                self._done = [each for each in self._done if each[1].method in inherited]
             self._done.append((request, client_call, outcome))
 
     async def retry_write(self) -> None:
