@@ -415,5 +415,5 @@ class MailMachine(RuleBasedStateMachine):
 
 
 # The 6,000 steps can exceed the default timeout on a busy machine.
-TestMailModel = pytest.mark.timeout(240)(MailMachine.TestCase)
+TestMailModel = pytest.mark.slow(pytest.mark.timeout(240)(MailMachine.TestCase))
 TestMailModel.settings = settings(max_examples=150, stateful_step_count=40, deadline=None)

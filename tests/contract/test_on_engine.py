@@ -6,6 +6,7 @@ node. It must stay byte for byte identical to the in-memory replica.
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import settings
 from hypothesis.stateful import invariant, rule
 from tests.contract.test_model import MailMachine
@@ -86,5 +87,5 @@ class EngineMachine(MailMachine):
         self.store.engine.close()
 
 
-TestMailModelOnEngine = EngineMachine.TestCase
+TestMailModelOnEngine = pytest.mark.slow(EngineMachine.TestCase)
 TestMailModelOnEngine.settings = settings(max_examples=12, stateful_step_count=40, deadline=None)

@@ -24,7 +24,7 @@ from mailbox_driver import (
 )
 from one_node import OneNode
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.timeout(300), pytest.mark.slow]
 
 
 class _UnauditedDriver(GrpcDriver):

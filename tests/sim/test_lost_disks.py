@@ -71,6 +71,7 @@ def test_a_cluster_whose_data_is_all_damaged_does_not_restart_empty() -> None:
         leader_after_all_are_lost(SEED0, damaged=False)
 
 
+@pytest.mark.slow
 def test_nodes_that_all_start_empty_elect_a_leader() -> None:
     """Nodes that all start with empty disks elect a leader, in any order and despite faults."""
     for seed in range(SEED0, SEED0 + 5):

@@ -24,6 +24,7 @@ print(*run(draw_plan(7)).story, sep="\\n")
 """
 
 
+@pytest.mark.slow
 def test_acknowledged_mail_is_accounted_for() -> None:
     """Acknowledged messages survive any order of crashes, damage, backups and restores.
 
@@ -36,12 +37,14 @@ def test_acknowledged_mail_is_accounted_for() -> None:
             pytest.fail(format_failure(shrink(outcome)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.description)
 def test_reintroduced_bug_is_found(mutant: DisasterMutant) -> None:
     """Each former bug is exposed within a few histories of the events that trigger it."""
     assert find(mutant, MUTANT_SEEDS) is not None
 
 
+@pytest.mark.slow
 def test_same_seed_gives_same_history_in_another_process() -> None:
     """A history depends only on its seed, so that a failure can be reproduced anywhere."""
     command = [sys.executable, "-c", PRINT_HISTORY_SCRIPT]

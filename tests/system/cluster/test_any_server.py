@@ -8,6 +8,7 @@ from mailraft.cluster.ops.operator import AdminClient
 pytestmark = pytest.mark.timeout(180)
 
 
+@pytest.mark.slow
 async def test_status_is_available_through_every_node(cluster: LocalCluster) -> None:
     """Any node can be asked for the cluster status, although only the meta leader knows it."""
     for node in cluster.nodes:

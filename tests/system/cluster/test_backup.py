@@ -13,6 +13,7 @@ from mailraft.cluster.ops.local.cluster import LocalCluster
 pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(120)]
 
 
+@pytest.mark.slow
 async def test_backup_and_restore_by_commands(
     cluster: LocalCluster, client: AsyncClient, tmp_path: Path
 ) -> None:

@@ -30,6 +30,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[LocalCluster]:
         yield running
 
 
+@pytest.mark.slow
 async def test_a_bit_flips_while_a_node_is_down(cluster: LocalCluster) -> None:
     """A node with a corrupt manifest quarantines its store at startup and recovers from its
     peers.

@@ -27,6 +27,7 @@ async def check(cluster: LocalCluster, subcommand: str) -> tuple[int | None, Any
     return process.returncode, json.loads(output)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(180)
 async def test_checks_hold_under_writes(cluster: LocalCluster, client: AsyncClient) -> None:
     """The hash and blob checks pass during writes, and the hash check names a node that is down."""

@@ -84,6 +84,7 @@ async def node_process(config: Path) -> AsyncIterator[asyncio.subprocess.Process
             await asyncio.wait_for(process.wait(), DEADLINE_S)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(240)
 async def test_node_is_added_drained_and_decommissioned(
     cluster: LocalCluster, tmp_path: Path
@@ -154,6 +155,7 @@ async def _check_inspection_commands(shell: Shell) -> None:
     assert (await shell.json("settings", "get"))["concurrent_moves"] == 3
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(120)
 async def test_status_reports_failed_nodes(cluster: LocalCluster) -> None:
     """The status is DEGRADED with one node down and UNAVAILABLE without a majority.

@@ -10,6 +10,8 @@ import tarfile
 from email import message_from_bytes
 from pathlib import Path
 
+import pytest
+
 import commands
 from mailraft.client import AsyncClient
 from mailraft.cluster.ops.local.cluster import LocalCluster
@@ -45,6 +47,7 @@ def read_source_code() -> bytes:
     return code.lower()
 
 
+@pytest.mark.slow
 async def test_bundle_contains_no_mail_account_names_or_keys(
     cluster: LocalCluster, client: AsyncClient, tmp_path: Path
 ) -> None:

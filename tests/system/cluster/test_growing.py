@@ -30,6 +30,7 @@ async def wait_for_success(operator: AdminClient, job: job_pb2.Job) -> None:
     assert ended.state == job_pb2.JOB_STATE_SUCCEEDED, ended
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(240)
 async def test_a_node_joins_takes_its_share_and_leaves_again(tmp_path: Path) -> None:
     """Adding a node, rebalancing and decommissioning under load keep every response correct.

@@ -39,6 +39,7 @@ class ObservedFile(io.BytesIO):
         return super().read(size_bytes)
 
 
+@pytest.mark.slow
 async def test_upload_resumes_after_the_leader_is_killed(
     cluster: LocalCluster, client: AsyncClient
 ) -> None:

@@ -45,6 +45,7 @@ async def wait_for_balanced_leaders(cluster: LocalCluster) -> Counter[int]:
             await asyncio.sleep(0.1)
 
 
+@pytest.mark.slow
 async def test_leaders_are_spread(cluster: LocalCluster) -> None:
     """Each of three nodes leads two or three of eight shards, also after a node restarts."""
     started_s = time.monotonic()
@@ -84,6 +85,7 @@ class Writers:
         return max(after - before for each in times for before, after in pairwise(each))
 
 
+@pytest.mark.slow
 async def test_stopping_node_transfers_leadership(cluster: LocalCluster) -> None:
     """After SIGTERM under load, a leader exits with status 0 and no request fails or is lost."""
     await wait_for_balanced_leaders(cluster)

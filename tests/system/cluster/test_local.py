@@ -55,6 +55,7 @@ def mailraft(
     )
 
 
+@pytest.mark.slow
 async def test_a_restart_keeps_the_data(tmp_path: Path) -> None:
     """All messages survive a cluster restart, even if another process has taken a node's port."""
     directory = tmp_path / "cluster"
@@ -90,6 +91,7 @@ async def test_different_shard_count_is_rejected(tmp_path: Path) -> None:
             pass
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 2])
 async def test_fewer_nodes(tmp_path: Path, count: int) -> None:
     """A cluster of one or two nodes serves requests, also without TLS."""
@@ -102,6 +104,7 @@ async def test_fewer_nodes(tmp_path: Path, count: int) -> None:
             assert await read_inbox(client, "a") == {receipt.recipients[0].message_id: b"x"}
 
 
+@pytest.mark.slow
 async def test_node_startup_failure_is_reported(tmp_path: Path) -> None:
     """If a node cannot start, the error reports its exit and no process is left running."""
     async with LocalCluster(tmp_path, LocalOptions(nodes=1, shards=1)) as cluster:
@@ -113,6 +116,7 @@ async def test_node_startup_failure_is_reported(tmp_path: Path) -> None:
     assert [child.running for child in cluster.children()] == [False, False]
 
 
+@pytest.mark.slow
 async def test_node_without_data_directory_is_skipped(tmp_path: Path) -> None:
     """A node whose data directory is missing is not initialized again under its old identity.
 

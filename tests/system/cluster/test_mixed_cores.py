@@ -30,6 +30,7 @@ def read_applied(cluster, node):
         store.close()
 
 
+@pytest.mark.slow
 async def test_python_and_native_digests_are_equal(cluster, client):
     """All nodes have the same digests after deliveries, appends, keyword changes and moves."""
     cluster.kill(1)

@@ -167,6 +167,7 @@ async def guarded(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Gua
     assert traps.report_unpickling() == "", "data was unpickled during shutdown"
 
 
+@pytest.mark.slow
 @pytest.mark.asyncio(loop_scope="module")
 async def test_raw_bytes_at_every_port(guarded: GuardedCluster) -> None:
     """Pickles sent to the gRPC and metrics ports are not unpickled.
@@ -193,6 +194,7 @@ async def test_raw_bytes_at_every_port(guarded: GuardedCluster) -> None:
     guarded.check()
 
 
+@pytest.mark.slow
 @pytest.mark.asyncio(loop_scope="module")
 async def test_requests_are_never_unpickled(guarded: GuardedCluster) -> None:
     """No gRPC method unpickles a request or any of its bytes or string fields.
@@ -440,6 +442,7 @@ def test_database_values_are_never_unpickled(home: Path, tmp_path: Path) -> None
     assert problems == {}
 
 
+@pytest.mark.slow
 async def test_files_of_commands(home: Path, tmp_path: Path) -> None:
     """Commands fail with a clear error if run.json, a certificate or a corpus is a pickle."""
     traps = Traps.create_in(tmp_path)

@@ -21,6 +21,7 @@ from mailraft.wire.credentials import open_channel
 DEADLINE_S = 10.0
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(120)
 async def test_a_node_identity_requires_that_nodes_certificate(cluster: LocalCluster) -> None:
     """The certificate of a client, router, admin or other node cannot open a stream as node 2."""
@@ -46,6 +47,7 @@ async def test_a_node_identity_requires_that_nodes_certificate(cluster: LocalClu
         assert response.replicas[0].digests
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(120)
 async def test_only_an_administrator_audits(cluster: LocalCluster) -> None:
     """Clients, routers and nodes are not allowed to start an audit of a node's stored bodies."""

@@ -14,6 +14,7 @@ pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(240)]
 SECONDS = 15.0
 
 
+@pytest.mark.slow
 async def test_readers_agree_with_the_model(tmp_path: Path) -> None:
     """A reader that follows an account misses no change while processes are killed."""
     report = ReaderReport(random.randrange(1 << 32))

@@ -16,6 +16,7 @@ DEADLINE_S = 20.0
 ACCOUNT = "rotated"
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(120)
 async def test_no_call_fails_while_certificates_rotate(cluster: LocalCluster) -> None:
     """Calls succeed during certificate and three-step CA rotation, and the old CA is then

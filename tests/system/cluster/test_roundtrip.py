@@ -78,6 +78,7 @@ async def fetch_digests(client: AsyncClient, account: str) -> list[str]:
     return hashes
 
 
+@pytest.mark.slow
 async def test_export_and_reimport_preserve_messages(
     cluster: LocalCluster, client: AsyncClient, tmp_path: Path
 ) -> None:

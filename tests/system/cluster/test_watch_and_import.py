@@ -18,6 +18,7 @@ pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(180)]
 ACCOUNTS = [f"watched-{number}" for number in range(12)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("direct", [True, False])
 async def test_watch_continues_when_a_node_is_killed(cluster: LocalCluster, direct: bool) -> None:
     """After a node is killed, a routed or direct watch still reports each account's latest
@@ -54,6 +55,7 @@ async def test_watch_continues_when_a_node_is_killed(cluster: LocalCluster, dire
         watcher.cancel()
 
 
+@pytest.mark.slow
 async def test_mail_is_imported_and_exported(cluster: LocalCluster, client: AsyncClient) -> None:
     """Import followed by export preserves every byte, and a repeated import adds nothing."""
     directory = cluster.folder.parent
