@@ -37,6 +37,7 @@ def get_failing_checks(nodes: ThreeNodes, number: int) -> dict[str, str]:
     return {name: reason for name, reason in nodes.running[number].checks().items() if reason}
 
 
+@pytest.mark.slow
 async def test_a_node_without_a_majority_reports_the_leaderless_shard(nodes: ThreeNodes) -> None:
     """Without a majority, the remaining node reports the leaderless shard until a leader is
     elected.
