@@ -70,7 +70,11 @@ class VersionedCluster(LocalCluster):
         """Restart a node, or the router (0), with another version, as an operator would."""
         child = self.child(node)
         child.terminate()
-        assert await child.wait_stopped(10.0), f"{child.name} did not stop in time"
+        if not await child.wait_stopped(10.0):
+            # A node of 0.4.0 never exits if a cluster map arrives just as it begins to shut down.
+            # It has now been killed, as systemd would kill it. This tree must stop by itself.
+            assert child.python != TREE_PYTHON, f"{child.name} did not stop in time"
+            print(f"{child.name} of the last release did not stop and was killed")
         child.python = python
         self.start_again(child)
         await self.wait_ready(READY_DEADLINE_S)
