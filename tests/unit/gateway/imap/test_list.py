@@ -47,14 +47,14 @@ async def test_stored_name_with_separator(node: str, imap_client: ImapTestClient
     assert await imap_client.ok('LIST "" a/%') == ['* LIST (\\HasNoChildren) "/" "a/b"']
 
 
-async def test_pattern_limit(talk: ImapTestClient) -> None:
+async def test_pattern_limit(imap_client: ImapTestClient) -> None:
     """LIST ignores a pattern over the length limit with a warning, and applies the others."""
     inbox = '* LIST (\\HasNoChildren) "/" "INBOX"'
     warning = "* NO [LIMIT] Ignored 1 pattern(s) over the length limit"
-    assert await talk.ok('LIST "" {}', b"%*" * 5000) == [warning]
-    assert await talk.ok('LIST "" (INBOX INBOX "")') == [inbox]
-    assert await talk.ok('LIST "" ({} INBOX)', b"a*" * 5000) == [warning, inbox]
-    assert await talk.ok("LIST {} (a b c)", b"a" * 15000) == [warning]
+    assert await imap_client.ok('LIST "" {}', b"%*" * 5000) == [warning]
+    assert await imap_client.ok('LIST "" (INBOX INBOX "")') == [inbox]
+    assert await imap_client.ok('LIST "" ({} INBOX)', b"a*" * 5000) == [warning, inbox]
+    assert await imap_client.ok("LIST {} (a b c)", b"a" * 15000) == [warning]
 
 
 def test_worst_case_patterns_take_bounded_cpu_time() -> None:

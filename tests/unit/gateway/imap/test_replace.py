@@ -94,11 +94,11 @@ async def test_a_failed_expunge_removes_the_new_message(
 @pytest.mark.parametrize("command", ["REPLACE 1 INBOX {1+}\r\nx", "MOVE 1 INBOX"])
 @pytest.mark.parametrize("error", [errors.InternalError(), errors.CredentialsInvalidError()])
 async def test_an_ambiguous_error_keeps_the_only_copy(
-    talk: ImapTestClient, monkeypatch: pytest.MonkeyPatch, command: str, error: Exception
+    imap_client: ImapTestClient, monkeypatch: pytest.MonkeyPatch, command: str, error: Exception
 ) -> None:
     """The new message stays if the expunge was applied, but its retry got a permanent error."""
-    await talk.append("INBOX", OLD)
-    await talk.ok("SELECT INBOX")
+    await imap_client.append("INBOX", OLD)
+    await imap_client.ok("SELECT INBOX")
     expunge = AsyncClient.expunge_messages
 
     async def apply_and_fail(*args: Any, **options: Any) -> None:
@@ -107,6 +107,6 @@ async def test_an_ambiguous_error_keeps_the_only_copy(
         raise error
 
     monkeypatch.setattr(AsyncClient, "expunge_messages", apply_and_fail)
-    assert (await talk(command))[-1].startswith("NO")
-    await talk.ok("SELECT INBOX")
-    assert (await talk.ok("UID SEARCH ALL"))[-1] == "* SEARCH 2"
+    assert (await imap_client(command))[-1].startswith("NO")
+    await imap_client.ok("SELECT INBOX")
+    assert (await imap_client.ok("UID SEARCH ALL"))[-1] == "* SEARCH 2"
