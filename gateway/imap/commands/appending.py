@@ -109,7 +109,7 @@ async def _handle_append(connection: ImapConnection, command: c.AppendCommand) -
 
 def _format_append_result(appended: common_pb2.UidSet) -> str:
     numbers = uids.format_set(uids.from_flat(appended.ranges))
-    return f"[APPENDUID {appended.uid_validity} {numbers}] APPEND completed"
+    return f"[APPENDUID {appended.uid_validity} {numbers}] Append completed"
 
 
 async def _append_messages(
@@ -179,7 +179,7 @@ async def _handle_replace(connection: ImapConnection, command: c.ReplaceCommand)
     selected.sole_changes = ()
     await expunge_originals(connection, uid_set, appended)
     connection.out.write_untagged("OK ", _format_append_result(appended))
-    return "REPLACE completed"
+    return "Replace completed"
 
 
 HANDLERS: dict[type, Handler] = {c.AppendCommand: _handle_append, c.ReplaceCommand: _handle_replace}

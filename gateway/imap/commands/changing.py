@@ -58,7 +58,7 @@ async def _handle_store(connection: ImapConnection, command: c.StoreCommand) -> 
         if not by_uid:
             numbers = selected.uid_map.to_sequence_ranges(numbers)
         return f"[MODIFIED {uids.format_set(numbers)}] Conditional STORE failed"
-    return "STORE completed"
+    return "Store completed"
 
 
 async def _modify_flags(
@@ -107,7 +107,7 @@ async def _handle_expunge(connection: ImapConnection, command: c.ExpungeCommand)
         selected.uid_map.ranges if command.uids is None else selected.resolve_uids(command.uids)
     )
     await expunge_deleted(connection, ranges)
-    return "EXPUNGE completed"
+    return "Expunge completed"
 
 
 async def expunge_deleted(connection: ImapConnection, ranges: uids.Ranges) -> None:

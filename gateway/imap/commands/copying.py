@@ -161,7 +161,7 @@ async def _copy(transfer: _MessageTransfer, ranges: uids.Ranges, by_uid: bool) -
             await transfer.connection.send_updates(expunges=True)
         raise
     return (
-        f"{transfer.format_copyuid()} COPY completed"
+        f"{transfer.format_copyuid()} Copy completed"
         if transfer.new_uids
         else "No messages to copy"
     )
@@ -175,7 +175,7 @@ async def _move(transfer: _MessageTransfer, ranges: uids.Ranges) -> str:
         # If a batch fails, the earlier ones stay moved, and the client needs their new UIDs.
         if transfer.new_uids:
             transfer.connection.out.write_untagged(f"OK {transfer.format_copyuid()} Moved")
-    return "MOVE completed" if transfer.new_uids else "No messages to move"
+    return "Move completed" if transfer.new_uids else "No messages to move"
 
 
 HANDLERS: dict[type, Handler] = {c.CopyCommand: _handle_copy_or_move}

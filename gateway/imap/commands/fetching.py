@@ -56,7 +56,7 @@ async def _handle_fetch(connection: ImapConnection, command: c.FetchCommand) -> 
             connection.out.write_untagged("VANISHED (EARLIER) ", uids.format_set(expunged))
     if await send_messages(connection, ranges, items, set_seen) < uids.count(ranges):
         return "[EXPUNGEISSUED] Some of the requested messages no longer exist"
-    return "FETCH completed"
+    return "Fetch completed"
 
 
 async def send_messages(

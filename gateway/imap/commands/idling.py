@@ -21,7 +21,7 @@ async def _handle_idle(connection: ImapConnection, _: c.IdleCommand) -> str:
     )
     if line.strip().upper() != b"DONE":
         raise BadError("Expected DONE to end IDLE")
-    return "IDLE completed"
+    return "Idle completed"
 
 
 HANDLERS: dict[type, Handler] = {c.IdleCommand: _handle_idle}

@@ -30,7 +30,7 @@ async def _handle_list(connection: ImapConnection, command: c.ListMailboxesComma
         raise BadError("RECURSIVEMATCH requires the SUBSCRIBED selection option")
     if command.patterns == ("",) and not (command.is_lsub or command.extended):
         connection.out.write_untagged(f'LIST (\\Noselect) "{SEPARATOR}" ""')
-        return "LIST completed"
+        return "List completed"
     patterns = compile_patterns(command.reference, command.patterns)
     if patterns.ignored_count:
         # An untagged NO is a warning and does not fail the command (RFC 9051 section 7.1.2).
@@ -69,7 +69,7 @@ async def _handle_list(connection: ImapConnection, command: c.ListMailboxesComma
         if command.status and path in selected and path in account_folders.by_path:
             await send_status(connection, path, account_folders.by_path[path], command.status)
         await connection.out.drain()
-    return f"{verb} completed"
+    return f"{verb.capitalize()} completed"
 
 
 def _apply_selection_options(

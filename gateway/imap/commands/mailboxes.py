@@ -33,7 +33,7 @@ async def _handle_create(connection: ImapConnection, command: c.CreateCommand) -
         (connection.account, created.id, created.uid_validity), created.uid_next
     )
     _report_normalized_name(connection, path, created.subscribed)
-    return f"[MAILBOXID ({created.id})] CREATE completed"
+    return f"[MAILBOXID ({created.id})] Create completed"
 
 
 def _report_normalized_name(connection: ImapConnection, path: str, subscribed: bool) -> None:
@@ -65,7 +65,7 @@ async def _handle_delete(connection: ImapConnection, command: c.DeleteCommand) -
     if connection.selected and connection.selected.mailbox_id == mailbox.id:
         connection.selected = None
         connection.out.write_untagged("OK [CLOSED] The selected mailbox was deleted")
-    return "DELETE completed"
+    return "Delete completed"
 
 
 async def _keep_subscriptions(connection: ImapConnection, paths: list[str]) -> None:
@@ -104,7 +104,7 @@ async def _handle_rename(connection: ImapConnection, command: c.RenameCommand) -
     if subscribed:
         await _keep_subscriptions(connection, sorted(subscribed))
     _report_normalized_name(connection, requested, mailbox.subscribed)
-    return "RENAME completed"
+    return "Rename completed"
 
 
 def _is_within(path: str, superior: str) -> bool:
@@ -150,7 +150,7 @@ async def _rename_inbox(connection: ImapConnection, inbox: mailbox_pb2.Mailbox, 
         mailbox_id=inbox.id, uid_validity=inbox.uid_validity, ranges=[1, 2**32 - 1]
     )
     await write_once(connection.mail.move_messages, connection.account, all_uids, created.id)
-    return "RENAME completed"
+    return "Rename completed"
 
 
 async def _handle_subscribe(connection: ImapConnection, command: c.SubscribeCommand) -> str:
@@ -164,12 +164,12 @@ async def _handle_subscribe(connection: ImapConnection, command: c.SubscribeComm
         await attributes.add_subscriptions(mail, account, [names.validate(path)])
     if mailbox is not None and mailbox.subscribed != command.subscribed:
         await write_once(mail.update_mailbox, account, mailbox.id, subscribed=command.subscribed)
-    return "SUBSCRIBE completed" if command.subscribed else "UNSUBSCRIBE completed"
+    return "Subscribe completed" if command.subscribed else "Unsubscribe completed"
 
 
 async def _handle_namespace(connection: ImapConnection, _: c.NamespaceCommand) -> str:
     connection.out.write_untagged(f'NAMESPACE (("" "{SEPARATOR}")) NIL NIL')
-    return "NAMESPACE completed"
+    return "Namespace completed"
 
 
 async def send_status(
@@ -233,7 +233,7 @@ async def _handle_status(connection: ImapConnection, command: c.StatusCommand) -
         connection.enable_condstore()
     mailbox = await folders.find(connection.mail, connection.account, command.mailbox)
     await send_status(connection, command.mailbox, mailbox, command.items)
-    return "STATUS completed"
+    return "Status completed"
 
 
 HANDLERS: dict[type, Handler] = {

@@ -34,7 +34,7 @@ async def _handle_get_quota(connection: ImapConnection, command: c.GetQuotaComma
     if account_state.quota.max_messages:
         parts.append(f"MESSAGE {account_state.usage.messages} {account_state.quota.max_messages}")
     connection.out.write_untagged(f'QUOTA "" ({" ".join(parts)})')
-    return "GETQUOTAROOT completed" if command.root is None else "GETQUOTA completed"
+    return "Getquotaroot completed" if command.root is None else "Getquota completed"
 
 
 HANDLERS: dict[type, Handler] = {c.GetQuotaCommand: _handle_get_quota}

@@ -30,7 +30,7 @@ async def _handle_search(connection: ImapConnection, command: c.SearchCommand) -
         if "SAVE" in options:
             selected.saved = []
         raise
-    return "SORT completed" if command.sort else "SEARCH completed"
+    return "Sort completed" if command.sort else "Search completed"
 
 
 async def _search_and_respond(connection: ImapConnection, command: c.SearchCommand) -> None:
@@ -82,14 +82,14 @@ async def _handle_thread(connection: ImapConnection, command: c.ThreadCommand) -
     number_of_uid = int if command.by_uid else selected.uid_map.to_sequence_number
     thread_list = await threads.thread_messages(command.algorithm, envelopes, number_of_uid)
     connection.out.write_untagged("THREAD", f" {thread_list}" if thread_list else "")
-    return "THREAD completed"
+    return "Thread completed"
 
 
 async def _handle_cancel_update(connection: ImapConnection, command: c.CancelUpdateCommand) -> str:
     connection.require_selected()
     for tag in command.tags:
         connection.updates.cancel(tag)
-    return "CANCELUPDATE completed"
+    return "Cancelupdate completed"
 
 
 async def _find_matches(

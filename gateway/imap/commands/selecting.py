@@ -69,7 +69,7 @@ async def _handle_select(connection: ImapConnection, command: c.SelectCommand) -
         except MailraftError:
             connection.selected = None  # A failed SELECT leaves no mailbox selected.
             raise
-    return f"[READ-{'ONLY] EXAMINE' if command.read_only else 'WRITE] SELECT'} completed"
+    return f"[READ-{'ONLY] Examine' if command.read_only else 'WRITE] Select'} completed"
 
 
 async def _resynchronize(connection: ImapConnection, resync: c.QresyncParameter) -> None:
@@ -96,7 +96,7 @@ async def _handle_close(connection: ImapConnection, command: c.CloseCommand) -> 
         with suppress(errors.MailboxNotFoundError):  # A deleted mailbox has nothing to expunge.
             await expunge_deleted(connection, selected.uid_map.ranges)
     connection.selected = None
-    return "CLOSE completed" if command.expunge else "UNSELECT completed"
+    return "Close completed" if command.expunge else "Unselect completed"
 
 
 HANDLERS: dict[type, Handler] = {c.SelectCommand: _handle_select, c.CloseCommand: _handle_close}

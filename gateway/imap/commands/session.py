@@ -54,7 +54,7 @@ def _may_log_in(connection: ImapConnection) -> bool:
 
 async def _handle_capability(connection: ImapConnection, _: c.CapabilityCommand) -> str:
     connection.out.write_untagged("CAPABILITY ", format_capabilities(connection))
-    return "CAPABILITY completed"
+    return "Capability completed"
 
 
 async def _handle_noop(_: ImapConnection, __: c.NoopCommand) -> str:
@@ -64,7 +64,7 @@ async def _handle_noop(_: ImapConnection, __: c.NoopCommand) -> str:
 async def _handle_logout(connection: ImapConnection, _: c.LogoutCommand) -> str:
     connection.out.write_untagged("BYE Logging out")
     connection.selected, connection.ended = None, True
-    return "LOGOUT completed"
+    return "Logout completed"
 
 
 async def _handle_id(connection: ImapConnection, _: c.IdCommand) -> str:
@@ -182,7 +182,7 @@ async def _handle_enable(connection: ImapConnection, command: c.EnableCommand) -
             connection.enable_condstore()
         connection.enabled |= _ENABLED_BY[name]
     connection.out.write_untagged(" ".join(["ENABLED", *supported]).replace("REV2", "rev2"))
-    return "ENABLE completed"
+    return "Enable completed"
 
 
 HANDLERS: dict[type, Handler] = {

@@ -235,7 +235,7 @@ async def test_copies_and_moves(imap_client: ImapTestClient) -> None:
     await imap_client.ok("SELECT INBOX")
     assert (await imap_client("COPY 1:2 Old"))[-1].startswith("NO [TRYCREATE]")
     await imap_client.ok("CREATE Old")
-    assert "1:2 1:2] COPY completed" in (await imap_client("COPY 1:2 Old"))[-1]
+    assert "1:2 1:2] Copy completed" in (await imap_client("COPY 1:2 Old"))[-1]
     code, expunged = await imap_client.ok("UID MOVE 1 Old")
     assert code.endswith(" 1 3] Moved")
     assert expunged == "* 1 EXPUNGE"
@@ -296,7 +296,7 @@ async def test_a_draft_is_replaced(imap_client: ImapTestClient) -> None:
     code, *updates = await imap_client.ok(
         "REPLACE 1 INBOX (\\Draft) {}", b"Subject: new\r\n\r\nx\r\n"
     )
-    assert code.endswith(" 3] APPEND completed")
+    assert code.endswith(" 3] Append completed")
     assert updates == ["* 1 EXPUNGE", "* 2 EXISTS", "* 1 RECENT"]
     catenate = (
         'CATENATE (URL "/INBOX/;UID=3/;SECTION=HEADER" TEXT {} URL "/INBOX/;UID=3/;SECTION=1")'

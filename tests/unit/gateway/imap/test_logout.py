@@ -13,7 +13,7 @@ async def test_bye_precedes_ok(port: int, user: str) -> None:
     async with connect_client(port, user) as imap_client:
         imap_client.send("a LOGOUT\r\nb NOOP\r\n")
         lines = [await imap_client.read_line() for _ in range(3)]
-    assert lines == ["* BYE Logging out", "a OK LOGOUT completed", ""]
+    assert lines == ["* BYE Logging out", "a OK Logout completed", ""]
 
 
 async def test_nothing_is_expunged(port: int, imap_client: ImapTestClient) -> None:

@@ -88,7 +88,7 @@ async def test_idle_sends_no_events_after_notify_none(
     imap_client.send("i IDLE\r\n")
     assert (await imap_client.read_line()).startswith("+")
     imap_client.send("DONE\r\n")
-    assert await imap_client.read_until_tag("i") == ["OK IDLE completed"]
+    assert await imap_client.read_until_tag("i") == ["OK Idle completed"]
     assert "* 1 EXISTS" in await imap_client.ok("NOOP")
 
 
