@@ -95,25 +95,26 @@ class DeliveryLog:
     last_index: Counter[int] = field(default_factory=Counter)
     start_s: float = 0.0
     end_s: float = 0.0
-    _with_crlf: dict[SentMessage, SentMessage] = field(default_factory=dict)
+    _over_imap: dict[SentMessage, SentMessage] = field(default_factory=dict)
 
     def send(self, name: str, account: str, raw: bytes) -> SentMessage:
         """Record the start of a delivery."""
         self.sent += 1
         self.size_bytes += len(raw)
-        sent, with_crlf = (
+        converted = raw.replace(b"\r\n", b"\n").replace(b"\n", b"\r\n").replace(b"\0", b"\x80")
+        sent, over_imap = (
             SentMessage(name, account, len(each), hashlib.sha256(each).digest())
-            for each in (raw, raw.replace(b"\r\n", b"\n").replace(b"\n", b"\r\n"))
+            for each in (raw, converted)
         )
-        self._with_crlf[sent] = with_crlf
+        self._over_imap[sent] = over_imap
         return sent
 
-    def with_crlf(self) -> DeliveryLog:
-        """Return a copy in which each bare LF is CRLF, as IMAP must return the messages."""
+    def convert_for_imap(self) -> DeliveryLog:
+        """Return a copy with bare LF as CRLF and NUL as 0x80, as IMAP returns the messages."""
         stored = self.stored.copy()
         for account, by_id in self.stored.items():
-            stored[account] = {each: self._with_crlf[sent] for each, sent in by_id.items()}
-        unacknowledged = [(self._with_crlf[sent], reason) for sent, reason in self.unacknowledged]
+            stored[account] = {each: self._over_imap[sent] for each, sent in by_id.items()}
+        unacknowledged = [(self._over_imap[sent], reason) for sent, reason in self.unacknowledged]
         return replace(self, stored=stored, unacknowledged=unacknowledged)
 
     @property

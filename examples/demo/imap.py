@@ -33,7 +33,7 @@ async def read_over_imap(
     inboxes = await asyncio.gather(
         *(asyncio.to_thread(_fetch_inbox, cluster, each, password) for each in accounts)
     )
-    expected = ledger.with_crlf()
+    expected = ledger.convert_for_imap()
     for account, messages in zip(accounts, inboxes, strict=True):
         compare(
             "IMAP", account, [each for each, _ in messages], dict(messages), expected, comparison

@@ -46,8 +46,16 @@ def test_imap_must_return_messages_with_crlf() -> None:
     """The demo expects CRLF line endings from IMAP, and the original bytes from the replicas."""
     ledger = DeliveryLog()
     ledger.stored["alice"]["M1"] = ledger.send("1.eml", "alice", b"a\nb\r\n")
-    assert ledger.with_crlf().stored["alice"] == {"M1": _build_sent("1.eml", b"a\r\nb\r\n")}
+    assert ledger.convert_for_imap().stored["alice"] == {"M1": _build_sent("1.eml", b"a\r\nb\r\n")}
     assert ledger.stored["alice"] == {"M1": _build_sent("1.eml", b"a\nb\r\n")}
+
+
+def test_imap_must_replace_nul() -> None:
+    """The demo expects 0x80 for NUL from IMAP, and the original bytes from the replicas."""
+    ledger = DeliveryLog()
+    ledger.stored["alice"]["M1"] = ledger.send("1.eml", "alice", b"a\0")
+    assert ledger.convert_for_imap().stored["alice"] == {"M1": _build_sent("1.eml", b"a\x80")}
+    assert ledger.stored["alice"] == {"M1": _build_sent("1.eml", b"a\0")}
 
 
 def test_intact_messages_are_clean() -> None:
