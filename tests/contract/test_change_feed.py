@@ -294,6 +294,7 @@ def test_a_destroyed_mailbox_implies_the_removal_of_its_memberships() -> None:
         command = due[0] if due else command
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(before=STEPS, between=STEPS, after=STEPS, count=st.integers(1, 4), known=st.booleans())
 def test_applying_mailbox_changes_yields_the_current_mailbox(

@@ -107,6 +107,7 @@ def test_a_recreated_account_cannot_read_old_data(mail: Driver, alice: str) -> N
     mail.audit()
 
 
+@pytest.mark.slow
 def test_a_large_account_disappears_immediately(mail: Driver, alice: str) -> None:
     """A large account disappears at once, although its messages are removed in steps.
 

@@ -228,6 +228,7 @@ def test_an_undeleted_message_is_reported_as_created(mail: Driver, alice: str) -
     assert ("message", "created", "1") in back.changes
 
 
+@pytest.mark.slow
 def test_expunging_proceeds_in_batches(mail: Driver, alice: str) -> None:
     """One command expunges at most 1,000 messages and returns the UID at which to continue."""
     for _ in range(5):

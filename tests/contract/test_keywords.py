@@ -158,6 +158,7 @@ def test_missing_ids_are_reported_and_missing_uids_ignored(mail: Driver, alice: 
     assert (expect_success(by_uid).missing, expect_success(by_uid).changed) == ((), ())
 
 
+@pytest.mark.slow
 def test_a_long_set_of_uids_is_done_in_steps(mail: Driver, alice: str) -> None:
     """One command changes at most 1,000 messages and returns the UID at which to continue."""
     for _ in range(6):

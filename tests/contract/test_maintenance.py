@@ -83,6 +83,7 @@ def test_retention_expunges_by_count(mail: Driver, alice: str) -> None:
     mail.audit()
 
 
+@pytest.mark.slow
 def test_retention_proceeds_in_batches(mail: Driver, alice: str) -> None:
     """One maintenance step of a retention rule expunges at most 1,000 messages."""
     assert isinstance(mail, ApplyDriver)

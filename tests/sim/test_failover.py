@@ -57,6 +57,7 @@ def test_a_killed_leader_is_replaced_at_once(nodes: int) -> None:
     assert max(terms) <= TERMS_MAX
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [3, 5])
 def test_a_silent_failure_is_detected_by_the_election_timeout(nodes: int) -> None:
     """If no stream breaks, the election timeout detects a dead leader before keepalive does."""

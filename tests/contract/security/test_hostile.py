@@ -58,6 +58,7 @@ async def test_every_malformed_call_gets_a_clear_error(
         assert await normal_client.fetch_body("calm", receipt.recipients[0].message_id) == raw
 
 
+@pytest.mark.slow
 async def test_handler_crash_is_detected(
     ports: ServingPorts, monkeypatch: pytest.MonkeyPatch
 ) -> None:

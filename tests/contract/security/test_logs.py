@@ -59,6 +59,7 @@ def log_file(tmp_path: Path) -> Iterator[Path]:
     structlog.contextvars.clear_contextvars()
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(120)
 async def test_logs_contain_no_private_data(
     log_file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -42,6 +42,7 @@ from plain_stubs import (
 )
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.asyncio(loop_scope="module"),
     pytest.mark.xdist_group("processes"),
     pytest.mark.timeout(120),

@@ -16,6 +16,7 @@ from mailraft.cluster.ops.local import runfile
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.asyncio(loop_scope="module"),
     pytest.mark.xdist_group("processes"),
     pytest.mark.timeout(120),

@@ -50,7 +50,7 @@ from mailraft.wire.credentials import Credentials, open_channel, open_sync_chann
 from mailraft.wire.metadata import ACCOUNT_KEY, EPOCH_KEY, encode_account
 from unpickling_guard import UNPICKLED_STATUS
 
-pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("processes"), pytest.mark.timeout(180)]
 
 SUPPORT = Path(hostile.__file__).parent
 ROOT = SUPPORT.parents[1]
@@ -167,7 +167,6 @@ async def guarded(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Gua
     assert traps.report_unpickling() == "", "data was unpickled during shutdown"
 
 
-@pytest.mark.slow
 @pytest.mark.asyncio(loop_scope="module")
 async def test_raw_bytes_at_every_port(guarded: GuardedCluster) -> None:
     """Pickles sent to the gRPC and metrics ports are not unpickled.
@@ -194,7 +193,6 @@ async def test_raw_bytes_at_every_port(guarded: GuardedCluster) -> None:
     guarded.check()
 
 
-@pytest.mark.slow
 @pytest.mark.asyncio(loop_scope="module")
 async def test_requests_are_never_unpickled(guarded: GuardedCluster) -> None:
     """No gRPC method unpickles a request or any of its bytes or string fields.
@@ -324,7 +322,6 @@ def hostile_frames(pickles: Sequence[bytes]) -> Iterator[raft_pb2.ExchangeReques
         yield raft_pb2.ExchangeRequest(envelopes=[envelope])
 
 
-@pytest.mark.slow
 def test_a_hostile_leader(tmp_path: Path) -> None:
     """Pickles in log entries from an authenticated leader are not unpickled.
 
@@ -414,7 +411,6 @@ def describe_problem(ended: GuardedResult, reads: Sequence[grpc.StatusCode], tra
     return "" if clear and rejected else f"the process exited with {ended.status}: {ended.log}"
 
 
-@pytest.mark.slow
 def test_files_are_never_unpickled(home: Path, tmp_path: Path) -> None:
     """A node or router whose files are replaced or extended by pickles runs or exits cleanly."""
     traps = Traps.create_in(tmp_path)
@@ -429,7 +425,6 @@ def test_files_are_never_unpickled(home: Path, tmp_path: Path) -> None:
     assert problems == {}
 
 
-@pytest.mark.slow
 def test_database_values_are_never_unpickled(home: Path, tmp_path: Path) -> None:
     """A node whose database values are pickles either runs or exits with a clear error.
 
@@ -442,7 +437,6 @@ def test_database_values_are_never_unpickled(home: Path, tmp_path: Path) -> None
     assert problems == {}
 
 
-@pytest.mark.slow
 async def test_files_of_commands(home: Path, tmp_path: Path) -> None:
     """Commands fail with a clear error if run.json, a certificate or a corpus is a pickle."""
     traps = Traps.create_in(tmp_path)

@@ -67,6 +67,7 @@ async def test_headers_are_returned_verbatim(
         await mail.list_messages("alice", view=MessageView.HEADER)
 
 
+@pytest.mark.slow
 async def test_a_mailbox_is_found_by_its_exact_path(mail: AsyncClient) -> None:
     """get_mailbox_by_path compares names exactly, starting at the top level."""
     parent = await mail.create_mailbox("alice", "Archive")
@@ -125,6 +126,7 @@ async def test_uids_of_a_large_mailbox(mail: AsyncClient, monkeypatch: pytest.Mo
     assert await mail.list_uids("alice") == [(2, 4), (7, 7), (9, 9), (11, 19)]
 
 
+@pytest.mark.slow
 async def test_accounts_are_added_and_removed_while_a_watch_runs(mail: AsyncClient) -> None:
     """A watch can start with an empty WatchList and follows later additions and removals."""
     accounts = WatchList()
@@ -139,6 +141,7 @@ async def test_accounts_are_added_and_removed_while_a_watch_runs(mail: AsyncClie
         assert (await anext(events)).account_id == "bob"
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("mail")
 async def test_a_watch_list_works_with_the_blocking_client(node: str) -> None:
     """In the blocking client, an account that is removed and added again gets a new
@@ -177,6 +180,7 @@ def test_the_end_of_an_old_subscription_does_not_end_the_new_one() -> None:
     ]
 
 
+@pytest.mark.slow
 async def test_a_verified_password_is_cached_while_it_is_set(
     mail: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -80,6 +80,7 @@ def list_calls(view: AsyncClient, message_id: str) -> list[Callable[[], Awaitabl
     ]
 
 
+@pytest.mark.slow
 async def test_a_view_serves_its_own_incarnation(mail: AsyncClient) -> None:
     """A view's incarnation precondition rejects no call while the account is unchanged."""
     receipt = await mail.deliver(MESSAGE, ["alice"])
@@ -89,6 +90,7 @@ async def test_a_view_serves_its_own_incarnation(mail: AsyncClient) -> None:
         await call()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("same_session", [False, True])
 async def test_a_view_cannot_reach_a_later_incarnation(
     mail: AsyncClient, address: str, monkeypatch: pytest.MonkeyPatch, same_session: bool
@@ -173,6 +175,7 @@ async def test_request_ids_are_not_inherited(mail: AsyncClient, raw: bytes) -> N
         assert not await mail.wait_committed("alice", delivery)
 
 
+@pytest.mark.slow
 async def test_an_inherited_request_id_may_have_other_content(mail: AsyncClient) -> None:
     """A new account does not report REQUEST_ID_REUSED for an id that its predecessor used."""
     request_id = request_ids.next()
@@ -183,6 +186,7 @@ async def test_an_inherited_request_id_may_have_other_content(mail: AsyncClient)
         await mail.append("alice", [MESSAGE], request_id=request_id)
 
 
+@pytest.mark.slow
 async def test_a_late_retry_of_a_deletion_spares_the_successor(mail: AsyncClient) -> None:
     """A late retry of DeleteAccount does not delete a newer account with the same id."""
     request_id = request_ids.next()
@@ -208,6 +212,7 @@ async def test_an_accepted_delivery_does_not_inherit_its_request_id(
     assert await count_messages(mail) == 1
 
 
+@pytest.mark.slow
 async def test_every_replica_serves_a_new_incarnation(tmp_path: Path) -> None:
     """A follower that has not applied an account's creation catches up instead of denying it."""
     async with run_three_nodes(tmp_path) as nodes, nodes.client() as mail, nodes.client() as reader:

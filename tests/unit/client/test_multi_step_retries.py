@@ -147,6 +147,7 @@ async def run_on_new_store(
         return await asyncio.to_thread(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CALLS)
 async def test_a_call_is_repeated_by_the_id_that_its_error_names(
     name: str, monkeypatch: pytest.MonkeyPatch

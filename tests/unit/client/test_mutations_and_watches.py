@@ -76,6 +76,7 @@ async def test_messages_are_changed_moved_and_restored() -> None:
             await mail.get_account(ALICE)
 
 
+@pytest.mark.slow
 async def test_many_uids_are_processed_in_steps() -> None:
     """A mutation of many UIDs runs in steps, returns one merged response, and can be retried."""
     async with connect_to_node() as (node, mail, _):

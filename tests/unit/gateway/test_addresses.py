@@ -104,6 +104,7 @@ async def test_a_certificate_that_is_limited_to_one_domain(
     assert await addresses.find_senders("info@example.org") == [carol]
 
 
+@pytest.mark.slow
 async def test_forward_and_keep_a_copy(store: AsyncClient) -> None:
     """An alias that forwards and keeps a copy reaches each target through Postfix or LMTP, not
     both.
@@ -247,6 +248,7 @@ async def test_names_remain_single_values_in_socketmap_replies(store: AsyncClien
     assert (await query(addresses, b"aliases large@example.org")).startswith("TEMP the result")
 
 
+@pytest.mark.slow
 async def test_targets_are_checked_when_they_are_set(store: AsyncClient) -> None:
     """Setting an alias rejects unknown targets, loops and malformed addresses, and stores
     nothing.

@@ -62,6 +62,7 @@ async def test_the_imap_connection_limit_does_not_block_lmtp(
     assert registry.get_sample_value(metric_name, {"door": "imap"}) == 1
 
 
+@pytest.mark.slow
 async def test_invalid_commands_huge_literals_and_login_timeouts_end_the_connection(
     node: str, port: int
 ) -> None:
@@ -79,6 +80,7 @@ async def test_invalid_commands_huge_literals_and_login_timeouts_end_the_connect
         assert await read_last_line(f"127.0.0.1:{short_timeout_port}") == b"* BYE Login timed out"
 
 
+@pytest.mark.slow
 async def test_a_gateway_without_nodes_is_not_ready(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

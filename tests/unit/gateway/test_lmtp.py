@@ -112,6 +112,7 @@ async def test_each_recipient_gets_a_reply(mail: AsyncClient, port: int) -> None
     assert len(await fetch_messages(mail, "alice")) == 1
 
 
+@pytest.mark.slow
 async def test_a_retried_message_is_stored_once(mail: AsyncClient, port: int) -> None:
     """A message that an MTA retries is stored once, but a new one with the same text is stored
     again.
@@ -154,6 +155,7 @@ async def test_an_alias_delivers_to_each_local_target(mail: AsyncClient, port: i
         assert (await send(port, [name], MESSAGE))[name].startswith(b"451 4.3.5")
 
 
+@pytest.mark.slow
 async def test_bdat_receives_a_message_in_chunks(mail: AsyncClient, port: int) -> None:
     """BDAT chunks are stored byte for byte, without dot-stuffing or a terminating dot."""
     replies = await send_pipelined(
@@ -167,6 +169,7 @@ async def test_bdat_receives_a_message_in_chunks(mail: AsyncClient, port: int) -
     ]
 
 
+@pytest.mark.slow
 async def test_an_empty_message_is_delivered(mail: AsyncClient, port: int) -> None:
     """A DATA command that contains only the terminating dot stores just the envelope header
     fields.
@@ -175,6 +178,7 @@ async def test_an_empty_message_is_delivered(mail: AsyncClient, port: int) -> No
     assert await fetch_messages(mail, "alice") == [b"Return-Path: <>\r\nDelivered-To: alice\r\n"]
 
 
+@pytest.mark.slow
 async def test_recipients_are_deferred_while_the_store_is_unavailable(
     mail: AsyncClient, port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -190,6 +194,7 @@ async def test_recipients_are_deferred_while_the_store_is_unavailable(
     assert replies[-1].startswith(b"451 4.3.0")
 
 
+@pytest.mark.slow
 async def test_an_oversized_message_is_rejected_and_discarded(
     mail: AsyncClient, port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -233,6 +238,7 @@ async def test_protocol_errors_get_an_error_reply(port: int, commands: bytes, co
     assert (await send_pipelined(port, commands))[-1].startswith(code)
 
 
+@pytest.mark.slow
 async def test_a_retry_after_the_mailbox_was_created_is_stored_once(
     mail: AsyncClient, port: int
 ) -> None:
@@ -250,6 +256,7 @@ async def test_a_retry_after_the_mailbox_was_created_is_stored_once(
     ]
 
 
+@pytest.mark.slow
 async def test_a_new_account_is_found_despite_a_lagging_replica(
     mail: AsyncClient, port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -98,6 +98,7 @@ async def test_the_envelope_is_prepended(store: AsyncClient) -> None:
     }
 
 
+@pytest.mark.slow
 async def test_every_sender_is_accepted(store: AsyncClient) -> None:
     """Any envelope sender is accepted and stored as written, except for control characters."""
     plain = [b'"a<b>"@x', b'"a\\" SIZE=99999999999 "@x', b"list-size=99999999999@x", b"\xe9@x"]

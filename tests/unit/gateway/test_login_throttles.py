@@ -71,6 +71,7 @@ async def test_a_new_account_is_not_throttled(
     assert await authenticator.authenticate("alice", "secret", HOME) == successor
 
 
+@pytest.mark.slow
 async def test_a_former_owners_address_is_not_exempt(
     mail: AsyncClient, authenticator: PasswordAuthenticator
 ) -> None:
@@ -84,6 +85,7 @@ async def test_a_former_owners_address_is_not_exempt(
         await authenticator.authenticate("alice", "secret", HOME)
 
 
+@pytest.mark.slow
 async def test_an_unknown_name_is_throttled_like_an_account(
     authenticator: PasswordAuthenticator,
 ) -> None:
@@ -95,6 +97,7 @@ async def test_an_unknown_name_is_throttled_like_an_account(
         await authenticator.authenticate("Nobody", "wrong", UNKNOWN_ADDRESS)
 
 
+@pytest.mark.slow
 async def test_a_catch_all_is_no_login_name(
     mail: AsyncClient, authenticator: PasswordAuthenticator
 ) -> None:
@@ -149,6 +152,7 @@ async def authenticate_with_sasl(authenticator: PasswordAuthenticator, message: 
     return line.decode().removesuffix("\n").split("\t")
 
 
+@pytest.mark.slow
 async def test_sasl_reports_a_throttle_as_temporary(authenticator: PasswordAuthenticator) -> None:
     """SASL reports a throttled login as a temporary failure, so Postfix replies 454 instead of
     535.

@@ -79,6 +79,7 @@ async def test_socketmap_lookups(mail: AsyncClient, monkeypatch: pytest.MonkeyPa
         assert (await look_up(port, "mailboxes alice"))[0].startswith("TEMP")
 
 
+@pytest.mark.slow
 async def test_a_malformed_netstring_ends_the_connection(mail: AsyncClient) -> None:
     """The socketmap server closes the connection after a request that is not a valid netstring."""
     async with run_listener(SocketmapServer(AddressResolver(mail)).serve) as port:
@@ -90,6 +91,7 @@ async def test_a_malformed_netstring_ends_the_connection(mail: AsyncClient) -> N
             writer.close()
 
 
+@pytest.mark.slow
 async def test_sasl_plain_and_login(authenticator: PasswordAuthenticator) -> None:
     """The SASL server supports PLAIN and LOGIN, and handles several requests concurrently."""
 
@@ -129,6 +131,7 @@ async def test_sasl_plain_and_login(authenticator: PasswordAuthenticator) -> Non
         }
 
 
+@pytest.mark.slow
 async def test_repeated_failures_throttle_an_account(
     authenticator: PasswordAuthenticator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -164,6 +167,7 @@ async def test_repeated_failures_throttle_an_ip_address(
     ).account_id == "alice"
 
 
+@pytest.mark.slow
 async def test_concurrent_guesses_are_throttled(
     mail: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -179,6 +183,7 @@ async def test_concurrent_guesses_are_throttled(
     assert [each.outcome for each in attempts].count("limited") >= 17
 
 
+@pytest.mark.slow
 async def test_a_catch_all_matches_only_unknown_addresses(mail: AsyncClient) -> None:
     """A catch-all takes no existing user's mail, and expands to an address that Postfix can deliver
     to.
@@ -191,6 +196,7 @@ async def test_a_catch_all_matches_only_unknown_addresses(mail: AsyncClient) -> 
     assert replies == ["NOTFOUND ", "OK bob@example.org", "OK bob@example.org"]
 
 
+@pytest.mark.slow
 async def test_address_lookups_are_not_cached(mail: AsyncClient) -> None:
     """An alias that replaces a deleted account takes effect in the very next lookup."""
     addresses = AddressResolver(mail)

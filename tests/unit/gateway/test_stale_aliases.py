@@ -35,6 +35,7 @@ async def recreate(store: AsyncClient, account: str = "alice") -> None:
     await store.create_account(account)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", ["alice", "Alice+lists@example.org"])
 async def test_an_alias_of_a_deleted_account_is_unknown(store: AsyncClient, target: str) -> None:
     """An account that reuses a name does not inherit the old account's alias until that is set
@@ -54,6 +55,7 @@ async def test_an_alias_of_a_deleted_account_is_unknown(store: AsyncClient, targ
     assert await addresses.find_login_account(INFO) == "alice"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("external_count", [0, 100])
 async def test_the_other_targets_remain(store: AsyncClient, external_count: int) -> None:
     """When one member of an alias is recreated, the other members remain, in short and long
@@ -86,6 +88,7 @@ async def test_an_alias_that_is_set_in_advance_serves_one_account(store: AsyncCl
     assert await addresses.find_destinations(INFO) == ()
 
 
+@pytest.mark.slow
 async def test_forwarding_does_not_reach_a_later_account(store: AsyncClient) -> None:
     """An account's forwarding address does not reach a later account with the target's name."""
     addresses, dora = AddressResolver(store, DOMAINS), "dora@example.org"

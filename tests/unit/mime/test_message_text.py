@@ -230,6 +230,7 @@ def test_a_folded_subject(subject: str) -> None:
 # ---- Resource limits -----------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(60)
 @pytest.mark.parametrize(
     "raw",

@@ -321,6 +321,7 @@ async def test_a_copy_that_cannot_be_read_changes_nothing(
         assert node.count_messages() == REBUILT
 
 
+@pytest.mark.slow
 async def test_a_quarantined_replica_can_be_recovered(tmp_path: Path, entries: list[Entry]) -> None:
     """A quarantined replica is recovered with its state and its later log, and a copy is kept."""
     directory = tmp_path / "n1"
@@ -343,6 +344,7 @@ async def test_a_quarantined_replica_can_be_recovered(tmp_path: Path, entries: l
         assert not node.store.is_quarantined(GROUP)
 
 
+@pytest.mark.slow
 async def test_a_wholly_quarantined_store_can_be_recovered(
     tmp_path: Path, entries: list[Entry]
 ) -> None:

@@ -104,6 +104,7 @@ async def nodes(tmp_path: Path) -> AsyncIterator[ThreeNodes]:
         yield cluster
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(60)
 async def test_accounts_are_pseudonymized_unless_names_are_requested(nodes: ThreeNodes) -> None:
     """Hot reports the pseudonyms used in the log, and only operators can request real names."""

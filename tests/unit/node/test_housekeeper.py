@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
 from tests.unit.node.services.test_node import (
     ALICE,
     MAIL,
@@ -30,6 +31,7 @@ def make_housekeeper(node: FakeNode, wall_ms: int = START_MS) -> Housekeeper:
     )
 
 
+@pytest.mark.slow
 async def test_a_large_mailbox_is_cleared_in_the_background() -> None:
     """Deleting a large mailbox returns immediately, and maintenance then removes its messages."""
     async with start_fake_node() as (node, calls):

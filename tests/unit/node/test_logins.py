@@ -36,6 +36,7 @@ async def mail(nodes: ThreeNodes) -> AsyncIterator[AsyncClient]:
         yield client
 
 
+@pytest.mark.slow
 async def test_only_an_accounts_own_passwords_count(nodes: ThreeNodes, mail: AsyncClient) -> None:
     """Only an account's own passwords work, and an unknown account gets the same error."""
     await mail.set_password("alice", passwords.hash_password("correct horse"))
@@ -51,6 +52,7 @@ async def test_only_an_accounts_own_passwords_count(nodes: ThreeNodes, mail: Asy
     await wait_until(nodes.is_converged)
 
 
+@pytest.mark.slow
 async def test_a_replaced_or_deleted_password_stops_working(mail: AsyncClient) -> None:
     """A password stops working immediately when it is replaced or deleted."""
     await mail.set_password("alice", HASHES["ssha"], name="phone")
@@ -66,6 +68,7 @@ async def test_a_replaced_or_deleted_password_stops_working(mail: AsyncClient) -
     assert (await mail.list_messages("alice")).state == state, "readers of mail saw a change"
 
 
+@pytest.mark.slow
 async def test_a_recreated_account_does_not_inherit_passwords(mail: AsyncClient) -> None:
     """A new account with the same name has no old passwords, as it may be another person's."""
     await mail.set_password("alice", HASHES["ssha"])
@@ -77,6 +80,7 @@ async def test_a_recreated_account_does_not_inherit_passwords(mail: AsyncClient)
         await mail.check_password("alice", "geheim")
 
 
+@pytest.mark.slow
 async def test_an_invalid_hash_is_rejected(mail: AsyncClient) -> None:
     """An invalid hash is rejected without being quoted, and an account has a password limit."""
     for wrong in ("geheim", "{PLAIN}geheim", "$6$rounds=9999999$salt$x", "x" * 2_000):
@@ -90,6 +94,7 @@ async def test_an_invalid_hash_is_rejected(mail: AsyncClient) -> None:
         await mail.set_password("alice", HASHES["ssha"], name="one more")
 
 
+@pytest.mark.slow
 async def test_a_name_is_an_account_or_an_alias(nodes: ThreeNodes, mail: AsyncClient) -> None:
     """A name can be an account or an alias, but never both."""
     await mail.set_alias("info@example.org", ["alice", "bob@example.com"])
@@ -108,6 +113,7 @@ async def test_a_name_is_an_account_or_an_alias(nodes: ThreeNodes, mail: AsyncCl
     await wait_until(nodes.is_converged)
 
 
+@pytest.mark.slow
 async def test_aliases_are_listed_page_by_page(mail: AsyncClient) -> None:
     """Paging through the aliases returns each one exactly once."""
     names = {f"name-{number}" for number in range(25)}
@@ -118,6 +124,7 @@ async def test_aliases_are_listed_page_by_page(mail: AsyncClient) -> None:
     assert set(result) == names
 
 
+@pytest.mark.slow
 async def test_password_guessing_cannot_monopolize_a_node(
     mail: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -132,6 +139,7 @@ async def test_password_guessing_cannot_monopolize_a_node(
     assert await mail.check_password("alice", "right") == ""
 
 
+@pytest.mark.slow
 async def test_a_weak_hash_is_replaced_at_login(nodes: ThreeNodes, mail: AsyncClient) -> None:
     """A login rehashes a weak password and keeps its metadata; a failed login changes nothing."""
     await mail.set_password("alice", HASHES["ssha"], name="phone")
@@ -181,6 +189,7 @@ async def test_new_schemes_and_rehashing_need_level_4(tmp_path: Path) -> None:
         assert await mail.export_passwords("alice") == {"": HASHES["ssha"]}
 
 
+@pytest.mark.slow
 async def test_a_view_checks_only_its_own_incarnation(mail: AsyncClient) -> None:
     """A client bound to one incarnation rejects the password of a later account of that name."""
     view = mail.for_incarnation("alice", (await mail.get_account("alice")).incarnation)

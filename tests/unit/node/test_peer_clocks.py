@@ -232,6 +232,7 @@ async def nodes(tmp_path: Path) -> AsyncIterator[ThreeNodes]:
         yield cluster
 
 
+@pytest.mark.slow
 async def test_a_leader_an_hour_ahead_transfers_its_leadership(
     nodes: ThreeNodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:

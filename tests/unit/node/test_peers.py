@@ -132,6 +132,7 @@ async def test_a_stuck_bulk_stream_does_not_delay_a_leadership_transfer(
         assert follower.leadership.leader == replica
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(60)
 async def test_peers_reconnect_to_a_restarted_node_immediately(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

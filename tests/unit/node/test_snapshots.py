@@ -138,6 +138,7 @@ async def test_a_snapshot_damaged_in_transit_is_rejected_and_resent(
     assert not list((nodes.directory(behind) / "incoming").glob("*"))
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(120)
 async def test_a_misaddressed_offer_is_rejected(nodes: ThreeNodes) -> None:
     """An offer for another cluster, node or replica is rejected; an obsolete one completes at

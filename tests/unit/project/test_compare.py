@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import pytest
 from bench.compare import message_source, report
 from bench.compare.results import ComparisonScale, Results, TimedRun
 from bench.compare.rows import MAILRAFT, PEERS, ROWS, ComparisonRow, cpu_s_per_1000
@@ -138,6 +139,7 @@ def test_generated_messages_are_distinct() -> None:
     assert all(raw.endswith((b"a\r\n", b"b\r\n")) for raw in raws)
 
 
+@pytest.mark.slow
 def test_messages_are_between_1_and_16_kib() -> None:
     """The benchmark's messages are between 1 and 16 KiB, as docs/figures.md states."""
     loaded = message_source.load()

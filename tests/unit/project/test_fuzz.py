@@ -349,6 +349,7 @@ class _CommandLog:
                 self.blob.CopyFrom(reply.upload.blob)
 
 
+@pytest.mark.slow
 def test_log_commands() -> None:
     """The state machine applies or rejects every parsable command, and never crashes.
 

@@ -28,6 +28,7 @@ def test_each_page_is_rehearsed_and_listed(name: str) -> None:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 def test_each_command_exists(name: str) -> None:
     """Every mailraft command in a runbook exists, and so do the options that it uses."""

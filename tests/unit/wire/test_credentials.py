@@ -138,6 +138,7 @@ def shorten_keepalive(options: Any) -> dict[str, Any]:
     }
 
 
+@pytest.mark.slow
 async def test_unresponsive_host_is_detected() -> None:
     """Keepalive fails an idle stream whose server is frozen, although its connection is still
     open.

@@ -46,6 +46,7 @@ def test_an_old_name_is_the_same_module(old):
     assert module.__spec__.name == MOVED[old]
 
 
+@pytest.mark.slow
 def test_documented_imports_work_in_a_fresh_process():
     """The imports of a program written for 0.3.0 work in a process that has imported nothing
     else.

@@ -38,6 +38,7 @@ DOVECOT_HASHES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stored", DOVECOT_HASHES)
 def test_hash_from_dovecot_is_verified(stored: str) -> None:
     """A hash that Dovecot created matches its password and no similar one."""

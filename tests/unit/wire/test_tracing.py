@@ -162,6 +162,7 @@ def format_tree(spans: Sequence[ReadableSpan], *, times: bool) -> str:
     return "".join(f"{line.rstrip()}\n" for line in lines(0, 0))
 
 
+@pytest.mark.slow
 async def test_reads_that_share_a_call_have_a_span_each(
     nodes: ThreeNodes, spans: InMemorySpanExporter
 ) -> None:
@@ -181,6 +182,7 @@ async def test_reads_that_share_a_call_have_a_span_each(
             assert len({each.context.trace_id for each in served}) == count
 
 
+@pytest.mark.slow
 async def test_one_delivery_is_one_trace(nodes: ThreeNodes, spans: InMemorySpanExporter) -> None:
     """Every step of a delivery through a router and three nodes is a span of the caller's trace."""
     router = await service.serve(nodes.map, Insecure(), "127.0.0.1:0")

@@ -235,6 +235,7 @@ def test_verify_compares_archived_bodies_with_what_was_delivered(
 # ---- incremental and prune -----------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_an_incremental_backup_stores_only_what_is_new(
     shard: BackedUpShard, store: DirectoryStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:

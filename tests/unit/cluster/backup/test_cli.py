@@ -49,6 +49,7 @@ def test_list_shows_backups_and_the_end_of_the_archive(directory: Path) -> None:
     assert reported["archived_until_ms"] == START_MS
 
 
+@pytest.mark.slow
 def test_verify_exits_with_1_for_damage(directory: Path) -> None:
     """`backup verify` prints each problem on standard error and exits with status 1."""
     result = run("backup", "verify", "--store", str(directory))

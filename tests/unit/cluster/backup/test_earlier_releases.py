@@ -51,6 +51,7 @@ def restore_subjects(
     return numbers
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", ["0.2.0", "0.3.0"])
 def test_a_store_of_an_earlier_release_is_read(version: str, tmp_path: Path) -> None:
     """Every backup of an earlier release can be restored, as can the log that follows it."""

@@ -162,6 +162,7 @@ def test_backups_with_equal_times_are_ordered_by_log_position(
     assert restore_subjects(scenario.store, tmp_path) == NEW[:5]
 
 
+@pytest.mark.slow
 async def test_an_incremental_backup_reuses_no_body_of_another_history(
     scenario: RecoveryScenario, tmp_path: Path
 ) -> None:

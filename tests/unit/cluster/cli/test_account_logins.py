@@ -183,6 +183,7 @@ def test_rename_carries_passwords_and_aliases(admin: Admin) -> None:
     assert [client.check_password("amy", each) for each in ("main", "geheim")] == ["", "phone"]
 
 
+@pytest.mark.slow
 def test_rename_rewrites_forwarding_to_the_account_itself(admin: Admin) -> None:
     """A rename rewrites self-forwarding, so that a later account of the old name gets no copies."""
     admin.client.create_account("alice", attributes={FORWARD_ATTRIBUTE: "alice+archive"})
@@ -190,6 +191,7 @@ def test_rename_rewrites_forwarding_to_the_account_itself(admin: Admin) -> None:
     assert admin.client.get_account("carol").attributes[FORWARD_ATTRIBUTE] == "carol+archive"
 
 
+@pytest.mark.slow
 def test_rename_keeps_the_copy_of_a_forwarded_address(admin: Admin) -> None:
     """If an alias contains its own address, a rename points that target at the renamed account."""
     admin.client.create_account("ann")
@@ -230,6 +232,7 @@ def test_a_new_account_warns_of_aliases_that_already_name_it(admin: Admin) -> No
     assert "old@example.org" in admin.run("rename", "dan", "cat", "--yes").stderr
 
 
+@pytest.mark.slow
 def test_create_does_not_need_every_shard(admin: Admin, monkeypatch: pytest.MonkeyPatch) -> None:
     """`account create` succeeds even if aliases cannot be listed, because they only feed a
     warning.
@@ -243,6 +246,7 @@ def test_create_does_not_need_every_shard(admin: Admin, monkeypatch: pytest.Monk
     assert admin.accounts() == {"alice"}
 
 
+@pytest.mark.slow
 def test_a_rename_does_not_reuse_a_uid_validity(admin: Admin) -> None:
     """A renamed account's UIDVALIDITY values exceed the old ones, even those ahead of the clock."""
     admin.client.create_account("ben")

@@ -243,6 +243,7 @@ def test_certificates_are_created_and_listed(tmp_path: Path) -> None:
     assert table[0].split() == ["NAME", "ROLE", "DAYS", "SHA256", "ACCOUNTS", "HOSTS"]
 
 
+@pytest.mark.slow
 def test_certificates_are_issued_and_rotated(tmp_path: Path) -> None:
     """Certificates can be issued and rotated, dry runs change nothing, and steps name their
     successor.

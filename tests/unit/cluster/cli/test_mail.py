@@ -232,6 +232,7 @@ def test_an_unknown_mailbox(shell: Shell) -> None:
 # ---- messages
 
 
+@pytest.mark.slow
 def test_json_is_as_documented(shell: Shell) -> None:
     """The JSON output has exactly the fields that docs/json.md documents, in the same order."""
     page = (Path(__file__).parents[4] / "docs/json.md").read_text("utf-8")
@@ -267,6 +268,7 @@ def test_search(shell: Shell) -> None:
         shell.run_failing("mail", "search", account, nothing, status=ExitCode.NOT_FOUND)
 
 
+@pytest.mark.slow
 def test_fetch_by_uid(shell: Shell) -> None:
     """`mail fetch` accepts a UID in the INBOX or in the mailbox given with --mailbox."""
     shell.run("mailbox", "create", shell.account, "Archive")
@@ -277,6 +279,7 @@ def test_fetch_by_uid(shell: Shell) -> None:
     shell.run_failing("mail", "fetch", shell.account, "9", status=ExitCode.NOT_FOUND)
 
 
+@pytest.mark.slow
 def test_move_and_copy(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     """Move and copy work in batches on the initial matches, and repeating a move changes
     nothing.

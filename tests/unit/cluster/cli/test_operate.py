@@ -217,6 +217,7 @@ def test_a_dry_run_changes_nothing(
     assert fake.changed
 
 
+@pytest.mark.slow
 def test_node_add_writes_a_usable_configuration(fake: FakeCluster, tmp_path: Path) -> None:
     """`node add` writes settings and a map that pass `config check`, and prints the next steps."""
     directory = tmp_path / "n4"
@@ -267,6 +268,7 @@ def test_a_plan_counts_the_bytes_of_the_shards_that_move() -> None:
     assert rebalance._estimate_bytes(ClusterStatus(result), moves) == GIB
 
 
+@pytest.mark.slow
 def test_settings(fake: FakeCluster) -> None:
     """Durations in settings have units in input and text output, and are milliseconds in JSON."""
     assert run_for_lines("settings", "get", "replace_after") == ["10m"]
@@ -302,6 +304,7 @@ def test_a_bad_setting(fake: FakeCluster, change: str, expected_text: str) -> No
     assert fake.changed == []
 
 
+@pytest.mark.slow
 def test_cluster_health_determines_the_exit_status(fake: FakeCluster) -> None:
     """All health commands use the same exit statuses, each for the object that it reports on."""
     checks = [("cluster", "status"), ("check", "health"), ("alarm", "list"), ("shard", "show", "1")]

@@ -154,6 +154,7 @@ def count_shared_hosts(chosen: list[int], host_of: dict[int, str]) -> int:
     return len(hosts) - len(set(hosts))
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(clusters(), shard_counts, replications, st.data())
 def test_every_intermediate_placement_is_separated(

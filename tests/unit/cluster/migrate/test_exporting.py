@@ -367,6 +367,7 @@ def run(node: OneNode, *arguments: object) -> Result:
     return node.wait(asyncio.to_thread(CliRunner().invoke, app, command))
 
 
+@pytest.mark.slow
 def test_exporting_several_accounts(node: OneNode, tmp_path: Path) -> None:
     """Each account is exported to its own subdirectory, and one failure does not stop the
     others.

@@ -101,6 +101,7 @@ def test_namespaces() -> None:
     assert (shared.name, shared.lost) == ("shared/all", False)
 
 
+@pytest.mark.slow
 def test_copies_share_an_original_id() -> None:
     """Copies of a message in two folders are recognized by EMAILID or by Gmail's X-GM-MSGID."""
     for capability, item in (("OBJECTID", "EMAILID (M1)"), ("X-GM-EXT-1", "X-GM-MSGID 12")):
@@ -162,6 +163,7 @@ def test_server_errors_do_not_stop_the_import() -> None:
     ] == [5]
 
 
+@pytest.mark.slow
 def test_large_folder_is_listed_in_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     """Listing a folder in batches yields every message once, even with gaps between the UIDs."""
     monkeypatch.setattr(imap, "SEARCH_BATCH_SIZE", 3)

@@ -221,6 +221,7 @@ async def test_state_file_of_version_030(client: AsyncClient, tmp_path: Path) ->
     assert (await run(client, source)).imported == 3
 
 
+@pytest.mark.slow
 async def test_state_file_is_locked_and_validated(
     client: AsyncClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

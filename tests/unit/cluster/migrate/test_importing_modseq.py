@@ -53,6 +53,7 @@ async def test_an_import_into_a_recreated_account_uses_higher_modseqs(
     assert reached[0] < reached[1]
 
 
+@pytest.mark.slow
 async def test_below_the_feature_level_the_import_warns(tmp_path: Path) -> None:
     """Below feature level 4, an import keeps UIDs and warns that it cannot raise the MODSEQ."""
     fill_maildir(tmp_path / "Maildir", "V77 N5", {1: 3})

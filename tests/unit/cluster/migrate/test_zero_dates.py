@@ -23,6 +23,7 @@ async def read_dates(mail: AsyncClient) -> list[int]:
     return [each.internal_time_ms async for each in mail.iter_messages(ALICE)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("level", "stored_ms"), [(3, 1), (4, 0)])
 async def test_client_stores_epoch_date(tmp_path: Path, level: int, stored_ms: int) -> None:
     """Deliveries and appends keep an internal date of 0, or 1 ms below feature level 4."""

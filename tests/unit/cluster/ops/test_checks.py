@@ -231,6 +231,7 @@ def test_bodies_kept_for_the_log_are_not_orphans(tmp_path: Path) -> None:
     store.close()
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(90)
 async def test_an_audit_reads_a_snapshot(nodes: ThreeNodes) -> None:
     """An audit reads a snapshot, so writes made after it started do not affect its result."""

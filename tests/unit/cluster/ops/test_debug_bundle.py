@@ -141,6 +141,7 @@ def test_a_bundle_is_created_while_the_cluster_is_down(
     assert again.exit_code == 2, "an existing archive must not be replaced"
 
 
+@pytest.mark.slow
 def test_an_unredacted_bundle_is_labelled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """With --no-redact, the bundle keeps all lines unchanged and the command says so."""
     monkeypatch.setattr("mailraft.cluster.cli.observe.debug.QUERY_TIMEOUT_S", 0.5)

@@ -55,6 +55,7 @@ async def test_a_node_without_a_majority_reports_the_leaderless_shard(nodes: Thr
     await wait_until(lambda: not get_failing_checks(nodes, survivor))
 
 
+@pytest.mark.slow
 async def test_a_node_that_is_still_fetching_its_data(nodes: ThreeNodes) -> None:
     """A node that lost its data directory is not ready until it has fetched its replicas again."""
     async with nodes.client() as mail:
@@ -71,6 +72,7 @@ async def test_a_node_that_is_still_fetching_its_data(nodes: ThreeNodes) -> None
         assert fetched.applied_index >= leader_replica.applied_index
 
 
+@pytest.mark.slow
 async def test_a_stopped_replica(nodes: ThreeNodes) -> None:
     """A node with a stopped replica is not ready."""
     next(iter(nodes.running[1].replicas())).stop("simulated damage")
@@ -79,6 +81,7 @@ async def test_a_stopped_replica(nodes: ThreeNodes) -> None:
     }
 
 
+@pytest.mark.slow
 async def test_a_disk_that_hangs(nodes: ThreeNodes, monkeypatch: pytest.MonkeyPatch) -> None:
     """A node is not ready while a disk flush hangs, and becomes ready again afterwards."""
     monkeypatch.setattr(node_server, "FLUSH_HUNG_S", 0.1)
@@ -117,6 +120,7 @@ async def test_a_router_is_ready_unless_no_node_responds(nodes: ThreeNodes) -> N
         await router.stop(drain_s=0, grace_s=0.1)
 
 
+@pytest.mark.slow
 async def test_grpc_health_of_a_node_that_stops(nodes: ThreeNodes) -> None:
     """Watchers of gRPC health see NOT_SERVING before a stopping node ends their calls."""
     stopping = next(number for number in (1, 2, 3) if number != nodes.leader)

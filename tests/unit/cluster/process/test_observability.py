@@ -113,6 +113,7 @@ def scrape_registry(registry: CollectorRegistry) -> Scrape:
     return Scrape(1.0, parse(generate_latest(registry).decode()))
 
 
+@pytest.mark.slow
 async def test_the_metrics_of_a_node_and_a_router(nodes: ThreeNodes) -> None:
     """Nodes, routers and clients export calls, errors, waits and storage metrics, all of them
     documented.
@@ -160,6 +161,7 @@ async def test_the_metrics_of_a_node_and_a_router(nodes: ThreeNodes) -> None:
             assert {label for labels in series for label, _ in labels} <= LABELS
 
 
+@pytest.mark.slow
 async def test_batch_items_have_their_own_status_codes(nodes: ThreeNodes) -> None:
     """Each recipient and each read in a batch is counted with its own code, even if the call
     succeeds.
@@ -180,6 +182,7 @@ async def test_batch_items_have_their_own_status_codes(nodes: ThreeNodes) -> Non
     assert scrape.total(item, item="get_account", level="linearizable", code="NOT_FOUND") == 1
 
 
+@pytest.mark.slow
 async def test_an_unknown_method_creates_no_series(nodes: ThreeNodes) -> None:
     """Unknown method names and consistency levels from a caller never become label values."""
     address = nodes.map.nodes[0].address

@@ -78,6 +78,7 @@ async def test_envelope_separates_name_from_unbracketed_address(
     assert '(NIL NIL (("Ann" NIL "ann" "example.org"))' in response
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_large", [False, True])
 @pytest.mark.parametrize("line_end", [b"\r\n", b"\n"])
 @pytest.mark.parametrize("fields", [1, 6_000])

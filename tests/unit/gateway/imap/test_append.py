@@ -37,6 +37,7 @@ async def test_flags_and_date(imap_client: ImapTestClient) -> None:
     assert '"01-Jan-1970 00:00:00 +0000"' in messages
 
 
+@pytest.mark.slow
 async def test_every_kind_of_literal(node: str, imap_client: ImapTestClient) -> None:
     """A literal may be synchronizing, name the mailbox, or be wrapped in UTF8 (RFC 6855)."""
     imap_client.send(b"a APPEND INBOX {%d}\r\n" % len(TEXT))
@@ -65,6 +66,7 @@ async def test_multiappend_is_atomic(node: str, imap_client: ImapTestClient) -> 
     assert await read_stored_messages(node) == []
 
 
+@pytest.mark.slow
 async def test_multiappend_of_mixed_sizes(node: str, imap_client: ImapTestClient) -> None:
     """MULTIAPPEND keeps the order, and small messages do not use up the limit of 100 uploads."""
     messages = [TEXT + b"%d" % number for number in range(120)]
@@ -132,6 +134,7 @@ async def test_a_command_over_a_limit_keeps_its_connection(node: str) -> None:
     assert len(await read_stored_messages(node)) == 1
 
 
+@pytest.mark.slow
 async def test_catenate(node: str, imap_client: ImapTestClient) -> None:
     """CATENATE URLs may refer to sections and ranges, may be relative, and set no flag."""
     large = TEXT + b"0123456789\r\n" * 100_000
@@ -153,6 +156,7 @@ async def test_catenate(node: str, imap_client: ImapTestClient) -> None:
     assert response.startswith('NO [BADURL ""]')
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("prefix", "encoding"), [("", b"8bit"), ("~", b"base64"), ("~", b"quoted-printable")]
 )

@@ -51,6 +51,7 @@ async def test_a_sasl_exchange_authenticates_only_after_ok(
         assert (await imap_client("NAMESPACE"))[-1].startswith("OK" if result == "OK" else "BAD")
 
 
+@pytest.mark.slow
 async def test_no_challenge_without_tls(node: str) -> None:
     """Without TLS, AUTHENTICATE sends no challenge that would invite a plaintext password."""
     async with run_gateway(node, ImapSettings()) as port, connect_client(port, "") as imap_client:

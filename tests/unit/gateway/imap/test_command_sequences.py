@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import base64
 
+import pytest
+
 import imap_gateway
 from imap_client import ImapTestClient, connect_client
 from mailraft.client import AsyncClient
@@ -53,6 +55,7 @@ async def test_no_password_without_tls(node: str) -> None:
         assert (await imap_client("LOGIN alice secret"))[-1].startswith("NO [PRIVACYREQUIRED]")
 
 
+@pytest.mark.slow
 async def test_mailboxes_are_created_renamed_listed_and_deleted(
     imap_client: ImapTestClient,
 ) -> None:
@@ -74,6 +77,7 @@ async def test_mailboxes_are_created_renamed_listed_and_deleted(
     assert (await imap_client("DELETE inbox"))[-1].startswith("NO [CANNOT]")
 
 
+@pytest.mark.slow
 async def test_non_ascii_mailbox_names(imap_client: ImapTestClient) -> None:
     """Mailbox names are in modified UTF-7 until the client enables UTF-8."""
     await imap_client.ok("CREATE Entw&APw-rfe")
@@ -139,6 +143,7 @@ async def test_structure_and_envelope(imap_client: ImapTestClient) -> None:
     )
 
 
+@pytest.mark.slow
 async def test_fetching_a_body_sets_seen(imap_client: ImapTestClient) -> None:
     """Fetching a body sets the Seen flag, except with PEEK or in a read-only mailbox."""
     await imap_client.append("INBOX", PLAIN)
@@ -156,6 +161,7 @@ async def test_fetching_a_body_sets_seen(imap_client: ImapTestClient) -> None:
     assert "* FLAGS (\\Answered \\Flagged \\Draft \\Seen \\Deleted $Junk)" in expected
 
 
+@pytest.mark.slow
 async def test_two_clients_at_two_gateways(node: str) -> None:
     """A client sees another gateway's changes at its next command, but no EXPUNGE during FETCH."""
     async with (

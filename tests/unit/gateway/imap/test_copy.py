@@ -13,6 +13,7 @@ from mailraft.wire import limits
 MAIL = b"Subject: one\r\n\r\ntext\r\n"
 
 
+@pytest.mark.slow
 async def test_copyuid_names_the_copies(imap_client: ImapTestClient) -> None:
     """The copies have the flags of their originals, and a missing target gives TRYCREATE."""
     await imap_client.append("INBOX", MAIL, MAIL, MAIL, flags="\\Seen")
@@ -25,6 +26,7 @@ async def test_copyuid_names_the_copies(imap_client: ImapTestClient) -> None:
     assert await imap_client.ok("SEARCH SEEN") == ["* SEARCH 1 2"]
 
 
+@pytest.mark.slow
 async def test_a_full_account_can_copy_to_the_trash(node: str, imap_client: ImapTestClient) -> None:
     """An account that is over its quota can copy to the trash, but to no other mailbox."""
     await imap_client.append("INBOX", MAIL)
@@ -36,6 +38,7 @@ async def test_a_full_account_can_copy_to_the_trash(node: str, imap_client: Imap
     await imap_client.ok("COPY 1 Trash")
 
 
+@pytest.mark.slow
 async def test_a_copy_that_fails_halfway_leaves_no_copies(
     node: str, imap_client: ImapTestClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -52,6 +55,7 @@ async def test_a_copy_that_fails_halfway_leaves_no_copies(
     ]
 
 
+@pytest.mark.slow
 async def test_copying_an_expunged_message_fails(port: int, imap_client: ImapTestClient) -> None:
     """COPY of an expunged message fails, since OK would claim a complete copy (RFC 2180)."""
     await imap_client.append("INBOX", MAIL, MAIL, flags="\\Deleted")

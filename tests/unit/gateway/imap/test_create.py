@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from imap_client import ImapTestClient, connect_client
 from mailraft.client import AsyncClient
 
@@ -26,6 +28,7 @@ async def test_invalid_name_creates_nothing(imap_client: ImapTestClient) -> None
     assert await imap_client.ok('LIST "" *') == [INBOX]
 
 
+@pytest.mark.slow
 async def test_names_are_normalized(imap_client: ImapTestClient) -> None:
     """Both normalization forms name one mailbox, and the client learns the stored name."""
     await imap_client.ok("ENABLE IMAP4rev2")
@@ -55,6 +58,7 @@ async def test_stored_names_stay_reachable(node: str, imap_client: ImapTestClien
     ]
 
 
+@pytest.mark.slow
 async def test_special_use(imap_client: ImapTestClient) -> None:
     """A common name gets its special use if that is free, and a use cannot be assigned twice."""
     for name in ('"Sent Items"', "Sent", "INBOX/spam", "Work/Drafts", "Old (USE (\\Archive))"):
@@ -70,6 +74,7 @@ async def test_special_use(imap_client: ImapTestClient) -> None:
     ]
 
 
+@pytest.mark.slow
 async def test_concurrent_creation(port: int, imap_client: ImapTestClient) -> None:
     """Two connections that need the same superior or imply the same use both succeed."""
     async with connect_client(port) as other:

@@ -42,6 +42,7 @@ async def test_existing_mailboxes_are_used(client: AsyncClient) -> None:
     assert len(await client.list_mailboxes("alice")) == 6
 
 
+@pytest.mark.slow
 async def test_failure_is_repaired_later(
     client: AsyncClient, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

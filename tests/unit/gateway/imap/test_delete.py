@@ -1,8 +1,11 @@
 """DELETE (RFC 9051 section 6.3.5)."""
 
+import pytest
+
 from imap_client import ImapTestClient
 
 
+@pytest.mark.slow
 async def test_rejections_have_response_codes(imap_client: ImapTestClient) -> None:
     """DELETE of INBOX, of a parent and of a missing mailbox each get their own response code."""
     await imap_client.ok("CREATE a/b")

@@ -98,6 +98,7 @@ async def test_seen_is_reported_with_the_body(
     assert await imap_client.ok("SEARCH UNSEEN") == ["* SEARCH"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("enable", ["NOOP", "ENABLE CONDSTORE"])
 async def test_an_interrupted_fetch_leaves_unsent_messages_unseen(
     store: AsyncClient, port: int, imap_client: ImapTestClient, enable: str
@@ -191,6 +192,7 @@ def test_quoted_printable() -> None:
     assert DECODERS["quoted-printable"](data, True)[0] == "a\r\nbc=ä == =\rx \r\nd ".encode()
 
 
+@pytest.mark.slow
 async def test_any_range_of_a_decoded_part(
     store: AsyncClient, imap_client: ImapTestClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -233,6 +235,7 @@ async def test_binary_ends_lines_of_text_with_crlf(
     assert await fetch_literals(imap_client, "4 BINARY.PEEK[]") == [(b"", nested)]
 
 
+@pytest.mark.slow
 async def test_runs_of_blanks_are_decoded_in_linear_time(
     store: AsyncClient, imap_client: ImapTestClient
 ) -> None:
@@ -244,6 +247,7 @@ async def test_runs_of_blanks_are_decoded_in_linear_time(
     assert time.process_time() - start_s < 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("item", ["BODY", "BINARY"])
 async def test_a_partial_fetch_reads_only_its_part(
     store: AsyncClient,

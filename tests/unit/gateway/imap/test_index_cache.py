@@ -96,6 +96,7 @@ async def test_a_redundant_store_does_not_hide_the_changes_of_another_session(
     assert "* 2 FETCH (FLAGS (\\Seen))" in await imap_client.ok("STORE 1 +FLAGS (\\Seen)")
 
 
+@pytest.mark.slow
 async def test_the_index_finds_what_the_store_finds(
     imap_client: ImapTestClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -121,6 +122,7 @@ async def test_the_index_finds_what_the_store_finds(
             assert await imap_client.ok(f"SEARCH {keys}") == [f"* SEARCH{expected}"], keys
 
 
+@pytest.mark.slow
 async def test_the_first_unseen_message_is_searched_at_both_ends(
     imap_client: ImapTestClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -77,6 +77,7 @@ async def test_responses_equal_those_for_the_message_with_crlf(
     assert await imap_client.ok("SORT (SIZE) UTF-8 ALL") == ["* SORT 1 2 3"]
 
 
+@pytest.mark.slow
 async def test_a_large_message_is_converted_across_chunks(
     node: str, imap_client: ImapTestClient
 ) -> None:

@@ -41,6 +41,7 @@ async def test_refusals_do_not_reveal_accounts(port: int) -> None:
             ]
 
 
+@pytest.mark.slow
 async def test_a_throttled_login_fails_temporarily(
     port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -51,6 +52,7 @@ async def test_a_throttled_login_fails_temporarily(
         assert (await imap_client(f"LOGIN alice {PASSWORD}"))[0].startswith("NO [UNAVAILABLE]")
 
 
+@pytest.mark.slow
 async def test_repeated_failures_close_the_connection(port: int) -> None:
     """The server responds with BYE when a connection reaches the limit of failed logins."""
     async with connect_client(port, "") as imap_client:

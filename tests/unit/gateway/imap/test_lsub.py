@@ -1,5 +1,7 @@
 """LSUB (RFC 3501 section 6.3.9)."""
 
+import pytest
+
 from imap_client import ImapTestClient
 
 
@@ -15,6 +17,7 @@ async def test_unsubscribed_superior(imap_client: ImapTestClient) -> None:
     assert await imap_client.ok("LSUB a/ %") == ['* LSUB () "/" "a/b"']
 
 
+@pytest.mark.slow
 async def test_empty_pattern(imap_client: ImapTestClient) -> None:
     """In LSUB, unlike in LIST, the empty pattern has no special meaning."""
     assert await imap_client.ok('LSUB "" ""') == []

@@ -52,6 +52,7 @@ def random_key(generator: random.Random, size: int) -> tuple[str, set[int]]:
     return (f"NOT {text}", everything - expected) if generator.random() < 0.3 else (text, expected)
 
 
+@pytest.mark.slow
 async def test_random_keys_match_as_sets_do(inbox: ImapTestClient) -> None:
     """The result does not depend on which parts the index, the store or the gateway evaluates."""
     generator = random.Random(1)
@@ -60,6 +61,7 @@ async def test_random_keys_match_as_sets_do(inbox: ImapTestClient) -> None:
         assert await search(inbox, keys) == sorted(expected), keys
 
 
+@pytest.mark.slow
 async def test_deeply_nested_keys(inbox: ImapTestClient) -> None:
     """SEARCH handles keys nested beyond the store's filter limit and Python's recursion limit."""
     keys = [f"HEADER In-Reply-To <m{each}@example.org>" for each in range(506, 6, -1)]

@@ -46,6 +46,7 @@ async def test_qresync_reports_changes_of_the_known_uids(imap_client: ImapTestCl
     assert await changes(f"{int(validity) + 1} {modseq}") == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["UID SEARCH MODSEQ 1", "UID FETCH 1:* FLAGS (CHANGEDSINCE 0)"])
 async def test_a_listing_from_modseq_zero_does_not_corrupt_the_index(
     node: str, port: int, imap_client: ImapTestClient, monkeypatch: pytest.MonkeyPatch, command: str

@@ -1,5 +1,7 @@
 """SUBSCRIBE and UNSUBSCRIBE (RFC 9051 sections 6.3.7 and 6.3.8)."""
 
+import pytest
+
 from imap_client import ImapTestClient
 
 
@@ -24,6 +26,7 @@ async def test_name_cannot_break_a_response(imap_client: ImapTestClient) -> None
     assert await imap_client.ok('LSUB "" *') == []
 
 
+@pytest.mark.slow
 async def test_limit_is_reported(imap_client: ImapTestClient) -> None:
     """A subscription that cannot be kept is never dropped silently."""
     for number in range(64):

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import random
 
+import pytest
+
 from imap_client import ImapTestClient, connect_client
 
 MAIL = b"Subject: one\r\n\r\ntext\r\n"
@@ -16,6 +18,7 @@ async def read_until_prefix(imap_client: ImapTestClient, prefix: str) -> str:
     return line
 
 
+@pytest.mark.slow
 async def test_reselecting_a_mailbox_shows_its_current_state(
     port: int, imap_client: ImapTestClient
 ) -> None:
@@ -69,6 +72,7 @@ async def test_a_search_is_kept_up_to_date(imap_client: ImapTestClient) -> None:
     assert await imap_client.ok("STORE 1 -FLAGS.SILENT (\\Seen)") == []
 
 
+@pytest.mark.slow
 async def test_notify_sends_events_between_commands(port: int, imap_client: ImapTestClient) -> None:
     """NOTIFY sends the requested events of any mailbox between commands, and no others."""
     await imap_client.ok("SELECT INBOX")

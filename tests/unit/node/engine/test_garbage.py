@@ -61,6 +61,7 @@ def collect(store: Store, share: float = SHARE) -> int:
     return steps
 
 
+@pytest.mark.slow
 def test_live_bodies_are_never_copied(store: Store, tmp_path: Path) -> None:
     """Without deletions, no compaction rewrites a blob file."""
     before = blobs(tmp_path)

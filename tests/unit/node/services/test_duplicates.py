@@ -23,6 +23,7 @@ async def prepare(mail):
     return message, await mail.create_mailbox("alice", "Other")
 
 
+@pytest.mark.slow
 async def test_a_copy_may_use_twice_the_quota_only_on_request(mail):
     """A full account accepts a duplicate only with `exceed_quota`, and up to twice its quota."""
     message, other = await prepare(mail)

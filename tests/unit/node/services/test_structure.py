@@ -275,6 +275,7 @@ PIECES = st.sampled_from(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=400, deadline=None)
 @given(st.lists(PIECES, max_size=60).map(b"".join))
 def test_any_bytes_have_a_structure(raw: bytes) -> None:

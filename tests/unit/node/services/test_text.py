@@ -75,6 +75,7 @@ async def create_sample_messages(calls: ServiceStubs) -> dict[str, str]:
     return {one.message_id: name for one, name in zip(stored.messages, MESSAGES, strict=True)}
 
 
+@pytest.mark.slow
 async def test_search_by_body_and_header_text() -> None:
     """Text searches match decoded text regardless of case and line breaks, in any order and
     paging.

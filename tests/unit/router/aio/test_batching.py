@@ -449,6 +449,7 @@ async def test_calls_that_wait_for_replicas_do_not_block_the_queue() -> None:
     assert queue.idle
 
 
+@pytest.mark.slow
 async def test_a_degraded_shard_does_not_delay_other_shards() -> None:
     """A delivery to a healthy shard completes while calls for another shard on its node hang."""
     async with fake_cluster(nodes=1, shards=2) as cluster, open_dispatcher(cluster) as dispatcher:
