@@ -144,6 +144,11 @@ class Runtime:
         else:
             self._inbox.append(received)
 
+    @property
+    def has_capacity(self) -> bool:
+        """Whether the inbox has capacity, so that `wait_for_capacity` would not wait."""
+        return self._inbox_has_capacity.is_set()
+
     async def wait_for_capacity(self) -> None:
         """Wait until the inbox has capacity. Readers of peer streams call this between frames."""
         await self._inbox_has_capacity.wait()
