@@ -32,6 +32,10 @@ class Consistency(enum.IntEnum):
     """Any replica serves the read, with data that is at most `max_staleness_ms` old."""
     LOCAL = common_pb2.CONSISTENCY_LOCAL
     """Any replica serves the read from its committed data, whose age is in `served.age_ms`."""
+    LEASE = common_pb2.CONSISTENCY_LEASE
+    """The read sees every write that was acknowledged before it began, provided that no node's
+    clock runs more than 1.25 times as fast as another's. The leader usually serves it alone.
+    """
 
 
 class Ack(enum.IntEnum):

@@ -27,6 +27,7 @@ class ClientSettings:
     reads: ReadLevel
     writes: WriteLevel
     zone: str
+    lease_reads: bool
 
     @classmethod
     def from_arguments(
@@ -40,6 +41,7 @@ class ClientSettings:
         reads: ReadLevel | None = None,
         writes: WriteLevel | None = None,
         zone: str = "",
+        lease_reads: bool = True,
     ) -> ClientSettings:
         """Validate the constructor arguments of a client and return them as settings.
 
@@ -56,4 +58,6 @@ class ClientSettings:
         reject_unknown_keywords(reads or (), ReadLevel.__annotations__, "reads")
         reject_unknown_keywords(writes or (), WriteLevel.__annotations__, "writes")
         identity = Insecure() if certs is None else Credentials(Path(certs), name)
-        return cls(targets, identity, deadline_s, direct, reads or {}, writes or {}, zone)
+        return cls(
+            targets, identity, deadline_s, direct, reads or {}, writes or {}, zone, lease_reads
+        )

@@ -43,6 +43,8 @@ ZERO_TIME = 4
 MODSEQ_FLOOR = 4
 # More password hash schemes are supported, and weak hashes are replaced at login.
 PASSWORD_SCHEMES = 4
+# Nodes accept the consistency level LEASE, and leaders serve such reads under a lease.
+LEASE_READS = 4
 # This table maps each feature level to the release that introduced it.
 VERSIONS = MappingProxyType({1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0"})
 
@@ -80,6 +82,7 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.internal.v1.UpdateMailbox.modseq_floor": MODSEQ_FLOOR,
         "mailraft.internal.v1.DoChore.keep_modseq_floor": MODSEQ_FLOOR,
         "mailraft.internal.v1.SetPassword.if_hash": PASSWORD_SCHEMES,
+        "mailraft.v1.Consistency.CONSISTENCY_LEASE": LEASE_READS,
     }
 )
 # This table lists the additions that need no feature level, each with the reason.
@@ -87,6 +90,12 @@ UNGATED: Mapping[str, str] = MappingProxyType(
     {
         "mailraft.internal.v1.Hello.feature_level": "older nodes ignore it",
         "mailraft.internal.v1.Heartbeat.agreed_ms": "older nodes use their own clock",
+        "mailraft.internal.v1.LedGroup.follower": "older nodes make no promise",
+        "mailraft.internal.v1.LedGroup.lease_number": "older nodes make no promise",
+        "mailraft.internal.v1.HeartbeatAck.promise_ms": "older nodes use no lease",
+        "mailraft.internal.v1.HeartbeatAck.unpromised_groups": "older nodes use no lease",
+        "mailraft.internal.v1.TimeoutNow.lease_number": "0 overrides the fewest promises",
+        "mailraft.internal.v1.RequestVote.lease_number": "0 overrides the fewest promises",
         "mailraft.internal.v1.MetaCommand.enable_level": (
             "FinalizeUpgrade proposes it only after all nodes have reported that they support it"
         ),

@@ -61,6 +61,8 @@ class AsyncClient(AccountCalls, ChangeCalls, LoginCalls, MailboxCalls, MessageCa
         writes: The default write acknowledgement level, such as {"ack": Ack.ALL}.
         zone: The zone in which the client runs. Reads that any replica may serve go to a replica in
             this zone unless that replica is busy.
+        lease_reads: If False, reads at Consistency.LEASE are sent as LINEARIZABLE, which does not
+            depend on the clocks of the nodes.
     """
 
     def __init__(
@@ -77,9 +79,10 @@ class AsyncClient(AccountCalls, ChangeCalls, LoginCalls, MailboxCalls, MessageCa
         reads: ReadLevel | None = None,
         writes: WriteLevel | None = None,
         zone: str = "",
+        lease_reads: bool = True,
     ) -> None:
         settings = ClientSettings.from_arguments(
-            target, certs, name, insecure, deadline_s, direct, reads, writes, zone
+            target, certs, name, insecure, deadline_s, direct, reads, writes, zone, lease_reads
         )
         super().__init__(settings, Session() if session is None else session, compress)
 

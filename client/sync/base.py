@@ -46,6 +46,8 @@ class ClientBase:
         options = calls.build_read_options(
             account_id, self._session, args, self._settings.reads, into
         )
+        if not self._settings.lease_reads and options.consistency == common_pb2.CONSISTENCY_LEASE:
+            options.consistency = common_pb2.CONSISTENCY_LINEARIZABLE
         if self._guard is not None and (guard := self._find_guard(account_id)):
             guard.apply(options, explicit_min_state=bool(args.get("min_state")))
         return options

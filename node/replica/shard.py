@@ -262,7 +262,7 @@ class Replica:
         self._check_running()
         start_s = self._now()
         bounded = consistency == common_pb2.CONSISTENCY_BOUNDED
-        if consistency == common_pb2.CONSISTENCY_LINEARIZABLE:
+        if consistency in (common_pb2.CONSISTENCY_LINEARIZABLE, common_pb2.CONSISTENCY_LEASE):
             await self._wait_for_read_index(deadline_s)
         elif bounded and self.age_ms() > max_age_ms:
             try:
@@ -273,6 +273,10 @@ class Replica:
         if age_ms > (min(REFRESH_S * 1000, max_age_ms / 2) if bounded else REFRESH_S * 1000):
             self._refresh()
         return ReadPoint(self.view, self.applied_index, age_ms, consistency)
+
+    def read_under_lease(self) -> ReadPoint | None:
+        """Return a view for a LEASE read if it needs no waiting, and otherwise None."""
+        return None
 
     async def wait_applied(self, *, deadline_s: float) -> bool:
         """Wait until this replica applies another entry.

@@ -122,14 +122,16 @@ class NodeBackend(Protocol):
 class HandlerCall:
     """The context that a handler receives with each request.
 
-    `points` maps each shard to the read point for the LINEARIZABLE reads of a batch, or to the
-    error that prevented obtaining it. All items of a batch share the same `step`, which decides
-    when they yield to the event loop.
+    `points` maps a shard and the level LINEARIZABLE or LEASE to the read point for those reads of
+    a batch, or to the error that prevented obtaining it. All items of a batch share the same
+    `step`, which decides when they yield to the event loop.
     """
 
     node: NodeBackend
     deadline_s: float  # This is on the node's monotonic clock, and infinite for a client stream.
-    points: Mapping[GroupId, ReadPoint | errors.MailraftError] = field(default_factory=dict)
+    points: Mapping[tuple[GroupId, int], ReadPoint | errors.MailraftError] = field(
+        default_factory=dict
+    )
     step: CallTimeSlice = field(default_factory=CallTimeSlice)
 
 

@@ -161,7 +161,7 @@ class ClusterHandler:
             version=self._version,
             feature_level=self._node.cluster.feature_level,
             limits=_build_limits(),
-            consistencies=read_levels.CONSISTENCIES,
+            consistencies=read_levels.list_supported(self._node.cluster.feature_level),
             ack_levels=write_levels.list_allowed(policy),
             default_consistency=read_levels.get_default(policy),
             default_ack=write_levels.get_default(policy),

@@ -23,7 +23,7 @@ from mailraft.node.replica.shard import ReadPoint, Replica
 from mailraft.node.services import convert, validate
 from mailraft.node.services.base import HandlerCall
 from mailraft.v1 import cluster_pb2, common_pb2, error_pb2
-from mailraft.wire import errors, tokens
+from mailraft.wire import errors, feature_levels, tokens
 
 # How long a read waits for a lagging replica before the client must retry on another one.
 CATCH_UP_MS = 200
@@ -31,6 +31,8 @@ CATCH_UP_MS = 200
 DEFAULT = common_pb2.CONSISTENCY_SESSION
 CONSISTENCIES = tuple(level for level in common_pb2.Consistency.values() if level)
 MAX_STALENESS_MS = 3_600_000
+# A read at these levels sees every write that was acknowledged before it began.
+_CURRENT_LEVELS = (common_pb2.CONSISTENCY_LINEARIZABLE, common_pb2.CONSISTENCY_LEASE)
 
 
 class AccountReadView(NamedTuple):
@@ -56,6 +58,12 @@ class ResolvedReadLevel(NamedTuple):
 
 def get_default(policy: cluster_pb2.LevelPolicy) -> common_pb2.Consistency.ValueType:
     return policy.default_consistency or DEFAULT
+
+
+def list_supported(feature_level: int) -> list[common_pb2.Consistency.ValueType]:
+    """Return the consistency levels that every node of a cluster at a feature level accepts."""
+    has_lease = feature_level >= feature_levels.LEASE_READS
+    return [level for level in CONSISTENCIES if has_lease or level != common_pb2.CONSISTENCY_LEASE]
 
 
 def resolve_read_level(options: common_pb2.ReadOptions, call: HandlerCall) -> ResolvedReadLevel:
@@ -144,7 +152,7 @@ async def _await_incarnation(
     A lagging replica may not have the incarnation yet, so its absence is confirmed with a
     linearizable read.
     """
-    if point.consistency_met != common_pb2.CONSISTENCY_LINEARIZABLE:
+    if point.consistency_met not in _CURRENT_LEVELS:
         confirmed = await replica.read(
             common_pb2.CONSISTENCY_LINEARIZABLE, deadline_s=call.deadline_s
         )
@@ -186,27 +194,42 @@ async def _catch_up(
 async def with_read_indexes(requests: Iterable[Any], call: HandlerCall) -> HandlerCall:
     """Return a copy of `call` with one shared read index per shard for the reads of a batch.
 
-    The LINEARIZABLE reads of a shard can share a read index because all of them arrived before it
-    was requested. If obtaining the read index fails, each of those reads raises the error.
+    The LINEARIZABLE or LEASE reads of a shard can share a read index because all of them arrived
+    before it was obtained. If obtaining the read index fails, each of those reads raises the error.
     """
-    replicas: dict[GroupId, Replica] = {}
+    replicas: dict[tuple[GroupId, int], Replica] = {}
     for request in requests:
-        if request.read_options.consistency == common_pb2.CONSISTENCY_LINEARIZABLE:
+        level = request.read_options.consistency
+        if level in _CURRENT_LEVELS:
             try:
                 replica = call.node.replica_for_account(request.account_id)
             except errors.StaleRouteError:  # The read itself reports this error.
                 continue
-            replicas[replica.group] = replica
+            replicas[replica.group, level] = replica
     if not replicas:
         return call
-    reads = [_get_read_point(each, call) for each in replicas.values()]
-    points = [await reads[0]] if len(reads) == 1 else await asyncio.gather(*reads)
-    return replace(call, points=dict(zip(replicas, points, strict=True)))
+    points: dict[tuple[GroupId, int], ReadPoint | errors.MailraftError] = {}
+    reads = {}
+    for key, replica in replicas.items():
+        # Waiting for several shards needs a task for each, which a lease makes unnecessary.
+        point = replica.read_under_lease() if key[1] == common_pb2.CONSISTENCY_LEASE else None
+        if point is not None:
+            points[key] = point
+        else:
+            reads[key] = _get_read_point(replica, common_pb2.Consistency.ValueType(key[1]), call)
+    if len(reads) > 1:
+        points.update(zip(reads, await asyncio.gather(*reads.values()), strict=True))
+    elif reads:
+        key, read = reads.popitem()
+        points[key] = await read
+    return replace(call, points=points)
 
 
-async def _get_read_point(replica: Replica, call: HandlerCall) -> ReadPoint | errors.MailraftError:
+async def _get_read_point(
+    replica: Replica, level: common_pb2.Consistency.ValueType, call: HandlerCall
+) -> ReadPoint | errors.MailraftError:
     try:
-        return await replica.read(common_pb2.CONSISTENCY_LINEARIZABLE, deadline_s=call.deadline_s)
+        return await replica.read(level, deadline_s=call.deadline_s)
     except errors.MailraftError as error:
         return error
 
@@ -220,8 +243,8 @@ async def wait_for_level(
     """
     if level.requested == common_pb2.CONSISTENCY_QUORUM:
         return await _wait_for_freshest(replica, level.replicas, call)
-    shared_point = call.points.get(replica.group)
-    if shared_point is not None and level.requested == common_pb2.CONSISTENCY_LINEARIZABLE:
+    shared_point = call.points.get((replica.group, level.requested))
+    if shared_point is not None:
         if isinstance(shared_point, errors.MailraftError):
             # Raising the same object repeatedly would grow its traceback.
             raise copy.copy(shared_point)
@@ -325,9 +348,9 @@ async def _wait_for_min_state(
     point: ReadPoint,
     call: HandlerCall,
 ) -> ReadPoint:
-    # A linearizable view contains every state that was ever returned, so the token must be from a
+    # A current view contains every state that was ever returned, so the token must be from a
     # different cluster.
-    if point.consistency_met == common_pb2.CONSISTENCY_LINEARIZABLE:
+    if point.consistency_met in _CURRENT_LEVELS:
         raise state_too_old_error()
     deadline_s = min(call.deadline_s, call.node.now_s() + CATCH_UP_MS / 1000)
     while await replica.wait_applied(deadline_s=deadline_s):
@@ -356,7 +379,7 @@ def _has_reached(point: ReadPoint, account_id: str, min_state: tokens.StateToken
     except MailstoreError as rejection:
         if rejection.reason != error_pb2.ERROR_REASON_ACCOUNT_NOT_FOUND:
             raise
-        if point.consistency_met == common_pb2.CONSISTENCY_LINEARIZABLE:
+        if point.consistency_met in _CURRENT_LEVELS:
             raise
         return False  # This replica may not have applied the creation of the account yet.
     if min_state.incarnation < state.incarnation and not min_state.is_end:

@@ -35,6 +35,7 @@ from mailraft.router.aio.pool import ConnectionPool
 from mailraft.router.core import local_map
 from mailraft.router.core.attempts import ReplicaTarget
 from mailraft.router.core.call import AttemptPlan, Backoff, FetchMap, RoutedCall
+from mailraft.router.core.compatibility import replace_unsupported_level
 from mailraft.router.core.destinations import (
     encode_request_level,
     find_delivery_destination,
@@ -132,7 +133,14 @@ class Dispatcher:
             async def refresh() -> cluster_pb2.ClusterMap:
                 return placeholder_map
 
-            return cls(placeholder_map, credentials, refresh=refresh, direct=False, pool=pool)
+            return cls(
+                placeholder_map,
+                credentials,
+                refresh=refresh,
+                capabilities=capabilities,
+                direct=False,
+                pool=pool,
+            )
         except BaseException:
             await pool.close()
             raise
@@ -240,6 +248,7 @@ class Dispatcher:
                     "the node did not start the stream before the timeout"
                 ) from None
 
+        replace_unsupported_level(request, self.table.topology, self._capabilities)
         destination = self._find_destination(self.table.topology, method, request)
         call = RoutedCall(nodes.balancer, destination, end_s, stream=True)
         responses, response = await self.run(call, start_stream)
@@ -296,6 +305,7 @@ class Dispatcher:
 
     async def _call_shard(self, method: ApiMethod, request: Message, end_s: float) -> Message:
         topology = self.table.topology
+        replace_unsupported_level(request, topology, self._capabilities)
         destination = self._find_destination(topology, method, request)
         level = encode_request_level(request)
         size_bytes = request.ByteSize()

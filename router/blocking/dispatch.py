@@ -17,6 +17,7 @@ import grpc
 from mailraft.router.blocking.nodes import BlockingClusterView
 from mailraft.router.core.attempts import Destination, ReplicaTarget
 from mailraft.router.core.call import AttemptPlan, Backoff, FetchMap, RoutedCall
+from mailraft.router.core.compatibility import replace_unsupported_level
 from mailraft.router.core.destinations import (
     encode_request_level,
     find_delivery_destination,
@@ -81,9 +82,7 @@ class BlockingDispatcher:
             except grpc.RpcError as error:
                 raise nodes.classify_failure(address, error) from None
 
-        call = RoutedCall(
-            nodes.balancer, self._find_destination(method, request), end_s, stream=True
-        )
+        call = RoutedCall(nodes.balancer, self._prepare(method, request), end_s, stream=True)
         address, responses, first = self.run(call, start)
         try:
             if first is not None:
@@ -173,7 +172,7 @@ class BlockingDispatcher:
         )
 
     def _call_shard(self, method: ApiMethod, request: Any, end_s: float) -> Any:
-        nodes, destination = self.nodes, self._find_destination(method, request)
+        nodes, destination = self.nodes, self._prepare(method, request)
         hedge_key = (
             (method.name, encode_request_level(request))
             if is_hedgeable(destination, method)
@@ -197,8 +196,10 @@ class BlockingDispatcher:
         except errors.MailraftError as error:
             part.record_failure(error)
 
-    def _find_destination(self, method: ApiMethod, request: Any) -> Destination:
+    def _prepare(self, method: ApiMethod, request: Any) -> Destination:
+        """Adapt a request to the cluster's feature level, and return its destination."""
         topology = self.nodes.balancer.table.topology
+        replace_unsupported_level(request, topology, self.nodes.capabilities)
         if self._direct:
             return find_destination(topology, method, request)
         return find_router_destination(topology, method, request)

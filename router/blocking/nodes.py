@@ -66,6 +66,8 @@ class BlockingClusterView:
         # The key is a shard and its leader's address. A probe lives while a call waits for it.
         self._probes: WeakValueDictionary[tuple[int, str], LeaderProbe] = WeakValueDictionary()
         self._closed = False
+        # The routers' response to GetCapabilities, which is requested only if `direct` is False.
+        self.capabilities: cluster_pb2.GetCapabilitiesResponse | None = None
 
     @property
     def balancer(self) -> Balancer:
@@ -286,9 +288,8 @@ class BlockingClusterView:
         try:
             if self._direct:
                 return self._run_query(MapQuery(self._targets))
-            return make_placeholder_map(
-                self._targets, self._run_query(CapabilitiesQuery(self._targets))
-            )
+            self.capabilities = self._run_query(CapabilitiesQuery(self._targets))
+            return make_placeholder_map(self._targets, self.capabilities)
         except errors.UnavailableError:
             probe_servers(self._targets, self._credentials)
             raise

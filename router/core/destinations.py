@@ -21,6 +21,7 @@ from mailraft.router.core.table import CLUSTER, ClusterTopology
 from mailraft.v1 import common_pb2
 
 TIMEOUT_CLASS_FACTOR = 1.25
+_LEADER_LEVELS = (common_pb2.CONSISTENCY_LINEARIZABLE, common_pb2.CONSISTENCY_LEASE)
 
 
 def find_destination(topology: ClusterTopology, method: ApiMethod, request: Message) -> Destination:
@@ -31,7 +32,7 @@ def find_destination(topology: ClusterTopology, method: ApiMethod, request: Mess
     # This is the common case.
     if method.coalesced and not (options := typed.read_options).require_replica:
         return _make_read_destination(
-            topology.find_shard(typed.account_id), _is_linearizable(topology, options)
+            topology.find_shard(typed.account_id), _prefers_leader(topology, options)
         )
     if method.route in (Route.READ, Route.WRITE):
         shard = topology.find_shard(get_account_id(request))
@@ -46,7 +47,7 @@ def find_destination(topology: ClusterTopology, method: ApiMethod, request: Mess
         )
     to_leader = method.mutation or method.route is Route.WRITE
     if options is not None:
-        to_leader = to_leader or _is_linearizable(topology, options)
+        to_leader = to_leader or _prefers_leader(topology, options)
     return Destination(
         shard,
         ReplicaTarget.LEADER if to_leader else ReplicaTarget.ANY,
@@ -59,8 +60,8 @@ def find_destination(topology: ClusterTopology, method: ApiMethod, request: Mess
 
 
 @functools.lru_cache(maxsize=1024)
-def _make_read_destination(shard: int, linearizable: bool) -> Destination:
-    return Destination(shard, ReplicaTarget.LEADER if linearizable else ReplicaTarget.ANY)
+def _make_read_destination(shard: int, to_leader: bool) -> Destination:
+    return Destination(shard, ReplicaTarget.LEADER if to_leader else ReplicaTarget.ANY)
 
 
 def find_router_destination(
@@ -157,12 +158,9 @@ def is_hedgeable(destination: Destination, method: ApiMethod) -> bool:
     return destination.target is ReplicaTarget.ANY and method.coalesced and not method.mutation
 
 
-def _is_linearizable(topology: ClusterTopology, options: common_pb2.ReadOptions) -> bool:
-    """Return True if a read is linearizable.
-
-    It goes to the leader, which a follower would consult.
-    """
+def _prefers_leader(topology: ClusterTopology, options: common_pb2.ReadOptions) -> bool:
+    """Return True for a LINEARIZABLE or LEASE read, for which a follower would ask the leader."""
     level = options.consistency
     if not level and not options.min_state:  # With min_state, an unset level means SESSION.
         level = topology.policy.default_consistency
-    return level == common_pb2.CONSISTENCY_LINEARIZABLE
+    return level in _LEADER_LEVELS

@@ -98,6 +98,13 @@ class _ConsistencyEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Consisten
     """The read reflects some committed prefix of the log, from any replica. Served.age_ms reports how
     stale it may be.
     """
+    CONSISTENCY_LEASE: _Consistency.ValueType  # 6
+    """The read reflects every write that was acknowledged before the read started, provided that no
+    node's clock runs more than 1.25 times as fast as another's. A leader that holds a lease serves
+    it without contacting another node. Otherwise it is served like LINEARIZABLE. Nodes before
+    0.5.0 reject this value, so send it only if GetCapabilities lists it (feature level 4). Below
+    that level, routers and the Python client send LINEARIZABLE instead.
+    """
 
 class Consistency(_Consistency, metaclass=_ConsistencyEnumTypeWrapper):
     """The consistency level of a read. The level is a guarantee: a read that cannot meet it fails, and
@@ -130,6 +137,13 @@ quorum. It fails with REPLICA_LAGGING if no replica can meet the bound.
 CONSISTENCY_LOCAL: Consistency.ValueType  # 5
 """The read reflects some committed prefix of the log, from any replica. Served.age_ms reports how
 stale it may be.
+"""
+CONSISTENCY_LEASE: Consistency.ValueType  # 6
+"""The read reflects every write that was acknowledged before the read started, provided that no
+node's clock runs more than 1.25 times as fast as another's. A leader that holds a lease serves
+it without contacting another node. Otherwise it is served like LINEARIZABLE. Nodes before
+0.5.0 reject this value, so send it only if GetCapabilities lists it (feature level 4). Below
+that level, routers and the Python client send LINEARIZABLE instead.
 """
 Global___Consistency: _TypeAlias = Consistency  # noqa: Y015
 
@@ -426,9 +440,9 @@ class Served(_message.Message):
     """
     age_ms: _builtins.int
     """For reads: an upper bound on how stale the data was when the read started. It is 0 for
-    LINEARIZABLE. The replica measures it with its own clock, from the last time that a quorum
-    confirmed its state, so the data may be newer. It is at least 2,147,483,648,000 if the replica
-    never had such a confirmation.
+    LINEARIZABLE and LEASE. The replica measures it with its own clock, from the last time that a
+    quorum confirmed its state, so the data may be newer. It is at least 2,147,483,648,000 if the
+    replica never had such a confirmation.
     """
     complete: _builtins.bool
     """Whether the response is complete. It is false if parts could not be reached, which a field of

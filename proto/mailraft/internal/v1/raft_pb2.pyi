@@ -352,6 +352,7 @@ class RequestVote(_message.Message):
     LAST_LOG_TERM_FIELD_NUMBER: _builtins.int
     PRE_VOTE_FIELD_NUMBER: _builtins.int
     TRANSFER_FIELD_NUMBER: _builtins.int
+    LEASE_NUMBER_FIELD_NUMBER: _builtins.int
     last_log_index: _builtins.int
     last_log_term: _builtins.int
     pre_vote: _builtins.bool
@@ -360,6 +361,8 @@ class RequestVote(_message.Message):
     """True if the leader requested the election with TimeoutNow. Voters then do not reject the
     request because they have a healthy leader.
     """
+    lease_number: _builtins.int
+    """With `transfer`: the lease number of that TimeoutNow."""
     def __init__(
         self,
         *,
@@ -367,10 +370,11 @@ class RequestVote(_message.Message):
         last_log_term: _builtins.int = ...,
         pre_vote: _builtins.bool = ...,
         transfer: _builtins.bool = ...,
+        lease_number: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["last_log_index", b"last_log_index", "last_log_term", b"last_log_term", "pre_vote", b"pre_vote", "transfer", b"transfer"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["last_log_index", b"last_log_index", "last_log_term", b"last_log_term", "lease_number", b"lease_number", "pre_vote", b"pre_vote", "transfer", b"transfer"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -557,12 +561,17 @@ class TimeoutNow(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    LEASE_NUMBER_FIELD_NUMBER: _builtins.int
+    lease_number: _builtins.int
+    """The sender has given up all its leases of this term up to this number; see LedGroup."""
     def __init__(
         self,
+        *,
+        lease_number: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lease_number", b"lease_number"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -717,20 +726,32 @@ class LedGroup(_message.Message):
     GROUP_FIELD_NUMBER: _builtins.int
     TERM_FIELD_NUMBER: _builtins.int
     REPLICA_FIELD_NUMBER: _builtins.int
+    FOLLOWER_FIELD_NUMBER: _builtins.int
+    LEASE_NUMBER_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     term: _builtins.int
     replica: _builtins.int
     """The replica that leads the group."""
+    follower: _builtins.int
+    """The replica on the receiving node that is asked for a promise; see HeartbeatAck. Releases
+    before 0.5.0 send 0, which asks for none.
+    """
+    lease_number: _builtins.int
+    """The number of the lease that the promise supports. It is 0 at the start of a term, and
+    increases when the leader abandons a transfer for which it has sent TimeoutNow.
+    """
     def __init__(
         self,
         *,
         group: _builtins.int = ...,
         term: _builtins.int = ...,
         replica: _builtins.int = ...,
+        follower: _builtins.int = ...,
+        lease_number: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "replica", b"replica", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["follower", b"follower", "group", b"group", "lease_number", b"lease_number", "replica", b"replica", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -742,17 +763,31 @@ class HeartbeatAck(_message.Message):
 
     LED_VERSION_FIELD_NUMBER: _builtins.int
     SEQUENCE_FIELD_NUMBER: _builtins.int
+    PROMISE_MS_FIELD_NUMBER: _builtins.int
+    UNPROMISED_GROUPS_FIELD_NUMBER: _builtins.int
     led_version: _builtins.int
     sequence: _builtins.int
+    promise_ms: _builtins.int
+    """The followers in the set `led_version` were in their leaders' terms when this acknowledgement
+    was sent. They promise to neither vote nor campaign for this long, counted from a time after
+    the heartbeat `sequence` arrived (Raft thesis section 6.4.1). 0 means no promise, which is what
+    releases before 0.5.0 send.
+    """
+    @_builtins.property
+    def unpromised_groups(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The groups in the set for which no promise is made."""
+
     def __init__(
         self,
         *,
         led_version: _builtins.int = ...,
         sequence: _builtins.int = ...,
+        promise_ms: _builtins.int = ...,
+        unpromised_groups: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["led_version", b"led_version", "sequence", b"sequence"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["led_version", b"led_version", "promise_ms", b"promise_ms", "sequence", b"sequence", "unpromised_groups", b"unpromised_groups"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
