@@ -12,6 +12,7 @@ from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar.search import BAD_CHARSET, BadCharsetError, SearchKey, walk
 from mailraft.gateway.imap.mailbox import tables, uids
 from mailraft.gateway.imap.search import results, sorting, threads
+from mailraft.gateway.imap.search.disconnect import cancel_on_disconnect
 from mailraft.gateway.imap.search.matching import find_matches
 
 if TYPE_CHECKING:
@@ -103,7 +104,8 @@ async def _find_matches(
     await connection.send_updates(expunges=by_uid and not has_sequence_numbers)
     if _has_modseq_key(key):
         connection.enable_condstore()
-    return await find_matches(connection.mail, connection.require_selected(), key)
+    search = find_matches(connection.mail, connection.require_selected(), key)
+    return await cancel_on_disconnect(connection, search)
 
 
 def _has_modseq_key(key: SearchKey) -> bool:
