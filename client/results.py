@@ -8,7 +8,7 @@ from datetime import datetime
 
 from mailraft.client.failures import LevelNotMetError, to_call_error
 from mailraft.client.options import MailboxRole
-from mailraft.v1 import common_pb2, delivery_pb2, message_pb2
+from mailraft.v1 import common_pb2, delivery_pb2, message_pb2, search_pb2
 from mailraft.wire import errors
 
 
@@ -105,7 +105,8 @@ class Page:
 
     Only an empty `next_page_token` marks the end of the results; a short or empty page does not.
     `not_found_ids` is set by get_messages. `mailbox_id`, `uid_validity` and `total_messages` are
-    set by list_messages, and the total ignores any filter.
+    set by list_messages, and the total ignores any filter. `snippets` is set by search_messages on
+    request, and its keys are message ids.
     """
 
     messages: Sequence[message_pb2.Message]
@@ -116,6 +117,7 @@ class Page:
     mailbox_id: str = ""
     uid_validity: int = 0
     total_messages: int = 0
+    snippets: Mapping[str, search_pb2.SearchSnippet] = field(default_factory=dict)
 
 
 def build_receipt(delivery: delivery_pb2.Delivery, result: delivery_pb2.DeliveryResult) -> Receipt:

@@ -87,12 +87,17 @@ def fold_in_pieces(text: str) -> Iterator[str]:
 
     Working in pieces releases the GIL between them, so that other threads can run.
     """
+    return map(fold_text, split_for_folding(text))
+
+
+def split_for_folding(text: str) -> Iterator[str]:
+    """Split a text of any length into consecutive pieces that fold_text can normalize."""
     begin = 0
     while begin < len(text):
         end = begin + _PIECE_CHARS
         while end < begin + FOLDED_MAX_CHARS and any(map(str.isspace, text[end - 1 : end + 1])):
             end += 1  # A run of whitespace must stay in one piece to be collapsed.
-        yield fold_text(text[begin:end])
+        yield text[begin:end]
         begin = end
 
 

@@ -73,6 +73,11 @@ def extract_searchable_text(raw: bytes) -> SearchableText:
     return SearchableText(fields[:FIELDS_MAX], _fold_all("".join(_iter_body_text(parts))))
 
 
+def extract_body_text(raw: bytes) -> str:
+    """Return the body text that extract_searchable_text returns, but without folding it."""
+    return "".join(_iter_body_text(list(_walk_parts(raw[:MESSAGE_MAX_BYTES]))))
+
+
 def _fold_all(text: str) -> str:
     return "".join(fold_in_pieces(text)).strip(" ")
 

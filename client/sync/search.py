@@ -27,17 +27,26 @@ class SearchCalls(ClientBase):
         *,
         mailbox_id: Mailbox = "",
         page_token: str = "",
+        snippets: bool = False,
         **args: Unpack[SearchArgs],
     ) -> Page:
         """Return one page of the messages that match the filter `only`, in one mailbox or in all.
 
-        A page can be empty even though more pages follow. Raises FilterUnsupportedError,
-        MailboxNotFoundError or BadPageTokenError.
+        A page can be empty even though more pages follow. With `snippets`, the page also shows
+        where each message matches, unless a node older than 0.5.0 has served it. Raises
+        FilterUnsupportedError, MailboxNotFoundError or BadPageTokenError.
         """
         resolved_id = self._resolve_mailbox_id(account_id, mailbox_id, args)
         request = calls.build_search_request(account_id, only, resolved_id, page_token, args)
+        request.include_snippets = snippets
         response: search_pb2.SearchMessagesResponse = self._read(request, args)
-        return Page(response.messages, response.next_page_token, response.state, response.served)
+        return Page(
+            response.messages,
+            response.next_page_token,
+            response.state,
+            response.served,
+            snippets={each.message_id: each for each in response.snippets},
+        )
 
     def iter_search(
         self,

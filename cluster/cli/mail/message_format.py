@@ -6,7 +6,7 @@ import datetime as dt
 from collections.abc import Mapping, Sequence
 
 from mailraft.cluster.cli.mail.query import FLAGS
-from mailraft.v1 import message_pb2
+from mailraft.v1 import message_pb2, search_pb2
 
 SUBJECT_CHARS = 60
 FROM_CHARS = 32
@@ -63,6 +63,34 @@ def list_mailbox_paths(message: message_pb2.Message, paths: Mapping[str, str]) -
 
 def format_address(address: message_pb2.Address) -> str:
     return f"{address.mailbox}@{address.host}" if address.host else address.mailbox or address.name
+
+
+def snippet_to_json(snippet: search_pb2.SearchSnippet | None) -> dict[str, object] | None:
+    if snippet is None:
+        return None
+    return {"subject": _excerpt_to_json(snippet.subject), "body": _excerpt_to_json(snippet.body)}
+
+
+def format_snippet(snippet: search_pb2.SearchSnippet | None) -> str:
+    """Format the excerpt of the body, or else that of the subject, with each match in «»."""
+    if snippet is None:
+        return "-"
+    excerpt = snippet.body if snippet.HasField("body") else snippet.subject
+    text = excerpt.text
+    for each in reversed(excerpt.matches):
+        text = f"{text[: each.start]}«{text[each.start : each.end]}»{text[each.end :]}"
+    return f"{'…' * excerpt.has_text_before}{text}{'…' * excerpt.has_text_after}" or "-"
+
+
+def _excerpt_to_json(excerpt: search_pb2.Excerpt) -> dict[str, object] | None:
+    if not excerpt.text:
+        return None
+    return {
+        "text": excerpt.text,
+        "matches": [[each.start, each.end] for each in excerpt.matches],
+        "has_text_before": excerpt.has_text_before,
+        "has_text_after": excerpt.has_text_after,
+    }
 
 
 def _find_uid(message: message_pb2.Message, mailbox_id: str) -> int:

@@ -8,7 +8,7 @@ from functools import cached_property
 from mailraft.client import AsyncClient, MessageView, paths
 from mailraft.client.calls import Messages
 from mailraft.cluster.cli.mail.query import MessageQuery
-from mailraft.v1 import common_pb2, mailbox_pb2, message_pb2
+from mailraft.v1 import common_pb2, mailbox_pb2, message_pb2, search_pb2
 from mailraft.wire import errors
 from mailraft.wire.limits import PAGE_SIZE_MAX
 
@@ -64,6 +64,29 @@ class MessageSelection:
             )
         async for each in matches:
             yield each
+
+    async def search_with_snippets(
+        self, count: int, view: MessageView
+    ) -> tuple[list[message_pb2.Message], dict[str, search_pb2.SearchSnippet]]:
+        """Return the newest `count` matches of a search, and their snippets by message ID."""
+        messages: list[message_pb2.Message] = []
+        snippets: dict[str, search_pb2.SearchSnippet] = {}
+        page_token = ""
+        while True:
+            page = await self._client.search_messages(
+                self._account,
+                self._filter,
+                mailbox_id=self.mailbox_id,
+                page_token=page_token,
+                snippets=True,
+                page_size=min(count - len(messages), PAGE_SIZE_MAX),
+                view=view,
+            )
+            messages += page.messages
+            snippets.update(page.snippets)
+            page_token = page.next_page_token
+            if not page_token or len(messages) >= count:
+                return messages, snippets
 
     async def _fetch_by_id_or_uid(
         self, view: MessageView

@@ -22,7 +22,7 @@ from mailraft.node.mailstore.queries import filters, queries, search, search_sca
 from mailraft.node.mailstore.queries.threads import ThreadReader
 from mailraft.node.services import convert, read_levels, validate
 from mailraft.node.services.base import HandlerCall, ResponseBudget
-from mailraft.node.services.reading import blob_source, headers
+from mailraft.node.services.reading import blob_source, headers, snippets
 from mailraft.node.services.time_slicing import PinnableView, ReadScheduler
 from mailraft.v1 import message_pb2
 from mailraft.v1 import search_pb2 as pb
@@ -69,6 +69,8 @@ class SearchHandler:
             raise validate.bad_field_error(
                 "uids_only", "requires mailbox_id and a sort by ascending UID"
             )
+        if request.include_snippets:
+            raise validate.bad_field_error("include_snippets", "cannot be combined with uids_only")
         page_request, start_s = copy(request), call.node.now_s()
         until_s = start_s + min(UIDS_S, (call.deadline_s - start_s) / 4)
         ranges: list[int] = []
@@ -145,6 +147,11 @@ class SearchHandler:
                 next_position = _add_uids(results, response.uid_ranges)
             else:
                 next_position = _add_messages(results, to_proto, response.messages)
+        if request.include_snippets:
+            records = results.messages
+            count = await snippets.add_snippets(request, response, records, snapshot.replica, call)
+            if count < len(records):
+                next_position = results.positions[count - 1]
         if next_position:
             response.next_page_token = tokens.encode_page_token(token_scope, next_position)
         return response

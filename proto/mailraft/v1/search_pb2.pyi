@@ -419,6 +419,7 @@ class SearchMessagesRequest(_message.Message):
     VIEW_FIELD_NUMBER: _builtins.int
     COLLAPSE_THREADS_FIELD_NUMBER: _builtins.int
     UIDS_ONLY_FIELD_NUMBER: _builtins.int
+    INCLUDE_SNIPPETS_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     mailbox_id: _builtins.str
     """Searches only this mailbox. If empty, all mailboxes are searched."""
@@ -436,6 +437,11 @@ class SearchMessagesRequest(_message.Message):
     sort key. One response then combines as many pages as can be read in half a second, each at its
     own state; `state` and `served` belong to the last page. Nodes before 0.4.0 ignore this field
     and return messages.
+    """
+    include_snippets: _builtins.bool
+    """Also returns a snippet of each message. A page then has at most 100 messages, and ends once 4
+    MiB of them have been read for snippets. Fails with BAD_FIELD if uids_only is set. Nodes before
+    0.5.0 ignore this field and return the messages without snippets.
     """
     @_builtins.property
     def read_options(self) -> _common_pb2.ReadOptions: ...
@@ -464,10 +470,11 @@ class SearchMessagesRequest(_message.Message):
         view: _message_pb2.MessageView.ValueType = ...,
         collapse_threads: _builtins.bool = ...,
         uids_only: _builtins.bool = ...,
+        include_snippets: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["filter", b"filter", "read_options", b"read_options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "collapse_threads", b"collapse_threads", "filter", b"filter", "mailbox_id", b"mailbox_id", "page_size", b"page_size", "page_token", b"page_token", "read_options", b"read_options", "sort", b"sort", "uids_only", b"uids_only", "view", b"view"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "collapse_threads", b"collapse_threads", "filter", b"filter", "include_snippets", b"include_snippets", "mailbox_id", b"mailbox_id", "page_size", b"page_size", "page_token", b"page_token", "read_options", b"read_options", "sort", b"sort", "uids_only", b"uids_only", "view", b"view"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -483,6 +490,7 @@ class SearchMessagesResponse(_message.Message):
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     EXAMINED_MESSAGES_FIELD_NUMBER: _builtins.int
     UID_RANGES_FIELD_NUMBER: _builtins.int
+    SNIPPETS_FIELD_NUMBER: _builtins.int
     state: _builtins.str
     next_page_token: _builtins.str
     examined_messages: _builtins.int
@@ -497,6 +505,10 @@ class SearchMessagesResponse(_message.Message):
         matches.
         """
 
+    @_builtins.property
+    def snippets(self) -> _containers.RepeatedCompositeFieldContainer[Global___SearchSnippet]:
+        """With include_snippets: one snippet for each message, in the same order."""
+
     def __init__(
         self,
         *,
@@ -506,11 +518,116 @@ class SearchMessagesResponse(_message.Message):
         next_page_token: _builtins.str = ...,
         examined_messages: _builtins.int = ...,
         uid_ranges: _abc.Iterable[_builtins.int] | None = ...,
+        snippets: _abc.Iterable[Global___SearchSnippet] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["served", b"served"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["examined_messages", b"examined_messages", "messages", b"messages", "next_page_token", b"next_page_token", "served", b"served", "state", b"state", "uid_ranges", b"uid_ranges"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["examined_messages", b"examined_messages", "messages", b"messages", "next_page_token", b"next_page_token", "served", b"served", "snippets", b"snippets", "state", b"state", "uid_ranges", b"uid_ranges"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SearchMessagesResponse: _TypeAlias = SearchMessagesResponse  # noqa: Y015
+
+@_typing.final
+class SearchSnippet(_message.Message):
+    """The places in the subject and body of a message that match the text conditions of a filter, like
+    the SearchSnippet of RFC 8621 section 5. A condition is highlighted in the fields that it
+    searches, unless it is negated by an odd number of none_of. At most the first 32 different search
+    strings are highlighted in each field.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MESSAGE_ID_FIELD_NUMBER: _builtins.int
+    SUBJECT_FIELD_NUMBER: _builtins.int
+    BODY_FIELD_NUMBER: _builtins.int
+    message_id: _builtins.str
+    @_builtins.property
+    def subject(self) -> Global___Excerpt:
+        """An excerpt of Derived.envelope.subject. Absent if nothing in it matches."""
+
+    @_builtins.property
+    def body(self) -> Global___Excerpt:
+        """An excerpt of the text that TEXT_FIELD_BODY describes, from a place where many of the search
+        strings occur together. Absent if nothing in it matches, or if the message was deleted during
+        the call.
+        """
+
+    def __init__(
+        self,
+        *,
+        message_id: _builtins.str = ...,
+        subject: Global___Excerpt | None = ...,
+        body: Global___Excerpt | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["body", b"body", "subject", b"subject"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["body", b"body", "message_id", b"message_id", "subject", b"subject"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SearchSnippet: _TypeAlias = SearchSnippet  # noqa: Y015
+
+@_typing.final
+class Excerpt(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TEXT_FIELD_NUMBER: _builtins.int
+    MATCHES_FIELD_NUMBER: _builtins.int
+    HAS_TEXT_BEFORE_FIELD_NUMBER: _builtins.int
+    HAS_TEXT_AFTER_FIELD_NUMBER: _builtins.int
+    text: _builtins.str
+    """At most 200 Unicode code points of decoded text, with their original case and accents. Each run
+    of whitespace is replaced with one space. This is plain text from the sender of the message, so
+    it must be escaped before it is inserted into HTML.
+    """
+    has_text_before: _builtins.bool
+    """Whether the subject or body continues before and after the excerpt."""
+    has_text_after: _builtins.bool
+    @_builtins.property
+    def matches(self) -> _containers.RepeatedCompositeFieldContainer[Global___TextRange]:
+        """The parts of `text` that match, in ascending order. There is at least one, and they neither
+        overlap nor touch.
+        """
+
+    def __init__(
+        self,
+        *,
+        text: _builtins.str = ...,
+        matches: _abc.Iterable[Global___TextRange] | None = ...,
+        has_text_before: _builtins.bool = ...,
+        has_text_after: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_text_after", b"has_text_after", "has_text_before", b"has_text_before", "matches", b"matches", "text", b"text"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Excerpt: _TypeAlias = Excerpt  # noqa: Y015
+
+@_typing.final
+class TextRange(_message.Message):
+    """The characters of a text for which start <= position < end. Positions count Unicode code points
+    from 0, like the indexes of a Python string. They count neither bytes nor UTF-16 code units.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    START_FIELD_NUMBER: _builtins.int
+    END_FIELD_NUMBER: _builtins.int
+    start: _builtins.int
+    end: _builtins.int
+    def __init__(
+        self,
+        *,
+        start: _builtins.int = ...,
+        end: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "start", b"start"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TextRange: _TypeAlias = TextRange  # noqa: Y015

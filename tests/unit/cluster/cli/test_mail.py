@@ -19,6 +19,7 @@ from mailraft.cluster.cli.mail import change
 from mailraft.cluster.cli.mail.mailbox import complete
 from mailraft.cluster.errors import ExitCode
 from mailraft.cluster.ops.rename import AccountRename
+from mailraft.node.services.reading import snippets
 from served_node import serve_node
 
 BOB, CAROL = "Bob <bob@example.org>", "Carol <carol@example.org>"
@@ -246,6 +247,34 @@ def test_json_is_as_documented(shell: Shell) -> None:
             assert list(result) == list(documented), command
             documented, result = documented["messages"], result["messages"]
         assert list(result[0]) == list(documented[0]), command
+
+
+@pytest.mark.slow
+def test_search_with_snippets(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+    """`mail search --snippets` marks the matches, and says so if a node returns no snippets."""
+    raw = "Subject: Grüße\r\n\r\nViele \x1b Grüße".encode()
+    shell.client.append(shell.account, [raw])
+    command = ("mail", "search", shell.account, "text", "grusse", "--snippets")
+    assert shell.line(*command).endswith("Viele \N{REPLACEMENT CHARACTER} «Grüße»")
+    [message] = shell.json(*command)["messages"]
+    assert message["snippet"]["subject"] == {
+        "text": "Grüße",
+        "matches": [[0, 5]],
+        "has_text_before": False,
+        "has_text_after": False,
+    }
+    monkeypatch.setattr(snippets, "SNIPPETS_MAX", 2)
+    result = shell.json(*command[:3], "subject", "mail", "--snippets", "--limit", "5")
+    assert result["more"]
+    assert [each["snippet"]["body"] for each in result["messages"]] == [None] * 5
+    assert "not IDs or UIDs" in shell.run_failing(*command[:3], "1", "--snippets")
+
+    async def ignore_request(_request, response, *_):
+        return len(response.messages)
+
+    monkeypatch.setattr(snippets, "add_snippets", ignore_request)
+    assert "older than 0.5.0" in shell.run(*command).stderr
+    assert shell.json(*command)["messages"][0]["snippet"] is None
 
 
 @pytest.mark.slow

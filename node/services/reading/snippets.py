@@ -1,0 +1,112 @@
+"""Adds highlighted snippets to a page of search results.
+
+Snippets are cut from the messages themselves, because the search index holds only folded text.
+They are therefore the same whether or not a message has been indexed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Sequence
+
+from mailraft.internal.v1 import record_pb2
+from mailraft.mime import excerpts, message_text
+from mailraft.node.mailstore.errors import MailstoreError
+from mailraft.node.mailstore.queries import queries
+from mailraft.node.replica.shard import Replica
+from mailraft.node.services.base import HandlerCall
+from mailraft.node.services.reading import blob_source
+from mailraft.v1 import message_pb2
+from mailraft.v1 import search_pb2 as pb
+
+# The snippets of a page have at most 3 KiB each, so they fit into the margin of REPLY_MAX_BYTES.
+SNIPPETS_MAX = 100
+# A page ends after the message with which it has read this many bytes for snippets.
+READ_MAX_BYTES = 4 * 1024 * 1024
+# This share of the call's remaining time may be spent on snippets.
+TIME_SHARE = 0.5
+
+_EVERYWHERE = (pb.TEXT_FIELD_UNSPECIFIED, pb.TEXT_FIELD_ANY, pb.TEXT_FIELD_WHOLE)
+
+
+async def add_snippets(
+    request: pb.SearchMessagesRequest,
+    response: pb.SearchMessagesResponse,
+    records: Sequence[record_pb2.MessageRecord],
+    replica: Replica,
+    call: HandlerCall,
+) -> int:
+    """Add a snippet for each message of a response, and return the number of messages.
+
+    `records` begins with the records of those messages. If a limit is reached, the messages without
+    a snippet are removed from the response, but never the first. Raises BLOB_CORRUPT.
+    """
+    terms = list(_iter_terms(request.filter))
+    in_subject = _select_needles(terms, pb.TEXT_FIELD_SUBJECT)
+    in_body = _select_needles(terms, pb.TEXT_FIELD_BODY)
+    start_s, read_bytes = call.node.now_s(), 0
+    until_s = start_s + (call.deadline_s - start_s) * TIME_SHARE
+
+    def build_snippet(message_id: str, derived: bytes, raw: bytes) -> pb.SearchSnippet:
+        subject = message_pb2.Derived.FromString(derived).envelope.subject
+        body = message_text.extract_body_text(raw) if raw else ""
+        return pb.SearchSnippet(
+            message_id=message_id,
+            subject=_to_proto(excerpts.build_excerpt(subject, in_subject)),
+            body=_to_proto(excerpts.build_excerpt(body, in_body)),
+        )
+
+    for message, record in zip(response.messages[:SNIPPETS_MAX], records, strict=False):
+        raw = await _read_message(replica, request.account_id, record, call) if in_body else b""
+        snippet = await asyncio.to_thread(build_snippet, message.id, record.derived, raw)
+        response.snippets.append(snippet)
+        read_bytes += len(raw)
+        if read_bytes >= READ_MAX_BYTES or call.node.now_s() >= until_s:
+            break
+    del response.messages[len(response.snippets) :]
+    return len(response.messages)
+
+
+def _iter_terms(condition: pb.MessageFilter, negated: bool = False) -> Iterator[pb.TextMatch]:
+    """Yield the text conditions of a filter, except those that a message must not match."""
+    for each in (*condition.all_of.filters, *condition.any_of.filters):
+        yield from _iter_terms(each, negated)
+    for each in condition.none_of.filters:
+        yield from _iter_terms(each, not negated)
+    if negated:
+        return
+    if condition.HasField("text"):
+        yield condition.text
+    elif condition.header.name.lower() == "subject":
+        yield pb.TextMatch(field=pb.TEXT_FIELD_SUBJECT, value=condition.header.value)
+
+
+def _select_needles(terms: Sequence[pb.TextMatch], field: pb.TextField.ValueType) -> list[str]:
+    fields = (field, *_EVERYWHERE)
+    return excerpts.fold_needles(each.value for each in terms if each.field in fields)
+
+
+async def _read_message(
+    replica: Replica, account_id: str, record: record_pb2.MessageRecord, call: HandlerCall
+) -> bytes:
+    """Return the searched part of a message, or nothing if it was deleted after it was found."""
+    try:
+        # The message number could by now belong to a new account of the same name, whereas the
+        # position of a body is never reused.
+        row = queries.get_body(replica.view, account_id, record.body.index, record.body.ordinal)
+    except MailstoreError:
+        return b""
+    parts = blob_source.read_range(replica, row, 0, message_text.MESSAGE_MAX_BYTES, call)
+    return b"".join([each async for each in parts])
+
+
+def _to_proto(excerpt: excerpts.Excerpt | None) -> pb.Excerpt | None:
+    if excerpt is None:
+        return None
+    return pb.Excerpt(
+        # Some decoders, such as that of UTF-7, return lone surrogates, which protobuf rejects.
+        text=excerpt.text.encode(errors="replace").decode(),
+        matches=[pb.TextRange(start=start, end=end) for start, end in excerpt.matches],
+        has_text_before=excerpt.has_text_before,
+        has_text_after=excerpt.has_text_after,
+    )
