@@ -4,14 +4,23 @@ A handler has the name of its RPC. It is an `async (request, HandlerCall) -> res
 an async generator for a stream of responses. A client-streaming handler receives an iterator of
 requests, and an upload handler receives the header before the iterator. Handlers raise
 MailraftError or the mailstore's rejection exception. The same handler serves a separate call and a
-batch item.
+batch item. A GroupHandler serves all items of its method in a batch at once.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Collection,
+    Coroutine,
+    Iterable,
+    Mapping,
+    Sequence,
+)
 from dataclasses import dataclass, field
 from operator import methodcaller
 from typing import Any, Final, NamedTuple, NoReturn, Protocol
@@ -150,6 +159,23 @@ class ResponseBudget:
 Handler = Callable[..., Any]
 
 
+@dataclass(frozen=True, slots=True)
+class GroupHandler:
+    """A decorator for a unary handler that serves several requests of its RPC at once.
+
+    `serve_all` returns a response or an exception for each request, in order. A separate call is
+    served as a group of one request.
+    """
+
+    serve_all: Callable[[Sequence[Any], HandlerCall], Awaitable[Sequence[Message | Exception]]]
+
+    async def __call__(self, request: Message, call: HandlerCall) -> Message:
+        [outcome] = await self.serve_all((request,), call)
+        if isinstance(outcome, Exception):
+            raise outcome
+        return outcome
+
+
 class BoundService(NamedTuple):
     """A gRPC service of mailraft.v1 with the handler for each of its methods, by method name."""
 
@@ -180,6 +206,16 @@ def to_error(error: Exception, method: str) -> errors.MailraftError:
     if isinstance(error, MailstoreError):
         return convert.to_api_error(error.to_refusal())
     return call_stats.to_error(error, method)
+
+
+async def run_concurrently(jobs: Sequence[Coroutine[Any, Any, None]]) -> None:
+    """Run coroutines concurrently until all have finished. They must handle their own errors."""
+    if len(jobs) == 1:  # A task would cost two more iterations of the event loop.
+        await jobs[0]
+        return
+    async with asyncio.TaskGroup() as tasks:
+        for job in jobs:
+            tasks.create_task(job)
 
 
 # ---- Adapters from gRPC to handlers --------------------------------------------------------------

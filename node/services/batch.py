@@ -3,20 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from google.protobuf.descriptor import MethodDescriptor
-from google.protobuf.message import Message
 
 from mailraft.node.services import read_levels, validate
 from mailraft.node.services.base import (
     REPLY_MAX_BYTES,
     BoundService,
+    GroupHandler,
     Handler,
     HandlerCall,
+    run_concurrently,
     to_error,
 )
 from mailraft.node.services.writing import delivery
@@ -73,85 +74,130 @@ class BatchHandler:
             raise validate.bad_field_error(
                 "items", f"must contain 1 to {limits.BATCH_ITEMS_MAX} items"
             )
-        budget = _ReadBudget()
-        items: list[_BatchItem] = []
-        reads: list[_BatchItem] = []
-        writes: list[_BatchItem] = []
-        for each in request.items[:]:
-            name = each.WhichOneof("request") or ""
-            item_request = getattr(each, name) if name else None
-            reading = bool(name) and self._methods[name].is_read
-            item = _BatchItem(name, item_request, each.traceparent, reading)
-            items.append(item)
-            (reads if reading else writes).append(item)
-        if writes:
-            _check_counts(writes)
-            async with asyncio.TaskGroup() as group:
-                for item in writes:
-                    group.create_task(self._run(item, call, budget))
-                if reads:
-                    await self._read(reads, call, budget)
+        items = [self._parse_item(each) for each in request.items[:]]
+        reads = [item for item in items if item.is_read]
+        if len(reads) == len(items):
+            await self._read_all(reads, call)
         else:
-            await self._read(reads, call, budget)
+            await self._write_and_read([item for item in items if not item.is_read], reads, call)
         _truncate_results(items)
         return SerializedResponse([_encode_field(_RESULTS_TAG, item.result) for item in items])
 
-    async def _read(
-        self, reads: Sequence[_BatchItem], call: HandlerCall, budget: _ReadBudget
+    def _parse_item(self, item: pb.BatchItem) -> _BatchItem:
+        name = item.WhichOneof("request")
+        if name is None:
+            return _BatchItem("none", None, "", is_read=False)
+        return _BatchItem(name, getattr(item, name), item.traceparent, self._methods[name].is_read)
+
+    async def _write_and_read(
+        self, writes: Sequence[_BatchItem], reads: Sequence[_BatchItem], call: HandlerCall
     ) -> None:
+        """Execute the writes of a batch concurrently with each other and with its reads.
+
+        Writes that are proposed in the same iteration of the event loop share a log entry.
+        """
+        _check_counts(writes)
+        jobs = []
+        groups: defaultdict[str, list[_BatchItem]] = defaultdict(list)
+        for item in writes:
+            method = self._methods.get(item.name)
+            if method is None:
+                error = validate.bad_field_error("items", "each item must contain a request")
+                _set_error(item, error)
+            # A traced item is served alone, because it needs its own span.
+            elif isinstance(method.handler, GroupHandler) and not item.traceparent:
+                groups[item.name].append(item)
+            else:
+                jobs.append(self._run(item, call))
+        jobs += [self._run_group(group, call) for group in groups.values()]
+        if reads:
+            jobs.append(self._read_all(reads, call))
+        await run_concurrently(jobs)
+
+    async def _read_all(self, reads: Sequence[_BatchItem], call: HandlerCall) -> None:
         """Execute the read calls of a batch.
 
-        Most reads wait only for the read index that they share, so one task runs them in sequence,
-        which is cheaper than a task per read. Whenever a read has to wait, another task continues
-        with the rest.
+        Most reads wait only for the read point that they share, so the current task runs them in
+        sequence. Whenever a read has to wait, a new task continues with the rest.
         """
-        requests = (item.request for item in reads)
-        shared_call = await read_levels.with_read_indexes(requests, call)
-        pending = deque(reads)
+        shared_call = await read_levels.with_read_indexes((item.request for item in reads), call)
+        pending, budget, loop = deque(reads), _ReadBudget(), asyncio.get_running_loop()
+
+        def add_worker() -> None:
+            if pending:
+                workers.create_task(work())
 
         async def work() -> None:
-            while pending:
-                await self._run(pending.popleft(), shared_call, budget)
+            # The callback runs only if this task is suspended before it has finished.
+            callback = loop.call_soon(add_worker)
+            try:
+                while pending:
+                    await self._run(pending.popleft(), shared_call, budget)
+            finally:
+                callback.cancel()
+                pending.clear()  # If the call was cancelled, no further worker may start.
 
-        async with asyncio.TaskGroup() as group:
-            while pending:
-                group.create_task(work())
-                await asyncio.sleep(0)
+        async with asyncio.TaskGroup() as workers:
+            await work()
 
-    async def _run(self, item: _BatchItem, call: HandlerCall, budget: _ReadBudget) -> None:
-        code = 0
+    async def _run(
+        self, item: _BatchItem, call: HandlerCall, budget: _ReadBudget | None = None
+    ) -> None:
+        """Execute one item and store its result. Only a read has a `budget`."""
+        method = self._methods[item.name]
+        await call.step.yield_if_expired()
         try:
-            if item.request is None:
-                raise validate.bad_field_error("items", "each item must contain a request")
-            method = self._methods[item.name]
             if item.traceparent:
                 with tracing.child_span(item.traceparent, method.path):
-                    response = await self._invoke(method, item.request, call, budget)
+                    response = await _invoke(method, item.request, call, budget)
             else:
-                response = await self._invoke(method, item.request, call, budget)
-            item.result = _encode_field(_RESULT_FIELD_TAGS[item.name], response)
+                response = await _invoke(method, item.request, call, budget)
         except errors.MailraftError as error:
-            status = error.to_status()
-            item.result = _encode_field(_RESULT_FIELD_TAGS["error"], status.SerializeToString())
-            code = status.code
-        call_stats.record_item_result(
-            item.name or "none", call_stats.get_level_label(item.request), code
-        )
+            _set_error(item, error)
+        else:
+            _set_response(item, response)
 
-    async def _invoke(
-        self, method: _BatchMethod, request: Message, call: HandlerCall, budget: _ReadBudget
-    ) -> bytes:
-        await call.step.yield_if_expired()
-        if method.is_read:
-            budget.check()
+    async def _run_group(self, items: Sequence[_BatchItem], call: HandlerCall) -> None:
+        """Execute all items of one method with a single call of its GroupHandler."""
+        method = self._methods[items[0].name]
+        assert isinstance(method.handler, GroupHandler)
         try:
-            response = await method.handler(request, call)
-        except Exception as error:  # noqa: BLE001 - to_error logs unexpected exceptions
-            raise to_error(error, method.descriptor.full_name) from None
-        serialized: bytes = response.SerializeToString()
-        if method.is_read:
-            budget.consume(len(serialized))
-        return serialized
+            outcomes = await method.handler.serve_all([item.request for item in items], call)
+        except Exception as error:  # noqa: BLE001 - a bug must not fail the rest of the batch
+            outcomes = [error] * len(items)
+        for item, outcome in zip(items, outcomes, strict=True):
+            await call.step.yield_if_expired()
+            if isinstance(outcome, Exception):
+                _set_error(item, to_error(outcome, method.descriptor.full_name))
+            else:
+                _set_response(item, outcome.SerializeToString())
+
+
+async def _invoke(
+    method: _BatchMethod, request: Any, call: HandlerCall, budget: _ReadBudget | None
+) -> bytes:
+    """Call the handler of a method, and return its serialized response or raise an API error."""
+    if budget is not None:
+        budget.check()
+    try:
+        response = await method.handler(request, call)
+    except Exception as error:  # noqa: BLE001 - to_error logs unexpected exceptions
+        raise to_error(error, method.descriptor.full_name) from None
+    serialized: bytes = response.SerializeToString()
+    if budget is not None:
+        budget.consume(len(serialized))
+    return serialized
+
+
+def _set_response(item: _BatchItem, response: bytes) -> None:
+    item.result = _encode_field(_RESULT_FIELD_TAGS[item.name], response)
+    call_stats.record_item_result(item.name, call_stats.get_level_label(item.request), 0)
+
+
+def _set_error(item: _BatchItem, error: errors.MailraftError) -> None:
+    status = error.to_status()
+    item.result = _encode_field(_RESULT_FIELD_TAGS["error"], status.SerializeToString())
+    call_stats.record_item_result(item.name, call_stats.get_level_label(item.request), status.code)
 
 
 class _ReadBudget:

@@ -12,14 +12,13 @@ shard rejects only that recipient.
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 
 from mailraft.node.common.interfaces import Proposal
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services import convert, validate, write_levels
-from mailraft.node.services.base import HandlerCall, to_error
+from mailraft.node.services.base import HandlerCall, run_concurrently, to_error
 from mailraft.node.services.writing import mutations, native_commands
 from mailraft.node.services.writing.content import DecompressionBudget
 from mailraft.node.services.writing.results import serialize_results, set_error, to_success_result
@@ -109,11 +108,9 @@ async def _commit_all(
     except errors.LevelNotAllowedError as error:
         set_error([result for part in parts for result in part.results], error)
         return
-    commits = [_commit(each, level, budget, call) for each in _group_commands(parts, level)]
-    if len(commits) == 1:  # Avoid the overhead of creating a task.
-        await commits[0]
-    else:
-        await asyncio.gather(*commits)
+    await run_concurrently(
+        [_commit(each, level, budget, call) for each in _group_commands(parts, level)]
+    )
 
 
 def _group_commands(

@@ -23,6 +23,21 @@ from mailraft.v1 import common_pb2
 from mailraft.wire import errors, feature_levels
 
 
+def attach(
+    target: command_pb2.Command | command_pb2.DeliverRecipient, incarnation: str, call: HandlerCall
+) -> bool:
+    """Put an incarnation precondition into a command or a recipient, or raise BAD_FIELD.
+
+    Returns False if the cluster's feature level is too low for that. The caller must then use
+    require().
+    """
+    expected = validate.parse_incarnation(incarnation)
+    if call.node.cluster.feature_level < feature_levels.INCARNATIONS:
+        return False
+    target.incarnation.CopyFrom(expected)
+    return True
+
+
 async def require(
     target: command_pb2.Command | command_pb2.DeliverRecipient,
     account_id: str,
@@ -35,12 +50,9 @@ async def require(
     If the cluster's feature level is too low to put the condition in the log, it is checked here
     and a mismatch raises ACCOUNT_NOT_FOUND. An empty `incarnation` imposes no condition.
     """
-    if not incarnation:
+    if not incarnation or attach(target, incarnation, call):
         return
     expected = validate.parse_incarnation(incarnation)
-    if call.node.cluster.feature_level >= feature_levels.INCARNATIONS:
-        target.incarnation.CopyFrom(expected)
-        return
     # A new leader may not have applied the deletion yet.
     point = await replica.read(common_pb2.CONSISTENCY_LINEARIZABLE, deadline_s=call.deadline_s)
     try:

@@ -2,23 +2,49 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.services import validate
-from mailraft.node.services.base import HandlerCall
+from mailraft.node.services.base import GroupHandler, HandlerCall
 from mailraft.node.services.writing import mutations, selection
 from mailraft.v1 import message_service_pb2 as pb
 from mailraft.wire import tokens
 
+_ACTION = "modify_keywords"
 
+
+@GroupHandler
 async def ModifyKeywords(
-    request: pb.ModifyKeywordsRequest, call: HandlerCall
+    requests: Sequence[pb.ModifyKeywordsRequest], call: HandlerCall
+) -> list[pb.ModifyKeywordsResponse | Exception]:
+    """Commit the keyword changes of several requests together, each with its own outcome."""
+    outcomes: dict[int, pb.ModifyKeywordsResponse | Exception] = {}
+    selectors: dict[int, selection.ParsedSelector] = {}  # These are of the valid requests.
+    writes = []
+    for index, request in enumerate(requests):
+        await call.step.yield_if_expired()
+        try:
+            mutations.validate_request(request)
+            selector = selection.parse_selector(request.messages)
+            action = _build_action(request, selector)
+            fingerprint = mutations.fingerprint_action(_ACTION, action, selector.content)
+            writes.append(mutations.prepare_write(request, call, _ACTION, action, fingerprint))
+            selectors[index] = selector
+        except Exception as error:  # noqa: BLE001 - it is the outcome of this request
+            outcomes[index] = error
+    results = await mutations.commit_writes(writes, call)
+    for (index, selector), result in zip(selectors.items(), results, strict=True):
+        if isinstance(result, Exception):
+            outcomes[index] = result
+        else:
+            outcomes[index] = await _build_response(result, selector, call)
+    return [outcomes[index] for index in range(len(requests))]
+
+
+async def _build_response(
+    result: mutations.WriteResult, selector: selection.ParsedSelector, call: HandlerCall
 ) -> pb.ModifyKeywordsResponse:
-    mutations.validate_request(request)
-    selector = selection.parse_selector(request.messages)
-    action = _build_action(request, selector)
-    result = await mutations.commit_action(
-        request, call, "modify_keywords", action, selector.content
-    )
     if result.is_pending:
         return pb.ModifyKeywordsResponse(served=result.served)
     outcome = result.reply.changed

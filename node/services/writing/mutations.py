@@ -6,7 +6,8 @@ import asyncio
 import functools
 import hashlib
 import itertools
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Hashable, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from mailraft.internal.v1 import command_pb2
@@ -15,7 +16,7 @@ from mailraft.node.replica.proposals import CommitResult
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services import convert, validate, write_levels
 from mailraft.node.services.accounts import clearing
-from mailraft.node.services.base import HandlerCall
+from mailraft.node.services.base import HandlerCall, run_concurrently
 from mailraft.node.services.writing import incarnations
 from mailraft.v1 import common_pb2, error_pb2
 from mailraft.wire import errors
@@ -49,6 +50,17 @@ class WriteResult(NamedTuple):
     def state(self) -> str:
         """The account's state token after the write, or an empty string if the write is pending."""
         return convert.to_state_token(self.reply.state) if self.served.committed else ""
+
+
+class PreparedWrite(NamedTuple):
+    """A command on one account that is ready for commit_writes()."""
+
+    request: WriteRequest
+    replica: Replica
+    proposal: Proposal
+    level: write_levels.ResolvedWriteLevel
+    # The incarnation precondition, if the feature level does not allow it in the command.
+    unchecked_incarnation: str
 
 
 def validate_request(request: WriteRequest) -> None:
@@ -104,13 +116,34 @@ async def commit_action(
     as `requested_action` to have that hashed instead. Preconditions are not hashed, so a retry
     receives the original reply whether or not they still hold.
     """
-    if not request_fingerprint:
-        serialized = (action if requested_action is None else requested_action).SerializeToString(
-            deterministic=True
-        )
-        request_fingerprint = compute_fingerprint(name, serialized, content)
+    fingerprint = request_fingerprint or fingerprint_action(
+        name, action if requested_action is None else requested_action, content
+    )
+    write = prepare_write(
+        request, call, name, action, fingerprint, if_object=if_object, bodies=bodies
+    )
+    [result] = await commit_writes([write], call)
+    if isinstance(result, WriteResult):
+        return result
+    raise result
+
+
+def prepare_write(
+    request: WriteRequest,
+    call: HandlerCall,
+    name: str,
+    action: Any,
+    fingerprint: bytes,
+    *,
+    if_object: str = "",
+    bodies: Sequence[bytes] = (),
+) -> PreparedWrite:
+    """Build the command of a write with its preconditions, and find its replica and its level.
+
+    The arguments are those of commit_action(). Raises BAD_FIELD, STALE_ROUTE or LEVEL_NOT_ALLOWED.
+    """
     command, options = command_pb2.Command(), request.write_options
-    command.request_id, command.fingerprint = request.request_id, request_fingerprint
+    command.request_id, command.fingerprint = request.request_id, fingerprint
     command_action = getattr(command, name)
     command_action.CopyFrom(action)
     state = parse_if_in_state(options)
@@ -120,12 +153,44 @@ async def commit_action(
         command_action.if_object.CopyFrom(convert.parse_etag(if_object))
     replica = call.node.replica_for_account(request.account_id)
     level = write_levels.resolve_write_level(options, call)
-    if options.incarnation:
-        await incarnations.require(command, request.account_id, options.incarnation, replica, call)
-    [result] = await write_all(replica, [Proposal(command, tuple(bodies))], level, call)
-    if isinstance(result, WriteResult):
-        return result
-    raise result
+    incarnation = options.incarnation
+    if incarnation and incarnations.attach(command, incarnation, call):
+        incarnation = ""
+    return PreparedWrite(request, replica, Proposal(command, tuple(bodies)), level, incarnation)
+
+
+async def commit_writes(
+    writes: Sequence[PreparedWrite], call: HandlerCall
+) -> list[WriteResult | Exception]:
+    """Commit writes of one kind, and return the result or the error of each.
+
+    Writes with the same shard and acknowledgement level are proposed together and in order. These
+    groups run concurrently, so a shard that cannot commit does not hold back the others.
+    """
+    groups: defaultdict[Hashable, list[int]] = defaultdict(list)
+    for index, write in enumerate(writes):
+        level = write.level
+        if level.is_accepted_level or write.unchecked_incarnation:
+            groups[index].append(index)  # Such a write has its own steps to wait for.
+        else:
+            replicas = level.requirement and write.request.write_options.replicas
+            groups[write.replica, level.requested, replicas].append(index)
+    results: dict[int, WriteResult | Exception] = {}
+
+    async def commit(indexes: list[int]) -> None:
+        request, replica, proposal, level, incarnation = writes[indexes[0]]
+        try:
+            if incarnation:
+                command = _get_command(proposal)
+                await incarnations.require(command, request.account_id, incarnation, replica, call)
+            proposals = [writes[index].proposal for index in indexes]
+            outcomes = await write_all(replica, proposals, level, call)
+            results.update(zip(indexes, outcomes, strict=True))
+        except Exception as error:  # noqa: BLE001 - the caller reports it for each write
+            results.update(dict.fromkeys(indexes, error))
+
+    await run_concurrently([commit(indexes) for indexes in groups.values()])
+    return [results[index] for index in range(len(writes))]
 
 
 async def write_all(
@@ -172,14 +237,45 @@ async def propose(
 async def _propose_all(
     replica: Replica, proposals: Sequence[Proposal], call: HandlerCall
 ) -> list[CommitResult | errors.MailraftError]:
-    """Propose commands, and return the committed result or the error of each.
+    """Propose commands, and return the committed result or the error of each."""
+    commands = [*map(_get_command, proposals)]
+    _admit(replica, commands, call)
+    outcomes = await replica.propose_all(proposals, deadline_s=call.deadline_s)
+    if all(map(_is_success, outcomes)):
+        return outcomes
+    await _retry_rejected(replica, proposals, outcomes, call)
+    for command, outcome in zip(commands, outcomes, strict=True):
+        if isinstance(outcome, errors.CommitUnknownError):
+            outcome.detail = _make_commit_unknown_detail(replica, command)
+    return outcomes
+
+
+def _is_success(outcome: CommitResult | errors.MailraftError) -> bool:
+    """Return whether a command was committed, and neither it nor any recipient was rejected."""
+    if not isinstance(outcome, CommitResult):
+        return False
+    reply = outcome.reply
+    assert isinstance(reply, command_pb2.Reply)
+    kind = reply.WhichOneof("outcome")
+    if kind == "deliver":
+        for recipient in reply.deliver.recipients[:]:
+            if recipient.HasField("refusal"):
+                return False
+    return kind != "refusal"
+
+
+async def _retry_rejected(
+    replica: Replica,
+    proposals: Sequence[Proposal],
+    outcomes: list[CommitResult | errors.MailraftError],
+    call: HandlerCall,
+) -> None:
+    """Retry the commands whose rejection the leader can resolve, and update their outcomes.
 
     A command may be rejected only because deleted data has not been removed yet, for example for
     exceeding the quota. That data is then removed and the command is proposed again.
     """
     commands = [*map(_get_command, proposals)]
-    _admit(replica, commands, call)
-    outcomes = await replica.propose_all(proposals, deadline_s=call.deadline_s)
     await _replace_inherited_ids(replica, proposals, outcomes, call)
     rejections = {
         index: account_rejections
@@ -201,10 +297,6 @@ async def _propose_all(
         for index, outcome in zip(indexes, retried, strict=True):
             outcomes[index] = outcome
         await _replace_inherited_ids(replica, proposals, outcomes, call)
-    for command, outcome in zip(commands, outcomes, strict=True):
-        if isinstance(outcome, errors.CommitUnknownError):
-            outcome.detail = _make_commit_unknown_detail(replica, command)
-    return outcomes
 
 
 async def _replace_inherited_ids(
@@ -304,6 +396,11 @@ def compute_fingerprint(kind: str, *parts: bytes | str | int) -> bytes:
 @functools.cache  # The cache is bounded because every kind is a literal in the code.
 def _prefix_with_length(kind: str) -> bytes:
     return len(kind).to_bytes(4) + kind.encode()
+
+
+def fingerprint_action(name: str, action: Any, content: bytes = b"") -> bytes:
+    """Return the fingerprint of the action `name` of a command, and of further request content."""
+    return compute_fingerprint(name, action.SerializeToString(deterministic=True), content)
 
 
 def fingerprint_placement(

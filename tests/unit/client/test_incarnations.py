@@ -119,10 +119,7 @@ async def test_the_client_checks_for_a_node_that_ignores_the_precondition(
     """A stale view's write is rejected even during a rolling upgrade, while the leader runs
     0.4.0.
     """
-
-    async def ignore(*_: object) -> None: ...
-
-    monkeypatch.setattr(leader_checks, "require", ignore)
+    monkeypatch.setattr(leader_checks, "attach", lambda *_: True)
     monkeypatch.setattr(Transport, "feature_level", 3)
     view = await make_view(mail)
     await recreate(mail)

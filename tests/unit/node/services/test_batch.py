@@ -1,6 +1,7 @@
 """Tests of BatchService, ClusterService, health checks and reflection."""
 
 import asyncio
+import functools
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -15,6 +16,7 @@ from tests.unit.node.services.test_node import (
     OTHER_NODE,
     REMOTE_ACCOUNT,
     SHARDS,
+    FakeNode,
     FakeShard,
     delivery,
     expect_error,
@@ -27,6 +29,8 @@ from mailraft.node.common.interfaces import META_GROUP, get_node_number
 from mailraft.node.replica.shard import ReadPoint, Replica
 from mailraft.node.services import batch, time_slicing
 from mailraft.node.services.base import BoundService, HandlerCall
+from mailraft.node.services.register import create_services
+from mailraft.node.services.writing import keywords
 from mailraft.router.aio import dispatch
 from mailraft.v1 import (
     account_pb2,
@@ -38,7 +42,8 @@ from mailraft.v1 import (
     mailbox_pb2,
     message_service_pb2,
 )
-from mailraft.wire import errors, limits
+from mailraft.wire import errors, feature_levels, limits, tokens
+from mailraft.wire.server import call_stats
 from mailraft.wire.slots import compute_slot
 
 # ---- Batches -------------------------------------------------------------------------------------
@@ -179,6 +184,153 @@ async def test_a_waiting_read_does_not_block_the_rest_of_its_batch() -> None:
     response = batch_pb2.ExecuteResponse.FromString(ready.SerializeToString())
     assert [each.get_account.state for each in response.results] == names
     assert ran == ["second", "last", "first"]
+
+
+def flag(
+    account: str, message_id: str = "M1", keyword: str = "a", **options: Any
+) -> message_service_pb2.ModifyKeywordsRequest:
+    """Return a request that adds a keyword to one message, with the given write options."""
+    return message_service_pb2.ModifyKeywordsRequest(
+        account_id=account,
+        request_id=request_id(),
+        messages={"ids": {"ids": [message_id]}},
+        add=[keyword],
+        write_options=options,
+    )
+
+
+@functools.cache
+def get_execute_handler() -> Any:
+    """Return the handler of BatchService.Execute, which serves whichever node its call names."""
+    node = FakeNode()
+    services = create_services(node, node, "0", asyncio.Event())
+    return next(each.handlers["Execute"] for each in services if "Execute" in each.handlers)
+
+
+async def execute(node: FakeNode, *requests: Message, deadline_s: float = 5.0) -> list[Any]:
+    """Run keyword changes and GetBlob calls as one batch, and return each response or error."""
+    request = batch_pb2.ExecuteRequest()
+    for each in requests:
+        name = "get_blob" if isinstance(each, blob_pb2.GetBlobRequest) else "modify_keywords"
+        request.items.add(**{name: each})
+    ready = await get_execute_handler()(request, HandlerCall(node, node.now_s() + deadline_s))
+    return [
+        errors.from_status(each.error)
+        if each.HasField("error")
+        else getattr(each, each.WhichOneof("result"))
+        for each in batch_pb2.ExecuteResponse.FromString(ready.SerializeToString()).results
+    ]
+
+
+@pytest.mark.parametrize("level", [feature_levels.INCARNATIONS - 1, feature_levels.LEVEL])
+async def test_keyword_changes_of_a_batch_have_their_own_outcomes(level: int) -> None:
+    """Each keyword change has its own validation, preconditions, level, retry and metrics."""
+    async with start_fake_node() as (node, calls):
+        created = await calls.create(ALICE)
+        await calls.create(BOB)
+        await calls.deliver(delivery(MAIL, ALICE, BOB))
+        node.cluster.feature_level, node.map.policy.allow_accepted = level, True
+        done, reused = flag(ALICE, keyword="done"), flag(ALICE, keyword="other")
+        first_response, reused.request_id = (
+            await calls.messages.ModifyKeywords(done),
+            done.request_id,
+        )
+        response = message_service_pb2.ModifyKeywordsResponse
+        twice, later_incarnation = flag(BOB), tokens.encode_incarnation(0, 999)
+        cases = [
+            (done, response),
+            (flag(ALICE, ack=common_pb2.ACK_LEVEL_ACCEPTED), response),
+            (flag(ALICE, ack=common_pb2.ACK_LEVEL_ACCEPTED), response),
+            (flag(ALICE, "M9"), response),
+            (flag(ALICE, keyword="b a d"), errors.BadFieldError),
+            (twice, response),
+            (twice, response),
+            (reused, errors.RequestIdReusedError),
+            (flag(REMOTE_ACCOUNT), errors.StaleRouteError),
+            (flag(ALICE, if_in_state=created.state), errors.StateMismatchError),
+            (flag(ALICE, keyword="no", incarnation=later_incarnation), errors.AccountNotFoundError),
+            (flag(ALICE, incarnation="malformed"), errors.BadFieldError),
+            (flag(ALICE, incarnation=created.account.incarnation), response),
+            (flag(ALICE, ack=common_pb2.ACK_LEVEL_REPLICAS, replicas=1), response),
+            (
+                flag(ALICE, ack=common_pb2.ACK_LEVEL_REPLICAS, replicas=2),
+                errors.QuorumUnavailableError,
+            ),
+        ]
+        served_call = call_stats.ServedCall("BatchService/Execute")
+        call_stats.set_current_call(served_call)
+        results = await execute(node, *(request for request, _ in cases))
+        assert [*map(type, results)] == [kind for _, kind in cases]
+        assert (results[0].state, results[0].changed) == (
+            first_response.state,
+            first_response.changed,
+        )
+        assert [each.served.committed for each in results[:4]] == [True, False, False, True]
+        assert results[3].not_found_ids == ["M9"]
+        assert results[5] == results[6]
+        assert results[-2].changed[0].keywords == ["a", "done"]
+        assert served_call.items.total() == len(cases)
+        assert served_call.items["modify_keywords", "default", "OK"] == 5
+
+
+async def test_a_batch_needs_no_task_per_item(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keyword changes in one shard share a log entry, and neither they nor gets start a task."""
+    monkeypatch.setattr(time_slicing, "CALL_SLICE_S", 60.0)
+    async with start_fake_node() as (node, calls):
+        await calls.create(ALICE)
+        await calls.deliver(delivery(MAIL, ALICE))
+        entries, get = node.shard_of(ALICE).entries, blob_pb2.GetBlobRequest
+        with monkeypatch.context() as patch:
+            patch.delattr(asyncio.TaskGroup, "create_task")
+            changes = await execute(node, *(flag(ALICE, keyword=f"k{n}") for n in range(100)))
+            blobs = await execute(node, *[get(account_id=ALICE, message_id="M1")] * 100)
+        assert [len(each.changed[0].keywords) for each in changes] == list(range(1, 101))
+        assert node.shard_of(ALICE).entries == entries + 1
+        assert {each.content.raw for each in blobs} == {MAIL}
+
+
+async def test_a_stalled_shard_does_not_block_the_keyword_changes_of_another() -> None:
+    """Only the changes in a stalled shard time out, each with its own request id."""
+    async with start_fake_node() as (node, calls):
+        await calls.create(BOB)
+        await calls.deliver(delivery(MAIL, BOB))
+        node.shard_of(ALICE).stalled = True
+        requests = [flag(ALICE), flag(ALICE), flag(BOB)]
+        *unknown, committed = await execute(node, *requests, deadline_s=0.3)
+        assert [each.detail.request_id for each in unknown] == [
+            each.request_id for each in requests[:2]
+        ]
+        assert committed.served.committed
+
+
+async def test_a_bug_fails_only_its_own_keyword_change(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An unexpected exception for one request leaves the other requests of the group alone."""
+    real = keywords._build_action
+    monkeypatch.setattr(
+        keywords, "_build_action", lambda request, rest: {"a": real}[request.add[0]](request, rest)
+    )
+    async with start_fake_node() as (node, calls):
+        await calls.create(ALICE)
+        failed, succeeded = await execute(node, flag(ALICE, keyword="bug"), flag(ALICE))
+        assert isinstance(failed, errors.InternalError)
+        assert succeeded.served.committed
+
+
+async def test_a_long_batch_yields_and_can_be_cancelled(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A batch lets other calls run between its items, and leaves no task when it is cancelled."""
+    monkeypatch.setattr(time_slicing, "CALL_SLICE_S", -1.0)
+    node = FakeNode()
+    for request in (flag(ALICE), blob_pb2.GetBlobRequest(account_id=ALICE, message_id="M1")):
+        for iterations in range(1, 8):
+            tasks = asyncio.all_tasks()
+            running = asyncio.create_task(execute(node, *[request] * limits.BATCH_ITEMS_MAX))
+            for _ in range(iterations):
+                await asyncio.sleep(0)
+            running.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await running
+            assert asyncio.all_tasks() == tasks
+    assert node.shard_of(ALICE).entries == 0
 
 
 async def test_an_invalid_batch_is_rejected() -> None:
