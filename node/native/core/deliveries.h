@@ -95,7 +95,7 @@ inline string commands(Bytes request, Bytes contents) {
           by_shard.try_emplace(run.shards.at(recipient++), shard_commands.size());
       if (is_new) shard_commands.push_back(base_command);
       Command& command = shard_commands[entry->second];
-      command.deliver->recipients.push_back({to.account_id, {}, {}, command.fingerprint});
+      command.deliver->recipients.push_back({to.account_id, {}, {}, command.fingerprint, {}});
     }
     for (Command& each : shard_commands) result.commands.push_back(serialize_message(each, 256));
     result.derived.push_back(derive_or_empty(run.raws[at]));

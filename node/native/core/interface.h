@@ -36,7 +36,8 @@ struct Content {
 
 struct Recipient {
   Bytes account_id;
-  FIELDS((1, account_id))
+  Bytes incarnation;  // native_commands.py validates it and adds it to the command.
+  FIELDS((1, account_id)(5, incarnation))
 };
 
 struct Delivery {

@@ -2,7 +2,7 @@
 
 It produces the same commands as shard_commands.py. Between the two calls to the native core, this
 module looks up the shards and decompresses and hashes the messages, because the native core has no
-cluster map and links no libraries.
+cluster map and links no libraries. It also adds the incarnation preconditions of recipients.
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ from mailraft.internal.v1.native_pb2 import NativeChecked, NativeOpened
 from mailraft.node.native.library import core
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services.base import HandlerCall, to_error
-from mailraft.node.services.writing import content, mutations
+from mailraft.node.services.writing import content, incarnations, mutations
 from mailraft.node.services.writing.shard_commands import DeliveryCommand, PendingDelivery
 from mailraft.v1 import delivery_pb2 as pb
-from mailraft.wire import bodies, errors
+from mailraft.wire import bodies, errors, feature_levels
 
 
 async def build_commands(
@@ -57,6 +57,10 @@ async def _build_checked_commands(
     checked: NativeChecked,
     call: HandlerCall,
 ) -> list[DeliveryCommand] | None:
+    is_conditional = any([each.incarnation for _, to, _ in pending for each in to])  # noqa: C419 - faster
+    # At a lower feature level, the leader checks each incarnation with a read of its own.
+    if is_conditional and call.node.cluster.feature_level < feature_levels.INCARNATIONS:
+        return None
     replicas = [mutations.require_leader(each, call) for each in checked.account_ids[:]]
     contents = await _verify_contents(checked, call)
     native_output = core.build_commands(
@@ -76,6 +80,7 @@ async def _build_checked_commands(
             )
         except Exception as error:  # noqa: BLE001 - to_error logs unexpected exceptions
             raise to_error(error, "parsing a delivered message") from None
+        first_part = len(parts)
         by_shard: dict[Replica, list[pb.RecipientResult]] = {}
         for result in results:
             by_shard.setdefault(next(leaders), []).append(result)
@@ -87,7 +92,20 @@ async def _build_checked_commands(
             parts.append(
                 DeliveryCommand(replica, delivery, command, (compressed,), None, shard_results)
             )
+        if is_conditional:
+            _attach_incarnations(delivery, parts[first_part:], call)
     return parts
+
+
+def _attach_incarnations(
+    delivery: pb.Delivery, parts: Sequence[DeliveryCommand], call: HandlerCall
+) -> None:
+    """Copy the incarnation preconditions of a delivery into its commands, or raise BAD_FIELD."""
+    expected = {each.account_id: each.incarnation for each in delivery.recipients[:]}
+    for part in parts:
+        for recipient in part.command.deliver.recipients[:]:
+            if incarnation := expected[recipient.account_id]:
+                incarnations.attach(recipient, incarnation, call)
 
 
 async def _verify_contents(

@@ -32,6 +32,12 @@ class AccountChange {
     txn.add(modseq, 1);
   }
 
+  // Leaves the command to Python, which rejects it, if it is meant for another incarnation.
+  void check_incarnation(const optional<Incarnation>& expected) {
+    txn.expect(!expected || (expected->restore_epoch == record.restore_epoch &&
+                             expected->creation_index == record.creation_index));
+  }
+
   void record_change(ObjectKind object, ChangeKind change, uint64_t number, uint64_t thread = 0) {
     if (!txn.is_dry_run() && changed_.emplace(object, number).second)
       changes_.push_back({object, change, number, thread});

@@ -9,6 +9,12 @@ struct AccountState {
   FIELDS((1, restore_epoch)(2, creation_index)(3, modseq))
 };
 
+struct Incarnation {
+  uint32_t restore_epoch;
+  uint64_t creation_index;
+  FIELDS((1, restore_epoch)(2, creation_index))
+};
+
 struct NewBody {
   uint32_t ordinal;
   uint64_t size_bytes, stored_bytes;
@@ -26,7 +32,8 @@ struct DeliverRecipient {
   vector<Target> targets;
   vector<Bytes> keywords;
   Bytes fingerprint;
-  FIELDS((1, account_id)(2, targets)(3, keywords)(4, fingerprint))
+  optional<Incarnation> incarnation;
+  FIELDS((1, account_id)(2, targets)(3, keywords)(4, fingerprint)(5, incarnation))
 };
 
 struct Deliver {
@@ -98,8 +105,10 @@ struct Command {
   optional<ModifyKeywords> modify_keywords;
   optional<MoveMessages> move_messages;
   uint64_t undelete_window_ms;
+  optional<Incarnation> incarnation;
   FIELDS((1, body_base)(2, time_ms)(3, request_id)(4, fingerprint)(8, deliver)(9, append)
-         (11, body_count)(12, modify_keywords)(14, move_messages)(26, undelete_window_ms))
+         (11, body_count)(12, modify_keywords)(14, move_messages)(26, undelete_window_ms)
+         (31, incarnation))
 };
 
 struct CommandBatch {

@@ -114,6 +114,7 @@ inline DeliverReply deliver(const Context& context, const Deliver& action) {
   DeliverReply reply;
   for (const DeliverRecipient& to : action.recipients) {
     AccountChange account(context, context.txn.get_prefix(to.account_id));
+    account.check_incarnation(to.incarnation);
     RecipientReply& recipient_reply = reply.recipients.emplace_back();
     recipient_reply.message =
         store(account, content, resolve(account, to.targets), to.keywords, false);

@@ -18,12 +18,14 @@ inline string run(Transaction& txn, uint64_t index, const Command& command) {
   Reply reply{};
   reply.format = FORMAT;
   if (command.deliver) {
+    require(!command.incarnation);  // Each recipient has its own.
     reply.deliver = delivery::deliver(context, *command.deliver);
     return txn.is_dry_run() ? "" : serialize_message(reply);
   }
   require(command.body_count == (append ? append->items.size() : 0));
   Bytes account_id = append ? append->account_id : modify ? modify->account_id : move->account_id;
   AccountChange account(context, txn.get_prefix(account_id));
+  account.check_incarnation(command.incarnation);
   if (append) reply.append = delivery::append(context, account, *append);
   if (modify) reply.changed = modify_keywords(account, *modify);
   if (move) reply.mapped = move_messages(account, *move);

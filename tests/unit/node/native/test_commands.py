@@ -84,6 +84,17 @@ class RandomShard:
         validity = record_pb2.MailboxRecord.FromString(stored).uid_validity
         return {"uids": {"mailbox": mailbox, "uid_validity": validity, "ranges": ranges}}
 
+    def incarnation(self, account):
+        stored = self.view.get(keys.account_record(account_key_prefix(account))) or b""
+        record = record_pb2.AccountRecord.FromString(stored)
+        return {"restore_epoch": record.restore_epoch, "creation_index": record.creation_index}
+
+    def precondition(self, account):
+        """Return no incarnation precondition, a true one, or rarely a false one."""
+        true = self.incarnation(account)
+        false = ({}, true | {"restore_epoch": 7}, true | {"creation_index": 7})
+        return self.pick_mostly(self.rng.choice((None, true)), *false)
+
     def action(self):
         rng, name = self.rng, self.pick_mostly(self.rng.choice(ACCOUNTS), "nobody")
         kind = self.pick_mostly(
@@ -92,7 +103,7 @@ class RandomShard:
         if kind == "deliver":
             names = [name, *self.pick_some([each for each in ACCOUNTS if each != name], 2)]
             to = [
-                {"account_id": each, **self.placement()}
+                {"account_id": each, "incarnation": self.precondition(each), **self.placement()}
                 for each in self.pick_mostly(names, names * 2)
             ]
             return kind, {"recipients": to, **self.mail(0)}
@@ -125,7 +136,11 @@ class RandomShard:
 
     def any_proposal(self):
         self.now_ms += self.pick_mostly(self.rng.randrange(-1, 2), DAY_MS)
-        proposal = self.proposal(*self.action())
+        kind, action = self.action()
+        proposal = self.proposal(kind, action)
+        precondition = self.precondition(action.get("account_id", ACCOUNTS[0]))
+        if precondition is not None and (kind != "deliver" or self.pick_mostly(False, True)):
+            proposal.command.incarnation.CopyFrom(pb.Incarnation(**precondition))
         old, future = (request_id(1, self.now_ms + days * DAY_MS) for days in (-8, 1))
         proposal.command.request_id = self.pick_mostly(
             proposal.command.request_id, b"", old, future
@@ -226,6 +241,23 @@ def test_only_the_unsupported_command_falls_back_to_python(monkeypatch):
     ]
     MailStateMachine().apply(shard.view, shard.entry(*proposals))
     assert [len(each.replies) for each in ran] == [1, 2]
+
+
+@pytest.mark.parametrize("wrong", [{}, {"restore_epoch": 7}, {"creation_index": 7}])
+def test_incarnation_preconditions(wrong):
+    """The native core runs the commands of gateways, unless they name another incarnation."""
+    shard = RandomShard(random.Random(1))
+    incarnation, body = shard.incarnation("ann") | wrong, {"sha256": bytes(32)}
+    to = [{"account_id": "bob"}, {"account_id": "ann", "incarnation": incarnation}]
+    proposals = [shard.proposal("deliver", {"body": body, "recipients": to})]
+    for kind, action in (
+        ("append", {"items": [{"body": body}]}),
+        ("modify_keywords", {"messages": {"messages": [1]}, "add": ["$seen"]}),
+        ("move_messages", {"messages": {"messages": [1]}, "source": 1, "target": {"mailbox": 2}}),
+    ):
+        proposals.append(shard.proposal(kind, {"account_id": "ann", **action}))
+        proposals[-1].command.incarnation.CopyFrom(pb.Incarnation(**incarnation))
+    assert [shard.apply(shard.entry(each)) for each in proposals] == [0 if wrong else 1] * 4
 
 
 def test_native_ids_and_state_tokens_match_python():

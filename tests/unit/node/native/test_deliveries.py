@@ -11,6 +11,7 @@ from tests.unit.node.services.test_node import ALICE, BOB, MAIL, FakeNode, deliv
 import fuzzing
 from mailraft.client.content import BodyCompression, encode
 from mailraft.internal.v1 import command_pb2
+from mailraft.node.mailstore.queries import queries
 from mailraft.node.native.library import NativeCore, core
 from mailraft.node.services import validate
 from mailraft.node.services.base import HandlerCall
@@ -18,7 +19,7 @@ from mailraft.node.services.writing import content, mutations, native_commands
 from mailraft.node.services.writing.delivery import DeliverMessages
 from mailraft.v1 import delivery_pb2 as pb
 from mailraft.v1 import error_pb2
-from mailraft.wire import errors
+from mailraft.wire import errors, feature_levels, tokens
 from native_comparison import needs_core
 
 pytestmark = [needs_core, pytest.mark.timeout(120 + fuzzing.get_input_count() // 10)]
@@ -44,6 +45,11 @@ EDGE_CASES = [
     lambda delivery: delivery.recipients[0].keywords.append("$Seen"),
     lambda delivery: delivery.recipients[0].targets.add(mailbox_id="F1"),
     lambda delivery: setattr(delivery.recipients[0], "blob_id", "B9-0"),
+    lambda delivery: setattr(delivery.recipients[0], "incarnation", "malformed"),
+    # The first account of each shard is created at this log index.
+    lambda delivery: setattr(
+        delivery.recipients[0], "incarnation", tokens.encode_incarnation(0, 2)
+    ),
     lambda delivery: setattr(delivery.derived, "parser_version", 1),
     lambda delivery: setattr(delivery.content, "raw", b""),
     lambda delivery: setattr(delivery.content, "raw", b"\xff no header"),
@@ -137,6 +143,23 @@ async def test_runs_are_short(runs):
     request = pb.DeliverMessagesRequest(deliveries=[delivery(each, ALICE) for each in messages])
     await DeliverMessages(request, call)
     assert runs == [32, 32, 2, 2]
+
+
+@pytest.mark.parametrize("is_in_log", [True, False])
+async def test_recipients_with_incarnations(runs, is_in_log):
+    """LMTP deliveries use the native core if their incarnation preconditions can be in the log."""
+    call, local_accounts = await start_with_accounts()
+    call.node.cluster.feature_level = feature_levels.INCARNATIONS - (not is_in_log)
+    one = delivery(MAIL, *local_accounts[:5])
+    for recipient in one.recipients[1:]:
+        name = recipient.account_id
+        account = queries.get_account(call.node.replica_for_account(name).view, name)
+        creation_index = account.creation_index + (name == local_accounts[3])
+        recipient.incarnation = tokens.encode_incarnation(account.restore_epoch, creation_index)
+    [result] = (await DeliverMessages(pb.DeliverMessagesRequest(deliveries=[one]), call)).results
+    not_found = error_pb2.ERROR_REASON_ACCOUNT_NOT_FOUND
+    assert [each.reason for each in result.recipients] == [0, 0, 0, not_found, 0]
+    assert runs == ([1] if is_in_log else [])
 
 
 async def test_a_run_counts_against_the_budget_of_its_call(monkeypatch):
