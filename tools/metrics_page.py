@@ -14,6 +14,7 @@ from mailraft.node.engine.backend import DiskUsage
 from mailraft.node.peers.snapshot_sender import SnapshotMetrics
 from mailraft.node.repair.repairs import RepairCounters
 from mailraft.node.repair.scrub import ScrubState
+from mailraft.node.services.reading.pages import PageCache
 from mailraft.router.aio.batching import BatchCounts
 from mailraft.router.aio.collector import DispatchCollector
 from mailraft.router.core.hedging import HedgingPolicy
@@ -57,6 +58,7 @@ def build_registries() -> list[CollectorRegistry]:
         quarantine_reason="",
     )
     node.register(NodeCollector(runtime, SnapshotMetrics(), space, lag, scrub, repairs))
+    node.register(PageCache())
     dispatcher = cast("Any", _fake_dispatcher())
     router.register(DispatchCollector(lambda: dispatcher))
     client.register(DispatchCollector(lambda: dispatcher, "mailraft_client"))

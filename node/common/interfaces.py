@@ -305,10 +305,13 @@ class ApplyResult:
 
     `effects` are written in one batch together with the new applied index. `replies` holds one
     reply per command, in the order of the commands; the replica does not interpret them.
+    `has_unversioned_changes` is set if the entry may have changed what a read returns without
+    raising a MODSEQ, so that cached responses must be discarded.
     """
 
     effects: Effects
     replies: tuple[object, ...] = ()
+    has_unversioned_changes: bool = False
 
 
 class StateMachine(Protocol):

@@ -7,6 +7,7 @@ from typing import Any
 
 from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.common.interfaces import ApplyResult, Entry, EntryKind, Proposal, View
+from mailraft.node.engine import keys
 from mailraft.node.mailstore import native_run, rules, shard_clock
 from mailraft.node.mailstore.accounts import (
     account_delete,
@@ -79,7 +80,8 @@ class MailStateMachine:
             replies.append(_run_command(txn, entry.index, commands[len(replies)]))
             native_result = native_run.run(txn, entry, len(replies))
         replies += [_run_command(txn, entry.index, command) for command in commands[len(replies) :]]
-        return ApplyResult(txn.effects(), tuple(replies))
+        # Reparsing replaces the metadata of messages, but leaves their MODSEQs unchanged.
+        return ApplyResult(txn.effects(), tuple(replies), txn.has_written(keys.DERIVATION))
 
     def encode(self, commands: Sequence[Proposal]) -> tuple[bytes, tuple[bytes, ...]]:
         """Encode a batch of proposed commands as the payload and the bodies of one log entry.

@@ -101,6 +101,9 @@ class Replica:
         self.group, self.replica = group, replica
         self.machine, self.view = machine, view
         self.applied_index = applied_index
+        # This object is replaced whenever the state changes in a way that no MODSEQ records. A
+        # cached response is valid only while the token is the same.
+        self.cache_token = object()
         self.leadership = Leadership()
         # Each maintenance step holds this lock, so that client commands wait for one step at most.
         self.maintenance_lock = asyncio.Lock()
@@ -554,6 +557,8 @@ class Replica:
     def on_applied(self, entry: Entry, result: ApplyResult) -> None:
         """Notify callers, readers and listeners after an entry's effects have been written."""
         self.applied_index = entry.index
+        if result.has_unversioned_changes:
+            self.cache_token = object()
         appended = self._appended.pop(entry.index, None)
         if appended is not None:
             waiters, appended.times.applied_s = appended.waiters, self._now()
@@ -592,6 +597,7 @@ class Replica:
         reveal their outcome.
         """
         self.view, self.applied_index = view, index
+        self.cache_token = object()  # The snapshot may come from a different history.
         for appended_index in [
             appended_index for appended_index in self._appended if appended_index <= index
         ]:

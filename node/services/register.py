@@ -15,6 +15,7 @@ from mailraft.node.services.base import BoundService, NodeBackend, bind_service,
 from mailraft.node.services.batch import BatchHandler
 from mailraft.node.services.cluster import ClusterHandler, Maps
 from mailraft.node.services.reading import blobs, messages
+from mailraft.node.services.reading.pages import PageCache
 from mailraft.node.services.reading.search import SearchHandler
 from mailraft.node.services.reading.structure import StructureService
 from mailraft.node.services.reading.threads import ThreadHandler
@@ -28,7 +29,12 @@ from mailraft.wire.server import tunnel
 
 
 def create_services(
-    node: NodeBackend, maps: Maps, version: str, stopping: asyncio.Event
+    node: NodeBackend,
+    maps: Maps,
+    version: str,
+    stopping: asyncio.Event,
+    *,
+    pages: PageCache | None = None,
 ) -> list[BoundService]:
     """Create the handlers of a node and bind them to the services of mailraft.v1.
 
@@ -48,7 +54,7 @@ def create_services(
             messages,
             moves,
             waiting,
-            messages.ListingHandler(steps),
+            messages.ListingHandler(steps, pages or PageCache()),
             SearchHandler(steps),
             ThreadHandler(steps),
             WatchHandler(node, stopping),
@@ -73,6 +79,7 @@ async def register(
     *,
     extra: Sequence[BoundService] = (),
     shards: NodeBackend | None = None,
+    pages: PageCache | None = None,
 ) -> health.aio.HealthServicer:
     """Add the mailraft.v1, health and reflection services to a server that has not started yet.
 
@@ -83,13 +90,13 @@ async def register(
     The arguments `node`, `maps` and `version` are required. They have defaults only so that `node`
     can also be passed as `shards`, its name in release 0.3.0. Set the event `stopping` before
     `server.stop()` to end the streams that never end by themselves. `extra` lists additional
-    services to serve, such as those of the control plane.
+    services to serve, such as those of the control plane. `pages` replaces the default page cache.
     """
     node = shards if node is None else node
     if node is None or maps is None or version is None:
         raise TypeError("register() requires the arguments node, maps and version")
     stopping = stopping or asyncio.Event()
-    services = [*create_services(node, maps, version, stopping), *extra]
+    services = [*create_services(node, maps, version, stopping, pages=pages), *extra]
     handlers = [create_grpc_handler(each, node) for each in services]
     server.add_generic_rpc_handlers((*handlers, tunnel.create_handler(handlers, stopping)))
     names = [each.descriptor.full_name for each in services]

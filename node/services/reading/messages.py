@@ -20,6 +20,7 @@ from mailraft.node.services import convert, read_levels, validate
 from mailraft.node.services.accounts import mailboxes
 from mailraft.node.services.base import HandlerCall, ResponseBudget
 from mailraft.node.services.reading.headers import PAGE_MESSAGES_MAX, HeaderReader
+from mailraft.node.services.reading.pages import PageCache
 from mailraft.node.services.reading.search import compile_filter
 from mailraft.node.services.reading.summaries import SummaryCache
 from mailraft.node.services.time_slicing import PinnableView, ReadScheduler
@@ -142,10 +143,10 @@ async def _add_headers(
 
 
 class ListingHandler:
-    """The handlers of ListMessages and ListUids, with a cache of serialized messages."""
+    """The handlers of ListMessages and ListUids, with caches of pages and of single messages."""
 
-    def __init__(self, scheduler: ReadScheduler) -> None:
-        self._scheduler, self._summaries = scheduler, SummaryCache()
+    def __init__(self, scheduler: ReadScheduler, pages: PageCache) -> None:
+        self._scheduler, self._pages, self._summaries = scheduler, pages, SummaryCache()
 
     async def ListMessages(
         self, request: pb.ListMessagesRequest, call: HandlerCall
@@ -155,13 +156,32 @@ class ListingHandler:
         message_view = validate.resolve_view(request.view)
         if request.order not in _ORDERS:
             raise validate.bad_field_error("order", f"{request.order} is not a valid message order")
-        order = _ORDERS[request.order]
-        _check_start(request, order)
-        filtered = request.HasField("filter")
-        if filtered:
+        _check_start(request, _ORDERS[request.order])
+        if request.HasField("filter"):
             await self._scheduler.wait_for_slice(call)
         snapshot = await read_levels.read_account(request.account_id, request.read_options, call)
         record = mailboxes.find_requested_mailbox(snapshot.view, request)
+        slot = self._pages.find_slot(request, snapshot, record)
+        page = None if slot is None else self._pages.get(slot)
+        if page is None:
+            page = await self._read_page(request, snapshot, record, message_view, call)
+            if slot is not None:
+                self._pages.put(slot, page)
+        header = pb.ListMessagesResponse()
+        header.state = snapshot.state
+        header.served.CopyFrom(snapshot.served)
+        return SerializedResponse((header.SerializeToString(), page))
+
+    async def _read_page(
+        self,
+        request: pb.ListMessagesRequest,
+        snapshot: read_levels.AccountReadView,
+        record: record_pb2.MailboxRecord,
+        message_view: message_pb2.MessageView.ValueType,
+        call: HandlerCall,
+    ) -> bytes:
+        """Read a page, and return it as a ListMessagesResponse without `state` and `served`."""
+        order, filtered = _ORDERS[request.order], request.HasField("filter")
         token_scope: tuple[str | int, ...] = (
             "ListMessages",
             request.account_id,
@@ -184,13 +204,9 @@ class ListingHandler:
                 )
             converter = convert.MessageConverter(view, request.account_id, message_view)
             serialized_messages = await self._serialize_page(page, converter, view, call)
-        response = pb.ListMessagesResponse(
-            state=snapshot.state,
-            served=snapshot.served,
-            mailbox_id=tokens.format_mailbox_id(record.mailbox),
-            uid_validity=record.uid_validity,
-            total_messages=record.total_messages,
-        )
+        response = pb.ListMessagesResponse()
+        response.mailbox_id = tokens.format_mailbox_id(record.mailbox)
+        response.uid_validity, response.total_messages = record.uid_validity, record.total_messages
         next_position = page.next_cursor
         if serialized_messages and len(serialized_messages) < len(page.stored):
             next_position = _make_cursor_after(page, len(serialized_messages) - 1, record, order)
@@ -199,7 +215,7 @@ class ListingHandler:
                 record.uid_validity, next_position.last_uid, next_position.last_received_ms
             )
             response.next_page_token = tokens.encode_page_token(token_scope, position)
-        return SerializedResponse((response.SerializeToString(), *serialized_messages))
+        return b"".join((response.SerializeToString(), *serialized_messages))
 
     async def _serialize_page(
         self,
