@@ -57,11 +57,14 @@ from mailraft.node.native.library import core
 from mailraft.node.peers.agreement import Digests
 from mailraft.node.peers.clocks import PeerClocks, transfer_leadership_while_skewed
 from mailraft.node.peers.digests import DigestExchange
+from mailraft.node.peers.grpc_stream import PEER_OPTIONS
+from mailraft.node.peers.incoming import FrameReceiver
+from mailraft.node.peers.listener import PeerListener
 from mailraft.node.peers.positions import PositionExchange
 from mailraft.node.peers.service import PeerService
 from mailraft.node.peers.snapshot_receiver import SnapshotReceiver
 from mailraft.node.peers.snapshot_sender import SnapshotSender
-from mailraft.node.peers.streams import PEER_OPTIONS, PeerStreams
+from mailraft.node.peers.streams import PeerStreams
 from mailraft.node.recovery.removal import RemovalPolicy
 from mailraft.node.recovery.service import RecoveryService
 from mailraft.node.repair.body_audit import AuditService
@@ -126,6 +129,7 @@ class NodeOptions:
     scrub_bytes_per_s: int = BYTES_PER_S  # 0 disables automatic scrub passes.
     connections_max: int = CONNECTIONS_MAX  # Further connections are closed.
     caller_limits: CallerLimits = CallerLimits()  # noqa: RUF009  # immutable
+    peer_address: str | None = None  # With None, peers send their Raft messages over gRPC.
 
 
 class NodeServer:
@@ -173,7 +177,17 @@ class NodeServer:
             self._clocks = PeerClocks(self.wall_ms, self.now_s, lambda: len(maps.peers()))
             metrics.clock_skew.set_function(lambda: self._clocks.skew_ms() / 1000)
             self._streams = PeerStreams(
-                maps, options.credentials, runtime.submit, self._clocks, self._space
+                maps,
+                options.credentials,
+                runtime.submit,
+                self._clocks,
+                self._space,
+                metrics.peer_transport,
+            )
+            self._audit = AuditLog(options.audit_file)
+            self._frames = FrameReceiver(maps, runtime, self._clocks, self._streams.reconnect_now)
+            self._listener = PeerListener(
+                self._frames, options.credentials, self._audit.record, options.connections_max
             )
             throttle = Throttle(self._lag.recent_lag_ms)
             self._snapshots = SnapshotSender(maps, runtime, options.credentials, throttle)
@@ -238,6 +252,9 @@ class NodeServer:
             server, self, self.cluster, self._version, self._stopping, extra=extra
         )
         peers = self._add_node_services(server)
+        if options.peer_address is not None:
+            self._listener.start(options.peer_address)
+            self._cleanups.push_async_callback(self._listener.stop)
         port = add_port(server, options.listen_address, options.credentials)
         options.registry.register(
             NodeCollector(
@@ -354,6 +371,7 @@ class NodeServer:
             # the peer streams are closed last.
             await self._runtime.wait_idle(deadline_s=now_s() + self._grace_s)
         peers.close()
+        await self._listener.stop()
         await stopping
 
     def _close_store(self) -> None:
@@ -369,7 +387,7 @@ class NodeServer:
         calls = RpcMetrics(options.registry)
         slow = SlowLog(options.slow_call_ms, "handler", self._lag.get_worst_lag_ms)
         interceptor = Interceptor(
-            AuditLog(options.audit_file).record,
+            self._audit.record,
             CallerLimiter(options.caller_limits),
             (calls.on_call_end, slow.on_call_end, self._hot_spots.on_call_end),
             (calls.on_stream_start,),
@@ -385,12 +403,11 @@ class NodeServer:
         view, runtime, options = self.cluster, self._runtime, self._options
         peers = PeerService(
             view,
-            runtime,
+            self._frames,
+            self._listener,
             SnapshotReceiver(view, runtime),
             self.digest_exchange,
             self._positions,
-            self._clocks,
-            self._streams,
         )
         control = ControlService(
             view,

@@ -108,6 +108,8 @@ class InsecureAddressError(ValueError):
 class CannotListenError(OSError):
     """A server cannot listen, because the port is in use or the address is not local."""
 
+    setting = "listen_address"  # This is the name of the setting that holds the address.
+
 
 @dataclass(frozen=True, slots=True)
 class Credentials:
@@ -218,7 +220,7 @@ def open_sync_channel(
 
 def _open(library: Any, address: str, credentials: AnyCredentials, options: Options) -> Any:
     if isinstance(credentials, Insecure):
-        _check_loopback(address)
+        check_loopback(address)
         return library.insecure_channel(address, _merge(CHANNEL_OPTIONS, options))
     merged = _merge(_SECURE_CHANNEL_OPTIONS, options)
     return library.secure_channel(address, credentials.to_channel_credentials(), merged)
@@ -244,7 +246,7 @@ def add_port(
     """
     server_credentials = None
     if isinstance(credentials, Insecure):
-        _check_loopback(address)
+        check_loopback(address)
     else:
         server_credentials = credentials.to_server_credentials()
     try:
@@ -271,7 +273,8 @@ def _merge(base: Options, overrides: Options) -> list[tuple[str, int | str]]:
     return list(dict([*base, *overrides]).items())
 
 
-def _check_loopback(address: str) -> None:
+def check_loopback(address: str) -> None:
+    """Raise InsecureAddressError unless plaintext is allowed on the address."""
     host = address.rpartition(":")[0].strip("[]") or address
     try:
         loopback = ipaddress.ip_address(host).is_loopback

@@ -20,7 +20,7 @@ from mailraft.internal.v1 import backup_service_pb2_grpc, raft_pb2, snapshot_pb2
 from mailraft.node.consensus.forcing import count_forced_recoveries
 from mailraft.node.engine.records import AppliedPosition
 from mailraft.node.engine.snapshot import SnapshotPack
-from mailraft.node.peers.streams import PEER_OPTIONS
+from mailraft.node.peers.grpc_stream import PEER_OPTIONS
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors
 from mailraft.wire.channels import ChannelCache

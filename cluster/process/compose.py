@@ -13,7 +13,7 @@ import signal
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol, cast
+from typing import TYPE_CHECKING, Any, Protocol
 
 import structlog
 
@@ -168,6 +168,7 @@ def _build_node(settings: NodeSettings, account_key: bytes) -> ManagedServer:
     options = NodeOptions(
         data_dir=settings.data_dir,
         listen_address=settings.listen_address,
+        peer_address=settings.peer_address,
         credentials=load_credentials(settings, f"node-{settings.node}"),
         store=StoreOptions(
             block_cache_bytes=settings.block_cache_bytes, memtable_bytes=settings.memtable_bytes
@@ -249,9 +250,7 @@ async def _serve(
         try:
             address = await server.start()
         except CannotListenError as error:
-            # Only nodes and routers have a gRPC port.
-            address = cast("ServerSettings", settings).listen_address
-            raise _build_listen_error("listen_address", address) from error
+            raise _build_listen_error(error.setting, getattr(settings, error.setting)) from error
         except expected_errors as error:
             raise ClusterError(f"cannot start: {error} ({type(error).__name__})") from error
         _freeze_startup_objects()

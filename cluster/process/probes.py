@@ -9,12 +9,12 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 
 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 
 from mailraft.cluster.control.topology.addresses import is_loopback, split_address
 from mailraft.wire.credentials import AnyCredentials, Credentials, InsecureAddressError
+from mailraft.wire.tls_contexts import ReloadingContext
 
 REQUEST_MAX_BYTES = 8 * 1024
 REQUEST_DEADLINE_S = 5.0
@@ -106,28 +106,14 @@ def _create_reloading_context(credentials: Credentials) -> ssl.SSLContext:
     The files are checked on each connection. While they are only partly replaced, the previous
     certificates stay in use.
     """
-    stamp, current = credentials.file_version(), _create_context(credentials)
+    contexts = ReloadingContext(credentials, server_side=True)
 
     def select_context(session: ssl.SSLObject, _name: str | None, _first: ssl.SSLContext) -> None:
-        nonlocal stamp, current
-        new_stamp = credentials.file_version()
-        if new_stamp and new_stamp != stamp:
-            with suppress(OSError, ssl.SSLError):  # The files are only partly written.
-                current, stamp = _create_context(credentials), new_stamp
-        session.context = current
+        session.context = contexts.get()
 
-    first = _create_context(credentials)
+    first = contexts.get()
     first.sni_callback = select_context
     return first
-
-
-def _create_context(credentials: Credentials) -> ssl.SSLContext:
-    authority, certificate, key = credentials.paths()
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.verify_mode = ssl.CERT_REQUIRED
-    context.load_verify_locations(authority)
-    context.load_cert_chain(certificate, key)
-    return context
 
 
 def _build_readiness_response(checks: ReadinessChecks, *, verbose: bool) -> bytes:

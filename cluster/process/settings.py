@@ -203,6 +203,12 @@ class NodeSettings(ServerSettings):
     """This node's number in the cluster map."""
     data_dir: Path
     """Directory in which this node stores all its data."""
+    peer_address: Address | None = None
+    """HOST:PORT on which to accept Raft messages from other nodes, at less CPU cost than over gRPC.
+
+    Other nodes learn the port from this node, and connect to it at the host that they use for gRPC.
+    They use gRPC if this is unset or the port is unreachable.
+    """
     reach: dict[int, Address] = Field(default_factory=dict)
     """Overrides the addresses at which this node connects to other nodes, as HOST:PORT by node
     number. Use it if nodes reach each other at different addresses than clients do.
@@ -236,6 +242,12 @@ class NodeSettings(ServerSettings):
 
     Without it, a node stores identical data but is slower.
     """
+
+    @model_validator(mode="after")
+    def _require_tls_for_peers_off_loopback(self) -> Self:
+        if self.insecure and self.peer_address and not is_loopback(self.peer_address):
+            raise ValueError("peer_address: must be a loopback address if insecure is set")
+        return self
 
 
 class RouterSettings(ServerSettings):

@@ -62,6 +62,13 @@ class NodeMetrics:
             "Stored messages whose envelope and preview this node recomputed with a newer parser.",
             registry=registry,
         )
+        self.peer_transport = Gauge(
+            "mailraft_peer_transport",
+            "1 for the transport on which this node sends Raft messages to a peer: framed (reason "
+            "connected), grpc (not-offered, connecting, unreachable or stalled) or none (down).",
+            ("peer", "transport", "reason"),
+            registry=registry,
+        )
         self.clock_skew = Gauge(
             "mailraft_clock_skew_seconds",
             "Seconds by which this node's wall clock is ahead of its peers' clocks, or of "

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, Protocol
 
 import grpc
@@ -36,6 +37,26 @@ def check_addressing(view: ClusterView, caller: PeerIdentity) -> str:
     return ""
 
 
+def check_caller(view: ClusterView, caller: PeerIdentity, names: Sequence[bytes] | None) -> str:
+    """Return the reason why a peer's call must be denied, or "" if it is allowed.
+
+    `names` are the common names in the caller's certificate, or None without TLS.
+    """
+    return check_addressing(view, caller) or _check_certificate_name(caller, names)
+
+
+def get_certificate_names(context: grpc.aio.ServicerContext[Any, Any]) -> list[bytes] | None:
+    """Return the common names in the client certificate of a call, or None without TLS."""
+    names = context.auth_context().get("x509_common_name")
+    return None if names is None else list(names)
+
+
+def _check_certificate_name(caller: PeerIdentity, names: Sequence[bytes] | None) -> str:
+    if names is not None and list(names) != [f"node-{caller.from_node}".encode()]:
+        return f"the client certificate is not that of node {caller.from_node}"
+    return ""
+
+
 def describe_too_old(view: ClusterView, node: int, level: int) -> str:
     """Return the message that explains why a node with too low a feature level cannot connect."""
     return (
@@ -53,12 +74,8 @@ async def require_caller_certificate(
     routers. Without TLS (--insecure, loopback only) there are no names, and every caller is
     trusted.
     """
-    names = context.auth_context().get("x509_common_name")
-    if names is not None and list(names) != [f"node-{caller.from_node}".encode()]:
-        await context.abort(
-            grpc.StatusCode.PERMISSION_DENIED,
-            f"the client certificate is not that of node {caller.from_node}",
-        )
+    if reason := _check_certificate_name(caller, get_certificate_names(context)):
+        await context.abort(grpc.StatusCode.PERMISSION_DENIED, reason)
 
 
 async def require_node_certificate(
@@ -68,7 +85,7 @@ async def require_node_certificate(
 
     Without TLS there are no certificates, and every caller is trusted.
     """
-    names = context.auth_context().get("x509_common_name")
+    names = get_certificate_names(context)
     members = {f"node-{peer.node}".encode() for peer in view.peers()}
     if names is not None and not members & set(names):
         await context.abort(

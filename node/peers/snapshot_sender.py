@@ -23,7 +23,7 @@ from mailraft.node.consensus.messages import SnapshotRequest, SnapshotSent
 from mailraft.node.engine.errors import EngineError
 from mailraft.node.engine.records import encode_configuration
 from mailraft.node.engine.snapshot import SnapshotPack, SnapshotSource
-from mailraft.node.peers.streams import PEER_OPTIONS
+from mailraft.node.peers.grpc_stream import PEER_OPTIONS
 from mailraft.node.runtime.loop import Runtime
 from mailraft.node.runtime.snapshot_frames import end_to_wire, pack_to_wire
 from mailraft.wire.credentials import OWN_CONNECTION, AnyCredentials, open_channel

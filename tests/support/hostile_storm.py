@@ -26,6 +26,7 @@ import hostile_ports
 from hostile_calls import MessageFiller
 from mailraft.cluster.ops.certs import authority
 from mailraft.internal.v1 import raft_pb2
+from mailraft.node.peers.framing import encode_frame
 from mailraft.v1 import delivery_pb2
 from mailraft.wire import limits
 from mailraft.wire.credentials import Credentials, open_channel
@@ -46,12 +47,13 @@ ROLES_BY_CERTIFICATE = {
 # gRPC itself reports these texts for a call that it interrupted or rejected before any handler ran.
 _TRANSPORT_ERRORS = ("Internal error from Core", "Stream removed", "RST_STREAM", "Too many pings")
 EXCHANGE = "/mailraft.internal.v1.PeerService/Exchange"
+RAFT_SENDERS = ("node-9", "node-1", "client")
 DELIVER = "/mailraft.v1.MessageService/DeliverMessages"
 
 
 @dataclass(frozen=True, slots=True)
 class FuzzTargets:
-    """The cluster under test: its gRPC and metrics ports, certificate directory, ID and
+    """The cluster under test: its gRPC, metrics and peer ports, certificate directory, ID and
     accounts.
     """
 
@@ -60,6 +62,7 @@ class FuzzTargets:
     certs: Path
     cluster_id: str
     accounts: Sequence[str]
+    peer_ports: Sequence[str] = ()
 
 
 @dataclass(slots=True)
@@ -97,6 +100,7 @@ class RpcFuzzer:
             (60, self._send_bad_metadata),
             (60, self._send_malformed_mail),
             (30, self._send_bad_raft_frames),
+            (12, self._send_to_peer_port),
             (4, self._send_oversized),
             (4, self._send_raw_bytes),
             (4, self._send_bad_http2),
@@ -202,7 +206,11 @@ class RpcFuzzer:
 
     async def _send_bad_raft_frames(self, rng: random.Random) -> None:
         """Send Raft frames with a wrong cluster, node or replica ID, or with corrupt bytes."""
-        own_authority, name = rng.random() < 0.5, rng.choice(("node-9", "node-1", "client"))
+        name = rng.choice(RAFT_SENDERS)
+        await self._call(rng, EXCHANGE, self._build_bad_raft_frames(rng), name=name)
+
+    def _build_bad_raft_frames(self, rng: random.Random) -> list[bytes]:
+        own_authority = rng.random() < 0.5
         hello = raft_pb2.Hello(
             cluster_id=self._targets.cluster_id if own_authority else "another",
             from_node=rng.choice((2, 3, 9)),  # This is never the node of the certificate.
@@ -222,7 +230,7 @@ class RpcFuzzer:
         ]
         if rng.random() < 0.5:
             frames = [fuzzing.mutate_bytes(rng, frames) for _ in range(3)]
-        await self._call(rng, EXCHANGE, frames, name=name)
+        return frames
 
     async def _send_oversized(self, rng: random.Random) -> None:
         path, _ = rng.choice(self._paths)
@@ -276,6 +284,16 @@ class RpcFuzzer:
             return
         data = rng.choice(hostile_ports.wrap_in_http1(rng.randbytes(rng.choice((0, 8, 20_000)))))
         await self._send_raw(rng, data, None, rng.choice(list(self._targets.http)))
+
+    async def _send_to_peer_port(self, rng: random.Random) -> None:
+        """Send bad Raft frames, with valid or corrupt lengths, in TLS or in plaintext."""
+        if not self._targets.peer_ports:
+            return
+        data = b"".join(map(encode_frame, self._build_bad_raft_frames(rng)))
+        data = rng.choice((data, fuzzing.mutate_bytes(rng, [data]), rng.randbytes(5_000)))
+        name = rng.choice((*RAFT_SENDERS, ""))
+        session = hostile_ports.create_tls_context(self._targets.certs, name) if name else None
+        await self._send_raw(rng, data, session, rng.choice(list(self._targets.peer_ports)))
 
     async def _call_without_certificate(self, rng: random.Random) -> None:
         """Make a call without a client certificate, either over TLS or in plaintext."""

@@ -41,6 +41,8 @@ class ThreeNodes:
         ]
         self.map = mapfile.make(nodes, 1)
         self.map.ClearField("meta")  # a static map, without a meta group
+        # A node without an entry has no peer port, and receives its Raft messages over gRPC.
+        self.peer_addresses = {node.id: f"{ports.LOOPBACK}:0" for node in nodes}
         self.running: dict[int, NodeServer] = {}
         self.registries: dict[int, CollectorRegistry] = {}
 
@@ -55,6 +57,7 @@ class ThreeNodes:
             options=NodeOptions(
                 data_dir=self.directory(number),
                 listen_address=self.map.nodes[number - 1].address,
+                peer_address=self.peer_addresses.get(number),
                 credentials=Insecure(),
                 consensus=self._settings,
                 registry=self.registries[number],

@@ -11,7 +11,7 @@ from __future__ import annotations
 import enum
 import functools
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
@@ -153,6 +153,20 @@ def authenticate(context: Any) -> Principal | None:
     return _parse_principal(names, subjects, tuple(auth_properties.get("peer_uri", ())))
 
 
+def authenticate_certificate(certificate: Mapping[str, Any]) -> Principal:
+    """Return the principal of a verified certificate, as `ssl.SSLSocket.getpeercert` returns it.
+
+    Raises CredentialsInvalidError unless the certificate has exactly one role.
+    """
+    subject = [attribute for part in certificate.get("subject", ()) for attribute in part]
+    units = [value for key, value in subject if key == "organizationalUnitName"]
+    return _build_principal(
+        [value for key, value in subject if key == "commonName"],
+        [unit for unit in units if _UNIT.fullmatch(f"OU={unit}")],
+        [value.encode() for key, value in certificate.get("subjectAltName", ()) if key == "URI"],
+    )
+
+
 @functools.lru_cache(maxsize=1024)  # Every call parses its certificate, so the result is cached.
 def _parse_principal(
     raw_names: tuple[bytes, ...], raw_subjects: tuple[bytes, ...], raw_uris: tuple[bytes, ...]
@@ -160,6 +174,12 @@ def _parse_principal(
     names = [each.decode("utf-8", "replace") for each in raw_names]
     subjects = [each.decode("utf-8", "replace") for each in raw_subjects]
     units = _UNIT.findall(subjects[0]) if len(subjects) == 1 else []
+    return _build_principal(names, units, raw_uris)
+
+
+def _build_principal(
+    names: Sequence[str], units: Sequence[str], raw_uris: Sequence[bytes]
+) -> Principal:
     role = parse_role(units[0]) if len(units) == 1 else None
     if role is None or len(names) != 1 or not names[0]:
         raise errors.CredentialsInvalidError(

@@ -26,8 +26,7 @@ TAIL_LINES = 8
 TAIL_BYTES = 4_096
 # How long a child may take to shut down after its parent has exited.
 ORPHAN_GRACE_S = 10.0
-# Variables with this prefix are removed from a child's environment, so that only its configuration
-# file applies.
+# A child does not inherit variables with this prefix, so that only its own settings apply.
 ENV_PREFIX = "MAILRAFT_"
 
 
@@ -39,6 +38,8 @@ class ChildProcess:
         # -P: a module in the user's working directory must not shadow one of ours.
         command = (sys.executable, "-P", "-m", "mailraft.cluster.cli")
         self._command = (*command, *arguments, "--with-parent")
+        # Settings that are passed as MAILRAFT_* variables instead of in the configuration file.
+        self.settings: dict[str, str] = {}
         self._process: subprocess.Popen[bytes] | None = None
 
     @property
@@ -64,6 +65,7 @@ class ChildProcess:
         environment = {
             name: value for name, value in os.environ.items() if not name.startswith(ENV_PREFIX)
         }
+        environment |= {ENV_PREFIX + name.upper(): value for name, value in self.settings.items()}
         with open(self.log_path, "ab", opener=private_files.opener) as log:
             self._process = subprocess.Popen(
                 self._command,

@@ -114,7 +114,8 @@ class LocalCluster:
         self.router_address = ""
         self.imap_address = self.lmtp_address = ""  # Empty if there is no gateway.
         self._lock: int | None = None
-        self._metrics: dict[str, str] = {}  # The metrics address of each process, by name.
+        # The addresses that are not in the cluster map, by process name and setting.
+        self._extra_addresses: dict[tuple[str, str], str] = {}
         self._nodes: dict[int, ChildProcess] = {}
         self._router: ChildProcess | None = None
         self._gateway: ChildProcess | None = None
@@ -288,8 +289,7 @@ class LocalCluster:
         It holds no replicas until a rebalance.
         """
         number = max(node.id for node in self.map.nodes) + 1
-        used_ports = [split_address(node.address)[1] for node in self.map.nodes]
-        [port] = ports.choose(1, in_use=used_ports)
+        [port] = ports.choose(1, in_use=self._list_used_ports())
         new_node = _build_node(number, port)
         new_node.zone, new_node.host = zone, host
         self._create_node_directory(number)
@@ -503,11 +503,21 @@ class LocalCluster:
 
     def metrics_address(self, name: str) -> str:
         """Return the HOST:PORT of /metrics for the process n1, n2, ..., router or gateway."""
-        if name not in self._metrics:
-            used = [self.router_address, *(each.address for each in self.map.nodes)]
-            used_ports = [split_address(each)[1] for each in (*used, *self._metrics.values())]
-            self._metrics[name] = f"{ports.LOOPBACK}:{ports.choose(1, in_use=used_ports)[0]}"
-        return self._metrics[name]
+        return self._get_extra_address(name, "metrics_address")
+
+    def peer_address(self, node: int) -> str:
+        """Return the HOST:PORT on which a node accepts Raft messages from other nodes."""
+        return self._get_extra_address(f"n{node}", "peer_address")
+
+    def _get_extra_address(self, name: str, setting: str) -> str:
+        if (name, setting) not in self._extra_addresses:
+            [port] = ports.choose(1, in_use=self._list_used_ports())
+            self._extra_addresses[name, setting] = f"{ports.LOOPBACK}:{port}"
+        return self._extra_addresses[name, setting]
+
+    def _list_used_ports(self) -> list[int]:
+        used = (self.router_address, *(each.address for each in self.map.nodes))
+        return [split_address(each)[1] for each in (*used, *self._extra_addresses.values())]
 
     def _build_process_settings(
         self, name: str, address: str
@@ -531,7 +541,10 @@ class LocalCluster:
         values |= {"data_dir": Path("data"), "disk_reserve_bytes": DISK_RESERVE_BYTES}
         settings.dump(directory / "node.toml", {"node": node, **values})
         arguments = ("node", "--config", str(directory / "node.toml"))
-        return ChildProcess(f"n{node}", arguments, self.logs_folder / f"n{node}.log")
+        child = ChildProcess(f"n{node}", arguments, self.logs_folder / f"n{node}.log")
+        # Release 0.4.0 rejects an unknown setting in the file, but ignores it in the environment.
+        child.settings["peer_address"] = self.peer_address(node)
+        return child
 
     def _make_router(self) -> ChildProcess:
         directory = self.folder / "router"
@@ -544,8 +557,7 @@ class LocalCluster:
     def _make_gateway(self) -> ChildProcess:
         directory = self.folder / "gateway"
         directory.mkdir(mode=0o700, exist_ok=True)
-        used = (self.router_address, *(each.address for each in self.map.nodes))
-        used_ports = [split_address(each)[1] for each in (*used, *self._metrics.values())]
+        used_ports = self._list_used_ports()
         for requested_port in (self.options.imap_port, self.options.lmtp_port):
             used_ports += ports.choose(
                 1, preferred=[requested_port] if requested_port else [], in_use=used_ports

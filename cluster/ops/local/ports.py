@@ -20,7 +20,7 @@ LOOPBACK = "127.0.0.1"
 # The ports lie below the kernel's ephemeral range (32768 and up), so that an outgoing connection
 # cannot take the port of a node that is briefly down.
 FIRST_PORT, END_PORT = 20_000, 32_000
-# A block is twice as large as the largest local cluster needs, and ports are reused round-robin.
+# A block is larger than the largest local cluster needs, and ports are reused round-robin.
 BLOCK_PORTS = 150
 
 

@@ -32,6 +32,7 @@ from mailraft.cluster.ops.operator import AdminClient
 from mailraft.v1 import cluster_pb2, cluster_pb2_grpc
 from mailraft.wire import errors, feature_levels
 from mailraft.wire.credentials import open_channel
+from peer_ports import wait_until_framed
 
 # The timeout excludes fixtures, because installing the last release has its own deadline.
 pytestmark = [pytest.mark.timeout(420, func_only=True), pytest.mark.slow]
@@ -109,6 +110,7 @@ async def test_rolling_upgrade_and_rollback(
         downtime_s = await restart_nodes(cluster, load, (*cluster.nodes, 0), TREE_PYTHON)
         before_ms = p99_ms(load.history, start_s, upgrade_s)
         during_ms = p99_ms(load.history, upgrade_s, time.monotonic())
+        await wait_until_framed(cluster)
         assert (await operator.status()).feature_level == PREVIOUS_FEATURE_LEVEL
         await assert_replicas_healthy(operator)
         assert before.version not in {each.node.version for each in (await operator.status()).nodes}

@@ -99,7 +99,9 @@ class VersionedCluster(LocalCluster):
 
     def _versioned(self, child: ChildProcess) -> VersionedChild:
         arguments = child._command[4:-1]
-        return VersionedChild(child.name, arguments, child.log_path, self._python)
+        versioned = VersionedChild(child.name, arguments, child.log_path, self._python)
+        versioned.settings = child.settings
+        return versioned
 
 
 async def wait_until(condition: Callable[[], Awaitable[bool]], deadline_s: float) -> None:

@@ -12,6 +12,7 @@ from tests.system.faults.network import ProxiedCluster
 from tests.system.faults.rows import ROWS, format_table
 
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
+from peer_ports import wait_until_framed
 
 OPTIONS = LocalOptions(shards=4)
 
@@ -44,6 +45,7 @@ async def proxied(tmp_path: Path) -> AsyncIterator[ProxiedCluster]:
     """Yield a ready cluster whose network links between nodes can be cut."""
     async with ProxiedCluster(tmp_path / "cluster", OPTIONS) as running:
         await running.wait_ready()
+        await wait_until_framed(running)
         yield running
 
 

@@ -3,6 +3,10 @@
 Nodes reach their peers through the proxies. Clients and the router use the real addresses, so a
 partitioned node still has clients. A cut direction holds back its bytes, which looks like packet
 loss to TCP: existing connections stay open but silent, and new handshakes do not complete.
+
+The proxies for one direction have a loopback address of their own, with the same port numbers as
+the target. A node connects to the peer port at the host that it uses for gRPC, so it cannot bypass
+them.
 """
 
 from __future__ import annotations
@@ -15,7 +19,6 @@ from pathlib import Path
 from random import Random
 
 from mailraft.cluster.control.topology.addresses import split_address
-from mailraft.cluster.ops.local import ports
 from mailraft.cluster.ops.local.child import ChildProcess
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 
@@ -51,11 +54,12 @@ class ProxyNetwork:
         self._delay_max_s = most_s
 
     def listen(self, source: int, target: int, address: str) -> str:
-        """Start a proxy for connections from `source` to `target` and return its address."""
-        listening = socket.create_server((ports.LOOPBACK, 0), backlog=64)
+        """Start a proxy for connections from `source` to a port of `target`; return its address."""
+        host, port = f"127.1.{source}.{target}", split_address(address)[1]
+        listening = socket.create_server((host, port), backlog=64)
         self._sockets.append(listening)
         self._begin(self._serve(listening, (source, target), address))
-        return f"{ports.LOOPBACK}:{listening.getsockname()[1]}"
+        return f"{host}:{port}"
 
     async def close(self) -> None:
         for task in self._tasks:
@@ -142,10 +146,11 @@ class ProxiedCluster(LocalCluster):
 
     def _make_node(self, node: int) -> ChildProcess:
         child = super()._make_node(node)
+        peers = [peer for peer in self.map.nodes if peer.id != node]
+        for peer in peers:
+            self.network.listen(node, peer.id, self.peer_address(peer.id))
         reach = ", ".join(
-            f'{peer.id} = "{self.network.listen(node, peer.id, peer.address)}"'
-            for peer in self.map.nodes
-            if peer.id != node
+            f'{peer.id} = "{self.network.listen(node, peer.id, peer.address)}"' for peer in peers
         )
         config = self._get_node_directory(node) / "node.toml"
         config.write_text(f"{config.read_text('utf-8')}reach = {{ {reach} }}\n", "utf-8")

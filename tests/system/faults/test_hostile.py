@@ -26,6 +26,7 @@ from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 from mailraft.wire import limits
 from mailraft.wire.credentials import Credentials, open_channel
 from mailraft.wire.server.access import Role
+from peer_ports import wait_until_framed
 
 pytestmark = [pytest.mark.timeout(0), pytest.mark.slow]
 
@@ -52,7 +53,7 @@ def metrics_ports(directory: Path) -> list[str]:
 
 
 def targets(cluster: LocalCluster) -> FuzzTargets:
-    """Return the gRPC and HTTP addresses of the local cluster as fuzzing targets."""
+    """Return the gRPC, HTTP and peer addresses of the local cluster as fuzzing targets."""
     nodes = {node.name: node.address for node in cluster.map.nodes}
     assert cluster.certs_folder is not None
     return FuzzTargets(
@@ -61,6 +62,7 @@ def targets(cluster: LocalCluster) -> FuzzTargets:
         certs=cluster.certs_folder,
         cluster_id=cluster.map.cluster_id,
         accounts=ACCOUNTS,
+        peer_ports=[cluster.peer_address(node) for node in cluster.nodes],
     )
 
 
@@ -91,6 +93,7 @@ async def test_hostile_input_at_every_port(cluster: LocalCluster) -> None:
     assert tally.unexpected == [], f"{len(tally.unexpected)}, the first: {tally.unexpected[:5]}"
     assert {name for name in pids if after[name] - before[name] > GROWTH_MAX_MIB} == set()
     await assert_healthy(cluster)
+    await wait_until_framed(cluster)
     grown = max(after[name] - before[name] for name in pids)
     add_row("hostile input", f"{tally.sent.total():,} calls, memory +{grown:.0f} MiB at most")
 
@@ -115,6 +118,10 @@ async def test_incomplete_and_large_requests_use_bounded_memory(tmp_path: Path) 
                 print(f"{scenario.__name__}: {summaries} {growth}")
                 assert max(grown.values()) < GROWTH_MAX_MIB
                 await client.get_account("calm")
+            before_mib = resident_mib(pids["n1"])
+            await open_idle_connections(cluster, cluster.peer_address(1))
+            assert resident_mib(pids["n1"]) - before_mib < GROWTH_MAX_MIB
+            await client.get_account("calm")
         for child in cluster.children():
             child.check_running()
 

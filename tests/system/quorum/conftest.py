@@ -13,6 +13,7 @@ from tests.system.quorum.rows import ROWS, format_table
 
 from mailraft.client import AsyncClient
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
+from peer_ports import wait_until_framed
 
 OPTIONS = LocalOptions(shards=1)
 
@@ -52,4 +53,5 @@ async def proxied(tmp_path: Path) -> AsyncIterator[ProxiedCluster]:
     """Yield a ready cluster whose network links between nodes can be cut."""
     async with ProxiedCluster(tmp_path / "cluster", OPTIONS) as running:
         await running.wait_ready()
+        await wait_until_framed(running)
         yield running

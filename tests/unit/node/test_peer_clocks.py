@@ -13,7 +13,7 @@ import pytest
 
 from mailraft.internal.v1 import raft_pb2
 from mailraft.node.peers.clocks import SILENCE_S_MAX, SKEW_MS_MAX, PeerClocks
-from mailraft.node.peers.service import SESSIONS_KEPT, _Sessions
+from mailraft.node.peers.incoming import SESSIONS_KEPT, _Sessions
 from mailraft.wire import errors
 from three_nodes import ThreeNodes, run_three_nodes, wait_until
 

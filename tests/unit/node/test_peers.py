@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import random
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
@@ -14,7 +15,9 @@ from mailraft.client import AsyncClient
 from mailraft.internal.v1 import raft_pb2
 from mailraft.node.consensus.frames import FrameBuilder, is_bulk
 from mailraft.node.consensus.settings import RaftSettings
-from mailraft.node.peers import streams as peers
+from mailraft.node.peers import framed_stream, link, listener
+from mailraft.node.peers.link import LinkState
+from mailraft.node.peers.outgoing import SendQueue
 from mailraft.node.peers.service import PeerService
 from three_nodes import SHARD, ThreeNodes, wait_until
 
@@ -22,31 +25,74 @@ LARGE_BYTES = 2 * 1024 * 1024  # This is larger than the HTTP/2 flow control win
 ELECTION_S = RaftSettings().election_timeout_max_s
 
 
+class StuckNodes(set[int]):
+    """The nodes that do not read their bulk streams. `blocked` has those where a frame waits."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.blocked: set[int] = set()
+
+    async def wait_released(self, node: int) -> None:
+        while node in self:
+            self.blocked.add(node)
+            await asyncio.sleep(0.02)
+
+
 @pytest.fixture
-async def stuck(monkeypatch: pytest.MonkeyPatch) -> set[int]:
+async def stuck(monkeypatch: pytest.MonkeyPatch) -> StuckNodes:
     """Return a set of node numbers; a node in the set stops reading its bulk streams."""
-    result: set[int] = set()
-    exchange = PeerService.Exchange
+    result = StuckNodes()
+    exchange, data_received = PeerService.Exchange, listener._Connection.data_received
+    accept = listener._Connection.accept
+    control_streams: dict[tuple[object, int], object] = {}
+    resuming: list[asyncio.Task[None]] = []
 
     async def stalling_exchange(service: Any, frames: Any, context: Any) -> Any:
         async def stalled_frames() -> AsyncIterator[raft_pb2.ExchangeRequest]:
             async for frame in frames:
-                while is_bulk(frame) and service._view.node in result:  # noqa: ASYNC110
-                    await asyncio.sleep(0.02)
+                if is_bulk(frame):
+                    await result.wait_released(service._view.node)
                 yield frame
 
         return await exchange(service, stalled_frames(), context)
 
+    def recording_accept(connection: Any, reply: Any, peer: int, session: int) -> None:
+        # The control stream of a session is admitted before its bulk stream.
+        control_streams.setdefault((connection._receiver, session), connection)
+        accept(connection, reply, peer, session)
+
+    def stalling_data_received(connection: Any, data: bytes) -> None:
+        async def resume() -> None:
+            await result.wait_released(node)
+            connection._transport.resume_reading()
+            data_received(connection, data)
+
+        node = connection._receiver._view.node
+        if node in result and connection._peer and connection not in control_streams.values():
+            connection._transport.pause_reading()
+            resuming.append(asyncio.create_task(resume()))
+        else:
+            data_received(connection, data)
+
     monkeypatch.setattr(PeerService, "Exchange", stalling_exchange)
+    monkeypatch.setattr(listener._Connection, "accept", recording_accept)
+    monkeypatch.setattr(listener._Connection, "data_received", stalling_data_received)
+    monkeypatch.setattr(framed_stream, "STALL_S", 300.0)  # Stay on the transport under test.
     return result
 
 
-@pytest.fixture
-async def nodes(tmp_path: Path, stuck: set[int]) -> AsyncIterator[ThreeNodes]:
-    """Yield a running cluster of three nodes with an elected leader."""
+@pytest.fixture(params=[LinkState.FRAMED, LinkState.NOT_OFFERED], ids=["framed", "grpc"])
+async def nodes(
+    tmp_path: Path, stuck: StuckNodes, request: pytest.FixtureRequest
+) -> AsyncIterator[ThreeNodes]:
+    """Yield a running cluster of three nodes with an elected leader, once for each transport."""
     result = ThreeNodes(tmp_path)
+    if request.param is LinkState.NOT_OFFERED:
+        result.peer_addresses.clear()
     for number in (1, 2, 3):
         await result.start(number)
+    pairs = list(itertools.permutations((1, 2, 3), 2))
+    await wait_until(lambda: all(_link(result, *pair).state is request.param for pair in pairs))
     await wait_until(lambda: result.leader != 0)
     yield result
     stuck.clear()
@@ -57,11 +103,6 @@ async def nodes(tmp_path: Path, stuck: set[int]) -> AsyncIterator[ThreeNodes]:
 def term(nodes: ThreeNodes, number: int) -> int:
     """Return the shard's term as a node knows it."""
     return next(iter(nodes.running[number].replicas())).leadership.term
-
-
-def queued_bytes(nodes: ThreeNodes, sender: int, receiver: int) -> int:
-    """Return the bytes of appends that are queued from one node to another."""
-    return _link(nodes, sender, receiver)._bulk._queue_bytes
 
 
 async def deliver_large(mail: AsyncClient, count: int) -> list[asyncio.Task[object]]:
@@ -77,7 +118,7 @@ async def deliver_large(mail: AsyncClient, count: int) -> list[asyncio.Task[obje
 
 @pytest.mark.slow
 @pytest.mark.timeout(90)
-async def test_a_stuck_bulk_stream_causes_no_election(nodes: ThreeNodes, stuck: set[int]) -> None:
+async def test_a_stuck_bulk_stream_causes_no_election(nodes: ThreeNodes, stuck: StuckNodes) -> None:
     """A leader keeps its term while flow control blocks its appends to both followers.
 
     Nothing commits for several election timeouts, and everything commits once they read again.
@@ -90,7 +131,7 @@ async def test_a_stuck_bulk_stream_causes_no_election(nodes: ThreeNodes, stuck: 
         applied = nodes.applied(leader)[0]
         stuck.update(followers)
         deliveries = await deliver_large(mail, 4)
-        await wait_until(lambda: all(queued_bytes(nodes, leader, number) for number in followers))
+        await wait_until(lambda: stuck.blocked == set(followers))
         await asyncio.sleep(5 * ELECTION_S)
         assert nodes.leader == leader
         assert {term(nodes, number) for number in (1, 2, 3)} == {first_term}
@@ -107,7 +148,7 @@ async def test_a_stuck_bulk_stream_causes_no_election(nodes: ThreeNodes, stuck: 
 @pytest.mark.slow
 @pytest.mark.timeout(60)
 async def test_a_stuck_bulk_stream_does_not_delay_a_leadership_transfer(
-    nodes: ThreeNodes, stuck: set[int]
+    nodes: ThreeNodes, stuck: StuckNodes
 ) -> None:
     """A node whose bulk streams are stuck still takes part in an election and follows the
     winner.
@@ -119,7 +160,7 @@ async def test_a_stuck_bulk_stream_does_not_delay_a_leadership_transfer(
         await wait_until(nodes.is_converged)
         stuck.add(third)
         await asyncio.gather(*await deliver_large(mail, 4))
-        await wait_until(lambda: queued_bytes(nodes, leader, third) > 0)
+        await wait_until(lambda: third in stuck.blocked)
         node = nodes.running[leader]
         replica = next(iter(nodes.running[target].replicas())).replica
         assert await node._runtime.transfer(SHARD, replica, deadline_s=node.now_s() + ELECTION_S)
@@ -138,7 +179,7 @@ async def test_peers_reconnect_to_a_restarted_node_immediately(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An incoming stream from a node makes its peer reconnect without the backoff delay."""
-    monkeypatch.setattr(peers, "RECONNECT_MIN_S", 300.0)
+    monkeypatch.setattr(link, "RECONNECT_MIN_S", 300.0)
     nodes = ThreeNodes(tmp_path)
     try:
         await nodes.start(1)
@@ -150,7 +191,7 @@ async def test_peers_reconnect_to_a_restarted_node_immediately(
             await nodes.stop(number)
 
 
-def _link(nodes: ThreeNodes, sender: int, receiver: int) -> peers.PeerLink:
+def _link(nodes: ThreeNodes, sender: int, receiver: int) -> link.PeerLink:
     return nodes.running[sender]._streams._links[receiver]
 
 
@@ -178,8 +219,8 @@ def test_no_frame_holds_both_kinds() -> None:
 
 def test_each_queue_is_bounded() -> None:
     """A peer that reads nothing cannot make a send queue exceed its size limit."""
-    queue = peers._SendQueue(1_000)
+    queue = SendQueue(1_000)
     frame = raft_pb2.ExchangeRequest(envelopes=[_envelope(term_notice=raft_pb2.TermNotice())])
     for _ in range(1_000):
         queue.put(frame)
-    assert 1_000 - frame.ByteSize() < queue._queue_bytes <= 1_000
+    assert 1_000 - frame.ByteSize() < queue.size_bytes <= 1_000

@@ -21,7 +21,7 @@ from tests.unit.node.test_housekeeper import make_housekeeper
 import fuzzing
 import golden_samples
 from mailbox_audit import audit
-from mailraft.internal.v1 import command_pb2, record_pb2
+from mailraft.internal.v1 import command_pb2, raft_pb2, record_pb2
 from mailraft.mime import message_text
 from mailraft.node.common.interfaces import Entry, EntryKind, LogCorruptError
 from mailraft.node.engine import keys, records
@@ -30,6 +30,7 @@ from mailraft.node.engine.errors import UnknownRecordFormatError as RecordFormat
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.errors import MailstoreError, UnknownFormatError
+from mailraft.node.peers.framing import FrameDecoder, FrameTooLargeError, encode_frame
 from mailraft.node.services.base import BoundService, HandlerCall, to_error
 from mailraft.node.services.mime import parts as mime
 from mailraft.node.services.mime.derive import DERIVED_MAX_BYTES, derive
@@ -85,6 +86,35 @@ def test_record_decoders() -> None:
                 decode(data)
 
     fuzzing.run("records", seeds, feed)
+
+
+def test_peer_frame_decoder() -> None:
+    """However the bytes of a peer stream are split into reads, the decoder returns the frames that
+    they contain, and stops at the first oversized one.
+    """
+    bytes_max = 300
+    frame = raft_pb2.ExchangeRequest(envelopes=[{"term": 7}]).SerializeToString()
+    payloads = ([frame], [b"", frame, b""], [bytes(bytes_max), frame], [bytes(bytes_max + 1)])
+    seeds = [b"".join(map(encode_frame, each)) for each in payloads]
+
+    def feed(data: bytes) -> None:
+        for read_bytes in (1 + len(data) % 7, len(data) + 1):
+            decoder, decoded, is_rejected = FrameDecoder(bytes_max), b"", False
+            try:
+                for start in range(0, len(data), read_bytes):
+                    decoder.feed(data[start : start + read_bytes])
+                    while (payload := decoder.next_frame()) is not None:
+                        assert len(payload) <= bytes_max
+                        decoded += len(payload).to_bytes(4) + payload
+            except FrameTooLargeError:
+                is_rejected = True
+            assert data.startswith(decoded)
+            rest = data[len(decoded) :]
+            announced = int.from_bytes(rest[:4]) if len(rest) >= 4 else 0
+            assert is_rejected == (announced > bytes_max)
+            assert is_rejected or len(rest) < 4 + announced
+
+    fuzzing.run("peer frames", seeds, feed)
 
 
 def test_body_and_token_decoders() -> None:

@@ -386,9 +386,9 @@ async def test_a_node_opens_no_stream_to_one_below_the_level(
         attempts: list[float] = []
         cluster = link._open_stream
 
-        def count_attempt(hello: raft_pb2.Hello) -> object:
+        def count_attempt(*arguments: object) -> object:
             attempts.append(time.monotonic())
-            return cluster(hello)
+            return cluster(*arguments)
 
         monkeypatch.setattr(link, "_open_stream", count_attempt)
         await wait_until(lambda: len(attempts) >= 3)

@@ -19,6 +19,38 @@ else:
 DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
+class HelloReply(_message.Message):
+    """The response to a Hello on a framed stream. Over gRPC, the same information is sent as the status
+    of the call and in the response metadata keys mailraft-feature-level and mailraft-peer-port.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
+    PEER_PORT_FIELD_NUMBER: _builtins.int
+    REJECTION_FIELD_NUMBER: _builtins.int
+    feature_level: _builtins.int
+    """The highest feature level that the receiver supports."""
+    peer_port: _builtins.int
+    """The TCP port on which the receiver accepts framed streams, or 0 if it has none."""
+    rejection: _builtins.str
+    """The reason why the stream was rejected, or empty if it was accepted."""
+    def __init__(
+        self,
+        *,
+        feature_level: _builtins.int = ...,
+        peer_port: _builtins.int = ...,
+        rejection: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["feature_level", b"feature_level", "peer_port", b"peer_port", "rejection", b"rejection"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HelloReply: _TypeAlias = HelloReply  # noqa: Y015
+
+@_typing.final
 class GetPositionRequest(_message.Message):
     """The cluster and node IDs are checked in the same way as in Hello."""
 

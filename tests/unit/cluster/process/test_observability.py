@@ -29,6 +29,8 @@ ALERTS = (DEPLOY / "alerts.yml").read_text("utf-8")
 LABELS = {"door", "command", "method", "item", "level", "code", "reason"} | {
     "shard",
     "node",
+    "peer",
+    "transport",
     "outcome",
     "family",
     "le",

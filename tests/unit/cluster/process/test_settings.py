@@ -61,6 +61,7 @@ def test_settings_can_come_only_from_the_environment(monkeypatch: pytest.MonkeyP
         ({"data_dri": "x"}, "bad setting data_dri in {}: unknown setting"),
         ({"insecure": False}, "bad setting certs_folder in {}: required unless insecure"),
         ({"listen_address": "10.0.0.1:7"}, "bad setting insecure in {}: allowed only if"),
+        ({"peer_address": "10.0.0.1:7"}, "bad setting peer_address in {}: must be a loopback"),
         ({"block_cache_bytes": 5}, "bad setting block_cache_bytes in {}: "),
     ],
 )
