@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import socket
 import struct
+from functools import partialmethod
 
 import pytest
 
 from imap_client import RESPONSE_TIMEOUT_S, ImapTestClient
+from mailraft.client import AsyncClient
 from mailraft.gateway.imap.search import disconnect
 from mailraft.node.services.time_slicing import ReadScheduler
 
@@ -36,6 +38,9 @@ async def held(imap_client: ImapTestClient, monkeypatch: pytest.MonkeyPatch) -> 
     search = HeldSearch()
     monkeypatch.setattr(ReadScheduler, "wait_for_slice", search.hold)
     monkeypatch.setattr(disconnect, "CHECK_INTERVAL_S", 0.01)
+    # With the usual deadline, the timeout of an attempt would cancel the handler too.
+    without_timeout = partialmethod(AsyncClient.search_uids, deadline_s=3 * RESPONSE_TIMEOUT_S)
+    monkeypatch.setattr(AsyncClient, "search_uids", without_timeout)
     imap_client.send("s SEARCH BODY word\r\n")
     await asyncio.wait_for(search.started.wait(), RESPONSE_TIMEOUT_S)
     return search
@@ -52,8 +57,7 @@ async def test_disconnect_cancels_the_search_on_the_node(
     elif how == "logout":
         imap_client.send("t LOGOUT\r\n")
     imap_client.writer.close()
-    # The deadline of the gateway's call, which is 10 s, would cancel the handler too.
-    await asyncio.wait_for(held.cancelled.wait(), 5)
+    await asyncio.wait_for(held.cancelled.wait(), RESPONSE_TIMEOUT_S)
 
 
 async def test_half_closed_client_gets_its_results(
