@@ -89,11 +89,9 @@ def _select_needles(terms: Sequence[pb.TextMatch], field: pb.TextField.ValueType
 async def _read_message(
     replica: Replica, account_id: str, record: record_pb2.MessageRecord, call: HandlerCall
 ) -> bytes:
-    """Return the searched part of a message, or nothing if it was deleted after it was found."""
+    """Return the searched part of a message, or nothing if it was expunged after it was found."""
     try:
-        # The message number could by now belong to a new account of the same name, whereas the
-        # position of a body is never reused.
-        row = queries.get_body(replica.view, account_id, record.body.index, record.body.ordinal)
+        row = queries.get_message_body(replica.view, account_id, record.message)
     except MailstoreError:
         return b""
     parts = blob_source.read_range(replica, row, 0, message_text.MESSAGE_MAX_BYTES, call)
