@@ -34,6 +34,7 @@ x-environment: &environment
 
 x-node-environment: &node-environment
   <<: *environment
+  MAILRAFT_PEER_ADDRESS: 0.0.0.0:7401
   MAILRAFT_DATA_DIR: /var/lib/mailraft/data
 
 # Off loopback, the metrics port requires a cluster certificate, so the process's own is used.
