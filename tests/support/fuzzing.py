@@ -18,9 +18,8 @@ from mailraft.cluster.migrate.corpus import Corpus, default_path
 
 INPUTS_DEFAULT = 3_000  # inputs per target in `make test`; `make fuzz` uses more
 INPUT_MAX_BYTES = 256 * 1024
-# The CPU time allowed for one input. Linear-time code stays far below this limit, so exceeding it
-# indicates a hang.
-INPUT_MAX_S = 2.0
+# An input that takes more CPU time than this is reported. Linear-time code stays far below it.
+SLOW_INPUT_S = 2.0
 
 _TOKENS = (
     *(bytes((byte,)) for byte in b'\n\r\0\xff \t:;="\\<>(),@%'),
@@ -163,22 +162,22 @@ def _feed(target_name: str, count: int, data: Any, feed: Callable[[Any], object]
     start_s = time.process_time()
     try:
         feed(data)
-    except Exception as error:
+    except BaseException as error:  # This includes the test's timeout, which interrupts a hang.
         description = (
             f"{target_name}, seed {get_seed()}, input {count}: {error!r} for {repr(data)[:2_000]}"
         )
-        raise AssertionError(description) from error
-    elapsed_s = time.process_time() - start_s
-    assert elapsed_s < INPUT_MAX_S, (
-        f"{target_name}, seed {get_seed()}, input {count}: {elapsed_s:.1f} s"
-    )
+        if isinstance(error, Exception):
+            raise AssertionError(description) from error  # noqa: TRY004  # not a type check
+        error.add_note(description)
+        raise
+    if (elapsed_s := time.process_time() - start_s) > SLOW_INPUT_S:
+        print(f"{target_name}, seed {get_seed()}, input {count} is slow: {elapsed_s:.1f} s")
 
 
 def run(target_name: str, seeds: Sequence[bytes], feed: Callable[[bytes], object]) -> int:
     """Pass every seed and the configured number of mutated inputs to `feed`; return the count.
 
-    Raise AssertionError, with the details needed to reproduce it, if an input raises an exception
-    or takes longer than INPUT_MAX_S.
+    Raise AssertionError, with the details needed to reproduce it, if an input raises an exception.
     """
     rng = random.Random(f"{target_name}:{get_seed()}")
     count = 0

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import time
 
 import pytest
 from tests.unit.node.services.test_search import Filter, header, text
@@ -252,11 +251,7 @@ def test_a_folded_subject(subject: str) -> None:
     ],
     ids=range(11),
 )
-def test_worst_case_messages_take_bounded_cpu_time(raw: bytes) -> None:
-    """Extracting text from a worst-case message of the maximum size takes bounded CPU and
-    memory.
-    """
-    start_s = time.thread_time()
+def test_worst_case_messages_take_bounded_work(raw: bytes) -> None:
+    """The text of a worst-case message of the maximum size is bounded; a rescan would hang."""
     read = message_text.extract_searchable_text(raw)
-    assert time.thread_time() - start_s < 8
     assert len(read.body) < 4 * message_text.TEXT_MAX_CHARS

@@ -1,11 +1,11 @@
 """Parsing the nonstandard headers that mail clients have written over the decades."""
 
 import base64
-import time
 from datetime import UTC, datetime
 
 import pytest
 
+from call_counts import count_calls
 from mailraft.mime import addresses, charsets, dates, encoded_words, fields
 from mailraft.node.services.mime.derive import derive
 from mailraft.v1 import message_pb2
@@ -267,14 +267,17 @@ def test_a_header_with_thousands_of_recipients() -> None:
         "; a*0*='" * 2_000,
     ],
 )
-def test_worst_case_values_take_bounded_cpu_time(value: str) -> None:
-    """No parser of header values rescans its input, so worst-case values take little CPU time."""
-    start_s = time.thread_time()
-    encoded_words.decode_words(value)
-    addresses.parse_addresses(value)
-    dates.parse_time_ms(value[:256])
-    fields.parse_parameters(*fields.split_value(value)[1:])
-    assert time.thread_time() - start_s < 0.1
+def test_worst_case_values_take_linear_work(value: str) -> None:
+    """No parser of header values rescans its input, so the calls per character are bounded."""
+
+    def parse(text: str) -> None:
+        encoded_words.decode_words(text)
+        addresses.parse_addresses(text)
+        dates.parse_time_ms(text[:256])
+        fields.parse_parameters(*fields.split_value(text)[1:])
+
+    assert count_calls(lambda: parse(value)) < 8 * len(value)
+    parse(value + value[-len(value) // 2 :] * 60)  # A quadratic regular expression would hang.
 
 
 @pytest.mark.parametrize(
@@ -289,8 +292,6 @@ def test_worst_case_values_take_bounded_cpu_time(value: str) -> None:
         b"To: a" + b"\r\n" * 5 + b"x" * 3_000_000,
     ],
 )
-def test_worst_case_headers_take_bounded_cpu_time(raw: bytes) -> None:
-    """The limits on header size and line count bound the CPU time for a worst-case header."""
-    start_s = time.thread_time()
-    derive(raw)
-    assert time.thread_time() - start_s < 0.25
+def test_worst_case_headers_take_bounded_work(raw: bytes) -> None:
+    """The limits on header size and line count bound the work for a header of megabytes."""
+    assert count_calls(lambda: derive(raw)) < 100_000

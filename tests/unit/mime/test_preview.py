@@ -1,9 +1,8 @@
 """The preview text and the attachment flag that message listings show."""
 
-import time
-
 import pytest
 
+from call_counts import count_calls
 from mailraft.node.services.mime.derive import derive
 
 PNG = "Content-Type: image/png; name=logo.png"
@@ -162,9 +161,7 @@ NESTED = "".join(
         ("text/plain", "1:\n>\n" * (LONG // 5)),
     ],
 )
-def test_worst_case_bodies_take_bounded_cpu_time(kind: str, body: str) -> None:
-    """Building the preview of a worst-case body of several megabytes takes little CPU time."""
+def test_worst_case_bodies_take_bounded_work(kind: str, body: str) -> None:
+    """Building the preview of a worst-case body of several megabytes takes bounded work."""
     raw = f"Content-Type: {kind}\n\n{body}".encode()
-    start_s = time.thread_time()
-    derive(raw)
-    assert time.thread_time() - start_s < 0.25
+    assert count_calls(lambda: derive(raw)) < 200_000

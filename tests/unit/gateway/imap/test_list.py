@@ -1,7 +1,6 @@
 """LIST (RFC 9051 section 6.3.9, RFC 5258, RFC 5819)."""
 
-import time
-
+from call_counts import count_calls
 from imap_client import ImapTestClient
 from mailraft.client import AsyncClient
 from mailraft.gateway.imap.mailbox.patterns import MailboxPatterns
@@ -57,13 +56,14 @@ async def test_pattern_limit(imap_client: ImapTestClient) -> None:
     assert await imap_client.ok("LIST {} (a b c)", b"a" * 15000) == [warning]
 
 
-def test_worst_case_patterns_take_bounded_cpu_time() -> None:
-    """Input that makes a regular expression backtrack costs little CPU time."""
+def test_worst_case_patterns_take_bounded_work() -> None:
+    """Input on which a backtracking regular expression would hang needs few calls per character."""
     path = "/".join(["a" * 255] * 16)
-    start_s = time.thread_time()
-    assert not MailboxPatterns("", ["*a%" + "a" * 100 + "b", "*a%a" * 200 + "b"]).match(path)
+    patterns = ["*a%" + "a" * 100 + "b", "*a%a" * 200 + "b"]
+    assert not MailboxPatterns("", patterns).match(path)
+    assert count_calls(lambda: MailboxPatterns("", patterns).match(path)) < 3 * len(path)
     assert utf7.decode("&-" * 8000) == "&" * 8000
-    assert time.thread_time() - start_s < 0.2
+    assert count_calls(lambda: utf7.decode("&-" * 8000)) < 4 * 8000
 
 
 async def test_inferiors_of_inbox(imap_client: ImapTestClient) -> None:

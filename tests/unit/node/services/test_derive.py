@@ -1,7 +1,7 @@
 import os
 import tarfile
-import time
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -9,6 +9,7 @@ import zstandard
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from call_counts import count_calls
 from mailraft.mime import addresses, encoded_words
 from mailraft.node.services.mime.derive import DERIVED_MAX_BYTES, PARSER_VERSION, derive
 from mailraft.v1 import message_pb2
@@ -200,11 +201,10 @@ def test_attachments_are_guessed(kind: str, expected: bool) -> None:
         ),
     ],
 )
-def test_malformed_headers_take_bounded_cpu_time(raw: bytes) -> None:
-    """A malformed header never raises an exception and takes little CPU time."""
-    start_s = time.thread_time()
+def test_malformed_headers_take_bounded_work(raw: bytes) -> None:
+    """A malformed header never raises an exception and takes bounded work."""
     derive_and_check(raw)
-    assert time.thread_time() - start_s < 0.25
+    assert count_calls(lambda: derive(raw)) < 60_000
 
 
 def test_leading_mbox_separator_is_ignored() -> None:
@@ -294,20 +294,16 @@ def iter_corpus() -> Iterator[bytes]:
     reason="MAILRAFT_CORPUS is not set to a directory of mail",
 )
 def test_real_mail_is_read() -> None:
-    """Real mail, including malformed messages, is parsed within the limits and in little CPU
-    time.
-    """
-    costs_us = []
+    """Real mail, including malformed messages, is parsed within the limits and in few calls."""
+    calls = []
     with_sender = count = 0
     for raw in iter_corpus():
-        start_s = time.thread_time()
-        derived = derive(raw)
-        costs_us.append((time.thread_time() - start_s) * 1e6)
-        derive_and_check(raw)
+        derived = derive_and_check(raw)
+        calls.append(count_calls(partial(derive, raw)))
         count += 1
         with_sender += bool(derived.envelope.from_addrs)
     assert count > 1_000
     assert with_sender > 0.9 * count
-    median_us = sorted(costs_us)[count // 2]
-    print(f"{count} messages, median {median_us:.0f} us")
-    assert median_us < 300
+    median_calls = sorted(calls)[count // 2]
+    print(f"{count} messages, median {median_calls} calls")
+    assert median_calls < 500
