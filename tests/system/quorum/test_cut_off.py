@@ -184,46 +184,41 @@ async def test_bounded_while_a_follower_is_cut_off(
             acknowledged.append((time.monotonic(), len(acknowledged) + 1))
 
     before = await count(mail, LINEARIZABLE)
-    served: list[float] = []
-    rejections: list[float] = []
 
-    async def read_for(duration_s: float) -> None:
-        end_s = time.monotonic() + duration_s
-        while (started_s := time.monotonic()) < end_s:
-            try:
-                page = await mail.list_messages(
-                    ALICE, "INBOX", page_size=1, **pin_to(cut_off, TIGHT)
-                )
-            except errors.ReplicaLaggingError:
-                rejections.append(time.monotonic())
-                continue
-            served.append(started_s)
-            assert page.served.age_ms <= TIGHT_MS
-            visible_before_s = started_s - TIGHT_MS / 1000
-            required = max(
-                (total for at_s, total in acknowledged if at_s < visible_before_s), default=0
-            )
-            assert page.total_messages >= before + required, "the read exceeded its staleness bound"
+    async def is_read_served() -> bool:
+        started_s = time.monotonic()
+        try:
+            page = await mail.list_messages(ALICE, "INBOX", page_size=1, **pin_to(cut_off, TIGHT))
+        except errors.ReplicaLaggingError:
+            return False
+        assert page.served.age_ms <= TIGHT_MS
+        visible_before_s = started_s - TIGHT_MS / 1000
+        required = max(
+            (total for at_s, total in acknowledged if at_s < visible_before_s), default=0
+        )
+        assert page.total_messages >= before + required, "the read exceeded its staleness bound"
+        return True
+
+    async def read_during_writes(writes: int) -> set[bool]:
+        """Read until that many more writes were acknowledged, and return the outcomes."""
+        total, outcomes = len(acknowledged) + writes, set()
+        while len(acknowledged) < total:
+            assert not writing.done(), writing.exception()
+            outcomes.add(await is_read_served())
+        return outcomes
 
     writing = asyncio.create_task(keep_writing())
     try:
-        await read_for(1.5)
-        assert served
-        assert not rejections
+        assert await read_during_writes(50) == {True}
         await proxied.network.cut(both_ways([cut_off], [leader, other]))
-        cut_s = time.monotonic()
-        await read_for(4.0)
-        assert max(served) < cut_s + TIGHT_MS / 1000 + 0.1, "served beyond the staleness bound"
-        assert rejections, "no read was rejected during the partition"
-        print(
-            f"the first read was rejected {rejections[0] - cut_s:.2f} s after the partition began"
-        )
+        # Reads may be served or rejected until the bound has passed.
+        bound_passed = asyncio.create_task(asyncio.sleep(TIGHT_MS / 1000))
+        while not bound_passed.done():
+            await is_read_served()
+        assert await read_during_writes(200) == {False}, "served beyond the staleness bound"
         await proxied.network.heal()
         await wait_until_caught_up(mail, cut_off)
-        healed_s = time.monotonic()
-        await read_for(1.0)
-        assert max(served) > healed_s
+        assert True in await read_during_writes(50)
     finally:
         writing.cancel()
         await asyncio.wait([writing])
-    assert len(acknowledged) > 50

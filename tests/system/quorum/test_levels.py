@@ -65,14 +65,18 @@ async def test_every_level_is_met_when_all_are_up(cluster: LocalCluster, mail: A
     assert (await read(mail, LINEARIZABLE)).age_ms == 0
     for args, replicas in ((QUORUM_OF_ONE, 1), (QUORUM_OF_MAJORITY, 2), (QUORUM_OF_ALL, 3)):
         assert (await read(mail, args)).replicas == replicas
-    await asyncio.sleep(0.5)  # This lets every replica apply all writes.
-    assert (await read(mail, QUORUM_OF_MAJORITY)).complete
+    async with asyncio.timeout(30):  # The replicas may still be applying the last write.
+        while not (await read(mail, QUORUM_OF_MAJORITY)).complete:  # noqa: ASYNC110  # no event
+            await asyncio.sleep(0.05)
     await read(mail, SESSION)
     assert (await read(mail, BOUNDED)).age_ms <= BOUND_MS
-    pinned = pin_to(cluster.nodes[0], LOCAL)
-    await read(mail, pinned)
-    await asyncio.sleep(0.2)
-    assert (await read(mail, pinned)).age_ms < 2_000, "the replica did not refresh its age"
+    # Without a refresh, the age of a follower's data would only grow.
+    follower = min(set(cluster.nodes) - {await cluster.leader_of(SHARD)})
+    previous_ms = 0
+    async with asyncio.timeout(30):
+        while (age_ms := (await read(mail, pin_to(follower, LOCAL))).age_ms) >= previous_ms:
+            previous_ms = age_ms
+            await asyncio.sleep(0.1)
 
 
 @pytest.mark.usefixtures("mail")
