@@ -133,9 +133,17 @@ class NodeCollector(Collector):
             "named by the node label.",
             labels=["shard", "node"],
         )
+        leases = CounterMetricFamily(
+            "mailraft_shard_lease_checks",
+            "Checks of the leader's lease for LEASE reads. The result is valid, or read_index if "
+            "the read needed a round trip to a majority. The reads of a batch share one check.",
+            labels=["shard", "result"],
+        )
         host = self._runtime.host
         for group, replica in self._runtime.replicas.items():
             label = [str(group)]
+            leases.add_metric([*label, "valid"], replica.lease_hits)
+            leases.add_metric([*label, "read_index"], replica.lease_misses)
             stopped.add_metric(label, int(replica.stopped))
             status = host.status(group)
             if status is None:
@@ -152,6 +160,7 @@ class NodeCollector(Collector):
                 missing = max(0, status.last_index - index)
                 behind.add_metric([str(group), str(get_node_number(other))], missing)
         yield from (leading, term, lag, last, waiting, age, in_flight, size, stopped, behind)
+        yield leases
 
     def _collect_snapshots(self) -> Iterator[Metric]:
         sent = self._snapshots

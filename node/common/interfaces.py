@@ -367,6 +367,9 @@ class ConsensusStatus(Protocol):
     def leader_heard_s(self) -> float:
         """Return the time, on the node's monotonic clock, of the last contact with the leader."""
 
+    def lease_index(self) -> int:
+        """Return a read index if this replica holds the leader's lease right now, or else 0."""
+
     def in_contact(self) -> frozenset[ReplicaId]:
         """Return the voters that responded recently, including the leader itself.
 

@@ -12,6 +12,8 @@ See docs/consensus.md.
 - snapshots.py: log compaction, and snapshots for followers that need compacted entries.
 - compaction.py: the policy that decides when and how far to compact the log.
 - reads.py: linearizable reads without a log entry (ReadIndex).
+- lease.py: the leader's lease, under which a read needs no round trip.
+- promise.py: a follower's promise to withhold its vote, on which the lease rests.
 - quorum_reads.py: the rule for QUORUM reads, which need no leader.
 - transfer.py: leadership transfer that loses no request.
 - membership.py: configuration changes, such as adding, promoting and removing a learner.

@@ -11,9 +11,12 @@ from __future__ import annotations
 from mailraft.internal.v1 import raft_pb2
 from mailraft.node.common.interfaces import ReplicaId
 from mailraft.node.consensus.heartbeat import PeerStates
+from mailraft.node.consensus.promise import LeaseId, VotePromise
 from mailraft.node.consensus.raft import CANDIDATE, FOLLOWER, LEADER, Raft, RaftNode, environment
 
 _IMMEDIATELY = -1.0  # A negative delay, which makes the deadline expire immediately.
+# The followers acknowledge one heartbeat, and so their promises expire, up to this far apart.
+_PROMISE_SPREAD_S = 0.02
 
 
 class Election:
@@ -23,8 +26,9 @@ class Election:
     (PreVote).
     """
 
-    def __init__(self, raft: Raft, peers: PeerStates) -> None:
+    def __init__(self, raft: Raft, peers: PeerStates, promise: VotePromise) -> None:
         self._raft, self._settings, self._peers = raft, raft.settings, peers
+        self._promise = promise
         self._votes: set[ReplicaId] = set()
         self._votes_term = -1
         self._pre_votes: set[ReplicaId] = set()
@@ -32,7 +36,8 @@ class Election:
         self._preferred_candidate: ReplicaId = 0
         self._preferred_since_s = float("-inf")
         self._pre_vote_won = False
-        self._transfer_requested = False
+        # The lease that the leader gave up with its TimeoutNow, until this replica campaigns.
+        self._transfer: LeaseId | None = None
         # The time of the last message from the leader that was addressed to this group.
         self._heard_s = environment.now - self._settings.election_timeout_min_s
         # Messages that arrive before this time were sent before the stream to the leader broke.
@@ -50,8 +55,13 @@ class Election:
         return max(self._heard_s, beat_s)
 
     def deadline_s(self) -> float:
-        """Return the election deadline, extended by any heartbeat received since it was set."""
+        """Return the election deadline, extended by any heartbeat received since it was set.
+
+        Unless the leader has requested a transfer, the deadline is never before a promise expires.
+        """
         scheduled_s, heard_s = self._raft.election_deadline, self.leader_heard_s()
+        if self._transfer is None:
+            scheduled_s = max(scheduled_s, self._promise.until_s())
         heard_since = heard_s > max(self._deadline_set_s, self._stale_until_s)
         if heard_since and not self._raft.transfer_in_progress:
             return max(scheduled_s, heard_s + self._timeout_s)
@@ -82,7 +92,11 @@ class Election:
         self.schedule_in(min(remaining_s, self._short_timeout_s()))
 
     def _short_timeout_s(self) -> float:
-        low_s, high_s = self._settings.leader_lost_min_s, self._settings.leader_lost_max_s
+        # The random range starts after the promises. Otherwise the followers would campaign
+        # together at the moment of expiry.
+        promised_s = self._promise.until_s() + _PROMISE_SPREAD_S - environment.now
+        low_s = max(self._settings.leader_lost_min_s, promised_s)
+        high_s = max(self._settings.leader_lost_max_s, low_s)
         return low_s + (high_s - low_s) * environment.random()
 
     # ---- campaigning -----------------------------------------------------------------------------
@@ -108,15 +122,25 @@ class Election:
         pysyncobj campaigns as soon as its deadline has passed, so this method postpones the
         deadline unless a pre-vote has succeeded or the leader has requested a transfer.
         """
+        self._drop_outdated_transfer()
         raft, deadline_s = self._raft, self.deadline_s()
         if not self.may_campaign():
             self.reset_timer()
         elif deadline_s >= environment.now or (raft.other_nodes and not raft.connected_nodes):
             raft.election_deadline = deadline_s
-        elif not (self._pre_vote_won or self._transfer_requested) and raft.other_nodes:
+        elif not (self._pre_vote_won or self._transfer) and raft.other_nodes:
             self._request_pre_votes()
         else:
             self._pre_vote_won = False
+
+    def _drop_outdated_transfer(self) -> None:
+        """Forget a TimeoutNow if there is a later term or a later lease than the one it names."""
+        transfer = self._transfer
+        if transfer is None:
+            return
+        if transfer[0] != self._raft.term or self._promise.forbids_election(transfer):
+            self._transfer, self._raft.transfer_in_progress = None, False
+            self.reset_timer()
 
     def _request_pre_votes(self) -> None:
         """Ask the other voters whether they would vote for this replica, without raising the
@@ -131,12 +155,12 @@ class Election:
 
     def _build_vote_request(self, *, pre_vote: bool) -> raft_pb2.RequestVote:
         last_term, last_index = self._raft.journal.end
-        return raft_pb2.RequestVote(
-            last_log_index=last_index,
-            last_log_term=last_term,
-            pre_vote=pre_vote,
-            transfer=self._transfer_requested and not pre_vote,
+        request = raft_pb2.RequestVote(
+            last_log_index=last_index, last_log_term=last_term, pre_vote=pre_vote
         )
+        if self._transfer is not None and not pre_vote:
+            request.transfer, request.lease_number = True, self._transfer[1]
+        return request
 
     def send_votes(self) -> None:
         """Send the vote requests and the granted votes that pysyncobj has queued."""
@@ -151,16 +175,16 @@ class Election:
                 case other:
                     raise AssertionError(f"pysyncobj queued an unexpected message of type {other}")
         if self._raft.role != FOLLOWER:
-            self._transfer_requested = False
+            self._transfer = None
 
-    def on_timeout_now(self, sender: RaftNode, term: int) -> None:
+    def on_timeout_now(self, sender: RaftNode, term: int, message: raft_pb2.TimeoutNow) -> None:
         """Campaign immediately if the current leader sent the TimeoutNow (thesis section 3.10)."""
         raft = self._raft
         eligible = not raft.journal.rejoining and not raft.shutting_down
         if term == raft.term and raft.leader_node == sender and eligible:
             raft.receive(sender, {"type": "timeout_now", "term": term})
             self.schedule_in(_IMMEDIATELY)
-            self._transfer_requested = True
+            self._transfer = (term, message.lease_number)
 
     # ---- granting votes --------------------------------------------------------------------------
 
@@ -170,6 +194,10 @@ class Election:
             return  # It may already have voted in this term, before it lost its disk.
         if request.pre_vote:
             self._reply_to_pre_vote(sender, request)
+            return
+        # The candidate of a transfer has added one to the term of the leader that requested it.
+        given_up = (term - 1, request.lease_number) if request.transfer else None
+        if self._promise.forbids_election(given_up):
             return
         if self._leader_is_alive() and not request.transfer and term > raft.term:
             # The candidate won its pre-vote from other voters, or the leader has recovered since
@@ -194,6 +222,7 @@ class Election:
             # The candidate's log must be at least as up to date as this one (Raft section 5.4.1).
             (request.last_log_term, request.last_log_index) >= self._raft.journal.end
             and not self._leader_is_alive()
+            and not self._promise.forbids_election()
             and not self._prefers_another(sender, request)
             # A hung disk could not persist a vote, so the candidate must not count on one.
             and not self._raft.disk_hung
@@ -265,7 +294,6 @@ class Election:
         """Adopt a higher term and become a follower (Raft section 5.1)."""
         self._raft.set_term(term, None)
         self._raft.step_down()
-        self._transfer_requested = False
 
     def reply_to_lower_term(self, to: ReplicaId) -> None:
         """Send this replica's term to a peer whose message carried a lower term.

@@ -9,6 +9,8 @@ component owns its state and receives the components that it depends on:
 - followers: the leader side of log replication.
 - snapshots: log compaction and snapshot installation.
 - reads: linearizable reads.
+- lease: the leader's lease for reads without a round trip.
+- promise: the follower's promise to withhold its vote during that lease.
 - transfers: leadership transfer.
 - membership: configuration changes.
 - rejoin: recovery of a voter that may have lost its disk.
@@ -30,6 +32,7 @@ from mailraft.node.common.interfaces import (
 from mailraft.node.consensus.election import Election
 from mailraft.node.consensus.heartbeat import PeerStates
 from mailraft.node.consensus.journal import EntryDraft, Journal
+from mailraft.node.consensus.lease import LeaderLease
 from mailraft.node.consensus.membership import Membership
 from mailraft.node.consensus.messages import (
     AppliedUpTo,
@@ -51,6 +54,7 @@ from mailraft.node.consensus.messages import (
     SnapshotSent,
     TransferLeadership,
 )
+from mailraft.node.consensus.promise import VotePromise
 from mailraft.node.consensus.raft import LEADER, Raft, RaftNode, environment
 from mailraft.node.consensus.reads import ReadIndexTracker
 from mailraft.node.consensus.rejoin import Rejoin
@@ -89,13 +93,15 @@ class RaftGroup:
         self._peers = peers
         self.journal = Journal(group, stored, reader)
         self.raft = Raft(group, stored.replica, self.journal, settings)
-        self.election = Election(self.raft, peers)
+        self.promise = VotePromise(self.raft)
+        self.lease = LeaderLease(self.raft, peers)
+        self.election = Election(self.raft, peers, self.promise)
         self.appends = AppendReceiver(self.raft)
         self.followers = ProgressTracker(self.raft, peers)
         self.snapshots = Snapshots(self.raft, self.appends, self.followers)
         self.reads = ReadIndexTracker(self.raft, self.followers)
-        self.transfers = LeadershipTransfer(self.raft, self.followers)
-        self.membership = Membership(self.raft, self.followers)
+        self.transfers = LeadershipTransfer(self.raft, self.followers, self.lease)
+        self.membership = Membership(self.raft, self.followers, self.lease)
         self.rejoin = Rejoin(self.raft, self.appends, self.followers)
         # The outcomes of events, kept until the host collects them.
         self.outcomes: list[Outcome] = []
@@ -211,7 +217,7 @@ class RaftGroup:
             case "vote_reply":
                 self.election.on_vote_reply(sender, term, envelope.vote_reply)
             case "timeout_now":
-                self.election.on_timeout_now(sender, term)
+                self.election.on_timeout_now(sender, term, envelope.timeout_now)
             case "read_index_request":
                 self.reads.on_request(sender, envelope.read_index_request)
             case "read_index_reply":

@@ -3,38 +3,87 @@
 A node sends each peer the set of (group, term) pairs that it leads and that have a member on that
 peer. The full set is sent until the peer acknowledges its version, and after that only the version.
 A group looks up the heartbeat state on demand, so receiving a heartbeat costs the same for one
-group as for a thousand.
+group as for a thousand. Acknowledgements also carry the promises on which leases rest (lease.py),
+and list only the groups for which no promise is made.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections import deque
+from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from mailraft.internal.v1 import raft_pb2
 from mailraft.node.common.interfaces import GroupId, ReplicaId, get_node_number
 from mailraft.node.consensus.messages import NodeNumber
 
-# (group, term, leader) tuples in ascending order.
-LedGroups = tuple[tuple[GroupId, int, ReplicaId], ...]
 NEVER_S = float("-inf")
+# How long a follower withholds its vote after a heartbeat. This is not a setting, because a
+# restarted node must keep the promises of its previous run. For the same reason, a release
+# must not lower it.
+PROMISE_S = 0.3
+# Leases are safe if no node's clock runs more than this many times as fast as another's.
+CLOCK_RATE_RATIO_MAX = 1.25
+SENT_HEARTBEATS_KEPT = 16  # The acknowledgement of an older heartbeat is too late for a lease.
+
+
+class LeaderClaim(NamedTuple):
+    """What a heartbeat says about one group; see LedGroup in raft.proto."""
+
+    term: int
+    leader: ReplicaId
+    follower: ReplicaId
+    lease_number: int
+
+
+LedGroups = Mapping[GroupId, LeaderClaim]
+
+
+class _SentHeartbeat(NamedTuple):
+    sent_s: float
+    version: int
+    led: LedGroups
+
+
+class _ReceivedPromises(NamedTuple):
+    """The promises of one acknowledgement, on which this node may rely until `until_s`."""
+
+    led: LedGroups
+    unpromised: frozenset[GroupId]
+    until_s: float
+
+
+@dataclass(slots=True)
+class PromiseExpiry:
+    """The expiry time that all promises for one set share, so that one assignment renews them."""
+
+    at_s: float = NEVER_S
 
 
 @dataclass(slots=True)
 class OutgoingHeartbeats:
     """The heartbeat state for one peer: the groups led by this node that have a member there."""
 
-    led: LedGroups = ()
+    # The sequence number of the last heartbeat. It starts at a random number, so that a late
+    # acknowledgement for an earlier run of this process is not mistaken for one for this run.
+    sequence: int
+    led: LedGroups = field(default_factory=dict)
     version: int = 0
     acknowledged_version: int = 0
-    sequence: int = 0
     followed_s: float = NEVER_S  # The time at which the peer last acknowledged the current set.
     sent_s: float = NEVER_S
+    # The most recent heartbeats, newest first.
+    recent: deque[_SentHeartbeat] = field(
+        default_factory=lambda: deque(maxlen=SENT_HEARTBEATS_KEPT)
+    )
+    promises: _ReceivedPromises = field(
+        default_factory=lambda: _ReceivedPromises({}, frozenset(), NEVER_S)
+    )
 
-    def update(self, led: Iterable[tuple[GroupId, int, ReplicaId]]) -> None:
-        current = tuple(sorted(led))
-        if current != self.led or not self.version:
-            self.led = current
+    def update(self, led: LedGroups) -> None:
+        if led != self.led or not self.version:
+            self.led = led
             self.version += 1
 
     def is_due(self, now: float, idle_s: float) -> bool:
@@ -50,18 +99,28 @@ class OutgoingHeartbeats:
     def build_heartbeat(self, now: float) -> raft_pb2.Heartbeat:
         self.sequence += 1
         self.sent_s = now
-        build_heartbeat = raft_pb2.Heartbeat(led_version=self.version, sequence=self.sequence)
+        self.recent.appendleft(_SentHeartbeat(now, self.version, self.led))
+        heartbeat = raft_pb2.Heartbeat(led_version=self.version, sequence=self.sequence)
         if self.acknowledged_version != self.version:
-            build_heartbeat.complete = True
-            build_heartbeat.led.extend(
-                raft_pb2.LedGroup(group=g, term=t, replica=r) for g, t, r in self.led
-            )
-        return build_heartbeat
+            heartbeat.complete = True
+            for group, (term, leader, follower, number) in sorted(self.led.items()):
+                heartbeat.led.add(
+                    group=group, term=term, replica=leader, follower=follower, lease_number=number
+                )
+        return heartbeat
 
     def on_ack(self, ack: raft_pb2.HeartbeatAck, now: float) -> None:
         self.acknowledged_version = ack.led_version
         if ack.led_version == self.version:
             self.followed_s = now
+        age = self.sequence - ack.sequence
+        if not 0 <= age < len(self.recent) or not ack.promise_ms:
+            return
+        sent = self.recent[age]
+        # The peer made its promise at some time after the heartbeat was sent.
+        until_s = sent.sent_s + ack.promise_ms / 1000 / CLOCK_RATE_RATIO_MAX
+        if ack.led_version == sent.version and until_s > self.promises.until_s:
+            self.promises = _ReceivedPromises(sent.led, frozenset(ack.unpromised_groups), until_s)
 
     def reconnect(self) -> None:
         self.acknowledged_version = 0
@@ -73,11 +132,14 @@ class IncomingHeartbeats:
 
     peer: NodeNumber
     version: int = 0
-    # Maps each group to (term, leader).
-    led: dict[GroupId, tuple[int, ReplicaId]] = field(default_factory=dict)
+    sequence: int = 0  # The sequence number of the last heartbeat.
+    led: LedGroups = field(default_factory=dict)
     heard_s: float = NEVER_S  # The time of the last heartbeat that referred to the set stored here.
     # Groups that the peer leads and whose local replica does not follow it yet.
     unfollowed: set[GroupId] = field(default_factory=set)
+    # Groups for which the peer requests a promise that no local replica has made yet.
+    unpromised: set[GroupId] = field(default_factory=set)
+    expiry: PromiseExpiry = field(default_factory=PromiseExpiry)
 
     def has_new_set(self, heartbeat: raft_pb2.Heartbeat) -> bool:
         """Return whether a heartbeat carries a new list of the groups that its sender leads."""
@@ -85,23 +147,37 @@ class IncomingHeartbeats:
 
     def replace_set(self, heartbeat: raft_pb2.Heartbeat) -> None:
         self.version = heartbeat.led_version
-        led_by_peer = [led for led in heartbeat.led if get_node_number(led.replica) == self.peer]
-        self.led = {led.group: (led.term, led.replica) for led in led_by_peer}
+        self.led = {
+            led.group: LeaderClaim(led.term, led.replica, led.follower, led.lease_number)
+            for led in heartbeat.led
+            if get_node_number(led.replica) == self.peer
+        }
         self.unfollowed = set(self.led)
+        self.unpromised = {group for group, claim in self.led.items() if claim.follower}
+        self.expiry = PromiseExpiry()
 
-    def on_heartbeat(
-        self, heartbeat: raft_pb2.Heartbeat, now: float
-    ) -> tuple[bool, raft_pb2.HeartbeatAck]:
-        """Record a heartbeat, and return whether its set is known and the acknowledgement to send.
+    def on_heartbeat(self, heartbeat: raft_pb2.Heartbeat, now: float) -> bool:
+        """Record a heartbeat, and return whether its set is known.
 
-        A heartbeat with a known set counts as contact with all leaders in the set. An
-        acknowledgement with an older version requests the full set.
+        A heartbeat with a known set counts as contact with all leaders in the set.
         """
+        self.sequence = heartbeat.sequence
         is_current = self.version == heartbeat.led_version
         if is_current:
             self.heard_s = now
-        return is_current, raft_pb2.HeartbeatAck(
-            led_version=self.version, sequence=heartbeat.sequence
+        return is_current
+
+    def build_ack(self, now: float) -> raft_pb2.HeartbeatAck:
+        """Renew the promises for the known set, and return the acknowledgement that reports them.
+
+        An acknowledgement with another version than the heartbeat's requests the full set.
+        """
+        self.expiry.at_s = now + PROMISE_S
+        return raft_pb2.HeartbeatAck(
+            led_version=self.version,
+            sequence=self.sequence,
+            promise_ms=round(PROMISE_S * 1000),
+            unpromised_groups=sorted(self.unpromised),
         )
 
 
@@ -119,7 +195,7 @@ class PeerStates:
     def heard_s(self, group: GroupId, term: int, leader: ReplicaId) -> float:
         """Return the time of the last heartbeat in which `leader` claimed the group in `term`."""
         incoming = self.incoming.get(get_node_number(leader))
-        if incoming is None or incoming.led.get(group) != (term, leader):
+        if incoming is None or incoming.led.get(group, ())[:2] != (term, leader):
             return NEVER_S
         return incoming.heard_s
 
@@ -128,8 +204,22 @@ class PeerStates:
         outgoing = self.outgoing.get(peer)
         return outgoing.followed_s if outgoing is not None else NEVER_S
 
+    def reliable_until_s(self, group: GroupId, claim: LeaderClaim) -> float:
+        """Return the time until which this node may rely on the promise that `claim` requests."""
+        outgoing = self.outgoing.get(get_node_number(claim.follower))
+        if outgoing is None:
+            return NEVER_S
+        led, unpromised, until_s = outgoing.promises
+        return until_s if led.get(group) == claim and group not in unpromised else NEVER_S
+
+    def withdraw_promise(self, group: GroupId) -> None:
+        """Exclude a group from the promises in later acknowledgements, until it makes a new one."""
+        for incoming in self.incoming.values():
+            if group in incoming.led and incoming.led[group].follower:
+                incoming.unpromised.add(group)
+
     def recheck_leader(self, group: GroupId, term: int, leader: ReplicaId) -> None:
         """Reprocess heartbeats for a group whose local replica follows another leader, or none."""
         for incoming in self.incoming.values():
-            if incoming.led.get(group, (term, leader)) != (term, leader):
+            if incoming.led.get(group, (term, leader))[:2] != (term, leader):
                 incoming.unfollowed.add(group)

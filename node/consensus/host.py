@@ -26,7 +26,12 @@ from mailraft.node.common.interfaces import (
 )
 from mailraft.node.consensus.frames import FrameBuilder, PendingEnvelopes
 from mailraft.node.consensus.group import RaftGroup
-from mailraft.node.consensus.heartbeat import IncomingHeartbeats, OutgoingHeartbeats, PeerStates
+from mailraft.node.consensus.heartbeat import (
+    IncomingHeartbeats,
+    LeaderClaim,
+    OutgoingHeartbeats,
+    PeerStates,
+)
 from mailraft.node.consensus.messages import (
     ChangeConfiguration,
     ChangeRejected,
@@ -74,6 +79,7 @@ class RaftHost:
         self.node = node
         self._settings = settings or RaftSettings()
         self._rng = Random(seed)
+        self._first_heartbeat = Random(seed).getrandbits(52)
         self._groups: dict[GroupId, RaftGroup] = {}
         self._peers = PeerStates()
         self._sessions: dict[NodeNumber, int] = {}
@@ -95,7 +101,7 @@ class RaftHost:
         self._stopped: list[ReplicaStopped] = []
         self._committed: list[CommittedEntries] = []
         self._snapshot_results: list[SnapshotResult] = []
-        self._heartbeat_acks: list[tuple[NodeNumber, raft_pb2.HeartbeatAck]] = []
+        self._heartbeat_senders: dict[NodeNumber, None] = {}  # They await an acknowledgement.
 
     def add_group(self, now: float, group: GroupId, stored: StoredLog, reader: LogReader) -> None:
         """Start a replica from `stored`, the state that was loaded from disk."""
@@ -112,6 +118,7 @@ class RaftHost:
         self._timers.drop(group)
         self._urgent_step_s.pop(group, None)
         self._pending_envelopes.drop(group)
+        self._peers.withdraw_promise(group)
         self._peers.led_changed = True
 
     def on_stall(self, now: float, missed_s: float) -> None:
@@ -218,7 +225,7 @@ class RaftHost:
             case PeerUp(peer):
                 self._peers.up.add(peer)
                 self._peers.led_changed = True
-                self._peers.outgoing.setdefault(peer, OutgoingHeartbeats()).reconnect()
+                self._get_outgoing(peer).reconnect()
                 self._on_peer(peer, up=True)
             case PeerDown(peer):
                 self._peers.up.discard(peer)
@@ -277,8 +284,12 @@ class RaftHost:
         if frame.HasField("heartbeat"):
             self._on_heartbeat(event.peer, frame.heartbeat)
         if frame.HasField("heartbeat_ack"):
-            outgoing = self._peers.outgoing.setdefault(event.peer, OutgoingHeartbeats())
-            outgoing.on_ack(frame.heartbeat_ack, environment.now)
+            self._get_outgoing(event.peer).on_ack(frame.heartbeat_ack, environment.now)
+
+    def _get_outgoing(self, peer: NodeNumber) -> OutgoingHeartbeats:
+        if peer not in self._peers.outgoing:
+            self._peers.outgoing[peer] = OutgoingHeartbeats(self._first_heartbeat)
+        return self._peers.outgoing[peer]
 
     def _on_heartbeat(self, peer: NodeNumber, heartbeat: raft_pb2.Heartbeat) -> None:
         (self._peers.full.add if heartbeat.disk_full else self._peers.full.discard)(peer)
@@ -286,13 +297,14 @@ class RaftHost:
         if incoming.has_new_set(heartbeat):
             self._save_leader_contact(peer)
             incoming.replace_set(heartbeat)
-        is_current, ack = incoming.on_heartbeat(heartbeat, environment.now)
-        self._heartbeat_acks.append((peer, ack))
+        is_current = incoming.on_heartbeat(heartbeat, environment.now)
+        self._heartbeat_senders[peer] = None
         for number in sorted(incoming.unfollowed) if is_current else ():
             group = self._groups.get(number)
             if group is not None:
                 self._touch(group)
-            if group is None or group.election.on_heartbeat(*incoming.led[number]):
+            claim = incoming.led[number]
+            if group is None or group.election.on_heartbeat(claim.term, claim.leader):
                 incoming.unfollowed.discard(number)
 
     def _save_leader_contact(self, peer: NodeNumber) -> None:
@@ -409,6 +421,8 @@ class RaftHost:
         self._reported[status.group] = status
         self._peers.led_changed = True
         self._peers.recheck_leader(status.group, status.term, status.leader)
+        self._peers.withdraw_promise(status.group)
+        self._groups[status.group].promise.stop_renewing()
         return True
 
     def _set_timer(self, group: RaftGroup) -> None:
@@ -431,14 +445,26 @@ class RaftHost:
             peer = get_node_number(envelope.to_replica)
             if peer in self._peers.up:
                 frames.add(peer, envelope)
-        for peer, ack in self._heartbeat_acks:
+        for peer in self._heartbeat_senders:
             if peer in self._peers.up:
-                frames.control_frame(peer).heartbeat_ack.CopyFrom(ack)
-        self._heartbeat_acks = []
+                frames.control_frame(peer).heartbeat_ack.CopyFrom(self._acknowledge(peer))
+        self._heartbeat_senders = {}
         if environment.now >= self._next_heartbeat and not self._disk_hung:
             self._next_heartbeat = environment.now + self._settings.heartbeat_s
             self._add_heartbeats(frames)
         return frames.frames
+
+    def _acknowledge(self, peer: NodeNumber) -> raft_pb2.HeartbeatAck:
+        """Make the promises that a peer's heartbeat requests, and return its acknowledgement.
+
+        This must run after `_record_status`, which withdraws the promises of a changed term.
+        """
+        incoming = self._peers.incoming[peer]
+        for number in tuple(incoming.unpromised):
+            group = self._groups.get(number)
+            if group is not None and group.promise.make(incoming.led[number], incoming.expiry):
+                incoming.unpromised.discard(number)
+        return incoming.build_ack(environment.now)
 
     def _add_heartbeats(self, frames: FrameBuilder) -> None:
         for peer, outgoing in sorted(self._peers.outgoing.items()):
@@ -451,14 +477,15 @@ class RaftHost:
                 )
         self._peers.led_changed = False
 
-    def _groups_led_on(self, peer: NodeNumber) -> list[tuple[GroupId, int, ReplicaId]]:
+    def _groups_led_on(self, peer: NodeNumber) -> dict[GroupId, LeaderClaim]:
         """Return the groups that this node leads and that have a member on `peer`."""
-        return [
-            (group.id, group.raft.term, group.replica)
+        return {
+            group.id: group.lease.build_claim(member.id)
             for group in self._groups.values()
             if group.raft.role == LEADER
-            and any(get_node_number(n.id) == peer for n in group.raft.peers)
-        ]
+            for member in group.raft.peers
+            if get_node_number(member.id) == peer
+        }
 
     # ---- queries between steps; a group without a local replica yields a default -----------------
 
@@ -529,6 +556,15 @@ class RaftHost:
     def _get_led_group(self, group: GroupId) -> RaftGroup | None:
         local_group = self._groups.get(group)
         return local_group if local_group is not None and local_group.raft.role == LEADER else None
+
+    def lease_index(self, group: GroupId, now: float) -> int:
+        """Return a read index if this node holds the group's lease at `now`, and otherwise 0.
+
+        The caller must read the clock for `now` after the read has arrived. The time of the last
+        step is not enough, because the process may have been paused since.
+        """
+        local_group = self._groups.get(group)
+        return local_group.lease.read_index(now) if local_group is not None else 0
 
     def has_transfer_target(self, group: GroupId) -> bool:
         """Return whether this node leads the group and another voter can take over leadership."""

@@ -15,6 +15,7 @@ from __future__ import annotations
 from mailraft.internal.v1 import raft_pb2
 from mailraft.node.common.interfaces import Configuration, EntryKind
 from mailraft.node.consensus.journal import EntryDraft
+from mailraft.node.consensus.lease import LeaderLease
 from mailraft.node.consensus.messages import ChangeConfiguration
 from mailraft.node.consensus.raft import LEADER, Raft, RaftNode
 from mailraft.node.consensus.replication import ProgressTracker
@@ -25,8 +26,8 @@ PROMOTION_LAG_ENTRIES = 64
 
 
 class Membership:
-    def __init__(self, raft: Raft, followers: ProgressTracker) -> None:
-        self._raft, self._followers = raft, followers
+    def __init__(self, raft: Raft, followers: ProgressTracker, lease: LeaderLease) -> None:
+        self._raft, self._followers, self._lease = raft, followers, lease
         self.changed = True  # Stays set until the group has connected the new members.
 
     # ---- proposing a change ----------------------------------------------------------------------
@@ -121,9 +122,8 @@ class Membership:
             return
         targets = self._followers.transfer_targets()
         if targets:
-            raft.send(
-                self._followers.find_most_up_to_date(targets).id, timeout_now=raft_pb2.TimeoutNow()
-            )
+            target = self._followers.find_most_up_to_date(targets)
+            raft.send(target.id, timeout_now=self._lease.give_up())
         raft.step_down()
 
 

@@ -3,7 +3,7 @@
 The leader records its commit index and asks the voters whether they are still in its term. A newer
 leader would need a majority with a higher term, and any two majorities intersect. If a majority
 confirms the term after the read arrived, no newer entry can have been committed before the read.
-The protocol uses no clocks and no leases.
+The protocol uses no clocks, unlike the leases of lease.py.
 
 Only one confirmation round is in progress at a time, and reads that arrive during a round share the
 next one. A follower requests the index from its leader, waits until it has applied that index, and

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from mailraft.internal.v1 import raft_pb2
 from mailraft.node.common.interfaces import ReplicaId
+from mailraft.node.consensus.lease import LeaderLease
 from mailraft.node.consensus.messages import Propose
 from mailraft.node.consensus.raft import LEADER, Raft, RaftNode, environment
 from mailraft.node.consensus.replication import ProgressTracker
@@ -25,8 +25,8 @@ class _ActiveTransfer:
 
 
 class LeadershipTransfer:
-    def __init__(self, raft: Raft, followers: ProgressTracker) -> None:
-        self._raft, self._followers = raft, followers
+    def __init__(self, raft: Raft, followers: ProgressTracker, lease: LeaderLease) -> None:
+        self._raft, self._followers, self._lease = raft, followers, lease
         self._active: _ActiveTransfer | None = None
         self._waiting: list[Propose] = []
         self._wait_until_s = 0.0
@@ -69,12 +69,13 @@ class LeadershipTransfer:
             or active.target not in raft.connected_nodes
         ):
             self._active = None
+            self._lease.restart()
         elif (
             raft.match_index[active.target] == raft.journal.last_index
             and environment.now - active.timeout_now_sent_s >= raft.settings.heartbeat_s
         ):
             active.timeout_now_sent_s = environment.now
-            raft.send(active.target.id, timeout_now=raft_pb2.TimeoutNow())
+            raft.send(active.target.id, timeout_now=self._lease.give_up())
 
     # ---- deferred proposals ----------------------------------------------------------------------
 

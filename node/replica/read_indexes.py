@@ -8,6 +8,7 @@ data is no older than the time elapsed since t. Only the node's own clock is use
 from __future__ import annotations
 
 import asyncio
+import math
 from dataclasses import dataclass
 
 from mailraft.wire import errors
@@ -53,6 +54,15 @@ class ReadIndexes:
         """Return a future that completes once everything committed before now is applied here."""
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._readers.append(future)
+        return future
+
+    def add_with_index(self, index: int) -> asyncio.Future[None]:
+        """Return a future that completes once `index`, which a lease has supplied, is applied."""
+        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        if not self._awaiting_apply or self._awaiting_apply[-1][0] != index:
+            # The age of the data stays as it is, so that other levels do not depend on leases.
+            self._awaiting_apply.append((index, _ReadIndexRequest(-math.inf, [])))
+        self._awaiting_apply[-1][1].readers.append(future)
         return future
 
     def start_request(self, token: int, now_s: float) -> bool:

@@ -121,6 +121,8 @@ class Replica:
         self._listeners: list[Listener] = []
         self._stopped: str | None = None
         self._indexes = ReadIndexes()
+        # How many LEASE reads found a valid lease, and how many needed ReadIndex instead.
+        self.lease_hits = self.lease_misses = 0
 
     # ---- for handlers ----------------------------------------------------------------------------
 
@@ -251,10 +253,10 @@ class Replica:
         """Return a view of the shard that satisfies a read consistency level (docs/guarantees.md).
 
         LINEARIZABLE obtains a read index from a quorum, through the leader if this is a follower,
-        and waits until that index is applied. Concurrent reads share one request. BOUNDED does the
-        same unless the local data is known to be at most `max_age_ms` old. The other levels read
-        the locally applied state. For SESSION, the caller checks min_state and waits with
-        `wait_applied`.
+        and waits until that index is applied. Concurrent reads share one request. LEASE does the
+        same unless this replica holds the lease, and so does BOUNDED unless the local data is known
+        to be at most `max_age_ms` old. The other levels read the locally applied state. For
+        SESSION, the caller checks min_state and waits with `wait_applied`.
 
         Raises:
             NotLeaderError, NoLeaderError: Leadership changed, or there is no leader.
@@ -263,9 +265,11 @@ class Replica:
             ShuttingDownError: The replica has stopped.
         """
         self._check_running()
+        if consistency == common_pb2.CONSISTENCY_LEASE:
+            return self.read_under_lease() or await self._wait_for_lease_read(deadline_s)
         start_s = self._now()
         bounded = consistency == common_pb2.CONSISTENCY_BOUNDED
-        if consistency in (common_pb2.CONSISTENCY_LINEARIZABLE, common_pb2.CONSISTENCY_LEASE):
+        if consistency == common_pb2.CONSISTENCY_LINEARIZABLE:
             await self._wait_for_read_index(deadline_s)
         elif bounded and self.age_ms() > max_age_ms:
             try:
@@ -279,7 +283,10 @@ class Replica:
 
     def read_under_lease(self) -> ReadPoint | None:
         """Return a view for a LEASE read if it needs no waiting, and otherwise None."""
-        return None
+        if self._stopped is not None or not 0 < self._get_lease_index() <= self.applied_index:
+            return None
+        self.lease_hits += 1
+        return ReadPoint(self.view, self.applied_index, 0, common_pb2.CONSISTENCY_LEASE)
 
     async def wait_applied(self, *, deadline_s: float) -> bool:
         """Wait until this replica applies another entry.
@@ -440,11 +447,32 @@ class Replica:
             self._indexes.add().add_done_callback(_consume_exception)
             self._wake()
 
+    def _get_lease_index(self) -> int:
+        # Until the upgrade is finalized, a follower could restart as a release that knows no
+        # promises, and vote at once.
+        is_enabled = self._consensus.feature_level() >= feature_levels.LEASE_READS
+        return self._consensus.lease_index() if is_enabled else 0
+
+    async def _wait_for_lease_read(self, deadline_s: float) -> ReadPoint:
+        """Wait until the lease's read index is applied, or use ReadIndex if there is no lease."""
+        index = self._get_lease_index()
+        if not index:
+            self.lease_misses += 1
+            await self._wait_for_read_index(deadline_s)
+        else:
+            self.lease_hits += 1
+            if index > self.applied_index:
+                await self._await_reader(self._indexes.add_with_index(index), deadline_s)
+        return ReadPoint(self.view, self.applied_index, 0, common_pb2.CONSISTENCY_LEASE)
+
     async def _wait_for_read_index(self, deadline_s: float) -> None:
         if not self.leadership.leader:
             raise self.not_leader_error()
         future = self._indexes.add()
         self._wake()
+        await self._await_reader(future, deadline_s)
+
+    async def _await_reader(self, future: asyncio.Future[None], deadline_s: float) -> None:
         try:
             with call_stats.measure_wait("read index", self._now):
                 async with asyncio.timeout(max(0.0, deadline_s - self._now())):

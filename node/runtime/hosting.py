@@ -303,6 +303,9 @@ class _GroupConsensusStatus:
     def leader_heard_s(self) -> float:
         return self.host.leader_heard_s(self.group)
 
+    def lease_index(self) -> int:
+        return self.host.lease_index(self.group, now_s())
+
     def in_contact(self) -> frozenset[ReplicaId]:
         return self.host.in_contact(self.group)
 

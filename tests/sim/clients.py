@@ -26,6 +26,9 @@ ATTEMPT_S = (0.3, 1.5)  # The range of the timeout for one attempt.
 PAUSE_S = (0.02, 0.2)  # The range of the pause before the next attempt.
 GIVE_UP_S = 8.0
 FOLLOWER_READS = 0.4
+LEASE_READS = 0.5  # The share of LEASE reads, if the clocks are within the bound for leases.
+# The share of LEASE reads that go to a deposed leader, if one still believes that it leads.
+OLD_LEADER_READS = 0.5
 UNKNOWN = float("inf")
 
 
@@ -39,13 +42,15 @@ class Operation:
     number: int
     group: int
     account: bytes
-    value: bytes | None  # None means a linearizable read.
+    value: bytes | None  # None means a read.
     invoked: float
     completed: float = UNKNOWN
     index: int = 0  # The log index of the append, or the applied index that a read saw.
     seen: bytes = b""
     attempts: int = 0
     node: int = 0  # The node that received the last attempt.
+    at_lease: bool = False  # Whether a read has the level LEASE instead of LINEARIZABLE.
+    under_lease: bool = False  # Whether a lease supplied its read index.
 
 
 @dataclass(slots=True)
@@ -54,8 +59,10 @@ class _PendingOperations:
 
     waiting: dict[int, Operation] = field(default_factory=dict)  # By token.
     placed: dict[tuple[int, int], tuple[int, Operation]] = field(default_factory=dict)
-    # Each item is (group, read index, operation).
-    reading: list[tuple[int, int, Operation]] = field(default_factory=list)
+    # Each item is (read index, whether a lease supplied it, operation).
+    reading: list[tuple[int, bool, Operation]] = field(default_factory=list)
+    # The LEASE reads that arrived while the node was paused.
+    unread: list[Operation] = field(default_factory=list)
 
 
 class SimClients:
@@ -97,6 +104,8 @@ class SimClients:
 
     def begin(self, group: int, account: bytes, value: bytes | None) -> Operation:
         operation = Operation(len(self.operations), group, account, value, self.world.now)
+        if value is None and self.world.watch.checks_leases:
+            operation.at_lease = self.world.rng.random() < LEASE_READS
         self.operations.append(operation)
         self._attempt(operation)
         return operation
@@ -109,15 +118,32 @@ class SimClients:
         attempt = operation.attempts
         operation.node = self._choose(operation)
         world.after(world.rng.uniform(*ATTEMPT_S), lambda: self._retry(operation, attempt))
+        node = world.nodes[operation.node]
+        if not operation.at_lease:
+            self._submit(node, operation)
+        elif node.stopped:
+            self._pending[node.number].unread.append(operation)
+        else:
+            self._read_at_lease(node, operation)
+
+    def _read_at_lease(self, node: SimNode, operation: Operation) -> None:
+        """Serve a read under the node's lease without a Raft step, or fall back to ReadIndex."""
+        index = self.world.lease_index(node, operation.group)
+        if index:
+            self._pending[node.number].reading.append((index, True, operation))
+            self._serve_reads(node, operation.group)
+        else:
+            self._submit(node, operation)
+
+    def _submit(self, node: SimNode, operation: Operation) -> None:
         self._tokens += 1
-        self._pending[operation.node].waiting[self._tokens] = operation
+        self._pending[node.number].waiting[self._tokens] = operation
         if operation.value is None:
-            world.deliver_event(operation.node, ReadIndex(operation.group, self._tokens))
+            self.world.deliver_event(node.number, ReadIndex(operation.group, self._tokens))
         else:
             payload = operation.account + b":" + operation.value
-            world.deliver_event(
-                operation.node,
-                Propose(operation.group, self._tokens, EntryKind.COMMAND, payload),
+            self.world.deliver_event(
+                node.number, Propose(operation.group, self._tokens, EntryKind.COMMAND, payload)
             )
 
     def _choose(self, operation: Operation) -> int:
@@ -127,6 +153,8 @@ class SimClients:
         random_probability = FOLLOWER_READS if operation.value is None else 0.1
         if operation.attempts % 3 == 0 or world.rng.random() < random_probability:
             return random_node
+        if operation.at_lease and world.rng.random() < OLD_LEADER_READS:
+            return world.leader(operation.group, choose=min) or random_node
         return world.leader(operation.group) or random_node
 
     def _retry(self, operation: Operation, attempt: int) -> None:
@@ -161,7 +189,7 @@ class SimClients:
                 pending.placed[group, index] = (term, operation)
             case ReadReady(token, group, index):
                 del pending.waiting[token]
-                pending.reading.append((group, index, operation))
+                pending.reading.append((index, False, operation))
                 self._serve_reads(node, group)
             case ProposalRejected() | ProposalDiscarded() | ReadRejected() | ChangeRejected():
                 attempt = operation.attempts
@@ -177,13 +205,22 @@ class SimClients:
     def on_crash(self, node: SimNode) -> None:
         self._pending[node.number] = _PendingOperations()
 
+    def on_resume(self, node: SimNode) -> None:
+        """Serve the reads that waited for a paused node, before it learns what it has missed."""
+        pending = self._pending[node.number]
+        unread, pending.unread = pending.unread, []
+        for operation in unread:
+            self._read_at_lease(node, operation)
+
     def _serve_reads(self, node: SimNode, group: int) -> None:
         pending = self._pending[node.number]
         applied_index = node.disk.applied(group)[0]
         waiting, pending.reading = pending.reading, []
-        for read_group, index, operation in waiting:
-            if read_group == group and index <= applied_index:
+        for index, under_lease, operation in waiting:
+            if operation.group == group and index <= applied_index:
+                if not operation.index:
+                    operation.under_lease = under_lease
                 seen = node.disk.view(group).get(operation.account) or b""
                 self._complete(operation, applied_index, seen)
             else:
-                pending.reading.append((read_group, index, operation))
+                pending.reading.append((index, under_lease, operation))

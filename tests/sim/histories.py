@@ -22,6 +22,9 @@ COMPACTION = (
     CompactionLimits(entries_max=40, follower_bytes_max=1 << 20),
     CompactionLimits(entries_max=8, bytes_max=1_000, follower_bytes_max=800),
 )
+# These rates differ by the greatest ratio at which leases are safe. Some of the clocks that are
+# drawn with `clock_skew` differ by more, and such a history has no LEASE reads.
+EXTREME_CLOCK_RATES = (0.8, 1.0)
 CALM_S = 2.0  # The time before the first fault.
 HEAL_TIME_S = 15.0
 SHRINK_RUNS_MAX = 60
@@ -44,6 +47,7 @@ class HistoryPlan:
     compaction: CompactionLimits
     apply_s: tuple[float, float] | None
     fault_time_s: float = FAULT_TIME_S
+    clock_rates: tuple[float, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,6 +88,7 @@ def draw_plan(seed: int) -> HistoryPlan:
         faults=tuple(draw_faults(draw, nodes + spares, CALM_S, FAULT_TIME_S)),
         compaction=draw.choice(COMPACTION),
         apply_s=draw.choice((None, (0.0, 0.002), (0.005, 0.05))),
+        clock_rates=tuple(draw.choices(EXTREME_CLOCK_RATES, k=5)) if draw.random() < 0.75 else (),
     )
 
 
@@ -108,6 +113,7 @@ def run_history(
         network=plan.network,
         flush_s=plan.flush_s,
         clock_skew=plan.clock_skew,
+        clock_rates=plan.clock_rates,
         apply_s=plan.apply_s,
         settings=RaftSettings(compaction=plan.compaction),
     )

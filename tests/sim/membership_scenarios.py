@@ -216,7 +216,7 @@ def uncommitted_change_does_not_end_rejoin() -> Scene:
     """
     scene = _scene_with_leader(3)
     scene.break_streams(1, 2, 3)
-    scene.advance_time(0.3)
+    scene.advance_time(0.31)
     scene.time_out(2)
     scene.settle(2, 3)
     scene.propose(2, b"acknowledged")

@@ -12,10 +12,11 @@ from contextlib import ExitStack, contextmanager, redirect_stderr
 from dataclasses import dataclass
 from io import StringIO
 
+from tests.sim import lease_scenarios as leases
 from tests.sim.failover_scenarios import FAILOVER_SCENARIOS
 from tests.sim.histories import run_history
 from tests.sim.membership_scenarios import MEMBERSHIP_SCENARIOS
-from tests.sim.scenarios import SCENARIOS
+from tests.sim.scenarios import SCENARIOS, Scenario
 from tests.sim.snapshot_scenarios import SNAPSHOT_SCENARIOS
 from tests.support.mutated import mutated
 
@@ -27,10 +28,14 @@ SEEDS_MAX = 40
 
 @dataclass(frozen=True)
 class Mutant:
-    """A named change to node/consensus, as a diff with each line under the name of its module."""
+    """A named change to node/consensus, as a diff with each line under the name of its module.
+
+    `scenario` is the scenario that was written to detect the change, if that saves a long search.
+    """
 
     name: str
     diff: str
+    scenario: Scenario | None = None
 
     def changes(self) -> dict[str, list[tuple[str, str]]]:
         """Return the (original text, replacement) pairs of this mutant, by module."""
@@ -94,7 +99,7 @@ MUTANTS = (
     Mutant(
         "no pre-vote",
         """election
-        - elif not (self._pre_vote_won or self._transfer_requested) and raft.other_nodes:
+        - elif not (self._pre_vote_won or self._transfer) and raft.other_nodes:
         + elif False:
         - if self._leader_is_alive() and not request.transfer and term > raft.term:
         + if False:""",
@@ -169,6 +174,202 @@ MUTANTS = (
         - installed = raft.journal.term(base.index) != base.term
         + installed = True""",
     ),
+    Mutant(
+        "pre-vote during a promise",
+        """election
+        - and not self._promise.forbids_election()
+        + and True""",
+        leases.promise_outlasts_a_broken_stream,
+    ),
+    Mutant(
+        "campaign during a promise",
+        """election
+        - scheduled_s = max(scheduled_s, self._promise.until_s())
+        + pass""",
+        leases.promise_outlasts_a_broken_stream,
+    ),
+    Mutant(
+        "vote during a promise",
+        """election
+        - if self._promise.forbids_election(given_up):
+        + if False:""",
+        leases.promise_binds_a_vote_after_the_pre_vote,
+    ),
+    Mutant(
+        "forget a promise in a new term",
+        """promise
+        - = self.until_s(), PromiseExpiry()
+        + = self._forgotten_until_s, PromiseExpiry()""",
+        leases.promise_binds_a_vote_after_the_pre_vote,
+    ),
+    Mutant(
+        "forget a promise at a restart",
+        """promise
+        - environment.now + PROMISE_S
+        + environment.now - PROMISE_S""",
+        leases.promise_outlasts_a_restart,
+    ),
+    Mutant(
+        "renew no promise",
+        """heartbeat
+        - self.expiry.at_s = now + PROMISE_S
+        + pass""",
+        leases.promise_outlasts_a_short_election_timeout,
+    ),
+    Mutant(
+        "lease from the acknowledgement",
+        """heartbeat
+        - until_s = sent.sent_s +
+        + until_s = now +""",
+        leases.lease_counts_from_the_heartbeat,
+    ),
+    Mutant(
+        "lease without expiry",
+        """lease
+        - if now < self._peers
+        + if 0 < self._peers""",
+        leases.lease_counts_from_the_heartbeat,
+    ),
+    Mutant(
+        "promise in another term",
+        """promise
+        - if (claim.term, claim.leader) != (raft.term, raft.leader):
+        + if False:""",
+        leases.follower_of_a_newer_leader_promises_nothing,
+    ),
+    Mutant(
+        "report a withdrawn promise",
+        """host
+        - self._peers.withdraw_promise(status.group)
+        + pass""",
+        leases.follower_of_a_newer_leader_promises_nothing,
+    ),
+    Mutant(
+        "count unpromised groups",
+        """heartbeat
+        - and group not in unpromised
+        + and True""",
+        leases.follower_of_a_newer_leader_promises_nothing,
+    ),
+    Mutant(
+        "count a promise for another set",
+        """heartbeat
+        - if ack.led_version == sent.version and
+        + if True and""",
+        leases.follower_of_a_newer_leader_promises_nothing,
+    ),
+    Mutant(
+        "promise while rejoining",
+        """promise
+        - if raft.journal.rejoining:
+        + if False:""",
+        leases.rejoining_follower_promises_nothing,
+    ),
+    Mutant(
+        "promise for a removed replica",
+        """host
+        - self._peers.withdraw_promise(group)
+        + pass""",
+        leases.replaced_follower_promises_nothing,
+    ),
+    Mutant(
+        "promise for another incarnation",
+        """promise
+        - if claim.follower != raft.replica:
+        + if False:""",
+        leases.replaced_follower_promises_nothing,
+    ),
+    Mutant(
+        "assume a promise",
+        """heartbeat
+        - ack.promise_ms
+        + 300""",
+        leases.old_release_promises_nothing,
+    ),
+    Mutant(
+        "reuse heartbeat numbers",
+        """host
+        - Random(seed).getrandbits(52)
+        + 0""",
+        leases.acknowledgement_for_an_earlier_run,
+    ),
+    Mutant(
+        "lease before own commit",
+        """lease
+        - if raft.journal.term(raft.commit_index) != raft.term:
+        + if False:""",
+        leases.no_lease_before_the_first_commit,
+    ),
+    Mutant(
+        "count a removed leader",
+        """lease
+        - raft.is_majority(promised)
+        + 2 * len(promised) > len(raft.configuration.voters)""",
+        leases.lease_needs_a_majority_of_the_latest_voters,
+    ),
+    Mutant(
+        "keep the lease in a transfer",
+        """lease
+        - if self._given_up == self._get_id():
+        + if False:""",
+        leases.transfer_ends_the_lease,
+    ),
+    Mutant(
+        "reuse promises after a transfer",
+        """heartbeat
+        - if led.get(group) == claim and
+        + if group in led and""",
+        leases.transfer_ends_the_lease,
+    ),
+    Mutant(
+        "reuse the lease number",
+        """lease
+        - self._restarted = (term, number + 1)
+        + self._given_up = None""",
+        leases.voter_ignores_an_abandoned_transfer,
+    ),
+    Mutant(
+        "no lease after a failed transfer",
+        """transfer
+        - self._lease.restart()
+        + pass""",
+        leases.voter_ignores_an_abandoned_transfer,
+    ),
+    Mutant(
+        "vote in an abandoned transfer",
+        """promise
+        - return given_up < self._latest_lease
+        + return False""",
+        leases.voter_ignores_an_abandoned_transfer,
+    ),
+    Mutant(
+        "obey a delayed TimeoutNow",
+        """election
+        - or self._promise.forbids_election(transfer):
+        + or False:""",
+        leases.target_ignores_an_abandoned_transfer,
+    ),
+    Mutant(
+        "obey a TimeoutNow after a restart",
+        """promise
+        - or environment.now <= self._forgotten_until_s:
+        + or False:""",
+        leases.target_ignores_an_abandoned_transfer,
+    ),
+    Mutant(
+        "obey an old leader's TimeoutNow",
+        """election
+        - if transfer[0] != self._raft.term or
+        + if False or""",
+        leases.timeout_now_ends_with_its_term,
+    ),
+    Mutant(
+        "no margin for clock drift",
+        """heartbeat
+        - / 1000 / CLOCK_RATE_RATIO_MAX
+        + / 1000""",
+        leases.slow_clock_within_the_bound,
+    ),
 )
 
 
@@ -193,7 +394,8 @@ def apply_mutant(mutant: Mutant) -> Iterator[None]:
 
 def find_detections(mutant: Mutant) -> Iterator[tuple[str, str]]:
     """Yield each scenario, and then the first seed, that detects a mutant, with the failure."""
-    for scenario in (*SCENARIOS, *FAILOVER_SCENARIOS, *MEMBERSHIP_SCENARIOS, *SNAPSHOT_SCENARIOS):
+    general = (*SCENARIOS, *FAILOVER_SCENARIOS, *MEMBERSHIP_SCENARIOS, *SNAPSHOT_SCENARIOS)
+    for scenario in (mutant.scenario,) if mutant.scenario else general:
         failed = _failure(mutant, scenario)
         if failed:
             yield scenario.__name__, failed

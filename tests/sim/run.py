@@ -23,9 +23,12 @@ def count_events(history: History) -> Counter[str]:
             "operations": len(history.operations),
             "acknowledged": len(done),
             "reads": sum(operation.value is None for operation in done),
+            "LEASE reads": sum(operation.at_lease for operation in done),
+            "reads under a lease": sum(operation.under_lease for operation in done),
             "power cuts": history.world.power_cuts,
             "elections": history.elections,
             "faults": len(history.plan.faults),
+            "histories with leases": history.world.watch.checks_leases,
             "histories": 1,
         }
     )

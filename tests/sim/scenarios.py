@@ -111,6 +111,7 @@ def returning_node() -> Scene:
     scene = Scene(3)
     scene.elect(1)
     scene.run_for(0.2)
+    scene.run_for(0.4, 1, 2)  # n3 campaigns only after its promise has expired.
     for _ in range(3):
         scene.time_out(3)
         scene.drop(3)
@@ -337,6 +338,8 @@ def leader_is_found_again() -> Scene:
     scene = Scene(3)
     scene.elect(1)
     scene.run_for(0.2)
+    scene.run_for(0.4, 1, 2)  # n3 campaigns only after its promise has expired.
+    scene.drop(3)
     scene.time_out(3)
     scene.settle()
     scene.run_for(0.2)

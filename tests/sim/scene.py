@@ -83,6 +83,9 @@ class Scene:
     ) -> None:
         self.settings = settings
         self.now = 100.0
+        self.clock_rates: dict[int, float] = {}  # By node; the default is 1.
+        self._clock_lag_s: dict[int, float] = {}
+        self.seeds: dict[int, int] = {}  # The seed for a node's next start, if not its number.
         self.transcript: list[str] = []
         self.watch = SafetyMonitor()
         initial_configuration = Configuration(1, tuple(_replica(n) for n in range(1, voters + 1)))
@@ -114,9 +117,9 @@ class Scene:
     # ---- nodes -----------------------------------------------------------------------------------
 
     def start(self, number: int) -> None:
-        host = RaftHost(number, seed=number, settings=self.settings)
+        host = RaftHost(number, seed=self.seeds.get(number, number), settings=self.settings)
         stored = self.disks[number].load(GROUP)
-        host.add_group(self.now, GROUP, stored, self.disks[number].log(GROUP))
+        host.add_group(self.clock(number), GROUP, stored, self.disks[number].log(GROUP))
         self.watch.on_restart(GROUP, number, stored.hard_state.term)
         self.hosts[number] = host
         self._written[number] = self._durable[number] = 0
@@ -165,13 +168,13 @@ class Scene:
             GROUP, _replica(number), self.initial_configuration, rejoining=True, lost=True
         )
         self.watch.on_disk_lost(GROUP, number)
-        host.add_group(self.now, GROUP, disk.load(GROUP), disk.log(GROUP))
+        host.add_group(self.clock(number), GROUP, disk.load(GROUP), disk.log(GROUP))
 
     def step(self, number: int, *events: Event) -> None:
         """Run a Raft step on a node, and further steps for as long as it has immediate work."""
         inbox = list(events)
         while True:
-            ready = self.hosts[number].step(self.now, inbox, self._durable[number])
+            ready = self.hosts[number].step(self.clock(number), inbox, self._durable[number])
             inbox = self._execute(number, ready)
             if number in self.flushing and self._written[number] > self._durable[number]:
                 self.disks[number].flush()
@@ -216,6 +219,8 @@ class Scene:
             if status.leading:
                 self.watch.on_leader(GROUP, status.term, number)
                 self._note(f"n{number} leads in term {status.term}")
+        for other, host in self.hosts.items():
+            self.watch.check_lease(GROUP, other, host, self.clock(other))
         status_now = self.status(number)
         index = status_now.commit_index
         if not status_now.leading:
@@ -276,6 +281,12 @@ class Scene:
 
     def advance_time(self, seconds: float) -> None:
         self.now += seconds
+        for number, rate in self.clock_rates.items():
+            self._clock_lag_s[number] = self._clock_lag_s.get(number, 0.0) + (1 - rate) * seconds
+
+    def clock(self, number: int) -> float:
+        """Return the time on a node's own clock."""
+        return self.now - self._clock_lag_s.get(number, 0.0)
 
     def campaign(self, number: int) -> None:
         """Let an election timeout pass, and make this node the first to notice it."""
@@ -404,6 +415,10 @@ class Scene:
         status = self.hosts[number].status(GROUP)
         assert status is not None
         return status
+
+    def lease_index(self, number: int) -> int:
+        """Return the read index that a node's lease supplies now, or 0 if it holds no lease."""
+        return self.hosts[number].lease_index(GROUP, self.clock(number))
 
     def configuration(self, number: int) -> Configuration:
         """Return the latest configuration in a node's log."""

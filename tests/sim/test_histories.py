@@ -17,6 +17,7 @@ SEEDS = int(os.environ.get("MAILRAFT_SIM_SEEDS", "100"))
 SEED0 = int(os.environ.get("MAILRAFT_SIM_SEED0", "0"))
 # A chunk of histories is meaningful only if it averages at least this much activity.
 ACKNOWLEDGED_MIN, POWER_CUTS_MIN, ELECTIONS_MIN = 100, 2, 3
+LEASE_READS_MIN = 5
 
 
 @pytest.mark.slow
@@ -25,8 +26,9 @@ def test_every_history_is_safe_and_recovers(first: int) -> None:
     """All safety properties hold during random faults, and the cluster recovers afterwards.
 
     The properties are election safety, log matching, state machine safety, durable majorities,
-    linearizability and no loss of acknowledged writes. The faults are power failures, partitions,
-    loss, reordering, paused nodes, skewed clocks and leadership transfers.
+    linearizability (also of LEASE reads), lease safety and no loss of acknowledged writes. The
+    faults are power failures, partitions, loss, reordering, paused nodes, skewed clocks, leadership
+    transfers and membership changes.
     """
     counts, failure = run_chunk(first, end=min(first + CHUNK, SEED0 + SEEDS))
     if failure:
@@ -35,6 +37,7 @@ def test_every_history_is_safe_and_recovers(first: int) -> None:
     assert counts["acknowledged"] >= ACKNOWLEDGED_MIN * histories, counts
     assert counts["power cuts"] >= POWER_CUTS_MIN * histories, counts
     assert counts["elections"] >= ELECTIONS_MIN * histories, counts
+    assert counts["reads under a lease"] >= LEASE_READS_MIN * counts["histories with leases"]
 
 
 @pytest.mark.parametrize("seed", [223])

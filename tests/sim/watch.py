@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping
 from tests.sim.disk import SimDisk
 
 from mailraft.node.common.interfaces import Configuration, Entry, get_node_number
+from mailraft.node.consensus.host import RaftHost
 
 AppliedEntry = tuple[int, bytes]  # The term and the payload of an entry.
 
@@ -28,17 +29,31 @@ class SafetyMonitor:
         self._committed: dict[tuple[int, int], int] = {}  # Maps (group, node) to its commit index.
         # Maps (group, node) to the highest term that it has revealed.
         self._terms: dict[tuple[int, int], int] = {}
+        self._newest_terms: dict[int, int] = {}  # Maps each group to the term of its newest leader.
+        self.checks_leases = True  # Leases are safe only if the clocks are within their bound.
 
     def on_leader(self, group: int, term: int, node: int) -> bool:
         """Record a leader, and check that its term has no other (election safety, Raft section
         5.2).
         """
         first = self.leaders.setdefault((group, term), node)
+        self._newest_terms[group] = max(term, self._newest_terms.get(group, 0))
         if first != node:
             raise PropertyError(
                 f"election safety: n{first} and n{node} lead group {group} in term {term}"
             )
         return first == node
+
+    def check_lease(self, group: int, node: int, host: RaftHost, now: float) -> None:
+        """Check that a node holds no lease, at `now` on its clock, if a newer leader exists."""
+        status = host.status(group)
+        if status is None or status.term >= self._newest_terms.get(group, 0):
+            return
+        if self.checks_leases and host.lease_index(group, now):
+            raise PropertyError(
+                f"lease safety: n{node} holds a lease on group {group} in term {status.term}, "
+                f"although term {self._newest_terms[group]} has a leader"
+            )
 
     def on_apply(self, group: int, entry: Entry) -> None:
         """Check that all replicas apply the same entry at an index (Raft section 5.4.3)."""

@@ -11,7 +11,7 @@ from __future__ import annotations
 import heapq
 import math
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from random import Random
 from typing import Protocol
@@ -31,6 +31,7 @@ from mailraft.node.common.interfaces import (
     get_node_number,
     replica_id,
 )
+from mailraft.node.consensus.heartbeat import CLOCK_RATE_RATIO_MAX
 from mailraft.node.consensus.host import RaftHost
 from mailraft.node.consensus.messages import (
     AppliedUpTo,
@@ -94,12 +95,15 @@ class Clients(Protocol):
 
     def on_crash(self, node: SimNode) -> None: ...
 
+    def on_resume(self, node: SimNode) -> None: ...
+
 
 class World:
     """A simulated cluster in which each of `nodes` nodes has a replica of each of `groups` groups.
 
     The `spares` additional nodes have replicas that are not members yet. `after` schedules an
-    event, and `run` advances the simulated clock.
+    event, and `run` advances the simulated clock. The rates of the nodes' clocks are `clock_rates`,
+    or else random within `clock_skew`.
     """
 
     def __init__(
@@ -113,6 +117,7 @@ class World:
         settings: RaftSettings | None = None,
         flush_s: tuple[float, float] = (0.0005, 0.01),
         clock_skew: float = 0.0,
+        clock_rates: Sequence[float] = (),
         apply_s: tuple[float, float] | None = None,
     ) -> None:
         self.seed, self.rng = seed, Random(seed)
@@ -146,12 +151,16 @@ class World:
         }
         for node in self.nodes.values():
             node.clock_rate = 1 + self.rng.uniform(-clock_skew, clock_skew)
+            if clock_rates:
+                node.clock_rate = clock_rates[(node.number - 1) % len(clock_rates)]
             node.clock_ahead_s = self.rng.uniform(0, 1000 * clock_skew)
             for group in self.groups:
                 configuration = (
                     initial_configuration if node.number <= nodes else empty_configuration
                 )
                 node.disk.create_group(group, replica_id(node.number, 1), configuration)
+        rates = [node.clock_rate for node in self.nodes.values()]
+        self.watch.checks_leases = max(rates) / min(rates) <= CLOCK_RATE_RATIO_MAX
         for number in self.nodes:
             self.start(number)
 
@@ -245,6 +254,8 @@ class World:
         if node.host is not None and node.stopped:
             node.stopped = False
             self.note(f"n{number} resumes")
+            if self.clients is not None:
+                self.clients.on_resume(node)
             node.host.on_stall(self._clock(node), self._clock(node) - node.stopped_s)
             self._tick(number, node.run_number)
 
@@ -302,6 +313,10 @@ class World:
         return sorted(
             get_node_number(replica) for replica in (*configuration.voters, *configuration.learners)
         )
+
+    def lease_index(self, node: SimNode, group: int) -> int:
+        """Return the read index that a node's lease supplies now, or 0 if it holds no lease."""
+        return node.host.lease_index(group, self._clock(node)) if node.host is not None else 0
 
     def _clock(self, node: SimNode) -> float:
         return self.now * node.clock_rate + node.clock_ahead_s
@@ -518,7 +533,8 @@ class World:
 
     # ---- continuous safety checks ----------------------------------------------------------------
 
-    def leader(self, group: int) -> int | None:
+    def leader(self, group: int, choose: Callable[..., tuple[int, int]] = max) -> int | None:
+        """Return the node that leads a group in the highest term, or with `min` in the lowest."""
         leading = [
             (status.term, number)
             for number, node in self.nodes.items()
@@ -526,7 +542,7 @@ class World:
             and (status := node.host.status(group)) is not None
             and status.leading
         ]
-        return max(leading)[1] if leading else None
+        return choose(leading)[1] if leading else None
 
     def _watch(self, node: SimNode, ready: Ready) -> None:
         assert node.host is not None
@@ -534,6 +550,11 @@ class World:
             if changed.leading:
                 self.watch.on_leader(changed.group, changed.term, node.number)
                 self.note(f"n{node.number} leads group {changed.group} in term {changed.term}")
+                for other in self.nodes.values():
+                    if other.host is not None:
+                        self.watch.check_lease(
+                            changed.group, other.number, other.host, self._clock(other)
+                        )
         disks = {number: other.disk for number, other in self.nodes.items()}
         for group in self.groups:
             status = node.host.status(group)
@@ -542,6 +563,7 @@ class World:
             if not status.leading:
                 self.watch.on_commit_learned(group, node.number, status.commit_index)
             else:
+                self.watch.check_lease(group, node.number, node.host, self._clock(node))
                 term = node.disk.term(group, status.commit_index)
                 self.watch.on_commit(
                     group,

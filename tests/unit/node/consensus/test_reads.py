@@ -30,8 +30,14 @@ class NoopMachine:
 class FakeConsensusStatus:
     """A fake ConsensusStatus for a single replica that has no contact with any other."""
 
+    leased_index = 0
+    level = feature_levels.LEVEL
+
     def leader_heard_s(self) -> float:
         return time.monotonic()
+
+    def lease_index(self) -> int:
+        return self.leased_index
 
     def in_contact(self) -> frozenset[int]:
         return frozenset((7,))
@@ -40,13 +46,15 @@ class FakeConsensusStatus:
         return {7: 10}
 
     def feature_level(self) -> int:
-        return feature_levels.LEVEL
+        return self.level
 
     def watch_durability(self) -> None:
         return
 
 
-def new_replica(*, leader: int = 7, leading: bool = True) -> Replica:
+def new_replica(
+    *, leader: int = 7, leading: bool = True, consensus: FakeConsensusStatus | None = None
+) -> Replica:
     """Return replica 7 of a shard, which is the leader by default."""
     replica = Replica(
         1,
@@ -56,7 +64,7 @@ def new_replica(*, leader: int = 7, leading: bool = True) -> Replica:
         applied_index=10,
         wake=lambda: None,
         now=time.monotonic,
-        consensus=FakeConsensusStatus(),
+        consensus=consensus or FakeConsensusStatus(),
     )
     replica.set_leadership(Leadership(leader, 1, leading=leading))
     return replica

@@ -92,6 +92,9 @@ class FakeShard:
     def leader_heard_s(self) -> float:
         return self.heard_s
 
+    def lease_index(self) -> int:
+        return 0
+
     def in_contact(self) -> frozenset[int]:
         return frozenset({self.replica.replica, *self.others} - self.silent)
 
