@@ -45,7 +45,7 @@ class ReadinessProbe:
             # A replica without a quorum would still answer a local read, although it could not
             # serve any IMAP command.
             await self._client.get_account(
-                account, consistency=Consistency.LINEARIZABLE, deadline_s=deadline_s
+                account, consistency=Consistency.LEASE, deadline_s=deadline_s
             )
         except (errors.AccountNotFoundError, errors.AccountNotAllowedError):
             return None

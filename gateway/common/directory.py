@@ -220,7 +220,7 @@ class AddressDirectory:
     async def _read_from_store(self, name: str) -> DirectoryEntry | None:
         try:
             # A lagging replica does not know a new account, and mail for it would bounce.
-            account = await self._client.get_account(name, consistency=Consistency.LINEARIZABLE)
+            account = await self._client.get_account(name, consistency=Consistency.LEASE)
         except errors.AccountNotFoundError:
             try:
                 alias = await self._client.get_alias(name)

@@ -83,7 +83,7 @@ class KeywordSpellings:
 
     async def _read_inbox(self) -> mailbox_pb2.Mailbox:
         inbox = await self._client.get_mailbox(
-            self._account_id, MailboxRole.INBOX, consistency=Consistency.LINEARIZABLE
+            self._account_id, MailboxRole.INBOX, consistency=Consistency.LEASE
         )
         self._spellings = parse_spellings(inbox.attributes)
         return inbox

@@ -128,7 +128,7 @@ class NameIndex:
         aliases.
         """
         async for account in self._client.list_accounts(
-            page_size=limits.PAGE_SIZE_MAX, consistency=Consistency.LINEARIZABLE
+            page_size=limits.PAGE_SIZE_MAX, consistency=Consistency.LEASE
         ):
             is_reused = bool(account.predecessor_deleted_time_ms)
             yield account.created_time_ms, account.account_id, is_reused

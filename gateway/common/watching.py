@@ -108,7 +108,7 @@ class AccountWatchRegistry:
         mail = self._mail.for_incarnation(account, incarnation)
         while incarnation in self._watchers.get(account, ()):
             try:
-                await mail.get_account(account, consistency=Consistency.LINEARIZABLE)
+                await mail.get_account(account, consistency=Consistency.LEASE)
             except errors.AccountNotFoundError:
                 for watcher in self._watchers.get(account, {}).get(incarnation, ()):
                     watcher.account_deleted()

@@ -186,7 +186,7 @@ async def _find_mailbox(mail: AsyncClient, account: str, mailbox_name: str) -> S
     """
     if not mailbox_name:
         return ()
-    mailboxes = await mail.list_mailboxes(account, consistency=Consistency.LINEARIZABLE)
+    mailboxes = await mail.list_mailboxes(account, consistency=Consistency.LEASE)
     return await asyncio.to_thread(_choose_mailbox, mailboxes, mailbox_name)
 
 

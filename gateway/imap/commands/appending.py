@@ -81,7 +81,7 @@ async def _write_messages(
     if len(uploads) > 1:
         # The store checks the quota for each upload separately, and keeps the uploads of a failed
         # command for a day.
-        state = await mail.get_account(account, consistency=Consistency.LINEARIZABLE)
+        state = await mail.get_account(account, consistency=Consistency.LEASE)
         if 0 < state.quota.max_bytes < state.usage.bytes + sum(map(len, contents)):
             raise NoError("Quota exceeded", "OVERQUOTA")
     with_contents = list(messages)
@@ -171,7 +171,7 @@ async def _handle_replace(connection: ImapConnection, command: c.ReplaceCommand)
         raise NoError("The message to replace does not exist", "NONEXISTENT")
     [uid_set] = selected.to_uid_sets(ranges)
     # Another session may have replaced the same draft, which would then exist twice.
-    page = await mail.get_messages(account, uid_set, consistency=Consistency.LINEARIZABLE)
+    page = await mail.get_messages(account, uid_set, consistency=Consistency.LEASE)
     if not page.messages:
         raise NoError("The message to replace has been expunged", "EXPUNGEISSUED")
     appended = await _append_messages(connection, command.append)

@@ -102,7 +102,7 @@ async def _find_mailbox(connection: ImapConnection, encoded: str | None) -> mail
     if encoded is not None:
         return await folders.find(mail, account, normalize_inbox(unquote(encoded)))
     _, mailbox_id, _ = connection.require_selected().key
-    return await mail.get_mailbox(account, mailbox_id, consistency=Consistency.LINEARIZABLE)
+    return await mail.get_mailbox(account, mailbox_id, consistency=Consistency.LEASE)
 
 
 async def _copy_section(

@@ -113,9 +113,7 @@ async def _handle_expunge(connection: ImapConnection, command: c.ExpungeCommand)
 async def expunge_deleted(connection: ImapConnection, ranges: uids.Ranges) -> None:
     r"""Expunge the messages in the UID ranges that have the \Deleted flag, set by any session."""
     selected, mail, account = connection.require_selected(), connection.mail, connection.account
-    mailbox = await mail.get_mailbox(
-        account, selected.mailbox_id, consistency=Consistency.LINEARIZABLE
-    )
+    mailbox = await mail.get_mailbox(account, selected.mailbox_id, consistency=Consistency.LEASE)
     # Users mostly delete recent mail, so the search starts at the end of the mailbox and stops when
     # all deleted messages are found.
     remaining, end, step = mailbox.deleted_messages, uids.count(ranges), _FIRST_SEARCH_MESSAGES

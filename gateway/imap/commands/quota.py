@@ -26,7 +26,7 @@ async def _handle_get_quota(connection: ImapConnection, command: c.GetQuotaComma
         connection.out.write_untagged("QUOTAROOT ", name, ' ""')
     elif command.root:
         raise NoError("Quota root does not exist", "NONEXISTENT")
-    account_state = await mail.get_account(account, consistency=Consistency.LINEARIZABLE)
+    account_state = await mail.get_account(account, consistency=Consistency.LEASE)
     parts = []
     if account_state.quota.max_bytes:
         used, limit = account_state.usage.bytes, account_state.quota.max_bytes

@@ -68,9 +68,7 @@ async def update(
     Raises NoError if concurrent writers make all attempts fail.
     """
     for _ in range(_ATTEMPTS_MAX):
-        inbox = await mail.get_mailbox(
-            account, MailboxRole.INBOX, consistency=Consistency.LINEARIZABLE
-        )
+        inbox = await mail.get_mailbox(account, MailboxRole.INBOX, consistency=Consistency.LEASE)
         attributes = dict(inbox.attributes)
         change(attributes)
         with suppress(errors.EtagMismatchError):

@@ -107,7 +107,7 @@ def _build_path(mailbox: mailbox_pb2.Mailbox, by_id: dict[str, mailbox_pb2.Mailb
 
 async def read(mail: AsyncClient, account: str) -> MailboxTree:
     """Read the current mailboxes of the account."""
-    mailboxes = await mail.list_mailboxes(account, consistency=Consistency.LINEARIZABLE)
+    mailboxes = await mail.list_mailboxes(account, consistency=Consistency.LEASE)
     return await MailboxTree.build(mailboxes)
 
 
@@ -115,12 +115,12 @@ async def find(
     mail: AsyncClient, account: str, path: str, code: str = "NONEXISTENT"
 ) -> mailbox_pb2.Mailbox:
     """Read one mailbox. Raises NoError with the given response code if it does not exist."""
-    linearizable = Consistency.LINEARIZABLE
+    level = Consistency.LEASE
     if path == INBOX:
-        return await mail.get_mailbox(account, MailboxRole.INBOX, consistency=linearizable)
+        return await mail.get_mailbox(account, MailboxRole.INBOX, consistency=level)
     with suppress(errors.MailboxNotFoundError, errors.BadFieldError):
         levels = path.split(SEPARATOR, LEVELS_MAX)
-        return await mail.get_mailbox_by_path(account, levels, consistency=linearizable)
+        return await mail.get_mailbox_by_path(account, levels, consistency=level)
     # The stored name may contain the separator, or be in another normalization form.
     return (await read(mail, account)).find(path, code)
 

@@ -94,7 +94,7 @@ class SelectedMailbox:
             self.sole_changes = changes
 
     async def read_changes(self, mail: AsyncClient) -> MailboxChanges:
-        """Read the changes to the mailbox since the previous call, with a linearizable read.
+        """Read the changes to the mailbox since the previous call, with a read at the level LEASE.
 
         The result includes every write that was acknowledged before this call. Raises ByeError if
         the mailbox or the account was deleted, or if the change history has expired.
@@ -134,7 +134,7 @@ class SelectedMailbox:
             arrived += await self._classify_changes(sole_changes, changes)
             modseq, uid_next = modseq + 1, sole_changes[-1].uid + 1
         else:
-            async for page in self._iter_change_pages(mail, modseq, Consistency.LINEARIZABLE):
+            async for page in self._iter_change_pages(mail, modseq, Consistency.LEASE):
                 page_vanished = uids.from_flat(page.vanished_ranges)
                 if not page.more:
                     self.index.apply_changes(modseq, page.new_modseq, page.changed, page_vanished)

@@ -100,7 +100,7 @@ async def _read_from_store(
 ) -> dict[str, dict[int, bytes]]:
     # The client session may no longer track this account, and stale flags would stay in the cache.
     changing = any(name in MUTABLE_COLUMNS for name in names)
-    consistency = Consistency.LINEARIZABLE if changing else Consistency.SESSION
+    consistency = Consistency.LEASE if changing else Consistency.SESSION
     values_by_name: dict[str, dict[int, bytes]] = {name: {} for name in names}
     of_content = [name for name in names if name in values.CONTENT_FORMATTERS]
 

@@ -260,15 +260,13 @@ async def test_a_retry_after_the_mailbox_was_created_is_stored_once(
 async def test_a_new_account_is_found_despite_a_lagging_replica(
     mail: AsyncClient, port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Recipients are looked up with linearizable reads, so mail for a new account does not
-    bounce.
-    """
+    """Recipients are looked up with LEASE reads, so mail for a new account does not bounce."""
     get_account = mail.get_account
 
     async def lagging_get_account(
         name: str, consistency: Consistency = Consistency.SESSION
     ) -> object:
-        if consistency != Consistency.LINEARIZABLE:
+        if consistency != Consistency.LEASE:
             raise errors.AccountNotFoundError
         return await get_account(name)
 
