@@ -80,6 +80,7 @@ WRITES = (
 )
 READS = (
     ConsistencyChoice("LINEARIZABLE", {"consistency": Consistency.LINEARIZABLE}),
+    ConsistencyChoice("LEASE", {"consistency": Consistency.LEASE}),
     ConsistencyChoice("QUORUM(2)", {"consistency": Consistency.QUORUM, "replicas": 2}),
     ConsistencyChoice("SESSION", {"consistency": Consistency.SESSION}),
     ConsistencyChoice(

@@ -66,7 +66,7 @@ class Operation:
 
     @property
     def linearizable(self) -> bool:
-        return self.level is Consistency.LINEARIZABLE
+        return self.level in (Consistency.LINEARIZABLE, Consistency.LEASE)
 
     @property
     def visible_before_s(self) -> float:

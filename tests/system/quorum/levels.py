@@ -33,6 +33,7 @@ QUORUM: tuple[Any, ...] = ({"ack": Ack.QUORUM}, {"ack": Ack.REPLICAS, "replicas"
 ACCEPTED: Any = {"ack": Ack.ACCEPTED}
 
 LINEARIZABLE: Any = {"consistency": Consistency.LINEARIZABLE}
+LEASE: Any = {"consistency": Consistency.LEASE}
 QUORUM_OF_ONE: Any = {"consistency": Consistency.QUORUM, "replicas": 1}
 QUORUM_OF_MAJORITY: Any = {"consistency": Consistency.QUORUM}
 QUORUM_OF_ALL: Any = {"consistency": Consistency.QUORUM, "replicas": 3}

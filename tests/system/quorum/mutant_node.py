@@ -14,6 +14,7 @@ from typing import Any
 
 from mailraft.cluster.ops.local.child import ChildProcess
 from mailraft.node.consensus import quorum_reads
+from mailraft.node.consensus.host import RaftHost
 from mailraft.node.mailstore.queries import queries, search
 from mailraft.node.replica.shard import ReadPoint, Replica
 from mailraft.node.services import read_levels
@@ -42,6 +43,12 @@ def _served_as_local(level: common_pb2.Consistency.ValueType) -> None:
 def linearizable_as_local() -> None:
     """Make LINEARIZABLE reads skip the quorum check."""
     _served_as_local(common_pb2.CONSISTENCY_LINEARIZABLE)
+
+
+def lease_never_expires() -> None:
+    """Make a leader rely on the promises of its followers for as long as it leads."""
+    original = RaftHost.lease_index
+    RaftHost.lease_index = lambda host, group, _now: original(host, group, 0.0)
 
 
 def bounded_as_local() -> None:
@@ -99,6 +106,7 @@ MUTANTS: Mapping[str, Callable[[], None]] = {
     mutant.__name__: mutant
     for mutant in (
         linearizable_as_local,
+        lease_never_expires,
         bounded_as_local,
         session_without_token,
         always_complete,

@@ -14,6 +14,7 @@ from tests.system.quorum.levels import (
     ALICE,
     BOUND_MS,
     BOUNDED,
+    LEASE,
     LINEARIZABLE,
     LOCAL,
     MESSAGE,
@@ -43,6 +44,16 @@ pytestmark = pytest.mark.timeout(120)
 
 TIGHT_MS = 500
 TIGHT: Any = {"consistency": Consistency.BOUNDED, "max_staleness_ms": TIGHT_MS}
+# These levels are served while one replica is unreachable.
+WITHOUT_ONE_REPLICA = (
+    LINEARIZABLE,
+    LEASE,
+    QUORUM_OF_ONE,
+    QUORUM_OF_MAJORITY,
+    SESSION,
+    BOUNDED,
+    LOCAL,
+)
 
 
 @pytest.fixture
@@ -87,12 +98,13 @@ async def test_a_leader_that_is_cut_off(proxied: ProxiedCluster, mail: AsyncClie
             await assert_committed(mail, args)
         for args in STRONGER:
             await assert_level_not_met(mail, args)
-        for args in (LINEARIZABLE, QUORUM_OF_ONE, QUORUM_OF_MAJORITY, SESSION, BOUNDED, LOCAL):
+        for args in WITHOUT_ONE_REPLICA:
             await read(mail, args)
 
         for args in (*QUORUM, *STRONGER, ACCEPTED):
             await assert_rejected(write(isolated, **with_short_deadline(args)), *NO_COMMIT)
-        await assert_rejected(read(mail, pin_to(leader, LINEARIZABLE)), *NO_QUORUM)
+        for args in (LINEARIZABLE, LEASE):
+            await assert_rejected(read(mail, pin_to(leader, args)), *NO_QUORUM)
         for args in (QUORUM_OF_MAJORITY, QUORUM_OF_ALL):
             await assert_rejected(read(mail, pin_to(leader, args)), errors.QuorumUnavailableError)
         newest = mail.session.state_of(ALICE)
@@ -146,14 +158,15 @@ async def test_a_follower_that_lags(proxied: ProxiedCluster, mail: AsyncClient) 
         await assert_committed(mail, args)
     for args in STRONGER:
         await assert_level_not_met(mail, args)
-    for args in (LINEARIZABLE, QUORUM_OF_ONE, QUORUM_OF_MAJORITY, SESSION, BOUNDED, LOCAL):
+    for args in WITHOUT_ONE_REPLICA:
         await read(mail, args)
         await read(mail, pin_to(other, args))
 
     assert await count(mail, pin_to(lagging, LOCAL)) == before
     assert await count(mail, pin_to(lagging, QUORUM_OF_ONE)) == before
     await assert_rejected(read(mail, pin_to(lagging, SESSION)), errors.ReplicaLaggingError)
-    await assert_rejected(read(mail, pin_to(lagging, LINEARIZABLE)), *NO_QUORUM)
+    for args in (LINEARIZABLE, LEASE):
+        await assert_rejected(read(mail, pin_to(lagging, args)), *NO_QUORUM)
     await assert_rejected(
         read(mail, pin_to(lagging, QUORUM_OF_MAJORITY)), errors.ReplicaLaggingError
     )

@@ -15,6 +15,7 @@ from tests.system.quorum.levels import (
     ACCEPTED,
     ALICE,
     BOUNDED,
+    LEASE,
     LINEARIZABLE,
     LOCAL,
     NO_COMMIT,
@@ -68,6 +69,7 @@ async def test_a_leader_that_is_stopped_and_continued(
                     )
                 for args in (
                     LINEARIZABLE,
+                    LEASE,
                     QUORUM_OF_ONE,
                     QUORUM_OF_MAJORITY,
                     SESSION,
@@ -86,8 +88,8 @@ async def test_a_leader_that_is_stopped_and_continued(
 
 
 async def assert_no_stale_reads(mail: AsyncClient, node: int, newest: int) -> None:
-    """Assert that the node serves LINEARIZABLE, SESSION and BOUNDED reads up to date or not at
-    all.
+    """Assert that the node serves LINEARIZABLE, LEASE, SESSION and BOUNDED reads up to date or not
+    at all.
     """
 
     async def check_level(args: Any) -> None:
@@ -98,7 +100,7 @@ async def assert_no_stale_reads(mail: AsyncClient, node: int, newest: int) -> No
                 continue
             assert total >= newest, f"{args} returned {total} of {newest} messages"
 
-    await asyncio.gather(*(check_level(args) for args in (LINEARIZABLE, SESSION, TIGHT)))
+    await asyncio.gather(*(check_level(args) for args in (LINEARIZABLE, LEASE, SESSION, TIGHT)))
 
 
 async def assert_no_stale_write(resumed: AsyncClient, args: Any) -> None:

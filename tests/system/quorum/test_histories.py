@@ -43,9 +43,9 @@ async def run_under_fault(
 async def test_every_level_keeps_its_promise(proxied: ProxiedCluster, fault: Fault) -> None:
     """Every read consistency level keeps its guarantee under the fault.
 
-    LINEARIZABLE reads miss no write. A session reads its own writes, never goes back, and writes
-    after what it has read. BOUNDED reads stay within the bound, and LOCAL reads return a prefix.
-    Reported ages and completeness flags are true.
+    LINEARIZABLE and LEASE reads miss no write. A session reads its own writes, never goes back, and
+    writes after what it has read. BOUNDED reads stay within the bound, and LOCAL reads return a
+    prefix. Reported ages and completeness flags are true.
     """
     verdict = await run_under_fault(proxied, fault, READS_MIN, seed=10 + FAULTS.index(fault))
     assert not verdict.violations, verdict.violations[:3]

@@ -13,6 +13,7 @@ from tests.system.quorum.levels import (
     ALICE,
     BOUND_MS,
     BOUNDED,
+    LEASE,
     LINEARIZABLE,
     LOCAL,
     MESSAGE,
@@ -62,7 +63,8 @@ async def test_every_level_is_met_when_all_are_up(cluster: LocalCluster, mail: A
     assert not served.committed
     assert not receipt.recipients[0].message_id
     assert await mail.wait_committed(ALICE, receipt.request_id)
-    assert (await read(mail, LINEARIZABLE)).age_ms == 0
+    for args in (LINEARIZABLE, LEASE):
+        assert (await read(mail, args)).age_ms == 0
     for args, replicas in ((QUORUM_OF_ONE, 1), (QUORUM_OF_MAJORITY, 2), (QUORUM_OF_ALL, 3)):
         assert (await read(mail, args)).replicas == replicas
     async with asyncio.timeout(30):  # The replicas may still be applying the last write.
@@ -111,7 +113,7 @@ async def test_levels_with_one_node_down(cluster: LocalCluster, mail: AsyncClien
             write(mail, **with_short_deadline(args)), errors.QuorumUnavailableError
         )
     assert await count(mail, LINEARIZABLE) == before
-    for args in (QUORUM_OF_ONE, QUORUM_OF_MAJORITY, SESSION, BOUNDED, LOCAL):
+    for args in (LEASE, QUORUM_OF_ONE, QUORUM_OF_MAJORITY, SESSION, BOUNDED, LOCAL):
         await read(mail, args)
     await assert_rejected(
         read(mail, with_short_deadline(QUORUM_OF_ALL)), errors.QuorumUnavailableError
@@ -174,7 +176,7 @@ async def test_levels_with_two_nodes_down(cluster: LocalCluster, mail: AsyncClie
     assert (await read(mail, BOUNDED)).age_ms <= BOUND_MS
     for args in (*QUORUM, *STRONGER, ACCEPTED):
         await assert_rejected(write(mail, **with_short_deadline(args)), *NO_COMMIT)
-    for level in (LINEARIZABLE, QUORUM_OF_MAJORITY, QUORUM_OF_ALL):
+    for level in (LINEARIZABLE, LEASE, QUORUM_OF_MAJORITY, QUORUM_OF_ALL):
         await assert_rejected(read(mail, with_short_deadline(level)), *NO_QUORUM)
     await asyncio.sleep(max(0.0, bounded_since_s + BOUND_MS / 1000 + 0.5 - time.monotonic()))
     await assert_rejected(

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from tests.system.quorum.levels import (
     ALICE,
+    LEASE,
     LINEARIZABLE,
     LOCAL,
     QUORUM_OF_MAJORITY,
@@ -133,7 +134,7 @@ async def test_each_zone_is_rejected_when_a_zone_is_down(
     zoned.kill(neighbour)  # Now a whole zone is down, possibly with the leader.
     await assert_committed(mail, replicas(3))
     assert await missing_zones(mail) == [ZONES[shared]]
-    for args in (LINEARIZABLE, QUORUM_OF_MAJORITY, SESSION, LOCAL):
+    for args in (LINEARIZABLE, LEASE, QUORUM_OF_MAJORITY, SESSION, LOCAL):
         await read(mail, args)
     await assert_rejected(
         write(mail, **with_short_deadline(replicas(4))), errors.QuorumUnavailableError

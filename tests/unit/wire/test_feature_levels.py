@@ -30,7 +30,7 @@ from mailraft.node.engine.errors import UnknownRecordFormatError as UnknownFolde
 from mailraft.node.engine.store import Store
 from mailraft.node.mailstore.errors import UnknownFormatError
 from mailraft.node.services.base import HandlerCall
-from mailraft.v1 import admin_pb2, cluster_pb2
+from mailraft.v1 import admin_pb2, cluster_pb2, common_pb2
 from mailraft.wire import errors, feature_levels
 from meta_driver import MetaDriver, get_rejection_reason, make_initial_map
 from observed_cluster import make_observation, with_silent_node
@@ -83,6 +83,14 @@ def test_command_is_rejected_below_its_level() -> None:
     with pytest.raises(errors.FeatureNotEnabledError, match=r"upgrade every node to 0\.3\.0"):
         feature_levels.check(admit, 1)
     feature_levels.check(admit, 2)
+
+
+def test_lease_cannot_become_the_default_while_old_nodes_may_run() -> None:
+    """A node of 0.4.0 would reject every read without a level if the default were LEASE."""
+    command = meta_pb2.MetaCommand()
+    command.change_settings.settings.default_consistency = common_pb2.CONSISTENCY_LEASE
+    with pytest.raises(errors.FeatureNotEnabledError):
+        feature_levels.check(command, feature_levels.LEASE_READS - 1)
 
 
 @pytest.mark.slow
