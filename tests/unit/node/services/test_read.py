@@ -388,6 +388,7 @@ async def test_a_long_page_ends_where_its_reply_is_full(monkeypatch):
         for count in (99, 100, 101, 200):
             size_bytes = type(full_page)(messages=full_page.messages[:count]).ByteSize()
             monkeypatch.setattr(base, "REPLY_MAX_BYTES", size_bytes + 1)
+            request.page_size -= 1  # The page cache assumes that the size limit is a constant.
             page = await calls.messages.ListMessages(request)
             assert page.messages[:] == full_page.messages[:count]
             assert page.next_page_token
