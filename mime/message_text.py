@@ -18,6 +18,10 @@ from mailraft.mime.fields import BYTE_ORDER_MARK, FIELDS_MAX
 from mailraft.mime.folding import fold_in_pieces
 from mailraft.mime.parts import MimePart, parse_parts
 
+# Increase this whenever extract_searchable_text returns a different text for any message, including
+# through a change of the MIME parser or of folding. Nodes then rebuild their search index.
+TEXT_VERSION = 1
+
 # Only the beginning of a message is searched. Large messages are mostly attachments.
 MESSAGE_MAX_BYTES = 4 * 1024 * 1024
 TEXT_MAX_CHARS = 1024 * 1024  # The limit for the decoded body text.

@@ -76,6 +76,7 @@ from mailraft.node.replica.shard import Replica
 from mailraft.node.runtime.hosting import ReplicaManager
 from mailraft.node.runtime.housekeeper import STEP_MESSAGES, Housekeeper
 from mailraft.node.runtime.loop import Runtime, now_s
+from mailraft.node.search_index.manager import SearchIndex
 from mailraft.node.services.base import BoundService
 from mailraft.node.services.reparse import Reparser
 from mailraft.v1 import cluster_pb2, error_pb2
@@ -129,6 +130,7 @@ class NodeOptions:
     scrub_bytes_per_s: int = BYTES_PER_S  # 0 disables automatic scrub passes.
     connections_max: int = CONNECTIONS_MAX  # Further connections are closed.
     caller_limits: CallerLimits = CallerLimits()  # noqa: RUF009  # immutable
+    search_index: bool = True
     peer_address: str | None = None  # With None, peers send their Raft messages over gRPC.
 
 
@@ -217,7 +219,17 @@ class NodeServer:
                 directory, maps, runtime, hosting, self.digest_exchange, self._copies, files
             )
             self._scrub = self._new_scrub(files)
+            self.search_index = self._new_search_index(metrics)
+            resources.callback(self.search_index.close)
             self._cleanups.callback(resources.pop_all().close)
+
+    def _new_search_index(self, metrics: NodeMetrics) -> SearchIndex:
+        options = self._options
+        index = SearchIndex(
+            options.data_dir, self._store, self.replicas, metrics, enabled=options.search_index
+        )
+        self._space.on_update = index.on_disk_space
+        return index
 
     def _new_scrub(self, files: FileDamageHandler) -> Scrub:
         options, replicas = self._options, self._runtime.replicas
@@ -249,7 +261,13 @@ class NodeServer:
         options, runtime = self._options, self._runtime
         server = self._new_server()
         health_service = await services.register(
-            server, self, self.cluster, self._version, self._stopping, extra=extra
+            server,
+            self,
+            self.cluster,
+            self._version,
+            self._stopping,
+            extra=extra,
+            index=self.search_index,
         )
         peers = self._add_node_services(server)
         if options.peer_address is not None:
@@ -288,6 +306,7 @@ class NodeServer:
         self._start_task(collect_garbage(self._space, self._store.collect_garbage), "garbage")
         self._start_task(self._scrub.run(), "scrub")
         self._start_task(self._repairs.run(), "repairs")
+        self._start_task(self.search_index.run(), "search index")
         housekeeper = Housekeeper(
             self._replicas_to_maintain, now_s=self.now_s, stamp_ms=self.stamp_ms, settle=self.settle
         )
@@ -448,6 +467,7 @@ class NodeServer:
                 adopted = self.cluster.epoch
                 self._streams.refresh()
                 await self._runtime.run_between_steps(lambda: hosting.apply_map(removal.may_remove))
+                self.search_index.refresh()
 
     def _replicas_to_maintain(self) -> Iterable[Replica]:
         """Return the replicas to maintain, or none until a majority agrees with the local clock.
@@ -467,6 +487,7 @@ class NodeServer:
         return self._cached_name[1]
 
     def replica_for_account(self, account_id: str) -> Replica:
+        self.search_index.pacer.note_activity()
         shard = self.cluster.shard_of_slot(compute_slot(account_id))
         replica = self._runtime.replicas.get(shard)
         if replica is None:

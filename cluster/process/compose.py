@@ -178,6 +178,7 @@ def _build_node(settings: NodeSettings, account_key: bytes) -> ManagedServer:
         account_key=account_key,
         audit_file=settings.audit_file or settings.data_dir / "audit.jsonl",
         scrub_bytes_per_s=settings.scrub_bytes_per_s,
+        search_index=settings.search_index,
         connections_max=settings.connections_max,
         caller_limits=build_caller_limits(settings),
     )

@@ -237,6 +237,12 @@ class NodeSettings(ServerSettings):
 
     With 0, the node scrubs only on request (`mailraft check repair`).
     """
+    search_index: bool = True
+    """Keep the text of all messages in `data_dir`/search-index, for fast searches of their bodies.
+
+    Without the index, a search has the same results but must read every message. Turning the index
+    off deletes it.
+    """
     native_core: bool = True
     """Use the native core, if a C++ compiler was present during installation.
 

@@ -69,6 +69,32 @@ class NodeMetrics:
             ("peer", "transport", "reason"),
             registry=registry,
         )
+        self.index_pending = Gauge(
+            "mailraft_search_index_pending_accounts",
+            "Accounts whose search index awaits an update. 0 means that the index is complete.",
+            registry=registry,
+        )
+        self.index_bytes = Gauge(
+            "mailraft_search_index_bytes",
+            "Size of the search index on disk, in bytes.",
+            registry=registry,
+        )
+        self.index_messages = Counter(
+            "mailraft_search_index_messages_total",
+            "Messages added to the search index.",
+            registry=registry,
+        )
+        self.index_lookups = Counter(
+            "mailraft_search_index_lookups_total",
+            "Pages of text searches, by outcome: used the index of the account, or unavailable.",
+            ("outcome",),
+            registry=registry,
+        )
+        self.index_errors = Counter(
+            "mailraft_search_index_errors_total",
+            "Failures to read or write the search index. A damaged index is rebuilt automatically.",
+            registry=registry,
+        )
         self.clock_skew = Gauge(
             "mailraft_clock_skew_seconds",
             "Seconds by which this node's wall clock is ahead of its peers' clocks, or of "

@@ -77,6 +77,8 @@ class DiskSpace:
         self._usage = DiskUsage(0, 0)
         self._warned = False
         self.full = False
+        # This is called with the free space and the reserve, in bytes, after each measurement.
+        self.on_update: Callable[[int, int], None] = lambda _free, _reserve: None
 
     def update(self, usage: DiskUsage) -> None:
         """Update the state from a new measurement of the disk, and log any change."""
@@ -97,6 +99,7 @@ class DiskSpace:
         if warn and not self._warned:
             log.warning("the disk is %.0f %% full", 100 * usage.used_ratio)
         self._warned = warn
+        self.on_update(usage.free_bytes, reserve_bytes)
 
     def admit(self, command: command_pb2.Command, voters: Sequence[ReplicaId]) -> None:
         """Check that there is enough disk space for a leader to propose a command to `voters`.

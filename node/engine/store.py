@@ -254,6 +254,17 @@ class Store:
         generation = self._state(group).metadata.generation
         return self._backend.get(keys.BODY, keys.body(group, generation, index, ordinal))
 
+    def generation(self, group: GroupId) -> int:
+        """Return the number of the generation that holds a group's current state."""
+        return self._state(group).metadata.generation
+
+    def body_reader(self, group: GroupId) -> Callable[[int, int], bytes | None]:
+        """Return a function like `body` for the current generation, which any thread may call."""
+        backend, generation = self._backend, self.generation(group)
+        return lambda index, ordinal: backend.get(
+            keys.BODY, keys.body(group, generation, index, ordinal)
+        )
+
     def bodies(self, group: GroupId, *, after: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
         """Iterate over the keys and bodies of a group's applied entries, starting after `after`.
 

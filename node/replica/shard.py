@@ -312,7 +312,8 @@ class Replica:
         """Register a listener for the effects of each applied entry, and return its unsubscriber.
 
         The listener is called on leaders and followers alike, once the effects are readable. It
-        receives at least the effects on account records. It must be fast and must not raise.
+        receives at least the effects on account records. It is also called, without effects, when a
+        snapshot is installed and when the replica stops. It must be fast and must not raise.
         """
         self._listeners.append(listener)
         return lambda: self._listeners.remove(listener)
@@ -615,8 +616,7 @@ class Replica:
                 if isinstance(result.effects, EffectRows)
                 else result.effects
             )
-            for listener in tuple(self._listeners):
-                listener(effects)
+            self._notify_listeners(effects)
 
     def on_snapshot_installed(self, view: LiveView, index: int) -> None:
         """Switch to the state of an installed snapshot.
@@ -637,6 +637,7 @@ class Replica:
                     )
                 )
         self._notify_applied()
+        self._notify_listeners(())
 
     def stop(self, reason: str) -> None:
         """Stop the replica: fail all waiting calls, and reject new ones."""
@@ -650,6 +651,11 @@ class Replica:
         self._appended.clear()
         self._proposed.clear()
         self._indexes.stop(errors.ShuttingDownError(reason))
+        self._notify_listeners(())
+
+    def _notify_listeners(self, effects: tuple[Effect, ...]) -> None:
+        for listener in tuple(self._listeners):
+            listener(effects)
 
     def _fail_proposed(self, token: int, error: errors.MailraftError) -> None:
         for pending in self._proposed.pop(token, []):

@@ -9,6 +9,7 @@ import grpc
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
+from mailraft.node.search_index.manager import SearchIndex
 from mailraft.node.services.accounts import logins, mailboxes
 from mailraft.node.services.accounts.accounts import AccountHandler
 from mailraft.node.services.base import BoundService, NodeBackend, bind_service, create_grpc_handler
@@ -35,6 +36,7 @@ def create_services(
     stopping: asyncio.Event,
     *,
     pages: PageCache | None = None,
+    index: SearchIndex | None = None,
 ) -> list[BoundService]:
     """Create the handlers of a node and bind them to the services of mailraft.v1.
 
@@ -55,7 +57,7 @@ def create_services(
             moves,
             waiting,
             messages.ListingHandler(steps, pages or PageCache()),
-            SearchHandler(steps),
+            SearchHandler(steps, index),
             ThreadHandler(steps),
             WatchHandler(node, stopping),
             WatchShardHandler(stopping),
@@ -80,6 +82,7 @@ async def register(
     extra: Sequence[BoundService] = (),
     shards: NodeBackend | None = None,
     pages: PageCache | None = None,
+    index: SearchIndex | None = None,
 ) -> health.aio.HealthServicer:
     """Add the mailraft.v1, health and reflection services to a server that has not started yet.
 
@@ -91,12 +94,13 @@ async def register(
     can also be passed as `shards`, its name in release 0.3.0. Set the event `stopping` before
     `server.stop()` to end the streams that never end by themselves. `extra` lists additional
     services to serve, such as those of the control plane. `pages` replaces the default page cache.
+    Without an `index`, searches read every message.
     """
     node = shards if node is None else node
     if node is None or maps is None or version is None:
         raise TypeError("register() requires the arguments node, maps and version")
     stopping = stopping or asyncio.Event()
-    services = [*create_services(node, maps, version, stopping, pages=pages), *extra]
+    services = [*create_services(node, maps, version, stopping, pages=pages, index=index), *extra]
     handlers = [create_grpc_handler(each, node) for each in services]
     server.add_generic_rpc_handlers((*handlers, tunnel.create_handler(handlers, stopping)))
     names = [each.descriptor.full_name for each in services]

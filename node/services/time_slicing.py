@@ -12,7 +12,7 @@ import asyncio
 import math
 import time
 from collections import deque
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Awaitable, Generator, Iterator, Sequence
 from typing import TYPE_CHECKING, TypeVar
 
 from mailraft.node.common.interfaces import LiveView, View
@@ -131,18 +131,22 @@ class ReadScheduler:
             ) from None
 
     async def run(
-        self, work: Generator[None, None, Result], view: PinnableView, call: HandlerCall
+        self,
+        work: Generator[Awaitable[None] | None, None, Result],
+        view: PinnableView,
+        call: HandlerCall,
     ) -> Result:
         """Run the generator `work` in time slices, starting immediately, and return its result.
 
         The generator yields wherever it may be paused, and `view` is pinned before the first pause.
-        Raises DeadlineExceededError if the call's deadline passes.
+        If it yields an awaitable, the pause lasts until that is done. Raises DeadlineExceededError
+        if the call's deadline passes.
         """
         while True:
             start_s = time.monotonic()
             self._until_s = start_s + READ_SLICE_S
             try:
-                next(work)
+                awaited = next(work)
             except StopIteration as done:
                 result: Result = done.value
                 return result
@@ -150,7 +154,7 @@ class ReadScheduler:
                 elapsed_s = time.monotonic() - start_s
                 self._share_repaid_s = max(self._share_repaid_s, start_s) + elapsed_s / READ_SHARE
             view.pin()
-            await asyncio.sleep(0)
+            await (asyncio.sleep(0) if awaited is None else awaited)
             await self.wait_for_slice(call)
 
     def _compute_delay_s(self) -> float:

@@ -6,7 +6,7 @@ its thread. Any other condition raises FILTER_UNSUPPORTED.
 Header text comes from Derived. For a field that Derived lacks or has truncated, the message itself
 must be read. This module does no I/O, so predicates use three-valued logic: a predicate returns
 None if its result depends on text or thread keywords that have not been read. The caller then reads
-them and evaluates the predicate again.
+them and evaluates the predicate again. Text need not be read if the search index has a verdict.
 """
 
 from __future__ import annotations
@@ -18,9 +18,14 @@ from mailraft.internal.v1 import record_pb2
 from mailraft.mime.folding import build_matcher
 from mailraft.mime.message_text import SearchableText
 from mailraft.node.mailstore.errors import MailstoreError, bad_field_error, mailbox_not_found_error
+from mailraft.node.mailstore.queries.text_conditions import (
+    TextCondition,
+    TextVerdicts,
+    parse_text_conditions,
+)
 from mailraft.v1 import error_pb2, message_pb2, search_pb2
 from mailraft.wire import tokens
-from mailraft.wire.derived_text import fold_field, get_header_values
+from mailraft.wire.derived_text import fold_field
 
 LEVELS_MAX = 16
 NODES_MAX = 256
@@ -90,7 +95,7 @@ class FilterCompiler:
 
     `mailbox` is the number of the mailbox that is searched, or 0 for all mailboxes. With
     `record_only`, as used by ListMessages, conditions that need more than the message record are
-    rejected.
+    rejected. The predicate uses the `verdicts` that the search index adds while the search runs.
     """
 
     def __init__(
@@ -100,7 +105,9 @@ class FilterCompiler:
         get_thread_keywords: ThreadKeywordsLookup,
         *,
         record_only: bool = False,
+        verdicts: TextVerdicts | None = None,
     ) -> None:
+        self._verdicts = verdicts or TextVerdicts()
         self._mailbox, self._check = mailbox, check_uid_validity
         self._get_thread_keywords, self._record_only = get_thread_keywords, record_only
         self._nodes = 0
@@ -226,37 +233,41 @@ class FilterCompiler:
                 expected = condition.has_attachment
                 return lambda each: each.derived.has_attachment == expected
             case "header":
-                return self._compile_header(condition.header.name.lower(), condition.header.value)
+                return self._compile_header(condition)
             case _:
-                return self._compile_text(condition.text.field, condition.text.value)
+                return self._compile_text(condition)
 
-    def _compile_header(self, name: str, value: str) -> MessagePredicate:
+    def _compile_header(self, condition: search_pb2.MessageFilter) -> MessagePredicate:
+        name = condition.header.name.lower()
         if not name:
             raise bad_field_error("filter: header.name must not be empty")
-        if get_header_values(message_pb2.Derived(), name) is not None:
-            return _match_derived_header(name, value)
-        return _match_full_header(name, build_matcher(value))
+        in_text, in_derived = parse_text_conditions(condition)
+        if in_derived:
+            return _match_derived_header(name, condition.header.value)
+        return self._match_condition(*in_text)
 
-    def _compile_text(self, field: search_pb2.TextField.ValueType, value: str) -> MessagePredicate:
+    def _compile_text(self, condition: search_pb2.MessageFilter) -> MessagePredicate:
+        field, value = condition.text.field, condition.text.value
         if not value:
             raise bad_field_error("filter: text.value must not be empty")
         if field in _TEXT_FIELDS:
             return _match_derived_header(_TEXT_FIELDS[field], value)
-        contains = build_matcher(value)
-        in_body = _match_text(lambda text: contains(text.body))
-        match field:
-            case search_pb2.TEXT_FIELD_BODY:
-                return in_body
-            case search_pb2.TEXT_FIELD_WHOLE:
-                in_header = _match_text(lambda text: any(contains(each) for _, each in text.fields))
-                return _combine(True, [in_header, in_body])
-            case search_pb2.TEXT_FIELD_ANY | search_pb2.TEXT_FIELD_UNSPECIFIED:
-                fields = _TEXT_FIELDS.values()  # tidy: a plain dict
-                return _combine(
-                    True, [*(_match_derived_header(each, value) for each in fields), in_body]
-                )
-            case _:
-                raise bad_field_error("filter: text.field has an unknown value")
+        in_text, in_derived = parse_text_conditions(condition)
+        if not in_text:
+            raise bad_field_error("filter: text.field has an unknown value")
+        fields = _TEXT_FIELDS.values() if in_derived else ()  # tidy: a plain dict
+        tests = [_match_derived_header(each, value) for each in fields]
+        return _combine(True, [*tests, *map(self._match_condition, in_text)])
+
+    def _match_condition(self, condition: TextCondition) -> MessagePredicate:
+        verdicts = self._verdicts
+
+        def test(each: SearchCandidate) -> bool | None:
+            if each.text is None:
+                return verdicts.get(condition, each.record.message)
+            return condition.matches(each.text)
+
+        return test
 
 
 def _combine(decisive: bool, tests: Sequence[MessagePredicate]) -> MessagePredicate:
@@ -277,31 +288,24 @@ def _combine(decisive: bool, tests: Sequence[MessagePredicate]) -> MessagePredic
     return test
 
 
-def _match_text(matches: Callable[[SearchableText], bool]) -> MessagePredicate:
-    return lambda each: None if each.text is None else matches(each.text)
-
-
-def _match_full_header(name: str, contains: Callable[[str], bool]) -> MessagePredicate:
-    return _match_text(
-        lambda text: any(
-            name == field and contains(field_value) for field, field_value in text.fields
-        )
-    )
-
-
 def _match_derived_header(name: str, value: str) -> MessagePredicate:
     """Return a predicate that searches a header field in a message's parsed metadata.
 
     If the metadata was truncated, the predicate falls back to the full header of the message.
     """
     contains = build_matcher(value, name)
-    in_text = _match_full_header(name, lambda field_value: contains(field_value.replace('"', "")))
 
     def test(each: SearchCandidate) -> bool | None:
         field_value = each.fold_field(name)
         if field_value is not None and contains(field_value):
             return True
-        return in_text(each) if each.derived.truncated else False
+        if not each.derived.truncated:
+            return False
+        if each.text is None:
+            return None
+        return any(
+            name == field and contains(text.replace('"', "")) for field, text in each.text.fields
+        )
 
     return test
 

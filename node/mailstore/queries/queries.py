@@ -336,7 +336,11 @@ def get_body(view: View, account_id: str, index: int, ordinal: int) -> BodyRow:
 def get_message_body(
     view: View, account_id: str, number: int, account_record: KnownAccount = None
 ) -> BodyRow:
-    record = get_message(view, account_id, number, account_record)
+    return locate_body(view, get_message(view, account_id, number, account_record))
+
+
+def locate_body(view: View, record: record_pb2.MessageRecord) -> BodyRow:
+    """Return the body of a message whose record is in the view, even if it is expunged."""
     position = record.body
     index, ordinal = position.index, position.ordinal
     if record.size_bytes > rules.UPLOAD_PART_MIN_BYTES:  # A smaller body cannot have several parts.

@@ -10,6 +10,10 @@ The requested sort order determines the strategy:
   ones after the previous page, pausing whenever its time slice expires. The search is rejected if
   the scope has more than SORTED_MAX messages.
 
+If the search index can decide conditions on text, both strategies read only the records of possible
+matches (see search_rows.py). A page of a scan then pauses when its time slice expires, and it ends
+when it is full or has used up the time that the search index allows.
+
 The position of a message in the order does not change when it is moved or copied (see
 search_scans.py). In a full sort, the message number breaks ties. When threads are collapsed, a
 message is listed if no other match in its thread sorts before it (see threads.py).
@@ -31,16 +35,19 @@ from mailraft.mime import subjects
 from mailraft.mime.collation import casefold_key
 from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
-from mailraft.node.mailstore.queries import deleted_mailboxes, queries, search_scans
+from mailraft.node.mailstore import rules
+from mailraft.node.mailstore.queries import deleted_mailboxes, queries, search_rows, search_scans
 from mailraft.node.mailstore.queries.filters import (
     MessagePredicate,
     SearchCandidate,
     unsupported_error,
 )
+from mailraft.node.mailstore.queries.text_conditions import Pause, TextIndex
 from mailraft.node.mailstore.queries.threads import ThreadCollapser, ThreadReader
 from mailraft.wire.derived_text import format_address
 
 EXAMINED_MAX = 2_000  # The maximum number of messages that one page of an index scan examines.
+UIDS_MAX = 100_000  # A page that lists only UIDs ends once it has this many.
 SORTED_MAX = 10_000  # The maximum number of messages in the scope of a full sort.
 SORT_KEYS_MAX = 4
 # Text is sorted by a prefix of this length, because page tokens contain the sort key.
@@ -96,6 +103,9 @@ class SearchQuery:
     by_number: bool = True
     # Ascending UID ranges that contain all matches, or empty if no such restriction is known.
     uids: Sequence[tuple[int, int]] = ()
+    index: TextIndex | None = None  # With an index, the view must be pinned.
+    # The caller needs only UIDs, so an indexed search may return matches in SearchPage.uids.
+    uids_only: bool = False
 
 
 @dataclass(slots=True)
@@ -112,6 +122,8 @@ class SearchPage:
     # When threads are collapsed: for each message number, the earlier messages of its thread whose
     # match depends on their text. The message is omitted if any of them matches.
     earlier_candidates: dict[int, _Records] = field(default_factory=dict)
+    # Further matches, in no particular order. Those after `next_position` must be ignored.
+    uids: list[int] = field(default_factory=list)
 
     def add(
         self,
@@ -134,7 +146,7 @@ class SearchPage:
 
 
 # The generator yields wherever the search may be paused.
-SearchTask = Generator[None, None, SearchPage]
+SearchTask = Generator[Pause, None, SearchPage]
 
 
 def search(view: View, query: SearchQuery, position: bytes = b"") -> SearchTask:
@@ -160,8 +172,8 @@ def _choose_scan(query: SearchQuery, position: bytes) -> search_scans.IndexScan:
     sort_property, descending = query.sort[0]
     if query.mailbox:
         by_uid = sort_property is SortProperty.UID
-        if by_uid and query.uids and not descending:
-            return search_scans.UidRangeScan(query.mailbox, query.uids)
+        if by_uid and not descending:
+            return search_scans.UidRangeScan(query.mailbox, query.uids or [(1, rules.UINT32_MAX)])
         return search_scans.MailboxScan(query.mailbox, by_uid=by_uid, descending=descending)
     if search_scans.is_account_cursor(position) if position else query.by_number:
         return search_scans.AccountScan(query.account_id, descending=descending)
@@ -171,34 +183,87 @@ def _choose_scan(query: SearchQuery, position: bytes) -> search_scans.IndexScan:
 def _search_by_scan(view: View, query: SearchQuery, position: bytes) -> SearchTask:
     prefix, cleared = queries.get_read_scope(view, query.account_id)
     scan = _choose_scan(query, position)
-    threads = query.threads
+    threads, index = query.threads, query.index
     page, last = SearchPage(), b""
     collapse = _make_collapser(query, lambda each: scan.sort_key(each.record))
-    rows = scan.rows(view, prefix, position)
-    while chunk := list(islice(rows, search_scans.CHUNK_ROWS)):
-        stored = view.get_many(keys.message_records(prefix, [message for _, message in chunk]))
-        for (cursor, _), each in zip(chunk, stored, strict=True):
-            assert each is not None, "an index row refers to a missing message"
-            record = deleted_mailboxes.decode_visible_message(each, cleared)
-            must_stop = threads.paused or threads.should_yield()
-            must_stop = must_stop or (
-                record is not None and _exceeds_thread_budget(threads, record.thread)
-            )
-            if page.is_full(query) or page.examined >= EXAMINED_MAX or (last and must_stop):
+    uids_only = index is not None and query.uids_only and not query.collapse
+    if index is None:
+        batches = search_rows.split_rows(scan.rows(view, prefix, position))
+    else:
+        selector = _make_selector(view, query, index)
+        batches = selector.select_rows(scan, position, uids_only=uids_only)
+    for batch in batches:
+        if not isinstance(batch, search_rows.RowBatch):
+            yield batch
+            continue
+        page.uids += batch.uids
+        page.examined += len(batch.uids)
+        for cursor, stored in _read_records(view, prefix, batch.rows):
+            record = deleted_mailboxes.decode_visible_message(stored, cleared)
+            if page.is_full(query) or (last and _must_end_page(query, page, record)):
                 page.next_position = last
                 return page
             last = cursor
             page.examined += 1
-            if record is None or not scan.is_listed_at(record, cursor):
-                continue
-            candidate = SearchCandidate(record)
-            matches = yield from threads.evaluate(query.test, candidate)
-            if matches is False:
-                continue
-            earlier = (yield from collapse.find_earlier_candidates(candidate)) if collapse else []
-            if earlier is not None:
-                page.add(record, last, earlier, is_decided=matches is True)
+            if record is not None and scan.is_listed_at(record, cursor):
+                yield from _examine(query, record, cursor, collapse, page, uids_only=uids_only)
+            if index is not None:
+                yield from threads.pause()
+        last = batch.last_cursor
+        if index is not None and (index.is_expired() or len(page.uids) >= UIDS_MAX):
+            page.next_position = last
+            break
     return page
+
+
+def _read_records(
+    view: View, prefix: bytes, rows: list[search_scans.CursorRow]
+) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the cursor and the serialized message record of each row."""
+    for offset in range(0, len(rows), search_scans.CHUNK_ROWS):
+        chunk = rows[offset : offset + search_scans.CHUNK_ROWS]
+        stored = view.get_many(keys.message_records(prefix, [message for _, message in chunk]))
+        for (cursor, _), each in zip(chunk, stored, strict=True):
+            assert each is not None, "an index row refers to a missing message"
+            yield cursor, each
+
+
+def _must_end_page(
+    query: SearchQuery, page: SearchPage, record: record_pb2.MessageRecord | None
+) -> bool:
+    """Return whether a page has done too much work to examine another record."""
+    threads = query.threads
+    if record is not None and _exceeds_thread_budget(threads, record.thread):
+        return True
+    if query.index is not None:
+        return query.index.is_expired()
+    return page.examined >= EXAMINED_MAX or threads.paused or threads.should_yield()
+
+
+def _examine(
+    query: SearchQuery,
+    record: record_pb2.MessageRecord,
+    cursor: bytes,
+    collapse: ThreadCollapser | None,
+    page: SearchPage,
+    *,
+    uids_only: bool,
+) -> Iterator[None]:
+    """Add a message to a page, unless it is known not to belong in the results."""
+    candidate = SearchCandidate(record)
+    matches = yield from query.threads.evaluate(query.test, candidate)
+    if matches and uids_only:
+        page.uids.append(search_scans.parse_mailbox_cursor(cursor)[0])
+    elif matches is not False:
+        earlier = (yield from collapse.find_earlier_candidates(candidate)) if collapse else []
+        if earlier is not None:
+            page.add(record, cursor, earlier, is_decided=matches is True)
+
+
+def _make_selector(view: View, query: SearchQuery, index: TextIndex) -> search_rows.RowSelector:
+    return search_rows.RowSelector(
+        view, query.account_id, query.mailbox, index, query.threads.pause
+    )
 
 
 def _make_collapser(
@@ -227,7 +292,11 @@ def _search_by_sort(view: View, query: SearchQuery, position: bytes) -> SearchTa
     page = SearchPage()
     rows: list[tuple[bytes, record_pb2.MessageRecord, _Records, bool]] = []
     limit = query.count + query.texts  # The maximum number of results in a page.
-    for records in _scan_scope(view, prefix, query, cleared):
+    if query.index is None:
+        scope = _scan_scope(view, prefix, query, cleared)
+    else:
+        scope = yield from _select_scope(view, prefix, query, query.index, cleared)
+    for records in scope:
         for record in records:
             page.examined += 1
             yield from query.threads.pause()
@@ -287,9 +356,32 @@ def _scan_mailboxes(
     mailboxes: Sequence[int],
     cleared: deleted_mailboxes.ClearingMailboxes,
 ) -> Iterator[list[record_pb2.MessageRecord]]:
+    return _read_members(view, prefix, _list_members(view, prefix, mailboxes), mailboxes, cleared)
+
+
+def _select_scope(
+    view: View,
+    prefix: bytes,
+    query: SearchQuery,
+    index: TextIndex,
+    cleared: deleted_mailboxes.ClearingMailboxes,
+) -> Generator[Pause, None, Iterator[_Records]]:
+    """Return an iterator like that of `_scan_scope`, without the messages that cannot match."""
+    nonempty = search_scans.list_nonempty_mailboxes(view, query.account_id)
+    mailboxes = [query.mailbox] if query.mailbox else [each.mailbox for each in nonempty]
+    selector = _make_selector(view, query, index)
+    candidates = yield from selector.list_candidates(search_rows.CHUNKS_MAX)
+    if candidates is None:
+        listed = yield from selector.filter_numbers(_list_members(view, prefix, mailboxes))
+    else:
+        listed = [keys.U64.pack(each) for each in sorted(candidates)]
+    return _read_members(view, prefix, listed, mailboxes, cleared)
+
+
+def _list_members(view: View, prefix: bytes, mailboxes: Sequence[int]) -> list[bytes]:
     # The indexes are read in one go, so a message that moves between two mailboxes while the search
     # pauses is not missed.
-    listed = list(
+    return list(
         dict.fromkeys(
             message
             for each in mailboxes
@@ -298,6 +390,15 @@ def _scan_mailboxes(
             )
         )
     )
+
+
+def _read_members(
+    view: View,
+    prefix: bytes,
+    listed: Sequence[bytes],
+    mailboxes: Sequence[int],
+    cleared: deleted_mailboxes.ClearingMailboxes,
+) -> Iterator[_Records]:
     for offset in range(0, len(listed), search_scans.CHUNK_ROWS):
         chunk = listed[offset : offset + search_scans.CHUNK_ROWS]
         records = []

@@ -11,7 +11,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterator, Sequence
 from heapq import merge
-from itertools import groupby, islice
+from itertools import chain, groupby, islice
 from operator import itemgetter
 from typing import Protocol
 
@@ -31,6 +31,7 @@ _MAILBOX_CURSOR = struct.Struct(">qII")
 _ACCOUNT_CURSOR = struct.Struct(">Bq8s")
 _TIME = itemgetter(0)
 
+CursorRow = tuple[bytes, bytes]  # A cursor and the encoded number of its message.
 _Key = tuple[int, ...]
 # The received time (0 in UID order), the mailbox, the UID and the message number.
 _Row = tuple[int, int, int, bytes]
@@ -54,6 +55,12 @@ class IndexScan(Protocol):
 
     def sort_key(self, record: record_pb2.MessageRecord) -> _Key:
         """Return a key that sorts messages in the order of this scan."""
+
+    def make_cursor(self, record: record_pb2.MessageRecord) -> bytes:
+        """Return the cursor at which this scan lists a message."""
+
+    def parse_cursor(self, cursor: bytes) -> _Key:
+        """Return the sort key of the message at a cursor. Raises ValueError as `rows` does."""
 
 
 def make_mailbox_cursor(mailbox: int, uid: int, received_ms: int) -> bytes:
@@ -86,9 +93,15 @@ class MailboxScan:
         return True
 
     def sort_key(self, record: record_pb2.MessageRecord) -> _Key:
+        return self.parse_cursor(self.make_cursor(record))
+
+    def make_cursor(self, record: record_pb2.MessageRecord) -> bytes:
         mailbox = self._choose_mailbox(record)
         uid = next(each.uid for each in record.memberships if each.mailbox == mailbox)
-        time_ms = 0 if self._by_uid else record.internal_time_ms
+        return make_mailbox_cursor(mailbox, uid, 0 if self._by_uid else record.internal_time_ms)
+
+    def parse_cursor(self, cursor: bytes) -> _Key:
+        time_ms, mailbox, uid = _decode_cursor(cursor) or (0, 0, 0)
         return (-time_ms, -mailbox, -uid) if self._descending else (time_ms, mailbox, uid)
 
     def _choose_mailbox(self, record: record_pb2.MessageRecord) -> int:
@@ -138,15 +151,27 @@ class UidRangeScan(MailboxScan):
         super().__init__(mailbox, by_uid=True, descending=False)
         self._ranges = ranges
 
+    def read_uid_rows(
+        self, view: View, prefix: bytes, cursor: bytes
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """Return the undecoded rows of the UID index that follow `cursor`, from a pinned view."""
+        bounds = self._list_bounds(prefix, _decode_cursor(cursor))
+        return chain.from_iterable(view.scan(start, end) for start, end in bounds)
+
     def _rows(
         self, view: View, prefix: bytes, cursor: tuple[int, int, int] | None
     ) -> Iterator[_Row]:
+        for start, end in self._list_bounds(prefix, cursor):
+            yield from _scan_index(view, self._mailbox, start, end, by_uid=True, descending=False)
+
+    def _list_bounds(
+        self, prefix: bytes, cursor: tuple[int, int, int] | None
+    ) -> Iterator[tuple[bytes, bytes]]:
         mailbox, last_scanned_uid = self._mailbox, cursor[2] if cursor else 0
         for first, last in self._ranges:
             if last > last_scanned_uid:
                 start = keys.uid(prefix, mailbox, max(first, last_scanned_uid + 1))
-                end = keys.uid(prefix, mailbox, last) + b"\0"
-                yield from _scan_index(view, mailbox, start, end, by_uid=True, descending=False)
+                yield start, keys.uid(prefix, mailbox, last) + b"\0"
                 last_scanned_uid = last
 
 
@@ -216,6 +241,16 @@ class AccountScan:
 
     def sort_key(self, record: record_pb2.MessageRecord) -> _Key:
         time_ms, number = record.internal_time_ms, record.message
+        return (-time_ms, -number) if self._descending else (time_ms, number)
+
+    def make_cursor(self, record: record_pb2.MessageRecord) -> bytes:
+        return _ACCOUNT_CURSOR.pack(1, record.internal_time_ms, keys.U64.pack(record.message))
+
+    def parse_cursor(self, cursor: bytes) -> _Key:
+        if not is_account_cursor(cursor):
+            raise ValueError("the cursor does not belong to this search")
+        _, time_ms, encoded = _ACCOUNT_CURSOR.unpack(cursor)
+        number = int.from_bytes(encoded)
         return (-time_ms, -number) if self._descending else (time_ms, number)
 
     def _sort_after(self, messages: list[bytes], last: bytes) -> list[bytes]:

@@ -1,9 +1,9 @@
 """The SearchMessages RPC.
 
 The work of each page is bounded (see mailstore/queries/search.py) and runs in short time slices
-(see services/time_slicing.py). If a match depends on the text of a message, the message is read
-afterwards, one at a time, up to limits on messages, bytes and time. The next page continues after
-the last message examined.
+(see services/time_slicing.py). If a match depends on the text of a message that the search index
+lacks, the message is read afterwards, one at a time, up to limits on messages, bytes and time. The
+next page continues after the last message examined.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import asyncio
 from collections.abc import Callable, Iterable, MutableSequence, Sequence
 from contextlib import closing
 from copy import copy
+from dataclasses import replace
 
 from mailraft.internal.v1 import record_pb2
 from mailraft.mime import message_text
@@ -19,7 +20,10 @@ from mailraft.node.common.interfaces import View
 from mailraft.node.mailstore import uid_sets
 from mailraft.node.mailstore.errors import MailstoreError
 from mailraft.node.mailstore.queries import filters, queries, search, search_scans
+from mailraft.node.mailstore.queries.text_conditions import TextFilter, TextIndex, TextVerdicts
 from mailraft.node.mailstore.queries.threads import ThreadReader
+from mailraft.node.replica.shard import Replica
+from mailraft.node.search_index.manager import SearchIndex
 from mailraft.node.services import convert, read_levels, validate
 from mailraft.node.services.base import HandlerCall, ResponseBudget
 from mailraft.node.services.reading import blob_source, headers, snippets
@@ -46,8 +50,8 @@ _NEWEST_FIRST: search.SortKey = (search.SortProperty.RECEIVED, True)
 
 
 class SearchHandler:
-    def __init__(self, scheduler: ReadScheduler) -> None:
-        self._scheduler = scheduler
+    def __init__(self, scheduler: ReadScheduler, index: SearchIndex | None = None) -> None:
+        self._scheduler, self._index = scheduler, index
 
     async def SearchMessages(
         self, request: pb.SearchMessagesRequest, call: HandlerCall
@@ -112,7 +116,10 @@ class SearchHandler:
             if mailbox:
                 queries.get_mailbox(view, request.account_id, mailbox)
             threads = ThreadReader(view, request.account_id, self._scheduler.is_slice_expired)
-            test = compile_filter(view, request.account_id, mailbox, message_filter, threads)
+            verdicts = TextVerdicts()
+            test = compile_filter(
+                view, request.account_id, mailbox, message_filter, threads, verdicts=verdicts
+            )
             page_size = validate.resolve_page_size(request.page_size)
             query = search.SearchQuery(
                 account_id=request.account_id,
@@ -125,6 +132,8 @@ class SearchHandler:
                 collapse=request.collapse_threads,
                 by_number=call.node.cluster.feature_level >= feature_levels.SEARCH_CURSORS,
                 uids=_find_required_uids(request),
+                index=await self._open_index(request, snapshot.replica, view, verdicts, call),
+                uids_only=request.uids_only,
             )
             try:
                 work = search.search(view, query, position)
@@ -156,6 +165,28 @@ class SearchHandler:
             response.next_page_token = tokens.encode_page_token(token_scope, next_position)
         return response
 
+    async def _open_index(
+        self,
+        request: pb.SearchMessagesRequest,
+        replica: Replica,
+        view: PinnableView,
+        verdicts: TextVerdicts,
+        call: HandlerCall,
+    ) -> TextIndex | None:
+        """Return the account's search index if it can decide any condition, and pin the view."""
+        if self._index is None or not self._index.enabled or not request.HasField("filter"):
+            return None
+        uid_set = _find_required_uid_set(request) if request.uids_only else None
+        is_scanned = uid_set is not None and len(uid_set.uid_set.ranges) <= 2 * RANGES_MAX
+        text_filter = TextFilter(request.filter, verdicts, uid_set if is_scanned else None)
+        if not text_filter.conditions:
+            return None
+        view.pin()
+        within_s = (call.deadline_s - call.node.now_s()) / 4
+        return await self._index.open_lookup(
+            replica, view, request.account_id, text_filter, within_s
+        )
+
 
 async def _resolve_text_matches(
     texts: _TextMatcher, results: search.SearchPage, page_size: int, call: HandlerCall
@@ -171,7 +202,7 @@ async def _resolve_text_matches(
     until_s = call.deadline_s - REPLY_RESERVE_S
 
     def end_page() -> search.SearchPage:
-        return search.SearchPage(messages, positions, results.examined, last)
+        return replace(results, messages=messages, positions=positions, next_position=last)
 
     for record, position in zip(results.messages, results.positions, strict=True):
         late = texts.is_exhausted or call.node.now_s() > until_s
@@ -195,7 +226,7 @@ async def _resolve_text_matches(
             messages.append(record)
             positions.append(position)
         last = position
-    return search.SearchPage(messages, positions, results.examined, results.next_position)
+    return replace(results, messages=messages, positions=positions)
 
 
 def compile_filter(
@@ -206,6 +237,7 @@ def compile_filter(
     threads: ThreadReader,
     *,
     record_only: bool = False,
+    verdicts: TextVerdicts | None = None,
 ) -> filters.MessagePredicate:
     """Compile a search filter into a predicate. If there is no filter, every message matches."""
     if message_filter is None:
@@ -214,7 +246,9 @@ def compile_filter(
     def check(number: int, uid_validity: int) -> None:
         queries.check_uid_validity(queries.get_mailbox(view, account_id, number), uid_validity)
 
-    compiler = filters.FilterCompiler(mailbox, check, threads.get_keywords, record_only=record_only)
+    compiler = filters.FilterCompiler(
+        mailbox, check, threads.get_keywords, record_only=record_only, verdicts=verdicts
+    )
     return compiler.compile(message_filter)
 
 
@@ -247,15 +281,21 @@ def _find_required_mailbox(
     return 0
 
 
+def _find_required_uid_set(request: pb.SearchMessagesRequest) -> pb.MessageFilter | None:
+    """Return the top-level condition that restricts the search to some UIDs, if there is one."""
+    for each in (request.filter, *request.filter.all_of.filters):
+        if each.uid_set.ranges and each.uid_set.mailbox_id == request.mailbox_id:
+            return each
+    return None
+
+
 def _find_required_uids(request: pb.SearchMessagesRequest) -> list[tuple[int, int]]:
     """Return the UID ranges to which a top-level condition restricts the search, if any."""
-    for each in (request.filter, *request.filter.all_of.filters):
-        numbers = each.uid_set.ranges
-        if numbers and each.uid_set.mailbox_id == request.mailbox_id:
-            if len(numbers) > 2 * RANGES_MAX:
-                return [(numbers[0], numbers[-1])]
-            return list(zip(numbers[::2], numbers[1::2], strict=True))
-    return []
+    condition = _find_required_uid_set(request)
+    numbers = condition.uid_set.ranges if condition is not None else ()
+    if len(numbers) > 2 * RANGES_MAX:
+        return [(numbers[0], numbers[-1])]
+    return list(zip(numbers[::2], numbers[1::2], strict=True))
 
 
 def _has_text_condition(message_filter: pb.MessageFilter) -> bool:
@@ -270,7 +310,12 @@ def _has_text_condition(message_filter: pb.MessageFilter) -> bool:
 def _add_uids(results: search.SearchPage, into: MutableSequence[int]) -> bytes:
     """Add the UIDs of a page of results to a range list, and return the next page's position."""
     uids = [search_scans.parse_mailbox_cursor(each)[0] for each in results.positions]
-    into.extend(uid_sets.to_range_list(uids))
+    if results.next_position:
+        last, _ = search_scans.parse_mailbox_cursor(results.next_position)
+        uids += [each for each in results.uids if each <= last]
+    else:
+        uids += results.uids
+    into.extend(uid_sets.to_range_list(sorted(uids)))
     return results.next_position
 
 
@@ -333,7 +378,11 @@ class _TextMatcher:
         return False
 
     async def _evaluate(self, record: record_pb2.MessageRecord) -> bool:
-        test = self._query.test
+        test, index = self._query.test, self._query.index
+        # The scan has not looked up the other messages of a thread, nor any after its time ran out.
+        for work in index.decide([record.message]) if index is not None else ():
+            if work is not None:
+                await work
         if (verdict := test(filters.SearchCandidate(record))) is not None:
             return verdict
         try:
@@ -345,8 +394,9 @@ class _TextMatcher:
         self._remaining_texts -= 1
         self._remaining_bytes -= min(row.size_bytes, message_text.MESSAGE_MAX_BYTES)
         raw = await self._read_prefix(row)
-        if not self._in_body:
-            raw = headers.extract_header(raw) or raw
+        # The charset of an 8-bit header is guessed from the parts of the body.
+        if not self._in_body and (header := headers.extract_header(raw)).isascii():
+            raw = header or raw
 
         # This can be slow, because hundreds of conditions may each scan the entire text.
         def read() -> bool:

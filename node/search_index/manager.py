@@ -1,0 +1,471 @@
+"""Runs the search index of a node: follows its replicas, schedules the work and serves lookups.
+
+Applying an entry only notes which accounts have changed. One background task then updates these
+accounts in turn, and sleeps without a timer while there are none. After a start, a snapshot or the
+replacement of a replica, it checks all accounts of the shard.
+
+No failure of the index affects the node. A file that causes an error is deleted and built again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import shutil
+import sqlite3
+import time
+from collections import OrderedDict
+from collections.abc import Callable, Collection, Generator, Iterable
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any, TypeVar
+
+from mailraft.node.common.interfaces import Delete, Effect, GroupId, Put, View
+from mailraft.node.common.metrics import NodeMetrics
+from mailraft.node.engine import keys
+from mailraft.node.engine.errors import EngineError
+from mailraft.node.engine.store import Store
+from mailraft.node.mailstore.accounts.account_change import account_key_prefix
+from mailraft.node.mailstore.queries import queries
+from mailraft.node.mailstore.queries.text_conditions import TextFilter
+from mailraft.node.replica.shard import Replica
+from mailraft.node.search_index import history, indexer
+from mailraft.node.search_index.database import IndexReader, IndexWriter
+from mailraft.node.search_index.lookup import IndexLookup
+from mailraft.node.search_index.pacing import IndexPacer
+from mailraft.node.search_index.shard_file import IndexThreads, ShardFile, list_stored_shards
+
+log = logging.getLogger(__name__)
+
+INDEX_DIRECTORY = "search-index"
+START_DELAY_S = 1.0  # Changes are collected for this long, so that they share one update.
+STEP_S = 0.004
+STEP_OVERHEAD_S = 0.0002  # The CPU time for passing a step to the writer thread and back.
+# While there is other work, deleted text stays in SQLite's write-ahead log for about this long.
+ERASE_INTERVAL_S = 60.0
+RETRY_MIN_S, RETRY_MAX_S = 1.0, 3_600.0
+# The free disk space, as a multiple of the reserve, below which the index is deleted, below which
+# it stops growing, and above which it grows again. Mail is rejected only below the reserve itself.
+DELETE_BELOW, STOP_BELOW, RESUME_ABOVE = 1.5, 2.0, 2.5
+_STATUS_ACCOUNTS = 100  # The accounts that a status report reads before it yields.
+
+_Result = TypeVar("_Result")
+
+
+@dataclass(frozen=True, slots=True)
+class IndexStatus:
+    """The state of one replica's index. Both counts include messages that can be undeleted."""
+
+    shard: GroupId
+    state: str  # One of "off", "building", "ready", "low_disk" and "failed".
+    messages: int
+    indexed_messages: int
+    pending_accounts: int
+    size_bytes: int
+    error: str
+
+
+class _InterruptedError(Exception):
+    """The file was deleted or the replica has stopped, so the work in progress is obsolete."""
+
+
+class _ShardIndex:
+    """The index of one shard, with the work that is waiting for it."""
+
+    def __init__(self, file: ShardFile) -> None:
+        self.file = file
+        self.replica: Replica | None = None
+        self.source = ""  # See history.AccountSnapshot.
+        self.stop_listening: Callable[[], None] = lambda: None
+        # The key prefixes of the accounts to update. Each account of the shard is listed at most
+        # once, which bounds the queue.
+        self.pending: OrderedDict[bytes, None] = OrderedDict()
+        self.needs_scan = True  # Any account may need an update.
+        self.is_working = False
+        self.is_deferred = False  # Messages were left out for lack of disk space.
+        self.erased_s = -math.inf
+        self.error = ""  # Not empty while the shard waits for a retry.
+        self.retry_delay_s = RETRY_MIN_S
+        self.retry_timer: asyncio.TimerHandle | None = None
+
+    @property
+    def is_running(self) -> bool:
+        return self.replica is not None and not self.replica.stopped
+
+    @property
+    def has_work(self) -> bool:
+        has_tasks = self.needs_scan or bool(self.pending) or self.file.has_deleted_text
+        return has_tasks and self.is_running and not self.error
+
+    def count_pending(self) -> int:
+        """Return the number of accounts that await an update, and 0 only if there is no work."""
+        if not self.is_running:
+            return 0
+        is_incomplete = self.needs_scan or self.is_deferred or self.file.has_deleted_text
+        return max(len(self.pending) + self.is_working, is_incomplete)
+
+    def clear_error(self) -> None:
+        self.error = ""
+        if self.retry_timer is not None:
+            self.retry_timer.cancel()
+
+
+class SearchIndex:
+    """The search index of all mail replicas of a node.
+
+    If it is not `enabled`, it deletes its files and decides no search. Setting `paused` suspends
+    the background task, but not `fill`.
+    """
+
+    def __init__(
+        self,
+        data_dir: Path,
+        store: Store,
+        replicas: Callable[[], Iterable[Replica]],
+        metrics: NodeMetrics,
+        *,
+        enabled: bool,
+    ) -> None:
+        self.enabled, self.pacer = enabled, IndexPacer()
+        self._directory, self._store = data_dir / INDEX_DIRECTORY, store
+        self._replicas, self._metrics = replicas, metrics
+        self._threads = IndexThreads()
+        self._shards: dict[GroupId, _ShardIndex] = {}  # In the order of their next turns.
+        self._wakeup, self._turn_lock = asyncio.Event(), asyncio.Lock()
+        self._paused = self._is_low_on_space = False
+        self._fills = 0  # The number of running calls of `fill`.
+        # The account that was last searched without a complete index gets every second turn.
+        self._wanted: tuple[GroupId, bytes] | None = None
+        self._turns = 0
+        if enabled:
+            for group in list_stored_shards(self._directory):
+                self._add_shard(group)
+        else:
+            shutil.rmtree(self._directory, ignore_errors=True)
+        self.refresh()
+        # The functions copy the shards first, because metrics may be read on another thread.
+        shards = self._shards.values()
+        metrics.index_pending.set_function(lambda: sum(s.count_pending() for s in list(shards)))
+        metrics.index_bytes.set_function(lambda: sum(s.file.measure_bytes() for s in list(shards)))
+
+    @property
+    def paused(self) -> bool:
+        return self._paused
+
+    @paused.setter
+    def paused(self, paused: bool) -> None:
+        self._paused = paused
+        self._wakeup.set()
+
+    async def run(self) -> None:
+        """Keep the index up to date until the task is cancelled."""
+        while True:
+            await self._wakeup.wait()
+            await asyncio.sleep(START_DELAY_S)
+            self.pacer.begin_backlog()
+            while True:
+                async with self._turn_lock:
+                    self._wakeup.clear()
+                    if self._paused or await self._take_turn(indexer.UPDATE_MESSAGES_MAX) is None:
+                        break
+
+    def close(self) -> None:
+        """Close all files. Call this after `run` has ended, and before the store is closed."""
+        for shard in self._shards.values():
+            shard.clear_error()
+            shard.file.close()
+        self._threads.close()
+
+    async def fill(self, messages_max: int | None = None) -> int:
+        """Work at full speed until the index is complete or `messages_max` more are indexed.
+
+        Returns the number of messages that were added.
+        """
+        added, limit = 0, math.inf if messages_max is None else messages_max
+        self._fills += 1
+        try:
+            async with self._turn_lock:
+                for shard in self._shards.values():
+                    shard.clear_error()
+                while added < limit:
+                    count = await self._take_turn(
+                        int(min(limit - added, indexer.UPDATE_MESSAGES_MAX))
+                    )
+                    if count is None:
+                        break
+                    added += count
+        finally:
+            self._fills -= 1
+        return added
+
+    async def rebuild(self, shards: Collection[GroupId] = ()) -> list[GroupId]:
+        """Delete the index of the given shards, or of all, so that it is built again.
+
+        Returns those of the shards that have an index on this node.
+        """
+        self.refresh()
+        groups = sorted(each for each in self._shards if not shards or each in shards)
+        deletions = []
+        for shard in [self._shards[each] for each in groups]:
+            shard.clear_error()
+            shard.retry_delay_s, shard.needs_scan = RETRY_MIN_S, True
+            deletions.append(asyncio.wrap_future(shard.file.delete()))
+        self._wakeup.set()
+        # A deletion that was cancelled in the queue would leave the old file in use.
+        await asyncio.shield(asyncio.gather(*deletions))
+        return groups
+
+    async def read_status(self) -> list[IndexStatus]:
+        """Return the status of the index of each running replica, ordered by shard."""
+        self.refresh()
+        result = []
+        for replica in sorted(self._replicas(), key=lambda each: each.group):
+            if replica.stopped:
+                continue
+            shard, messages = self._shards.get(replica.group), await _count_messages(replica.view)
+            if shard is None:
+                result.append(IndexStatus(replica.group, "off", messages, 0, 0, 0, ""))
+                continue
+            indexed = await self._read(shard, IndexReader.count_messages) or 0
+            pending, size_bytes = shard.count_pending(), shard.file.measure_bytes()
+            state = "building" if pending else "ready"
+            state = "failed" if shard.error else "low_disk" if self._is_low_on_space else state
+            result.append(
+                IndexStatus(
+                    replica.group, state, messages, indexed, pending, size_bytes, shard.error
+                )
+            )
+        return result
+
+    async def open_lookup(
+        self,
+        replica: Replica,
+        view: View,
+        account_id: str,
+        text_filter: TextFilter,
+        within_s: float,
+    ) -> IndexLookup | None:
+        """Return the index of an account for one search page, or None if it cannot be used.
+
+        `view` must be a pinned view of the replica's current state. The page should end after
+        `within_s` at the latest.
+        """
+        shard, prefix = self._shards.get(replica.group), account_key_prefix(account_id)
+        if shard is None or replica.stopped:
+            return None
+        snapshot = history.read_snapshot(view, prefix, self._describe_source(replica))
+        if snapshot is None:
+            return None
+        lookup = IndexLookup(snapshot, text_filter, partial(self._read, shard), within_s)
+        is_usable = await lookup.open()
+        self._metrics.index_lookups.labels("used" if is_usable else "unavailable").inc()
+        if not is_usable or lookup.unindexed_count:
+            self._wanted = replica.group, prefix
+        return lookup if is_usable else None
+
+    # ---- Following the node ----------------------------------------------------------------------
+
+    def refresh(self) -> None:
+        """Start to follow new and replaced replicas, and delete the index of removed ones."""
+        if not self.enabled:
+            return
+        replicas = {each.group: each for each in self._replicas()}
+        for group in self._shards.keys() - replicas.keys():
+            removed = self._shards.pop(group)
+            removed.stop_listening()
+            removed.clear_error()
+            removed.file.delete()
+        for group, replica in replicas.items():
+            shard = self._shards.get(group) or self._add_shard(group)
+            if shard.replica is not replica:
+                shard.stop_listening()
+                shard.replica, shard.source = replica, ""
+                shard.stop_listening = replica.listen(partial(self._on_applied, shard))
+            if not replica.stopped and shard.source != (source := self._describe_source(replica)):
+                shard.source, shard.needs_scan = source, True
+                self._wakeup.set()
+
+    def on_disk_space(self, free_bytes: int, reserve_bytes: int) -> None:
+        """Stop, resume or shrink the index after a measurement of the free disk space."""
+        was_low = self._is_low_on_space
+        self._is_low_on_space = free_bytes < reserve_bytes * (
+            RESUME_ABOVE if was_low else STOP_BELOW
+        )
+        if self._is_low_on_space and not was_low and self.enabled:
+            log.warning("the search index stops growing, because the disk is nearly full")
+        if was_low and not self._is_low_on_space:
+            for shard in self._shards.values():
+                shard.needs_scan |= shard.is_deferred
+                shard.is_deferred = False
+            self._wakeup.set()
+        if free_bytes < reserve_bytes * DELETE_BELOW:
+            sizes = [(shard.file.measure_bytes(), group) for group, shard in self._shards.items()]
+            size_bytes, group = max(sizes, default=(0, 0))
+            if size_bytes:
+                log.warning("shard %d: the search index is deleted to free disk space", group)
+                self._shards[group].file.delete()
+                self._shards[group].is_deferred = True
+
+    def _add_shard(self, group: GroupId) -> _ShardIndex:
+        self._shards[group] = _ShardIndex(ShardFile(self._directory, group, self._threads))
+        return self._shards[group]
+
+    def _describe_source(self, replica: Replica) -> str:
+        return f"{replica.replica} {self._store.generation(replica.group)}"
+
+    def _on_applied(self, shard: _ShardIndex, effects: tuple[Effect, ...]) -> None:
+        for effect in effects:
+            if isinstance(effect, (Put, Delete)) and keys.is_account_record(effect.key):
+                shard.pending[effect.key[:-1]] = None
+        self.pacer.note_activity()
+        self._wakeup.set()
+
+    # ---- Working ---------------------------------------------------------------------------------
+
+    async def _take_turn(self, messages_max: int) -> int | None:
+        """Do one task of the next shard, and return the messages added, or None without a task."""
+        self.refresh()
+        self._turns += 1
+        group = next((group for group, shard in self._shards.items() if shard.has_work), None)
+        if group is None:
+            return None
+        if self._wanted is not None and self._turns % 2:
+            wanted_group, prefix = self._wanted
+            wanted = self._shards.get(wanted_group)
+            if wanted is not None and wanted.has_work and prefix in wanted.pending:
+                wanted.pending.move_to_end(prefix, last=False)
+                group = wanted_group
+        shard = self._shards[group] = self._shards.pop(group)
+        shard.is_working = True
+        try:
+            return await self._work(shard, 0 if self._is_low_on_space else messages_max)
+        except _InterruptedError:
+            shard.needs_scan = True
+        except asyncio.CancelledError:  # A cancelled `fill` leaves its task to `run`.
+            shard.needs_scan = True
+            self._wakeup.set()
+            raise
+        except Exception as error:  # noqa: BLE001 - the node must continue without its index
+            self._fail(shard, error)
+        finally:
+            shard.is_working = False
+        return 0
+
+    async def _work(self, shard: _ShardIndex, messages_max: int) -> int:
+        replica = shard.replica
+        assert replica is not None
+        view = replica.view  # This reference keeps the bodies of the generation on disk.
+        if self._is_low_on_space and not shard.file.measure_bytes():
+            shard.pending.clear()
+            shard.needs_scan, shard.is_deferred = False, True
+        elif shard.needs_scan:
+            shard.needs_scan = False
+            prefixes = await self._run(
+                shard, _open_and(shard.file, indexer.list_accounts, view.pin())
+            )
+            shard.pending.update(dict.fromkeys(prefixes))
+        elif shard.file.has_deleted_text and (
+            not shard.pending or time.monotonic() > shard.erased_s + ERASE_INTERVAL_S
+        ):
+            shard.erased_s = time.monotonic()
+            await self._run(shard, _open_and(shard.file, _erase_deleted_text))
+        elif shard.pending:
+            prefix, _ = shard.pending.popitem(last=False)
+            arguments = prefix, shard.source, self._store.body_reader(replica.group), messages_max
+            work = _open_and(shard.file, indexer.update_account, view.pin(), *arguments)
+            added, has_more = await self._run(shard, work)
+            self._metrics.index_messages.inc(added)
+            if has_more and not messages_max and self._is_low_on_space:
+                shard.is_deferred = True
+            elif has_more:
+                shard.pending[prefix] = None
+            return added
+        return 0
+
+    async def _run(self, shard: _ShardIndex, work: Generator[None, None, _Result]) -> _Result:
+        """Run a generator on the writer thread in paced steps, and return its result."""
+        writer, replica, deletions = self._threads.writer, shard.replica, shard.file.deletions
+        finished: list[_Result] = []
+        try:
+            while not finished:
+                if shard.file.deletions != deletions or replica is None or replica.stopped:
+                    raise _InterruptedError
+                cpu_s = await asyncio.wrap_future(writer.submit(_run_step, work, finished))
+                if not self._fills:
+                    await self.pacer.pause(cpu_s + STEP_OVERHEAD_S)
+        finally:
+            if not finished:  # Its pinned view would otherwise keep the store from closing.
+                writer.submit(work.close)
+        return finished[0]
+
+    async def _read(
+        self, shard: _ShardIndex, function: Callable[[IndexReader], _Result]
+    ) -> _Result | None:
+        deletions = shard.file.deletions
+        try:
+            return await shard.file.read(function)
+        # A lack of file descriptors, for example, is no reason to discard the index.
+        except sqlite3.OperationalError as error:
+            self._metrics.index_errors.inc()
+            log.warning("cannot read the search index: %s", error)
+        except Exception as error:  # noqa: BLE001 - the search continues without the index
+            if shard.file.deletions == deletions:
+                self._fail(shard, error)
+        return None
+
+    def _fail(self, shard: _ShardIndex, error: Exception) -> None:
+        """Delete the index of a shard unless the store is at fault, and schedule a retry."""
+
+        def retry() -> None:
+            shard.error = ""
+            self._wakeup.set()
+
+        self._metrics.index_errors.inc()
+        shard.clear_error()
+        shard.error, shard.needs_scan = f"{type(error).__name__}: {error}", True
+        log.warning(
+            "shard %d: the search index failed (%s); indexing resumes in %d s",
+            shard.replica.group if shard.replica else 0,
+            shard.error,
+            shard.retry_delay_s,
+        )
+        if not isinstance(error, EngineError):
+            shard.file.delete()
+        shard.retry_timer = asyncio.get_running_loop().call_later(shard.retry_delay_s, retry)
+        shard.retry_delay_s = min(RETRY_MAX_S, 2 * shard.retry_delay_s)
+
+
+def _open_and(
+    file: ShardFile, function: Callable[..., Generator[None, None, _Result]], *arguments: Any
+) -> Generator[None, None, _Result]:
+    """Open a file for writing at the first step, and run a generator function on it."""
+    return (yield from function(file.open_writer(), *arguments))
+
+
+def _erase_deleted_text(db: IndexWriter) -> Generator[None, None, None]:
+    db.erase_deleted_text()
+    yield
+
+
+def _run_step(work: Generator[None, None, _Result], finished: list[_Result]) -> float:
+    """Advance a generator for one step, add its result to `finished`, and return the CPU time."""
+    start_cpu_s, until_s = time.thread_time(), time.monotonic() + STEP_S
+    try:
+        next(work)
+        while time.monotonic() < until_s:
+            next(work)
+    except StopIteration as stop:
+        finished.append(stop.value)
+    return time.thread_time() - start_cpu_s
+
+
+async def _count_messages(view: View) -> int:
+    total, after = 0, ""
+    while True:
+        accounts, after = queries.list_accounts(view, after, _STATUS_ACCOUNTS)
+        total += sum(record.used_messages + record.kept_messages for _, record in accounts)
+        if not after:
+            return total
+        await asyncio.sleep(0)
