@@ -26,7 +26,7 @@ import math
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import NoReturn
+from typing import Any, NoReturn
 
 from prometheus_client import Gauge
 
@@ -225,8 +225,9 @@ class PeerLink:
             self._replace_framed(session) if session.is_framed else self._connect_to_port()
         )
         endings = [stream.ended for stream in session.streams]
+        outcomes: list[asyncio.Future[Any]] = [opening, *endings]
         try:
-            await asyncio.wait([opening, *endings], return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(outcomes, return_when=asyncio.FIRST_COMPLETED)
         finally:
             opening.cancel()
             await asyncio.wait([opening])

@@ -31,7 +31,7 @@ from mailraft.node.common.metrics import NodeMetrics
 from mailraft.node.consensus.messages import FrameReceived, PeerDown, PeerUp
 from mailraft.node.peers import framed_stream, framing, link, listener
 from mailraft.node.peers.framing import encode_frame
-from mailraft.node.peers.grpc_stream import PEER_OPTIONS
+from mailraft.node.peers.grpc_stream import PEER_OPTIONS, GrpcStream
 from mailraft.node.peers.incoming import FrameReceiver
 from mailraft.node.peers.link import LinkState, PeerLink
 from mailraft.node.peers.listener import PeerListener, PeerPortError
@@ -113,7 +113,7 @@ class TwoNodes:
         await server.start()
         self._stack.push_async_callback(server.stop, 0)
 
-    async def start_link(self, until: LinkState | None = None) -> None:
+    async def start_link(self, until: LinkState) -> None:
         self.port_network.listen(1, 2, self.address)
         peer = Peer(2, "n2", self.grpc_network.listen(1, 2, self.grpc_address))
         metric = NodeMetrics(self.registry).peer_transport
@@ -121,8 +121,7 @@ class TwoNodes:
         running = asyncio.create_task(self.link.run())
         self._stack.push_async_callback(asyncio.wait, [running])
         self._stack.callback(running.cancel)
-        if until is not None:
-            await self.wait_for(until)
+        await self.wait_for(until)
 
     async def wait_for(self, state: LinkState) -> None:
         await wait_until(lambda: self.link.state is state)
@@ -212,7 +211,15 @@ async def test_switches_lose_and_reorder_no_frame(nodes: TwoNodes) -> None:
     nodes.patch.setattr(link, "DRAIN_S_MAX", 20.0)
     nodes.patch.setattr(link, "SESSION_AGE_S", 0.1)
     await nodes.start_receiver()
-    await nodes.start_link()
+    await nodes.port_network.cut(BOTH_WAYS)
+    await nodes.start_link(LinkState.CONNECTING)
+    nodes.runtime.capacity.clear()  # The switch begins while frames of the old session are unread.
+    for _ in range(5):
+        nodes.send()
+    await nodes.port_network.heal()
+    await wait_until(lambda: not isinstance(nodes.link._control._stream, GrpcStream))
+    nodes.send()
+    nodes.runtime.capacity.set()
     await nodes.send_until(LinkState.FRAMED)
     async with asyncio.timeout(20):
         while len(nodes.events) < 3:

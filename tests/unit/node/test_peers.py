@@ -19,7 +19,7 @@ from mailraft.node.peers import framed_stream, link, listener
 from mailraft.node.peers.link import LinkState
 from mailraft.node.peers.outgoing import SendQueue
 from mailraft.node.peers.service import PeerService
-from three_nodes import SHARD, ThreeNodes, wait_until
+from three_nodes import SHARD, ThreeNodes, deliver, run_three_nodes, wait_until
 
 LARGE_BYTES = 2 * 1024 * 1024  # This is larger than the HTTP/2 flow control window.
 ELECTION_S = RaftSettings().election_timeout_max_s
@@ -189,6 +189,22 @@ async def test_peers_reconnect_to_a_restarted_node_immediately(
     finally:
         for number in list(nodes.running):
             await nodes.stop(number)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(60)
+async def test_switching_sessions_causes_no_election(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The leader keeps its term and commits while every link replaces its session many times."""
+    monkeypatch.setattr(link, "SESSION_AGE_S", 0.3)
+    async with run_three_nodes(tmp_path, messages=1) as nodes, nodes.client() as mail:
+        first_term, sessions = term(nodes, nodes.leader), nodes.running[1]._frames._sessions
+        wanted = len(sessions._numbers) + 12
+        while len(sessions._numbers) < wanted:
+            await deliver(mail, 1)
+        await wait_until(nodes.is_converged)
+        assert {term(nodes, number) for number in (1, 2, 3)} == {first_term}
 
 
 def _link(nodes: ThreeNodes, sender: int, receiver: int) -> link.PeerLink:
