@@ -87,7 +87,8 @@ coverage: $(VENV) ## run the tests and report the lines that they do not cover
 
 BENCH_OPTIONS = $(if $(QUICK),--quick) $(if $(ONLY),--only $(ONLY)) $(if $(ROWS),--rows $(ROWS)) \
 	$${AGAINST:+--against "$$AGAINST"} $(if $(REQUESTS),--requests $(REQUESTS)) \
-	$(if $(MESSAGES),--messages $(MESSAGES))
+	$(if $(MESSAGES),--messages $(MESSAGES)) $(if $(ROUNDS),--rounds $(ROUNDS)) \
+	$(if $(SLICE),--slice $(SLICE)) $(OPTIONS)
 
 .PHONY: bench
 bench: $(VENV) ## list the benchmarks, or run one (NAME=benchmark; QUICK=1 for a short trial)
@@ -95,7 +96,7 @@ bench: $(VENV) ## list the benchmarks, or run one (NAME=benchmark; QUICK=1 for a
 
 # `make NAME` is short for `make bench NAME=NAME`.
 BENCHMARKS := bulk compare failover imap imap-growth imap-idle imap-large-messages imap-million \
-	import large load mailbox-size micro placement profile rehearse scale tradeoffs written
+	import large load mailbox-size micro placement profile rehearse scale search tradeoffs written
 .PHONY: $(BENCHMARKS)
 $(BENCHMARKS):
 	@$(MAKE) bench NAME=$@

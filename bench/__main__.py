@@ -11,7 +11,7 @@ from importlib import import_module
 
 BENCHES = {
     "bulk": ("bulk", "delivery latency during another client's bulk operations (10 minutes)"),
-    "compare": ("compare.run", "compare with etcd, PostgreSQL, NATS and Dovecot (45 minutes)"),
+    "compare": ("compare.run", "compare with etcd, PostgreSQL, NATS and Dovecot (50 minutes)"),
     "failover": ("failover", "time from killing a leader to the next write, 20 times"),
     "imap": ("imap.beside_dovecot", "IMAP commands on 10,000 messages, compared with Dovecot"),
     "imap-growth": ("imap.growth", "the cost of every command at one and ten times the size"),
@@ -27,6 +27,7 @@ BENCHES = {
     "profile": ("profile", "CPU time and disk writes by component (needs perf)"),
     "rehearse": ("rehearsal.day", "a day of cluster operations under load; fails on any violation"),
     "scale": ("scale", "vary the node count, shard count, message size and concurrency"),
+    "search": ("search.run", "the search index: a million messages, size, cost to deliveries"),
     "written": ("written", "write amplification of the storage engine (no cluster)"),
     "tradeoffs": ("tradeoffs", "cost and availability of each consistency level"),
 }

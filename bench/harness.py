@@ -7,8 +7,8 @@ import math
 import resource
 import tempfile
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -41,11 +41,20 @@ async def local_cluster(
             yield cluster
 
 
+async def restart_gateway(cluster: LocalCluster) -> None:
+    """Restart the gateway to empty its caches."""
+    gateway = cluster.children()[-1]
+    gateway.kill()
+    cluster.start_again(gateway)
+    await cluster.wait_ready()
+
+
 @dataclass(frozen=True, slots=True)
 class Workload:
     """A workload in which each of `tasks` tasks makes one call after another.
 
-    `call` receives the task number and returns the units (usually messages) that it completed.
+    `call` receives the task number and returns the units (usually messages) that it completed. A
+    call that completes no unit is background load, and has no part in the latencies.
     """
 
     tasks: int
@@ -84,7 +93,8 @@ async def run(work: Workload, seconds: float, errors: Errors = ()) -> WorkloadRe
                 failed += 1
                 continue
             units += done
-            took_s.append(time.perf_counter() - call_s)
+            if done:
+                took_s.append(time.perf_counter() - call_s)
 
     async with asyncio.TaskGroup() as group:
         for number in range(work.tasks):
@@ -129,18 +139,44 @@ def percentile(values: Sequence[float], share: float) -> float:
 def cpu_s(pids: Iterable[int]) -> float:
     """Return the CPU seconds of the processes and their descendants, including exited ones."""
     used = 0.0
-    for pid in pids:
-        try:
-            processes = [psutil.Process(pid), *psutil.Process(pid).children(recursive=True)]
-        except psutil.NoSuchProcess:
-            continue
-        for process in processes:
-            try:
-                times = process.cpu_times()
-            except psutil.NoSuchProcess:
-                continue
-            used += times.user + times.system + times.children_user + times.children_system
+    for process in _list_processes(pids):
+        with suppress(psutil.NoSuchProcess, OSError):  # The process may have exited.
+            times = process.cpu_times()
+            used += _read_cpu_clock_s(process.pid) + times.children_user + times.children_system
     return used
+
+
+def _read_cpu_clock_s(pid: int) -> float:
+    """Read a process's CPU clock, because /proc counts in 10 ms, too coarsely for an idle server.
+
+    Python lacks clock_getcpuclockid(3), so this builds the clock ID as the C library does.
+    """
+    return time.clock_gettime(~pid << 3 | 2)
+
+
+def dirtied_bytes(pids: Iterable[int]) -> int:
+    """Return the bytes that the processes and their descendants have written to files."""
+    written = 0
+    for process in _list_processes(pids):
+        # The counters of an exited process are not readable.
+        with suppress(psutil.NoSuchProcess, psutil.AccessDenied):
+            written += process.io_counters().write_bytes
+    return written
+
+
+def _list_processes(pids: Iterable[int]) -> Iterator[psutil.Process]:
+    """Yield the processes and their descendants. psutil would scan /proc once for each of them."""
+    children: dict[int, list[int]] = {}
+    for pid in psutil.pids():
+        with suppress(OSError, IndexError):  # The process may have exited.
+            fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+            children.setdefault(int(fields[1]), []).append(pid)
+    pending = list(pids)
+    while pending:
+        pid = pending.pop()
+        pending += children.pop(pid, [])
+        with suppress(psutil.NoSuchProcess):
+            yield psutil.Process(pid)
 
 
 def memory_mib(pid: int) -> float:

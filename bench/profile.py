@@ -23,14 +23,17 @@ from typing import Final
 import uvloop
 
 from bench import figures
-from bench.compare import disk, message_source
-from bench.compare.mailraft_peer import MailraftClient, MailraftServer
+from bench.compare import message_source
+from bench.compare.deferred import require_idle, wait_for_deferred_work
+from bench.compare.interface import Fill
+from bench.compare.mailraft_peer import MailraftClient
+from bench.compare.mailraft_server import MailraftServer
 from bench.compare.results import QUICK, ComparisonScale
 from bench.compare.rows import ROWS
 from bench.harness import Workload, cpu_s, run, run_units
 
-# Each workload takes the title of its first row that has a baseline.
-TITLES: Final = {row.work: row.title for row in reversed(ROWS) if row.work and row.baseline}
+# Each workload takes the title of the row of the same name, if that row has a baseline.
+TITLES: Final = {row.work: row.title for row in ROWS if row.name == row.work and row.baseline}
 # Components by a substring of the shared object's name. The first match counts.
 LIBRARIES: Final = {
     "kernel": "kernel",
@@ -86,18 +89,20 @@ async def _profile(
 
 
 async def _row(
-    name: str, work: Workload, pids: Sequence[int], seconds: float, directory: Path
+    name: str, work: Workload, server: MailraftServer, seconds: float, directory: Path
 ) -> list[str]:
-    await disk.wait_until_idle(directory)  # Exclude compaction caused by the previous workload.
+    pids = server.pids()
     await run(work, seconds / 5)
+    await require_idle(server)  # Exclude the deferred work of the warm-up.
     before_s = cpu_s(pids)
     done = await run(work, seconds)
     used_s = cpu_s(pids) - before_s
+    deferred_s = (await wait_for_deferred_work(server)).cpu_s
     totals = await _profile(work, pids, seconds, directory / f"{name}.perf")
     row = [
         TITLES[name].removesuffix(", p50"),
         f"{(used_s + done.client_cpu_s) / done.took_s:.1f}",
-        *(f"{1000 * each / done.units:.2f}" for each in (done.client_cpu_s, used_s)),
+        *(f"{1000 * each / done.units:.2f}" for each in (done.client_cpu_s, used_s, deferred_s)),
         *(f"{100 * totals[each] / totals.total():.0f}" for each in COMPONENTS),
     ]
     print(*row, flush=True)
@@ -116,49 +121,56 @@ def _written(pids: Iterable[int]) -> Counter[str]:
     return totals
 
 
-async def _bytes_row(work: Workload, pids: Sequence[int], count: int, directory: Path) -> list[str]:
-    await disk.wait_until_idle(directory)
+async def _bytes_row(work: Workload, server: MailraftServer, count: int) -> list[str]:
+    pids = server.pids()
+    await require_idle(server)
     before = _written(pids)
     mail_bytes = await run_units(work, count) * message_source.mean_bytes()
-    await disk.wait_until_idle(directory)
+    await require_idle(server)
     written = _written(pids) - before
     kinds = (LOG, *WRITERS.values())
     return ["three nodes", *(f"{written[each] / mail_bytes:.2f}" for each in kinds)]
 
 
-async def _measure(directory: Path, scale: ComparisonScale) -> list[str]:
+async def _measure(directory: Path, scale: ComparisonScale, chosen: Sequence[str]) -> list[str]:
+    """Profile the chosen workloads. If none are chosen, profile all and the disk writes too."""
+    names = chosen or list(TITLES)
     server, client = MailraftServer(), MailraftClient()
     async with AsyncExitStack() as stack:
         stack.push_async_callback(server.stop)
         await server.start(directory / "cluster")
         stack.push_async_callback(client.close)
-        await client.open(server.address, scale.large_mailbox)
+        await client.open(server.address, Fill.for_workloads(names, scale.large_mailbox))
         gc.freeze()  # The comparison's clients do this too.
-        pids, workloads = server.pids(), client.workloads
+        workloads = client.workloads
         rows = [
-            await _row(name, workloads[name], pids, scale.slice_s, directory)
-            for name in reversed(TITLES)
+            await _row(name, workloads[name], server, scale.slice_s, directory) for name in names
         ]
-        written = await _bytes_row(workloads["bulk"], pids, scale.device_mails, directory)
-    heads = ["workload", "busy cores", "client, ms", "nodes, ms"]
-    return [
-        *figures.table([*heads, *(f"{each}, %" for each in COMPONENTS)], rows),
-        "",
-        *figures.table(["bytes written per message byte", LOG, *WRITERS.values()], [written]),
-    ]
+        heads = ["workload", "busy cores", "client, ms", "nodes, ms", "deferred, ms"]
+        lines = figures.table([*heads, *(f"{each}, %" for each in COMPONENTS)], rows)
+        if chosen:
+            return lines
+        written = await _bytes_row(workloads["bulk"], server, scale.device_mails)
+    heads = ["bytes written per message byte", LOG, *WRITERS.values()]
+    return [*lines, "", *figures.table(heads, [written])]
 
 
 def main(options: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="python -m bench profile", description=__doc__)
     parser.add_argument("--quick", action="store_true", help="run briefly and record nothing")
-    quick = parser.parse_args(options).quick
+    parser.add_argument("--rows", default="", help=f"comma-separated: {', '.join(TITLES)}")
+    parsed = parser.parse_args(options)
+    chosen = list(filter(None, parsed.rows.split(",")))
+    if unknown := set(chosen) - TITLES.keys():
+        parser.error(f"unknown row: {', '.join(sorted(unknown))}")
+    scale = QUICK if parsed.quick else ComparisonScale()
     if shutil.which("perf") is None:
         print("perf is not installed: apt install linux-perf", file=sys.stderr)
         return 2
     with tempfile.TemporaryDirectory(prefix="mailraft-profile-") as directory:
-        tables = uvloop.run(_measure(Path(directory), QUICK if quick else ComparisonScale()))
+        tables = uvloop.run(_measure(Path(directory), scale, chosen))
     lines = [figures.format_provenance("make bench NAME=profile"), "", *tables]
     print(*lines, sep="\n")
-    if not quick:
+    if not (parsed.quick or chosen):
         figures.write("profile", lines)
     return 0

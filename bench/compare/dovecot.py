@@ -1,23 +1,26 @@
 """The Dovecot peer: one unreplicated node with mdbox, written by LMTP and read by IMAP.
 
 Connections stay open, and each reads its selected mailbox. Flag changes are not flushed. Dovecot
-parses a message on first access, and that cache is warm here.
+parses a message on first access, and that cache is warm here. It has no full-text index.
 """
 
 from __future__ import annotations
 
 import asyncio
+import itertools
 import os
 import random
 import re
 import shutil
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from functools import cached_property
 from pathlib import Path
 
 from bench.compare import message_source
 from bench.compare.daemon import Daemon, change_owner, make_directory, wait_until_ready
-from bench.compare.interface import FAN_OUT, MAILBOXES, PAGE, Address
+from bench.compare.interface import FAN_OUT, MAILBOXES, PAGE, Address, Fill, PeerServer, add_changes
+from bench.compare.words import choose_words
 from bench.harness import Workload, run_units
 from mailraft.cluster.ops.local.ports import choose as choose_ports
 
@@ -83,7 +86,7 @@ service anvil {{
 """
 
 
-class DovecotServer:
+class DovecotServer(PeerServer):
     """Runs Debian's Dovecot on loopback."""
 
     name, title = "dovecot", "Dovecot, LMTP and IMAP, mdbox, 1 node"
@@ -118,14 +121,11 @@ class DovecotServer:
         if self._server is not None:
             await self._server.stop()
 
-    async def settle(self) -> None:
-        """Do nothing, because Dovecot defers no writes beyond the kernel's buffers."""
-
     @property
     def address(self) -> Address:
         return {"lmtp": self._lmtp, "imap": self._imap}
 
-    def pids(self) -> Sequence[int]:
+    def node_pids(self) -> Sequence[int]:
         return [] if self._server is None else [self._server.pid]
 
 
@@ -176,6 +176,7 @@ class ImapConnection:
         self._reader, self._writer = reader, writer
         self.used_s = time.monotonic()
         self.uids: list[int] = []
+        self._flagged: set[int] = set()
 
     @classmethod
     async def open(cls, port: int, user: str) -> ImapConnection:
@@ -188,10 +189,11 @@ class ImapConnection:
         connection.uids = [int(uid) for uid in line.split()[2:]]
         return connection
 
-    async def run_command(self, command: str) -> tuple[list[bytes], list[bytes]]:
+    async def run_command(self, command: str, *messages: bytes) -> tuple[list[bytes], list[bytes]]:
         """Run a command and return its untagged lines and literals, or raise ValueError."""
         self.used_s = time.monotonic()
-        self._writer.write(f"a {command}\r\n".encode())
+        arguments = b"".join(b" {%d+}\r\n%b" % (len(each), each) for each in messages)
+        self._writer.write(b"a %b%b\r\n" % (command.encode(), arguments))
         lines: list[bytes] = []
         literals: list[bytes] = []
         while True:
@@ -204,6 +206,13 @@ class ImapConnection:
             if not line.startswith(b"*"):
                 raise ValueError(f"IMAP: {line!r}")
             lines.append(line)
+
+    async def toggle_random_flag(self) -> None:
+        """Change the flags of a random message. Setting a flag that is set would cost less."""
+        uid = random.choice(self.uids)
+        self._flagged ^= {uid}
+        sign = "+" if uid in self._flagged else "-"
+        await self.run_command(f"UID STORE {uid} {sign}FLAGS.SILENT (\\Flagged)")
 
     def close(self) -> None:
         self._writer.close()
@@ -234,6 +243,8 @@ class DovecotClient:
             "fanout": Workload(SENDERS, self._fan_out),
             "get": Workload(READERS, self._get),
             "page": Workload(READERS, self._page),
+            "page-changing": add_changes(Workload(READERS, self._page), self._flag_large),
+            "search": Workload(1, self._search),
             "keywords": Workload(READERS, self._flag),
         }
         self._messages = message_source.MessageSource(message_source.load(), MAILBOXES)
@@ -243,15 +254,17 @@ class DovecotClient:
         self._readers: dict[int, ImapConnection] = {}
         self._large_readers: dict[int, ImapConnection] = {}
 
-    async def open(self, address: Address, large_mailbox: int) -> None:
+    async def open(self, address: Address, fill: Fill) -> None:
         self._address = address
-        await run_units(
-            self.workloads["deliver128"], max(self._messages.count, MAILBOXES), self.errors
-        )
-        if large_mailbox:
-            await run_units(Workload(SENDERS, self._deliver_large), large_mailbox, self.errors)
-            reader = await self._reader(self._large_readers, 0, LARGE)
-            await reader.run_command(f"FETCH 1:* {SUMMARY}")  # This warms Dovecot's cache.
+        if fill.corpus:
+            count = max(self._messages.count, MAILBOXES)
+            await run_units(self.workloads["deliver128"], count, self.errors)
+        if fill.large_mailbox:
+            writer = await ImapConnection.open(address["imap"], LARGE)
+            for batch in message_source.batch_large_mailbox(fill.large_mailbox):
+                await writer.run_command("APPEND INBOX", *batch)
+            await writer.run_command(f"FETCH 1:* {SUMMARY}")  # This warms Dovecot's cache.
+            writer.close()
 
     async def close(self) -> None:
         for sender in self._senders.values():
@@ -276,11 +289,6 @@ class DovecotClient:
         await (await self._sender(task)).send(raw, [f"box-{mailbox:03d}"])
         return 1
 
-    async def _deliver_large(self, task: int) -> int:
-        _, _, raw = self._messages.next()
-        await (await self._sender(task)).send(raw, [LARGE])
-        return 1
-
     async def _fan_out(self, task: int) -> int:
         _, mailbox, raw = self._messages.next()
         to = [f"box-{(mailbox + number) % MAILBOXES:03d}" for number in range(FAN_OUT)]
@@ -302,8 +310,19 @@ class DovecotClient:
         assert len(lines) >= PAGE
         return 1
 
+    @cached_property
+    def _words(self) -> Iterator[str]:
+        return itertools.cycle(choose_words(message_source.load()).rare)
+
+    async def _search(self, task: int) -> int:
+        reader = await self._reader(self._large_readers, task, LARGE)
+        await reader.run_command(f"UID SEARCH BODY {next(self._words)}")
+        return 1
+
     async def _flag(self, task: int) -> int:
         reader = await self._reader(self._readers, task, f"box-{task:03d}")
-        uid, sign = random.choice(reader.uids), random.choice("+-")
-        await reader.run_command(f"UID STORE {uid} {sign}FLAGS.SILENT (\\Flagged)")
+        await reader.toggle_random_flag()
         return 1
+
+    async def _flag_large(self, task: int) -> None:
+        await (await self._reader(self._large_readers, task, LARGE)).toggle_random_flag()

@@ -2,7 +2,8 @@
 
 There are no mailboxes, UIDs, change feed, quota, request IDs or compression. A single delivery is a
 Put, and a bulk delivery is a Txn of 100 Puts. The client knows the leader. Pages are serializable
-key-only reads, sent to the members in rotation.
+key-only reads, sent to the members in rotation. Gets are always linearizable, and the client always
+uses plain generated stubs, so several rows share one workload.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ import grpc.aio
 
 from bench.compare import message_source
 from bench.compare.daemon import Daemon, wait_until_ready
-from bench.compare.interface import BATCH, MAILBOXES, PAGE, Address
+from bench.compare.interface import BATCH, MAILBOXES, PAGE, Address, Fill, PeerServer
 from bench.harness import Workload, run_units
 from mailraft.cluster.ops.local.ports import choose as choose_ports
 from mailraft.router.aio.batching import BatchQueue
@@ -61,7 +62,7 @@ class MemberStub:
         )
 
 
-class EtcdServer:
+class EtcdServer(PeerServer):
     """Runs three members of Debian's etcd on loopback."""
 
     name, title = "etcd", "etcd, 3 members"
@@ -105,9 +106,6 @@ class EtcdServer:
 
     async def stop(self) -> None:
         await asyncio.gather(*(member.stop() for member in self.members))
-
-    async def settle(self) -> None:
-        """Do nothing, because etcd defers no write for more than 100 ms."""
 
     async def fail_over(self) -> float:
         """Kill the leader, and return the seconds until a write is acknowledged.
@@ -158,7 +156,7 @@ class EtcdServer:
     def address(self) -> Address:
         return {"targets": self.targets}
 
-    def pids(self) -> Sequence[int]:
+    def node_pids(self) -> Sequence[int]:
         return [member.pid for member in self.members]
 
 
@@ -188,7 +186,10 @@ class EtcdClient:
             "deliver128c": Workload(128, self._deliver_batched),
             "bulk": Workload(TXNS, self._bulk),
             "single": Workload(1, self._deliver),
+            "stub-deliver": Workload(128, self._deliver),
             "get": Workload(32, self._get),
+            "lease": Workload(32, self._get),
+            "stub-get": Workload(32, self._get),
             "page": Workload(8, self._page),
         }
         self._messages = message_source.MessageSource(message_source.load(), MAILBOXES)
@@ -199,17 +200,17 @@ class EtcdClient:
         self._next_member = 0
         self._batch_queue: BatchQueue[Any, None] = BatchQueue(self._send, items_max=BATCH)
 
-    async def open(self, address: Address, large_mailbox: int) -> None:
+    async def open(self, address: Address, fill: Fill) -> None:
         self._calls = [MemberStub(target) for target in address["targets"]]
         leader = await find_leader(address["targets"])
         assert leader is not None
         self._leader = self._calls[leader]
-        await run_units(self.workloads["bulk"], self._messages.count, self.errors)
-        for first in range(0, large_mailbox, BATCH):
+        if fill.corpus:
+            await run_units(self.workloads["bulk"], self._messages.count, self.errors)
+        for batch in message_source.batch_large_mailbox(fill.large_mailbox):
             puts = []
-            for number in range(first, first + BATCH):
-                _, _, raw = self._messages.next()
-                self._large.append(LARGE + b"%09d" % number)
+            for raw in batch:
+                self._large.append(LARGE + b"%09d" % len(self._large))
                 puts.append(pb.PutRequest(key=self._large[-1], value=raw))
             await self._send(puts, 0)
 

@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import asyncio
+import subprocess
+import sys
+import time
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -14,8 +19,59 @@ BATCH = 100
 PAGE = 50
 # The number of recipients per message in the fan-out workload.
 FAN_OUT = 20
+# The interval between two changes of the mailbox that keeps changing.
+CHANGE_INTERVAL_S = 0.02
+VERSION_DEADLINE_S = 60.0
+# The workloads that need the stored corpus, and those that need the large mailbox.
+NEED_CORPUS = ("fetch", "get", "lease", "stub-get", "keywords")
+NEED_LARGE_MAILBOX = ("page", "page-changing", "search")
 
 Address = Mapping[str, Any]  # It must be serializable as JSON.
+
+
+@dataclass(frozen=True, slots=True)
+class Fill:
+    """The data that a client stores before it is measured.
+
+    With `corpus`, each corpus message is stored once. `large_mailbox` is the number of messages in
+    the large mailbox.
+    """
+
+    corpus: bool = False
+    large_mailbox: int = 0
+
+    @classmethod
+    def for_workloads(cls, names: Collection[str], large_mailbox: int) -> Fill:
+        """Return only the data that the named workloads need."""
+        return cls(
+            any(name in NEED_CORPUS for name in names),
+            large_mailbox if any(name in NEED_LARGE_MAILBOX for name in names) else 0,
+        )
+
+
+def add_changes(reading: Workload, change: Callable[[int], Awaitable[object]]) -> Workload:
+    """Add a task to a workload that calls `change` every CHANGE_INTERVAL_S and counts no units.
+
+    The rate is fixed, so that a system with cheap changes is not given more of them.
+    """
+
+    async def call(task: int) -> int:
+        if task < reading.tasks:
+            return await reading.call(task)
+        next_s = time.monotonic() + CHANGE_INTERVAL_S
+        await change(task)
+        await asyncio.sleep(max(0.0, next_s - time.monotonic()))
+        return 0
+
+    return Workload(reading.tasks + 1, call)
+
+
+def read_output(*command: str) -> list[str]:
+    """Run a command that shows a version, and return the lines of its output."""
+    process = subprocess.run(
+        command, capture_output=True, text=True, timeout=VERSION_DEADLINE_S, check=False
+    )
+    return process.stdout.strip().splitlines()
 
 
 class PeerClient(Protocol):
@@ -27,10 +83,8 @@ class PeerClient(Protocol):
     workloads: Mapping[str, Workload]
     errors: tuple[type[Exception], ...]
 
-    async def open(self, address: Address, large_mailbox: int) -> None:
-        """Connect, store each corpus message once, and fill a mailbox of `large_mailbox`
-        messages.
-        """
+    async def open(self, address: Address, fill: Fill) -> None:
+        """Connect, and store the data that the workloads read."""
 
     async def close(self) -> None: ...
 
@@ -40,21 +94,35 @@ class PeerServer(Protocol):
 
     name: str
     title: str
-    version_command: Sequence[str]
+    version_command: Sequence[str] = ()
+    python: str = sys.executable  # The interpreter that runs the peer's client.
+
+    def describe(self) -> str:
+        """Return the title with the installed version."""
+        return f"{self.title} ({''.join(read_output(*self.version_command)[:1])})"
 
     def missing(self) -> str:
         """Return the missing prerequisites, or an empty string if the server can run."""
+        return ""
 
     async def start(self, directory: Path) -> None:
         """Start the servers in a new directory, and wait until they accept requests."""
 
     async def stop(self) -> None: ...
 
-    async def settle(self) -> None:
-        """Complete deferred writes now, so that they are not attributed to another system."""
+    async def checkpoint(self) -> None:
+        """Perform the writes that the system would defer for minutes, if there are any."""
+
+    async def has_backlog(self) -> bool:
+        """Return whether any replica has messages that are not in its search index yet."""
+        return False
 
     @property
     def address(self) -> Address: ...
 
+    def node_pids(self) -> Sequence[int]:
+        """Return the process IDs of the storage servers. Their descendants are measured too."""
+
     def pids(self) -> Sequence[int]:
-        """Return the process IDs of the servers. Their descendants are measured too."""
+        """Return the process IDs of the storage servers and of any servers in front of them."""
+        return self.node_pids()

@@ -1,78 +1,40 @@
-"""The mailraft peer: three nodes, a router and the Python client.
+"""The client of the mailraft peer, whose servers are three nodes and a router.
 
-Each node leads one of three shards. Nodes parse each message and maintain counters, MODSEQ, the
-change feed, quota and request IDs. The client compresses bodies and batches concurrent deliveries;
-the row deliver128c batches the other systems' calls likewise. Pages contain envelopes and are read
-at SESSION. Fetches verify the SHA-256 hash.
+Nodes parse each message and maintain counters, MODSEQ, the change feed, quota and request IDs. The
+client compresses bodies and batches concurrent deliveries; the row deliver128c batches the other
+systems' calls likewise. Pages contain envelopes and are read at SESSION. Fetches verify the SHA-256
+hash.
 
 This module also runs under other releases of mailraft, so it may use only released names.
 """
 
 from __future__ import annotations
 
+import itertools
 import random
-from collections.abc import Mapping, Sequence
-from pathlib import Path
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from functools import cached_property, partial
+from importlib.util import find_spec
+
+import grpc.aio
 
 from bench.compare import message_source
-from bench.compare.interface import FAN_OUT, MAILBOXES, PAGE, Address
+from bench.compare.interface import FAN_OUT, MAILBOXES, PAGE, Address, Fill, add_changes
+from bench.compare.plain_stubs import RejectedError, StubCaller
+from bench.compare.words import choose_words
 from bench.harness import Workload, run_units
 from mailraft.client import AsyncClient, Consistency, MailraftError, MessageView
-from mailraft.cluster.process.log_level import LogLevel
+from mailraft.v1 import search_pb2
 
-if TYPE_CHECKING:
-    from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
-else:
-    # This module also runs under older releases, which have only this import name.
-    from mailraft.cluster.local import LocalCluster, LocalOptions
-
-
-SHARDS = 3
 DEADLINE_S = 30.0
 BULK = 1_024
 LARGE = "large"
 FLAGGED = "$flagged"
 
 
-class MailraftServer:
-    """Runs the cluster of `mailraft up`, with TLS only if `tls` is set."""
-
-    title = "mailraft, 3 nodes"
-    version_command: Sequence[str] = ()
-
-    def __init__(self, name: str = "mailraft", *, tls: bool = False) -> None:
-        self.name, self._tls = name, tls
-        self._cluster: LocalCluster | None = None
-
-    def missing(self) -> str:
-        return ""
-
-    async def start(self, directory: Path) -> None:
-        options = LocalOptions(shards=SHARDS, insecure=not self._tls, log_level=LogLevel.WARNING)
-        self._cluster = LocalCluster(directory, options)
-        await self.cluster.launch()
-        await self.cluster.wait_ready()
-
-    async def stop(self) -> None:
-        if self._cluster is not None:
-            await self._cluster.stop()
-
-    async def settle(self) -> None:
-        """Do nothing, because the caller waits for compaction by observing the disk."""
-
-    @property
-    def cluster(self) -> LocalCluster:
-        assert self._cluster is not None
-        return self._cluster
-
-    @property
-    def address(self) -> Address:
-        certs = self.cluster.certs_folder
-        return {"target": self.cluster.router_address, "certs": str(certs) if certs else None}
-
-    def pids(self) -> Sequence[int]:
-        return [child.pid for child in self.cluster.children()]
+def build_body_filter(word: str) -> search_pb2.MessageFilter:
+    match = search_pb2.TextMatch(field=search_pb2.TEXT_FIELD_BODY, value=word)
+    return search_pb2.MessageFilter(text=match)
 
 
 def account_name(mailbox: int) -> str:
@@ -82,10 +44,10 @@ def account_name(mailbox: int) -> str:
 class MailraftClient:
     """The mailraft benchmark client, which uses one AsyncClient and writes at QUORUM."""
 
-    errors: tuple[type[Exception], ...] = (MailraftError,)
+    errors: tuple[type[Exception], ...] = (MailraftError, grpc.aio.AioRpcError, RejectedError)
 
     def __init__(self) -> None:
-        self.workloads: Mapping[str, Workload] = {
+        self.workloads = {
             "deliver128": Workload(128, self._deliver),
             "deliver128c": Workload(128, self._deliver),
             "bulk": Workload(BULK, self._deliver),
@@ -93,28 +55,41 @@ class MailraftClient:
             "deliver64": Workload(64, self._deliver),
             "fetch": Workload(32, self._fetch),
             "fanout": Workload(16, self._fan_out),
-            "get": Workload(32, self._get),
+            "get": Workload(32, partial(self._get, Consistency.LINEARIZABLE)),
             "page": Workload(8, self._page),
+            "page-changing": add_changes(Workload(8, self._page), self._flag_large),
             "keywords": Workload(32, self._flag),
+            "stub-deliver": Workload(128, self._deliver_with_stubs),
+            "stub-get": Workload(32, self._get_with_stubs),
         }
+        if lease := Consistency.__members__.get("LEASE"):  # Releases before 0.5.0 lack this level.
+            self.workloads["lease"] = Workload(32, partial(self._get, lease))
+        # They also lack the search index, without which one search outlasts many slices.
+        if find_spec("mailraft.node.search_index"):
+            self.workloads["search"] = Workload(1, self._search)
         self._messages = message_source.MessageSource(message_source.load(), MAILBOXES)
         self._sent: list[tuple[str, str, int]] = []
         self._flagged: set[tuple[str, str]] = set()
         self._tokens: list[str] = []
+        self._large: list[str] = []
         self._client: AsyncClient | None = None
+        self._stubs: StubCaller | None = None
 
-    async def open(self, address: Address, large_mailbox: int) -> None:
+    async def open(self, address: Address, fill: Fill) -> None:
         certs = address["certs"]
         self._client = AsyncClient(
             address["target"], certs=certs, insecure=certs is None, deadline_s=DEADLINE_S
         )
+        self._stubs = StubCaller(address["target"])
         for mailbox in range(MAILBOXES):
             await self.client.create_account(account_name(mailbox))
-        await run_units(self.workloads["deliver128"], self._messages.count, self.errors)
-        if large_mailbox:
+        if fill.corpus:
+            await run_units(self.workloads["deliver128"], self._messages.count, self.errors)
+        if fill.large_mailbox:
             await self.client.create_account(LARGE)
-            await run_units(Workload(128, self._deliver_large), large_mailbox, self.errors)
-            await self._collect_page_tokens(large_mailbox)
+            for batch in message_source.batch_large_mailbox(fill.large_mailbox):
+                self._large += [each.message_id for each in await self.client.append(LARGE, batch)]
+            await self._collect_page_tokens(fill.large_mailbox)
 
     async def _collect_page_tokens(self, size: int) -> None:
         """Record the page token of each page of the large mailbox."""
@@ -125,7 +100,15 @@ class MailraftClient:
             self._tokens.append(token)
 
     async def close(self) -> None:
-        await self.client.close()
+        if self._stubs is not None:
+            await self._stubs.close()
+        if self._client is not None:
+            await self._client.close()
+
+    @property
+    def stubs(self) -> StubCaller:
+        assert self._stubs is not None
+        return self._stubs
 
     @property
     def client(self) -> AsyncClient:
@@ -138,9 +121,9 @@ class MailraftClient:
         self._sent.append((account_name(mailbox), receipt.recipients[0].message_id, len(raw)))
         return 1
 
-    async def _deliver_large(self, _: int) -> int:
-        _, _, raw = self._messages.next()
-        await self.client.deliver(raw, to=[LARGE])
+    async def _deliver_with_stubs(self, _: int) -> int:
+        _, mailbox, raw = self._messages.next()
+        await self.stubs.deliver(account_name(mailbox), raw)
         return 1
 
     async def _fan_out(self, _: int) -> int:
@@ -154,10 +137,23 @@ class MailraftClient:
         assert len(await self.client.fetch_body(account, message)) == size
         return 1
 
-    async def _get(self, _: int) -> int:
+    async def _get(self, level: Consistency, _: int) -> int:
         account, message, size = random.choice(self._sent)
-        body = await self.client.fetch_body(account, message, consistency=Consistency.LINEARIZABLE)
+        body = await self.client.fetch_body(account, message, consistency=level)
         assert len(body) == size
+        return 1
+
+    async def _get_with_stubs(self, _: int) -> int:
+        account, message, size = random.choice(self._sent)
+        assert len(await self.stubs.fetch_linearizable(account, message)) == size
+        return 1
+
+    @cached_property
+    def _words(self) -> Iterator[str]:
+        return itertools.cycle(choose_words(message_source.load()).rare)
+
+    async def _search(self, _: int) -> int:
+        await self.client.search_uids(LARGE, build_body_filter(next(self._words)))
         return 1
 
     async def _page(self, _: int) -> int:
@@ -173,10 +169,16 @@ class MailraftClient:
 
     async def _flag(self, _: int) -> int:
         account, message, _size = random.choice(self._sent)
+        await self._toggle_flag(account, message)
+        return 1
+
+    async def _flag_large(self, _: int) -> None:
+        await self._toggle_flag(LARGE, random.choice(self._large))
+
+    async def _toggle_flag(self, account: str, message: str) -> None:
         is_flagged = (account, message) in self._flagged
         (self._flagged.discard if is_flagged else self._flagged.add)((account, message))
         if is_flagged:
             await self.client.modify_keywords(account, [message], remove=[FLAGGED])
         else:
             await self.client.modify_keywords(account, [message], add=[FLAGGED])
-        return 1

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import os
+from collections.abc import Iterator
 from pathlib import Path
 from statistics import mean
 
+from bench.compare.interface import BATCH
 from bench.figures import ROOT
 
 # This environment variable names the file in which a worker receives the messages. A worker may
@@ -14,18 +17,34 @@ from bench.figures import ROOT
 FILE_VARIABLE = "BENCH_MESSAGES_FILE"
 _FIRST_LINE = b"Received: by compare with number %d\r\n"
 MIN_BYTES, MAX_BYTES = 1024, 16 * 1024
+SHARED_CORPUS = ROOT.parent / "shared" / "corpus"
+# The messages of a large mailbox are numbered from here, so that they differ from all others.
+_FIRST_OF_LARGE_MAILBOX = 1_000_000_000
 
 
+@functools.cache
 def load() -> list[bytes]:
     """Return the corpus messages of 1 to 16 KiB, with CRLF line endings, in a fixed order."""
     if path := os.environ.get(FILE_VARIABLE):
         return [text.encode("latin-1") for text in json.loads(Path(path).read_bytes())]
     from mailraft.cluster.migrate import corpus
 
-    candidates = (ROOT.parent / "shared" / "corpus", corpus.default_path())
-    directory = next(each for each in candidates if each.exists())
+    directory = SHARED_CORPUS if SHARED_CORPUS.exists() else corpus.default_path()
     messages = (_crlf(message.raw) for message in corpus.Corpus(directory))
     return [raw for raw in messages if MIN_BYTES <= len(raw) <= MAX_BYTES]
+
+
+def describe() -> str:
+    """Name the source of the messages, because the figures depend on it."""
+    source = "the corpus of real mail" if SHARED_CORPUS.exists() else "tests/data"
+    return f"{len(load()):,} distinct messages from {source}, {mean_bytes():,.0f} bytes on average"
+
+
+def batch_large_mailbox(size: int) -> Iterator[list[bytes]]:
+    """Yield the messages of a large mailbox in batches. They are the same for every system."""
+    source = MessageSource(load(), 1, _FIRST_OF_LARGE_MAILBOX)
+    for first in range(0, size, BATCH):
+        yield [source.next()[2] for _ in range(min(BATCH, size - first))]
 
 
 def dump(path: Path) -> None:
@@ -45,10 +64,10 @@ def _crlf(raw: bytes) -> bytes:
 class MessageSource:
     """An endless source of unique messages that are spread evenly over the mailboxes."""
 
-    def __init__(self, messages: list[bytes], mailboxes: int) -> None:
+    def __init__(self, messages: list[bytes], mailboxes: int, first: int = 0) -> None:
         self.count = len(messages)
         self._messages, self._mailboxes = messages, mailboxes
-        self._number = 0
+        self._number = first
 
     def next(self) -> tuple[int, int, bytes]:
         """Return the next message's sequence number, mailbox number and content."""

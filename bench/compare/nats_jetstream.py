@@ -19,7 +19,7 @@ from nats.js.errors import Error as JetStreamError
 
 from bench.compare import message_source
 from bench.compare.daemon import Daemon, wait_until_ready
-from bench.compare.interface import MAILBOXES, Address
+from bench.compare.interface import MAILBOXES, Address, Fill, PeerServer
 from bench.harness import Workload, run_units
 from mailraft.cluster.ops.local.ports import choose as choose_ports
 
@@ -37,7 +37,7 @@ cluster {{ name: compare, listen: "127.0.0.1:{peer}", routes: [{routes}] }}
 """
 
 
-class NatsServer:
+class NatsServer(PeerServer):
     """Runs three NATS servers on loopback."""
 
     name, title = "nats", "NATS JetStream, R3, sync always"
@@ -102,14 +102,11 @@ class NatsServer:
     async def stop(self) -> None:
         await asyncio.gather(*(server.stop() for server in self._servers))
 
-    async def settle(self) -> None:
-        """Do nothing, because NATS defers no writes."""
-
     @property
     def address(self) -> Address:
         return {"port": self._ports[self._leader]}
 
-    def pids(self) -> Sequence[int]:
+    def node_pids(self) -> Sequence[int]:
         return [server.pid for server in self._servers]
 
 
@@ -134,15 +131,17 @@ class NatsClient:
         self._client: Any = None
         self._stream: Any = None
 
-    async def open(self, address: Address, large_mailbox: int) -> None:
+    async def open(self, address: Address, fill: Fill) -> None:
         self._client = await nats.connect(
             f"nats://127.0.0.1:{address['port']}", pending_size=64 * 1024 * 1024
         )
         self._stream = self._client.jetstream(timeout=DEADLINE_S)
-        await run_units(self.workloads["deliver128"], self._messages.count, self.errors)
+        if fill.corpus:
+            await run_units(self.workloads["deliver128"], self._messages.count, self.errors)
 
     async def close(self) -> None:
-        await self._client.close()
+        if self._client is not None:
+            await self._client.close()
 
     async def _deliver(self, _: int) -> int:
         _, mailbox, raw = self._messages.next()

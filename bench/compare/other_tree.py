@@ -1,7 +1,8 @@
-"""Another mailraft checkout as a peer, for `make compare AGAINST=TREE`.
+"""Another mailraft checkout as a peer, for `AGAINST=TREE`.
 
-TREE needs its own .venv (`make venv`). This module runs under that tree's interpreter, starts a
-cluster, prints its address, and exits when standard input is closed.
+TREE needs its own .venv (`make venv`). This module also runs under that tree's interpreter. There
+it starts a cluster, describes it in one line of JSON, restarts the gateway for each line of
+standard input, and exits when standard input is closed.
 """
 
 from __future__ import annotations
@@ -12,62 +13,97 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 from subprocess import PIPE
+from typing import Any
 
-from bench.compare.interface import Address
-from bench.compare.mailraft_peer import MailraftServer
+from bench.compare.interface import Address, PeerServer, read_output
+from bench.compare.mailraft_server import TREE, MailraftServer, describe_core
 from bench.figures import ROOT
 
+OTHER_TREE = "there"
 
-class OtherTree:
+
+class OtherTree(PeerServer):
     """Runs a cluster from another mailraft checkout in a child process."""
 
-    name = "there"
+    name = OTHER_TREE
 
-    def __init__(self, tree: Path) -> None:
-        self.title = f"mailraft of {tree.name}"
-        self._python = tree.resolve() / ".venv" / "bin" / "python"
-        self.version_command: Sequence[str] = ("git", "-C", str(tree), "describe", "--always")
+    def __init__(self, tree: Path, *, tls: bool = False, gateway: bool = False) -> None:
+        self._tree, self._options = tree.resolve(), {"tls": tls, "gateway": gateway}
+        self.python = str(self._tree / ".venv" / "bin" / "python")
+        self.title = f"mailraft of {self._tree.name}"
         self._process: asyncio.subprocess.Process | None = None
-        self.address: Address = {}
+        self._cluster: dict[str, Any] = {}
+
+    def describe(self) -> str:
+        commit = read_output("git", "-C", str(self._tree), "describe", "--always", "--dirty")
+        details = [*commit, describe_core(self.python)]
+        if Path(self.python).resolve() != Path(sys.executable).resolve():
+            details.append("with another Python interpreter")
+        return f"{self.title} ({', '.join(details)})"
 
     def missing(self) -> str:
-        return "" if self._python.exists() else str(self._python)
+        return "" if Path(self.python).exists() else f"{self.python} (make venv)"
 
     async def start(self, directory: Path) -> None:
         self._process = await asyncio.create_subprocess_exec(
-            *(self._python, "-m", "bench.compare.other_tree", directory / "cluster"),
+            *(self.python, "-m", "bench.compare.other_tree", directory, json.dumps(self._options)),
             cwd=ROOT,
             stdin=PIPE,
             stdout=PIPE,
         )
+        await self._read_description()
+        if Path(self._cluster["tree"]) != self._tree:
+            raise RuntimeError(f"{self.python} imports mailraft from {self._cluster['tree']}")
+
+    async def restart_gateway(self) -> None:
+        assert self._process is not None
+        assert self._process.stdin is not None
+        self._process.stdin.write(b"\n")
+        await self._read_description()
+
+    async def _read_description(self) -> None:
+        assert self._process is not None
         assert self._process.stdout is not None
-        self.address = {
-            **json.loads(await self._process.stdout.readline()),
-            "python": str(self._python),
-        }
+        line = await self._process.stdout.readline()
+        if not line:
+            raise RuntimeError(f"the cluster of {self._tree} has exited; see its output above")
+        self._cluster = json.loads(line)
 
     async def stop(self) -> None:
         if self._process is not None and self._process.stdin is not None:
             self._process.stdin.close()
             await self._process.wait()
 
-    async def settle(self) -> None:
-        """Do nothing, because the caller waits for compaction by observing the disk."""
+    async def has_backlog(self) -> bool:
+        from bench.compare import search_index  # Only the measuring process can import it.
+
+        return await search_index.has_backlog(self.address["metrics"])
+
+    @property
+    def address(self) -> Address:
+        return dict(self._cluster["address"])
+
+    def node_pids(self) -> Sequence[int]:
+        return list(self._cluster["node_pids"])
 
     def pids(self) -> Sequence[int]:
-        assert self._process is not None
-        return [self._process.pid]
+        # The process that supervises the cluster is not a server, and is not counted for this tree.
+        return list(self._cluster["pids"])
 
 
-async def serve(directory: Path) -> None:
-    server = MailraftServer()
+async def serve(directory: Path, options: dict[str, Any]) -> None:
+    server = MailraftServer(**options)
     try:
         await server.start(directory)
-        print(json.dumps(server.address), flush=True)
-        await asyncio.to_thread(sys.stdin.read)
+        while True:
+            pids = {"pids": server.pids(), "node_pids": server.node_pids()}
+            print(json.dumps({"tree": str(TREE), "address": server.address, **pids}), flush=True)
+            if not await asyncio.to_thread(sys.stdin.readline):
+                return
+            await server.restart_gateway()
     finally:
         await server.stop()
 
 
 if __name__ == "__main__":
-    asyncio.run(serve(Path(sys.argv[1])))
+    asyncio.run(serve(Path(sys.argv[1]), json.loads(sys.argv[2])))

@@ -18,7 +18,7 @@ import asyncpg
 
 from bench.compare import message_source
 from bench.compare.daemon import Daemon, change_owner, run_to_completion, wait_until_ready
-from bench.compare.interface import BATCH, MAILBOXES, PAGE, Address
+from bench.compare.interface import BATCH, MAILBOXES, PAGE, Address, Fill, PeerServer, add_changes
 from bench.harness import Workload, run_units
 from mailraft.cluster.ops.local.ports import choose as choose_ports
 from mailraft.router.aio.batching import BatchQueue
@@ -67,7 +67,7 @@ SELECT_PAGE = (
 FLAG = "UPDATE mail SET flags = flags # 1 WHERE mailbox = $1 AND uid = $2"
 
 
-class PostgresServer:
+class PostgresServer(PeerServer):
     """Runs three servers of Debian's PostgreSQL 15 on loopback, with fsync."""
 
     name, title = "postgres", "PostgreSQL 15, two standbys, ANY 1"
@@ -137,7 +137,7 @@ class PostgresServer:
         for server in reversed(self._servers):  # The standbys are stopped before the primary.
             await server.stop()
 
-    async def settle(self) -> None:
+    async def checkpoint(self) -> None:
         connection = await self._connect()
         await connection.execute("CHECKPOINT", timeout=60)
         await connection.close()
@@ -146,7 +146,7 @@ class PostgresServer:
     def address(self) -> Address:
         return {"port": self._port}
 
-    def pids(self) -> Sequence[int]:
+    def node_pids(self) -> Sequence[int]:
         return [server.pid for server in self._servers]
 
 
@@ -163,6 +163,7 @@ class PostgresClient:
             "single": Workload(1, self._deliver),
             "get": Workload(32, self._get),
             "page": Workload(8, self._page),
+            "page-changing": add_changes(Workload(8, self._page), self._flag_large),
             "keywords": Workload(32, self._flag),
         }
         self._messages = message_source.MessageSource(message_source.load(), MAILBOXES)
@@ -174,21 +175,22 @@ class PostgresClient:
         self._semaphore = asyncio.Semaphore(CONNECTIONS)
         self._batch_queue: BatchQueue[MessageRow, None] = BatchQueue(self._send, items_max=BATCH)
 
-    async def open(self, address: Address, large_mailbox: int) -> None:
+    async def open(self, address: Address, fill: Fill) -> None:
         for _ in range(CONNECTIONS):
             connection = await asyncpg.connect(host="127.0.0.1", port=address["port"], user=USER)
             self._all.append(connection)
             texts = (INSERT, INSERT_MANY, GET, SELECT_PAGE, FLAG)
             self._idle.append({text: await connection.prepare(text) for text in texts})
-        await run_units(self.workloads["bulk"], self._messages.count, self.errors)
-        while self._large < large_mailbox:
+        if fill.corpus:
+            await run_units(self.workloads["bulk"], self._messages.count, self.errors)
+        for batch in message_source.batch_large_mailbox(fill.large_mailbox):
             rows = []
-            for _ in range(BATCH):
+            for raw in batch:
                 self._large += 1
-                _, _, raw = self._messages.next()
                 rows.append((LARGE, self._large, len(raw), raw))
             await self._insert_many(rows)
-        await self._all[0].execute("ANALYZE mail")
+        if self._sent or self._large:  # Statistics of an empty table would favour table scans.
+            await self._all[0].execute("ANALYZE mail")
 
     async def close(self) -> None:
         for connection in self._all:
@@ -247,3 +249,6 @@ class PostgresClient:
         mailbox, uid, _size = random.choice(self._sent)
         await self._execute(FLAG, mailbox, uid)
         return 1
+
+    async def _flag_large(self, _: int) -> None:
+        await self._execute(FLAG, LARGE, random.randint(1, self._large))

@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from statistics import median
 
 from bench import figures
-from bench.compare.results import ComparisonScale, Results, TimedRun
-from bench.compare.rows import MAILRAFT, PEERS, ComparisonRow, Samples
+from bench.compare import message_source
+from bench.compare.other_tree import OTHER_TREE
+from bench.compare.results import Results, TimedRun
+from bench.compare.rows import GROUPS, MAILRAFT, PEERS, ComparisonRow, Samples
+from bench.pairing import divide, format_ratio
 
+SECTIONS = {"rotation": "compare", "standalone": "compare-standalone"}
 NAMES = {
     "mailraft": "mailraft",
-    "there": "the other tree",
+    OTHER_TREE: "the other tree",
     "etcd": "etcd",
     "postgres": "PostgreSQL",
     "nats": "NATS",
@@ -31,18 +36,24 @@ def save(rows: Sequence[ComparisonRow], results: Results) -> None:
     (directory / "compare.md").write_text(markdown(rows, results), "utf-8")
 
 
-def publish(rows: Sequence[ComparisonRow], results: Results) -> None:
-    """Replace the comparison section of docs/figures.md."""
-    figures.write("compare", list(section(rows, results)))
+def publish(group: str, results: Results) -> None:
+    """Replace the section of docs/figures.md that holds a group of rows."""
+    command = f"make bench NAME=compare ROWS={group}"
+    figures.write(SECTIONS[group], list(section(GROUPS[group], results, command)))
 
 
-def section(rows: Sequence[ComparisonRow], results: Results) -> Iterator[str]:
-    """Yield the lines of the comparison section: all figures, then the ratios."""
-    yield from _head(results)
-    yield figures_table(rows, results.samples, (MAILRAFT, *PEERS))
-    yield from (f"Not measured: {name}: {reason}\n" for name, reason in results.failed.items())
-    yield "Each ratio is mailraft's figure divided by the baseline's, paired by round:\n"
-    yield from ratios_table(rows, results.samples)
+def section(rows: Sequence[ComparisonRow], results: Results, command: str) -> Iterator[str]:
+    """Yield the lines of a section: all figures, then the ratios. Another checkout is left out."""
+    samples = {
+        name: {peer: each for peer, each in by_peer.items() if peer != OTHER_TREE}
+        for name, by_peer in results.samples.items()
+    }
+    peers = {peer: title for peer, title in results.peers.items() if peer != OTHER_TREE}
+    yield from _head(replace(results, peers=peers), command)
+    yield figures_table(rows, samples, (MAILRAFT, *PEERS))
+    yield from _list_problems(rows, results)
+    yield "Each ratio is mailraft's figure divided by the baseline's, with the rounds' range:\n"
+    yield from ratios_table(rows, samples)
 
 
 def ratios_table(rows: Sequence[ComparisonRow], samples: Samples) -> list[str]:
@@ -52,50 +63,59 @@ def ratios_table(rows: Sequence[ComparisonRow], samples: Samples) -> list[str]:
         by_peer = samples.get(row.name, {})
         if by_peer.get(MAILRAFT) and by_peer.get(row.baseline):
             baseline = NAMES[row.baseline] + (" (opaque bytes)" if row.baseline in OPAQUE else "")
-            ratio = row.ratio(by_peer[MAILRAFT], by_peer[row.baseline])
-            lines.append((row.title, baseline, f"{ratio:.2f}"))
+            lines.append((row.title, baseline, _format_ratio(row, by_peer, row.baseline)))
     return figures.table(("", "baseline", "ratio"), lines)
 
 
-def _head(results: Results) -> Iterator[str]:
-    yield figures.format_provenance("make bench NAME=compare")
+def other_tree_table(rows: Sequence[ComparisonRow], samples: Samples) -> list[str]:
+    """Return a table of the ratio of this checkout to the other one, for each measured row."""
+    lines = (
+        (
+            f"{row.title}, {row.unit}",
+            _format_ratio(row, by_peer, OTHER_TREE) if OTHER_TREE in by_peer else "absent",
+        )
+        for row in rows
+        if MAILRAFT in (by_peer := samples.get(row.name, {}))
+    )
+    return figures.table(("", "this tree divided by the other tree"), lines)
+
+
+def _format_ratio(row: ComparisonRow, by_peer: Mapping[str, Sequence[float]], baseline: str) -> str:
+    ours, theirs = by_peer[MAILRAFT], by_peer[baseline]
+    return format_ratio(divide(ours, theirs), row.ratio(ours, theirs))
+
+
+def _head(results: Results, command: str) -> Iterator[str]:
+    scale = results.scale
+    yield figures.format_provenance(command)
     yield f"Systems: {'; '.join(results.peers.values())}."
+    yield f"Rounds: {scale.rounds} of {scale.slice_s:g} s. Mail: {message_source.describe()}."
     yield ""
 
 
+def _list_problems(rows: Sequence[ComparisonRow], results: Results) -> Iterator[str]:
+    for row in rows:
+        if row.name in results.failed:
+            yield f"Not measured: {row.name}: {results.failed[row.name]}\n"
+    for peer in sorted(results.unfinished):
+        yield f"The deferred work of {NAMES[peer]} did not finish in time and disturbed others.\n"
+
+
 def markdown(rows: Sequence[ComparisonRow], results: Results) -> str:
-    parts = (
-        *_head(results),
-        *(
-            []
-            if results.scale == ComparisonScale()
-            else ["**This was a quick run, which is too short to be reliable.**\n"]
-        ),
-        *ratios_table(rows, results.samples),
-        "",
-        *(f"Not measured: {name}: {reason}\n" for name, reason in results.failed.items()),
+    """Return the complete report, which also has the costs and any other checkout."""
+    parts = list(_head(results, "make bench NAME=compare"))
+    if results.scale.quick:
+        parts.append("**This was a quick run, which is too short to be reliable.**\n")
+    parts += [*ratios_table(rows, results.samples), ""]
+    if OTHER_TREE in results.peers:
+        parts += [*other_tree_table(rows, results.samples), ""]
+    parts += [
+        *_list_problems(rows, results),
         figures_table(rows, results.samples, NAMES),
         "CPU time covers all processes of a system. Disk bytes are measured at the device:\n",
         costs_table(results.slices),
-    )
+    ]
     return "\n".join(parts)
-
-
-def ratios(rows: Sequence[ComparisonRow], samples: Samples) -> Iterator[str]:
-    """Yield each row's ratio to the other checkout, with its range over the rounds."""
-    for row in rows:
-        samples_by_peer = samples.get(row.name, {})
-        if MAILRAFT in samples_by_peer and "there" in samples_by_peer:
-            mailraft_samples, other_samples = samples_by_peer[MAILRAFT], samples_by_peer["there"]
-            rounds = [
-                sample / other
-                for sample, other in zip(mailraft_samples, other_samples, strict=False)
-            ]
-            ratio_text = (
-                f"{row.ratio(mailraft_samples, other_samples):.2f} ({min(rounds):.2f} to "
-                f"{max(rounds):.2f})"
-            )
-            yield f"{row.title}, {row.unit}: {ratio_text} times the other tree's"
 
 
 def figures_table(rows: Sequence[ComparisonRow], samples: Samples, peers: Iterable[str]) -> str:
@@ -134,16 +154,14 @@ def _format_samples(row: ComparisonRow, samples: Sequence[float] | None) -> str:
 
 
 def costs_table(slices: Mapping[str, Mapping[str, Sequence[TimedRun]]]) -> str:
-    """Return a table of the median costs for each workload and peer."""
+    """Return a table of the median costs for each workload and peer.
+
+    For the CPU use of the other systems it has the maximum, which reveals a disturbed slice.
+    """
     heads = (
-        *(
-            "workload, peer",
-            "per second (slowest, fastest)",
-            "p50",
-            "p99",
-            "server CPU s per 1,000",
-        ),
-        *("disk bytes per unit", "client CPU, cores", "calls failed"),
+        *("workload, peer", "per second (slowest, fastest)", "p50", "p99"),
+        *("server CPU s per 1,000", "deferred part", "deferred work, s", "disk bytes per unit"),
+        *("client CPU, cores", "other systems, cores", "calls failed"),
     )
     lines = (
         (f"{name}, {NAMES[peer]}", *_costs(each))
@@ -160,7 +178,10 @@ def _costs(slices: Sequence[TimedRun]) -> Iterator[str]:
     yield f"{median(each.done.p50_ms for each in slices):.2f} ms"
     yield f"{median(each.done.p99_ms for each in slices):.1f} ms"
     yield f"{median(each.cpu_s_per_1000 for each in slices):.3f}"
+    yield f"{median(1000 * each.deferred.cpu_s / each.done.units for each in slices):.3f}"
+    yield f"{median(each.deferred.took_s for each in slices):.1f}"
     written = [each.written_per_unit for each in slices if each.written_per_unit is not None]
     yield f"{median(written):,.0f}" if written else NOTHING
     yield f"{median(each.done.client_cpu_s / each.done.took_s for each in slices):.2f}"
+    yield f"{max(each.others_cores for each in slices):.2f}"
     yield f"{sum(each.done.failed for each in slices):,}"

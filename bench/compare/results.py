@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from bench.compare.deferred import DeferredWork
 from bench.harness import WorkloadResult
 
 # Samples by row and peer.
@@ -12,15 +13,27 @@ SampleTable = dict[str, dict[str, list[float]]]
 
 @dataclass(frozen=True, slots=True)
 class TimedRun:
-    """One timed run of a workload and its costs. `written_bytes` is None if it is unknown."""
+    """One timed run of a workload and its costs.
+
+    `server_cpu_s` covers the run itself, and `written_bytes` also its deferred work; it is None if
+    it is unknown. `others_cores` is what the servers of all other systems used during the run.
+    """
 
     done: WorkloadResult
     server_cpu_s: float
     written_bytes: int | None
+    deferred: DeferredWork = field(default_factory=DeferredWork)
+    others_cores: float = 0.0
 
     @property
     def cpu_s_per_1000(self) -> float:
-        return 1000 * self.server_cpu_s / self.done.units
+        """The server CPU time per 1,000 units, including the deferred work."""
+        return 1000 * (self.server_cpu_s + self.deferred.cpu_s) / self.done.units
+
+    @property
+    def completed_per_s(self) -> float:
+        """The throughput if the time for the deferred work is counted too."""
+        return self.done.units / (self.done.took_s + self.deferred.took_s)
 
     @property
     def written_per_unit(self) -> float | None:
@@ -31,8 +44,10 @@ class TimedRun:
 class ComparisonScale:
     """The sizes, durations and repetition counts of a comparison run."""
 
-    rounds: int = 3
-    slice_s: float = 5.0
+    quick: bool = False
+    # Many short rounds follow a noisy machine more closely than a few long ones.
+    rounds: int = 6
+    slice_s: float = 2.0
     large_mailbox: int = 10_000
     device_rounds: int = 2
     device_mails: int = 40_000
@@ -44,9 +59,10 @@ class ComparisonScale:
 
 
 QUICK = ComparisonScale(
+    quick=True,
     rounds=1,
-    slice_s=2.0,
-    large_mailbox=1_000,
+    slice_s=0.5,
+    large_mailbox=500,
     device_rounds=1,
     device_mails=6_000,
     calls=100,
@@ -62,7 +78,8 @@ class Results:
     """The results of a comparison run so far.
 
     `slices` is keyed by workload and peer. `peers` maps each peer's name to its description.
-    `failed` maps each failed measurement to its error.
+    `failed` maps each row that could not be measured to its error. `unfinished` names the peers
+    whose deferred work outlasted the wait for it.
     """
 
     scale: ComparisonScale
@@ -70,3 +87,4 @@ class Results:
     samples: SampleTable = field(default_factory=dict)
     slices: dict[str, dict[str, list[TimedRun]]] = field(default_factory=dict)
     failed: dict[str, str] = field(default_factory=dict)
+    unfinished: set[str] = field(default_factory=set)

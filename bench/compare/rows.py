@@ -8,7 +8,9 @@ from statistics import median
 from typing import Final
 
 from bench.compare.results import TimedRun
+from bench.compare.rotation import IDLE
 from bench.harness import percentile
+from bench.pairing import divide
 
 MAILRAFT: Final = "mailraft"
 PEERS: Final = ("etcd", "postgres", "nats", "dovecot")
@@ -47,9 +49,7 @@ class ComparisonRow:
         systems in a round alike.
         """
         if self.share == 0.5 and len(mailraft_samples) == len(peer_samples):
-            return median(
-                sample / other for sample, other in zip(mailraft_samples, peer_samples, strict=True)
-            )
+            return median(divide(mailraft_samples, peer_samples))
         return self.summarize(mailraft_samples) / self.summarize(peer_samples)
 
 
@@ -65,90 +65,61 @@ def cpu_s_per_1000(timed_run: TimedRun) -> float:
     return timed_run.cpu_s_per_1000
 
 
-ROWS: Final = (
+def completed_per_s(timed_run: TimedRun) -> float:
+    return timed_run.completed_per_s
+
+
+def _rate(name: str, title: str, unit: str, baseline: str) -> ComparisonRow:
+    """Return the row for the throughput of the workload of the same name."""
+    return ComparisonRow(name, title, unit, baseline, name, per_s)
+
+
+# The rows that are measured in one rotation of all systems, in this order. Reads come first, so
+# that every system holds the same messages, however many it could store in a slice.
+ROTATION_ROWS: Final = (
+    ComparisonRow(IDLE, "idle CPU of one storage server", "% of a core", "etcd", digits=2),
+    _rate("fetch", "fetch, default consistency, 32 tasks", "messages/s", "dovecot"),
+    _rate("get", "fetch, linearizable, 32 tasks", "messages/s", "etcd"),
+    _rate("lease", "fetch at LEASE (etcd: linearizable), 32 tasks", "messages/s", "etcd"),
+    _rate("stub-get", "fetch with plain stubs, linearizable, 32 tasks", "messages/s", "etcd"),
+    _rate("page", "list 50 from a large mailbox, 8 tasks", "pages/s", "dovecot"),
+    _rate("page-changing", "list 50 while the mailbox changes, 8 tasks", "pages/s", "dovecot"),
     ComparisonRow(
-        "deliver128",
-        "deliver, 128 tasks",
-        "messages/s",
-        "etcd",
-        "deliver128",
-        per_s,
-    ),
-    ComparisonRow(
-        "deliver128c",
-        "deliver, 128 tasks, all clients batching",
-        "messages/s",
-        "",
-        "deliver128c",
-        per_s,
-    ),
-    ComparisonRow(
-        "bulk",
-        "deliver, 1,024 in flight",
-        "messages/s",
-        "etcd",
-        "bulk",
-        per_s,
-    ),
-    ComparisonRow(
-        "single",
-        "deliver, one in flight, p50",
+        "search",
+        "search the bodies of a large mailbox for a rare word, p50",
         "ms",
-        "etcd",
-        "single",
+        "dovecot",
+        "search",
         p50_ms,
-        digits=2,
+        digits=1,
+    ),
+    _rate("keywords", "keyword change, 32 tasks", "changes/s", "postgres"),
+    ComparisonRow(
+        "single", "deliver, one in flight, p50", "ms", "etcd", "single", p50_ms, digits=2
     ),
     ComparisonRow(
-        "deliver64",
-        "deliver to one recipient, 64 in flight",
-        "messages/s",
-        "dovecot",
-        "deliver64",
-        per_s,
+        "single-cpu", "server CPU per single delivery", "ms", "etcd", "single", cpu_s_per_1000, 2
     ),
-    ComparisonRow("fanout", "deliver to 20 recipients", "deliveries/s", "dovecot", "fanout", per_s),
+    _rate("deliver128", "deliver, 128 tasks", "messages/s", "etcd"),
     ComparisonRow(
-        "fetch",
-        "fetch, default consistency, 32 tasks",
-        "messages/s",
-        "dovecot",
-        "fetch",
-        per_s,
-    ),
-    ComparisonRow(
-        "get",
-        "fetch, linearizable, 32 tasks",
+        "completed128",
+        "deliver, 128 tasks, including deferred work",
         "messages/s",
         "etcd",
-        "get",
-        per_s,
+        "deliver128",
+        completed_per_s,
     ),
+    _rate("deliver128c", "deliver, 128 tasks, all clients batching", "messages/s", ""),
+    _rate("stub-deliver", "deliver with plain stubs, 128 tasks", "messages/s", "etcd"),
+    _rate("deliver64", "deliver to one recipient, 64 in flight", "messages/s", "dovecot"),
+    _rate("fanout", "deliver to 20 recipients", "deliveries/s", "dovecot"),
+    _rate("bulk", "deliver, 1,024 in flight", "messages/s", "etcd"),
     ComparisonRow(
-        "page",
-        "list 50 from a large mailbox, 8 tasks",
-        "pages/s",
-        "dovecot",
-        "page",
-        per_s,
+        "cpu", "server CPU per 1,000 bulk deliveries", "s", "etcd", "bulk", cpu_s_per_1000, 3
     ),
-    ComparisonRow(
-        "keywords",
-        "keyword change, 32 tasks",
-        "changes/s",
-        "postgres",
-        "keywords",
-        per_s,
-    ),
-    ComparisonRow(
-        "cpu",
-        "server CPU per 1,000 bulk deliveries",
-        "s",
-        "etcd",
-        "bulk",
-        cpu_s_per_1000,
-        digits=3,
-    ),
+)
+# The rows that have their own procedure and their own servers.
+STANDALONE_ROWS: Final = (
     ComparisonRow(
         "device",
         "disk writes per message byte, after compaction",
@@ -191,3 +162,6 @@ ROWS: Final = (
         "tls1", "deliver with TLS, one in flight, p50", "ms", digits=2, others=("plain",)
     ),
 )
+ROWS: Final = (*ROTATION_ROWS, *STANDALONE_ROWS)
+# Each group has its own section in docs/figures.md.
+GROUPS: Final = {"rotation": ROTATION_ROWS, "standalone": STANDALONE_ROWS}

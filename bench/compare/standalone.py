@@ -4,24 +4,26 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack
 from pathlib import Path
 
 from bench import failover
 from bench.compare import disk, message_source
 from bench.compare.daemon import make_directory
+from bench.compare.deferred import require_idle
 from bench.compare.etcd import EtcdServer
 from bench.compare.interface import MAILBOXES, PeerServer
-from bench.compare.mailraft_peer import SHARDS, MailraftServer, account_name
+from bench.compare.mailraft_peer import account_name
+from bench.compare.mailraft_server import MailraftServer
 from bench.compare.results import ComparisonScale, SampleTable
+from bench.compare.rotation import start_rotation
 from bench.compare.rows import MAILRAFT
-from bench.compare.worker import Worker
 from bench.harness import Workload, percentile, run_units
+from bench.pairing import order_for_round
 from mailraft.client import AsyncClient, Consistency, MailraftError
 from mailraft.cluster.control.topology.addresses import split_address
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
-from mailraft.cluster.process.log_level import LogLevel
+from mailraft.cluster.ops.local.cluster import LocalCluster
 
 DEADLINE_S = 60.0
 REST_S = 2.0
@@ -30,94 +32,97 @@ READY_POLL_S = 0.02
 APPENDERS = 12
 MESSAGES_PER_APPEND = 100
 FILL_S_MAX = 420.0
+INDEXING_S_MAX = 900.0
 SMALL_BYTES = 200
 SMALL_PER_APPEND = 250
-STORED = ("*.sst", "*.blob")
+STORED = ("*.sst", "*.blob", "*.sqlite")
 
 
-@asynccontextmanager
-async def run_server(server: PeerServer, directory: Path) -> AsyncIterator[Worker]:
-    """Start an additional server and its client, without the large mailbox."""
-    worker = Worker(server.name)
-    try:
-        await server.start(make_directory(directory))
-        await worker.start(server.address, 0)
-        yield worker
-    finally:
-        await worker.stop()
-        await server.stop()
+async def _start(stack: AsyncExitStack, server: PeerServer, directory: Path) -> None:
+    stack.push_async_callback(server.stop)
+    await server.start(make_directory(directory / server.name))
 
 
 async def measure_disk_writes(
-    server: PeerServer, worker: Worker, directory: Path, scale: ComparisonScale
-) -> list[float]:
-    """Measure the bytes written to disk per message byte, including compaction."""
-    samples: list[float] = []
-    for _ in range(scale.device_rounds):
-        before = await _wait_for_idle_disk(server, directory)
-        units = await worker.run_units("bulk", scale.device_mails)
-        after = await _wait_for_idle_disk(server, directory)
-        if before is not None and after is not None:
-            samples.append((after - before) / (units * message_source.mean_bytes()))
-    return samples
+    servers: Sequence[PeerServer], directory: Path, scale: ComparisonScale
+) -> SampleTable:
+    """Measure each system's disk writes per message byte, with compaction, while it runs alone."""
+    samples: dict[str, list[float]] = {}
+    for server in servers:
+        async with start_rotation([server], ["bulk"], directory, scale) as rotation:
+            if worker := rotation.workers.get(server.name):
+                for _ in range(scale.device_rounds):
+                    before = await _wait_for_idle_disk(server, directory)
+                    units = await worker.run_units("bulk", scale.device_mails)
+                    after = await _wait_for_idle_disk(server, directory)
+                    if before is not None and after is not None:
+                        per_byte = (after - before) / (units * message_source.mean_bytes())
+                        samples.setdefault(server.name, []).append(per_byte)
+    return {"device": samples}
 
 
 async def _wait_for_idle_disk(server: PeerServer, directory: Path) -> int | None:
     """Wait for deferred writes, then return the total bytes written to the device."""
-    await server.settle()
+    await server.checkpoint()
+    await require_idle(server, INDEXING_S_MAX)
     if not await disk.wait_until_idle(directory):
         print("  the device is not becoming idle; writes of other processes are counted too")
     return disk.written_bytes(directory)
 
 
-async def measure_router(server: MailraftServer, scale: ComparisonScale) -> SampleTable:
+async def measure_router(directory: Path, scale: ComparisonScale) -> SampleTable:
     """Measure the latency that the router adds, alternating direct and routed deliveries."""
-    target, mail = server.cluster.router_address, message_source.load()
-    direct_ms: list[float] = []
-    routed_ms: list[float] = []
-    async with (
-        AsyncClient(target, insecure=True) as direct,
-        AsyncClient(target, insecure=True, direct=False) as routed,
-    ):
-        for number in range(scale.calls):
-            for client, took_ms in ((direct, direct_ms), (routed, routed_ms)):
-                raw, account = mail[number % len(mail)], account_name(number % MAILBOXES)
-                start_s = time.perf_counter()
-                await client.deliver(raw, to=[account])
-                took_ms.append(1000 * (time.perf_counter() - start_s))
-    p50_ms = [percentile(each, 0.5) for each in (direct_ms, routed_ms)]
-    return {"router": {MAILRAFT: [p50_ms[1] - p50_ms[0]], "direct": [p50_ms[0]]}}
-
-
-async def measure_tls(plain: Worker, directory: Path, scale: ComparisonScale) -> SampleTable:
-    """Measure a cluster with TLS and a cluster without TLS alternately."""
-    server = MailraftServer("mailraft-tls", tls=True)
-    samples: SampleTable = {
-        "tls128": {MAILRAFT: [], "plain": []},
-        "tls1": {MAILRAFT: [], "plain": []},
-    }
-    async with run_server(server, directory / server.name) as worker:
+    server, messages = MailraftServer(), message_source.MessageSource(message_source.load(), 1)
+    samples: dict[str, list[float]] = {MAILRAFT: [], "direct": []}
+    async with AsyncExitStack() as stack:
+        await _start(stack, server, directory)
+        target = server.cluster.router_address
+        direct = await stack.enter_async_context(AsyncClient(target, insecure=True))
+        routed = await stack.enter_async_context(AsyncClient(target, insecure=True, direct=False))
+        for mailbox in range(MAILBOXES):
+            await direct.create_account(account_name(mailbox))
         for _ in range(scale.rounds):
-            for name, each in ((MAILRAFT, worker), ("plain", plain)):
-                done = await each.run("deliver128", scale.slice_s)
-                samples["tls128"][name].append(done.units / done.took_s)
-                done = await each.run("single", scale.slice_s)
-                samples["tls1"][name].append(done.p50_ms)
-    return samples
+            took_ms: dict[AsyncClient, list[float]] = {direct: [], routed: []}
+            for number in range(scale.calls // scale.rounds):
+                for client in order_for_round(took_ms, number):
+                    raw, start_s = messages.next()[2], time.perf_counter()
+                    await client.deliver(raw, to=[account_name(number % MAILBOXES)])
+                    took_ms[client].append(1000 * (time.perf_counter() - start_s))
+            direct_ms, routed_ms = (percentile(each, 0.5) for each in took_ms.values())
+            samples[MAILRAFT].append(routed_ms - direct_ms)
+            samples["direct"].append(direct_ms)
+    return {"router": samples}
+
+
+async def measure_tls(directory: Path, scale: ComparisonScale) -> SampleTable:
+    """Measure a cluster with TLS and a cluster without TLS alternately."""
+    columns = {"mailraft-tls": MAILRAFT, MAILRAFT: "plain"}
+    servers = [MailraftServer("mailraft-tls", tls=True), MailraftServer()]
+    async with start_rotation(servers, ["single", "deliver128"], directory, scale) as rotation:
+        single, many = await rotation.measure("single"), await rotation.measure("deliver128")
+    return {
+        "tls1": {columns[peer]: [each.done.p50_ms for each in single[peer]] for peer in columns},
+        "tls128": {columns[peer]: [each.done.per_s for each in many[peer]] for peer in columns},
+    }
 
 
 async def measure_failovers(
-    mailraft_server: MailraftServer, etcd: EtcdServer | None, scale: ComparisonScale
+    with_etcd: bool, directory: Path, scale: ComparisonScale
 ) -> SampleTable:
     """Kill each system's leader repeatedly, and time the next acknowledged write."""
     samples: dict[str, list[float]] = {MAILRAFT: []}
-    cluster = mailraft_server.cluster
-    async with cluster.client(deadline_s=failover.DEADLINE_S) as client:
+    server, etcd = MailraftServer(), EtcdServer()
+    async with AsyncExitStack() as stack:
+        await _start(stack, server, directory)
+        if with_etcd:
+            await _start(stack, etcd, directory)
+        cluster = server.cluster
+        client = await stack.enter_async_context(cluster.client(deadline_s=failover.DEADLINE_S))
         account = await failover.create_account(client)
         for _ in range(scale.failovers):
             took_s, _terms = await failover.measure_failover(cluster, client, account)
             samples[MAILRAFT].append(took_s)
-            if etcd is not None:
+            if with_etcd:
                 samples.setdefault("etcd", []).append(await etcd.fail_over())
                 await asyncio.sleep(REST_S)
     return {"failover": samples}
@@ -125,25 +130,27 @@ async def measure_failovers(
 
 async def measure_storage(directory: Path, scale: ComparisonScale) -> SampleTable:
     """Fill a cluster, then measure the stored bytes per message byte and the restart time."""
-    options = LocalOptions(shards=SHARDS, insecure=True, log_level=LogLevel.WARNING)
     samples: SampleTable = {"size": {MAILRAFT: []}, "restart": {MAILRAFT: []}}
-    async with LocalCluster(directory, options) as cluster:
-        await cluster.wait_ready()
-        async with cluster.client(deadline_s=DEADLINE_S) as client:
-            for mailbox in range(MAILBOXES):
-                await client.create_account(account_name(mailbox))
-            filling = _Filler(client)
-            mail_bytes, count = await filling.append_corpus(scale.stored_bytes)
-            # A restart flushes the memtables and the write-ahead log into SST files.
-            node = cluster.nodes[0]
-            await _restart(cluster, client, node)
-            await disk.wait_until_idle(directory)
-            samples["size"][MAILRAFT].append(_stored_bytes(cluster.data_folder(node)) / mail_bytes)
-            await filling.append_small(scale.stored_messages - count)
-            await disk.wait_until_idle(directory)
-            for number in range(scale.restarts):
-                node = cluster.nodes[number % len(cluster.nodes)]
-                samples["restart"][MAILRAFT].append(await _restart(cluster, client, node))
+    server = MailraftServer()
+    async with AsyncExitStack() as stack:
+        await _start(stack, server, directory)
+        cluster = server.cluster
+        client = await stack.enter_async_context(cluster.client(deadline_s=DEADLINE_S))
+        for mailbox in range(MAILBOXES):
+            await client.create_account(account_name(mailbox))
+        filling = _Filler(client)
+        mail_bytes, count = await filling.append_corpus(scale.stored_bytes)
+        await require_idle(server, INDEXING_S_MAX)  # The search index is part of the size.
+        # A restart flushes the memtables and the write-ahead log into SST files.
+        node = cluster.nodes[0]
+        await _restart(cluster, client, node)
+        await require_idle(server)
+        samples["size"][MAILRAFT].append(_stored_bytes(cluster.data_folder(node)) / mail_bytes)
+        await filling.append_small(scale.stored_messages - count)
+        await require_idle(server, INDEXING_S_MAX)
+        for number in range(scale.restarts):
+            node = cluster.nodes[number % len(cluster.nodes)]
+            samples["restart"][MAILRAFT].append(await _restart(cluster, client, node))
     return samples
 
 

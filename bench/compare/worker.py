@@ -1,8 +1,8 @@
 """The process that runs one peer's client: python -m bench.compare.worker PEER.
 
-It reads one JSON request per line and writes one response per line until standard input is closed.
-The requests are {"open": ADDRESS, "large_mailbox": N}, {"run": WORK, "seconds": S} and {"units": N,
-"of": WORK}.
+It first lists its workloads. It then reads one JSON request per line and writes one response per
+line until standard input is closed. The requests are {"open": ADDRESS, "fill": FILL}, {"run": WORK,
+"seconds": S} and {"units": N, "of": WORK}.
 """
 
 from __future__ import annotations
@@ -18,18 +18,20 @@ import traceback
 from dataclasses import asdict
 from importlib import import_module
 from pathlib import Path
-from typing import Any, Self
+from typing import Any
 
 import uvloop
 
 from bench.compare import message_source
-from bench.compare.interface import Address, PeerClient
+from bench.compare.interface import Address, Fill, PeerClient
+from bench.figures import ROOT
 from bench.harness import WorkloadResult, run, run_units
 
 # The module and class of each peer's client. A worker imports only its own.
 CLIENTS = {
     "mailraft": ("mailraft_peer", "MailraftClient"),
     "mailraft-tls": ("mailraft_peer", "MailraftClient"),
+    "no-index": ("mailraft_peer", "MailraftClient"),
     "there": ("mailraft_peer", "MailraftClient"),
     "etcd": ("etcd", "EtcdClient"),
     "postgres": ("postgres", "PostgresClient"),
@@ -43,29 +45,28 @@ STOP_DEADLINE_S = 10.0
 class Worker:
     """The parent's handle of a worker process that runs one peer's client."""
 
-    def __init__(self, peer: str) -> None:
-        self._peer = peer
+    def __init__(self, peer: str, python: str) -> None:
+        self._peer, self._python = peer, python
         self._process: asyncio.subprocess.Process | None = None
         self.workloads: list[str] = []
 
-    async def start(self, address: Address, large_mailbox: int) -> Self:
-        """Start the worker, and wait until its client has stored the data for the read
-        workloads.
-        """
+    async def start(self) -> None:
+        """Start the worker, and learn which workloads it offers. This needs no server yet."""
         with tempfile.NamedTemporaryFile(prefix="mailraft-messages-") as file:
             await asyncio.to_thread(message_source.dump, Path(file.name))
             self._process = await asyncio.create_subprocess_exec(
-                # The client of another checkout runs under that checkout's interpreter.
-                *(address.get("python", sys.executable), "-m", "bench.compare.worker", self._peer),
+                *(self._python, "-m", "bench.compare.worker", self._peer),
+                cwd=ROOT,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 env={**os.environ, message_source.FILE_VARIABLE: file.name},
                 limit=LINE_BYTES_MAX,
             )
-            self.workloads = (
-                await self._request({"open": address, "large_mailbox": large_mailbox})
-            )["works"]
-        return self
+            self.workloads = (await self._read_response())["works"]
+
+    async def open(self, address: Address, fill: Fill) -> None:
+        """Connect the client, and wait until it has stored the data that the workloads read."""
+        await self._request({"open": address, "fill": asdict(fill)})
 
     async def run(self, name: str, seconds: float) -> WorkloadResult:
         return WorkloadResult(**await self._request({"run": name, "seconds": seconds}))
@@ -86,12 +87,15 @@ class Worker:
             await self._process.wait()
 
     async def _request(self, request: dict[str, Any]) -> Any:
-        process = self._process
-        assert process is not None
-        assert process.stdin is not None
-        assert process.stdout is not None
-        process.stdin.write(json.dumps(request).encode() + b"\n")
-        line = await process.stdout.readline()
+        assert self._process is not None
+        assert self._process.stdin is not None
+        self._process.stdin.write(json.dumps(request).encode() + b"\n")
+        return await self._read_response()
+
+    async def _read_response(self) -> Any:
+        assert self._process is not None
+        assert self._process.stdout is not None
+        line = await self._process.stdout.readline()
         if not line:
             raise RuntimeError(f"the {self._peer} client has exited; see its output above")
         response = json.loads(line)
@@ -104,6 +108,7 @@ async def serve(client: PeerClient) -> None:
     """Serve the parent's requests until standard input is closed."""
     responses = os.fdopen(os.dup(1), "w", buffering=1)
     os.dup2(2, 1)  # Output from libraries must not be mistaken for a response.
+    print(json.dumps({"works": list(client.workloads)}), file=responses, flush=True)
     while line := await asyncio.to_thread(sys.stdin.readline):
         try:
             response = await _handle_request(client, json.loads(line))
@@ -116,9 +121,9 @@ async def serve(client: PeerClient) -> None:
 
 async def _handle_request(client: PeerClient, request: dict[str, Any]) -> dict[str, Any]:
     if "open" in request:
-        await client.open(request["open"], request["large_mailbox"])
+        await client.open(request["open"], Fill(**request["fill"]))
         gc.freeze()  # Exclude the long-lived objects from garbage collection.
-        return {"works": list(client.workloads)}
+        return {}
     if "run" in request:
         chosen = client.workloads[request["run"]]
         return asdict(await run(chosen, request["seconds"], client.errors))

@@ -1,47 +1,61 @@
-"""Compares IMAP command latency with Dovecot's in a mailbox of 10,000 messages."""
+"""Compares IMAP command latency with Dovecot's in a mailbox of 10,000 messages.
+
+With --against, another mailraft checkout takes part too. Its figures are printed, but are not
+written to docs/figures.md.
+"""
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import random
 import tempfile
 import time
-from collections.abc import Callable, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AsyncExitStack
 from pathlib import Path
 from statistics import median
 
 from bench import figures
 from bench.compare import message_source
+from bench.compare.daemon import make_directory
+from bench.compare.deferred import require_idle
 from bench.compare.dovecot import DovecotServer
-from bench.harness import local_cluster
-from bench.imap import measure
+from bench.compare.mailraft_server import MailraftServer
+from bench.compare.other_tree import OTHER_TREE, OtherTree
+from bench.compare.rows import MAILRAFT
+from bench.compare.words import choose_words
 from bench.imap.client import PASSWORD, RawImapClient
+from bench.pairing import divide, format_ratio, order_for_round, parse_rounds
+from mailraft.client import AsyncClient
 from mailraft.wire import passwords
 
-MESSAGES, ROUNDS, CONCURRENCY = 10_000, 21, 50
+MESSAGES, ROUNDS = 10_000, 6
+REPETITIONS = 4  # A warm command's sample for one round is the median of this many runs.
 ACCOUNT = "alice"
+DOVECOT = DovecotServer.name
 WORDS = ("meeting", "patch", "invoice", "question", "release", "offer", "python")
+
+Cluster = MailraftServer | OtherTree
+# Milliseconds by row and server, one sample per round.
+Timings = dict[str, dict[str, list[float]]]
 
 
 class CommandTimer:
-    """Times IMAP commands on one server, using two connections.
+    """Fills a mailbox on one server, and times IMAP commands in it using two connections.
 
-    Each measuring method takes the round number and returns milliseconds.
+    Each measuring method takes a number that selects its arguments, and returns milliseconds.
     """
 
     def __init__(self, address: str, messages: int) -> None:
-        self._messages, self._source = (
-            messages,
-            message_source.MessageSource(message_source.load(), 1),
-        )
+        self._address, self._messages = address, messages
+        self._source = message_source.MessageSource(message_source.load(), 1)
         self._one, self._other = RawImapClient(address, ACCOUNT), RawImapClient(address, ACCOUNT)
-        for _ in range(messages // CONCURRENCY):
-            self._one.run_command(
-                "APPEND INBOX", *(self._source.next()[2] for _ in range(CONCURRENCY))
-            )
+        for batch in message_source.batch_large_mailbox(messages):
+            self._one.run_command("APPEND INBOX", *batch)
         self._one.run_command("SELECT INBOX")
         self._one.run_command(f"STORE 1:{messages * 9 // 10} +FLAGS.SILENT (\\Seen)")
-        self._address = address
 
     def reconnect(self) -> None:
         self._one.close()
@@ -73,6 +87,14 @@ class CommandTimer:
     def search(self, number: int) -> float:
         return self._one.time_command_ms(f"SEARCH SUBJECT {WORDS[number % len(WORDS)]}")
 
+    def search_body(self, word: str) -> tuple[float, int]:
+        """Return the milliseconds that a search takes, and the number of its hits."""
+        start_s = time.perf_counter()
+        response = self._one.run_command(f"SEARCH BODY {word}")
+        took_s = time.perf_counter() - start_s
+        [line] = (each for each in response.splitlines() if each.startswith(b"* SEARCH"))
+        return took_s * 1000, len(line.split()) - 2
+
     def append(self, _: int) -> float:
         return self._one.time_command_ms("APPEND INBOX", self._source.next()[2])
 
@@ -103,53 +125,143 @@ ROWS: dict[str, Callable[[CommandTimer, int], float]] = {
 }
 
 
-def _rows(readers: Sequence[CommandTimer]) -> list[Sequence[str]]:
-    for reader in readers:
-        reader.reconnect()
-    first_ms = {name: [row(reader, ROUNDS) for reader in readers] for name, row in ROWS.items()}
-    for reader in readers:
-        reader.warm_up()
-    took_ms: dict[str, list[list[float]]] = {name: [] for name in ROWS}
-    for number in range(ROUNDS):  # Each round changes the mailbox, so no read finds it unchanged.
-        for name, row in ROWS.items():
-            took_ms[name].append([row(reader, number) for reader in readers])
-    rows: list[Sequence[str]] = []
-    for name, pairs in took_ms.items():
-        mailraft_ms, dovecot_ms = map(median, zip(*pairs, strict=True))
-        first = (f"{each:.1f}" for each in first_ms[name])
-        rows.append(
-            (
-                name,
-                f"{mailraft_ms:.1f}",
-                f"{dovecot_ms:.1f}",
-                f"{mailraft_ms / dovecot_ms:.2f}",
-                *first,
-            )
+def _new_timings() -> Timings:
+    return defaultdict(lambda: defaultdict(list))
+
+
+async def _time_first_commands(
+    clusters: Sequence[Cluster], timers: Mapping[str, CommandTimer], rounds: int
+) -> Timings:
+    """Restart the gateways before each round, and time each command once on new connections."""
+    timings = _new_timings()
+
+    def time_round(number: int) -> None:
+        for server in order_for_round(timers, number):
+            timers[server].reconnect()
+            for name, row in ROWS.items():
+                # These numbers follow those of the warm rounds, so that each STORE changes a flag.
+                timings[name][server].append(row(timers[server], rounds * REPETITIONS + number))
+
+    for number in range(rounds):
+        await asyncio.gather(*(cluster.restart_gateway() for cluster in clusters))
+        await asyncio.gather(*map(require_idle, clusters))
+        await asyncio.to_thread(time_round, number)
+    return timings
+
+
+def _time_warm_commands(timers: Mapping[str, CommandTimer], rounds: int) -> Timings:
+    timings = _new_timings()
+    for first in range(0, rounds * REPETITIONS, REPETITIONS):
+        runs = _new_timings()
+        # Each repetition changes the mailbox, so no read finds it unchanged.
+        for number in range(first, first + REPETITIONS):
+            for name, row in ROWS.items():
+                for server in order_for_round(timers, number):
+                    runs[name][server].append(row(timers[server], number))
+        for name in ROWS:
+            for server in timers:
+                timings[name][server].append(median(runs[name][server]))
+    return timings
+
+
+def _time_body_searches(timers: Mapping[str, CommandTimer], rounds: int) -> tuple[Timings, str]:
+    """Time one search per round and kind of word. Also return a sentence that states the hits."""
+    timings, words = _new_timings(), choose_words(message_source.load())
+    totals = []
+    for kind, choices in (("rare", words.rare), ("common", words.common)):
+        hits = dict.fromkeys((MAILRAFT, DOVECOT), 0)
+        for number in range(rounds):
+            for server in order_for_round(hits, number):
+                took_ms, count = timers[server].search_body(choices[number % len(choices)])
+                timings[f"SEARCH BODY, {kind} word"][server].append(took_ms)
+                hits[server] += count
+        ours, theirs = (f"{each / rounds:,.0f}" for each in hits.values())
+        totals.append(f"{ours} for a {kind} word (Dovecot: {theirs})")
+    return timings, f"Mean hits of a body search: {' and '.join(totals)}."
+
+
+def format_table(title: str, timings: Timings, baseline: str, baseline_title: str) -> list[str]:
+    """Return a table of the rows that the baseline took part in, with mailraft's ratio to it."""
+    rows = (
+        (
+            name,
+            *(f"{median(by_server[each]):,.1f}" for each in (MAILRAFT, baseline)),
+            format_ratio(divide(by_server[MAILRAFT], by_server[baseline])),
         )
-    return rows
+        for name, by_server in timings.items()
+        if baseline in by_server
+    )
+    return figures.table([f"{title}, ms", "mailraft, 3 nodes", baseline_title, "ratio"], rows)
 
 
-async def _table(messages: int) -> list[str]:
+def _format_tables(warm: Timings, first: Timings, baseline: str, title: str) -> Iterator[str]:
+    yield from format_table("warm", warm, baseline, title)
+    yield ""
+    yield from format_table("first", first, baseline, title)
+
+
+async def _create_login(cluster: Cluster) -> None:
+    async with AsyncClient(cluster.address["target"], certs=cluster.address["certs"]) as mail:
+        await mail.create_account(ACCOUNT)
+        await mail.set_password(ACCOUNT, passwords.hash_password(PASSWORD))
+
+
+async def _measure(
+    directory: Path, clusters: Sequence[Cluster], messages: int, rounds: int
+) -> tuple[Timings, Timings, str]:
+    """Return the timings of the warm and the first commands, and the hits of the body searches."""
     dovecot = DovecotServer()
-    if missing := dovecot.missing():
-        raise SystemExit(f"this benchmark requires {missing}")
-    with tempfile.TemporaryDirectory(prefix="mailraft-dovecot-") as directory:
-        await asyncio.to_thread(Path(directory).chmod, 0o711)
-        try:
-            await dovecot.start(Path(directory))
-            async with local_cluster(gateway=True) as cluster:
-                async with cluster.client() as mail:
-                    await mail.create_account(ACCOUNT)
-                    await mail.set_password(ACCOUNT, passwords.hash_password(PASSWORD))
-                both = cluster.imap_address, f"127.0.0.1:{dovecot.address['imap']}"
-                readers = [await asyncio.to_thread(CommandTimer, each, messages) for each in both]
-                await measure.restart_gateway(cluster)
-                rows = await asyncio.to_thread(_rows, readers)
-        finally:
-            await dovecot.stop()
-    heads = ["ms", "mailraft, 3 nodes", "Dovecot, 1 node", "ratio"]
-    return figures.table([*heads, "mailraft, first", "Dovecot, first"], rows)
+    async with AsyncExitStack() as stack:
+        for server in (*clusters, dovecot):
+            stack.push_async_callback(server.stop)
+            await server.start(make_directory(directory / server.name))
+        await asyncio.gather(*map(_create_login, clusters))
+        addresses = {cluster.name: cluster.address["imap"] for cluster in clusters}
+        addresses[DOVECOT] = f"127.0.0.1:{dovecot.address['imap']}"
+        filled = await asyncio.gather(
+            *(asyncio.to_thread(CommandTimer, each, messages) for each in addresses.values())
+        )
+        timers = dict(zip(addresses, filled, strict=True))
+        await asyncio.gather(*map(require_idle, clusters))  # This completes the search index.
+        first = await _time_first_commands(clusters, timers, rounds)
+        await asyncio.gather(*(asyncio.to_thread(each.warm_up) for each in filled))
+        warm = await asyncio.to_thread(_time_warm_commands, timers, rounds)
+        await asyncio.gather(*map(require_idle, clusters))
+        searches, hits = await asyncio.to_thread(_time_body_searches, timers, rounds)
+    return {**warm, **searches}, first, hits
 
 
 def main(arguments: Sequence[str]) -> int:
-    return measure.run("imap", _table, MESSAGES, arguments)
+    parser = argparse.ArgumentParser(prog="bench imap", description=__doc__)
+    parser.add_argument("--quick", action="store_true", help="use a twentieth of the size")
+    parser.add_argument("--against", type=Path, help="another mailraft checkout to compare with")
+    parser.add_argument(
+        "--rounds", type=parse_rounds, help="only an even number balances the order"
+    )
+    parsed = parser.parse_args(arguments)
+    messages, rounds = (MESSAGES // 20, 2) if parsed.quick else (MESSAGES, ROUNDS)
+    rounds = parsed.rounds or rounds
+    clusters: list[Cluster] = [MailraftServer(tls=True, gateway=True)]
+    if parsed.against:
+        clusters.insert(0, OtherTree(parsed.against, tls=True, gateway=True))
+    for server in (*clusters, DovecotServer()):
+        if missing := server.missing():
+            raise SystemExit(f"this benchmark requires {missing}")
+        print(server.describe(), flush=True)
+    message_source.load()  # Read the corpus once, before several threads need it.
+    with tempfile.TemporaryDirectory(prefix="mailraft-imap-") as directory:
+        Path(directory).chmod(0o711)
+        warm, first, hits = asyncio.run(_measure(Path(directory), clusters, messages, rounds))
+    lines = [
+        figures.format_provenance("make bench NAME=imap"),
+        f"Rounds: {rounds}. Mail: {message_source.describe()}.",
+        hits,
+        "",
+        *_format_tables(warm, first, DOVECOT, "Dovecot, 1 node"),
+    ]
+    print(*lines, sep="\n")
+    if parsed.against:
+        print("", *_format_tables(warm, first, OTHER_TREE, clusters[0].title), sep="\n")
+    if not parsed.quick:
+        figures.write("imap", lines)
+    return 0

@@ -7,17 +7,8 @@ import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 
 from bench import figures
-from mailraft.cluster.ops.local.cluster import LocalCluster
 
 Measure = Callable[[int], Coroutine[None, None, list[str]]]
-
-
-async def restart_gateway(cluster: LocalCluster) -> None:
-    """Restart the gateway to empty its caches."""
-    gateway = cluster.children()[-1]
-    gateway.kill()
-    cluster.start_again(gateway)
-    await cluster.wait_ready()
 
 
 def run(name: str, measure: Measure, size: int, arguments: Sequence[str]) -> int:

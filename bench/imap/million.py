@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from itertools import pairwise
 
 from bench import figures
-from bench.harness import local_cluster
+from bench.harness import local_cluster, restart_gateway
 from bench.imap import measure
 from bench.imap.client import PASSWORD, RawImapClient
 from mailraft.client import NewMessage
@@ -51,7 +51,7 @@ async def _table(messages: int) -> list[str]:
                 await mail.expunge_messages(
                     ACCOUNT, uid_set(sorted(expunged_uids[at : at + 1_000] * 2))
                 )
-            await measure.restart_gateway(cluster)
+            await restart_gateway(cluster)
             program = RawImapClient(cluster.imap_address, ACCOUNT)
             took_ms = [program.time_command_ms("SELECT INBOX")]
             program.run_command("APPEND INBOX", b"Subject: new\r\n\r\nx\r\n")

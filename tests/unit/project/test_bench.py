@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import re
+import time
 from collections.abc import Awaitable, Callable
 from importlib import import_module
 from itertools import pairwise
@@ -13,6 +15,7 @@ from pathlib import Path
 import pytest
 from bench import __main__ as runner
 from bench import figures, harness, load, placement, scale, tradeoffs
+from bench.compare.report import SECTIONS
 from bench.harness import Workload, WorkloadResult, percentile, run, run_units
 from bench.load import LoadResult, RequestStats, read_requests
 from bench.micro.observability import MetricsLayer
@@ -47,17 +50,18 @@ def test_writing_replaces_only_one_section(tmp_path: Path) -> None:
 
 
 def test_page_has_one_section_per_benchmark() -> None:
-    """The page has exactly one section per reporting benchmark, and each section names its
+    """The page has exactly the sections that the benchmarks write, and each section names its
     command.
     """
-    sections = dict(
-        re.findall(r"<!-- (\S+) -->\n`make bench NAME=([a-z-]+)", figures.PAGE.read_text("utf-8"))
-    )
+    pattern = r"<!-- (?!end )(\S+) -->\n(?:`make bench NAME=([a-z-]+)|<!-- end -->)"
+    sections = dict(re.findall(pattern, figures.PAGE.read_text("utf-8")))
     writing = {
         name for name, (module, _) in runner.BENCHES.items() if "figures.write(" in _source(module)
     }
-    assert set(sections) == writing
-    assert all(name == command for name, command in sections.items())
+    assert set(sections) == writing | set(SECTIONS.values())
+    for name, command in sections.items():
+        if command:  # A new section is empty until its benchmark has run.
+            assert command == ("compare" if name in SECTIONS.values() else name)
 
 
 def _source(module: str) -> str:
@@ -95,6 +99,24 @@ async def test_every_unit_counts_once() -> None:
     assert done.units == 2 * calls > 0
     calls = 0
     assert await run_units(Workload(16, call), 100) == 2 * calls >= 100
+
+
+async def test_background_calls_have_no_latency() -> None:
+    """A call that completes no unit counts neither as work nor in the latencies."""
+
+    async def call(_: int) -> int:
+        await asyncio.sleep(0.001)
+        return 0
+
+    done = await run(Workload(1, call), 0.01)
+    assert (done.units, done.p50_ms) == (0, 0.0)
+
+
+def test_cpu_time_is_that_of_the_process() -> None:
+    """The CPU time of a process ID is at least its own clock's, and a missing process has none."""
+    own_s = time.process_time()
+    assert harness.cpu_s([os.getpid()]) >= own_s > 0
+    assert harness.cpu_s([2**22 + 1]) == 0  # Linux has no higher process ID than 2**22.
 
 
 def make_failing_call(every: int) -> Callable[[int], Awaitable[int]]:

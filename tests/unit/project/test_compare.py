@@ -1,9 +1,17 @@
 from __future__ import annotations
 
+import tomllib
+from pathlib import Path
+
 import pytest
-from bench.compare import message_source, report
+from bench.compare import message_source, report, run
+from bench.compare.deferred import DeferredWork
+from bench.compare.interface import Fill
+from bench.compare.mailraft_server import MailraftServer
+from bench.compare.other_tree import OTHER_TREE
 from bench.compare.results import ComparisonScale, Results, TimedRun
-from bench.compare.rows import MAILRAFT, PEERS, ROWS, ComparisonRow, cpu_s_per_1000
+from bench.compare.rows import GROUPS, MAILRAFT, PEERS, ROWS, ComparisonRow, cpu_s_per_1000
+from bench.compare.words import choose_words
 from bench.harness import WorkloadResult
 
 RATE = ComparisonRow("rate", "some work", "messages/s", "etcd")
@@ -51,8 +59,8 @@ def test_report_shows_ratios() -> None:
         "restart": {MAILRAFT: [4.2]},
     }
     assert report.ratios_table([RATE, LATENCY, ABSOLUTE, TAIL], samples)[2:] == [
-        "| some work | etcd (opaque bytes) | 1.50 |",
-        "| some wait | etcd (opaque bytes) | 0.50 |",
+        "| some work | etcd (opaque bytes) | 1.50 (1.50 to 1.50) |",
+        "| some wait | etcd (opaque bytes) | 0.50 (0.50 to 0.50) |",
     ]
 
 
@@ -64,12 +72,16 @@ def test_report_is_complete() -> None:
         samples={"bulk": {MAILRAFT: [500.0], "etcd": [400.0]}},
         slices={"bulk": {MAILRAFT: [build_slice(), build_slice(took_s=4.0)]}},
         failed={"failover": "RuntimeError: no leader"},
+        unfinished={"etcd"},
     )
     text = report.markdown(ROWS, results)
     assert text.startswith("`make bench NAME=compare`, 20")
     assert "\nSystems: etcd, 3 members (etcd Version: 9).\n" in text
     assert "\nNot measured: failover: RuntimeError: no leader\n" in text
-    costs = "| 375 (250 to 500) | 1.50 ms | 9.0 ms | 0.500 | 4,000 | 0.38 | 6 |"
+    assert "The deferred work of etcd did not finish" in text
+    costs = (
+        "| 375 (250 to 500) | 1.50 ms | 9.0 ms | 0.500 | 0.000 | 0.0 | 4,000 | 0.38 | 0.00 | 6 |"
+    )
     assert f"| bulk, mailraft {costs}" in text
     assert "{" not in text, "the report has an unfilled placeholder"
 
@@ -93,22 +105,103 @@ def test_page_shows_ratios_and_failures() -> None:
     """The page shows each ratio, marks peers that store opaque bytes, and lists
     failures.
     """
-    samples = {"rate": {MAILRAFT: [3_000.0], "etcd": [2_000.0]}}
-    lines = list(
-        report.section([RATE], Results(ComparisonScale(), samples=samples, failed={"tls": "late"}))
-    )
-    assert "| some work | etcd (opaque bytes) | 1.50 |" in lines
-    assert "Not measured: tls: late\n" in lines
+    samples = {"rate": {MAILRAFT: [3_000.0, 2_000.0], "etcd": [2_000.0, 2_000.0]}}
+    results = Results(ComparisonScale(), samples=samples, failed={"wait": "late", "tail": "no"})
+    lines = list(report.section([RATE, LATENCY], results, "make"))
+    assert "| some work | etcd (opaque bytes) | 1.25 (1.00 to 1.50) |" in lines
+    assert [line for line in lines if "Not measured" in line] == ["Not measured: wait: late\n"]
 
 
 def test_two_trees_are_compared_round_by_round() -> None:
-    """Two trees are compared by the median and range of their ratios, if a second tree was
-    measured.
+    """Two trees are compared by the median and range of their ratios, and a row that the other
+    tree cannot run is shown as absent.
     """
-    samples = {"rate": {MAILRAFT: [100.0, 300.0, 900.0], "there": [50.0, 200.0, 900.0]}}
-    [line] = report.ratios([RATE, LATENCY], samples)
-    assert line == "some work, messages/s: 1.50 (1.00 to 2.00) times the other tree's"
-    assert not list(report.ratios([RATE], {"rate": {MAILRAFT: [1.0], "etcd": [1.0]}}))
+    samples = {
+        "rate": {MAILRAFT: [100.0, 300.0, 900.0], OTHER_TREE: [50.0, 200.0, 900.0]},
+        "wait": {MAILRAFT: [1.0], "etcd": [1.0]},
+    }
+    assert report.other_tree_table([RATE, LATENCY, TAIL], samples)[2:] == [
+        "| some work, messages/s | 1.50 (1.00 to 2.00) |",
+        "| some wait, ms | absent |",
+    ]
+
+
+def test_the_other_tree_is_not_published() -> None:
+    """The other tree appears in the complete report, but nowhere in the section of the page."""
+    results = Results(
+        ComparisonScale(),
+        peers={MAILRAFT: "mailraft", OTHER_TREE: "mailraft of elsewhere"},
+        samples={"rate": {MAILRAFT: [3_000.0], OTHER_TREE: [1_777.0], "etcd": [2_000.0]}},
+    )
+    complete, page = report.markdown([RATE], results), report.section([RATE], results, "make")
+    published = "\n".join(page)
+    for text in ("elsewhere", "1,777", "other tree"):
+        assert text in complete
+        assert text not in published
+
+
+@pytest.mark.parametrize(
+    ("options", "servers", "groups"),
+    [
+        ("", 5, ["rotation", "standalone"]),
+        ("--rows rotation --rounds 2", 5, ["rotation"]),
+        ("--rows rotation,router --against tree --only all", 6, ["rotation"]),
+        ("--against tree", 2, []),
+        ("--against tree --only etcd", 3, []),
+        ("--rows get,page", 5, []),
+        ("--quick", 5, []),
+        ("--no-index", 5, []),
+    ],
+)
+def test_only_complete_groups_are_published(options: str, servers: int, groups: list[str]) -> None:
+    """A section is rewritten only by a run of all its rows on all systems, as users get them."""
+    parsed = run.parse_arguments(options.split())
+    assert len(run.create_servers(parsed)) == servers
+    assert run.list_complete_groups(parsed) == groups
+    assert report.SECTIONS.keys() == GROUPS.keys()
+
+
+@pytest.mark.parametrize("options", ["--rows gte", "--only redis", "--rounds 0", "--slice 0"])
+def test_invalid_options_are_rejected(options: str, capsys: pytest.CaptureFixture[str]) -> None:
+    """An invalid option ends the run before anything starts, with an error that names it."""
+    with pytest.raises(SystemExit):
+        run.parse_arguments(options.split())
+    error = capsys.readouterr().err.splitlines()[-1]
+    assert any(word in error for word in options.split())
+
+
+def test_only_needed_data_is_stored() -> None:
+    """A client stores the corpus or the large mailbox only for workloads that read them."""
+    assert Fill.for_workloads(["single", "idle"], 100) == Fill()
+    assert Fill.for_workloads(["lease"], 100) == Fill(corpus=True)
+    assert Fill.for_workloads(["bulk", "search"], 100) == Fill(large_mailbox=100)
+
+
+def test_deferred_work_is_charged_to_its_slice() -> None:
+    """Work that a system defers counts in its CPU time and in its rate of completed work."""
+    measured = TimedRun(build_slice().done, 1.0, None, DeferredWork(took_s=3.0, cpu_s=2.0))
+    assert (measured.done.per_s, measured.completed_per_s) == (500.0, 200.0)
+    assert cpu_s_per_1000(measured) == 3.0
+
+
+def test_rare_words_occur_in_one_body() -> None:
+    """A rare word is neither repeated in another body nor part of a longer word there."""
+    bodies = (b"a meeting about lanterns and bicycles .", b"a meeting with Bicyclesmiths .")
+    words = choose_words([b"Subject: a headline only\r\n\r\n" + body for body in bodies])
+    assert words.rare == ["lanterns"]
+    assert words.common[0] == "meeting"
+
+
+@pytest.mark.slow
+async def test_measured_nodes_do_not_scrub(tmp_path: Path) -> None:
+    """A measured node starts with the scrub disabled and with the settings of the benchmark."""
+    server = MailraftServer(nodes=1, settings={"native_core": False})
+    try:
+        await server.start(tmp_path)
+    finally:
+        await server.stop()
+    settings = tomllib.loads((tmp_path / "n1" / "node.toml").read_text("utf-8"))
+    assert (settings["scrub_bytes_per_s"], settings["native_core"]) == (0, False)
 
 
 def test_costs_are_per_unit() -> None:

@@ -1,0 +1,28 @@
+"""Reads the state of the search index from the metrics of the nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from mailraft.cluster.ops import metrics
+
+DISABLED = {"search_index": False}  # The node settings that disable the index.
+BACKLOG = "mailraft_search_index_pending_accounts"
+SIZE = "mailraft_search_index_bytes"
+
+
+async def has_backlog(addresses: Sequence[str]) -> bool:
+    """Return whether any node with one of these metrics addresses has messages to index.
+
+    A release without an index has none. A node that is too busy to respond is assumed to have some.
+    """
+    scrapes = (await metrics.scrape_all(addresses)).values()
+    return any(each.total(BACKLOG) or not each.samples for each in scrapes)
+
+
+async def measure_bytes(addresses: Sequence[str]) -> int:
+    """Return the size of the index files of the nodes with these metrics addresses."""
+    size_bytes = sum(each.total(SIZE) for each in (await metrics.scrape_all(addresses)).values())
+    if not size_bytes:
+        raise RuntimeError(f"the nodes do not report {SIZE}, or the index is empty")
+    return int(size_bytes)
