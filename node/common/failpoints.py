@@ -4,8 +4,9 @@ Failpoints are disabled unless an environment variable arms them:
 
    MAILRAFT_FAILPOINTS="snapshot.before_flip=kill;journal.before_sync=sleep:0.5@3"
 
-With `@n` the action runs only on the n-th hit; without it, on every hit. A failpoint that is not
-armed costs one dictionary lookup and has no effect.
+The action `hang` blocks until the failpoint is disarmed. With `@n` the action runs only on the n-th
+hit; without it, on every hit. A failpoint that is not armed costs one dictionary lookup and has no
+effect.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from dataclasses import dataclass
 from typing import Final
 
 VARIABLE: Final = "MAILRAFT_FAILPOINTS"
+_HANG_POLL_S: Final = 0.01
 
 NAMES: Final = (
     "disk.read",
@@ -60,6 +62,9 @@ class _Action:
                 os.kill(os.getpid(), signal.SIGKILL)
             case "sleep":
                 time.sleep(self.seconds)
+            case "hang":
+                while _armed.get(name) is self:
+                    time.sleep(_HANG_POLL_S)
             case _:
                 raise FailpointError(errno.EIO, f"Input/output error: failpoint {name}")
 
@@ -93,8 +98,10 @@ def _parse(part: str) -> tuple[str, _Action]:
         raise ValueError(
             f"{VARIABLE}: unknown failpoint {name!r}; valid names are {', '.join(NAMES)}"
         )
-    if not equals or kind not in {"kill", "sleep", "error"}:
-        raise ValueError(f"{VARIABLE}: {name} must be followed by =kill, =sleep:SECONDS or =error")
+    if not equals or kind not in {"kill", "sleep", "hang", "error"}:
+        raise ValueError(
+            f"{VARIABLE}: {name} must be followed by =kill, =sleep:SECONDS, =hang or =error"
+        )
     return name, _Action(kind, float(seconds or 0), int(on_hit or 0))
 
 

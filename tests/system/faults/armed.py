@@ -38,3 +38,7 @@ class ArmedChild(ChildProcess):
     def arm(self) -> None:
         """Activate the failpoints in `later` in the running process."""
         os.kill(self.pid, signal.SIGUSR2)
+
+    def disarm(self) -> None:
+        """Deactivate all failpoints in the running process, which ends the action `hang`."""
+        os.kill(self.pid, signal.SIGUSR1)

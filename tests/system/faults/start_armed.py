@@ -2,8 +2,9 @@
 
 python start_armed.py FAILPOINTS LATER ENTRIES_MAX mailraft.cluster.cli node --config ...
 
-On SIGUSR2, LATER replaces FAILPOINTS, so a fault can begin while the node is serving. The upgrade
-tests also use this script to start nodes of the previous release.
+On SIGUSR2, LATER replaces FAILPOINTS, so a fault can begin while the node is serving. SIGUSR1
+disarms all failpoints. The upgrade tests also use this script to start nodes of the previous
+release.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ def main() -> None:
     specification, later, entries_max, module = sys.argv[1:5]
     failpoints.arm(specification)
     signal.signal(signal.SIGUSR2, lambda *_: failpoints.arm(later))
+    signal.signal(signal.SIGUSR1, lambda *_: failpoints.arm(""))
     # Patching the defaults works because the consensus settings are created later.
     CompactionLimits.__init__.__defaults__ = (int(entries_max), 1 << 20, 1 << 20)
     sys.argv = [module, *sys.argv[5:]]

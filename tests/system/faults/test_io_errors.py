@@ -21,7 +21,8 @@ pytestmark = [pytest.mark.timeout(300), pytest.mark.slow]
 
 SHARDS = 2
 TRANSFER_TIMEOUT_S, EXIT_TIMEOUT_S, RECOVERY_TIMEOUT_S, REPAIR_TIMEOUT_S = 60.0, 60.0, 60.0, 120.0
-HANGS_S = 12.0
+# The controller gets this many polls in which it could wrongly return leadership to a hung node.
+HUNG_POLLS = 80
 
 
 def armed_cluster(directory: Path, monkeypatch: pytest.MonkeyPatch, later: str) -> LocalCluster:
@@ -104,26 +105,24 @@ async def test_a_sync_that_fails(failing: LocalCluster) -> None:
         )
 
 
-@pytest.mark.parametrize("failing", [f"disk.sync=sleep:{HANGS_S}@1"], indirect=True)
+@pytest.mark.parametrize("failing", ["disk.sync=hang@1"], indirect=True)
 async def test_a_sync_that_hangs(failing: LocalCluster) -> None:
     """Other nodes take over while a leader's sync hangs, and the node serves again afterwards."""
     async with Load(failing, seed=82) as load:
         await load.wait_for_more(300)
         with load.history.fault():
             child = await arm_leader(failing)
-            hung_s = time.monotonic()
             moved_s = await wait_for_other_leaders(failing, child)
-            resumed_s = hung_s + HANGS_S
-            assert time.monotonic() < resumed_s, "leadership moved only after the sync returned"
             await load.wait_for_more(400)
-            while time.monotonic() < resumed_s - 1.0:
+            for _ in range(HUNG_POLLS):
                 leaders = await failing.leaders()
                 assert int(child.name[1:]) not in leaders.values(), (
                     "the node leads while its disk hangs"
                 )
                 await asyncio.sleep(0.1)
             assert child.running
-            await wait_until_serving(failing, int(child.name[1:]), HANGS_S + RECOVERY_TIMEOUT_S)
+            child.disarm()  # The sync returns only now.
+            await wait_until_serving(failing, int(child.name[1:]), RECOVERY_TIMEOUT_S)
         await load.wait_for_more(300)
         await verify_run(
             "sync hangs on a leader", failing, load, f"leadership moved after {moved_s:.1f} s"

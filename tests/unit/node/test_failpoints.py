@@ -7,6 +7,7 @@ import re
 import signal
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -103,6 +104,18 @@ def test_a_failpoint_fires_only_when_armed() -> None:
             failpoints.arm(wrong)
     with pytest.raises(failpoints.FailpointError):
         failpoints.hit("apply.before")
+
+
+def test_a_hang_lasts_until_the_failpoint_is_disarmed() -> None:
+    """The action `hang` blocks its thread, and disarming the failpoint releases the thread."""
+    failpoints.arm("disk.sync=hang")
+    syncing = threading.Thread(target=failpoints.hit, args=("disk.sync",))
+    syncing.start()
+    syncing.join(0.1)
+    assert syncing.is_alive()
+    failpoints.arm("")
+    syncing.join(30)
+    assert not syncing.is_alive()
 
 
 def test_declared_failpoints_match_the_code() -> None:
