@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -32,6 +33,13 @@ async def small_memory(
         yield site
 
 
+async def wait_until_responding(victim: SupervisedNode) -> None:
+    """Wait until a restarted node responds. The cluster is also ready without that node."""
+    async with victim.checks() as checks, asyncio.timeout(60):
+        while (await victim.scrub_status(checks)).scrub is None:  # noqa: ASYNC110  # no event
+            await asyncio.sleep(0.1)
+
+
 async def test_runbook(small_memory: RunbookSite) -> None:
     """The corruption is detected and repaired from the peers, and corrupt data is never served."""
     cluster = small_memory.cluster
@@ -42,14 +50,23 @@ async def test_runbook(small_memory: RunbookSite) -> None:
         await mail.deliver(client, MESSAGES)
         await victim.stop()  # A clean shutdown flushes the data to SST files.
         cluster.start(VICTIM)
-        await cluster.wait_ready()
-        flip_bit(await victim.wait_for_stable_file("db/*.sst"))
+        await wait_until_responding(victim)
         log = victim.log_position()
-        # The corrupt block has not been read yet, so there may be no alarm.
+        # The controller may still report the restart.
         expected_statuses = {"mailraft alarm list": None}
         async with victim.supervised(), mail.running():
-            async for _ in small_memory.rehearsal().run("corrupt-node", expect=expected_statuses):
-                pass
+            steps = small_memory.rehearsal().run("corrupt-node", expect=expected_statuses)
+            # Any read can make the node exit once the bit is flipped. The commands that only show
+            # the state would then race with its restart, whereas the repair waits for it.
+            async for step in steps:
+                if step.command == "mailraft check repair --dry-run":
+                    break
+            table = await victim.wait_for_stable_file("db/*.sst")
+            await victim.scrub()  # This records the file's hash, in case its blocks are cached.
+            flip_bit(table)
+            async for step in steps:
+                if step.command == "mailraft check repair":
+                    assert victim.exit_count == 1, "the repair did not wait for the restart"
         assert "has been restored from its peers" in victim.log_since(log)
         assert victim.exit_count == 1
         await mail.assert_all_stored(client, VICTIM)
