@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Sequence
 
 import grpc
-from grpc_health.v1 import health, health_pb2, health_pb2_grpc
+from grpc_health.v1 import health
 from grpc_reflection.v1alpha import reflection
 
 from mailraft.node.search_index.manager import SearchIndex
@@ -27,6 +27,7 @@ from mailraft.node.services.watching.watch_shard import WatchShardHandler
 from mailraft.node.services.writing import append, delivery, expunge, keywords, moves, waiting
 from mailraft.node.services.writing.uploads import UploadHandler
 from mailraft.wire.server import tunnel
+from mailraft.wire.server.health import add_health_service
 
 
 def create_services(
@@ -104,11 +105,7 @@ async def register(
     handlers = [create_grpc_handler(each, node) for each in services]
     server.add_generic_rpc_handlers((*handlers, tunnel.create_handler(handlers, stopping)))
     names = [each.descriptor.full_name for each in services]
-    servicer = health.aio.HealthServicer()
-    health_pb2_grpc.add_HealthServicer_to_server(servicer, server)
     reflection.enable_server_reflection(
         (*names, tunnel.SERVICE, health.SERVICE_NAME, reflection.SERVICE_NAME), server
     )
-    for name in ("", *names):
-        await servicer.set(name, health_pb2.HealthCheckResponse.SERVING)
-    return servicer
+    return await add_health_service(server, names)

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 import grpc
 from google.protobuf.message import Message
-from grpc_health.v1 import health, health_pb2, health_pb2_grpc
+from grpc_health.v1 import health
 from grpc_reflection.v1alpha import reflection
 from prometheus_client import CollectorRegistry
 
@@ -29,6 +29,7 @@ from mailraft.wire import errors, metadata
 from mailraft.wire.deadlines import compute_time_budget
 from mailraft.wire.server import access, tunnel
 from mailraft.wire.server.audit import AuditLog
+from mailraft.wire.server.health import HealthServicer, add_health_service
 from mailraft.wire.server.incoming import drain
 from mailraft.wire.server.interceptor import Interceptor
 from mailraft.wire.server.rate_limits import AdmissionControl, CallerLimiter, CallerLimits
@@ -47,34 +48,6 @@ Response = TypeVar("Response")
 Context = Any  # This stands for grpc.aio.ServicerContext, which is generic only in its stubs.
 
 
-class _HealthServicer(health.aio.HealthServicer):  # type: ignore[misc]
-    """The standard gRPC health service, with Watch streams that end after NOT_SERVING.
-
-    The standard Watch never ends, so a watcher would delay the shutdown by the whole grace period.
-    It also writes while it holds a lock that `enter_graceful_shutdown` needs, so a stalled watcher
-    would block the shutdown.
-    """
-
-    def __init__(self) -> None:
-        super().__init__()
-        self._draining = asyncio.Event()
-
-    async def enter_graceful_shutdown(self) -> None:
-        await super().enter_graceful_shutdown()
-        self._draining.set()
-
-    async def Watch(self, request: health_pb2.HealthCheckRequest, context: Context) -> None:
-        response = health_pb2.HealthCheckResponse
-        if request.service not in ("", *SERVICES):
-            await context.write(response(status=response.SERVICE_UNKNOWN))
-            await self._draining.wait()
-            return
-        if not self._draining.is_set():
-            await context.write(response(status=response.SERVING))
-            await self._draining.wait()
-        await context.write(response(status=response.NOT_SERVING))
-
-
 class RouterServer:
     """A running router: its gRPC server, its dispatcher and its subscription to the cluster map."""
 
@@ -83,7 +56,7 @@ class RouterServer:
         server: grpc.aio.Server,
         port: int,
         dispatcher: Dispatcher,
-        servicer: _HealthServicer,
+        servicer: HealthServicer,
         stopping: asyncio.Event,
     ) -> None:
         self.port = port
@@ -168,10 +141,7 @@ async def serve(
         interceptors=[interceptor],
     )
     stopping = asyncio.Event()
-    servicer = _HealthServicer()
-    for service in SERVICES:
-        await servicer.set(service, health_pb2.HealthCheckResponse.SERVING)
-    health_pb2_grpc.add_HealthServicer_to_server(servicer, server)
+    servicer = await add_health_service(server, SERVICES)
     served = make_handlers(dispatcher, stopping)
     server.add_generic_rpc_handlers((*served, tunnel.create_handler(served, stopping)))
     reflection.enable_server_reflection(

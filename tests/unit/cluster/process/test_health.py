@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 import time
 from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
 from pathlib import Path
+from typing import Any
 
 import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
+from imap_gateway import run_single_node
 from mailraft.node import server as node_server
+from mailraft.node import services
 from mailraft.router.server import service
 from mailraft.wire.credentials import Insecure
 from three_nodes import SHARD, ThreeNodes, wait_until
@@ -132,3 +137,32 @@ async def test_grpc_health_of_a_node_that_stops(nodes: ThreeNodes) -> None:
         assert (await watched.read()).status == SERVING
         await nodes.stop(stopping)
         assert (await watched.read()).status == NOT_SERVING
+
+
+async def test_a_stalled_health_watcher_does_not_block_the_shutdown_of_a_node(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A node stops although one watcher accepts no data, and ends the streams of the others."""
+    servicers, register, writing = [], services.register, asyncio.Event()
+
+    async def register_and_record(*args: Any, **kwargs: Any) -> Any:
+        servicers.append(await register(*args, **kwargs))
+        return servicers[0]
+
+    class StalledContext:
+        async def write(self, _response: object) -> None:
+            writing.set()
+            await asyncio.Event().wait()
+
+    monkeypatch.setattr(services, "register", register_and_record)
+    request = health_pb2.HealthCheckRequest()
+    async with asyncio.timeout(20), AsyncExitStack() as cleanups:
+        async with run_single_node(tmp_path) as address:
+            channel = await cleanups.enter_async_context(grpc.aio.insecure_channel(address))
+            watching = health_pb2_grpc.HealthStub(channel).Watch(request)
+            assert (await watching.read()).status == SERVING
+            stalled = asyncio.create_task(servicers[0].Watch(request, StalledContext()))
+            cleanups.callback(stalled.cancel)
+            await writing.wait()
+        assert (await watching.read()).status == NOT_SERVING
+        assert await watching.read() is grpc.aio.EOF
