@@ -14,7 +14,17 @@ from pathlib import Path
 
 CLIENT = Path(__file__).parent.parent / "client"
 SOURCE = CLIENT / "aio" / "client.py"
-PARTS = ("accounts", "base", "bodies", "changes", "logins", "mailboxes", "messages", "search")
+PARTS = (
+    "accounts",
+    "base",
+    "bodies",
+    "changes",
+    "flags",
+    "logins",
+    "mailboxes",
+    "messages",
+    "search",
+)
 SOURCES = (SOURCE, *(SOURCE.with_name(f"{name}.py") for name in PARTS))
 RUFF = Path(sys.executable).parent / "ruff"
 

@@ -47,6 +47,7 @@ TUNNEL_CALLS_MAX = 64
 
 PAGE_SIZE_DEFAULT = 100
 PAGE_SIZE_MAX = 1_000
+FLAGS_PAGE_SIZE_MAX = 16_384  # This limits the messages in one response of ListFlags.
 
 CHUNK_BYTES = 256 * 1024
 

@@ -9,6 +9,7 @@ from typing import Unpack
 
 from mailraft.client import calls
 from mailraft.client.aio.bodies import BodyCalls
+from mailraft.client.aio.flags import FlagCalls
 from mailraft.client.calls import Mailbox, Messages
 from mailraft.client.incarnations import IncarnationGuard
 from mailraft.client.options import ListArgs, MessageView, ReadArgs, WriteArgs
@@ -24,7 +25,7 @@ from mailraft.v1 import common_pb2, delivery_pb2, message_pb2, message_service_p
 from mailraft.wire import errors, limits
 
 
-class MessageCalls(BodyCalls):
+class MessageCalls(BodyCalls, FlagCalls):
     """The part of the client API that delivers, reads and modifies messages.
 
     A mutation selects messages by at most 1,000 ids, or by any number of UIDs of one mailbox. UIDs

@@ -23,11 +23,12 @@ from mailraft.client.results import (
     merge_rejections,
 )
 from mailraft.client.sync.bodies import BodyCalls
+from mailraft.client.sync.flags import FlagCalls
 from mailraft.v1 import common_pb2, delivery_pb2, message_pb2, message_service_pb2
 from mailraft.wire import errors, limits
 
 
-class MessageCalls(BodyCalls):
+class MessageCalls(BodyCalls, FlagCalls):
     """The part of the client API that delivers, reads and modifies messages.
 
     A mutation selects messages by at most 1,000 ids, or by any number of UIDs of one mailbox. UIDs

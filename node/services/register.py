@@ -15,7 +15,7 @@ from mailraft.node.services.accounts.accounts import AccountHandler
 from mailraft.node.services.base import BoundService, NodeBackend, bind_service, create_grpc_handler
 from mailraft.node.services.batch import BatchHandler
 from mailraft.node.services.cluster import ClusterHandler, Maps
-from mailraft.node.services.reading import blobs, messages
+from mailraft.node.services.reading import blobs, flags, messages
 from mailraft.node.services.reading.pages import PageCache
 from mailraft.node.services.reading.search import SearchHandler
 from mailraft.node.services.reading.structure import StructureService
@@ -53,6 +53,7 @@ def create_services(
             changes,
             delivery,
             expunge,
+            flags,
             keywords,
             messages,
             moves,

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from importlib import import_module
 from pathlib import Path
 
+import pytest
 from prometheus_client import CollectorRegistry
 
 from listeners import run_listener
@@ -20,6 +22,7 @@ from mailraft.gateway.auth.logins import (
 from mailraft.gateway.common.addresses import AddressResolver
 from mailraft.gateway.imap import ImapServer, ImapSettings
 from mailraft.node.server import NodeOptions, NodeServer
+from mailraft.node.services.base import BoundService, NodeBackend, create_grpc_handler
 from mailraft.v1 import cluster_pb2
 from mailraft.wire.credentials import Insecure
 
@@ -40,6 +43,18 @@ class SharedPasswordLogins:
         except errors.AccountNotFoundError:
             raise AuthenticationError from None
         return AuthenticatedUser(name, account.incarnation)
+
+
+def hide_list_flags(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the nodes that start from now on lack the RPC ListFlags, as those of 0.4.0 do."""
+
+    def create_without(service: BoundService, node: NodeBackend) -> object:
+        handlers = {name: each for name, each in service.handlers.items() if name != "ListFlags"}
+        return create_grpc_handler(service._replace(handlers=handlers), node)
+
+    # The package exports a function with the name of this module.
+    module = import_module("mailraft.node.services.register")
+    monkeypatch.setattr(module, "create_grpc_handler", create_without)
 
 
 @asynccontextmanager

@@ -475,6 +475,118 @@ class ListUidsResponse(_message.Message):
 Global___ListUidsResponse: _TypeAlias = ListUidsResponse  # noqa: Y015
 
 @_typing.final
+class ListFlagsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACCOUNT_ID_FIELD_NUMBER: _builtins.int
+    READ_OPTIONS_FIELD_NUMBER: _builtins.int
+    UID_SET_FIELD_NUMBER: _builtins.int
+    account_id: _builtins.str
+    @_builtins.property
+    def read_options(self) -> _common_pb2.ReadOptions: ...
+    @_builtins.property
+    def uid_set(self) -> _common_pb2.UidSet:
+        """The messages to list. UIDs that do not exist are ignored."""
+
+    def __init__(
+        self,
+        *,
+        account_id: _builtins.str = ...,
+        read_options: _common_pb2.ReadOptions | None = ...,
+        uid_set: _common_pb2.UidSet | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["read_options", b"read_options", "uid_set", b"uid_set"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "read_options", b"read_options", "uid_set", b"uid_set"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListFlagsRequest: _TypeAlias = ListFlagsRequest  # noqa: Y015
+
+@_typing.final
+class ListFlagsResponse(_message.Message):
+    """One page of at most 16,384 messages, all read at `state`. The fields uids, modseqs and
+    flag_set_indexes have one item per message.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STATE_FIELD_NUMBER: _builtins.int
+    SERVED_FIELD_NUMBER: _builtins.int
+    UIDS_FIELD_NUMBER: _builtins.int
+    MODSEQS_FIELD_NUMBER: _builtins.int
+    FLAG_SET_INDEXES_FIELD_NUMBER: _builtins.int
+    FLAG_SETS_FIELD_NUMBER: _builtins.int
+    NEXT_UID_FIELD_NUMBER: _builtins.int
+    state: _builtins.str
+    next_uid: _builtins.int
+    """If not 0, the page ended before this UID, and the caller requests the UIDs from here on again.
+    A page ends early, and can even be empty, if the account changes while it is being read.
+    """
+    @_builtins.property
+    def served(self) -> _common_pb2.Served: ...
+    @_builtins.property
+    def uids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """In ascending order."""
+
+    @_builtins.property
+    def modseqs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """See Membership.modseq."""
+
+    @_builtins.property
+    def flag_set_indexes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The position of each message's flags in flag_sets, counting from 0."""
+
+    @_builtins.property
+    def flag_sets(self) -> _containers.RepeatedCompositeFieldContainer[Global___FlagSet]:
+        """The distinct combinations of flags in this page."""
+
+    def __init__(
+        self,
+        *,
+        state: _builtins.str = ...,
+        served: _common_pb2.Served | None = ...,
+        uids: _abc.Iterable[_builtins.int] | None = ...,
+        modseqs: _abc.Iterable[_builtins.int] | None = ...,
+        flag_set_indexes: _abc.Iterable[_builtins.int] | None = ...,
+        flag_sets: _abc.Iterable[Global___FlagSet] | None = ...,
+        next_uid: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["served", b"served"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["flag_set_indexes", b"flag_set_indexes", "flag_sets", b"flag_sets", "modseqs", b"modseqs", "next_uid", b"next_uid", "served", b"served", "state", b"state", "uids", b"uids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListFlagsResponse: _TypeAlias = ListFlagsResponse  # noqa: Y015
+
+@_typing.final
+class FlagSet(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEYWORDS_FIELD_NUMBER: _builtins.int
+    DELETED_FIELD_NUMBER: _builtins.int
+    deleted: _builtins.bool
+    """The Deleted flag in the listed mailbox."""
+    @_builtins.property
+    def keywords(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """See Message.keywords."""
+
+    def __init__(
+        self,
+        *,
+        keywords: _abc.Iterable[_builtins.str] | None = ...,
+        deleted: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deleted", b"deleted", "keywords", b"keywords"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FlagSet: _TypeAlias = FlagSet  # noqa: Y015
+
+@_typing.final
 class ModifyKeywordsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -80,6 +80,11 @@ class MessageServiceStub:
                 request_serializer=mailraft_dot_v1_dot_message__service__pb2.ListUidsRequest.SerializeToString,
                 response_deserializer=mailraft_dot_v1_dot_message__service__pb2.ListUidsResponse.FromString,
                 _registered_method=True)
+        self.ListFlags = channel.unary_unary(
+                '/mailraft.v1.MessageService/ListFlags',
+                request_serializer=mailraft_dot_v1_dot_message__service__pb2.ListFlagsRequest.SerializeToString,
+                response_deserializer=mailraft_dot_v1_dot_message__service__pb2.ListFlagsResponse.FromString,
+                _registered_method=True)
         self.SearchMessages = channel.unary_unary(
                 '/mailraft.v1.MessageService/SearchMessages',
                 request_serializer=mailraft_dot_v1_dot_search__pb2.SearchMessagesRequest.SerializeToString,
@@ -209,6 +214,15 @@ class MessageServiceServicer:
     def ListUids(self, request, context):
         """Lists the UIDs of a mailbox as ranges, for IMAP sequence numbers and UID SEARCH ALL. Errors:
         MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH, BAD_PAGE_TOKEN.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListFlags(self, request, context):
+        """Lists the UIDs, MODSEQs and flags of messages in packed form (FETCH FLAGS in IMAP), at a
+        fraction of the cost of BatchGetMessages. Servers before 0.5.0 return UNIMPLEMENTED. Errors:
+        MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -351,6 +365,11 @@ def add_MessageServiceServicer_to_server(servicer, server):
                     servicer.ListUids,
                     request_deserializer=mailraft_dot_v1_dot_message__service__pb2.ListUidsRequest.FromString,
                     response_serializer=mailraft_dot_v1_dot_message__service__pb2.ListUidsResponse.SerializeToString,
+            ),
+            'ListFlags': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListFlags,
+                    request_deserializer=mailraft_dot_v1_dot_message__service__pb2.ListFlagsRequest.FromString,
+                    response_serializer=mailraft_dot_v1_dot_message__service__pb2.ListFlagsResponse.SerializeToString,
             ),
             'SearchMessages': grpc.unary_unary_rpc_method_handler(
                     servicer.SearchMessages,
@@ -610,6 +629,33 @@ class MessageService:
             '/mailraft.v1.MessageService/ListUids',
             mailraft_dot_v1_dot_message__service__pb2.ListUidsRequest.SerializeToString,
             mailraft_dot_v1_dot_message__service__pb2.ListUidsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListFlags(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mailraft.v1.MessageService/ListFlags',
+            mailraft_dot_v1_dot_message__service__pb2.ListFlagsRequest.SerializeToString,
+            mailraft_dot_v1_dot_message__service__pb2.ListFlagsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -75,6 +75,11 @@ class MessageServiceStub:
     """Lists the UIDs of a mailbox as ranges, for IMAP sequence numbers and UID SEARCH ALL. Errors:
     MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH, BAD_PAGE_TOKEN.
     """
+    ListFlags: _grpc.UnaryUnaryMultiCallable[_message_service_pb2.ListFlagsRequest, _message_service_pb2.ListFlagsResponse]
+    """Lists the UIDs, MODSEQs and flags of messages in packed form (FETCH FLAGS in IMAP), at a
+    fraction of the cost of BatchGetMessages. Servers before 0.5.0 return UNIMPLEMENTED. Errors:
+    MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH.
+    """
     SearchMessages: _grpc.UnaryUnaryMultiCallable[_search_pb2.SearchMessagesRequest, _search_pb2.SearchMessagesResponse]
     """Searches the messages of an account or of one mailbox. Errors: MAILBOX_NOT_FOUND,
     UID_VALIDITY_MISMATCH, BAD_PAGE_TOKEN, FILTER_UNSUPPORTED.
@@ -170,6 +175,11 @@ class MessageServiceAsyncStub(MessageServiceStub):
     ListUids: _aio.UnaryUnaryMultiCallable[_message_service_pb2.ListUidsRequest, _message_service_pb2.ListUidsResponse]  # type: ignore[assignment]
     """Lists the UIDs of a mailbox as ranges, for IMAP sequence numbers and UID SEARCH ALL. Errors:
     MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH, BAD_PAGE_TOKEN.
+    """
+    ListFlags: _aio.UnaryUnaryMultiCallable[_message_service_pb2.ListFlagsRequest, _message_service_pb2.ListFlagsResponse]  # type: ignore[assignment]
+    """Lists the UIDs, MODSEQs and flags of messages in packed form (FETCH FLAGS in IMAP), at a
+    fraction of the cost of BatchGetMessages. Servers before 0.5.0 return UNIMPLEMENTED. Errors:
+    MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH.
     """
     SearchMessages: _aio.UnaryUnaryMultiCallable[_search_pb2.SearchMessagesRequest, _search_pb2.SearchMessagesResponse]  # type: ignore[assignment]
     """Searches the messages of an account or of one mailbox. Errors: MAILBOX_NOT_FOUND,
@@ -305,6 +315,17 @@ class MessageServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_message_service_pb2.ListUidsResponse, _abc.Awaitable[_message_service_pb2.ListUidsResponse]]:
         """Lists the UIDs of a mailbox as ranges, for IMAP sequence numbers and UID SEARCH ALL. Errors:
         MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH, BAD_PAGE_TOKEN.
+        """
+
+    @_abc_1.abstractmethod
+    def ListFlags(
+        self,
+        request: _message_service_pb2.ListFlagsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_message_service_pb2.ListFlagsResponse, _abc.Awaitable[_message_service_pb2.ListFlagsResponse]]:
+        """Lists the UIDs, MODSEQs and flags of messages in packed form (FETCH FLAGS in IMAP), at a
+        fraction of the cost of BatchGetMessages. Servers before 0.5.0 return UNIMPLEMENTED. Errors:
+        MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH.
         """
 
     @_abc_1.abstractmethod
