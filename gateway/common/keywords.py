@@ -42,10 +42,16 @@ class KeywordSpellings:
         """Return the flags with each keyword in its stored letter case, if that is known."""
         return [self._spellings.get(each.lower(), each) for each in flags]
 
-    async def load(self, flags: Iterable[str]) -> None:
-        """Load the stored letter case of keywords, unless all these flags were looked up before."""
+    async def load(self, flags: Iterable[str], inbox: mailbox_pb2.Mailbox | None = None) -> None:
+        """Load the stored letter case of keywords, unless all these flags were looked up before.
+
+        Passing an `inbox` that was read no earlier than the flags saves a request to the store.
+        """
         if unknown := self._find_unknown(flags):
-            await self._read_inbox()
+            if inbox is None:
+                await self._read_inbox()
+            else:
+                self._spellings = parse_spellings(inbox.attributes)
             self._record_missing_spelling(unknown)
 
     async def register(self, flags: Iterable[str]) -> None:

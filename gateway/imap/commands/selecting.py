@@ -42,6 +42,9 @@ async def _handle_select(connection: ImapConnection, command: c.SelectCommand) -
     selected.shared_keywords = connection.shared.keywords.setdefault(
         (connection.incarnation, selected.key), set()
     )
+    if folders.is_inbox(mailbox):
+        # The shared keywords are left out here, because they can be newer than `mailbox`.
+        await connection.spellings.load(selected.keywords, mailbox)
     selected.record_keywords(selected.keywords)
     selected.keywords |= selected.shared_keywords
     await connection.spellings.load(selected.keywords)
