@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 _BATCH_BYTES = 4 * 1024 * 1024
-_ROWS_PER_WRITE = 100
+_WRITE_BYTES = 64 * 1024
 # There is one cache for each gateway, since a client may download a part over many connections.
 _CHECKPOINT_CACHES = WeakKeyDictionary[AsyncClient, CheckpointCache]()
 
@@ -109,13 +109,17 @@ async def _send_table(
     formats = " ".join("UID %d" if each.name == "UID" else f"{each.label} %b" for each in items)
     line = f"* %d FETCH ({formats})\r\n".encode()
     numbers = connection.require_selected().uid_map.to_sequence_numbers(table.uids)
-    rows = list(zip(numbers, *(columns[each.name] for each in items), strict=True))
+    # One format operation for many rows is twice as fast as one for each row.
+    width = len(items) + 1
+    fields: list[bytes | int] = [0] * (width * len(numbers))
+    for position, column in enumerate([numbers, *(columns[each.name] for each in items)]):
+        fields[position::width] = column
     # The sender of a message controls the size of its envelope and structure.
-    step = (
-        1 if values.CONTENT_FORMATTERS.keys() & columns.keys() - {values.SIZE} else _ROWS_PER_WRITE
-    )
-    for offset in range(0, len(rows), step):
-        connection.out.write_raw(b"".join([line % row for row in rows[offset : offset + step]]))
+    row_max_bytes = len(line) + sum(max(map(len, each)) for each in table.columns.values())
+    step = width * max(1, _WRITE_BYTES // row_max_bytes)
+    for offset in range(0, len(fields), step):
+        some = tuple(fields[offset : offset + step])
+        connection.out.write_raw(line * (len(some) // width) % some)
         await connection.out.drain()
 
 
