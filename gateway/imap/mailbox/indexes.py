@@ -35,7 +35,8 @@ MUTABLE_COLUMNS: Final[dict[str, Callable[[MessageChange], bytes]]] = {
 class MailboxIndex:
     """The cache of one mailbox. No entry is older than `modseq`, and any entry may be missing.
 
-    first_unseen is a UID, 0 if a search found none, or None if it is unknown.
+    first_unseen is a UID, 0 if a search found none, or None if it is unknown. An entry can be newer
+    than `modseq`, if the message changed just before the entry was read.
     """
 
     def __init__(
@@ -43,6 +44,7 @@ class MailboxIndex:
     ) -> None:
         self._mailbox, self._on_use = (account, mailbox.id, mailbox.uid_validity), on_use
         self.modseq = mailbox.highest_modseq
+        self._newest_read_modseq = 0
         self.clear()
 
     def clear(self) -> None:
@@ -56,6 +58,15 @@ class MailboxIndex:
     def size_bytes(self) -> int:
         """The estimated memory use of the index in bytes."""
         return _INDEX_BYTES + _RANGE_BYTES * len(self.ranges or ()) + self._columns_bytes
+
+    @property
+    def newest_modseq(self) -> int:
+        """An upper bound on the MODSEQs of the cached flags."""
+        return max(self.modseq, self._newest_read_modseq)
+
+    def record_read_modseq(self, modseq: int) -> None:
+        """Record the highest MODSEQ among flags that were read for this index."""
+        self._newest_read_modseq = max(self._newest_read_modseq, modseq)
 
     def get_column(self, name: str) -> Mapping[int, bytes]:
         """Return the cached values with the given name, by UID.
@@ -126,8 +137,8 @@ class MailboxIndex:
         expunged = set(uids.iter_numbers(expunged_ranges))
         for uid in changed.keys() & expunged:
             del changed[uid]
-        for get_column in self._columns.values():
-            self._drop(get_column, expunged)
+        for column in self._columns.values():
+            self._drop(column, expunged)
         for name, value in MUTABLE_COLUMNS.items():
             if name in self._columns:
                 self._put(name, {uid: value(each) for uid, each in changed.items()})
@@ -143,16 +154,14 @@ class MailboxIndex:
         self._on_use(self)
 
     def _put(self, name: str, values: Mapping[int, bytes]) -> None:
-        get_column = self._columns.setdefault(name, {})
-        self._drop(get_column, values.keys())
-        get_column.update(values)
+        column = self._columns.setdefault(name, {})
+        self._drop(column, values.keys())
+        column.update(values)
         self._columns_bytes += sum(map(len, values.values())) + _VALUE_BYTES * len(values)
 
-    def _drop(self, get_column: dict[int, bytes], dropped: Set[int]) -> None:
-        present = get_column.keys() & dropped
-        self._columns_bytes -= sum(map(len, map(get_column.pop, present))) + _VALUE_BYTES * len(
-            present
-        )
+    def _drop(self, column: dict[int, bytes], dropped: Set[int]) -> None:
+        present = column.keys() & dropped
+        self._columns_bytes -= sum(map(len, map(column.pop, present))) + _VALUE_BYTES * len(present)
 
 
 class MailboxIndexCache:

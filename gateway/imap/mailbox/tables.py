@@ -6,16 +6,19 @@ The values come from the mailbox index, and those that are not cached come from 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Collection, Sequence
+from bisect import bisect_left, bisect_right
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from itertools import islice
 from typing import Final, NamedTuple
 
 from mailraft.client import AsyncClient, Consistency
-from mailraft.gateway.imap.mailbox import uids
+from mailraft.gateway.common.pacing import Pacer, iterate_paced
+from mailraft.gateway.imap.mailbox import flags, uids
 from mailraft.gateway.imap.mailbox.indexes import MUTABLE_COLUMNS
 from mailraft.gateway.imap.mailbox.selected import SelectedMailbox
 from mailraft.gateway.imap.message import values
 from mailraft.gateway.imap.message.content import CONCURRENT_READS, MessageContent, read_each
+from mailraft.wire import limits
 
 ROWS_MAX: Final = 1_000
 # These tables are smaller, because the sender of a message controls the size of their values.
@@ -41,20 +44,26 @@ async def read(
         each in values.CONTENT_FORMATTERS and each != values.SIZE for each in names
     )
     rows_max = ROWS_OF_CONTENT_MAX if has_large_values else ROWS_MAX
+    flags_only = bool(names) and MUTABLE_COLUMNS.keys() >= set(names)
+    batch_max = limits.FLAGS_PAGE_SIZE_MAX if flags_only else rows_max
     remaining_uids = uids.iter_numbers(uids.subtract(ranges, selected.pending_expunges))
-    while batch := list(islice(remaining_uids, rows_max)):
+    batch: list[int] = []
+    while batch := batch + list(islice(remaining_uids, batch_max - len(batch))):
         try:
-            columns = {name: selected.index.get_column(name) for name in names}
-            table = MessageTable(
-                batch, {name: [column[uid] for uid in batch] for name, column in columns.items()}
-            )
+            table, batch = _build_table(batch, _get_columns(selected, names)), []
         except KeyError:
-            table = await _read_missing_values(mail, selected, batch, names)
+            if flags_only:
+                table, batch = await _read_missing_flags(mail, selected, batch, names)
+            else:
+                table, batch = await _read_missing_values(mail, selected, batch, names), []
         if MUTABLE_COLUMNS.keys() & names:
-            selected.record_exposed_modseq(selected.index.modseq)
-        yield table
-        if len(batch) == rows_max:
-            await asyncio.sleep(0)  # Yield to other connections between full tables.
+            selected.record_exposed_modseq(selected.index.newest_modseq)
+        for offset in range(0, len(table.uids), rows_max):
+            rows = slice(offset, offset + rows_max)
+            columns = {name: column[rows] for name, column in table.columns.items()}
+            yield MessageTable(table.uids[rows], columns)
+            if rows.stop <= len(table.uids):
+                await asyncio.sleep(0)  # Yield to other connections between full tables.
 
 
 async def read_sizes(
@@ -67,32 +76,87 @@ async def read_sizes(
     return values_by_name
 
 
+def _get_columns(
+    selected: SelectedMailbox, names: Collection[str]
+) -> dict[str, Mapping[int, bytes]]:
+    return {name: selected.index.get_column(name) for name in names}
+
+
+def _build_table(batch: list[int], columns: Mapping[str, Mapping[int, bytes]]) -> MessageTable:
+    """Return the table of the given UIDs. Raises KeyError if a column lacks one of them."""
+    return MessageTable(
+        batch, {name: [column[uid] for uid in batch] for name, column in columns.items()}
+    )
+
+
+async def _read_missing_flags(
+    mail: AsyncClient, selected: SelectedMailbox, batch: list[int], names: Collection[str]
+) -> tuple[MessageTable, list[int]]:
+    """Return the flags or MODSEQs of the first UIDs of a batch, and the UIDs that are left.
+
+    This makes at most one request to the store.
+    """
+    index, modseq = selected.index, selected.index.modseq
+    cached = index.get_column("FLAGS")  # The column MODSEQ always has the same UIDs.
+    missing = [uid for uid in batch if uid not in cached] if cached else batch
+    if count := bisect_left(batch, missing[0]):
+        return _build_table(batch[:count], _get_columns(selected, names)), batch[count:]
+    ranges = _cover_with_ranges(selected.uid_map, batch[: bisect_right(batch, missing[-1])])
+    [uid_set] = selected.to_uid_sets(ranges)
+    # The client session may no longer track this account, and stale flags would stay in the cache.
+    page = await mail.list_flags(selected.account, uid_set, consistency=Consistency.LEASE)
+    pacer, listed, modseqs = Pacer(), page.uids[:], page.modseqs[:]
+    flag_lists = [
+        flags.format_list(each.keywords, each.deleted)
+        async for each in iterate_paced(page.flag_sets)
+    ]
+    flags_by_uid = dict(
+        zip(listed, map(flag_lists.__getitem__, page.flag_set_indexes[:]), strict=True)
+    )
+    await pacer.checkpoint()
+    modseqs_by_uid = dict(zip(listed, [b"(%d)" % each for each in modseqs], strict=True))
+    await pacer.checkpoint()
+    columns = {"FLAGS": flags_by_uid, "MODSEQ": modseqs_by_uid}
+    index.record_read_modseq(max(modseqs, default=0))
+    index.store_columns(columns, modseq)
+    await pacer.checkpoint()
+    count = bisect_left(batch, page.next_uid or ranges[-1][1] + 1)
+    existing = [uid for uid in batch[:count] if uid in flags_by_uid]
+    return _build_table(existing, {name: columns[name] for name in names}), batch[count:]
+
+
+def _cover_with_ranges(known: uids.UidMap, wanted: list[int]) -> uids.Ranges:
+    """Return the UID ranges for one request, which cover the first or all of the wanted UIDs."""
+    first, last = wanted[0], wanted[-1]
+    # Each range costs the store a seek. One range that spans the expunged UIDs, and a few messages
+    # that are not wanted, is much cheaper than a range between any two gaps.
+    if known.to_sequence_number(last) - known.to_sequence_number(first) < 2 * len(wanted):
+        return [(first, last)]
+    return uids.group_consecutive(wanted[:ROWS_MAX])
+
+
 async def _read_missing_values(
     mail: AsyncClient, selected: SelectedMailbox, batch: list[int], names: Collection[str]
 ) -> MessageTable:
     index, modseq = selected.index, selected.index.modseq
-    columns = {name: index.get_column(name) for name in names}
     known = {
         name: {uid: column[uid] for uid in batch if uid in column}
-        for name, column in columns.items()
+        for name, column in _get_columns(selected, names).items()
     }
     incomplete_names = [name for name in names if len(known[name]) < len(batch)]
-    if (
-        MUTABLE_COLUMNS.keys() & incomplete_names
-    ):  # Flags and their MODSEQ must come from the same read.
+    # Flags and their MODSEQ must come from the same read.
+    if MUTABLE_COLUMNS.keys() & incomplete_names:
         incomplete_names = list({*incomplete_names, *MUTABLE_COLUMNS})
     missing = {uid for column in known.values() for uid in batch if uid not in column}
     values_by_name = await _read_from_store(
         mail, selected, uids.group_consecutive(sorted(missing)), incomplete_names
     )
+    index.record_read_modseq(selected.exposed_modseq)
     index.store_columns(values_by_name, modseq)
     for name in names:
         known[name] |= values_by_name.get(name, {})
     expunged = {uid for name in incomplete_names for uid in missing - values_by_name[name].keys()}
-    existing = [uid for uid in batch if uid not in expunged]
-    return MessageTable(
-        existing, {name: [column[uid] for uid in existing] for name, column in known.items()}
-    )
+    return _build_table([uid for uid in batch if uid not in expunged], known)
 
 
 async def _read_from_store(
