@@ -6,6 +6,7 @@ SEED0 ?= 0
 INPUTS ?= 60000
 HOSTILE ?= 100000
 MINUTES ?= 60
+SEARCHES ?= 5000
 
 # What `make test-all` runs after `make test`. A test is skipped, with the reason, if it needs root
 # or a program that is not installed.
@@ -113,6 +114,11 @@ imap-model: $(VENV) ## check random IMAP clients on two gateways against a model
 .PHONY: imap-dovecot
 imap-dovecot: $(VENV) ## compare the responses to random IMAP commands with Dovecot (root; MINUTES, SEED)
 	@$(BIN)/python -m tests.compat.dovecot.run --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
+
+.PHONY: search-index
+search-index: $(VENV) ## compare random searches with and without the index (CORPUS=a:b, SEARCHES, SEED)
+	@$(BIN)/python -m tests.system.search_index.run --corpus "$$CORPUS" --searches $(SEARCHES) \
+		--workers $(WORKERS) $(if $(SEED),--seed $(SEED))
 
 .PHONY: hostile
 hostile: $(VENV) ## send malformed input to every port of a cluster (HOSTILE=number of calls, SEED0)
