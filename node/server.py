@@ -24,6 +24,7 @@ from mailraft.internal.v1 import (
     inspect_service_pb2_grpc,
     peer_service_pb2_grpc,
     recovery_service_pb2_grpc,
+    search_index_service_pb2_grpc,
 )
 from mailraft.node import services
 from mailraft.node.admin.backup import BackupService
@@ -31,6 +32,7 @@ from mailraft.node.admin.collector import NodeCollector
 from mailraft.node.admin.control import ControlService
 from mailraft.node.admin.hot_spots import HotSpots
 from mailraft.node.admin.inspect import InspectService
+from mailraft.node.admin.search_index import SearchIndexService
 from mailraft.node.common.interfaces import (
     MAP_FILE,
     META_GROUP,
@@ -451,6 +453,9 @@ class NodeServer:
         )
         recovery_service_pb2_grpc.add_RecoveryServiceServicer_to_server(recovery, server)
         inspect_service_pb2_grpc.add_InspectServiceServicer_to_server(inspection, server)
+        search_index_service_pb2_grpc.add_SearchIndexServiceServicer_to_server(
+            SearchIndexService(self.search_index), server
+        )
         return peers
 
     async def _follow_map(self) -> None:

@@ -39,6 +39,7 @@ COMMANDS = {
     "job": ("mailraft.cluster.cli.operate.job", "app", OPERATE),
     "alarm": ("mailraft.cluster.cli.observe.status", "alarm", OPERATE),
     "check": ("mailraft.cluster.cli.operate.check", "app", OPERATE),
+    "index": ("mailraft.cluster.cli.operate.search_index", "app", OPERATE),
     "backup": ("mailraft.cluster.cli.backup.backup", "app", OPERATE),
     "restore": ("mailraft.cluster.cli.backup.restore", "app", OPERATE),
     "unsafe": ("mailraft.cluster.cli.operate.unsafe", "app", OPERATE),

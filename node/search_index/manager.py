@@ -104,7 +104,7 @@ class _ShardIndex:
         if not self.is_running:
             return 0
         is_incomplete = self.needs_scan or self.is_deferred or self.file.has_deleted_text
-        return max(len(self.pending) + self.is_working, is_incomplete)
+        return max(len(self.pending) + self.is_working, int(is_incomplete))
 
     def clear_error(self) -> None:
         self.error = ""

@@ -18,7 +18,7 @@ READ_ONLY = {
     *("shard show", "rebalance plan", "job list", "job show", "alarm list", "check hash"),
     *("check perf", "check blobs", "check health", "backup list", "backup verify", "settings get"),
     *("config check", "audit tail", "certs list", "upgrade status", "downgrade validate"),
-    *("alias list", "account list", "mailbox list", "mail search", "mail watch"),
+    *("alias list", "account list", "mailbox list", "mail search", "mail watch", "index status"),
 }
 # These commands need no dry run, because they only add mail or files and do not reconfigure a
 # cluster.

@@ -1,0 +1,48 @@
+"""SearchIndexService, with which operators inspect and rebuild the search indexes of a node."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import grpc
+
+from mailraft.internal.v1 import search_index_service_pb2 as pb
+from mailraft.internal.v1 import search_index_service_pb2_grpc
+from mailraft.node.search_index.manager import SearchIndex
+from mailraft.wire import errors
+
+Context = grpc.aio.ServicerContext[Any, Any]
+
+
+class SearchIndexService(search_index_service_pb2_grpc.SearchIndexServiceServicer):
+    """Implements SearchIndexService of mailraft.internal.v1."""
+
+    def __init__(self, index: SearchIndex) -> None:
+        self._index = index
+
+    async def ListSearchIndexes(  # noqa: N802  # the name of the RPC
+        self, request: pb.ListSearchIndexesRequest, context: Context
+    ) -> pb.ListSearchIndexesResponse:
+        return pb.ListSearchIndexesResponse(
+            indexes=[
+                pb.SearchIndexStatus(
+                    shard=each.shard,
+                    state=each.state,
+                    messages=each.messages,
+                    indexed_messages=each.indexed_messages,
+                    pending_accounts=each.pending_accounts,
+                    size_bytes=each.size_bytes,
+                    error=each.error,
+                )
+                for each in await self._index.read_status()
+            ]
+        )
+
+    async def RebuildSearchIndexes(  # noqa: N802  # the name of the RPC
+        self, request: pb.RebuildSearchIndexesRequest, context: Context
+    ) -> pb.RebuildSearchIndexesResponse:
+        if not request.shards:
+            await errors.abort(
+                context, errors.BadFieldError(fields={"shards": "must list at least one shard"})
+            )
+        return pb.RebuildSearchIndexesResponse(shards=await self._index.rebuild(request.shards))
