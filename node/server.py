@@ -42,7 +42,7 @@ from mailraft.node.common.interfaces import (
     StateMachine,
 )
 from mailraft.node.common.metrics import NodeMetrics
-from mailraft.node.common.throttle import LoopLag, Throttle
+from mailraft.node.common.throttle import Throttle
 from mailraft.node.consensus.host import RaftHost
 from mailraft.node.consensus.quorum_reads import ReplicaPosition
 from mailraft.node.consensus.settings import RaftSettings
@@ -176,7 +176,8 @@ class NodeServer:
             self._runtime = runtime = Runtime(self._store, host, options.consensus, metrics)
             resources.callback(runtime.close)
             # Create the components that communicate with peers.
-            self._lag, self._space = LoopLag(), DiskSpace(options.reserve, lambda: host.full_peers)
+            self.timer, self._lag = runtime.timer, runtime.timer.lag
+            self._space = DiskSpace(options.reserve, lambda: host.full_peers)
             self._space.update(self._store.disk_usage())
             self._clocks = PeerClocks(self.wall_ms, self.now_s, lambda: len(maps.peers()))
             metrics.clock_skew.set_function(lambda: self._clocks.skew_ms() / 1000)
@@ -260,7 +261,7 @@ class NodeServer:
             raise
 
     async def _start(self, extra: Sequence[BoundService]) -> str:
-        options, runtime = self._options, self._runtime
+        options, runtime, sleep = self._options, self._runtime, self.timer.sleep
         server = self._new_server()
         health_service = await services.register(
             server,
@@ -289,31 +290,31 @@ class NodeServer:
         self._cleanups.push_async_callback(self._channels.close)
         self._cleanups.push_async_callback(self._copies.close)
         self._start_task(self._snapshots.run(), "snapshots")
-        self._start_task(self.digest_exchange.run(), "digests")
+        self._start_task(self.digest_exchange.run(sleep), "digests")
         self._cleanups.push_async_callback(self._streams.stop)
         await server.start()
         self._cleanups.push_async_callback(self._end_calls, server, health_service, peers)
         self._streams.refresh()
         self._start_task(self._follow_map(), "map")
-        self._start_task(self._lag.run(), "loop lag")
         self._start_task(
-            transfer_leadership_while_skewed(self._clocks, runtime.transfer_all_leadership), "clock"
+            transfer_leadership_while_skewed(self._clocks, runtime.transfer_all_leadership, sleep),
+            "clock",
         )
         self._start_task(
             transfer_leadership_while_full(
-                self._space, self._store.disk_usage, runtime.transfer_all_leadership
+                self._space, self._store.disk_usage, runtime.transfer_all_leadership, sleep
             ),
             "disk",
         )
         self._start_task(collect_garbage(self._space, self._store.collect_garbage), "garbage")
-        self._start_task(self._scrub.run(), "scrub")
-        self._start_task(self._repairs.run(), "repairs")
+        self._start_task(self._scrub.run(self.timer), "scrub")
+        self._start_task(self._repairs.run(sleep), "repairs")
         self._start_task(self.search_index.run(), "search index")
         housekeeper = Housekeeper(
             self._replicas_to_maintain, now_s=self.now_s, stamp_ms=self.stamp_ms, settle=self.settle
         )
-        self._start_task(housekeeper.run(), "housekeeper")
-        self._start_task(self._derive_again.run(), "derive again")
+        self._start_task(housekeeper.run(sleep), "housekeeper")
+        self._start_task(self._derive_again.run(sleep), "derive again")
         return f"{options.listen_address.rpartition(':')[0]}:{port}"
 
     async def stop(self, grace_s: float) -> None:

@@ -16,12 +16,13 @@ from mailraft.cluster.control.metagroup import MetaGroup
 from mailraft.cluster.control.topology.maps import ClusterMaps
 from mailraft.cluster.errors import MapFileError, TooOldError
 from mailraft.node.common.interfaces import Peer
+from mailraft.node.common.timer import NodeTimer
 from mailraft.v1 import cluster_pb2, cluster_pb2_grpc
 from mailraft.wire.credentials import AnyCredentials, open_channel
 
 log = logging.getLogger(__name__)
 
-APPLIED_WAIT_S = 1.0
+REPLICA_CHECK_S = 1.0  # The local replica of the meta group may be created or replaced.
 HEARTBEAT_MAX_S = 30.0  # Twice the heartbeat interval of WatchClusterMap.
 RETRY_S = 0.5
 CATCH_UP_S = 1.0  # How long startup waits for unresponsive nodes.
@@ -39,15 +40,14 @@ class MapFollower:
         maps: ClusterMaps,
         credentials: AnyCredentials,
         *,
-        now_s: Callable[[], float],
         on_exit: Callable[[TooOldError | None], None],
     ) -> None:
         self._maps, self._credentials = maps, credentials
-        self._now_s, self._on_exit = now_s, on_exit
+        self._on_exit = on_exit
 
-    async def run(self, meta: MetaGroup) -> None:
+    async def run(self, meta: MetaGroup, timer: NodeTimer) -> None:
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._follow_local_replica(meta))
+            tasks.create_task(self._follow_local_replica(meta, timer))
             tasks.create_task(self._follow_peers())
 
     async def catch_up(self) -> None:
@@ -75,7 +75,7 @@ class MapFollower:
         cluster_map: cluster_pb2.ClusterMap = response.map
         return cluster_map
 
-    async def _follow_local_replica(self, meta: MetaGroup) -> None:
+    async def _follow_local_replica(self, meta: MetaGroup, timer: NodeTimer) -> None:
         while True:
             view = meta.get_local_view()
             head = state.read_head(view) if view is not None else None
@@ -83,9 +83,9 @@ class MapFollower:
                 newest = state.build_cluster_map(view)
                 assert newest is not None
                 self._install(newest)
-            applied = await meta.wait_applied(deadline_s=self._now_s() + APPLIED_WAIT_S)
-            if not applied and meta.get_local_view() is None:
-                await asyncio.sleep(APPLIED_WAIT_S)
+            sleeping = timer.sleep(REPLICA_CHECK_S)
+            meta.wake_on_apply(sleeping)
+            await sleeping
 
     async def _follow_peers(self) -> None:
         """Watch another node's map.

@@ -37,7 +37,7 @@ class ClusterMember:
 
     async def start(self) -> str:
         maps, credentials = self._maps, self._options.credentials
-        follower = MapFollower(maps, credentials, now_s=now_s, on_exit=self._exit)
+        follower = MapFollower(maps, credentials, on_exit=self._exit)
         await follower.catch_up()
         if self.failed.done():  # The node was removed or is too old, so it must not serve.
             return self._options.listen_address
@@ -50,7 +50,10 @@ class ClusterMember:
         address = await node.start(
             [AdminHandlers(meta, controller, jobs).service(), jobs.service()]
         )
-        self._tasks = [self._start_task(follower.run(meta)), self._start_task(controller.run())]
+        self._tasks = [
+            self._start_task(follower.run(meta, node.timer)),
+            self._start_task(controller.run()),
+        ]
         return address
 
     async def stop(self, grace_s: float) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 from collections.abc import Callable
 
@@ -92,6 +93,12 @@ class MetaGroup:
         if replica is None or replica.stopped:
             return False
         return await replica.wait_applied(deadline_s=deadline_s)
+
+    def wake_on_apply(self, sleeping: asyncio.Future[None]) -> None:
+        """Complete a future when the local replica, if there is one, next applies an entry."""
+        replica = self._meta()
+        if replica is not None:
+            replica.wake_on_apply(sleeping)
 
     def _check_level(self, command: meta_pb2.MetaCommand) -> None:
         settings = (f"mailraft.v1.Settings.{each}" for each in command.change_settings.fields)

@@ -107,7 +107,9 @@ class NodeCollector(Collector):
         leading = _shard_gauge("leader", "1 if this node is the leader of the shard, otherwise 0.")
         term = _shard_gauge("term", "Raft term of the shard, as known to its replica on this node.")
         lag = _shard_gauge(
-            "lag_entries", "Log entries that are committed but not yet applied on this node."
+            "lag_entries",
+            "Log entries that are committed but not yet applied on this node, except those that "
+            "wait only for a follower's next batch.",
         )
         last = _shard_gauge("last_index", "Index of the last log entry on this node.")
         waiting = _shard_gauge(
@@ -150,7 +152,8 @@ class NodeCollector(Collector):
                 continue
             leading.add_metric(label, int(status.leading))
             term.add_metric(label, status.term)
-            lag.add_metric(label, max(0, status.commit_index - replica.applied_index))
+            due_index = status.commit_index - status.deferred_entries
+            lag.add_metric(label, max(0, due_index - replica.applied_index))
             last.add_metric(label, status.last_index)
             waiting.add_metric(label, replica.commands_waiting)
             age.add_metric(label, replica.heard_age_ms() / 1000)

@@ -24,17 +24,27 @@ RECENT_LAG_WINDOW_S = 1.0
 
 
 class LoopLag:
-    """Measures how late the event loop runs, a delay that adds to the latency of every RPC."""
+    """Measures how late the event loop runs, a delay that adds to the latency of every RPC.
+
+    The node's timer reports its wake-ups. Each sample is the worst lag of one period.
+    """
 
     def __init__(self) -> None:
+        self._next_sample_s = float("-inf")
         self._lag_samples_s: deque[float] = deque(maxlen=LAG_SAMPLES)
         self._expected_wakeup_s = float("inf")
 
-    async def run(self) -> None:
-        while True:
-            self._expected_wakeup_s = time.monotonic() + LAG_PERIOD_S
-            await asyncio.sleep(LAG_PERIOD_S)
-            self._lag_samples_s.append(time.monotonic() - self._expected_wakeup_s)
+    def expect_wakeup(self, delay_s: float) -> None:
+        self._expected_wakeup_s = time.monotonic() + delay_s
+
+    def record_wakeup(self) -> None:
+        now_s = time.monotonic()
+        lag_s = max(0.0, now_s - self._expected_wakeup_s)
+        if now_s >= self._next_sample_s:
+            self._next_sample_s = now_s + LAG_PERIOD_S
+            self._lag_samples_s.append(lag_s)
+        else:
+            self._lag_samples_s[-1] = max(self._lag_samples_s[-1], lag_s)
 
     def get_worst_lag_ms(self, within_s: float) -> float:
         """Return the worst lag of the last `within_s` seconds, including a stall in progress."""

@@ -9,6 +9,7 @@ See docs/consensus.md.
 - journal.py: pysyncobj's view of the log, which is the stored log plus this step's writes.
 - election.py: pre-votes, votes and election timeouts.
 - replication.py: log replication, on the follower and on the leader.
+- applying.py: when committed entries are applied; followers without readers use batches.
 - snapshots.py: log compaction, and snapshots for followers that need compacted entries.
 - compaction.py: the policy that decides when and how far to compact the log.
 - reads.py: linearizable reads without a log entry (ReadIndex).

@@ -7,6 +7,7 @@ component owns its state and receives the components that it depends on:
 - election: the election timer and the voting logic.
 - appends: the follower side of log replication.
 - followers: the leader side of log replication.
+- applying: the committed entries that are not applied yet.
 - snapshots: log compaction and snapshot installation.
 - reads: linearizable reads.
 - lease: the leader's lease for reads without a round trip.
@@ -29,6 +30,7 @@ from mailraft.node.common.interfaces import (
     StoredLog,
     get_node_number,
 )
+from mailraft.node.consensus.applying import ApplyQueue
 from mailraft.node.consensus.election import Election
 from mailraft.node.consensus.heartbeat import PeerStates
 from mailraft.node.consensus.journal import EntryDraft, Journal
@@ -38,7 +40,6 @@ from mailraft.node.consensus.messages import (
     AppliedUpTo,
     ChangeConfiguration,
     ChangeRejected,
-    CommittedEntries,
     GroupEvent,
     GroupStatus,
     NodeNumber,
@@ -53,6 +54,7 @@ from mailraft.node.consensus.messages import (
     SnapshotResult,
     SnapshotSent,
     TransferLeadership,
+    WatchersChanged,
 )
 from mailraft.node.consensus.promise import VotePromise
 from mailraft.node.consensus.raft import LEADER, Raft, RaftNode, environment
@@ -96,7 +98,8 @@ class RaftGroup:
         self.promise = VotePromise(self.raft)
         self.lease = LeaderLease(self.raft, peers)
         self.election = Election(self.raft, peers, self.promise)
-        self.appends = AppendReceiver(self.raft)
+        self.applying = ApplyQueue(self.raft)
+        self.appends = AppendReceiver(self.raft, self.applying)
         self.followers = ProgressTracker(self.raft, peers)
         self.snapshots = Snapshots(self.raft, self.appends, self.followers)
         self.reads = ReadIndexTracker(self.raft, self.followers)
@@ -106,10 +109,6 @@ class RaftGroup:
         # The outcomes of events, kept until the host collects them.
         self.outcomes: list[Outcome] = []
         self.snapshot_results: list[SnapshotResult] = []
-        # The last index passed to the caller to be applied.
-        self._taken_index = self.raft.released_index
-        # The last index that the caller has reported as applied.
-        self._applied_index = self._taken_index
         self._last_write = 0  # The host's sequence number of this group's last write.
         self._last_state_write = 0  # The sequence number of the last write of its term or vote.
         self.connect_members()
@@ -121,10 +120,11 @@ class RaftGroup:
             case Propose():
                 self._propose(event)
             case AppliedUpTo(_, index):
-                # A higher index comes from an earlier incarnation of this replica.
-                if index <= self._taken_index:
-                    self._applied_index = max(self._applied_index, index)
+                self.applying.on_applied(index)
+            case WatchersChanged(_, is_watched):
+                self.applying.is_watched = is_watched
             case ReadIndex():
+                self.applying.suspend_batching()
                 self.reads.request_index(event.token)
             case ChangeConfiguration():
                 self._change_configuration(event)
@@ -158,7 +158,7 @@ class RaftGroup:
         """Install a snapshot if it is needed. It becomes live with this step's writes."""
         installed = self.snapshots.install(event)
         if installed:
-            self._taken_index = self._applied_index = event.base.index
+            self.applying.restart_at(event.base.index)
             self.membership.adopt()
         self.snapshot_results.append(
             SnapshotResult(self.id, event.generation, event.base.index, installed=installed)
@@ -252,7 +252,7 @@ class RaftGroup:
         self.membership.leave_if_removed()
         self.transfers.advance()
         self.reads.advance()
-        self.snapshots.compact_if_needed(self._applied_index)
+        self.snapshots.compact_if_needed(self.applying.applied_index)
         self.rejoin.advance()
         if self.membership.changed:
             self.connect_members()
@@ -285,7 +285,7 @@ class RaftGroup:
         if self.journal.rejoining:
             return self.rejoin.next_query_s
         if self.raft.role != LEADER:
-            return self.election.deadline_s()
+            return min(self.election.deadline_s(), self.applying.deadline_s())
         return (
             self.followers.step_down_deadline_s()
             if self.followers.all_caught_up()
@@ -299,21 +299,6 @@ class RaftGroup:
         return min(self.followers.commit_deadline_s(), self.reads.next_retry_s())
 
     # ---- the output of a step --------------------------------------------------------------------
-
-    @property
-    def has_committed_more(self) -> bool:
-        """Whether there are committed entries that have not been passed to the caller yet."""
-        return self._taken_index < self.raft.released_index
-
-    def take_committed(self) -> CommittedEntries | None:
-        """Return the next committed entries to apply, once all earlier ones have been applied."""
-        if self._taken_index > self._applied_index or not self.has_committed_more:
-            return None
-        entries = self.journal.entries(
-            self._taken_index + 1, self.raft.released_index, self.raft.settings.apply_bytes
-        )
-        self._taken_index = entries[-1].index
-        return CommittedEntries(self.id, tuple(entries))
 
     def take_writes(self, sequence: int) -> tuple[LogWrite, ...]:
         """Return the log and state writes of this Raft step, for the caller to write to disk.
@@ -348,7 +333,7 @@ class RaftGroup:
         return self._last_state_write if kind in _NEEDS_DURABLE_TERM else self._last_write
 
     def take_snapshot_requests(self) -> list[SnapshotRequest]:
-        return self.snapshots.take_requests(self._applied_index)
+        return self.snapshots.take_requests(self.applying.applied_index)
 
     def status(self) -> GroupStatus:
         raft = self.raft
@@ -360,4 +345,5 @@ class RaftGroup:
             leading=raft.role == LEADER,
             commit_index=raft.commit_index,
             last_index=self.journal.last_index,
+            deferred_entries=self.applying.deferred_entries,
         )

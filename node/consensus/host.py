@@ -88,7 +88,7 @@ class RaftHost:
         self._unflushed: deque[tuple[int, RaftGroup, float]] = deque()
         self._flush_s = 0.0  # The longest recent wait for durability.
         self._pending_envelopes = PendingEnvelopes()
-        self._next_heartbeat = 0.0
+        self._next_heartbeat = self._next_tick_s = 0.0
         self._timers = GroupTimers()
         self._urgent_step_s: dict[
             GroupId, float
@@ -163,9 +163,22 @@ class RaftHost:
         """
         environment.enter(now, self._rng, self._flush_s)
         self._on_durable(durable)
-        if all(group.waits_for_peers() for group in self._touched.values()):
-            return self._build_frames()
-        return None
+        if not all(group.waits_for_peers() for group in self._touched.values()):
+            return None
+        self._touched.clear()
+        return self._build_frames()
+
+    def on_heartbeat_frame(
+        self, now: float, received: FrameReceived
+    ) -> list[tuple[NodeNumber, raft_pb2.ExchangeRequest]] | None:
+        """Process a frame without envelopes between two steps, and return the frames to send.
+
+        Returns None if the frame affects a group. The caller must then run a step, which also
+        returns the frames.
+        """
+        environment.enter(now, self._rng, self._flush_s)
+        self._receive(received)
+        return None if self._touched else self._build_frames()
 
     def can_wait(self, frame: raft_pb2.ExchangeRequest) -> bool:
         """Return whether a frame needs no immediate step: it only acknowledges committed
@@ -175,7 +188,7 @@ class RaftHost:
             led, reply = self._get_led_group(envelope.group), envelope.append_reply
             if led is None or not reply.success or led.transfers.pending or led.reads.pending:
                 return False
-            if not led.followers.is_redundant_ack(envelope.from_replica, reply.match_index):
+            if not led.followers.is_redundant_ack(envelope.from_replica, reply):
                 return False
         return not (frame.HasField("heartbeat") or frame.HasField("heartbeat_ack"))
 
@@ -234,6 +247,7 @@ class RaftHost:
                 self._retiring = True
                 for group in self._groups.values():
                     group.raft.shutting_down = True
+                    self._touch(group)
             case _:
                 self._handle_for_group(event)
 
@@ -355,9 +369,8 @@ class RaftHost:
 
     def _advance(self, group: RaftGroup) -> None:
         group.advance()
-        committed = group.take_committed()
-        if committed is not None:
-            self._committed.append(committed)
+        if entries := group.applying.take():
+            self._committed.append(CommittedEntries(group.id, entries))
 
     # ---- 4. Ready --------------------------------------------------------------------------------
 
@@ -371,14 +384,17 @@ class RaftHost:
             self._outcomes += group.reads.outcomes
             group.reads.outcomes.clear()
             snapshot_requests += group.take_snapshot_requests()
-            status = group.status()
-            if self._record_status(status):
-                changed.append(status)
+            if self._has_new_status(group):
+                changed.append(self._record_status(group))
             self._set_timer(group)
+        heartbeat_was_due = environment.now >= self._next_heartbeat
+        messages = tuple(self._build_frames())
+        if heartbeat_was_due:
+            self._postpone_timers()
         ready = Ready(
             sequence=self._sequence,
             writes=writes,
-            messages=tuple(self._build_frames()),
+            messages=messages,
             committed=tuple(self._committed),
             outcomes=tuple(self._outcomes),
             changed=tuple(changed),
@@ -391,7 +407,7 @@ class RaftHost:
                 else replace(snapshot_result, installed=False)
                 for snapshot_result in self._snapshot_results
             ),
-            urgent_step_s=min(self._urgent_step_s.values(), default=math.inf),
+            next_step_s=self._plan_next_step(),
         )
         self._touched = {}
         self._committed, self._outcomes, self._stopped, self._snapshot_results = [], [], [], []
@@ -409,21 +425,44 @@ class RaftHost:
             self._sequence = sequence
         return tuple(writes)
 
-    def _record_status(self, status: GroupStatus) -> bool:
-        """Record a group's status, and return whether its leader or term has changed."""
-        before = self._reported.get(status.group)
-        if before is not None and (before.leader, before.term, before.leading) == (
-            status.leader,
-            status.term,
-            status.leading,
-        ):
-            return False
-        self._reported[status.group] = status
+    def _has_new_status(self, group: RaftGroup) -> bool:
+        """Return whether a group's leader or term has changed since it was last reported."""
+        before, raft = self._reported.get(group.id), group.raft
+        return before is None or (before.leader, before.term, before.leading) != (
+            raft.leader,
+            raft.term,
+            raft.role == LEADER,
+        )
+
+    def _record_status(self, group: RaftGroup) -> GroupStatus:
+        status = self._reported[group.id] = group.status()
         self._peers.led_changed = True
         self._peers.recheck_leader(status.group, status.term, status.leader)
         self._peers.withdraw_promise(status.group)
         self._groups[status.group].promise.stop_renewing()
-        return True
+        return status
+
+    def _postpone_timers(self) -> None:
+        """Recompute the deadlines that precede the next heartbeat, so that they cause no wake-up.
+
+        The heartbeats that have arrived since a deadline was set have normally extended it.
+        """
+        for number in list(self._timers.take(self._next_heartbeat)):
+            self._set_timer(self._groups[number])
+
+    def _plan_next_step(self) -> float:
+        """Return the time of the next step, which for an idle node is that of its next heartbeat.
+
+        Deadlines that are not urgent share at most one step per tick.
+        """
+        now, settings = environment.now, self._settings
+        if now >= self._next_tick_s:
+            self._next_tick_s = now + settings.tick_s
+        deadline_s = self._timers.peek()
+        if self._unflushed:
+            deadline_s = min(deadline_s, self._unflushed[0][2] + settings.disk_hung_s)
+        heartbeat_s = math.inf if self._disk_hung else self._next_heartbeat
+        return min(heartbeat_s, max(deadline_s, self._next_tick_s), *self._urgent_step_s.values())
 
     def _set_timer(self, group: RaftGroup) -> None:
         next_tick_s = environment.now + self._settings.tick_s
@@ -534,7 +573,7 @@ class RaftHost:
         applied.
         """
         local_group = self._groups.get(group)
-        return local_group is not None and local_group.has_committed_more
+        return local_group is not None and local_group.applying.has_committed_more
 
     def position(self, group: GroupId, applied_index: int) -> ReplicaPosition | None:
         """Return the local replica's position for a QUORUM read, given its applied index."""
@@ -544,7 +583,7 @@ class RaftHost:
         configuration = local_group.raft.configuration
         return ReplicaPosition(
             local_group.replica,
-            applied_index,
+            applied_index + local_group.applying.deferred_entries,
             local_group.journal.last_index,
             configuration.version,
             configuration.voters,
@@ -620,6 +659,12 @@ class GroupTimers:
             if self._deadlines_s.get(group) == deadline_s:
                 del self._deadlines_s[group]
                 yield group
+
+    def peek(self) -> float:
+        """Return the earliest deadline, or infinity if there is none."""
+        while self._heap and self._deadlines_s.get(self._heap[0][1]) != self._heap[0][0]:
+            heapq.heappop(self._heap)
+        return self._heap[0][0] if self._heap else math.inf
 
     def drop(self, group: GroupId) -> None:
         self._deadlines_s.pop(group, None)

@@ -66,6 +66,14 @@ class AppliedUpTo:
 
 
 @dataclass(frozen=True, slots=True)
+class WatchersChanged:
+    """An event that reports whether a replica has watchers, for which it applies without delay."""
+
+    group: GroupId
+    is_watched: bool
+
+
+@dataclass(frozen=True, slots=True)
 class TransferLeadership:
     """A request that the leader transfer leadership to another replica (thesis section 3.10)."""
 
@@ -136,6 +144,7 @@ GroupEvent = (
     ChangeConfiguration
     | Propose
     | AppliedUpTo
+    | WatchersChanged
     | TransferLeadership
     | ReadIndex
     | SnapshotArrived
@@ -236,6 +245,7 @@ class GroupStatus:
     leading: bool
     commit_index: int
     last_index: int
+    deferred_entries: int = 0  # The committed entries that wait only for the next batch.
 
 
 @dataclass(frozen=True, slots=True)
@@ -289,7 +299,7 @@ class Ready:
     stopped: tuple[ReplicaStopped, ...]
     snapshot_requests: tuple[SnapshotRequest, ...] = ()
     snapshot_results: tuple[SnapshotResult, ...] = ()
-    urgent_step_s: float = math.inf  # The time of a step that cannot wait for the next tick.
+    next_step_s: float = math.inf  # The time of the next step, unless an event arrives earlier.
 
 
 # ---- entries on the wire -------------------------------------------------------------------------

@@ -37,7 +37,7 @@ class ReplicaPosition:
     """A replica's applied index, last log index and configuration at one point in time."""
 
     replica: ReplicaId
-    applied_index: int
+    applied_index: int  # This includes committed entries that wait only for the next batch.
     last_index: int  # The index of the last log entry, even if it is uncommitted.
     configuration_version: int  # The version of the newest configuration in the log.
     voters: tuple[ReplicaId, ...]

@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 
 from mailraft.internal.v1 import raft_pb2
 from mailraft.node.common.interfaces import Entry, get_node_number
+from mailraft.node.consensus.applying import ApplyQueue
 from mailraft.node.consensus.heartbeat import PeerStates
 from mailraft.node.consensus.messages import entries_from_wire, entry_to_wire
 from mailraft.node.consensus.raft import LEADER, Raft, RaftNode, environment
@@ -29,8 +30,8 @@ class ConsensusError(Exception):
 class AppendReceiver:
     """The follower side of log replication, which validates and acknowledges appends."""
 
-    def __init__(self, raft: Raft) -> None:
-        self._raft = raft
+    def __init__(self, raft: Raft, applying: ApplyQueue) -> None:
+        self._raft, self._applying = raft, applying
         # A term, and the index up to which its leader has proven that the logs match.
         self._proven: tuple[int, int] = (0, 0)
 
@@ -109,6 +110,7 @@ class AppendReceiver:
     def _send_reply(self, leader: RaftNode, reply: raft_pb2.AppendReply) -> None:
         reply.commit_index = self._raft.commit_index
         reply.amnesic = self._raft.journal.rejoining
+        reply.batching = self._applying.is_batching
         self._raft.send(leader.id, append_reply=reply)
 
 
@@ -125,6 +127,8 @@ class Progress:
     commit_known: int = 0
     # The time at which the commit index is sent if no entry has carried it by then.
     commit_deadline_s: float | None = None
+    is_batching: bool = False  # The follower applies in batches, so the commit index can wait.
+    read_s: float = -math.inf  # The time at which the follower was last sent a read index.
     last_prev_index: int = 0  # The prev_log_index of the last append.
     awaits_snapshot: bool = False  # The next entry that the follower needs has been compacted.
 
@@ -242,7 +246,17 @@ class ProgressTracker:
         raft.next_index[sender] = max(before, reply.match_index + 1)
         progress.on_acknowledged(reply.match_index)
         progress.commit_known = max(progress.commit_known, reply.commit_index)
+        self._record_batching(progress, reply)
         raft.append_pending = True
+
+    def _record_batching(self, progress: Progress, reply: raft_pb2.AppendReply) -> None:
+        """Record whether a follower applies in batches, and shorten its wait if it has stopped."""
+        # A reply waits for a flush, so it may be older than a ReadIndex request that overtook it.
+        was_read = environment.now - progress.read_s < self._settings.heartbeat_s
+        progress.is_batching = reply.batching and not was_read
+        if not progress.is_batching and progress.commit_deadline_s is not None:
+            prompt_s = environment.now + self._settings.commit_notice_s
+            progress.commit_deadline_s = min(progress.commit_deadline_s, prompt_s)
 
     def _find_first_unproven_index(self, node: RaftNode) -> int:
         """Return the first retained log index that is not known to match the follower's log.
@@ -251,14 +265,14 @@ class ProgressTracker:
         """
         return max(self._raft.match_index[node], self._raft.journal.base_index) + 1
 
-    def is_redundant_ack(self, replica: int, match_index: int) -> bool:
-        """Return whether an acknowledgement of `match_index` requires no immediate commit or
-        send.
-        """
+    def is_redundant_ack(self, replica: int, reply: raft_pb2.AppendReply) -> bool:
+        """Return whether an acknowledgement requires no immediate commit or send."""
         progress = self._progress.get(RaftNode(replica))
         if progress is None or (progress.commit_deadline_s or 0.0) <= environment.now:
             return False
-        return match_index == self._raft.commit_index == self._raft.journal.last_index
+        if progress.is_batching and not reply.batching:
+            return False
+        return reply.match_index == self._raft.commit_index == self._raft.journal.last_index
 
     def all_caught_up(self) -> bool:
         """Return whether every connected follower has the whole log and the current commit
@@ -389,14 +403,18 @@ class ProgressTracker:
         if min(progress.commit_sent, progress.commit_known) >= self._raft.commit_index:
             progress.commit_deadline_s = None
         elif progress.commit_deadline_s is None:
-            progress.commit_deadline_s = environment.now + self._settings.commit_notice_s
+            settings = self._settings
+            delay_s = settings.apply_batch_s if progress.is_batching else settings.commit_notice_s
+            progress.commit_deadline_s = environment.now + delay_s
         return (
             progress.commit_deadline_s is not None and environment.now >= progress.commit_deadline_s
         )
 
     def expedite_commit(self, node: RaftNode) -> None:
         """Send the commit index to a follower immediately, because a read is waiting there."""
-        self.progress(node).commit_deadline_s = environment.now
+        progress = self.progress(node)
+        progress.commit_deadline_s = progress.read_s = environment.now
+        progress.is_batching = False
         self._raft.append_pending = True
 
     def commit_deadline_s(self) -> float:
@@ -404,6 +422,11 @@ class ProgressTracker:
         earliest_s = math.inf
         for node in self._raft.connected_nodes:
             progress = self.progress(node)
-            if progress.waiting_since is None and progress.commit_deadline_s is not None:
-                earliest_s = min(earliest_s, progress.commit_deadline_s)
+            deadline_s = progress.commit_deadline_s
+            # An acknowledgement that arrives before the deadline waits for the next step, and one
+            # that arrives later causes a step (see `is_redundant_ack`).
+            if deadline_s is not None and (
+                progress.waiting_since is None or deadline_s > environment.now
+            ):
+                earliest_s = min(earliest_s, deadline_s)
         return earliest_s

@@ -28,11 +28,20 @@ class RaftSettings:
     leader_lost_max_s: float = 0.4
     # A message that arrives within this time after a stream broke was already in flight before.
     in_flight_s: float = 0.05
+    # Timers that are not urgent are checked at most this often, and only if one of them is due.
     tick_s: float = 0.05
     # The commit index is sent with the next entry, or by itself if no entry follows within this
     # time. This halves the messages of occasional writes. A reader that needs the index requests
     # it.
     commit_notice_s: float = 0.02
+    # A follower without readers applies at most one batch in this time, unless the batch reaches
+    # one of the two limits. For such a follower, this time also replaces `commit_notice_s`.
+    apply_batch_s: float = 0.1
+    apply_batch_entries: int = 32
+    apply_batch_bytes: int = 256 * 1024
+    # A follower does not batch for this long after it has requested a read index. A replica that is
+    # being read requests one about every second, so it never batches.
+    apply_promptly_s: float = 2.0
     # A read first queries the fastest voters that complete a majority. It queries the remaining
     # voters if it has no result after this time.
     read_hedge_delay_s: float = 0.02

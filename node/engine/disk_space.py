@@ -16,6 +16,7 @@ from dataclasses import dataclass
 
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.common.interfaces import ReplicaId, get_node_number
+from mailraft.node.common.timer import Sleep
 from mailraft.node.engine.backend import DiskUsage
 from mailraft.node.engine.errors import DiskError
 from mailraft.wire import errors
@@ -120,7 +121,10 @@ class DiskSpace:
 
 
 async def transfer_leadership_while_full(
-    space: DiskSpace, usage: Callable[[], DiskUsage], transfer_all_leadership: Callable[[], None]
+    space: DiskSpace,
+    usage: Callable[[], DiskUsage],
+    transfer_all_leadership: Callable[[], None],
+    sleep: Sleep,
 ) -> None:
     """Poll the disk, and transfer leadership away while it is full.
 
@@ -130,10 +134,10 @@ async def transfer_leadership_while_full(
     remains the leader and accepts deletions.
     """
     while True:
-        space.update(await asyncio.to_thread(usage))
+        space.update(usage())  # The kernel answers from memory, so a thread would only add cost.
         if space.full:
             transfer_all_leadership()
-        await asyncio.sleep(POLL_INTERVAL_S)
+        await sleep(POLL_INTERVAL_S)
 
 
 async def collect_garbage(space: DiskSpace, collect: Callable[[float], bool]) -> None:

@@ -12,10 +12,10 @@ reachable, the last time that a majority agreed on is extrapolated in the same w
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Callable
 
+from mailraft.node.common.timer import Sleep
 from mailraft.wire import errors
 
 log = logging.getLogger(__name__)
@@ -118,7 +118,7 @@ class PeerClocks:
 
 
 async def transfer_leadership_while_skewed(
-    clocks: PeerClocks, transfer_all_leadership: Callable[[], None]
+    clocks: PeerClocks, transfer_all_leadership: Callable[[], None], sleep: Sleep
 ) -> None:
     """Transfer leadership away for as long as the local clock is skewed. Runs until cancelled."""
     was_skewed = False
@@ -137,4 +137,4 @@ async def transfer_leadership_while_skewed(
                 )
             else:
                 log.info("the wall clock of this node agrees with its peers again")
-        await asyncio.sleep(CHECK_EVERY_S)
+        await sleep(CHECK_EVERY_S)

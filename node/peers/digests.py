@@ -18,6 +18,7 @@ import grpc
 from mailraft.internal.v1 import peer_service_pb2, peer_service_pb2_grpc
 from mailraft.node.common.interfaces import ClusterView, GroupId, Peer, ReplicaId, get_node_number
 from mailraft.node.common.metrics import NodeMetrics
+from mailraft.node.common.timer import Sleep
 from mailraft.node.peers.agreement import Digests, compare
 from mailraft.node.runtime.hosting import ReplicaManager
 from mailraft.node.runtime.loop import Runtime
@@ -51,9 +52,9 @@ class DigestExchange:
         # The groups without a local replica whose health a caller wants to know.
         self._remote_groups: set[GroupId] = set()
 
-    async def run(self) -> None:
+    async def run(self, sleep: Sleep) -> None:
         while True:
-            await asyncio.sleep(COMPARE_S)
+            await sleep(COMPARE_S)
             await self.run_round()
 
     def digests(self, group: GroupId) -> Digests:

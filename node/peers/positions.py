@@ -22,7 +22,7 @@ class PositionExchange:
 
     def __init__(self, view: ClusterView, runtime: Runtime, channels: ChannelCache) -> None:
         self._view, self._channels = view, channels
-        self._store, self._host = runtime.store, runtime.host
+        self._store, self._host, self._replicas = runtime.store, runtime.host, runtime.replicas
 
     def local_position(self, group: GroupId) -> ReplicaPosition | None:
         """Return the position of a group's local replica, or None if none is running."""
@@ -34,6 +34,7 @@ class PositionExchange:
         position = self.local_position(request.group)
         if position is None:
             return None
+        self._replicas[request.group].expect_reads()
         return peer_service_pb2.GetPositionResponse(
             replica=position.replica,
             applied_index=position.applied_index,

@@ -15,6 +15,7 @@ from pathlib import Path
 
 from mailraft.internal.v1 import recovery_service_pb2 as pb
 from mailraft.node.common.interfaces import ClusterView, Configuration, GroupId
+from mailraft.node.common.timer import Sleep
 from mailraft.node.consensus.forcing import count_forced_recoveries
 from mailraft.node.engine.errors import UnknownGroupError
 from mailraft.node.engine.files import quarantine
@@ -71,9 +72,9 @@ class RepairManager:
         # The reason for the current quarantine, or "" if there is none.
         self.quarantine_reason = quarantine.read_reason(directory) or ""
 
-    async def run(self) -> None:
+    async def run(self, sleep: Sleep) -> None:
         while True:
-            await asyncio.sleep(POLL_INTERVAL_S)
+            await sleep(POLL_INTERVAL_S)
             await self.run_round()
 
     async def on_damaged(self, group: GroupId, reason: str) -> None:
@@ -147,7 +148,8 @@ class RepairManager:
                 continue  # This replica is rebuilt later, with a quarantine of its own.
             if replica is None or status is None or self._store.is_lost(group):
                 return True
-            if not status.leader or replica.applied_index < status.commit_index:
+            due_index = status.commit_index - status.deferred_entries
+            if not status.leader or replica.applied_index < due_index:
                 return True
         return False
 

@@ -22,6 +22,7 @@ import google_crc32c
 
 from mailraft.node.common.interfaces import GroupId, LogCorruptError
 from mailraft.node.common.throttle import Throttle
+from mailraft.node.common.timer import NodeTimer, end_sleep
 from mailraft.node.engine.errors import (
     CorruptionError,
     FileDamagedError,
@@ -100,7 +101,8 @@ class Scrub:
         self._file_damaged, self._replica_damaged = file_damaged, replica_damaged
         self._stopped, self._checked_stopped = stopped, set[GroupId]()
         self._rewriters = rewriters
-        self._requested = asyncio.Event()
+        self._is_requested = False
+        self._sleeping: asyncio.Future[None] | None = None
         self._saved_s = time.monotonic()
         self.running = False
         self.state = load(directory / SCRUB_FILE)
@@ -108,21 +110,20 @@ class Scrub:
     def begin(self) -> None:
         """Request a scrub pass now, unless one is already in progress."""
         if not self.running:
-            self._requested.set()
+            self._is_requested = True
+            end_sleep(self._sleeping)
 
-    async def run(self) -> None:
+    async def run(self, timer: NodeTimer) -> None:
         first_pass_s = time.monotonic() + FIRST_PASS_DELAY_S
         while True:
-            start_pass = False
-            try:
-                async with asyncio.timeout(RECHECK_DELAY_S):
-                    await self._requested.wait()
-                    start_pass = True
-            except TimeoutError:
+            if not self._is_requested:
+                self._sleeping = timer.sleep(RECHECK_DELAY_S)
+                await self._sleeping
+            if not self._is_requested:
                 await self._check_stopped()
-                start_pass = self._automatic and time.monotonic() >= first_pass_s and self._is_due()
-            if start_pass:
-                self._requested.clear()
+            is_due = self._automatic and time.monotonic() >= first_pass_s and self._is_due()
+            if self._is_requested or is_due:
+                self._is_requested = False
                 await self.run_pass()
 
     async def run_pass(self) -> None:

@@ -30,6 +30,7 @@ from mailraft.node.common.interfaces import (
     StateMachine,
     View,
 )
+from mailraft.node.common.timer import end_sleep
 from mailraft.node.common.timing import EntryTimes
 from mailraft.node.consensus.messages import Propose
 from mailraft.node.replica import rejections
@@ -55,7 +56,8 @@ from mailraft.wire.server import call_stats
 # shorter than a router's timeout, so that the router learns the reason.
 PROBE_S = 0.5
 # Reads that tolerate stale data make the replica request a read index in the background, at most
-# this often, to learn the age of its data.
+# this often, to learn the age of its data. The request also stops a follower from applying in
+# batches, so this must be less than RaftSettings.apply_promptly_s.
 REFRESH_S = 1.0
 # The limit on entries that are proposed but not yet applied.
 ENTRIES_IN_FLIGHT_MAX = 64
@@ -119,6 +121,8 @@ class Replica:
         self._durability_waiters = DurabilityWaiters()
         self._apply_waiters: set[asyncio.Future[None]] = set()
         self._listeners: list[Listener] = []
+        self._watchers = 0
+        self._was_watched = False  # The state that consensus was last informed of.
         self._stopped: str | None = None
         self._indexes = ReadIndexes()
         # How many LEASE reads found a valid lease, and how many needed ReadIndex instead.
@@ -297,26 +301,41 @@ class Replica:
         if not self.leadership.leading:
             # A leader sends its commit index immediately to a follower that requests a read index.
             self._refresh()
-        future = asyncio.get_running_loop().create_future()
-        self._apply_waiters.add(future)
+        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.wake_on_apply(future)
         try:
             async with asyncio.timeout(max(0.0, deadline_s - self._now())):
                 await future
         except TimeoutError:
             return False
-        finally:
-            self._apply_waiters.discard(future)
         return True
 
-    def listen(self, listener: Listener) -> Callable[[], None]:
+    def wake_on_apply(self, sleeping: asyncio.Future[None]) -> None:
+        """Complete a future when this replica next applies an entry or installs a snapshot."""
+        self._apply_waiters.add(sleeping)
+        sleeping.add_done_callback(self._apply_waiters.discard)
+
+    def expect_reads(self) -> None:
+        """Keep a follower as current as one that serves reads, because a read depends on it."""
+        if not self.leadership.leading and self.age_ms() > REFRESH_S * 1000:
+            self._refresh()
+
+    def listen(self, listener: Listener, *, background: bool = False) -> Callable[[], None]:
         """Register a listener for the effects of each applied entry, and return its unsubscriber.
 
         The listener is called on leaders and followers alike, once the effects are readable. It
         receives at least the effects on account records. It is also called, without effects, when a
         snapshot is installed and when the replica stops. It must be fast and must not raise.
+        A follower does not apply in batches while it has a listener that is not `background`.
         """
+
+        def unsubscribe() -> None:
+            self._listeners.remove(listener)
+            self._add_watchers(0 if background else -1)
+
         self._listeners.append(listener)
-        return lambda: self._listeners.remove(listener)
+        self._add_watchers(0 if background else 1)
+        return unsubscribe
 
     @property
     def stopped(self) -> bool:
@@ -388,6 +407,11 @@ class Replica:
     def _check_running(self) -> None:
         if self._stopped is not None:
             raise errors.ShuttingDownError(self._stopped)
+
+    def _add_watchers(self, count: int) -> None:
+        self._watchers += count
+        if bool(self._watchers) != self._was_watched:
+            self._wake()
 
     def _enqueue(self, proposal: Proposal) -> PendingCommand:
         self._check_running()
@@ -482,6 +506,13 @@ class Replica:
             raise rejections.make_no_quorum_error(self.group) from None
 
     # ---- for the runtime -------------------------------------------------------------------------
+
+    def next_watch_change(self) -> bool | None:
+        """Return whether this replica has watchers, or None if that has not changed."""
+        if bool(self._watchers) == self._was_watched:
+            return None
+        self._was_watched = bool(self._watchers)
+        return self._was_watched
 
     def next_read(self) -> int | None:
         """Return the token of a new ReadIndex request for all waiting reads, or None if none is
@@ -665,8 +696,7 @@ class Replica:
         """Wake the reads that were waiting for the applied index to advance."""
         self._indexes.on_applied(self.applied_index)
         for waiter in self._apply_waiters:
-            if not waiter.done():
-                waiter.set_result(None)
+            end_sleep(waiter)
 
 
 def _to_ms(age_s: float) -> int:

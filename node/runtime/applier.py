@@ -40,6 +40,8 @@ INLINE_MESSAGES_MAX = ENTRY_MESSAGES_MAX
 # The GIL switch interval while the worker thread runs, and at other times. It is shortened because
 # the event loop has many short tasks.
 SWITCH_S, DEFAULT_SWITCH_S = 0.0005, sys.getswitchinterval()
+# Entries that no caller waits for are applied back to back for this long before RPCs can run.
+YIELD_EVERY_S = 0.001
 
 _Computed = asyncio.Future[ApplyResult]
 
@@ -68,6 +70,11 @@ class Applier:
         self._waiting: dict[Replica, tuple[deque[Entry], _Computed | None]] = {}
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="apply")
 
+    @property
+    def has_waiting(self) -> bool:
+        """Whether any entry is ready to be applied."""
+        return bool(self._waiting)
+
     def add(self, replica: Replica, entries: Sequence[Entry]) -> None:
         """Queue a replica's next committed entries. Its earlier entries must already be applied."""
         replica.on_committed(entries)
@@ -77,25 +84,34 @@ class Applier:
         """Apply entries round-robin across the replicas, until none is left or `until_s` is
         reached.
         """
+        yielded_s = self._now()
         while self._waiting and self._now() < until_s:
             replica = next(iter(self._waiting))
-            entries, computed = self._waiting.pop(replica)
-            if _is_obsolete(replica, entries):
-                continue
-            if computed is not None:
-                self._apply(replica, entries, computed.result)
-            elif _is_large(replica.group, entries[0]):
-                self._compute(replica, entries)
-            else:
-                compute = partial(replica.machine.apply, replica.view, entries[0])
-                self._apply(replica, entries, compute)
-            await asyncio.sleep(0)
+            self._apply_next(replica)
+            # A leader's callers get their responses before the next entry is applied.
+            if self._waiting and (
+                replica.leadership.leading or self._now() - yielded_s >= YIELD_EVERY_S
+            ):
+                await asyncio.sleep(0)
+                yielded_s = self._now()
         if self._waiting:
             self._wake()
 
     def close(self) -> None:
         """Stop the worker thread. Call this after the last `run` and before closing the store."""
         self._thread.shutdown(wait=True)
+
+    def _apply_next(self, replica: Replica) -> None:
+        """Apply a replica's first waiting entry, or start computing it if it is large."""
+        entries, computed = self._waiting.pop(replica)
+        if _is_obsolete(replica, entries):
+            return
+        if computed is not None:
+            self._apply(replica, entries, computed.result)
+        elif _is_large(replica.group, entries[0]):
+            self._compute(replica, entries)
+        else:
+            self._apply(replica, entries, partial(replica.machine.apply, replica.view, entries[0]))
 
     def _compute(self, replica: Replica, entries: deque[Entry]) -> None:
         """Compute the effects of a replica's first waiting entry on the worker thread.

@@ -9,24 +9,36 @@ import asyncio
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from queue import SimpleQueue
+
+# Receives the result or the exception of a sync.
+_Callback = Callable[[int | BaseException], None]
 
 
 class DiskThread:
-    """Runs `sync` on a dedicated thread, once for each call of `flush` and in order."""
+    """Runs `sync` on a dedicated thread, once for each requested flush and in order."""
 
     def __init__(self, sync: Callable[[], int]) -> None:
-        self._requests: SimpleQueue[asyncio.Future[int] | None] = SimpleQueue()
+        self._requests: SimpleQueue[tuple[asyncio.AbstractEventLoop, _Callback] | None]
+        self._requests = SimpleQueue()
         self._closed = False
         self._thread = threading.Thread(target=self._run, args=(sync,), name="disk", daemon=True)
         self._thread.start()
 
-    def flush(self) -> asyncio.Future[int]:
-        """Return a future for the result or the exception of a sync that starts after this call."""
+    def start_flush(self, on_done: _Callback) -> None:
+        """Request a sync that starts after this call, and pass its outcome to `on_done`.
+
+        The callback runs on the event loop, one iteration earlier than that of a future would.
+        """
         if self._closed:
             raise RuntimeError("the disk thread has stopped")
+        self._requests.put((asyncio.get_running_loop(), on_done))
+
+    def flush(self) -> asyncio.Future[int]:
+        """Return a future for the result or the exception of a sync that starts after this call."""
         future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
-        self._requests.put(future)
+        self.start_flush(partial(_resolve, future))
         return future
 
     def close(self) -> None:
@@ -36,14 +48,15 @@ class DiskThread:
         self._thread.join()
 
     def _run(self, sync: Callable[[], int]) -> None:
-        while (future := self._requests.get()) is not None:
+        while (request := self._requests.get()) is not None:
+            loop, on_done = request
             outcome: int | BaseException
             try:
                 outcome = sync()
             except BaseException as error:  # noqa: BLE001 - raised to the caller
                 outcome = error
             with suppress(RuntimeError):  # The event loop is closed, so no caller is waiting.
-                future.get_loop().call_soon_threadsafe(_resolve, future, outcome)
+                loop.call_soon_threadsafe(on_done, outcome)
 
 
 def _resolve(future: asyncio.Future[int], outcome: int | BaseException) -> None:

@@ -16,6 +16,7 @@ import logging
 from collections.abc import Callable, Iterable
 
 from mailraft.internal.v1 import command_pb2
+from mailraft.node.common.timer import Sleep
 from mailraft.node.mailstore.maintenance import task_queue
 from mailraft.node.replica.shard import Replica
 from mailraft.wire import errors
@@ -47,10 +48,10 @@ class Housekeeper:
         self._replicas, self._now_s, self._stamp_ms = replicas, now_s, stamp_ms
         self._settle = settle
 
-    async def run(self) -> None:
+    async def run(self, sleep: Sleep) -> None:
         while True:
             has_more = await self.run_round()
-            await asyncio.sleep(BUSY_PAUSE_S if has_more else PAUSE_S)
+            await (asyncio.sleep(BUSY_PAUSE_S) if has_more else sleep(PAUSE_S))
 
     async def run_round(self) -> bool:
         """Run a few maintenance steps in each shard led here, and return whether more are

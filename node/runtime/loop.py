@@ -4,25 +4,22 @@ The loop runs one Raft step per flush instead of one per event, so events that a
 is busy are processed together. A grpc.aio server accepts about one call per event loop iteration,
 so any work done in every iteration adds to the latency of every call. The loop writes in program
 order without fsync. The disk thread only flushes, because writing holds the GIL and flushing does
-not.
+not. Without events, the next step runs at the time that the previous one has named.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import math
-import statistics
 import time
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from functools import partial
 
 from mailraft.internal.v1 import raft_pb2
 from mailraft.node.common import failpoints
 from mailraft.node.common.interfaces import GroupId, ReplicaId
 from mailraft.node.common.metrics import NodeMetrics
+from mailraft.node.common.timer import NodeTimer
 from mailraft.node.common.timing import FlushTimer
 from mailraft.node.consensus.host import RaftHost
 from mailraft.node.consensus.messages import (
@@ -43,22 +40,20 @@ from mailraft.node.consensus.messages import (
     SnapshotArrived,
     SnapshotRequest,
     TransferLeadership,
+    WatchersChanged,
 )
 from mailraft.node.consensus.settings import RaftSettings
 from mailraft.node.engine.store import Store
 from mailraft.node.replica.shard import Leadership, Replica
 from mailraft.node.runtime.applier import Applier
-from mailraft.node.runtime.disk_thread import DiskThread
 from mailraft.node.runtime.entry_traces import EntryTraces
+from mailraft.node.runtime.flusher import Flusher
 from mailraft.wire import errors
 
 log = logging.getLogger(__name__)
 
 # The limit on peer frames that wait for a step. Beyond it, the peer streams are no longer read.
 INBOX_EVENTS_MAX = 4_096
-# The longest time that flushed writes may remain uncovered by the watermark (docs/guarantees.md).
-WATERMARK_S = 0.1
-FLUSHES_KEPT = 16  # The reported flush time is the median of this many flushes.
 FLUSH_WAIT_MAX_S = 0.02  # Pending work waits at most this long for a flush in progress.
 # The next Raft step runs after this much time has been spent on applying, because heartbeats must
 # be sent even if many entries are committed.
@@ -67,18 +62,12 @@ APPLY_SLICE_S = 0.01
 
 # Queues a frame for a node. The frame is dropped if the queue is full or the stream is down.
 Send = Callable[[int, raft_pb2.ExchangeRequest], None]
+Frames = Iterable[tuple[int, raft_pb2.ExchangeRequest]]
 
 
 def now_s() -> float:
     """Return the time in seconds on a monotonic clock that keeps counting during suspend."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)
-
-
-def _send_all(send: Send, frames: Iterable[tuple[int, raft_pb2.ExchangeRequest]]) -> None:
-    for peer, frame in frames:
-        failpoints.hit("send.before")
-        send(peer, frame)
-        failpoints.hit("send.after")
 
 
 class Runtime:
@@ -106,21 +95,15 @@ class Runtime:
         self._inbox_has_capacity.set()
         self._step_requested = asyncio.Event()
         self._step_finished = asyncio.Event()
-        self._disk = DiskThread(self._sync)
-        self._flush: asyncio.Future[int] | None = None
-        self._flush_covers, self._flush_start_s = 0, 0.0
-        self._flushed_s = self._stepped_s = now_s()
-        self._written = 0
-        self._durable = 0
+        self._send: Send | None = None  # This is set when the steps begin.
+        self._flusher = Flusher(store, metrics, now_s, self._on_flushed)
+        self.timer = NodeTimer(settings.heartbeat_s, now_s, self._step_requested.set)
         self._stopping = False
         self._has_work = False  # Whether a step was requested since the last one.
-        self._alarm_s = math.inf  # The time of a step that was scheduled before the next tick.
-        self._alarm: asyncio.TimerHandle | None = None
         self.traces, self._flushes = EntryTraces(host.node), FlushTimer()
         self._applier = Applier(
             store, self.traces, now_s, self._step_requested.set, self._on_applied, host.remove_group
         )
-        self._flush_durations_s: deque[float] = deque(maxlen=FLUSHES_KEPT)
         self._deferred_work: list[tuple[Callable[[], None], asyncio.Future[None]]] = []
         self._installing: dict[tuple[GroupId, int], asyncio.Future[bool]] = {}
 
@@ -136,8 +119,12 @@ class Runtime:
     def receive(self, received: FrameReceived) -> None:
         """Queue a frame from a peer for the next Raft step.
 
-        A frame that only acknowledges committed entries does not trigger a step of its own.
+        A frame that only acknowledges committed entries does not trigger a step of its own, and
+        heartbeats are normally answered without a step.
         """
+        if not received.frame.envelopes and self._is_idle():
+            self._send_or_step(self.host.on_heartbeat_frame(now_s(), received))
+            return
         is_urgent = self._durability_watchers or len(self._inbox) >= INBOX_EVENTS_MAX - 1
         if is_urgent or not self.host.can_wait(received.frame):
             self.submit(received)
@@ -160,8 +147,10 @@ class Runtime:
         for a slow flush, because peers can make progress without this node's disk.
         """
         self._has_work = True
-        if self._flush is None or self.current_flush_s > FLUSH_WAIT_MAX_S:
+        if not self._flusher.is_flushing or self.current_flush_s > FLUSH_WAIT_MAX_S:
             self._step_requested.set()
+        else:
+            self._step_by(self._flusher.started_s + FLUSH_WAIT_MAX_S)
 
     def notify_pending(self, group: GroupId) -> None:
         """Request a Raft step because a group's replica has pending reads or commands."""
@@ -247,20 +236,19 @@ class Runtime:
 
     async def wait_durable(self) -> None:
         """Wait until all writes made so far are durable. Raises DiskError."""
-        await self._disk.flush()
+        await self._flusher.flush()
 
     @property
     def current_flush_s(self) -> float:
         """The time that the flush in progress has taken so far, or 0 if there is none."""
-        return now_s() - self._flush_start_s if self._flush is not None else 0.0
+        return self._flusher.current_s
 
     @property
     def flush_ms(self) -> int:
         """The median duration of recent flushes, or that of the flush in progress if it is
         longer.
         """
-        median_s = statistics.median(self._flush_durations_s or (0.0,))
-        return int(max(median_s, self.current_flush_s) * 1000)
+        return int(max(self._flusher.median_s, self.current_flush_s) * 1000)
 
     async def install(self, arrived: SnapshotArrived) -> bool:
         """Pass a received snapshot to consensus, and return whether it was installed.
@@ -287,31 +275,33 @@ class Runtime:
         `send` receives the frames for other nodes, and `send_snapshot` the snapshot requests.
         Raises DiskError if the disk fails, in which case the process must exit.
         """
-        self._tick()
+        self._send = send
+        self._step_requested.set()
         while not self._stopping:
             await self._step_requested.wait()
             self._step_requested.clear()
             ready = self._step()
-            self._begin_flush(send)
+            self._flusher.start_if_needed()
             for request in ready.snapshot_requests:
                 send_snapshot(request)
-            _send_all(send, ready.messages)
+            self._send_all(ready.messages)
             self._notify_replicas(ready)
             self._notify_durable()
             for committed in ready.committed:
                 self._applier.add(self.replicas[committed.group], committed.entries)
-            self._wake_at(ready.urgent_step_s)
-            if ready.messages and ready.committed:
-                # Let the frames be sent now, so that peers work while this node applies.
-                await asyncio.sleep(0)
-            await self._applier.run(now_s() + APPLY_SLICE_S)
+            self._schedule_step(ready.next_step_s)
+            if self._applier.has_waiting:
+                await self._apply(after_output=bool(ready.messages or ready.writes))
             self._step_finished.set()
 
-    def _tick(self) -> None:
-        """Request a Raft step once per tick, even while a flush is in progress."""
-        self._step_requested.set()
-        if not self._stopping:
-            asyncio.get_running_loop().call_later(self._settings.tick_s, self._tick)
+    async def _apply(self, *, after_output: bool) -> None:
+        """Apply committed entries for one time slice."""
+        if after_output:
+            # Let the frames be sent and the flush begin, so that they proceed during the slice.
+            await asyncio.sleep(0)
+        await self._applier.run(now_s() + APPLY_SLICE_S)
+        if self._step_requested.is_set():
+            await asyncio.sleep(0)  # Otherwise the next step would run before any RPC.
 
     def halt(self) -> None:
         """Stop all Raft steps and heartbeats immediately, because the store cannot be trusted."""
@@ -322,55 +312,53 @@ class Runtime:
         """Stop after the current step, wait for the flush in progress, and stop all replicas."""
         self._stopping = True
         self._step_requested.set()
-        if self._flush is not None:
-            await asyncio.wait([self._flush])
+        await self._flusher.wait_finished()
         for replica in self.replicas.values():
             replica.stop("this node is shutting down")
 
     def close(self) -> None:
+        self.timer.close()
         self._applier.close()
-        self._disk.close()
+        self._flusher.close()
 
     def _step(self) -> Ready:
         """Run one Raft step on the queued events, and execute the writes that it returns."""
         self._has_work = False
-        self._collect_flush()
+        if self._flusher.error is not None:
+            raise self._flusher.error
         self._run_deferred_work()
         inbox, self._inbox = self._inbox, []
         self._inbox_has_capacity.set()
         inbox.extend(self._take_pending())
         self._detect_stall()
-        ready = self.host.step(now_s(), inbox, self._durable)
+        ready = self.host.step(now_s(), inbox, self._flusher.durable)
         if ready.writes:
             self.store.write(ready.writes)
-            self._written = ready.sequence
+            self._flusher.written = ready.sequence
         self._handle_snapshot_results(ready)
         if self.traces:
             self.traces.attach(ready.outcomes, ready.messages)
-            self.traces.on_written(self._written, now_s())
+            self.traces.on_written(self._flusher.written, now_s())
         return ready
 
     def _detect_stall(self) -> None:
-        """Report a stalled event loop to consensus, so that a late step counts as only one tick."""
-        before_s, self._stepped_s = self._stepped_s, now_s()
-        missed_s = self._stepped_s - before_s - self._settings.tick_s
+        """Report a stalled event loop to consensus, so that a step's delay does not count."""
+        missed_s = now_s() - self.timer.deadline_s
         if missed_s > self._settings.tick_s:
-            self.host.on_stall(self._stepped_s, missed_s)
+            self.host.on_stall(now_s(), missed_s)
 
-    def _wake_at(self, at_s: float) -> None:
-        """Schedule a Raft step at `at_s`, replacing any earlier schedule. Infinity cancels it."""
-        if at_s == self._alarm_s:
-            return
-        self._alarm_s = at_s
-        if self._alarm is not None:
-            self._alarm.cancel()
-        if at_s < math.inf:
-            loop = asyncio.get_running_loop()
-            self._alarm = loop.call_later(max(0.0, at_s - now_s()), self._wake_on_time)
+    def _schedule_step(self, at_s: float) -> None:
+        """Schedule the next Raft step at `at_s`, or earlier if the runtime itself needs one."""
+        if self._groups_with_work:  # A command may be waiting for the pause after bulk work.
+            at_s = min(at_s, now_s() + self._settings.tick_s)
+        if self._has_work and self._flusher.is_flushing:
+            at_s = min(at_s, now_s() + FLUSH_WAIT_MAX_S)
+        self.timer.set_deadline(min(at_s, self._flusher.watermark_deadline_s()))
 
-    def _wake_on_time(self) -> None:
-        self._alarm_s = math.inf
-        self.wake()
+    def _step_by(self, at_s: float) -> None:
+        """Make sure that the next Raft step runs no later than `at_s`."""
+        if at_s < self.timer.deadline_s:
+            self.timer.set_deadline(at_s)
 
     def _take_pending(self) -> Iterator[Event]:
         """Yield the pending reads and proposals of the replicas, and requeue those that have
@@ -381,6 +369,8 @@ class Runtime:
             replica = self.replicas.get(group)
             if replica is None:
                 continue
+            if (is_watched := replica.next_watch_change()) is not None:
+                yield WatchersChanged(group, is_watched)
             read = replica.next_read()
             if read is not None:
                 yield ReadIndex(group, read)
@@ -429,7 +419,7 @@ class Runtime:
         match outcome:
             case ProposalAppended(token, _, index, term):
                 times = replica.on_appended(token, index, term)
-                self._flushes.record_write(self._written, times, now_s())
+                self._flushes.record_write(self._flusher.written, times, now_s())
                 label = "appended"
             case ProposalRejected(token):
                 replica.on_rejected(token)
@@ -474,60 +464,37 @@ class Runtime:
         if self.host.has_committed_more(replica.group) or replica.has_waiting:
             self.wake()
 
-    # ---- flushing --------------------------------------------------------------------------------
+    # ---- events that need no step ----------------------------------------------------------------
 
-    def _begin_flush(self, send: Send) -> None:
-        """Start a flush if one is needed and none is in progress. It covers all earlier writes."""
-        if self._flush is not None:
-            return
-        overdue = self.store.watermark_pending and now_s() - self._flushed_s > WATERMARK_S
-        if self._written == self._durable and not overdue:
-            return
-        self._flush_covers, self._flush_start_s = self._written, now_s()
-        self._flush = self._disk.flush()
-        slow_flush_timer = self._flush.get_loop().call_later(FLUSH_WAIT_MAX_S, self._on_slow_flush)
-        self._flush.add_done_callback(partial(self._end_flush, send, slow_flush_timer))
+    def _is_idle(self) -> bool:
+        """Return whether the runtime is running, and no Raft step is requested or due."""
+        is_running = self._send is not None and not self._stopping
+        return is_running and not self._has_work and now_s() < self.timer.deadline_s
 
-    def _end_flush(
-        self, send: Send, slow_flush_timer: asyncio.TimerHandle, flush: asyncio.Future[int]
-    ) -> None:
+    def _on_flushed(self) -> None:
         """Handle a finished flush. If no other work waits, send acknowledgements without a step."""
-        slow_flush_timer.cancel()
-        has_pending_work = (
-            self._has_work or self._groups_with_work or self._durability_watchers or self._stopping
-        )
-        if not has_pending_work and flush is self._flush and self._written == self._flush_covers:
-            if flush.cancelled() or flush.exception() is not None:
-                self._step_requested.set()  # The next step raises the error.
-                return
-            self._collect_flush()
-            frames = self.host.on_flushed(now_s(), self._durable)
-            if frames is not None:
-                _send_all(send, frames)
-                return
-        self._step_requested.set()
-
-    def _on_slow_flush(self) -> None:
-        if self.current_flush_s >= FLUSH_WAIT_MAX_S and (self._inbox or self._groups_with_work):
+        flusher = self._flusher
+        self._flushes.record_flush(flusher.durable, flusher.finished_s)
+        if self.traces:
+            self.traces.on_flushed(flusher.durable, flusher.finished_s)
+        is_awaited = self._groups_with_work or self._durability_watchers
+        # A failed flush leaves its writes unflushed, and the next step raises its error.
+        is_complete = flusher.durable == flusher.written and flusher.error is None
+        if is_complete and not is_awaited and self._is_idle():
+            self._send_or_step(self.host.on_flushed(now_s(), flusher.durable))
+            self._step_by(flusher.watermark_deadline_s())
+        else:
             self._step_requested.set()
 
-    def _sync(self) -> int:
-        """Flush the store and return the durable sequence number. This runs on the disk thread."""
-        with self._metrics.flush_seconds.time():
-            failpoints.hit("journal.before_sync")
-            sequence = self.store.flush()
-        failpoints.hit("journal.after_sync")
-        return sequence
+    def _send_or_step(self, frames: Frames | None) -> None:
+        if frames is None:
+            self.wake()
+        else:
+            self._send_all(frames)
 
-    def _collect_flush(self) -> None:
-        if self._flush is None or not self._flush.done():
-            return
-        flush, self._flush = self._flush, None
-        # Any error ends the process, because after a failed fsync it is unknown what is durable.
-        flush.result()
-        self._durable = max(self._durable, self._flush_covers)
-        self._flushed_s = now_s()
-        self._flush_durations_s.append(self._flushed_s - self._flush_start_s)
-        self._flushes.record_flush(self._durable, self._flushed_s)
-        if self.traces:
-            self.traces.on_flushed(self._durable, self._flushed_s)
+    def _send_all(self, frames: Frames) -> None:
+        assert self._send is not None
+        for peer, frame in frames:
+            failpoints.hit("send.before")
+            self._send(peer, frame)
+            failpoints.hit("send.after")

@@ -15,6 +15,7 @@ from prometheus_client import Counter
 
 from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.common.throttle import Throttle
+from mailraft.node.common.timer import Sleep
 from mailraft.node.mailstore.maintenance import derivation
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.replica.shard import Replica
@@ -50,10 +51,10 @@ class Reparser:
         self._node, self._replicas = node, replicas
         self._throttle, self._derived = throttle, derived
 
-    async def run(self) -> None:
+    async def run(self, sleep: Sleep) -> None:
         while True:
             if not await self.run_once():
-                await asyncio.sleep(PAUSE_S)
+                await sleep(PAUSE_S)
 
     async def run_once(self) -> bool:
         """Process one batch in each shard that this node leads, and return whether more may

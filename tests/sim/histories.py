@@ -115,7 +115,8 @@ def run_history(
         clock_skew=plan.clock_skew,
         clock_rates=plan.clock_rates,
         apply_s=plan.apply_s,
-        settings=RaftSettings(compaction=plan.compaction),
+        # Followers are read so often that they would never batch with the default settings.
+        settings=RaftSettings(compaction=plan.compaction, apply_promptly_s=0.1),
     )
     if watch is not None:
         watch(world)

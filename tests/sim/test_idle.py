@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Sequence
 
 import pytest
 from tests.sim.scene import Scene
@@ -11,7 +12,8 @@ from tests.sim.world import World
 from mailraft.internal.v1 import raft_pb2
 from mailraft.node.consensus.group import RaftGroup
 from mailraft.node.consensus.heartbeat import OutgoingHeartbeats
-from mailraft.node.consensus.host import GroupTimers
+from mailraft.node.consensus.host import GroupTimers, RaftHost
+from mailraft.node.consensus.messages import Event, Ready
 from mailraft.node.consensus.settings import RaftSettings
 
 GROUPS = 20
@@ -43,6 +45,24 @@ def test_an_idle_group_is_rarely_advanced(monkeypatch: pytest.MonkeyPatch) -> No
                 assert heard_s < 2 * world.settings.heartbeat_s, (
                     "the time of the last leader contact is still known"
                 )
+
+
+def test_an_idle_node_runs_one_step_per_heartbeat_interval(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Neither the timers of the groups nor the heartbeats of the peers cause a step."""
+    world = World(1, groups=GROUPS)
+    world.run_until(lambda: all(map(world.leader, world.groups)), 5.0, "all groups have leaders")
+    world.run(2.0)
+    steps: Counter[int] = Counter()
+    step = RaftHost.step
+
+    def counted(host: RaftHost, now: float, inbox: Sequence[Event], durable: int) -> Ready:
+        steps[host.node] += 1
+        return step(host, now, inbox, durable)
+
+    monkeypatch.setattr(RaftHost, "step", counted)
+    world.run(IDLE_S)
+    intervals = IDLE_S / world.settings.heartbeat_s
+    assert [steps[number] for number in world.nodes] == pytest.approx([intervals] * 3, abs=1)
 
 
 def test_nodes_that_lead_nothing_for_each_other_send_few_heartbeats(

@@ -79,7 +79,7 @@ class SimNode:
     # Increases at each crash and start, which invalidates the events of earlier runs.
     run_number: int = 0
     step_due: bool = False
-    alarm_s: float = math.inf  # The time of a step that was scheduled before the next tick.
+    alarm_s: float = math.inf  # The time of the next scheduled step, on the node's own clock.
     stopped: bool = False  # As after SIGSTOP: nothing runs, and messages accumulate.
     stopped_s: float = 0.0  # The time of the pause, on the node's own clock.
     clock_rate: float = 1.0
@@ -210,7 +210,7 @@ class World:
             self.watch.on_restart(group, number, stored.hard_state.term)
         self.note(f"n{number} starts")
         self._relink()
-        self._tick(number, node.run_number)
+        self._step(node)
 
     def crash(self, number: int, *, unnoticed: bool = False) -> None:
         """Crash a node with a power failure, keeping its flushed data and a random unflushed
@@ -257,7 +257,7 @@ class World:
             if self.clients is not None:
                 self.clients.on_resume(node)
             node.host.on_stall(self._clock(node), self._clock(node) - node.stopped_s)
-            self._tick(number, node.run_number)
+            self._step(node)
 
     def transfer(self, group: int, target: int) -> None:
         leader = self.leader(group)
@@ -393,18 +393,25 @@ class World:
                 self.note(line)
 
     def _arrive(self, a: int, b: int, session: int, run_number: int, data: bytes) -> None:
-        if self.nodes[b].run_number == run_number and (a, b) not in self.cut:
-            frame = raft_pb2.ExchangeRequest.FromString(data)
-            self.deliver_event(b, FrameReceived(a, session, frame))
+        node = self.nodes[b]
+        if node.run_number != run_number or (a, b) in self.cut or node.host is None:
+            return
+        received = FrameReceived(a, session, raft_pb2.ExchangeRequest.FromString(data))
+        # This mirrors the decision of the real runtime.
+        if received.frame.envelopes or node.step_due or node.stopped:
+            self.deliver_event(b, received)
+        else:
+            self._send_or_step(node, node.host.on_heartbeat_frame(self._clock(node), received))
 
     # ---- steps -----------------------------------------------------------------------------------
 
-    def _tick(self, number: int, run_number: int) -> None:
-        node = self.nodes[number]
-        if node.run_number != run_number or node.host is None or node.stopped:
-            return
-        self._step(node)
-        self.after(self.settings.tick_s, lambda: self._tick(number, run_number))
+    def _send_or_step(
+        self, node: SimNode, frames: list[tuple[int, raft_pb2.ExchangeRequest]] | None
+    ) -> None:
+        if frames is None:
+            self._step(node)
+        for peer, frame in frames or ():
+            self._send(node.number, peer, frame)
 
     def deliver_event(self, number: int, event: Event) -> None:
         """Add an event to a node's inbox, unless the node is down."""
@@ -449,15 +456,15 @@ class World:
                 )
             else:
                 self._apply_later(node, committed)
-        if ready.urgent_step_s < node.alarm_s:
-            node.alarm_s, run_number = ready.urgent_step_s, node.run_number
+        if ready.next_step_s != node.alarm_s:
+            node.alarm_s, run_number = ready.next_step_s, node.run_number
             self.after(
-                max(0.0002, ready.urgent_step_s - self._clock(node)),
-                lambda: self._wake(node, run_number),
+                max(0.0, ready.next_step_s - self._clock(node)) / node.clock_rate + 0.0002,
+                lambda: self._wake(node, run_number, ready.next_step_s),
             )
 
-    def _wake(self, node: SimNode, run_number: int) -> None:
-        if node.run_number == run_number and node.host is not None:
+    def _wake(self, node: SimNode, run_number: int, alarm_s: float) -> None:
+        if node.run_number == run_number and node.host is not None and node.alarm_s == alarm_s:
             node.alarm_s = math.inf
             if not node.stopped:
                 self._step(node)
@@ -478,10 +485,7 @@ class World:
             # This mirrors the decision of the real runtime.
             is_idle = not node.inbox and covers == node.flush_wanted
             frames = node.host.on_flushed(self._clock(node), covers) if is_idle else None
-            if frames is None:
-                self._step(node)
-            for peer, frame in frames or ():
-                self._send(node.number, peer, frame)
+            self._send_or_step(node, frames)
 
         self.after(self.rng.uniform(*self.flush_s), done)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -65,7 +64,7 @@ def with_epoch(cluster_map: cluster_pb2.ClusterMap, epoch: int) -> cluster_pb2.C
 async def catch_up(maps: ClusterMaps) -> list[TooOldError | None]:
     """Let node 1 fetch the cluster map, and return the results of its `ended` callbacks."""
     ended: list[TooOldError | None] = []
-    follower = MapFollower(maps, Insecure(), now_s=time.monotonic, on_exit=ended.append)
+    follower = MapFollower(maps, Insecure(), on_exit=ended.append)
     await follower.catch_up()
     return ended
 

@@ -446,6 +446,7 @@ class AppendReply(_message.Message):
     RETRY_INDEX_FIELD_NUMBER: _builtins.int
     COMMIT_INDEX_FIELD_NUMBER: _builtins.int
     AMNESIC_FIELD_NUMBER: _builtins.int
+    BATCHING_FIELD_NUMBER: _builtins.int
     success: _builtins.bool
     match_index: _builtins.int
     """On success: the highest durable index that the request proved to match the leader's log."""
@@ -457,6 +458,10 @@ class AppendReply(_message.Message):
     """True if the sender is rejoining, so the reply must not count toward a quorum; see
     RecallRequest.
     """
+    batching: _builtins.bool
+    """True if nothing waits for the sender to apply entries, so the leader may delay an append that
+    carries only the commit index.
+    """
     def __init__(
         self,
         *,
@@ -465,10 +470,11 @@ class AppendReply(_message.Message):
         retry_index: _builtins.int = ...,
         commit_index: _builtins.int = ...,
         amnesic: _builtins.bool = ...,
+        batching: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["amnesic", b"amnesic", "commit_index", b"commit_index", "match_index", b"match_index", "retry_index", b"retry_index", "success", b"success"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["amnesic", b"amnesic", "batching", b"batching", "commit_index", b"commit_index", "match_index", b"match_index", "retry_index", b"retry_index", "success", b"success"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
