@@ -16,6 +16,7 @@ import grpc
 from mailraft.cluster.control.meta import settings, state
 from mailraft.cluster.control.metagroup import MetaGroup
 from mailraft.cluster.control.observed import (
+    UNREACHABLE_AFTER_S,
     AdvanceJobAction,
     ChangeMembersAction,
     ClusterObservation,
@@ -31,6 +32,7 @@ from mailraft.cluster.control.plan import plan
 from mailraft.cluster.control.topology.maps import ClusterMaps
 from mailraft.internal.v1 import control_pb2, control_pb2_grpc, meta_pb2
 from mailraft.node.common.interfaces import Peer, View
+from mailraft.node.common.timer import Sleep, end_sleep
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors
 from mailraft.wire.channels import ChannelCache
@@ -40,6 +42,9 @@ log = logging.getLogger(__name__)
 
 TICK_S = 0.5
 REPORT_DEADLINE_S = 1.0
+# The pause while the cluster is idle. It does not delay the detection of a failure, because the
+# first poll that fails ends just when the node starts to count as unreachable.
+IDLE_TICK_S = UNREACHABLE_AFTER_S - REPORT_DEADLINE_S
 ACTION_DEADLINE_S = 3.0
 PROPOSE_DEADLINE_S = 5.0
 OBSERVE_DEADLINE_S = 6.0  # The remainder of a tick that executes actions, plus one full tick.
@@ -73,6 +78,11 @@ class Controller:
         self._last_report_s: dict[int, float] = {}
         self._term = 0
         self._ticks = 0
+        # The number of consecutive ticks in which nothing has changed and nothing was to be done.
+        self._uneventful_ticks = 0
+        self._positions: list[tuple[int, int, int, int]] = []
+        # Completes when the meta state has changed, or a caller waits, since the last tick began.
+        self._outdated: asyncio.Future[None] | None = None
 
     async def observe(self, *, deadline_s: float) -> ClusterObservation | None:
         """Wait for an observation that started after this call, so that it includes all earlier
@@ -82,6 +92,7 @@ class Controller:
         no quorum.
         """
         required = self._observations_started + 1
+        end_sleep(self._outdated)
         wait_s = min(deadline_s - self._now_s(), OBSERVE_DEADLINE_S)
         try:
             async with asyncio.timeout(wait_s), self._observed:
@@ -100,20 +111,34 @@ class Controller:
     def _create_stub(self, peer: Peer) -> Any:
         return control_pb2_grpc.ControlServiceStub(self._channels.get(peer.address))
 
-    async def run(self) -> None:
+    async def run(self, sleep: Sleep) -> None:
         try:
             while True:
-                await asyncio.sleep(TICK_S)
+                await (self._pause() if self._meta.is_leader else sleep(TICK_S))
                 if not self._meta.is_leader:
                     self.observation = None
                     self._reports.clear()
                     continue
+                end_sleep(self._outdated)  # This removes it from the replica.
+                self._outdated = asyncio.get_running_loop().create_future()
+                self._meta.wake_on_apply(self._outdated)
                 try:
                     await self._tick()
                 except errors.MailraftError as error:
+                    self._uneventful_ticks = 0
                     log.info("controller tick failed and will be retried: %s", error.message)
         finally:
             await self._channels.close()
+
+    @property
+    def _is_idle(self) -> bool:
+        """Whether the cluster has been unchanged for so long that its leaders were balanced too."""
+        return self._uneventful_ticks >= BALANCE_TICKS
+
+    async def _pause(self) -> None:
+        await asyncio.sleep(TICK_S)
+        if self._is_idle and self._outdated is not None:
+            await asyncio.wait([self._outdated], timeout=IDLE_TICK_S - TICK_S)
 
     async def _tick(self) -> None:
         if self._term != self._meta.term:
@@ -121,7 +146,7 @@ class Controller:
             self._term, self._reports = self._meta.term, {}
             self._last_report_s.clear()
         self._observations_started += 1
-        await self._poll_nodes()
+        all_responded = await self._poll_nodes()
         # Read the meta state after polling the nodes, so that it is at least as new as their
         # reports.
         view = await self._meta.read(deadline_s=self._now_s() + PROPOSE_DEADLINE_S)
@@ -137,24 +162,31 @@ class Controller:
             self.observation, self._observation_number = observed, self._observations_started
             self._observed.notify_all()
         self._ticks += 1
-        actions = plan(observed, balance=self._ticks % BALANCE_TICKS == 0)
+        actions = plan(observed, balance=self._is_idle or self._ticks % BALANCE_TICKS == 0)
+        before, self._positions = self._positions, _list_positions(observed)
+        is_unchanged = all_responded and self._positions == before
+        has_work = actions or observed.jobs
+        self._uneventful_ticks = self._uneventful_ticks + 1 if is_unchanged and not has_work else 0
         await asyncio.gather(*(self._execute(action) for action in actions))
 
-    async def _poll_nodes(self) -> None:
+    async def _poll_nodes(self) -> bool:
+        """Request a report from every node, and return whether all of them responded."""
         peers = self._maps.peers()
         await self._channels.retain(peer.address for peer in peers)
-        await asyncio.gather(*(self._poll_node(peer) for peer in peers))
+        return all(await asyncio.gather(*(self._poll_node(peer) for peer in peers)))
 
-    async def _poll_node(self, peer: Peer) -> None:
+    async def _poll_node(self, peer: Peer) -> bool:
         self._last_report_s.setdefault(peer.node, self._now_s())
         request = control_pb2.ReportRequest(cluster_id=self._maps.cluster_id)
         try:
             report = await self._create_stub(peer).Report(request, timeout=REPORT_DEADLINE_S)
         except grpc.aio.AioRpcError as error:
             log.debug("no report from node %s: %s", peer.name, error.code().name)
-            return
-        if report.node_id == peer.node:
-            self._reports[peer.node], self._last_report_s[peer.node] = report, self._now_s()
+            return False
+        if report.node_id != peer.node:
+            return False
+        self._reports[peer.node], self._last_report_s[peer.node] = report, self._now_s()
+        return True
 
     def _build_observation(self, view: View) -> ClusterObservation | None:
         """Combine the meta state with the nodes' reports. Returns None before the bootstrap."""
@@ -205,6 +237,15 @@ class Controller:
 
     async def _propose(self, command: meta_pb2.MetaCommand) -> None:
         await self._meta.propose(command, deadline_s=self._now_s() + PROPOSE_DEADLINE_S)
+
+
+def _list_positions(observed: ClusterObservation) -> list[tuple[int, int, int, int]]:
+    """Return the group, id, leader and last log index of every reported replica."""
+    return [
+        (each.group, each.replica_id, each.leader, each.last_index)
+        for _, report in sorted(observed.reports.items())
+        for each in report.replicas
+    ]
 
 
 def build_command(

@@ -52,7 +52,7 @@ class ClusterMember:
         )
         self._tasks = [
             self._start_task(follower.run(meta, node.timer)),
-            self._start_task(controller.run()),
+            self._start_task(controller.run(node.timer.sleep)),
         ]
         return address
 

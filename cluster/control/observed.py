@@ -10,7 +10,8 @@ from mailraft.internal.v1 import control_pb2, meta_pb2
 from mailraft.node.common.interfaces import GroupId, ReplicaId
 from mailraft.v1 import admin_pb2, cluster_pb2, job_pb2
 
-# Nodes report twice a second, so a node whose last report is this old counts as unreachable.
+# Nodes report twice a second, or every two seconds while the cluster is idle. A node whose last
+# report is this old counts as unreachable.
 UNREACHABLE_AFTER_S = 3.0
 # The median flush time above which a disk counts as slow: about 100 times that of a healthy disk.
 FLUSH_SLOW_MS = 250

@@ -14,7 +14,7 @@ from mailraft.node.engine import keys
 from mailraft.node.engine.errors import CorruptionError
 
 # A step must block the event loop only briefly. At two steps per second, 100,000 accounts take
-# about a quarter of an hour.
+# about a quarter of an hour, or four times as long while the cluster is idle.
 ACCOUNTS_PER_STEP = 50
 
 

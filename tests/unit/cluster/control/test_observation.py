@@ -7,13 +7,18 @@ import time
 from collections.abc import Sequence
 from typing import cast
 
-from mailraft.cluster.control.controller import Controller
+import pytest
+
+from mailraft.cluster.control import controller as controller_module
+from mailraft.cluster.control.controller import BALANCE_TICKS, Controller
 from mailraft.cluster.control.metagroup import MetaGroup
 from mailraft.cluster.control.observed import ClusterObservation
 from mailraft.cluster.control.topology.maps import ClusterMaps
+from mailraft.internal.v1 import control_pb2
 from mailraft.node.common.interfaces import Peer
 from mailraft.v1 import admin_pb2, cluster_pb2
 from mailraft.wire.credentials import Insecure
+from three_nodes import wait_until
 
 
 class _FakeMaps:
@@ -33,15 +38,23 @@ class _FakeMetaGroup:
         self.reading.set()
         await self.go.wait()
 
+    def wake_on_apply(self, sleeping: asyncio.Future[None]) -> None:
+        self.sleeping = sleeping
+
 
 class _Controller(Controller):
     """A controller that observes an empty cluster whose map has the epoch `epoch`."""
 
-    epoch = 0
+    epoch = last_index = 0
+    all_respond = True
+
+    async def _poll_nodes(self) -> bool:
+        return self.all_respond
 
     def _build_observation(self, view: object) -> ClusterObservation:
         cluster_map = cluster_pb2.ClusterMap(epoch=self.epoch)
-        return ClusterObservation(cluster_map, admin_pb2.Settings(), (), {}, {})
+        report = control_pb2.ReportResponse(replicas=[{"last_index": self.last_index}])
+        return ClusterObservation(cluster_map, admin_pb2.Settings(), (), {1: report}, {})
 
 
 def _create_controller(meta: _FakeMetaGroup) -> _Controller:
@@ -67,6 +80,43 @@ async def test_observe_waits_for_an_observation_that_starts_after_the_call() -> 
     observed = await waiting
     assert observed is not None
     assert observed.map.epoch == 7
+
+
+@pytest.mark.parametrize("change", [{"last_index": 1}, {"all_respond": False}])
+async def test_a_write_or_a_missing_report_ends_the_idle_state(change: dict[str, int]) -> None:
+    """The controller polls less often only while nothing changes and every node responds."""
+    meta = _FakeMetaGroup()
+    meta.go.set()
+    controller = _create_controller(meta)
+    for _ in range(BALANCE_TICKS + 1):
+        assert not controller._is_idle
+        await controller._tick()
+    assert controller._is_idle
+    vars(controller).update(change)
+    await controller._tick()
+    assert not controller._is_idle
+
+
+async def test_a_caller_or_a_meta_command_wakes_an_idle_controller(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Neither a status request nor a new job waits for the long pause of an idle controller."""
+    monkeypatch.setattr(controller_module, "TICK_S", 0.0)
+    monkeypatch.setattr(controller_module, "IDLE_TICK_S", 3_600.0)
+    meta = _FakeMetaGroup()
+    meta.go.set()
+    controller = _create_controller(meta)
+    running = asyncio.create_task(controller.run(asyncio.sleep))
+    try:
+        await wait_until(lambda: controller._is_idle)
+        ticks = controller._ticks
+        assert await controller.observe(deadline_s=time.monotonic() + 5) is not None
+        meta.sleeping.set_result(None)
+        await wait_until(lambda: controller._ticks > ticks + 1)
+        assert controller._ticks == ticks + 2
+    finally:
+        running.cancel()
+        await asyncio.wait([running])
 
 
 async def test_observe_times_out() -> None:
