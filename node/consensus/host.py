@@ -462,7 +462,8 @@ class RaftHost:
         if self._unflushed:
             deadline_s = min(deadline_s, self._unflushed[0][2] + settings.disk_hung_s)
         heartbeat_s = math.inf if self._disk_hung else self._next_heartbeat
-        return min(heartbeat_s, max(deadline_s, self._next_tick_s), *self._urgent_step_s.values())
+        urgent_s = min(self._urgent_step_s.values(), default=math.inf)
+        return min(heartbeat_s, max(deadline_s, self._next_tick_s), max(now, urgent_s))
 
     def _set_timer(self, group: RaftGroup) -> None:
         next_tick_s = environment.now + self._settings.tick_s

@@ -422,7 +422,7 @@ class ProgressTracker:
         earliest_s = math.inf
         for node in self._raft.connected_nodes:
             progress = self.progress(node)
-            deadline_s = progress.commit_deadline_s
+            deadline_s = None if progress.awaits_snapshot else progress.commit_deadline_s
             # An acknowledgement that arrives before the deadline waits for the next step, and one
             # that arrives later causes a step (see `is_redundant_ack`).
             if deadline_s is not None and (

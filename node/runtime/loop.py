@@ -353,7 +353,9 @@ class Runtime:
             at_s = min(at_s, now_s() + self._settings.tick_s)
         if self._has_work and self._flusher.is_flushing:
             at_s = min(at_s, now_s() + FLUSH_WAIT_MAX_S)
-        self.timer.set_deadline(min(at_s, self._flusher.watermark_deadline_s()))
+        # A deadline that has passed already would be mistaken for a stall.
+        watermark_s = max(now_s(), self._flusher.watermark_deadline_s())
+        self.timer.set_deadline(min(at_s, watermark_s))
 
     def _step_by(self, at_s: float) -> None:
         """Make sure that the next Raft step runs no later than `at_s`."""
