@@ -282,7 +282,9 @@ class SearchIndex:
             if shard.replica is not replica:
                 shard.stop_listening()
                 shard.replica, shard.source = replica, ""
-                shard.stop_listening = replica.listen(partial(self._on_applied, shard), background=True)
+                shard.stop_listening = replica.listen(
+                    partial(self._on_applied, shard), background=True
+                )
             if not replica.stopped and shard.source != (source := self._describe_source(replica)):
                 shard.source, shard.needs_scan = source, True
                 self._wakeup.set()
