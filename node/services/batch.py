@@ -108,7 +108,7 @@ class BatchHandler:
             elif isinstance(method.handler, GroupHandler) and not item.traceparent:
                 groups[item.name].append(item)
             else:
-                jobs.append(self._run(item, call))
+                jobs.append(self._write(item, call))
         jobs += [self._run_group(group, call) for group in groups.values()]
         if reads:
             jobs.append(self._read_all(reads, call))
@@ -128,24 +128,34 @@ class BatchHandler:
                 workers.create_task(work())
 
         async def work() -> None:
-            # The callback runs only if this task is suspended before it has finished.
-            callback = loop.call_soon(add_worker)
             try:
                 while pending:
-                    await self._run(pending.popleft(), shared_call, budget)
+                    await call.step.yield_if_expired()
+                    await run_slice()
             finally:
-                callback.cancel()
                 pending.clear()  # If the call was cancelled, no further worker may start.
+
+        async def run_slice() -> None:
+            # The callback runs only if a read suspends this task before the slice has ended.
+            callback = loop.call_soon(add_worker)
+            while pending:
+                await self._run(pending.popleft(), shared_call, budget)
+                if call.step.is_expired():
+                    break
+            callback.cancel()
 
         async with asyncio.TaskGroup() as workers:
             await work()
+
+    async def _write(self, item: _BatchItem, call: HandlerCall) -> None:
+        await call.step.yield_if_expired()
+        await self._run(item, call)
 
     async def _run(
         self, item: _BatchItem, call: HandlerCall, budget: _ReadBudget | None = None
     ) -> None:
         """Execute one item and store its result. Only a read has a `budget`."""
         method = self._methods[item.name]
-        await call.step.yield_if_expired()
         try:
             if item.traceparent:
                 with tracing.child_span(item.traceparent, method.path):

@@ -46,6 +46,10 @@ class CallTimeSlice:
     def __init__(self) -> None:
         self._until_s = time.monotonic() + CALL_SLICE_S
 
+    def is_expired(self) -> bool:
+        """Return whether yield_if_expired() would yield."""
+        return time.monotonic() > self._until_s
+
     async def yield_if_expired(self) -> None:
         """Yield to other calls if the time slice is used up, and otherwise return immediately.
 

@@ -122,10 +122,13 @@ async def test_a_full_batch_marks_the_reads_to_retry(monkeypatch: pytest.MonkeyP
         assert isinstance(full, errors.ReplyFullError)
 
 
+@pytest.mark.parametrize(
+    "consistency", [common_pb2.CONSISTENCY_LINEARIZABLE, common_pb2.CONSISTENCY_LEASE]
+)
 async def test_linearizable_reads_of_a_batch_share_a_read_index(
-    monkeypatch: pytest.MonkeyPatch,
+    monkeypatch: pytest.MonkeyPatch, consistency: common_pb2.Consistency.ValueType
 ) -> None:
-    """The LINEARIZABLE reads of a batch share one read index per shard, and also its failure."""
+    """The reads of a batch that need a read index share one per shard, and also its failure."""
     requested: list[int] = []
     fails = False
     read = Replica.read
@@ -139,7 +142,7 @@ async def test_linearizable_reads_of_a_batch_share_a_read_index(
     monkeypatch.setattr(Replica, "read", counted)
     async with start_fake_node() as (_, calls):
         await calls.create(ALICE)
-        options = common_pb2.ReadOptions(consistency=common_pb2.CONSISTENCY_LINEARIZABLE)
+        options = common_pb2.ReadOptions(consistency=consistency)
         request = batch_pb2.ExecuteRequest()
         for account in (ALICE, BOB, REMOTE_ACCOUNT, ALICE):
             get = account_pb2.GetAccountRequest(account_id=account, read_options=options)
@@ -149,7 +152,7 @@ async def test_linearizable_reads_of_a_batch_share_a_read_index(
         for fails in (False, True):
             requested.clear()
             found = (await calls.batch.Execute(request)).results
-            assert requested == [common_pb2.CONSISTENCY_LINEARIZABLE] * shards
+            assert requested == [consistency] * shards
             for each, kind in zip(found, kinds, strict=True):
                 refused = fails and kind is not errors.StaleRouteError
                 expected = errors.NotLeaderError if refused else kind or type(None)
@@ -273,19 +276,24 @@ async def test_keyword_changes_of_a_batch_have_their_own_outcomes(level: int) ->
         assert served_call.items["modify_keywords", "default", "OK"] == 5
 
 
-async def test_a_batch_needs_no_task_per_item(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("slice_s", [60.0, -1.0])
+async def test_a_batch_needs_no_task_per_item(
+    monkeypatch: pytest.MonkeyPatch, slice_s: float
+) -> None:
     """Keyword changes in one shard share a log entry, and neither they nor gets start a task."""
-    monkeypatch.setattr(time_slicing, "CALL_SLICE_S", 60.0)
+    monkeypatch.setattr(time_slicing, "CALL_SLICE_S", slice_s)
     async with start_fake_node() as (node, calls):
         await calls.create(ALICE)
         await calls.deliver(delivery(MAIL, ALICE))
+        tasks: list[object] = []
         entries, get = node.shard_of(ALICE).entries, blob_pb2.GetBlobRequest
         with monkeypatch.context() as patch:
-            patch.delattr(asyncio.TaskGroup, "create_task")
+            patch.setattr(asyncio.TaskGroup, "create_task", lambda _, work: tasks.append(work))
             changes = await execute(node, *(flag(ALICE, keyword=f"k{n}") for n in range(100)))
             blobs = await execute(node, *[get(account_id=ALICE, message_id="M1")] * 100)
         assert [len(each.changed[0].keywords) for each in changes] == list(range(1, 101))
         assert node.shard_of(ALICE).entries == entries + 1
+        assert not tasks
         assert {each.content.raw for each in blobs} == {MAIL}
 
 
