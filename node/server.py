@@ -80,6 +80,7 @@ from mailraft.node.runtime.housekeeper import STEP_MESSAGES, Housekeeper
 from mailraft.node.runtime.loop import Runtime, now_s
 from mailraft.node.search_index.manager import SearchIndex
 from mailraft.node.services.base import BoundService
+from mailraft.node.services.reading import pages
 from mailraft.node.services.reparse import Reparser
 from mailraft.v1 import cluster_pb2, error_pb2
 from mailraft.wire import bodies, errors, feature_levels
@@ -129,6 +130,7 @@ class NodeOptions:
     audit_file: Path | None = None  # None writes audit records to the normal log.
     # The key that pseudonymizes account ids, the same one that the log of this process uses.
     account_key: bytes = field(default_factory=lambda: secrets.token_bytes(32))
+    page_cache_bytes: int = pages.CACHE_BYTES_DEFAULT  # 0 disables the cache.
     scrub_bytes_per_s: int = BYTES_PER_S  # 0 disables automatic scrub passes.
     connections_max: int = CONNECTIONS_MAX  # Further connections are closed.
     caller_limits: CallerLimits = CallerLimits()  # noqa: RUF009  # immutable
@@ -263,6 +265,8 @@ class NodeServer:
     async def _start(self, extra: Sequence[BoundService]) -> str:
         options, runtime, sleep = self._options, self._runtime, self.timer.sleep
         server = self._new_server()
+        page_cache = pages.PageCache(options.page_cache_bytes)
+        options.registry.register(page_cache)
         health_service = await services.register(
             server,
             self,
@@ -271,6 +275,7 @@ class NodeServer:
             self._stopping,
             extra=extra,
             index=self.search_index,
+            pages=page_cache,
         )
         peers = self._add_node_services(server)
         if options.peer_address is not None:

@@ -215,6 +215,8 @@ class NodeSettings(ServerSettings):
     """
     block_cache_bytes: int = Field(default=256 * MIB, ge=MIB)
     """Size of the RocksDB block cache, which holds recently read data, in bytes."""
+    page_cache_bytes: int = Field(default=64 * MIB, ge=0)
+    """Size of the cache for recently listed pages of mailboxes, in bytes; 0 disables it."""
     memtable_bytes: int = Field(default=64 * MIB, ge=4 * MIB)
     """Memory for recently written data of all shards together, in bytes.
 
