@@ -180,11 +180,11 @@ def decode_page_token(token: str, request: Sequence[str | int]) -> bytes:
 
 
 def _hash_request(parts: Sequence[str | int]) -> int:
-    hasher = xxhash.xxh3_64()
+    encoded = b""
     for part in parts:
         text = f"{type(part).__name__}:{part}".encode()
-        hasher.update(struct.pack(">I", len(text)) + text)
-    return hasher.intdigest()
+        encoded += len(text).to_bytes(4) + text
+    return xxhash.xxh3_64_intdigest(encoded)
 
 
 # ---- Text encodings ------------------------------------------------------------------------------

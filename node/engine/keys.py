@@ -206,9 +206,10 @@ def parse_uid(key: bytes) -> int:
     return int.from_bytes(key[-4:])
 
 
-def parse_uids(rows: Iterable[tuple[bytes, bytes]]) -> list[int]:
+def parse_uids(rows: Iterable[tuple[bytes, bytes]]) -> tuple[int, ...]:
     """Return the UID of each row of the UID index or the received-time index."""
-    return [int.from_bytes(key[-4:]) for key, _ in rows]
+    encoded = [key[-4:] for key, _ in rows]
+    return struct.unpack(f">{len(encoded)}I", b"".join(encoded))
 
 
 def received_index(prefix: bytes, mailbox: int, time_ms: int, uid_number: int = 0) -> bytes:

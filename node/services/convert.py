@@ -135,6 +135,11 @@ class MessageConverter:
         self._mailboxes: dict[int, tuple[str, int]] = {}
         self._verified_versions: set[tuple[tuple[int, int], ...]] = set()
 
+    def add_mailbox(self, record: record_pb2.MailboxRecord) -> None:
+        """Supply a mailbox record from the same view, which saves looking it up."""
+        number = record.mailbox
+        self._mailboxes[number] = tokens.format_mailbox_id(number), record.uid_validity
+
     def to_proto(self, record: record_pb2.MessageRecord) -> message_pb2.Message:
         message, body = message_pb2.Message(), record.body
         message.id, message.size_bytes = tokens.format_message_id(record.message), record.size_bytes

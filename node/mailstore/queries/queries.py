@@ -251,13 +251,14 @@ def list_messages(
     order: ListingOrder,
     count: int,
     cursor: PageCursor | None = None,
+    account_record: KnownAccount = None,
 ) -> MessagePage:
     """Return the page of a mailbox's messages that follows `cursor` in the given order.
 
     Raises BAD_PAGE_TOKEN if the cursor belongs to a different listing, and UID_VALIDITY_MISMATCH if
     the UIDVALIDITY of the mailbox has changed since the cursor was issued.
     """
-    prefix, cleared = get_read_scope(view, account_id)
+    prefix, cleared = get_read_scope(view, account_id, account_record)
     if cursor is not None:
         if (cursor.mailbox, cursor.order) != (record.mailbox, order):
             raise MailstoreError(
@@ -271,7 +272,7 @@ def list_messages(
     records = _read_indexed_records(view, prefix, [target for _, target in page_rows], cleared)
     return MessagePage(
         tuple(records),
-        tuple(keys.parse_uids(page_rows)),
+        keys.parse_uids(page_rows),
         _make_cursor(record, order, page_rows[-1][0]) if more else None,
     )
 

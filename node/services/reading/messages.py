@@ -52,7 +52,7 @@ async def GetMessage(request: pb.GetMessageRequest, call: HandlerCall) -> pb.Get
     message_view = validate.resolve_view(request.view, with_bytes=True)
     snapshot = await read_levels.read_account(request.account_id, request.read_options, call)
     number = validate.parse_message_id(request.message_id)
-    record = queries.get_message(snapshot.view, request.account_id, number)
+    record = queries.get_message(snapshot.view, request.account_id, number, snapshot.account)
     message = convert.MessageConverter(snapshot.view, request.account_id, message_view).to_proto(
         record
     )
@@ -200,9 +200,16 @@ class ListingHandler:
                 page = await self._scheduler.run(work, view, call)
             else:
                 page = queries.list_messages(
-                    snapshot.view, request.account_id, record, order, count, cursor
+                    snapshot.view,
+                    request.account_id,
+                    record,
+                    order,
+                    count,
+                    cursor,
+                    snapshot.account,
                 )
             converter = convert.MessageConverter(view, request.account_id, message_view)
+            converter.add_mailbox(record)
             serialized_messages = await self._serialize_page(page, converter, view, call)
         response = pb.ListMessagesResponse()
         response.mailbox_id = tokens.format_mailbox_id(record.mailbox)

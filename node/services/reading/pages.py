@@ -31,25 +31,28 @@ PAGE_BYTES_MAX = 256 * 1024
 _OVERHEAD_BYTES = 1_536
 
 
-@dataclass(slots=True, weakref_slot=True, eq=False)
-class _MailboxVersion:
-    """One state of the messages of a mailbox. Versions are compared by identity."""
+@dataclass(slots=True, weakref_slot=True)
+class _MailboxState:
+    """What the cache knew about a mailbox when one of its pages was last requested."""
 
     # A difference in any of these values means that the pages have changed.
     validators: tuple[object, ...]
-    # The last MODSEQ of the account at which the pages were known to be unchanged.
     account_modseq: int
+    version: int = 0  # This is raised whenever the pages may have changed.
+    reads: int = 0  # The number of requests for pages of this version.
 
 
 class PageSlot(NamedTuple):
     """The place of a page in the cache, and the version of the mailbox at which it is read."""
 
     key: Hashable
-    version: _MailboxVersion
+    mailbox: _MailboxState
+    version: int
 
 
 class _CachedPage(NamedTuple):
-    version: _MailboxVersion
+    mailbox: _MailboxState  # This reference keeps the state, and thus its version counter, alive.
+    version: int
     serialized: bytes
 
 
@@ -65,8 +68,8 @@ class PageCache(Collector):
             max_bytes, lambda page: len(page.serialized) + _OVERHEAD_BYTES
         )
         self._page_bytes_max = min(PAGE_BYTES_MAX, max_bytes - _OVERHEAD_BYTES)
-        # The current version by account and mailbox, for as long as a page refers to it.
-        self._versions = WeakValueDictionary[tuple[str, int], _MailboxVersion]()
+        # The state of each mailbox, by account and number, for as long as it has a page.
+        self._mailboxes = WeakValueDictionary[tuple[str, int], _MailboxState]()
 
     def find_slot(
         self,
@@ -74,14 +77,33 @@ class PageCache(Collector):
         snapshot: AccountReadView,
         mailbox: record_pb2.MailboxRecord,
     ) -> PageSlot | None:
-        """Return the slot for a request's page, or None if the page cannot be cached.
+        """Return the slot for a request's page, or None if the page is not to be cached.
 
         The caller must not have awaited anything since it obtained `snapshot`.
         """
         # Where a filtered page ends depends on the work that it was allowed to do.
         if self._page_bytes_max <= 0 or request.HasField("filter"):
             return None
-        account_id, start = request.account_id, request.WhichOneof("start")
+        account_id = request.account_id
+        state = self._mailboxes.get((account_id, mailbox.mailbox))
+        validators, modseq = _list_validators(snapshot, mailbox), snapshot.account.modseq
+        if state is None:
+            state = self._mailboxes[account_id, mailbox.mailbox] = _MailboxState(validators, modseq)
+        elif state.validators != validators or (
+            state.account_modseq != modseq
+            and mailbox_history.may_have_updated_messages(
+                snapshot.view, account_id, mailbox.mailbox, state.account_modseq, modseq
+            )
+        ):
+            is_volatile = state.reads == 1
+            state.validators, state.account_modseq = validators, modseq
+            state.version, state.reads = state.version + 1, 0
+            # Storing pages would only slow down a mailbox that changes between any two reads.
+            if is_volatile:
+                state.reads, self.misses = 1, self.misses + 1
+                return None
+        state.account_modseq, state.reads = modseq, state.reads + 1
+        start = request.WhichOneof("start")
         key = (
             account_id,
             mailbox.mailbox,
@@ -91,12 +113,12 @@ class PageCache(Collector):
             request.page_token,
             start and getattr(request, start),
         )
-        return PageSlot(key, self._find_version(account_id, snapshot, mailbox))
+        return PageSlot(key, state, state.version)
 
     def get(self, slot: PageSlot) -> bytes | None:
         """Return a page as a ListMessagesResponse without `state` and `served`, or else None."""
         page = self._pages.get(slot.key)
-        if page is None or page.version is not slot.version:
+        if page is None or page.version != slot.version:
             self.misses += 1
             return None
         self.hits += 1
@@ -105,33 +127,7 @@ class PageCache(Collector):
     def put(self, slot: PageSlot, serialized: bytes) -> None:
         """Store a page that was read from the state for which find_slot() returned `slot`."""
         if len(serialized) <= self._page_bytes_max:
-            self._pages[slot.key] = _CachedPage(slot.version, serialized)
-
-    def _find_version(
-        self, account_id: str, snapshot: AccountReadView, mailbox: record_pb2.MailboxRecord
-    ) -> _MailboxVersion:
-        account, number = snapshot.account, mailbox.mailbox
-        validators = (
-            snapshot.replica.cache_token,
-            account.restore_epoch,
-            account.creation_index,
-            mailbox.uid_validity,
-            mailbox.highest_modseq,
-        )
-        version, modseq = self._versions.get((account_id, number)), account.modseq
-        if (
-            version is None
-            or version.validators != validators
-            or (
-                version.account_modseq != modseq
-                and mailbox_history.may_have_updated_messages(
-                    snapshot.view, account_id, number, version.account_modseq, modseq
-                )
-            )
-        ):
-            version = self._versions[account_id, number] = _MailboxVersion(validators, modseq)
-        version.account_modseq = modseq
-        return version
+            self._pages[slot.key] = _CachedPage(slot.mailbox, slot.version, serialized)
 
     def collect(self) -> Iterable[Metric]:
         lookups = CounterMetricFamily(
@@ -148,3 +144,17 @@ class PageCache(Collector):
             "Approximate memory that the page cache uses, in bytes.",
             self._pages.currsize,
         )
+
+
+def _list_validators(
+    snapshot: AccountReadView, mailbox: record_pb2.MailboxRecord
+) -> tuple[object, ...]:
+    """Return the values that must be equal for two reads of a mailbox to share their pages."""
+    account = snapshot.account
+    return (
+        snapshot.replica.cache_token,
+        account.restore_epoch,
+        account.creation_index,
+        mailbox.uid_validity,
+        mailbox.highest_modseq,
+    )

@@ -237,13 +237,14 @@ REPLICA = "mailraft.node.replica.shard"
         (PAGES, "mailbox.highest_modseq,", "", deliver),
         (PAGES, "mailbox.uid_validity,", "", None),
         (PAGES, "account.creation_index,", "", recreate_account),
-        (PAGES, "version.account_modseq != modseq", "False", link_elsewhere),
+        (PAGES, "state.account_modseq != modseq", "False", link_elsewhere),
         (
             HISTORY,
             "<= CHANGES_MAX:",
             "<= CHANGES_MAX:\n        return False",
             link_before_many_changes,
         ),
+        (PAGES, "state.version + 1", "state.version", deliver),
         (HISTORY, "len(changes) < len(rows)", "False", link_and_trim_the_changes),
         (HISTORY, "== record_pb2.CHANGE_KIND_DESTROYED", "is None", delete_other_mailbox),
         (REPLICA, "if result.has_unversioned_changes", "if False", reparse),
@@ -274,6 +275,19 @@ async def test_changes_elsewhere_keep_the_page():
     assert (shard.cache.hits, shard.cache.misses) == (3, 1)
     assert len({each.state for each in responses}) == 4
     assert len({each.served.index for each in responses}) == 4
+
+
+async def test_a_mailbox_that_keeps_changing_is_cached_again_when_it_stops():
+    """No page is stored while a mailbox changes between any two reads."""
+    shard = await make_shard()
+    await shard.list()
+    for size in range(1, 4):
+        await deliver(shard)
+        await shard.list(page_size=size)
+    assert (len(shard.cache._pages), shard.cache.misses) == (1, 4)
+    for _ in range(2):
+        await shard.list()
+    assert shard.cache.hits == 1
 
 
 async def test_a_cached_page_does_not_bypass_the_checks_of_a_read():
@@ -326,7 +340,7 @@ async def test_the_cache_is_bounded_and_reports_its_use(monkeypatch):
         assert registry.get_sample_value(name, {"outcome": outcome}) == count
     for size in range(1, 50):
         await shard.list(INBOX, page_size=size)
-    assert list(shard.cache._versions) == [(ALICE, INBOX)]
+    assert list(shard.cache._mailboxes) == [(ALICE, INBOX)]
     monkeypatch.setattr(pages, "PAGE_BYTES_MAX", 100)
     shard = await make_shard()
     for _ in range(2):
