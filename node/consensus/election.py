@@ -32,6 +32,7 @@ class Election:
         self._votes: set[ReplicaId] = set()
         self._votes_term = -1
         self._pre_votes: set[ReplicaId] = set()
+        self._pre_vote_rejections: set[ReplicaId] = set()
         # The replica that last received this replica's pre-vote, which may be this replica itself.
         self._preferred_candidate: ReplicaId = 0
         self._preferred_since_s = float("-inf")
@@ -148,7 +149,7 @@ class Election:
         """
         self.reset_timer()
         self._raft.step_down()
-        self._pre_votes = {self._raft.replica}
+        self._pre_votes, self._pre_vote_rejections = {self._raft.replica}, set()
         self._prefer(self._raft.replica)
         for node in self._raft.voters:
             self._raft.send(node.id, request_vote=self._build_vote_request(pre_vote=True))
@@ -242,13 +243,15 @@ class Election:
         Two simultaneous candidates would split the vote. Among equal logs, the candidate that asked
         first is preferred, and of two candidates that ask each other, the one with the lower id.
         The preference lasts one heartbeat interval, so that a candidate that receives no replies
-        does not block the other one.
+        does not block the other one. Nor does a candidate block a voter that has rejected it, for
+        example because that voter's promise to the leader expired a little later than its own.
         """
         own_id = self._raft.replica
+        has_priority = own_id < sender.id and sender.id not in self._pre_vote_rejections
         return (
             environment.now - self._preferred_since_s < self._settings.heartbeat_s
             and self._preferred_candidate not in (0, sender.id)
-            and (self._preferred_candidate != own_id or own_id < sender.id)
+            and (self._preferred_candidate != own_id or has_priority)
             and (request.last_log_term, request.last_log_index) == self._raft.journal.end
         )
 
@@ -268,6 +271,8 @@ class Election:
         raft = self._raft
         if reply.pre_vote and term > raft.term:
             self.on_higher_term(term)
+        if reply.pre_vote and not reply.granted:
+            self._pre_vote_rejections.add(sender.id)
         if not reply.granted or raft.role == LEADER or sender not in raft.other_nodes:
             return
         if reply.pre_vote:

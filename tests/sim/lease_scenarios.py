@@ -120,6 +120,25 @@ def promise_outlasts_a_short_election_timeout() -> Scene:
     return scene
 
 
+def later_promise_does_not_delay_a_failover() -> Scene:
+    """If only one follower got the last heartbeat, it is elected when its promise has expired.
+
+    The other follower campaigns too early, and must not insist on its own candidacy afterwards.
+    """
+    scene = _start_with_lease()
+    _run_without(scene, 2, 0.1)
+    scene.break_streams(1, 2, 3)
+    scene.advance_time(PROMISE_S - 0.02)
+    scene.time_out(2)
+    scene.settle(2, 3)
+    expect(scene.leaders() == [1], "lease: n3 votes during its promise")
+    scene.advance_time(0.04)
+    scene.time_out(3)
+    scene.settle(2, 3)
+    expect(scene.status(3).leading, "progress: n3 is elected at its first attempt")
+    return scene
+
+
 # ---- which acknowledgements count ----------------------------------------------------------------
 
 
@@ -373,6 +392,7 @@ LEASE_SCENARIOS: tuple[Scenario, ...] = (
     promise_binds_a_vote_after_the_pre_vote,
     promise_outlasts_a_restart,
     promise_outlasts_a_short_election_timeout,
+    later_promise_does_not_delay_a_failover,
     lease_counts_from_the_heartbeat,
     follower_of_a_newer_leader_promises_nothing,
     rejoining_follower_promises_nothing,

@@ -217,6 +217,13 @@ MUTANTS = (
         leases.promise_outlasts_a_short_election_timeout,
     ),
     Mutant(
+        "insist on a rejected candidacy",
+        """election
+        - and sender.id not in self._pre_vote_rejections
+        + and True""",
+        leases.later_promise_does_not_delay_a_failover,
+    ),
+    Mutant(
         "lease from the acknowledgement",
         """heartbeat
         - until_s = sent.sent_s +
