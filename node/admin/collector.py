@@ -137,9 +137,9 @@ class NodeCollector(Collector):
         )
         leases = CounterMetricFamily(
             "mailraft_shard_lease_checks",
-            "Checks of the leader's lease for LEASE reads. The result is valid, or read_index if "
+            "Checks of the leader's lease for LEASE reads. The outcome is valid, or read_index if "
             "the read needed a round trip to a majority. The reads of a batch share one check.",
-            labels=["shard", "result"],
+            labels=["shard", "outcome"],
         )
         host = self._runtime.host
         for group, replica in self._runtime.replicas.items():

@@ -33,7 +33,7 @@ async def wait_for_lease(cluster: ProxiedCluster, node: int, mail: AsyncClient) 
         while True:
             await count(mail, LEASE)
             metrics = await scrape(cluster.metrics_address(f"n{node}"))
-            if metrics.total("mailraft_shard_lease_checks_total", result="valid"):
+            if metrics.total("mailraft_shard_lease_checks_total", outcome="valid"):
                 return
 
 
