@@ -42,6 +42,7 @@ class GatewayProcess:
             name=certificate,
             insecure=settings.insecure,
             deadline_s=DEADLINE_S,
+            lease_reads=settings.lease_reads,
         )
         metrics.register(self._client)
         options = GatewayOptions(

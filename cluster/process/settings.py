@@ -344,6 +344,12 @@ class GatewaySettings(ProcessSettings):
     default_mailboxes: bool = True
     """Create and subscribe Sent, Drafts, Trash, Junk and Archive at an account's first IMAP
     login."""
+    lease_reads: bool = True
+    """Read at the consistency level LEASE, which saves a round trip between nodes per command.
+
+    It assumes that no node's clock runs more than 1.25 times as fast as another's, or stops while
+    the node is paused. If false, the gateway reads at LINEARIZABLE, which needs no clocks.
+    """
 
     @model_validator(mode="after")
     def _lookups_need_domains(self) -> Self:

@@ -7,12 +7,13 @@ import shutil
 import subprocess
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.ops.certs import authority
-from mailraft.cluster.process import compose, preflight, settings
+from mailraft.cluster.process import compose, gateway, preflight, settings
 from mailraft.cluster.process.settings import GatewaySettings
 from mailraft.wire.server.access import Role
 from tidy import ROOT
@@ -27,6 +28,16 @@ ln -sf /bin/true "$3/bin/python" && ln -sf /bin/true "$3/bin/mailraft"
 def build_gateway_settings(**values: Any) -> GatewaySettings:
     """Return valid settings with these values."""
     return GatewaySettings(server="127.0.0.1:7400", name="mx", **values)
+
+
+@pytest.mark.parametrize(("values", "expected"), [({}, True), ({"lease_reads": False}, False)])
+async def test_lease_reads_can_be_disabled(values: dict[str, bool], expected: bool) -> None:
+    """A gateway's client uses LEASE reads unless the setting `lease_reads` is false."""
+    loaded = build_gateway_settings(insecure=True, **values)
+    stubs = dict.fromkeys(("AsyncClient", "Gateway", "metrics"), mock.DEFAULT)
+    with mock.patch.multiple(gateway, **stubs) as mocks:
+        gateway.GatewayProcess(loaded, "gateway", b"")
+    assert mocks["AsyncClient"].call_args.kwargs["lease_reads"] is expected
 
 
 def test_a_gateway_prefers_its_own_certificate(tmp_path: Path) -> None:
