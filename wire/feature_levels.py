@@ -124,6 +124,12 @@ UNGATED: Mapping[str, str] = MappingProxyType(
         "mailraft.internal.v1.InspectService.HotNamed": "operator tools work without it",
         "mailraft.internal.v1.InspectService.Measure": "operator tools work without it",
         "mailraft.internal.v1.InspectService.Ping": "operator tools work without it",
+        "mailraft.internal.v1.SearchIndexService.ListSearchIndexes": (
+            "operator tools report an older node as having no index"
+        ),
+        "mailraft.internal.v1.SearchIndexService.RebuildSearchIndexes": (
+            "operator tools report an older node as having no index"
+        ),
         "mailraft.internal.v1.RecoveryService.Survey": "operator tools work without it",
         "mailraft.internal.v1.RecoveryService.Force": "operator tools work without it",
         "mailraft.internal.v1.RecoveryService.DropCopies": "operator tools work without it",
