@@ -124,10 +124,11 @@ class SearchGenerator:
             needle.upper(),
             f" {needle}",
             f"{needle} ",
+            f" {needle} ",
             needle[::-1],
             f"{needle[:middle]}{rng.choice('qé語')}{needle[middle:]}",
         )
-        return rng.choice(changed) if rng.random() < 0.4 else needle
+        return rng.choice(changed) if rng.random() < 0.5 else needle
 
     def _generate_other(self) -> MessageFilter:
         rng = self.rng
