@@ -137,6 +137,7 @@ async def test_equal_replicas_are_compared_under_writes(nodes: ThreeNodes) -> No
         before = compared(1)
         await deliver(mail, 3 * MARK_EVERY)
         await wait_until(lambda: all(compared(n) >= before + MARK_EVERY for n in (1, 2, 3)))
+    await wait_until(nodes.is_converged)  # A follower may not have applied its last batch yet.
     assert [diverged_metric(nodes, number) for number in (1, 2, 3)] == [0, 0, 0]
     reported = await status(nodes, 1, 1)
     assert reported.digest == nodes.applied(1)[2]
