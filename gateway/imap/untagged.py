@@ -222,7 +222,8 @@ class MailboxSession:
         self.send_new_keywords(flag for each in names.values() for flag in each)
         spelled = {each: self.spellings.restore_case(names[each]) for each in names}
         plain = {each: f"({' '.join(spelled[each])})".encode() for each in names}
-        lists = [plain[each] for each in stored]
+        is_respelled = any(each != plain[each] for each in plain)
+        lists = [plain[each] for each in stored] if is_respelled else stored.copy()
         if recent := uids.intersect(
             self.require_selected().recent, [(ascending_uids[0], ascending_uids[-1])]
         ):

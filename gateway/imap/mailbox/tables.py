@@ -110,19 +110,24 @@ async def _read_missing_flags(
         flags.format_list(each.keywords, each.deleted)
         async for each in iterate_paced(page.flag_sets)
     ]
-    flags_by_uid = dict(
-        zip(listed, map(flag_lists.__getitem__, page.flag_set_indexes[:]), strict=True)
-    )
+    lists = {
+        "FLAGS": list(map(flag_lists.__getitem__, page.flag_set_indexes[:])),
+        # One format operation for all rows is twice as fast as one for each row.
+        "MODSEQ": (b"(%d) " * len(modseqs) % tuple(modseqs)).split(),
+    }
     await pacer.checkpoint()
-    modseqs_by_uid = dict(zip(listed, [b"(%d)" % each for each in modseqs], strict=True))
+    columns = {name: dict(zip(listed, each, strict=True)) for name, each in lists.items()}
     await pacer.checkpoint()
-    columns = {"FLAGS": flags_by_uid, "MODSEQ": modseqs_by_uid}
     index.record_read_modseq(max(modseqs, default=0))
     index.store_columns(columns, modseq)
     await pacer.checkpoint()
     count = bisect_left(batch, page.next_uid or ranges[-1][1] + 1)
-    existing = [uid for uid in batch[:count] if uid in flags_by_uid]
-    return _build_table(existing, {name: columns[name] for name in names}), batch[count:]
+    covered, left = batch[:count], batch[count:]
+    if listed == covered:
+        return MessageTable(covered, {name: lists[name] for name in names}), left
+    # Some messages were just expunged, or the page includes messages that are not wanted.
+    existing = [uid for uid in covered if uid in columns["FLAGS"]]
+    return _build_table(existing, {name: columns[name] for name in names}), left
 
 
 def _cover_with_ranges(known: uids.UidMap, wanted: list[int]) -> uids.Ranges:

@@ -10,7 +10,6 @@ from mailraft.internal.v1 import record_pb2
 from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
-from mailraft.node.mailstore.queries import queries
 from mailraft.wire import limits
 
 # These bound the time that one step spends on the event loop. Each range costs a seek.
@@ -67,23 +66,24 @@ class FlagListing:
         if self._view.get(keys.account_record(self._prefix)) != self._account:
             return False
         if rows := self._scan(min(STEP_MESSAGES, limits.FLAGS_PAGE_SIZE_MAX - len(self.uids))):
-            uids, targets = zip(*rows, strict=True)
-            self._add(uids, *self._parse(self._read_records(targets)))
+            records = self._read_records([target for _, target in rows])
+            self._add(_parse_uids(rows), *self._parse(records))
         return (
             bool(self._unread)
             and len(self.uids) < limits.FLAGS_PAGE_SIZE_MAX
             and self._flag_sets_bytes <= FLAG_SETS_MAX_BYTES
         )
 
-    def _scan(self, count: int) -> list[tuple[int, bytes]]:
+    def _scan(self, count: int) -> list[tuple[bytes, bytes]]:
         """Take up to `count` rows of the UID index from the unread ranges."""
-        rows: list[tuple[int, bytes]] = []
+        rows: list[tuple[bytes, bytes]] = []
+        prefix, number = self._prefix, self._mailbox.mailbox
         for _ in range(min(STEP_RANGES, len(self._unread))):
             first, last = self._unread.pop()
-            scan = queries.scan_uids(self._view, self._prefix, self._mailbox.mailbox, first, last)
-            rows += islice(scan, count + 1 - len(rows))
+            start, end = keys.uid(prefix, number, first), keys.uid(prefix, number, last) + b"\0"
+            rows += islice(self._view.scan(start, end), count + 1 - len(rows))
             if len(rows) > count:
-                self._unread.append((rows.pop()[0], last))
+                self._unread.append((keys.parse_uid(rows.pop()[0]), last))
                 break
         return rows
 
@@ -135,3 +135,8 @@ class FlagListing:
         self.uids += uids[:count]
         self.modseqs += modseqs[:count]
         self.flag_set_indexes += map(self._indexes.__getitem__, flag_sets[:count])
+
+
+def _parse_uids(rows: Sequence[tuple[bytes, bytes]]) -> Sequence[int]:
+    span = range(keys.parse_uid(rows[0][0]), keys.parse_uid(rows[-1][0]) + 1)
+    return span if len(span) == len(rows) else keys.parse_uids(rows)
