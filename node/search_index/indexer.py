@@ -187,7 +187,8 @@ class _AccountIndexer:
         """
         count, is_done = 1, False  # Usually the first message is still waiting.
         while not is_done and (rows := self._db.list_expunged(self._row, count)):
-            undeleted, purged, expiries = [], [], []
+            undeleted, purged = [], []
+            expiries: list[tuple[int, int]] = []
             for number, noted_ms in rows:
                 if stored := self._view.get(keys.expunged_record(self._prefix, number)):
                     expires_ms = record_pb2.ExpungedRecord.FromString(stored).expires_ms

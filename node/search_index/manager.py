@@ -359,7 +359,7 @@ class SearchIndex:
         replica = shard.replica
         assert replica is not None
         view = replica.view  # This reference keeps the bodies of the generation on disk.
-        if self._is_low_on_space and not shard.file.measure_bytes():
+        if self._is_low_on_space and not shard.file.exists:
             shard.pending.clear()
             shard.needs_scan, shard.is_deferred = False, True
         elif shard.needs_scan:

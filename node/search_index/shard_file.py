@@ -12,6 +12,7 @@ from typing import TypeVar
 
 from mailraft.node.common.interfaces import GroupId
 from mailraft.node.search_index import database
+from mailraft.node.search_index.checksums import IndexDamagedError
 from mailraft.node.search_index.database import IndexReader, IndexWriter
 
 log = logging.getLogger(__name__)
@@ -48,6 +49,10 @@ class ShardFile:
         self.deletions = 0  # Work that was started before a deletion must not be continued.
 
     @property
+    def exists(self) -> bool:
+        return self._writer is not None or self._path.exists()
+
+    @property
     def has_deleted_text(self) -> bool:
         writer = self._writer
         return writer is not None and writer.has_deleted_text
@@ -59,6 +64,8 @@ class ShardFile:
         """Return the connection for writing. Call this only on the writer thread."""
         if self._writer is None:
             self._writer = IndexWriter(self._path)
+        elif not self._path.exists():  # SQLite would keep writing to a file that nobody can open.
+            raise IndexDamagedError("the file was deleted")
         return self._writer
 
     async def read(self, function: Callable[[IndexReader], _Result]) -> _Result | None:

@@ -370,7 +370,7 @@ def _select_scope(
     nonempty = search_scans.list_nonempty_mailboxes(view, query.account_id)
     mailboxes = [query.mailbox] if query.mailbox else [each.mailbox for each in nonempty]
     selector = _make_selector(view, query, index)
-    candidates = yield from selector.list_candidates(search_rows.CHUNKS_MAX)
+    candidates = yield from selector.list_candidates()
     if candidates is None:
         listed = yield from selector.filter_numbers(_list_members(view, prefix, mailboxes))
     else:

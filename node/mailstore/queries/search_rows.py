@@ -23,9 +23,8 @@ BATCH_ROWS_MIN, BATCH_ROWS_MAX = 256, 2_048
 # The limit on the rows of a batch times the nodes of the filter, which bounds one step's duration.
 _BATCH_COST_MAX = 16_384
 # The limits on the candidates, and on the chunks of the index that are read to find them. Each page
-# finds them again, so the limit is higher for a list of UIDs, which needs only one page.
-CANDIDATES_MAX = 10_000
-CHUNKS_MAX, UIDS_CHUNKS_MAX = 1_024, 4_096
+# must find them again.
+CANDIDATES_MAX, CHUNKS_MAX = 10_000, 4_096
 # The cost of reading one chunk of the index and one message record, in rows of a scan.
 CHUNK_COST, RECORD_COST = 32, 8
 
@@ -76,7 +75,7 @@ class RowSelector:
 
         With `uids_only`, certain matches may be reported by their UID alone.
         """
-        candidates = yield from self.list_candidates(UIDS_CHUNKS_MAX if uids_only else CHUNKS_MAX)
+        candidates = yield from self.list_candidates()
         if candidates is not None:
             yield from self._order_candidates(scan, position, sorted(candidates))
         elif uids_only and isinstance(scan, UidRangeScan):
@@ -84,10 +83,10 @@ class RowSelector:
         else:
             yield from self._filter_rows(scan.rows(self._view, self._prefix, position))
 
-    def list_candidates(self, chunks_max: int) -> Generator[Pause, None, set[int] | None]:
+    def list_candidates(self) -> Generator[Pause, None, set[int] | None]:
         """Return the numbers of all possible matches, or None if a scan would be cheaper."""
         return self._index.list_candidates(
-            min(chunks_max, self._scope_messages // CHUNK_COST),
+            min(CHUNKS_MAX, self._scope_messages // CHUNK_COST),
             min(CANDIDATES_MAX, self._scope_messages // RECORD_COST),
         )
 

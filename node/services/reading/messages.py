@@ -15,6 +15,7 @@ from itertools import chain
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.common.interfaces import View
 from mailraft.node.mailstore.queries import queries, search, search_scans, uid_gaps
+from mailraft.node.mailstore.queries.text_conditions import Pause
 from mailraft.node.mailstore.queries.threads import ThreadReader
 from mailraft.node.services import convert, read_levels, validate
 from mailraft.node.services.accounts import mailboxes
@@ -306,7 +307,7 @@ def _list_filtered(
     cursor: queries.PageCursor | None,
     count: int,
     should_yield: Callable[[], bool],
-) -> Generator[None, None, queries.MessagePage]:
+) -> Generator[Pause, None, queries.MessagePage]:
     """Return the messages after `cursor` that match the request's filter.
 
     The page can be short or even empty although more pages follow.

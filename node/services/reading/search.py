@@ -292,7 +292,9 @@ def _find_required_uid_set(request: pb.SearchMessagesRequest) -> pb.MessageFilte
 def _find_required_uids(request: pb.SearchMessagesRequest) -> list[tuple[int, int]]:
     """Return the UID ranges to which a top-level condition restricts the search, if any."""
     condition = _find_required_uid_set(request)
-    numbers = condition.uid_set.ranges if condition is not None else ()
+    if condition is None:
+        return []
+    numbers = condition.uid_set.ranges
     if len(numbers) > 2 * RANGES_MAX:
         return [(numbers[0], numbers[-1])]
     return list(zip(numbers[::2], numbers[1::2], strict=True))

@@ -9,8 +9,8 @@ been synced. `PowerCut.cut` discards everything else:
 - A file whose name was never synced is deleted.
 
 Renames and deletions are not undone, because the earlier contents are not available. Writes through
-mmap or copy_file_range would be invisible, but nodes use neither. A file whose creation was not
-traced fails the simulation.
+mmap or copy_file_range would be invisible, but nodes use neither for data that must survive. A file
+whose creation was not traced fails the simulation.
 """
 
 from __future__ import annotations
@@ -108,7 +108,8 @@ class PowerCut:
             file = self._files.get(path)
             assert file is not None, f"the creation of {path} was not traced"
             size = path.stat().st_size
-            counted = not _UNREAD.fullmatch(path.name)
+            # The search index always has unsynced data, so counting it would prove nothing.
+            counted = not _UNREAD.fullmatch(path.name) and path.parent.name != "search-index"
             if not file.named:
                 path.unlink()
                 dropped += DiscardedWrites(bytes=size * counted, files=int(counted))

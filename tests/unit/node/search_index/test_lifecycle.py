@@ -18,6 +18,8 @@ from mailraft.node.search_index import manager
 from mailraft.node.search_index.database import IndexWriter
 from three_nodes import SHARD, ThreeNodes, deliver, wait_until
 
+pytestmark = pytest.mark.slow  # Most of these tests restart a node several times.
+
 
 @pytest.fixture
 async def node(tmp_path: Path) -> AsyncIterator[IndexedNode]:
@@ -185,6 +187,10 @@ async def test_a_damaged_index_is_rebuilt(node: IndexedNode) -> None:
     await node.start()
     await node.index.fill()
     assert await find_by_index(node, "apple") == ids
+    shutil.rmtree(node.index_path.parent)
+    ids.update(await node.append([make_message("apple")]))
+    await node.index.fill()
+    assert await find_by_index(node, "apple") == ids
     assert not node.server.failed.done()
 
 
@@ -229,7 +235,6 @@ async def test_the_index_yields_disk_space_to_mail(node: IndexedNode) -> None:
     assert await find_by_index(node, "apple") == set(ids)
 
 
-@pytest.mark.slow
 async def test_a_follower_updates_its_index_after_a_snapshot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -250,10 +255,9 @@ async def test_a_follower_updates_its_index_after_a_snapshot(
             for name in ("alice", "bob"):
                 await mail.create_account(name)
                 await mail.deliver(make_message(name), to=[name])
-        await wait_until(lambda: read_metric("messages_total") == 2)
-        applied = nodes.applied(behind)[0]
-        await nodes.stop(behind)
-        async with nodes.client() as mail:
+            await wait_until(lambda: read_metric("messages_total") == 2)
+            applied = nodes.applied(behind)[0]
+            await nodes.stop(behind)
             await mail.delete_account("bob", force=True)
             await deliver(mail, 40)
         await wait_until(lambda: nodes.base_index(nodes.leader) > applied)

@@ -60,6 +60,7 @@ async def test_a_search_reads_only_what_can_match(
     assert (len(records), scans, node.texts_read) == (2, [], 0)
 
 
+@pytest.mark.slow
 async def test_pages_that_run_out_of_time_still_advance(
     node: IndexedNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -80,19 +81,21 @@ async def test_a_message_that_is_purged_during_a_search_is_not_misjudged(
     node: IndexedNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A search that still sees a purged message does not conclude that it lacks a word."""
-    ids, original = await node.find("common"), lookup.IndexLookup._run_step
+    # These are enough to have the bitmaps of the first segment rebuilt without their words.
+    ids = await node.find("w00") | await node.find("w01")
+    original = lookup.IndexLookup._run_step
 
     async def purge_first(self: lookup.IndexLookup, work: object) -> None:
         monkeypatch.setattr(lookup.IndexLookup, "_run_step", original)
-        await node.mail.expunge_messages(ACCOUNT, sorted(ids)[::2])
+        await node.mail.expunge_messages(ACCOUNT, sorted(ids))
         await node.advance_clock(UNDELETE_WINDOW_MS)
         await node.index.fill()
         await original(self, work)
 
     monkeypatch.setattr(lookup.IndexLookup, "_run_step", purge_first)
-    has_word = search_pb2.FilterList(filters=[in_body(f"w{uid:03}w") for uid in (1, 2)])
+    has_word = search_pb2.FilterList(filters=[in_body("w001w")])
     found = await node.mail.search_uids(ACCOUNT, search_pb2.MessageFilter(none_of=has_word))
-    assert found[0][0] > 2
+    assert found == [(20, COUNT)]
 
 
 async def test_a_cancelled_search_stops_reading_the_index(

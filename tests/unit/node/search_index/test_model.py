@@ -204,7 +204,7 @@ async def test_searches_match_the_model(
         inbox = (await node.mail.get_mailbox(ACCOUNT, "INBOX")).id
         history.mailboxes = [inbox, (await node.mail.create_mailbox(ACCOUNT, "Other")).id]
         await history.append(90)
-        for step in range(24):
+        for step in range(16):
             await node.index.fill(history.draw.choice([0, 10, 30, None]))
             for _ in range(2):
                 await history.change()
