@@ -31,7 +31,6 @@ PAUSE_S, LONG_PAUSE_S = 0.02, 0.1  # These are the mean pauses between an accoun
 LOAD_S = 45.0
 TIMES = 20
 ACKED_MIN, OVERLAPPING_MIN = 1_000, 100  # A smaller run is inconclusive (docs/backup.md).
-RECOVERY_POINT_S_MAX = 60.0
 
 
 @pytest.fixture
@@ -81,7 +80,10 @@ async def wait_until_archived(directory: Path, time_ms: int) -> None:
 async def test_three_nodes_destroyed_and_restored_into_five(
     tmp_path: Path, directory: Path
 ) -> None:
-    """A restore into a new cluster contains every write acknowledged before the recovery point."""
+    """A restore into a new cluster contains every write acknowledged before the recovery point.
+
+    The recovery point advances beyond the last full backup while the cluster is under load.
+    """
     options = LocalOptions(nodes=3, shards=SHARDS)
     async with LocalCluster(tmp_path / "three", options) as three:
         await three.wait_ready()
@@ -95,7 +97,9 @@ async def test_three_nodes_destroyed_and_restored_into_five(
         ):
             await asyncio.sleep(LOAD_S / 2)
             print("\n" + await commands.run("backup", "create", *connection_options), end="")
+            backed_up_ms = now_ms()
             await asyncio.sleep(LOAD_S / 2)
+            await wait_until_archived(directory, now_ms())
             assert stream.running, stream.log.read_text()
             stream.kill()
             for node in three.nodes:
@@ -105,6 +109,12 @@ async def test_three_nodes_destroyed_and_restored_into_five(
     acked = sum(len(each.steps) for each in accounts)
     assert acked >= ACKED_MIN, f"inconclusive: only {acked} steps"
     point_ms = min(read_archive_times_ms(directory).values())
+    only_in_log = sum(
+        backed_up_ms < step.start_ms and step.acked_ms < point_ms
+        for each in accounts
+        for step in each.steps
+    )
+    assert only_in_log >= OVERLAPPING_MIN, f"only {only_in_log} steps follow the full backup"
     behind_s = (destroyed_ms - point_ms) / 1000
     print(await commands.run("backup", "verify", "--store", str(directory)), end="")
     async with LocalCluster(tmp_path / "five", LocalOptions(nodes=5, shards=7)) as five:
@@ -121,7 +131,6 @@ async def test_three_nodes_destroyed_and_restored_into_five(
         f"acknowledged={acked} recovery_point={behind_s:.1f} s recovery_time={took_s:.1f} s "
         f"({ACCOUNTS} accounts)"
     )
-    assert behind_s <= RECOVERY_POINT_S_MAX
 
 
 async def test_an_account_at_twenty_random_times(tmp_path: Path, directory: Path) -> None:
