@@ -21,7 +21,7 @@ from bench.compare import message_source
 from bench.compare.daemon import Daemon, change_owner, make_directory, wait_until_ready
 from bench.compare.interface import FAN_OUT, MAILBOXES, PAGE, Address, Fill, PeerServer, add_changes
 from bench.compare.words import choose_words
-from bench.harness import Workload, run_units
+from bench.harness import Workload
 from mailraft.cluster.ops.local.ports import choose as choose_ports
 
 LARGE = "large"
@@ -257,8 +257,13 @@ class DovecotClient:
     async def open(self, address: Address, fill: Fill) -> None:
         self._address = address
         if fill.corpus:
+            # One APPEND per mailbox needs far fewer flushes than one delivery per message.
             count = max(self._messages.count, MAILBOXES)
-            await run_units(self.workloads["deliver128"], count, self.errors)
+            messages = [self._messages.next()[2] for _ in range(count)]
+            for mailbox in range(MAILBOXES):
+                writer = await ImapConnection.open(address["imap"], f"box-{mailbox:03d}")
+                await writer.run_command("APPEND INBOX", *messages[mailbox::MAILBOXES])
+                writer.close()
         if fill.large_mailbox:
             writer = await ImapConnection.open(address["imap"], LARGE)
             for batch in message_source.batch_large_mailbox(fill.large_mailbox):
