@@ -17,6 +17,7 @@ import tempfile
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from contextlib import AsyncExitStack, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -49,6 +50,8 @@ COMPONENTS: Final = ("Python", "kernel", "RocksDB", "gRPC", "protobuf", "native 
 WRITERS: Final = {"rocksdb:high": "blob files and tables", "rocksdb:low": "compaction"}
 LOG: Final = "write-ahead log"
 PERF_DEADLINE_S: Final = 60.0
+# This is longer than a slice of the comparison, because perf can take seconds to attach.
+SLICE_S: Final = 5.0
 
 
 def shares(report: str) -> Counter[str]:
@@ -163,7 +166,7 @@ def main(options: Sequence[str]) -> int:
     chosen = list(filter(None, parsed.rows.split(",")))
     if unknown := set(chosen) - TITLES.keys():
         parser.error(f"unknown row: {', '.join(sorted(unknown))}")
-    scale = QUICK if parsed.quick else ComparisonScale()
+    scale = replace(QUICK if parsed.quick else ComparisonScale(), slice_s=SLICE_S)
     if shutil.which("perf") is None:
         print("perf is not installed: apt install linux-perf", file=sys.stderr)
         return 2

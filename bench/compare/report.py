@@ -7,7 +7,6 @@ from dataclasses import replace
 from statistics import median
 
 from bench import figures
-from bench.compare import message_source
 from bench.compare.other_tree import OTHER_TREE
 from bench.compare.results import Results, TimedRun
 from bench.compare.rows import GROUPS, MAILRAFT, PEERS, ComparisonRow, Samples
@@ -89,7 +88,7 @@ def _head(results: Results, command: str) -> Iterator[str]:
     scale = results.scale
     yield figures.format_provenance(command)
     yield f"Systems: {'; '.join(results.peers.values())}."
-    yield f"Rounds: {scale.rounds} of {scale.slice_s:g} s. Mail: {message_source.describe()}."
+    yield f"Rounds: {scale.rounds} of {scale.slice_s:g} s. Mail: {results.mail}."
     yield ""
 
 

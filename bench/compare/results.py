@@ -83,6 +83,7 @@ class Results:
     """
 
     scale: ComparisonScale
+    mail: str = ""  # The description of the messages.
     peers: dict[str, str] = field(default_factory=dict)
     samples: SampleTable = field(default_factory=dict)
     slices: dict[str, dict[str, list[TimedRun]]] = field(default_factory=dict)

@@ -19,7 +19,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from bench.compare import report, search_index, standalone
+from bench.compare import message_source, report, search_index, standalone
 from bench.compare.daemon import make_directory
 from bench.compare.dovecot import DovecotServer
 from bench.compare.etcd import EtcdServer
@@ -50,7 +50,7 @@ class ComparisonRun:
     ) -> None:
         self._directory, self._scale, self._on_progress = directory, scale, on_progress
         self._create_servers, self._rows = create_servers, rows
-        self.results = Results(scale)
+        self.results = Results(scale, message_source.describe())
         self._start_s = time.monotonic()
 
     async def measure_all(self) -> Results:

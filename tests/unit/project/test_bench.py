@@ -250,7 +250,7 @@ def test_tradeoffs_reports_each_level() -> None:
     lines = list(tradeoffs.report(dict.fromkeys((*tradeoffs.WRITES, *tradeoffs.READS), result)))
     assert lines[0] == "| level | p50 ms | p99 ms | calls/s | leader killed |"
     assert lines[2] == "| ACCEPTED | 1.0 | 1.0 | 300 | 75%, 1.2 s |"
-    assert len(lines) == 12
+    assert len(lines) == 13
 
 
 # ---- The placement benchmark ---------------------------------------------------------------------
