@@ -6,7 +6,7 @@ same records under the same keys, so the simulator tests the code that runs in p
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
@@ -134,6 +134,12 @@ class Backend(Protocol):
 
     def approximate_bytes(self) -> int:
         """Return the approximate disk space that the store's files occupy."""
+
+    def evict_cached_blocks(self) -> Generator[None, None, None]:
+        """Empty the block cache in short steps, and yield after each of them.
+
+        Blocks that are pinned or in use stay cached. The caller must close the generator.
+        """
 
     def collect_garbage(self, share: float) -> bool:
         """Run one step of reclaiming the disk space of deleted message bodies.

@@ -72,9 +72,8 @@ def database_options(options: StoreOptions) -> Options:
     return db
 
 
-def family_options(options: StoreOptions) -> dict[str, Options]:
+def family_options(cache: Cache, options: StoreOptions) -> dict[str, Options]:
     """Return the RocksDB options of every column family, keyed by its name."""
-    cache = Cache(options.block_cache_bytes)
     return {
         keys.META: _base_options(cache, MIB),
         keys.LOG: _log_options(cache, options),

@@ -11,7 +11,7 @@ import os
 import shutil
 import threading
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from itertools import repeat
 from pathlib import Path
 from typing import Final, cast
@@ -19,6 +19,7 @@ from typing import Final, cast
 from rocksdict import (  # noqa: TID251
     AccessType,
     BottommostLevelCompaction,
+    Cache,
     Checkpoint,
     ColumnFamily,
     CompactOptions,
@@ -52,6 +53,8 @@ INCOMING_DIRECTORY = "incoming"  # Holds the tables of a snapshot that is being 
 # The number of blob files that one step of collect_garbage() rewrites. Until it ends, a step needs
 # as much extra space as these files hold, new bodies wait in level 0, and close() blocks.
 FILES_PER_STEP: Final = 8
+# One step of evict_cached_blocks() frees this much, which is about a thousand blocks.
+EVICTION_STEP_BYTES: Final = 4 * 1024 * 1024
 
 _FULL = ("No space left on device", "Disk quota exceeded")
 _UNREADABLE = "Input/output error"
@@ -154,7 +157,8 @@ class RocksBackend:
         self._incoming = path.with_name(INCOMING_DIRECTORY)
         self._tables = 0
         self._collecting = threading.Lock()
-        self._options = family_options(options)
+        self._cache, self._cache_bytes = Cache(options.block_cache_bytes), options.block_cache_bytes
+        self._options = family_options(self._cache, options)
         check_manifest(path)
         try:
             access = AccessType.read_only() if read_only else AccessType.read_write()
@@ -269,6 +273,15 @@ class RocksBackend:
 
     def approximate_bytes(self) -> int:
         return sum(map(_allocated_bytes, self._path.iterdir()))
+
+    def evict_cached_blocks(self) -> Generator[None, None, None]:
+        # rocksdict can neither bypass the cache nor erase single blocks, so the cache is shrunk.
+        try:
+            for capacity_bytes in reversed(range(0, self._cache_bytes, EVICTION_STEP_BYTES)):
+                self._cache.set_capacity(capacity_bytes)
+                yield
+        finally:
+            self._cache.set_capacity(self._cache_bytes)
 
     def collect_garbage(self, share: float) -> bool:
         with self._collecting:

@@ -11,7 +11,7 @@ import asyncio.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Final, Self
@@ -284,7 +284,7 @@ class Store:
         return state.metadata.base.index, state.last_index
 
     def rows(self, group: GroupId, *, after: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
-        """Iterate over a group's state rows after the key `after`, bypassing the block cache."""
+        """Iterate over a group's state rows after the key `after`, without caching them."""
         prefix = self._state(group).state_prefix
         start, end = prefix + after + b"\0" * bool(after), keys.prefix_end(prefix)
         for key, value in self._backend.scan(keys.STATE, start, end, cache=False):
@@ -450,6 +450,10 @@ class Store:
     def disk_usage(self) -> DiskUsage:
         """Return the size and free space of the file system that holds the data directory."""
         return self._backend.usage()
+
+    def evict_cached_blocks(self) -> Generator[None, None, None]:
+        """Empty the block cache in short steps. The caller must close the generator."""
+        return self._backend.evict_cached_blocks()
 
     def approximate_bytes(self) -> int:
         """Return the disk space used by this store's files.

@@ -15,6 +15,7 @@ import json
 import logging
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from contextlib import closing
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
@@ -154,6 +155,7 @@ class Scrub:
     async def _check_files(self) -> None:
         state = self.state
         fingerprints: dict[str, FileFingerprint] = {}
+        has_new_tables = False
         for path in [*await asyncio.to_thread(list_files, self._directory), *self._rewriters]:
             await self._check_stopped()
             check = await self._check_file(path)
@@ -162,10 +164,23 @@ class Scrub:
                 check = await self._check_file(path)
             if check.problem and path.exists():
                 self._on_file_damage(path, check.problem)
+            has_new_tables |= path.suffix == ".sst" and path.name not in state.files
             if check.fingerprint is not None:
                 fingerprints[path.name] = check.fingerprint
             self._save()
         state.files = fingerprints
+        if has_new_tables:
+            await self._evict_cached_blocks()
+
+    async def _evict_cached_blocks(self) -> None:
+        """Make RocksDB read and verify each block again when the rows are checked.
+
+        A new table has no earlier hash to compare with, so only its block checksums can reveal
+        damage. RocksDB does not verify a block that it finds in its cache.
+        """
+        with closing(self._store.evict_cached_blocks()) as steps:
+            for _ in steps:
+                await asyncio.sleep(0)
 
     async def _check_file(self, path: Path) -> FileCheck:
         check = FileCheck(path, self.state.files.get(path.name))

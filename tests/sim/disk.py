@@ -8,7 +8,7 @@ tests on both. The disk uses no clock, randomness or I/O; the simulator chooses 
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from pathlib import Path
 
 from mailraft.node.engine import keys, records
@@ -308,6 +308,10 @@ class MemoryBackend:
 
     def usage(self) -> DiskUsage:
         return DiskUsage(CAPACITY_BYTES, CAPACITY_BYTES - self.approximate_bytes())
+
+    def evict_cached_blocks(self) -> Generator[None, None, None]:
+        """Take no steps, because there is no block cache."""
+        yield from ()
 
     def collect_garbage(self, share: float) -> bool:
         """Return False, because deleted rows take no space in memory."""

@@ -2,8 +2,8 @@
 
 SST and blob files never change once they are complete, so their hash is recorded when they are
 first seen and compared on later passes. Write-ahead logs and manifests grow, but each of their
-records has a checksum. Data that was already wrong when it was written is found by reading the rows
-(node/repair/scrub.py), which makes RocksDB verify each block.
+records has a checksum. Damage from before a file's first check is found by reading the rows
+(node/repair/scrub.py), which makes RocksDB verify each data block.
 
 The reads block on the disk, so call this module from a worker thread.
 """

@@ -141,6 +141,35 @@ async def test_a_flipped_bit_in_a_file_is_detected(fixture: ScrubFixture, patter
     assert fixture.scrub.state.errors > 0
 
 
+async def test_the_first_pass_detects_damage_in_a_cached_block(fixture: ScrubFixture) -> None:
+    """A table that is damaged before it has a hash is found, although its blocks are cached."""
+    state = fixture.store._backend._families[keys.STATE]  # type: ignore[attr-defined]
+    rows = list(state.items())
+    [table] = [each for each in state.live_files() if each["start_key"] == rows[0][0]]
+    path = fixture.directory / "db" / table["name"].lstrip("/")
+    with path.open("r+b") as file:  # A table begins with a data block.
+        [value] = file.read(1)
+        file.seek(0)
+        file.write(bytes((value ^ 1,)))
+    assert list(state.items()) == rows, "the block is not cached"
+    await fixture.scrub.run_pass()
+    assert fixture.files
+    assert path.name in fixture.files[0]
+
+
+async def test_the_block_cache_is_usable_after_a_pass(fixture: ScrubFixture) -> None:
+    """A pass that empties the block cache restores its capacity, even if it is interrupted."""
+    state = fixture.store._backend._families[keys.STATE]  # type: ignore[attr-defined]
+    capacity = state.property_int_value("rocksdb.block-cache-capacity")
+    await fixture.scrub.run_pass()
+    assert state.property_int_value("rocksdb.block-cache-capacity") == capacity
+    steps = fixture.store.evict_cached_blocks()
+    next(steps)
+    assert state.property_int_value("rocksdb.block-cache-capacity") < capacity
+    steps.close()
+    assert state.property_int_value("rocksdb.block-cache-capacity") == capacity
+
+
 async def test_file_hashes_survive_a_restart(fixture: ScrubFixture) -> None:
     """After a restart, a file is compared with the hash that was recorded before it."""
     await fixture.scrub.run_pass()
