@@ -140,6 +140,16 @@ async def add(
             metavar="FOLDER", help="Write the node's node.toml and map.json into this directory."
         ),
     ] = None,
+    peer_port: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            max=65_535,
+            metavar="PORT",
+            help="With --write-config: second port on HOST for Raft messages (peer_address). "
+            "Default: they use gRPC.",
+        ),
+    ] = None,
     dry_run: DryRunOption = False,
 ) -> None:
     """Add a node to the cluster, and print how to start it.
@@ -157,6 +167,12 @@ async def add(
     if write_config is not None and (write_config / "node.toml").exists():
         hint = "choose another directory, or omit --write-config"
         raise SettingsError(f"{write_config / 'node.toml'} already exists", hint)
+    if peer_port is not None and write_config is None:
+        hint = "add --write-config, or set peer_address in the node's own settings"
+        raise SettingsError("--peer-port has no effect without --write-config", hint)
+    if address.endswith(f":{peer_port}"):
+        hint = "choose another port for --peer-port"
+        raise SettingsError(f"{peer_port} is already the node's gRPC port", hint)
     admitted = await session.operator.add_node(requested, validate=dry_run)
     document = {"node": admitted.id, "name": admitted.name, "address": admitted.address}
     line = f"{admitted.name} is node {admitted.id} at {admitted.address}"
@@ -164,12 +180,12 @@ async def add(
         _write_config(
             write_config,
             await session.operator.newest_map(),
-            _build_node_settings(session, admitted),
+            _build_node_settings(session, admitted, peer_port),
         )
         document["folder"] = str(write_config)
     session.print_result(line, document, dry=dry_run)
     if session.output is Output.TABLE and not dry_run:
-        _print_start_instructions(session, admitted, write_config)
+        _print_start_instructions(session, admitted, write_config, peer_port)
 
 
 def _write_config(
@@ -187,20 +203,27 @@ def _write_config(
         raise SettingsError(f"cannot write into {directory}: {error.strerror}") from error
 
 
-def _build_node_settings(session: CommandSession, admitted: cluster_pb2.Node) -> SettingValues:
+def _build_node_settings(
+    session: CommandSession, admitted: cluster_pb2.Node, peer_port: int | None
+) -> SettingValues:
     values: SettingValues = {
         "node": admitted.id,
         "data_dir": Path("data"),
         "listen_address": admitted.address,
         "map_file": Path("map.json"),
     }
+    if peer_port is not None:
+        values["peer_address"] = f"{admitted.address.rpartition(':')[0]}:{peer_port}"
     if session.connection.certs is None:
         return {**values, "insecure": True}
     return {**values, "certs_folder": Path("certs")}
 
 
 def _print_start_instructions(
-    session: CommandSession, admitted: cluster_pb2.Node, config_directory: Path | None
+    session: CommandSession,
+    admitted: cluster_pb2.Node,
+    config_directory: Path | None,
+    peer_port: int | None,
 ) -> None:
     directory = config_directory or Path(admitted.name)
     steps = []
@@ -208,6 +231,12 @@ def _print_start_instructions(
         steps.append(
             f"write its configuration: run this command again with --write-config {directory}"
         )
+    if peer_port is None:
+        steps.append(
+            f"if the other nodes have a peer port, set peer_address in {directory / 'node.toml'}"
+        )
+    else:
+        steps.append(f"open its peer port {peer_port} to the other nodes")
     if session.connection.certs is not None:
         name = f"node-{admitted.id}"
         steps.append(

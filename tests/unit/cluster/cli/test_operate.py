@@ -227,12 +227,28 @@ def test_node_add_writes_a_usable_configuration(fake: FakeCluster, tmp_path: Pat
     assert result[-1].endswith("mailraft rebalance start")
     values = tomllib.loads((directory / "node.toml").read_text())
     assert (values["node"], values["listen_address"]) == (4, "127.0.0.1:7404")
+    assert "peer_address" not in values
+    assert any("set peer_address" in line for line in result)
     assert mapfile.load(directory / "map.json") == fake.observation.map
     checked = CliRunner().invoke(app, ["config", "check", str(directory / "node.toml")])
     assert checked.stdout.startswith("OK node n=4 listen 127.0.0.1:7404"), checked.stderr
     again = run("node", "add", "n4", "127.0.0.1:7404", "--write-config", str(directory))
     assert again.exit_code == ExitCode.USAGE
     assert "already exists" in again.stderr
+
+
+def test_node_add_configures_a_peer_port(fake: FakeCluster, tmp_path: Path) -> None:
+    """`--peer-port` sets peer_address, and an unusable one is rejected before the node is added."""
+    add, write = ("node", "add", "n4", "[::1]:7404"), ("--write-config", str(tmp_path))
+    for options, cause in (
+        (("--peer-port", "7405"), "without --write-config"),
+        ((*write, "--peer-port", "7404"), "already the node's gRPC port"),
+    ):
+        result = run(*add, *options)
+        assert (result.exit_code, fake.changed) == (ExitCode.USAGE, [])
+        assert cause in result.stderr
+    run_for_lines(*add, *write, "--peer-port", "7405")
+    assert tomllib.loads((tmp_path / "node.toml").read_text())["peer_address"] == "[::1]:7405"
 
 
 @pytest.mark.parametrize("options", [(), ("--yes",), ("--force",)])
