@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
 
 # This limits one call, which holds the GIL for a time proportional to the length of non-ASCII text.
@@ -82,11 +82,13 @@ def fold_text(text: str) -> str:
     return text if text.isascii() else _SPACE_IN_CJK.sub("", text)
 
 
-def fold_in_pieces(text: str) -> Iterator[str]:
+def fold_in_pieces(text: str) -> Iterable[str]:
     """Normalize a text of any length for searching, and yield it in pieces for the caller to join.
 
     Working in pieces releases the GIL between them, so that other threads can run.
     """
+    if len(text) <= _PIECE_CHARS:  # A message has dozens of short header fields.
+        return (fold_text(text),)
     return map(fold_text, split_for_folding(text))
 
 

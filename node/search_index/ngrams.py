@@ -54,23 +54,25 @@ class SegmentBuilder:
     def __init__(self, first: int) -> None:
         self.bounds = [first]  # Bit i stands for the numbers from bounds[i] to bounds[i + 1].
         self.messages = 0
-        # One byte per bucket for every eight chunks.
-        self._planes: list[bytearray] = []
+        # For every eight chunks, a little-endian number with one byte per bucket.
+        self._planes: list[int] = []
 
     def add(self, chunk: Chunk, end: int) -> Iterator[None]:
         """Add the next chunk as the range up to `end`, yielding every few milliseconds."""
         position = len(self.bounds) - 1
         if position % 8 == 0:
-            self._planes.append(bytearray(_BUCKET_COUNT))
-        plane, bit = self._planes[-1], 1 << position % 8
+            self._planes.append(0)
+        bit = 1 << position % 8
         for part, (first, count) in _BUCKETS.items():
-            text = memoryview(chunk.read_part(part))
+            # The innermost loop runs for every byte of text, so it only stores into a new array.
+            text, marks = memoryview(chunk.read_part(part)), bytearray(count)
             for start in range(0, len(text), _STEP_BYTES):
                 for offset in range(start, start + _GRAM_BYTES):
                     piece = text[offset : offset + _STEP_BYTES]
                     for gram in piece[: len(piece) - len(piece) % _GRAM_BYTES].cast("I"):
-                        plane[first + gram % count] |= bit
+                        marks[gram % count] = bit
                 yield
+            self._planes[-1] |= int.from_bytes(marks, "little") << 8 * first
         self.messages += sum(self.bounds[-1] <= number < end for number in chunk.numbers)
         self.bounds.append(end)
 
@@ -79,5 +81,6 @@ class SegmentBuilder:
         row_bytes = ROW_BUCKETS * width
         bitmaps = bytearray(-(-_BUCKET_COUNT // ROW_BUCKETS) * row_bytes)
         for offset, plane in enumerate(self._planes):
-            bitmaps[offset : _BUCKET_COUNT * width : width] = plane
+            column = plane.to_bytes(_BUCKET_COUNT, "little")
+            bitmaps[offset : _BUCKET_COUNT * width : width] = column
         return [bytes(bitmaps[at : at + row_bytes]) for at in range(0, len(bitmaps), row_bytes)]
