@@ -1,8 +1,9 @@
 """Runs the search index of a node: follows its replicas, schedules the work and serves lookups.
 
-Applying an entry only notes which accounts have changed. One background task then updates these
-accounts in turn, and sleeps without a timer while there are none. After a start, a snapshot or the
-replacement of a replica, it checks all accounts of the shard.
+Applying an entry only notes which accounts have changed. These accounts are queued a few seconds
+later. One background task updates the queued accounts in turn, and sleeps without a timer while
+there are none. After a start, a snapshot or the replacement of a replica, it checks all accounts of
+the shard.
 
 No failure of the index affects the node. A file that causes an error is deleted and built again.
 """
@@ -40,7 +41,9 @@ from mailraft.node.search_index.shard_file import IndexThreads, ShardFile, list_
 log = logging.getLogger(__name__)
 
 INDEX_DIRECTORY = "search-index"
-START_DELAY_S = 1.0  # Changes are collected for this long, so that they share one update.
+# An update rewrites the newest chunk of an account, so changes are collected for this long.
+COLLECT_S = 5.0
+START_DELAY_S = 1.0  # After a start, a replica applies the rest of its log in this time.
 STEP_S = 0.004
 STEP_OVERHEAD_S = 0.0002  # The CPU time for passing a step to the writer thread and back.
 # While there is other work, deleted text stays in SQLite's write-ahead log for about this long.
@@ -50,6 +53,7 @@ RETRY_MIN_S, RETRY_MAX_S = 1.0, 3_600.0
 # it stops growing, and above which it grows again. Mail is rejected only below the reserve itself.
 DELETE_BELOW, STOP_BELOW, RESUME_ABOVE = 1.5, 2.0, 2.5
 _STATUS_ACCOUNTS = 100  # The accounts that a status report reads before it yields.
+_QUEUED_ACCOUNTS = 10_000  # The accounts that a scan adds to the queue before it yields.
 
 _Result = TypeVar("_Result")
 
@@ -82,6 +86,7 @@ class _ShardIndex:
         # The key prefixes of the accounts to update. Each account of the shard is listed at most
         # once, which bounds the queue.
         self.pending: OrderedDict[bytes, None] = OrderedDict()
+        self.changed: set[bytes] = set()  # The accounts that are queued when COLLECT_S has passed.
         self.needs_scan = True  # Any account may need an update.
         self.is_working = False
         self.is_deferred = False  # Messages were left out for lack of disk space.
@@ -104,7 +109,12 @@ class _ShardIndex:
         if not self.is_running:
             return 0
         is_incomplete = self.needs_scan or self.is_deferred or self.file.has_deleted_text
-        return max(len(self.pending) + self.is_working, int(is_incomplete))
+        queued = len(self.pending) + len(self.changed) + self.is_working
+        return max(queued, int(is_incomplete))
+
+    def queue(self, prefixes: Iterable[bytes]) -> None:
+        """Add accounts to the end of the queue, unless they are already in it."""
+        self.pending.update(dict.fromkeys(prefixes))
 
     def clear_error(self) -> None:
         self.error = ""
@@ -134,6 +144,7 @@ class SearchIndex:
         self._threads = IndexThreads()
         self._shards: dict[GroupId, _ShardIndex] = {}  # In the order of their next turns.
         self._wakeup, self._turn_lock = asyncio.Event(), asyncio.Lock()
+        self._collect_timer: asyncio.TimerHandle | None = None
         self._paused = self._is_low_on_space = False
         self._fills = 0  # The number of running calls of `fill`.
         # The account that was last searched without a complete index gets every second turn.
@@ -173,6 +184,8 @@ class SearchIndex:
 
     def close(self) -> None:
         """Close all files. Call this after `run` has ended, and before the store is closed."""
+        if self._collect_timer is not None:
+            self._collect_timer.cancel()
         for shard in self._shards.values():
             shard.clear_error()
             shard.file.close()
@@ -190,6 +203,7 @@ class SearchIndex:
                 for shard in self._shards.values():
                     shard.clear_error()
                 while added < limit:
+                    self._queue_changed()
                     count = await self._take_turn(
                         int(min(limit - added, indexer.UPDATE_MESSAGES_MAX))
                     )
@@ -263,6 +277,10 @@ class SearchIndex:
         self._metrics.index_lookups.labels("used" if is_usable else "unavailable").inc()
         if not is_usable or lookup.unindexed_count:
             self._wanted = replica.group, prefix
+            if prefix in shard.changed:
+                shard.changed.remove(prefix)
+                shard.queue([prefix])
+                self._wakeup.set()
         return lookup if is_usable else None
 
     # ---- Following the node ----------------------------------------------------------------------
@@ -320,8 +338,24 @@ class SearchIndex:
     def _on_applied(self, shard: _ShardIndex, effects: tuple[Effect, ...]) -> None:
         for effect in effects:
             if isinstance(effect, (Put, Delete)) and keys.is_account_record(effect.key):
-                shard.pending[effect.key[:-1]] = None
+                prefix = effect.key[:-1]
+                if prefix not in shard.pending:
+                    shard.changed.add(prefix)
         self.pacer.note_activity()
+        if not effects:  # A snapshot may have been installed, or the replica may have stopped.
+            self._wakeup.set()
+        elif shard.changed and self._collect_timer is None:
+            loop = asyncio.get_running_loop()
+            self._collect_timer = loop.call_later(COLLECT_S, self._queue_changed)
+
+    def _queue_changed(self) -> None:
+        if self._collect_timer is None:
+            return
+        self._collect_timer.cancel()
+        self._collect_timer = None
+        for shard in self._shards.values():
+            shard.queue(shard.changed)
+            shard.changed.clear()
         self._wakeup.set()
 
     # ---- Working ---------------------------------------------------------------------------------
@@ -367,7 +401,9 @@ class SearchIndex:
             prefixes = await self._run(
                 shard, _open_and(shard.file, indexer.list_accounts, view.pin())
             )
-            shard.pending.update(dict.fromkeys(prefixes))
+            for start in range(0, len(prefixes), _QUEUED_ACCOUNTS):
+                shard.queue(prefixes[start : start + _QUEUED_ACCOUNTS])
+                await asyncio.sleep(0)
         elif shard.file.has_deleted_text and (
             not shard.pending or time.monotonic() > shard.erased_s + ERASE_INTERVAL_S
         ):

@@ -151,6 +151,26 @@ async def test_a_removed_replica_loses_its_index(node: IndexedNode) -> None:
         await wait_until(lambda: not list(node.index_path.parent.iterdir()))
 
 
+async def test_changes_are_collected_unless_a_search_needs_them(
+    node: IndexedNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Single deliveries share one update, which starts after a delay or after a search."""
+    await node.index.fill()
+    monkeypatch.setattr(manager, "START_DELAY_S", 0)
+    monkeypatch.setattr(manager, "COLLECT_S", 3_600)
+    node.index.paused = False
+    for _ in range(5):
+        await node.append([make_message("apple")])
+    await wait_until(lambda: not node.index._wakeup.is_set())
+    assert (node.texts_read, node.read_metric("pending_accounts")) == (0, 1)
+    assert len(await node.find("apple")) == 5
+    await wait_until(lambda: node.read_metric("messages_total") == 5)
+    await node.index.fill()
+    monkeypatch.setattr(manager, "COLLECT_S", 0)
+    await node.append([make_message("apple")])
+    await wait_until(lambda: node.read_metric("messages_total") == 6)
+
+
 async def test_other_folding_rules_replace_the_index(
     node: IndexedNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -240,6 +260,7 @@ async def test_a_follower_updates_its_index_after_a_snapshot(
 ) -> None:
     """The background task notices a snapshot, keeps what is still valid, and removes the rest."""
     monkeypatch.setattr(manager, "START_DELAY_S", 0)
+    monkeypatch.setattr(manager, "COLLECT_S", 0)
     limits = CompactionLimits(entries_max=8, follower_bytes_max=1_000)
     nodes = ThreeNodes(tmp_path, RaftSettings(compaction=limits))
 
