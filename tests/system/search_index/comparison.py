@@ -154,8 +154,9 @@ class IndexComparison:
                 requests.append(generator.generate_rare(inbox))
         ids = await self._append(raws)
         await self._compare(requests[: count // 2], len(ids) // 2)
-        await self._reorganize(self._rng.sample(ids, min(len(ids), 1000)))
         await self._restart()
+        await self._indexed.server.search_index.fill()  # A paused index does not open its files.
+        await self._reorganize(self._rng.sample(ids, min(len(ids), 1000)))
         await self._compare(requests[count // 2 :], 0)
 
     async def _change(self, change: Change) -> None:
