@@ -39,7 +39,7 @@ class AdminHandlers:
     async def GetClusterStatus(
         self, request: admin_pb2.GetClusterStatusRequest, call: HandlerCall
     ) -> admin_pb2.GetClusterStatusResponse:
-        return build_overview(self._get_observation())
+        return build_overview(await self._get_observation())
 
     # ---- nodes
 
@@ -83,7 +83,7 @@ class AdminHandlers:
     async def RemoveNode(
         self, request: admin_pb2.RemoveNodeRequest, call: HandlerCall
     ) -> admin_pb2.RemoveNodeResponse:
-        observed = self._get_observation()
+        observed = await self._get_observation()
         if observed.node(request.node_id) is None:
             raise errors.NodeNotFoundError(f"there is no node {request.node_id}")
         if observed.is_reachable(request.node_id):
@@ -106,7 +106,7 @@ class AdminHandlers:
     async def TransferLeadership(
         self, request: admin_pb2.TransferLeadershipRequest, call: HandlerCall
     ) -> admin_pb2.TransferLeadershipResponse:
-        observed = self._get_observation()
+        observed = await self._get_observation()
         group = observed.group(request.shard)
         if group is None:
             raise errors.ShardNotFoundError(f"there is no shard {request.shard}")
@@ -212,9 +212,9 @@ class AdminHandlers:
             return await self._meta.preview(command, deadline_s=call.deadline_s)
         return await self._meta.propose(command, deadline_s=call.deadline_s)
 
-    def _get_observation(self) -> ClusterObservation:
+    async def _get_observation(self) -> ClusterObservation:
         self._meta.check_leader()
-        return _require_observation(self._controller.observation)
+        return _require_observation(await self._controller.refresh_observation())
 
     async def _observe(self, call: HandlerCall) -> ClusterObservation:
         """Return an observation of the cluster that started after this call.

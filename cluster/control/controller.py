@@ -45,6 +45,9 @@ REPORT_DEADLINE_S = 1.0
 # The pause while the cluster is idle. It does not delay the detection of a failure, because the
 # first poll that fails ends just when the node starts to count as unreachable.
 IDLE_TICK_S = UNREACHABLE_AFTER_S - REPORT_DEADLINE_S
+# A status request waits at most this long for an idle controller to poll the nodes. This is shorter
+# than a router's timeout per attempt.
+REFRESH_WAIT_S = 0.5
 ACTION_DEADLINE_S = 3.0
 PROPOSE_DEADLINE_S = 5.0
 OBSERVE_DEADLINE_S = 6.0  # The remainder of a tick that executes actions, plus one full tick.
@@ -74,6 +77,7 @@ class Controller:
         self._observations_started = 0  # The number of observations that have been started.
         self._observed = asyncio.Condition()
         self._observation_number = 0  # The number of the observation that is current.
+        self._observed_s = now_s()  # The time of the observation that is current.
         self._reports: dict[int, control_pb2.ReportResponse] = {}
         self._last_report_s: dict[int, float] = {}
         self._term = 0
@@ -91,15 +95,28 @@ class Controller:
         Returns None on timeout, which means that this node is not the leader or the meta group has
         no quorum.
         """
-        required = self._observations_started + 1
-        end_sleep(self._outdated)
         wait_s = min(deadline_s - self._now_s(), OBSERVE_DEADLINE_S)
+        is_observed = await self._wait_for_observation(self._observations_started + 1, wait_s)
+        return self.observation if is_observed else None
+
+    async def refresh_observation(self) -> ClusterObservation | None:
+        """Return the latest observation, after polling again if an idle pause has made it old.
+
+        The old observation is returned if the poll takes long, because a node does not respond.
+        """
+        if self._is_idle and self._now_s() - self._observed_s > TICK_S:
+            await self._wait_for_observation(self._observation_number + 1, REFRESH_WAIT_S)
+        return self.observation
+
+    async def _wait_for_observation(self, number: int, wait_s: float) -> bool:
+        """End an idle pause, and return whether observation `number` was made within `wait_s`."""
+        end_sleep(self._outdated)
         try:
             async with asyncio.timeout(wait_s), self._observed:
-                await self._observed.wait_for(lambda: self._observation_number >= required)
+                await self._observed.wait_for(lambda: self._observation_number >= number)
         except TimeoutError:
-            return None
-        return self.observation
+            return False
+        return True
 
     def stub(self, node: int) -> Any:
         """Return a stub for a node's ControlService. Raises NodeNotFoundError."""
@@ -160,6 +177,7 @@ class Controller:
             return
         async with self._observed:
             self.observation, self._observation_number = observed, self._observations_started
+            self._observed_s = self._now_s()
             self._observed.notify_all()
         self._ticks += 1
         actions = plan(observed, balance=self._is_idle or self._ticks % BALANCE_TICKS == 0)

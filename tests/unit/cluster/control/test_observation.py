@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Sequence
-from typing import cast
+from types import SimpleNamespace
+from typing import Any, cast
 
 import pytest
 
 from mailraft.cluster.control import controller as controller_module
+from mailraft.cluster.control.admin import AdminHandlers
 from mailraft.cluster.control.controller import BALANCE_TICKS, Controller
 from mailraft.cluster.control.metagroup import MetaGroup
 from mailraft.cluster.control.observed import ClusterObservation
@@ -40,6 +42,9 @@ class _FakeMetaGroup:
 
     def wake_on_apply(self, sleeping: asyncio.Future[None]) -> None:
         self.sleeping = sleeping
+
+    def check_leader(self) -> None:
+        pass
 
 
 class _Controller(Controller):
@@ -100,7 +105,7 @@ async def test_a_write_or_a_missing_report_ends_the_idle_state(change: dict[str,
 async def test_a_caller_or_a_meta_command_wakes_an_idle_controller(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Neither a status request nor a new job waits for the long pause of an idle controller."""
+    """Neither `observe` nor a new job waits for the long pause of an idle controller."""
     monkeypatch.setattr(controller_module, "TICK_S", 0.0)
     monkeypatch.setattr(controller_module, "IDLE_TICK_S", 3_600.0)
     meta = _FakeMetaGroup()
@@ -114,6 +119,31 @@ async def test_a_caller_or_a_meta_command_wakes_an_idle_controller(
         meta.sleeping.set_result(None)
         await wait_until(lambda: controller._ticks > ticks + 1)
         assert controller._ticks == ticks + 2
+    finally:
+        running.cancel()
+        await asyncio.wait([running])
+
+
+async def test_the_status_of_an_idle_cluster_is_current(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A status request ends the long pause, but does not wait for a poll that hangs."""
+    monkeypatch.setattr(controller_module, "TICK_S", 0.0)
+    monkeypatch.setattr(controller_module, "IDLE_TICK_S", 3_600.0)
+    monkeypatch.setattr(controller_module, "REFRESH_WAIT_S", 10.0)
+    meta = _FakeMetaGroup()
+    meta.go.set()
+    controller = _create_controller(meta)
+    handlers = AdminHandlers(cast(MetaGroup, meta), controller, cast(Any, None))
+    request = admin_pb2.GetClusterStatusRequest()
+    call = cast(Any, SimpleNamespace(deadline_s=time.monotonic() + 60))
+    running = asyncio.create_task(controller.run(asyncio.sleep))
+    try:
+        await wait_until(lambda: controller._is_idle)
+        controller.epoch = 7
+        assert (await handlers.GetClusterStatus(request, call)).epoch == 7
+        monkeypatch.setattr(controller_module, "REFRESH_WAIT_S", 0.01)
+        meta.go.clear()
+        controller.epoch = 8
+        assert (await handlers.GetClusterStatus(request, call)).epoch == 7
     finally:
         running.cancel()
         await asyncio.wait([running])
