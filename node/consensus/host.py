@@ -445,10 +445,12 @@ class RaftHost:
     def _postpone_timers(self) -> None:
         """Recompute the deadlines that precede the next heartbeat, so that they cause no wake-up.
 
-        The heartbeats that have arrived since a deadline was set have normally extended it.
+        The heartbeats that have arrived since a deadline was set have normally extended it. Any
+        other deadline stays as it is, because frequent heartbeats could postpone it forever.
         """
         for number in list(self._timers.take(self._next_heartbeat)):
-            self._set_timer(self._groups[number])
+            group = self._groups[number]
+            self._timers.set(number, min(group.urgent_step_s(), group.next_step_s()))
 
     def _plan_next_step(self) -> float:
         """Return the time of the next step, which for an idle node is that of its next heartbeat.

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 import pytest
 from tests.sim.scene import Scene
+from tests.sim.snapshot_scenarios import SMALL
 from tests.sim.world import World
 
 from mailraft.internal.v1 import raft_pb2
@@ -89,6 +90,31 @@ def test_nodes_that_lead_nothing_for_each_other_send_few_heartbeats(
     assert world.leader(1) == leader
     assert beats[True] >= 2 * 0.8 * intervals, "the leader sends heartbeats to both followers"
     assert 4 <= beats[False] <= 4 * (1 + IDLE_S / world.settings.idle_heartbeat_s)
+
+
+def test_heartbeats_do_not_postpone_an_election() -> None:
+    """An election timer expires even if the heartbeat interval is shorter than a tick."""
+    world = World(1, settings=RaftSettings(heartbeat_s=0.02))
+    world.run_until(lambda: bool(world.leader(1)), 5.0, "the group has a leader")
+    assert world.leader(1)
+
+
+def test_a_read_at_a_follower_that_awaits_a_snapshot_causes_no_further_steps() -> None:
+    """The commit index cannot be sent to such a follower, so its deadline must not start a step."""
+    scene = Scene(3, settings=SMALL)
+    scene.elect(1)
+    scene.run_for(0.2)
+    for number in range(8):
+        scene.propose(1, b"%d" % number)
+        scene.settle(1, 2)
+    scene.drop(3)
+    scene.run_for(1.0)
+    assert scene.snapshot_requests
+    token = scene.read(3)
+    scene.settle()
+    assert token in scene.outcomes
+    scene.advance_time(0.001)
+    assert scene.hosts[1].step(scene.now, [], 0).next_step_s > scene.now
 
 
 def test_timers_yield_each_group_once_at_its_earliest_deadline() -> None:
