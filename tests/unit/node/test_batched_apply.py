@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from mailraft.cluster.ops import checks
 from mailraft.node.consensus.settings import RaftSettings
 from mailraft.node.services import read_levels
 from mailraft.v1 import account_pb2, account_pb2_grpc, common_pb2
@@ -89,3 +90,29 @@ async def test_a_watched_follower_does_not_batch(nodes: ThreeNodes) -> None:
             await wait_until(lambda: nodes.applied(follower) == nodes.applied(nodes.leader))
     unsubscribe()
     await deliver_until_deferred(nodes, follower)
+
+
+@pytest.mark.slow
+async def test_check_hash_waits_for_the_next_batch(
+    nodes: ThreeNodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """`mailraft check hash` asks again by itself if a follower has deferred the latest writes."""
+    follower = nodes.leader % 3 + 1
+    await deliver_until_deferred(nodes, follower)
+    # Without checkpoints, as after a restart, only the latest digests can be compared.
+    for number in nodes.running:
+        nodes.store(number)._state(SHARD).marks = ()
+    async with checks.IntegrityChecker(nodes.map, Insecure()) as checker:
+        call_all, attempts = checker.call_all, []
+
+        async def end_batching_after_the_call(query):
+            attempts.append(await call_all(query))
+            for node in nodes.running.values():
+                for replica in node.replicas():
+                    replica.expect_reads()
+            return attempts[-1]
+
+        monkeypatch.setattr(checker, "call_all", end_batching_after_the_call)
+        [result] = await checker.compare()
+    assert len(attempts) > 1
+    assert result.matching == ["n1", "n2", "n3"]

@@ -5,9 +5,13 @@ import math
 from types import SimpleNamespace
 
 import pytest
+from prometheus_client import CollectorRegistry
 
 from mailraft.node.common import throttle
+from mailraft.node.common.metrics import NodeMetrics
 from mailraft.node.common.timer import NodeTimer, end_sleep
+from mailraft.node.consensus.settings import RaftSettings
+from mailraft.node.runtime import loop as runtime_loop
 
 PERIOD_S = 0.1
 
@@ -106,3 +110,30 @@ async def test_a_late_expiry_is_loop_lag(fake):
     assert fake.timer.lag.worst_ms == pytest.approx(700, abs=1)
     fake.run_until(8.0)
     assert fake.timer.lag.worst_ms == 0
+
+
+async def test_only_a_late_step_counts_as_a_stall(fake, monkeypatch):
+    """A watermark that is long overdue causes a step, but does not extend the election timeouts.
+
+    This happens if a flush outside the Raft steps, such as that of a snapshot, ends a long silence.
+    """
+    fake.timer.close()
+    fake.pending = None
+    monkeypatch.setattr(runtime_loop, "now_s", lambda: fake.now)
+    stalls_s = []
+    host = SimpleNamespace(
+        node=1, remove_group=None, on_stall=lambda _, missed_s: stalls_s.append(missed_s)
+    )
+    store = SimpleNamespace(watermark_pending=True)
+    runtime = runtime_loop.Runtime(store, host, RaftSettings(), NodeMetrics(CollectorRegistry()))
+    try:
+        fake.now = 3_600.0
+        runtime._schedule_step(fake.now + PERIOD_S)
+        assert runtime.timer.deadline_s <= fake.now
+        runtime._detect_stall()
+        assert stalls_s == []
+        fake.now += 2.0
+        runtime._detect_stall()
+        assert stalls_s == [2.0]
+    finally:
+        runtime.close()
