@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import resource
 import secrets
 import signal
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
@@ -238,6 +239,7 @@ async def _serve(
     Exceptions of the types in `expected_errors` during startup are reported as one line, without a
     traceback.
     """
+    _raise_open_file_limit()
     server = build()
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
@@ -267,6 +269,17 @@ async def _serve(
     if isinstance(failure, ClusterError):
         raise failure
     return ExitCode.OK if stopped and failure is None else ExitCode.FAILED
+
+
+def _raise_open_file_limit() -> None:
+    """Raise the soft limit on open files to the hard limit.
+
+    A shell's default of 1,024 is too low for many connections, and for a node with many replicas,
+    each of which keeps up to five files of its search index open.
+    """
+    soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft_limit < hard_limit:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
 
 
 def _freeze_startup_objects() -> None:

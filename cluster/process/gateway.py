@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import resource
 from collections.abc import Mapping
 
 from mailraft.client import AsyncClient, metrics
@@ -70,10 +69,6 @@ class GatewayProcess:
         return self._gateway.checks()
 
     async def start(self) -> str:
-        # A shell's default soft limit of 1,024 open files is too low for many connections.
-        soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
-        if soft_limit < hard_limit:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
         return " ".join(
             f"{name}={address}" for name, address in (await self._gateway.start()).items()
         )

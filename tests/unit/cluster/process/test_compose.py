@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import resource
 from types import SimpleNamespace
 from typing import cast
 
@@ -45,6 +46,22 @@ async def test_an_unreadable_file_is_not_blamed_on_listen_address() -> None:
     with pytest.raises(ClusterError, match=r"cannot start: .*audit\.jsonl") as raised:
         await _start_failing_server(PermissionError(13, "Permission denied", "audit.jsonl"))
     assert "listen_address" not in str(raised.value)
+
+
+async def test_the_limit_on_open_files_is_raised_before_the_server_is_built() -> None:
+    """A node with a few hundred replicas needs more files than a shell allows by default."""
+    before = resource.getrlimit(resource.RLIMIT_NOFILE)
+    hard_limit = before[1]
+
+    def build() -> compose.ManagedServer:
+        raise RuntimeError(resource.getrlimit(resource.RLIMIT_NOFILE)[0])
+
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit - 1, hard_limit))
+    try:
+        with pytest.raises(RuntimeError, match=f"^{hard_limit}$"):
+            await compose._serve(build, SETTINGS)
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, before)
 
 
 async def test_a_bug_keeps_its_traceback() -> None:
