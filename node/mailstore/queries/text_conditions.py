@@ -107,6 +107,7 @@ class TextFilter:
         self.conditions: list[TextCondition] = []
         self.node_count = 0
         self._root = self._parse(root)
+        self.conditions = list(dict.fromkeys(self.conditions))
 
     def select(self, numbers: set[int]) -> tuple[set[int], set[int]]:
         """Return the messages that certainly match, and those that possibly or certainly match."""
@@ -133,7 +134,7 @@ class TextFilter:
                 return _Node(kind, tuple(map(self._parse, getattr(node, kind).filters)))
             case "header" | "text":
                 conditions, is_open = parse_text_conditions(node)
-                self.conditions += [each for each in conditions if each not in self.conditions]
+                self.conditions += conditions
                 return _Node(kind, conditions=tuple(conditions), is_open=is_open)
             case _:
                 return _Node("implied") if node == self._implied else _Node("other", is_open=True)
