@@ -1,12 +1,11 @@
 """The SQLite file that holds the search index of one replica.
 
 One thread writes to the file and another reads it, each through its own connection. All methods
-block on the disk and may raise any of INDEX_ERRORS.
+block on the disk and may raise IndexDamagedError, sqlite3.Error or OSError.
 """
 
 from __future__ import annotations
 
-import sqlite3
 import struct
 import sys
 import unicodedata
@@ -24,9 +23,15 @@ from mailraft.node.search_index.checksums import IndexDamagedError, add_checksum
 from mailraft.node.search_index.chunks import Chunk, ChunkRow, TextPart
 from mailraft.node.search_index.history import IndexedAccount
 
+try:
+    import sqlite3
+except ImportError:  # Python can be built without SQLite, and a node then runs without an index.
+    HAS_SQLITE = False
+else:
+    HAS_SQLITE = True
+
 # Increase this after any change to the tables or to the encoding of their values.
 FORMAT_VERSION = 1
-INDEX_ERRORS = (IndexDamagedError, sqlite3.Error, OSError)
 
 _BUSY_TIMEOUT_S = 1.0
 _CACHE_KIB = 512
@@ -62,6 +67,11 @@ def compute_version() -> int:
     """Return a number that differs between any two programs that would store different values."""
     rules = FORMAT_VERSION, message_text.TEXT_VERSION, unicodedata.unidata_version, sys.byteorder
     return zlib.crc32(repr(rules).encode()) >> 1 or 1
+
+
+def is_transient(error: Exception) -> bool:
+    """Return whether a read failed for a reason other than damage, such as a lack of files."""
+    return isinstance(error, sqlite3.OperationalError)
 
 
 def list_files(path: Path) -> list[Path]:

@@ -13,8 +13,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import shutil
-import sqlite3
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Generator, Iterable
@@ -32,11 +30,16 @@ from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.mailstore.queries.text_conditions import TextFilter
 from mailraft.node.replica.shard import Replica
-from mailraft.node.search_index import history, indexer
+from mailraft.node.search_index import database, history, indexer
 from mailraft.node.search_index.database import IndexReader, IndexWriter
 from mailraft.node.search_index.lookup import IndexLookup
 from mailraft.node.search_index.pacing import IndexPacer
-from mailraft.node.search_index.shard_file import IndexThreads, ShardFile, list_stored_shards
+from mailraft.node.search_index.shard_file import (
+    IndexThreads,
+    ShardFile,
+    delete_directory,
+    list_stored_shards,
+)
 
 log = logging.getLogger(__name__)
 
@@ -138,7 +141,9 @@ class SearchIndex:
         *,
         enabled: bool,
     ) -> None:
-        self.enabled, self.pacer = enabled, IndexPacer()
+        if enabled and not database.HAS_SQLITE:
+            log.warning("the search index is off, because this Python has no sqlite3 module")
+        self.enabled, self.pacer = enabled and database.HAS_SQLITE, IndexPacer()
         self._directory, self._store = data_dir / INDEX_DIRECTORY, store
         self._replicas, self._metrics = replicas, metrics
         self._threads = IndexThreads()
@@ -150,12 +155,14 @@ class SearchIndex:
         # The account that was last searched without a complete index gets every second turn.
         self._wanted: tuple[GroupId, bytes] | None = None
         self._turns = 0
-        if enabled:
+        if self.enabled:
             for group in list_stored_shards(self._directory):
                 self._add_shard(group)
         else:
-            shutil.rmtree(self._directory, ignore_errors=True)
+            delete_directory(self._directory)
         self.refresh()
+        for shard in self._shards.values():
+            shard.file.open_existing()
         # The functions copy the shards first, because metrics may be read on another thread.
         shards = self._shards.values()
         metrics.index_pending.set_function(lambda: sum(s.count_pending() for s in list(shards)))
@@ -444,12 +451,11 @@ class SearchIndex:
         deletions = shard.file.deletions
         try:
             return await shard.file.read(function)
-        # A lack of file descriptors, for example, is no reason to discard the index.
-        except sqlite3.OperationalError as error:
-            self._metrics.index_errors.inc()
-            log.warning("cannot read the search index: %s", error)
         except Exception as error:  # noqa: BLE001 - the search continues without the index
-            if shard.file.deletions == deletions:
+            if database.is_transient(error):
+                self._metrics.index_errors.inc()
+                log.warning("cannot read the search index: %s", error)
+            elif shard.file.deletions == deletions:
                 self._fail(shard, error)
         return None
 

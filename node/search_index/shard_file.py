@@ -7,6 +7,7 @@ import logging
 import re
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
 
@@ -26,6 +27,25 @@ def list_stored_shards(directory: Path) -> set[GroupId]:
     return {int(found[1]) for each in directory.glob("*") if (found := _FILE_NAME.match(each.name))}
 
 
+def delete_directory(directory: Path) -> None:
+    """Delete all index files in a directory, and the directory unless it is a link or a mount."""
+    for group in list_stored_shards(directory):
+        _delete_files(_build_path(directory, group))
+    with suppress(OSError):
+        directory.rmdir()
+
+
+def _build_path(directory: Path, group: GroupId) -> Path:
+    return directory / f"shard-{group}.sqlite"
+
+
+def _delete_files(path: Path) -> None:
+    try:
+        database.delete_files(path)
+    except OSError as error:
+        log.error("cannot delete %s: %s. Delete it manually", path, error)  # noqa: TRY400
+
+
 class IndexThreads:
     """The thread that writes all index files of a node, and the thread that searches them."""
 
@@ -43,7 +63,7 @@ class ShardFile:
     """The index file of one shard. It can be read once the writer has checked its version."""
 
     def __init__(self, directory: Path, group: GroupId, threads: IndexThreads) -> None:
-        self._path, self._threads = directory / f"shard-{group}.sqlite", threads
+        self._path, self._threads = _build_path(directory, group), threads
         self._writer: IndexWriter | None = None
         self._reader: IndexReader | None = None
         self.deletions = 0  # Work that was started before a deletion must not be continued.
@@ -73,6 +93,14 @@ class ShardFile:
         if self._writer is None:
             return None
         return await asyncio.wrap_future(self._threads.reader.submit(self._read, function))
+
+    def open_existing(self) -> None:
+        """Start to open the file, if it exists, so that searches can use it before any update.
+
+        An error is ignored here, because the first update encounters it again.
+        """
+        if self._path.exists():
+            self._threads.writer.submit(self.open_writer)
 
     def close(self) -> None:
         """Close the file after the work that is already queued for the threads."""
@@ -105,6 +133,5 @@ class ShardFile:
     def _delete(self) -> None:
         try:
             self._close()
-            database.delete_files(self._path)
-        except database.INDEX_ERRORS as error:
-            log.error("cannot delete %s: %s. Delete it manually", self._path, error)  # noqa: TRY400
+        finally:
+            _delete_files(self._path)

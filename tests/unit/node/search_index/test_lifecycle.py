@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import random
 import shutil
+import subprocess
+import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -47,7 +49,7 @@ async def restart_without_index(node: IndexedNode) -> Path:
 
 
 async def restart_with_index(node: IndexedNode, kept: Path) -> None:
-    """Restart the node with an old index, and open that without updating any account."""
+    """Restart the node with an old index, and queue its accounts without updating any."""
     await node.stop()
     shutil.move(kept, node.index_path.parent)
     await node.start()
@@ -169,6 +171,48 @@ async def test_changes_are_collected_unless_a_search_needs_them(
     monkeypatch.setattr(manager, "COLLECT_S", 0)
     await node.append([make_message("apple")])
     await wait_until(lambda: node.read_metric("messages_total") == 6)
+
+
+async def test_a_restarted_node_uses_its_index_before_any_update(node: IndexedNode) -> None:
+    """Searches do not wait for the background task, which is slow on a busy node."""
+    ids = await node.append([make_message("apple")])
+    await node.index.fill()
+    await node.stop()
+    await node.start()
+    node.index._threads.writer.submit(int).result()
+    node.texts_read = 0
+    assert (await node.find("apple"), node.texts_read) == (set(ids), 0)
+
+
+async def test_a_disabled_index_is_deleted_behind_a_symbolic_link(node: IndexedNode) -> None:
+    """No text remains if an operator has moved the index to another disk."""
+    await node.append([make_message("apple")])
+    await node.index.fill()
+    await node.stop()
+    moved = node.index_path.parent.rename(node.directory.with_name("moved"))
+    node.index_path.parent.symlink_to(moved)
+    await node.start(enabled=False)
+    assert not list(moved.iterdir())
+
+
+_WITHOUT_SQLITE = """
+import pathlib, sys
+sys.modules["_sqlite3"] = None
+from prometheus_client import CollectorRegistry
+import mailraft.cluster.control.member
+from mailraft.node.common.metrics import NodeMetrics
+from mailraft.node.search_index.manager import SearchIndex
+metrics = NodeMetrics(CollectorRegistry())
+print(SearchIndex(pathlib.Path(sys.argv[1]), None, list, metrics, enabled=True).enabled)
+"""
+
+
+def test_a_python_without_sqlite_runs_without_the_index(tmp_path: Path) -> None:
+    """Such a Python could run a node of release 0.4.0, so it must still be able to."""
+    command = [sys.executable, "-c", _WITHOUT_SQLITE, tmp_path]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert result.stdout == "False\n", result.stderr
+    assert "has no sqlite3 module" in result.stderr
 
 
 async def test_other_folding_rules_replace_the_index(
