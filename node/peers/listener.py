@@ -281,6 +281,8 @@ class _Connection(asyncio.Protocol):
 
     def _deliver_frames(self) -> None:
         """Deliver the complete frames, or as many as the runtime has capacity for."""
+        if not self._peer:
+            return  # The stream was closed because of a malformed frame.
         try:
             while self._runtime.has_capacity:
                 payload = self._decoder.next_frame()

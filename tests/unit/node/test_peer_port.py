@@ -14,6 +14,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import grpc
 import pytest
@@ -25,7 +26,7 @@ from hostile_ports import create_tls_context
 from mailraft.cluster.ops.certs import authority
 from mailraft.cluster.ops.certs.authority import Step
 from mailraft.cluster.ops.local import ports
-from mailraft.internal.v1 import peer_service_pb2_grpc, raft_pb2
+from mailraft.internal.v1 import peer_service_pb2, peer_service_pb2_grpc, raft_pb2
 from mailraft.node.common.interfaces import Peer
 from mailraft.node.common.metrics import NodeMetrics
 from mailraft.node.consensus.messages import FrameReceived, PeerDown, PeerUp
@@ -353,6 +354,26 @@ async def test_a_malformed_frame_closes_the_stream(nodes: TwoNodes) -> None:
             writer.write(valid + malformed + valid)
             await wait_disconnected(reader)
         assert nodes.numbers == [1]
+
+
+@with_nodes("plain")
+async def test_no_frame_follows_a_malformed_one_after_back_pressure(nodes: TwoNodes) -> None:
+    """Buffered frames are dropped if the malformed frame is read while the stream is paused."""
+    receiver = SimpleNamespace(runtime=nodes.runtime, deliver=Mock())
+    connection = listener._Connection(receiver)
+    transport = Mock(is_closing=lambda: transport.abort.called)
+    transport.abort.side_effect = lambda: asyncio.get_running_loop().call_soon(
+        connection.connection_lost, None
+    )
+    connection.connection_made(transport)
+    connection.accept(peer_service_pb2.HelloReply(), 1, 1)
+    valid = encode_frame(raft_pb2.ExchangeRequest(envelopes=[{"term": 1}]).SerializeToString())
+    nodes.runtime.capacity.clear()
+    connection.data_received(valid + encode_frame(b"\xff"))
+    nodes.runtime.capacity.set()
+    connection.data_received(valid)  # TLS can pass on decrypted bytes after reading was paused.
+    await connection.run()
+    assert receiver.deliver.call_count == 1
 
 
 @with_nodes("tls", "asyncio")
