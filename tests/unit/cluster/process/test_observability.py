@@ -7,6 +7,7 @@ import re
 import shutil
 import subprocess
 from collections.abc import AsyncIterator
+from contextlib import aclosing
 from pathlib import Path
 
 import grpc
@@ -138,6 +139,9 @@ async def test_the_metrics_of_a_node_and_a_router(nodes: ThreeNodes) -> None:
             await wait_until(
                 lambda: scrape_registry(routing).total(errors_metric, code="NOT_FOUND") == 1
             )
+            async with aclosing(mail.watch(["alice"])) as events:
+                await anext(events)
+                assert scrape_registry(routing).total("mailraft_rpc_streams_open") >= 1
             at_router, at_client = scrape_registry(routing), scrape_registry(calling)
     finally:
         await router.stop(drain_s=0, grace_s=0.1)
@@ -155,7 +159,7 @@ async def test_the_metrics_of_a_node_and_a_router(nodes: ThreeNodes) -> None:
     }
     assert leader.total("mailraft_shard_log_bytes", shard="1") > 0
     assert leader.total("mailraft_disk_free_bytes") > 0
-    assert leader.total("mailraft_rpc_streams_open") >= 4  # Two from each peer.
+    assert leader.total("mailraft_peer_transport") == 2  # One link to each peer.
     for scrape in (leader, at_router, at_client):
         exported = {name for name in scrape.samples if not name.endswith("_created")}
         assert exported <= metrics_page.list_series_names()
