@@ -719,6 +719,10 @@ class UnimplementedError(MailraftError):
     code = grpc.StatusCode.UNIMPLEMENTED
 
 
+# A server that is older than a method leaves the response to gRPC, which sends no reason.
+_by_code[grpc.StatusCode.UNIMPLEMENTED] = UnimplementedError
+
+
 class InternalError(MailraftError):
     """The server encountered an internal error; the metadata has the incident ID for its log."""
 

@@ -28,9 +28,7 @@ class FlagCalls(ClientBase):
         request = pb.ListFlagsRequest(account_id=account_id, uid_set=uid_set)
         try:
             response: pb.ListFlagsResponse = await self._read(request, args)
-        except errors.MailraftError as error:
-            if error.code is not errors.UnimplementedError.code:
-                raise
+        except errors.UnimplementedError:
             # The node or the router is older than 0.5.0.
             fallback = pb.BatchGetMessagesRequest(
                 account_id=account_id,

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
-import grpc
-
 from mailraft.cluster.ops.nodes import NodePool, NodeResponses
 from mailraft.cluster.ops.status import ResourceNotFoundError
 from mailraft.internal.v1 import search_index_service_pb2 as pb
@@ -121,7 +119,7 @@ def _explain_absence(error: errors.MailraftError | None) -> tuple[str, str]:
     """
     if error is None:
         return ABSENT, "the replica is not running on this node"
-    if error.code is grpc.StatusCode.UNIMPLEMENTED:
+    if isinstance(error, errors.UnimplementedError):
         return UNSUPPORTED, "the node is older than 0.5.0 and has no search index"
     if isinstance(error, errors.UnavailableError | errors.TimedOutError):
         return UNREACHABLE, "the node does not respond"

@@ -150,6 +150,12 @@ async def test_an_error_crosses_a_grpc_call() -> None:
     assert error.detail == sent.detail
 
 
+def test_a_method_that_the_server_lacks_is_an_unimplemented_error() -> None:
+    """GRPC's own UNIMPLEMENTED, which an older server returns without details, has the class."""
+    status = status_pb2.Status(code=grpc.StatusCode.UNIMPLEMENTED.value[0], message="not found")
+    assert isinstance(errors.from_status(status), errors.UnimplementedError)
+
+
 async def test_transport_error_has_no_reason() -> None:
     """A refused connection becomes a plain UnavailableError without a reason."""
     async with grpc.aio.insecure_channel("127.0.0.1:1") as channel:
