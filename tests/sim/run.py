@@ -7,7 +7,6 @@ import sys
 import time
 from collections import Counter
 from concurrent.futures import ProcessPoolExecutor
-from functools import partial
 
 from tests.sim.histories import History, run_history
 from tests.sim.shrink import shrink
@@ -34,10 +33,10 @@ def count_events(history: History) -> Counter[str]:
     )
 
 
-def run_chunk(first: int, *, end: int) -> tuple[Counter[str], str]:
-    """Run one chunk of seeds from `first`, and return its counts and any failure report."""
+def run_chunk(seeds: range) -> tuple[Counter[str], str]:
+    """Run the histories of some seeds, and return their counts and any failure report."""
     counts: Counter[str] = Counter()
-    for seed in range(first, min(first + CHUNK, end)):
+    for seed in seeds:
         try:
             counts += count_events(run_history(seed))
         except Exception:  # noqa: BLE001 - whatever it was, it is tried again with fewer faults
@@ -59,8 +58,9 @@ def main(argv: list[str]) -> int:
     start_s = time.monotonic()
     counts: Counter[str] = Counter()
     with ProcessPoolExecutor(options.workers) as pool:
-        chunks = range(options.seed0, end, CHUNK)
-        for chunk_counts, failure in pool.map(partial(run_chunk, end=end), chunks):
+        firsts = range(options.seed0, end, CHUNK)
+        chunks = [range(first, min(first + CHUNK, end)) for first in firsts]
+        for chunk_counts, failure in pool.map(run_chunk, chunks):
             counts += chunk_counts
             if failure:
                 pool.shutdown(wait=False, cancel_futures=True)

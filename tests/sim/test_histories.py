@@ -10,12 +10,14 @@ from pathlib import Path
 import pytest
 from tests.sim.histories import run_history
 from tests.sim.mutation import COMMIT_BEFORE_OWN_FLUSH, apply_mutant
-from tests.sim.run import CHUNK, run_chunk
+from tests.sim.run import run_chunk
 from tests.sim.shrink import shrink
 
 SEEDS = int(os.environ.get("MAILRAFT_SIM_SEEDS", "100"))
 SEED0 = int(os.environ.get("MAILRAFT_SIM_SEED0", "0"))
-# A chunk of histories is meaningful only if it averages at least this much activity.
+# A chunk of histories is meaningful only if it averages at least this much activity. Single
+# histories vary widely, so a chunk needs this many of them for a stable average.
+CHUNK = 10
 ACKNOWLEDGED_MIN, POWER_CUTS_MIN, ELECTIONS_MIN = 100, 2, 3
 LEASE_READS_MIN = 5
 
@@ -30,7 +32,7 @@ def test_every_history_is_safe_and_recovers(first: int) -> None:
     faults are power failures, partitions, loss, reordering, paused nodes, skewed clocks, leadership
     transfers and membership changes.
     """
-    counts, failure = run_chunk(first, end=min(first + CHUNK, SEED0 + SEEDS))
+    counts, failure = run_chunk(range(first, min(first + CHUNK, SEED0 + SEEDS)))
     if failure:
         pytest.fail(failure)
     histories = counts["histories"]
