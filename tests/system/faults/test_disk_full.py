@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import shutil
 import subprocess
@@ -63,10 +64,16 @@ class SmallDiskChild(ChildProcess):
 
     def fill(self, left_bytes: int) -> None:
         """Grow a ballast file until only `left_bytes` are free."""
-        free_bytes = shutil.disk_usage(self.disk).free
         with (self.disk / BALLAST).open("ab") as ballast:
-            size_bytes = ballast.tell()
-            os.posix_fallocate(ballast.fileno(), size_bytes, max(1, free_bytes - left_bytes))
+            while (excess_bytes := shutil.disk_usage(self.disk).free - left_bytes) > 0:
+                try:
+                    os.posix_fallocate(ballast.fileno(), ballast.tell(), excess_bytes)
+                except OSError as error:
+                    # The node may have taken some of the space since it was measured.
+                    if error.errno != errno.ENOSPC:
+                        raise
+                else:
+                    return
 
     @contextmanager
     def keep(self) -> Iterator[None]:
