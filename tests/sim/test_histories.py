@@ -23,6 +23,7 @@ LEASE_READS_MIN = 5
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(180)
 @pytest.mark.parametrize("first", range(SEED0, SEED0 + SEEDS, CHUNK))
 def test_every_history_is_safe_and_recovers(first: int) -> None:
     """All safety properties hold during random faults, and the cluster recovers afterwards.
