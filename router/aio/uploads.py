@@ -50,17 +50,20 @@ async def upload(
         timeout_s = None if deadline_s is None else plan.timeout_s
         try:
             return await _send_stream(nodes, node, header, buffer, timeout_s)
-        except LostError as error:
+        except errors.MailraftError as error:
+            if buffer.source_failed:
+                raise _NotReplayableError(error) from None
             if buffer.is_replayable:
                 raise
-            unknown = errors.CommitUnknownError(
-                f"the upload was interrupted, and its outcome is unknown: {error.message}"
-            )
-            raise _NotReplayableError(unknown) from None
-        except errors.MailraftError as error:
-            if buffer.source_failed or not buffer.is_replayable:
-                raise _NotReplayableError(error) from None
-            raise
+            # The retry loop will not see this error. Without the leader that it names, the caller
+            # would resume the upload at the same node again and again.
+            nodes.balancer.record_failure(shard, plan.endpoint.address, error)
+            if isinstance(error, LostError):
+                unknown = errors.CommitUnknownError(
+                    f"the upload was interrupted, and its outcome is unknown: {error.message}"
+                )
+                raise _NotReplayableError(unknown) from None
+            raise _NotReplayableError(error) from None
 
     end_s = deadline_s or time.monotonic() + UPLOAD_START_S
     try:

@@ -6,12 +6,14 @@ import asyncio
 import hashlib
 import io
 from collections.abc import AsyncIterator
+from pathlib import Path
 
 import pytest
 from tests.unit.client.fake_store import FakeStore, serve_store
 
 from mailraft.client import AsyncClient, Client, NewMessage
 from mailraft.wire import errors, limits
+from three_nodes import run_three_nodes, wait_until
 
 LARGE = hashlib.shake_128(b"large").digest(3 * limits.UPLOAD_ABOVE_BYTES)
 CHUNKS = len(LARGE) // limits.CHUNK_BYTES
@@ -88,3 +90,16 @@ async def test_an_upload_has_a_limit(store: FakeStore) -> None:
     detail = raised.value.detail
     assert isinstance(detail, errors.MessageTooLargeError.detail_type)
     assert detail.upload_max_bytes == limits.UPLOAD_MAX_BYTES
+
+
+@pytest.mark.slow
+async def test_a_large_upload_finds_a_new_leader(tmp_path: Path) -> None:
+    """An upload learns the new leader even if it is rejected after too many chunks to replay."""
+    async with run_three_nodes(tmp_path) as nodes, nodes.client() as mail:
+        await mail.create_account("alice")
+        await mail.upload("alice", LARGE)
+        former = nodes.leader
+        node = nodes.running[former]
+        assert await node._runtime.transfer(1, deadline_s=node.now_s() + 20)
+        await wait_until(lambda: nodes.leader not in {0, former})
+        assert await mail.upload("alice", LARGE[1:], deadline_s=10)
