@@ -13,6 +13,7 @@ from tests.system.faults.rows import verify_run
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.slow]
 
+ELECTION_DEADLINE_S = 30.0
 CUT_S = 6.0
 
 
@@ -43,8 +44,10 @@ async def test_partition(proxied: ProxiedCluster, kind: str) -> None:
     async with Load(proxied, seed=40 + PARTITIONS.index(kind)) as load:
         await load.wait_for_more(200)
         for _ in range(2):
-            leader = await proxied.leader_of(1)
-            assert leader is not None
+            async with asyncio.timeout(ELECTION_DEADLINE_S):
+                # The controller moves leaders back after a partition, so there may be none.
+                while (leader := await proxied.leader_of(1)) is None:  # noqa: ASYNC110
+                    await asyncio.sleep(0.05)
             others = [node for node in proxied.nodes if node != leader]
             with load.history.fault():
                 await proxied.network.cut(directions(kind, leader, others))
