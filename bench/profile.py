@@ -46,9 +46,9 @@ LIBRARIES: Final = {
     "": "other",
 }
 COMPONENTS: Final = ("Python", "kernel", "RocksDB", "gRPC", "protobuf", "native core", "other")
-# Write categories by thread name. Writes of other threads count as write-ahead log.
+# Write categories by thread name. Other threads write the log and the search index.
 WRITERS: Final = {"rocksdb:high": "blob files and tables", "rocksdb:low": "compaction"}
-LOG: Final = "write-ahead log"
+LOG: Final = "write-ahead log and search index"
 PERF_DEADLINE_S: Final = 60.0
 # This is longer than a slice of the comparison, because perf can take seconds to attach.
 SLICE_S: Final = 5.0
