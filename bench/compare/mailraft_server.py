@@ -127,7 +127,7 @@ class MailraftServer(PeerServer):
 
 
 def describe_core(python: str) -> str:
-    """Say whether an installation uses the native core, which it does not if the build is stale."""
+    """Report whether an installation uses the native core, which a stale build prevents."""
     lines = read_output(python, "-P", "-m", "mailraft.cluster.cli", "version")
     return next((line for line in lines if line.startswith("core:")), "core: python")
 

@@ -63,7 +63,7 @@ class LeaderLease:
         return raft_pb2.TimeoutNow(lease_number=self._get_id()[1])
 
     def restart(self) -> None:
-        """Ask for promises for a new lease, if the lease was given up for a transfer that ended."""
+        """Request promises for a new lease, if the last was given up for a transfer that ended."""
         term, number = self._get_id()
         if self._given_up == (term, number):
             self._restarted = (term, number + 1)

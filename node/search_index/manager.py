@@ -147,14 +147,14 @@ class SearchIndex:
         self._directory, self._store = data_dir / INDEX_DIRECTORY, store
         self._replicas, self._metrics = replicas, metrics
         self._threads = IndexThreads()
-        self._shards: dict[GroupId, _ShardIndex] = {}  # In the order of their next turns.
-        self._wakeup, self._turn_lock = asyncio.Event(), asyncio.Lock()
+        self._shards: dict[GroupId, _ShardIndex] = {}  # In round-robin order.
+        self._wakeup, self._update_lock = asyncio.Event(), asyncio.Lock()
         self._collect_timer: asyncio.TimerHandle | None = None
         self._paused = self._is_low_on_space = False
         self._fills = 0  # The number of running calls of `fill`.
-        # The account that was last searched without a complete index gets every second turn.
+        # The account that was last searched without a complete index gets every second update.
         self._wanted: tuple[GroupId, bytes] | None = None
-        self._turns = 0
+        self._update_count = 0
         if self.enabled:
             for group in list_stored_shards(self._directory):
                 self._add_shard(group)
@@ -184,9 +184,9 @@ class SearchIndex:
             await asyncio.sleep(START_DELAY_S)
             self.pacer.begin_backlog()
             while True:
-                async with self._turn_lock:
+                async with self._update_lock:
                     self._wakeup.clear()
-                    if self._paused or await self._take_turn(indexer.UPDATE_MESSAGES_MAX) is None:
+                    if self._paused or await self._run_update(indexer.UPDATE_MESSAGES_MAX) is None:
                         break
 
     def close(self) -> None:
@@ -206,12 +206,12 @@ class SearchIndex:
         added, limit = 0, math.inf if messages_max is None else messages_max
         self._fills += 1
         try:
-            async with self._turn_lock:
+            async with self._update_lock:
                 for shard in self._shards.values():
                     shard.clear_error()
                 while added < limit:
                     self._queue_changed()
-                    count = await self._take_turn(
+                    count = await self._run_update(
                         int(min(limit - added, indexer.UPDATE_MESSAGES_MAX))
                     )
                     if count is None:
@@ -367,14 +367,14 @@ class SearchIndex:
 
     # ---- Working ---------------------------------------------------------------------------------
 
-    async def _take_turn(self, messages_max: int) -> int | None:
+    async def _run_update(self, messages_max: int) -> int | None:
         """Do one task of the next shard, and return the messages added, or None without a task."""
         self.refresh()
-        self._turns += 1
+        self._update_count += 1
         group = next((group for group, shard in self._shards.items() if shard.has_work), None)
         if group is None:
             return None
-        if self._wanted is not None and self._turns % 2:
+        if self._wanted is not None and self._update_count % 2:
             wanted_group, prefix = self._wanted
             wanted = self._shards.get(wanted_group)
             if wanted is not None and wanted.has_work and prefix in wanted.pending:

@@ -159,7 +159,7 @@ def is_hedgeable(destination: Destination, method: ApiMethod) -> bool:
 
 
 def _prefers_leader(topology: ClusterTopology, options: common_pb2.ReadOptions) -> bool:
-    """Return True for a LINEARIZABLE or LEASE read, for which a follower would ask the leader."""
+    """Return True for a LINEARIZABLE or LEASE read, for which a follower would call the leader."""
     level = options.consistency
     if not level and not options.min_state:  # With min_state, an unset level means SESSION.
         level = topology.policy.default_consistency

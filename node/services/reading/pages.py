@@ -43,7 +43,7 @@ class _MailboxState:
 
 
 class PageSlot(NamedTuple):
-    """The place of a page in the cache, and the version of the mailbox at which it is read."""
+    """The key of a page in the cache, and the version of the mailbox at which it is read."""
 
     key: Hashable
     mailbox: _MailboxState

@@ -38,7 +38,7 @@ async def held(imap_client: ImapTestClient, monkeypatch: pytest.MonkeyPatch) -> 
     search = HeldSearch()
     monkeypatch.setattr(ReadScheduler, "wait_for_slice", search.hold)
     monkeypatch.setattr(disconnect, "CHECK_INTERVAL_S", 0.01)
-    # With the usual deadline, the timeout of an attempt would cancel the handler too.
+    # With the default deadline, the timeout of an attempt would cancel the handler too.
     without_timeout = partialmethod(AsyncClient.search_uids, deadline_s=3 * RESPONSE_TIMEOUT_S)
     monkeypatch.setattr(AsyncClient, "search_uids", without_timeout)
     imap_client.send("s SEARCH BODY word\r\n")

@@ -41,7 +41,7 @@ async def test_a_read_under_a_lease_does_not_wait() -> None:
 
 
 async def test_a_read_under_a_lease_waits_for_committed_entries() -> None:
-    """A read sees every committed entry, because a follower may already have shown it."""
+    """A read sees every committed entry, because a follower may already have served it."""
     replica = new_leaseholder(12)
     assert replica.read_under_lease() is None
     reads = [await begin_read(replica) for _ in range(2)]

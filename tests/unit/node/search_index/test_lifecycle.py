@@ -53,7 +53,7 @@ async def restart_with_index(node: IndexedNode, kept: Path) -> None:
     await node.stop()
     shutil.move(kept, node.index_path.parent)
     await node.start()
-    await node.index._take_turn(0)
+    await node.index._run_update(0)
 
 
 @pytest.mark.parametrize("deletion", ["purge", "account", "interrupted", "unnoticed"])
