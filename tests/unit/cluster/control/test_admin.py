@@ -62,6 +62,9 @@ class _FakeController:
     def check_leader(self) -> None:
         """Accept the call, because this fake is always the leader."""
 
+    async def refresh_observation(self) -> ClusterObservation:
+        return self.observation
+
     def stub(self, _: int) -> _FakeController:
         return self
 
