@@ -1,0 +1,68 @@
+"""The actions that a run of Sieve scripts produces, and that its caller executes."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, slots=True)
+class Store:
+    """Store the message in a mailbox, as `keep`, the implicit keep and `fileinto` do.
+
+    `mailbox` is a path with "/" as the separator, and is "INBOX" for a keep. A mailbox that matches
+    `mailbox_id` (RFC 9042) or `special_use` (RFC 8579) takes precedence over it. `flags` are IMAP
+    flags, such as "\\Seen" or "$Label1". `header` replaces the header of the message, including the
+    empty line that ends it, and is None unless editheader had changed it before this action.
+    """
+
+    mailbox: str
+    flags: tuple[str, ...] = ()
+    create: bool = False
+    mailbox_id: str = ""
+    special_use: str = ""
+    header: bytes | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Redirect:
+    """Forward the message to an address. `header` has the same meaning as in `Store`."""
+
+    address: str
+    header: bytes | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Reject:
+    """Refuse the message (RFC 5429). `in_protocol` is true for `ereject`."""
+
+    reason: str
+    in_protocol: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Vacation:
+    """Send an automatic reply (RFC 5230), if the message and its sender may be answered.
+
+    The caller makes that decision. `handle` identifies the reply for `interval_s`, and is derived
+    from the arguments if the script gives none. `subject` and `sender` are None if the script
+    leaves them to the defaults.
+    """
+
+    reason: str
+    handle: str
+    interval_s: int
+    subject: str | None = None
+    sender: str | None = None
+    addresses: tuple[str, ...] = ()
+    is_mime: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class MarkDuplicate:
+    """Remember a key for `lifetime_s`, so that later `duplicate` tests (RFC 7352) find it."""
+
+    key: str
+    lifetime_s: int
+
+
+Action = Store | Redirect | Reject | Vacation | MarkDuplicate
