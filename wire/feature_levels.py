@@ -45,6 +45,8 @@ MODSEQ_FLOOR = 4
 PASSWORD_SCHEMES = 4
 # Nodes accept the consistency level LEASE, and leaders serve such reads under a lease.
 LEASE_READS = 4
+# The cluster settings include a default quota for new accounts.
+DEFAULT_QUOTA = 4
 # This table maps each feature level to the release that introduced it.
 VERSIONS = MappingProxyType({1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0"})
 
@@ -83,6 +85,10 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.internal.v1.DoChore.keep_modseq_floor": MODSEQ_FLOOR,
         "mailraft.internal.v1.SetPassword.if_hash": PASSWORD_SCHEMES,
         "mailraft.v1.Consistency.CONSISTENCY_LEASE": LEASE_READS,
+        "mailraft.v1.Settings.default_max_bytes": DEFAULT_QUOTA,
+        "mailraft.v1.Settings.default_max_messages": DEFAULT_QUOTA,
+        "mailraft.v1.LevelPolicy.default_max_bytes": DEFAULT_QUOTA,
+        "mailraft.v1.LevelPolicy.default_max_messages": DEFAULT_QUOTA,
     }
 )
 # This table lists the additions that need no feature level, each with the reason.

@@ -22,8 +22,8 @@ class AccountCalls(ClientBase):
         self,
         account_id: str,
         *,
-        max_bytes: int = 0,
-        max_messages: int = 0,
+        max_bytes: int | None = None,
+        max_messages: int | None = None,
         attributes: Mapping[str, str] | None = None,
         undelete_window_ms: int = 0,
         **args: Unpack[WriteArgs],
@@ -31,8 +31,8 @@ class AccountCalls(ClientBase):
         """Create an account with its INBOX, and return the account.
 
         `account_id` is 1 to 255 bytes of UTF-8 and is not normalized. `max_bytes` and
-        `max_messages` set the quota; 0 means unlimited. `attributes` are stored but not
-        interpreted.
+        `max_messages` set the quota; 0 means unlimited. If neither is given, the account gets the
+        cluster's default quota. `attributes` are stored but not interpreted.
 
         Raises AccountExistsError.
         """

@@ -135,7 +135,7 @@ class AccountImport:
     async def _write(self, entry: PasswdEntry, account: str, stored: str, *, exists: bool) -> None:
         if not exists:
             await self._client.create_account(
-                account, max_bytes=entry.max_bytes or 0, max_messages=entry.max_messages or 0
+                account, max_bytes=entry.max_bytes, max_messages=entry.max_messages
             )
         elif (entry.max_bytes, entry.max_messages) != (None, None):
             await self._client.update_account(

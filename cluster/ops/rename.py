@@ -86,6 +86,7 @@ class AccountRename:
         self._operator = self._operator.for_incarnation(self._old, account.incarnation)
         await self._client.create_account(
             self._new,
+            max_bytes=0,  # The default quota could be too small for the copy.
             attributes=account.attributes,
             undelete_window_ms=account.undelete_window_ms,
         )

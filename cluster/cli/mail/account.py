@@ -55,8 +55,8 @@ async def create(
     account: AccountArgument,
     max_bytes: MaxBytesOption = None,
     max_messages: Annotated[
-        int, typer.Option(min=0, help="Message count quota; 0 means unlimited.")
-    ] = 0,
+        int | None, typer.Option(min=0, help="Message count quota; 0 means unlimited.")
+    ] = None,
     password_stdin: Annotated[
         bool,
         typer.Option("--password-stdin", help="Read the account's password from standard input."),
@@ -64,12 +64,15 @@ async def create(
 ) -> None:
     """Create an account with its INBOX.
 
+    Without --max-bytes and --max-messages, the account gets the quota of the cluster settings
+    default_max_bytes and default_max_messages.
+
     Example: mailraft account create alice --max-bytes 5G
     """
     hashed = login.read_hash(account, stdin=True) if password_stdin else ""
     aliases = await references.load_for_warnings(session)
     created = await session.client.create_account(
-        account, max_bytes=max_bytes or 0, max_messages=max_messages
+        account, max_bytes=max_bytes, max_messages=max_messages
     )
     if hashed:
         await session.client.set_password(account, hashed)

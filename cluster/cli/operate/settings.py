@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from mailraft.cluster.cli import describe
-from mailraft.cluster.cli.quantities import parse_duration_ms
+from mailraft.cluster.cli.quantities import parse_duration_ms, parse_size_bytes
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, admin_command
 from mailraft.cluster.errors import SettingsError
 from mailraft.v1 import admin_pb2
@@ -37,6 +37,21 @@ def _parse_number(text: str) -> int:
     if not text.isdecimal():
         raise ValueError("expected a number")
     return int(text)
+
+
+def _parse_size(text: str) -> int:
+    try:
+        return parse_size_bytes(text)
+    except typer.BadParameter:
+        raise ValueError("expected a size such as 500M or 5G") from None
+
+
+def _format_size(value: int) -> str:
+    """Format a size exactly, so that `settings set` accepts the result."""
+    for unit, shift in (("T", 40), ("G", 30), ("M", 20), ("K", 10)):
+        if value and value % (1 << shift) == 0:
+            return f"{value >> shift}{unit}"
+    return str(value)
 
 
 def _format_duration(value: int) -> str:
@@ -110,6 +125,12 @@ SETTINGS = (
         "whether writes may use the ack level accepted",
         _format_flag,
         _parse_flag,
+    ),
+    ClusterSetting(
+        "default_max_bytes", "storage quota of new accounts; 0: none", _format_size, _parse_size
+    ),
+    ClusterSetting(
+        "default_max_messages", "message quota of new accounts; 0: none", str, _parse_number
     ),
 )
 

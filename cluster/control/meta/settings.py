@@ -8,6 +8,7 @@ from mailraft.internal.v1 import meta_pb2
 from mailraft.node.mailstore.errors import MailstoreError, bad_field_error
 from mailraft.node.mailstore.transaction import Transaction
 from mailraft.v1 import admin_pb2, common_pb2, error_pb2
+from mailraft.wire import feature_levels
 
 DEFAULTS = admin_pb2.Settings(
     default_consistency=common_pb2.CONSISTENCY_SESSION,
@@ -17,6 +18,7 @@ DEFAULTS = admin_pb2.Settings(
     replace_after_ms=10 * 60 * 1000,
 )
 FIELDS = frozenset(each.name for each in admin_pb2.Settings.DESCRIPTOR.fields) - {"etag"}
+_QUOTA_FIELDS = frozenset({"default_max_bytes", "default_max_messages"})
 REPLICAS = frozenset({1, 3, 5, 7})
 CONCURRENT_MOVES_MAX = 64
 
@@ -42,6 +44,10 @@ def change(transaction: Transaction, command: meta_pb2.MetaCommand, _: int) -> m
             f"the settings have changed: their etag is now {format_etag(head)}",
         )
     unknown = set(request.fields) - FIELDS
+    if head.feature_level < feature_levels.DEFAULT_QUOTA:
+        # A leader that runs 0.4.0 proposes any field name, and every replica must reject these as
+        # it does.
+        unknown |= _QUOTA_FIELDS.intersection(request.fields)
     if unknown or not request.fields:
         raise bad_field_error(f"update_mask: {', '.join(sorted(unknown)) or 'empty'}")
     before = build_level_policy(head)

@@ -97,6 +97,8 @@ def build_level_policy(head: meta_pb2.MetaHeadRecord) -> cluster_pb2.LevelPolicy
         default_consistency=head.settings.default_consistency,
         default_ack=head.settings.default_ack,
         allow_accepted=head.settings.allow_accepted,
+        default_max_bytes=head.settings.default_max_bytes,
+        default_max_messages=head.settings.default_max_messages,
     )
     # Below this level a node may run 0.2.0, which changes the setting without a new epoch and
     # cannot read a saved map that contains it.

@@ -54,6 +54,11 @@ class AccountHandler:
         )
         serialized = action.SerializeToString(deterministic=True)
         fingerprint = mutations.compute_fingerprint("create_account", serialized)
+        # The default is not part of the fingerprint, because it may change before a retry.
+        if not account.HasField("quota"):
+            policy = call.node.policy()
+            action.quota_bytes = policy.default_max_bytes
+            action.quota_messages = policy.default_max_messages
         result = await mutations.commit_action(
             request, call, "create_account", action, request_fingerprint=fingerprint
         )

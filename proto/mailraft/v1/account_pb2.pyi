@@ -186,7 +186,8 @@ class CreateAccountRequest(_message.Message):
     @_builtins.property
     def account(self) -> Global___Account:
         """The initial values. Output-only fields are ignored, and account.account_id must be empty or
-        equal to field 1. If absent, the account has no quota and no attributes.
+        equal to field 1. If account.quota is absent, the account gets the cluster's default quota
+        (Settings.default_max_bytes), which is unlimited unless it was changed.
         """
 
     def __init__(

@@ -636,6 +636,8 @@ class Settings(_message.Message):
     CONCURRENT_MOVES_FIELD_NUMBER: _builtins.int
     REPLACE_AFTER_MS_FIELD_NUMBER: _builtins.int
     ETAG_FIELD_NUMBER: _builtins.int
+    DEFAULT_MAX_BYTES_FIELD_NUMBER: _builtins.int
+    DEFAULT_MAX_MESSAGES_FIELD_NUMBER: _builtins.int
     default_consistency: _common_pb2.Consistency.ValueType
     """The levels that apply if a request specifies none. If unset, they are SESSION and QUORUM."""
     default_ack: _common_pb2.AckLevel.ValueType
@@ -655,6 +657,11 @@ class Settings(_message.Message):
     """
     etag: _builtins.str
     """Output only."""
+    default_max_bytes: _builtins.int
+    """The quota of an account that is created without one; see Quota. A change does not affect
+    existing accounts. Requires feature level 4.
+    """
+    default_max_messages: _builtins.int
     def __init__(
         self,
         *,
@@ -666,10 +673,12 @@ class Settings(_message.Message):
         concurrent_moves: _builtins.int = ...,
         replace_after_ms: _builtins.int = ...,
         etag: _builtins.str = ...,
+        default_max_bytes: _builtins.int = ...,
+        default_max_messages: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_accepted", b"allow_accepted", "concurrent_moves", b"concurrent_moves", "default_ack", b"default_ack", "default_consistency", b"default_consistency", "etag", b"etag", "replace_after_ms", b"replace_after_ms", "replicas_per_shard", b"replicas_per_shard", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_accepted", b"allow_accepted", "concurrent_moves", b"concurrent_moves", "default_ack", b"default_ack", "default_consistency", b"default_consistency", "default_max_bytes", b"default_max_bytes", "default_max_messages", b"default_max_messages", "etag", b"etag", "replace_after_ms", b"replace_after_ms", "replicas_per_shard", b"replicas_per_shard", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -201,6 +201,8 @@ class LevelPolicy(_message.Message):
     DEFAULT_ACK_FIELD_NUMBER: _builtins.int
     ALLOW_ACCEPTED_FIELD_NUMBER: _builtins.int
     UNDELETE_WINDOW_MS_FIELD_NUMBER: _builtins.int
+    DEFAULT_MAX_BYTES_FIELD_NUMBER: _builtins.int
+    DEFAULT_MAX_MESSAGES_FIELD_NUMBER: _builtins.int
     default_consistency: _common_pb2.Consistency.ValueType
     """The levels that apply if a request specifies none. If unset, they are SESSION and QUORUM."""
     default_ack: _common_pb2.AckLevel.ValueType
@@ -208,6 +210,9 @@ class LevelPolicy(_message.Message):
     """Whether requests may use the acknowledgement level ACCEPTED."""
     undelete_window_ms: _builtins.int
     """See Settings.undelete_window_ms."""
+    default_max_bytes: _builtins.int
+    """See Settings.default_max_bytes and Settings.default_max_messages."""
+    default_max_messages: _builtins.int
     def __init__(
         self,
         *,
@@ -215,10 +220,12 @@ class LevelPolicy(_message.Message):
         default_ack: _common_pb2.AckLevel.ValueType = ...,
         allow_accepted: _builtins.bool = ...,
         undelete_window_ms: _builtins.int = ...,
+        default_max_bytes: _builtins.int = ...,
+        default_max_messages: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_accepted", b"allow_accepted", "default_ack", b"default_ack", "default_consistency", b"default_consistency", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_accepted", b"allow_accepted", "default_ack", b"default_ack", "default_consistency", b"default_consistency", "default_max_bytes", b"default_max_bytes", "default_max_messages", b"default_max_messages", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
