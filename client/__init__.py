@@ -12,6 +12,13 @@ protobuf messages of mailraft.v1.
 """
 
 from mailraft.client.aio.client import AsyncClient
+from mailraft.client.documents import (
+    CheckDocument,
+    DeleteDocument,
+    DocumentChange,
+    PutDocument,
+    UpdateDocument,
+)
 from mailraft.client.failures import IntegrityError, LevelNotMetError
 from mailraft.client.ids import id_of_mail
 from mailraft.client.incarnations import get_incarnation
@@ -37,8 +44,11 @@ from mailraft.wire.errors import MailraftError
 __all__ = [
     "Ack",
     "AsyncClient",
+    "CheckDocument",
     "Client",
     "Consistency",
+    "DeleteDocument",
+    "DocumentChange",
     "IntegrityError",
     "LevelNotMetError",
     "ListArgs",
@@ -49,12 +59,14 @@ __all__ = [
     "NewMessage",
     "ObjectType",
     "Page",
+    "PutDocument",
     "ReadArgs",
     "Receipt",
     "Recipient",
     "RecipientReceipt",
     "SearchArgs",
     "Session",
+    "UpdateDocument",
     "WatchList",
     "WriteArgs",
     "errors",

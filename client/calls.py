@@ -238,8 +238,9 @@ def build_append_item(
 ) -> delivery_pb2.AppendItem:
     """Return the AppendItem that appends one message to a mailbox."""
     new_message = message if isinstance(message, NewMessage) else NewMessage(message)
+    mailboxes = require_list(new_message.mailboxes, "mailboxes") or [mailbox]
     item = delivery_pb2.AppendItem(
-        targets=[to_mailbox_target(mailbox)],
+        targets=[to_mailbox_target(each) for each in mailboxes],
         keywords=require_list(new_message.keywords, "keywords"),
         deleted=new_message.deleted,
         uid=new_message.uid,

@@ -115,6 +115,7 @@ class ObjectType(enum.IntEnum):
     MAILBOX = common_pb2.OBJECT_TYPE_MAILBOX
     MESSAGE = common_pb2.OBJECT_TYPE_MESSAGE
     THREAD = common_pb2.OBJECT_TYPE_THREAD
+    DOCUMENT = common_pb2.OBJECT_TYPE_DOCUMENT  # It is reported only if `types` names it.
 
 
 class ReadLevel(TypedDict, total=False):

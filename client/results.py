@@ -35,7 +35,8 @@ class NewMessage:
 
     `internal_time` defaults to the leader's current time, and a naive datetime is taken as local
     time. `deleted` sets the \Deleted flag. `uid` preserves the UID from another server and must be
-    at least the mailbox's uid_next; 0 assigns the next UID.
+    at least the mailbox's uid_next; 0 assigns the next UID. `mailboxes` stores this message in the
+    given mailboxes instead of the mailbox of the call.
     """
 
     raw: bytes = b""
@@ -44,6 +45,7 @@ class NewMessage:
     deleted: bool = False
     blob_id: str = ""
     uid: int = 0
+    mailboxes: Sequence[str | MailboxRole] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,6 +19,7 @@ PARTS = (
     "base",
     "bodies",
     "changes",
+    "documents",
     "flags",
     "logins",
     "mailboxes",

@@ -18,6 +18,17 @@ PASSWORD_HASH_MAX_BYTES = 1_024
 ALIAS_TARGETS_MAX = 1_000
 ALIAS_TARGET_MAX_BYTES = 1_024
 
+DOCUMENT_MAX_BYTES = 1024 * 1024
+DOCUMENT_NAME_MAX_BYTES = 1_024
+DOCUMENTS_PER_CALL_MAX = 256
+# This limits the content of all documents in one request or response.
+DOCUMENTS_PER_CALL_MAX_BYTES = 3 * 1024 * 1024
+# Documents are limited per collection, so that one full collection does not block the others.
+COLLECTIONS_PER_ACCOUNT_MAX = 32
+COLLECTION_NAME_MAX_BYTES = 128
+COLLECTION_MAX_BYTES = 512 * 1024 * 1024
+DOCUMENTS_PER_COLLECTION_MAX = 50_000
+
 # This limits a message that is sent in a single call. Larger messages must be uploaded.
 MESSAGE_MAX_BYTES = 3 * 1024 * 1024
 # This limits a message that is sent with UploadBlob. RFC 5321 sets no limit, but most mail servers

@@ -8,6 +8,7 @@ from typing import Self
 
 from mailraft.client.aio.accounts import AccountCalls
 from mailraft.client.aio.changes import ChangeCalls
+from mailraft.client.aio.documents import DocumentCalls
 from mailraft.client.aio.logins import LoginCalls
 from mailraft.client.aio.mailboxes import MailboxCalls
 from mailraft.client.aio.messages import MessageCalls
@@ -21,7 +22,9 @@ from mailraft.wire import tokens
 
 
 @validate_keywords
-class AsyncClient(AccountCalls, ChangeCalls, LoginCalls, MailboxCalls, MessageCalls, SearchCalls):
+class AsyncClient(
+    AccountCalls, ChangeCalls, DocumentCalls, LoginCalls, MailboxCalls, MessageCalls, SearchCalls
+):
     """A client for the accounts, mailboxes and messages of a mailraft cluster.
 
         async with AsyncClient("127.0.0.1:7400", certs=".mailraft/certs") as mail:

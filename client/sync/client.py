@@ -15,6 +15,7 @@ from mailraft.client.session import Session
 from mailraft.client.settings import ClientSettings, PathLike
 from mailraft.client.sync.accounts import AccountCalls
 from mailraft.client.sync.changes import ChangeCalls
+from mailraft.client.sync.documents import DocumentCalls
 from mailraft.client.sync.logins import LoginCalls
 from mailraft.client.sync.mailboxes import MailboxCalls
 from mailraft.client.sync.messages import MessageCalls
@@ -24,7 +25,9 @@ from mailraft.wire import tokens
 
 
 @validate_keywords
-class Client(AccountCalls, ChangeCalls, LoginCalls, MailboxCalls, MessageCalls, SearchCalls):
+class Client(
+    AccountCalls, ChangeCalls, DocumentCalls, LoginCalls, MailboxCalls, MessageCalls, SearchCalls
+):
     """A client for the accounts, mailboxes and messages of a mailraft cluster.
 
         with Client("127.0.0.1:7400", certs=".mailraft/certs") as mail:

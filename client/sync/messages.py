@@ -12,6 +12,7 @@ from typing import Unpack
 
 from mailraft.client import calls
 from mailraft.client.calls import Mailbox, Messages
+from mailraft.client.documents import DocumentChange, build_changes
 from mailraft.client.incarnations import IncarnationGuard
 from mailraft.client.options import ListArgs, MessageView, ReadArgs, WriteArgs
 from mailraft.client.results import (
@@ -98,6 +99,8 @@ class MessageCalls(BodyCalls, FlagCalls):
         account_id: str,
         messages: Sequence[bytes | NewMessage],
         mailbox: Mailbox = calls.INBOX,
+        *,
+        documents: Sequence[DocumentChange] = (),
         **args: Unpack[WriteArgs],
     ) -> Sequence[delivery_pb2.AppendedMessage]:
         """Append messages to a mailbox atomically and in order, and return the result for each.
@@ -105,13 +108,19 @@ class MessageCalls(BodyCalls, FlagCalls):
         One call takes at most 256 messages and 4 MiB. A message larger than 1 MiB, up to 50 MiB, is
         uploaded first and does not count toward the size limit.
 
-        Raises MailboxNotFoundError, OverQuotaError or MessageTooLargeError.
+        `documents` are changed atomically with the messages, and count toward the 4 MiB.
+
+        Raises MailboxNotFoundError, OverQuotaError or MessageTooLargeError, and with `documents`
+        also the errors of write_documents.
         """
         args["request_id"] = calls.get_request_id(args)
+        changes = build_changes(documents)
         messages = self._upload_large(account_id, messages, args)
         packing = self._get_compression()
         items = [calls.build_append_item(each, mailbox, packing) for each in messages]
-        request = delivery_pb2.AppendMessagesRequest(account_id=account_id, messages=items)
+        request = delivery_pb2.AppendMessagesRequest(
+            account_id=account_id, messages=items, document_changes=changes
+        )
         response: delivery_pb2.AppendMessagesResponse = self._write(request, args)
         return calls.require_level_met(response.served, response.messages)
 

@@ -9,6 +9,7 @@ from google.protobuf import field_mask_pb2 as _field_mask_pb2
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from mailraft.v1 import common_pb2 as _common_pb2
+from mailraft.v1 import document_pb2 as _document_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -48,6 +49,27 @@ class Account(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class DocumentCollectionsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> _document_pb2.DocumentCollection: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _document_pb2.DocumentCollection | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ACCOUNT_ID_FIELD_NUMBER: _builtins.int
     QUOTA_FIELD_NUMBER: _builtins.int
     USAGE_FIELD_NUMBER: _builtins.int
@@ -59,6 +81,9 @@ class Account(_message.Message):
     UNDELETE_WINDOW_MS_FIELD_NUMBER: _builtins.int
     INCARNATION_FIELD_NUMBER: _builtins.int
     PREDECESSOR_DELETED_TIME_MS_FIELD_NUMBER: _builtins.int
+    DOCUMENTS_FIELD_NUMBER: _builtins.int
+    DOCUMENTS_ETAG_FIELD_NUMBER: _builtins.int
+    DOCUMENT_COLLECTIONS_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     """Chosen by the caller at creation, and immutable. See common.proto for the format."""
     etag: _builtins.str
@@ -84,6 +109,14 @@ class Account(_message.Message):
     of the previous account with this account_id, or 0 if there was none. An alias
     that was set at or before this time does not deliver to this account.
     """
+    documents: _builtins.int
+    """Output only, in GetAccount. The number of documents, including expired ones that have not been
+    purged yet.
+    """
+    documents_etag: _builtins.str
+    """Output only, in GetAccount. An opaque value that changes whenever a document is changed or
+    purged. It is empty if the account has no documents.
+    """
     @_builtins.property
     def quota(self) -> Global___Quota:
         """The storage limits. If absent, there are none."""
@@ -101,6 +134,12 @@ class Account(_message.Message):
         with keys of 1 to 1,024 bytes and values of 0 to 1,024 bytes.
         """
 
+    @_builtins.property
+    def document_collections(self) -> _containers.MessageMap[_builtins.str, _document_pb2.DocumentCollection]:
+        """Output only, in GetAccount. The collections that contain documents, by name. A cache of one
+        collection stays valid while the etag of that collection is unchanged.
+        """
+
     def __init__(
         self,
         *,
@@ -115,10 +154,13 @@ class Account(_message.Message):
         undelete_window_ms: _builtins.int = ...,
         incarnation: _builtins.str = ...,
         predecessor_deleted_time_ms: _builtins.int = ...,
+        documents: _builtins.int = ...,
+        documents_etag: _builtins.str = ...,
+        document_collections: _abc.Mapping[_builtins.str, _document_pb2.DocumentCollection] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["quota", b"quota", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "attributes", b"attributes", "created_time_ms", b"created_time_ms", "etag", b"etag", "highest_modseq", b"highest_modseq", "incarnation", b"incarnation", "mailboxes", b"mailboxes", "predecessor_deleted_time_ms", b"predecessor_deleted_time_ms", "quota", b"quota", "undelete_window_ms", b"undelete_window_ms", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "attributes", b"attributes", "created_time_ms", b"created_time_ms", "document_collections", b"document_collections", "documents", b"documents", "documents_etag", b"documents_etag", "etag", b"etag", "highest_modseq", b"highest_modseq", "incarnation", b"incarnation", "mailboxes", b"mailboxes", "predecessor_deleted_time_ms", b"predecessor_deleted_time_ms", "quota", b"quota", "undelete_window_ms", b"undelete_window_ms", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

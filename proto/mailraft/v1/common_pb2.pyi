@@ -290,6 +290,8 @@ class _ObjectTypeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ObjectType
     OBJECT_TYPE_MAILBOX: _ObjectType.ValueType  # 2
     OBJECT_TYPE_MESSAGE: _ObjectType.ValueType  # 3
     OBJECT_TYPE_THREAD: _ObjectType.ValueType  # 4
+    OBJECT_TYPE_DOCUMENT: _ObjectType.ValueType  # 5
+    """Reported only on request, because older clients do not know it. The ID is the document's name."""
 
 class ObjectType(_ObjectType, metaclass=_ObjectTypeEnumTypeWrapper):
     """The types of object whose changes are reported."""
@@ -299,6 +301,8 @@ OBJECT_TYPE_ACCOUNT: ObjectType.ValueType  # 1
 OBJECT_TYPE_MAILBOX: ObjectType.ValueType  # 2
 OBJECT_TYPE_MESSAGE: ObjectType.ValueType  # 3
 OBJECT_TYPE_THREAD: ObjectType.ValueType  # 4
+OBJECT_TYPE_DOCUMENT: ObjectType.ValueType  # 5
+"""Reported only on request, because older clients do not know it. The ID is the document's name."""
 Global___ObjectType: _TypeAlias = ObjectType  # noqa: Y015
 
 @_typing.final

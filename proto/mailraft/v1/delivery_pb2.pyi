@@ -8,6 +8,7 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from mailraft.v1 import common_pb2 as _common_pb2
+from mailraft.v1 import document_pb2 as _document_pb2
 from mailraft.v1 import error_pb2 as _error_pb2
 from mailraft.v1 import message_pb2 as _message_pb2
 import builtins as _builtins
@@ -344,12 +345,20 @@ class AppendMessagesRequest(_message.Message):
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     WRITE_OPTIONS_FIELD_NUMBER: _builtins.int
     MESSAGES_FIELD_NUMBER: _builtins.int
+    DOCUMENT_CHANGES_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     request_id: _builtins.bytes
     @_builtins.property
     def write_options(self) -> _common_pb2.WriteOptions: ...
     @_builtins.property
     def messages(self) -> _containers.RepeatedCompositeFieldContainer[Global___AppendItem]: ...
+    @_builtins.property
+    def document_changes(self) -> _containers.RepeatedCompositeFieldContainer[_document_pb2.DocumentChange]:
+        """Changes to documents that are applied atomically with the messages, as in WriteDocuments.
+        Requires feature level 4. A node older than 0.5.0 ignores this field, so send it only if the
+        cluster map has that level.
+        """
+
     def __init__(
         self,
         *,
@@ -357,10 +366,11 @@ class AppendMessagesRequest(_message.Message):
         request_id: _builtins.bytes = ...,
         write_options: _common_pb2.WriteOptions | None = ...,
         messages: _abc.Iterable[Global___AppendItem] | None = ...,
+        document_changes: _abc.Iterable[_document_pb2.DocumentChange] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["write_options", b"write_options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "messages", b"messages", "request_id", b"request_id", "write_options", b"write_options"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "document_changes", b"document_changes", "messages", b"messages", "request_id", b"request_id", "write_options", b"write_options"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -438,7 +448,10 @@ class AppendMessagesResponse(_message.Message):
     STATE_FIELD_NUMBER: _builtins.int
     SERVED_FIELD_NUMBER: _builtins.int
     MESSAGES_FIELD_NUMBER: _builtins.int
+    DOCUMENT_ETAG_FIELD_NUMBER: _builtins.int
     state: _builtins.str
+    document_etag: _builtins.str
+    """The new etag of every document that the call put or updated."""
     @_builtins.property
     def served(self) -> _common_pb2.Served: ...
     @_builtins.property
@@ -453,10 +466,11 @@ class AppendMessagesResponse(_message.Message):
         state: _builtins.str = ...,
         served: _common_pb2.Served | None = ...,
         messages: _abc.Iterable[Global___AppendedMessage] | None = ...,
+        document_etag: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["served", b"served"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["messages", b"messages", "served", b"served", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["document_etag", b"document_etag", "messages", b"messages", "served", b"served", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

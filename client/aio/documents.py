@@ -1,0 +1,121 @@
+"""The methods of AsyncClient that read and write the documents of accounts."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Sequence
+from typing import Unpack
+
+from mailraft.client import calls
+from mailraft.client.aio.base import ClientBase
+from mailraft.client.documents import DocumentChange, build_changes
+from mailraft.client.options import ReadArgs, WriteArgs
+from mailraft.v1 import document_pb2
+from mailraft.wire import limits
+
+
+class DocumentCalls(ClientBase):
+    """The part of the client API that manages documents, the named values of an account."""
+
+    async def get_documents(
+        self, account_id: str, names: Sequence[str], **args: Unpack[ReadArgs]
+    ) -> dict[str, document_pb2.Document]:
+        """Return documents with their content, by name. Absent and expired ones are omitted.
+
+        Up to 256 names and 3 MiB are read at one account state. More take several calls, and
+        `deadline_s` applies to each of them.
+        """
+        pending = list(calls.require_list(names, "names"))
+        found: dict[str, document_pb2.Document] = {}
+        while True:
+            request = document_pb2.GetDocumentsRequest(
+                account_id=account_id, names=pending[: limits.DOCUMENTS_PER_CALL_MAX]
+            )
+            response: document_pb2.GetDocumentsResponse = await self._read(request, args)
+            found.update((document.name, document) for document in response.documents)
+            pending[: limits.DOCUMENTS_PER_CALL_MAX] = response.remaining_names
+            if not pending:
+                return found
+
+    async def list_documents(
+        self,
+        account_id: str,
+        prefix: str = "",
+        *,
+        with_content: bool = False,
+        page_size: int = 0,
+        **args: Unpack[ReadArgs],
+    ) -> AsyncGenerator[document_pb2.Document, None]:
+        """Yield the documents whose names start with `prefix`, in the order of their names.
+
+        A document that exists during the whole iteration is yielded exactly once. `deadline_s`
+        applies to each page.
+        """
+        page_token = ""
+        while True:
+            request = document_pb2.ListDocumentsRequest(
+                account_id=account_id,
+                prefix=prefix,
+                with_content=with_content,
+                page_size=page_size,
+                page_token=page_token,
+            )
+            response: document_pb2.ListDocumentsResponse = await self._read(request, args)
+            for document in response.documents:
+                yield document
+            page_token = response.next_page_token
+            if not page_token:
+                return
+
+    async def write_documents(
+        self, account_id: str, changes: Sequence[DocumentChange], **args: Unpack[WriteArgs]
+    ) -> str:
+        """Apply changes atomically, and return the new etag of the documents put or updated.
+
+        One call takes at most 256 changes to distinct documents and 3 MiB of content. A call
+        without changes only records its request_id.
+
+        Raises EtagMismatchError if a precondition fails, with the name in metadata["document"].
+        Raises LimitReachedError if a collection is full, and FeatureNotEnabledError below feature
+        level 4.
+        """
+        request = document_pb2.WriteDocumentsRequest(
+            account_id=account_id, changes=build_changes(changes)
+        )
+        response: document_pb2.WriteDocumentsResponse = await self._write(request, args)
+        return calls.require_level_met(response.served, response.etag)
+
+    async def list_due_documents(
+        self,
+        shard: int,
+        collections: Sequence[str],
+        *,
+        due_by_time_ms: int = 0,
+        with_content: bool = False,
+        page_size: int = 0,
+        **args: Unpack[ReadArgs],
+    ) -> AsyncGenerator[document_pb2.DueDocument, None]:
+        """Yield the due documents of some collections in all accounts of a shard, earliest first.
+
+        `due_by_time_ms` defaults to the replica's current time. The default read consistency level
+        is the cluster's, because session consistency applies only to single accounts. `deadline_s`
+        applies to each page.
+        """
+        page_token = ""
+        while True:
+            request = document_pb2.ListDueDocumentsRequest(
+                shard=shard,
+                read_options=self._build_read_options("", args),
+                collections=calls.require_list(collections, "collections"),
+                due_by_time_ms=due_by_time_ms,
+                with_content=with_content,
+                page_size=page_size,
+                page_token=page_token,
+            )
+            response: document_pb2.ListDueDocumentsResponse = await self._send(
+                request, self._get_deadline_s(args)
+            )
+            for due in response.documents:
+                yield due
+            page_token = response.next_page_token
+            if not page_token:
+                return
