@@ -22,6 +22,7 @@ from mailraft.gateway.common.address_syntax import (
 from mailraft.gateway.common.directory import AddressDirectory, DirectoryEntry
 from mailraft.gateway.common.name_index import NameIndex
 from mailraft.gateway.common.pacing import Pacer
+from mailraft.v1 import account_pb2
 from mailraft.wire import errors, limits
 
 log = logging.getLogger(__name__)
@@ -41,6 +42,18 @@ class DeliveryTarget(NamedTuple):
 
     account_id: str
     mailbox: str = ""
+
+
+class LocalRecipient(NamedTuple):
+    """An account that receives a message, as it was when the recipient address was resolved.
+
+    `original_address` is the address of the RCPT command. `final_address` is the address at which
+    the expansion of aliases reached the account.
+    """
+
+    account: account_pb2.Account
+    original_address: str
+    final_address: str
 
 
 class ExternalTargetError(Exception):
@@ -81,8 +94,8 @@ class AddressResolver:
         """Return the accounts and mailboxes to which LMTP delivers the mail for an address."""
         return tuple(await self.resolve(address))
 
-    async def resolve(self, address: str) -> Mapping[DeliveryTarget, str]:
-        """Return the LMTP destinations of an address, each with the incarnation of its account.
+    async def resolve(self, address: str) -> Mapping[DeliveryTarget, LocalRecipient]:
+        """Return the LMTP destinations of an address, each with its account.
 
         The result is empty for an unknown user. Raises ExternalTargetError for an alias that the
         MTA has to expand.
@@ -96,7 +109,12 @@ class AddressResolver:
         if expansion.external and not await expansion.is_retained(parsed, entry):
             target = next(iter(expansion.external)).to_unquoted()
             raise ExternalTargetError(f"{address} has the external target {target!r}")
-        return expansion.destinations
+        return {
+            destination: LocalRecipient(
+                account, address, _format_address(expansion.with_domain(final, parsed.domain))
+            )
+            for destination, (account, final) in expansion.destinations.items()
+        }
 
     async def find_login_account(self, name: str) -> str:
         """Return the id of the one account that a login name identifies, or "" if there is none."""
@@ -198,6 +216,13 @@ class AddressResolver:
         )
 
 
+def _format_address(address: MailAddress) -> str:
+    try:
+        return address.to_quoted()
+    except ValueError:  # An account receives mail even if its id is not a valid address.
+        return address.to_unquoted()
+
+
 def _folded_user(address: MailAddress) -> str:
     return fold(address.local_part.partition(RECIPIENT_DELIMITER)[0])
 
@@ -218,7 +243,7 @@ class _Expansion:
         shallow: bool = False,
     ) -> None:
         self.directory, self._domains, self._catch_all = directory, domains, catch_all
-        self.destinations: dict[DeliveryTarget, str] = {}
+        self.destinations: dict[DeliveryTarget, tuple[account_pb2.Account, MailAddress]] = {}
         self.external: dict[MailAddress, None] = {}
         self.own_account = ""
         self._shallow = shallow
@@ -252,7 +277,7 @@ class _Expansion:
         candidate_targets: Sequence[str] = entry.targets
         if self._shallow and len(candidate_targets) > DIRECT_CHECK_TARGETS_MAX:
             candidate_targets = await self.directory.filter_reused_names(candidate_targets)
-        domain = self._with_domain(MailAddress("", ""), domain).domain
+        domain = self.with_domain(MailAddress("", ""), domain).domain
         stale = set()
         for target in candidate_targets:
             await self._pacer.checkpoint()
@@ -307,7 +332,8 @@ class _Expansion:
         `path` holds the names of the aliases that led to the entry, so that loops can be detected.
         """
         if entry.is_account:
-            self.destinations[DeliveryTarget(entry.name, entry.extension)] = entry.incarnation
+            destination = DeliveryTarget(entry.name, entry.extension)
+            self.destinations.setdefault(destination, (self.directory.get_account(entry), address))
         if not entry.targets:
             return
         direct_targets = await self.resolve_targets(address, entry)
@@ -328,7 +354,7 @@ class _Expansion:
             )
         for target in direct_targets:
             if target.entry is None:
-                self.external[self._with_domain(target.address, address.domain)] = None
+                self.external[self.with_domain(target.address, address.domain)] = None
             else:
                 await self.expand(target.address, target.entry, (*path, entry.name))
 
@@ -366,7 +392,7 @@ class _Expansion:
         `carol@example.net` may be a different account from `carol`, so each local domain is tried.
         """
         if target.address.domain or target.entry is None or not (domain or self._domains):
-            return self._with_domain(target.address, domain)
+            return self.with_domain(target.address, domain)
         redirected = None
         domains = [domain] if domain and self.directory.is_local(domain) else []
         for each in (*domains, *self._domains):
@@ -397,7 +423,7 @@ class _Expansion:
                 raise
             entry = None
         if entry is None and not target.domain:
-            qualified = self._with_domain(target, address.domain)
+            qualified = self.with_domain(target, address.domain)
             if entry := await self.find(qualified):
                 target = qualified
         if entry is not None and entry.name == alias.name:
@@ -405,7 +431,8 @@ class _Expansion:
         is_self = entry is not None and self.directory.is_own_account(address, entry)
         return _AliasTarget(target, entry, is_self)
 
-    def _with_domain(self, address: MailAddress, domain: str) -> MailAddress:
+    def with_domain(self, address: MailAddress, domain: str) -> MailAddress:
+        """Return the address, completed with `domain` or a local domain if it has none."""
         if address.domain:
             return address
         if self._domains and not self.directory.is_local(domain):

@@ -42,7 +42,6 @@ class DirectoryEntry(NamedTuple):
     targets: tuple[str, ...] = ()
     extension: str = ""
     targets_set_ms: int = 0
-    incarnation: str = ""
     predecessor_deleted_ms: int = 0
 
     @classmethod
@@ -56,7 +55,6 @@ class DirectoryEntry(NamedTuple):
             is_account=True,
             targets=forwarding_targets(account),
             targets_set_ms=int(set_ms) if set_ms.isdecimal() else 0,
-            incarnation=account.incarnation,
             predecessor_deleted_ms=account.predecessor_deleted_time_ms,
         )
 
@@ -93,6 +91,7 @@ class AddressDirectory:
         self._client, self._index = mail, index
         self._domains = [ascii_domain(each) for each in domains]
         self._entries: dict[str, DirectoryEntry | None] = {}
+        self._accounts: dict[str, account_pb2.Account] = {}
         self._assumed: dict[str, DirectoryEntry] = {}
         self._index_refreshed = False
 
@@ -105,6 +104,10 @@ class AddressDirectory:
     def hide(self, name: str) -> None:
         """Make later lookups behave as if no account or alias had exactly this name."""
         self._entries[name] = None
+
+    def get_account(self, entry: DirectoryEntry) -> account_pb2.Account:
+        """Return the account of an entry as it was read. An assumed account has only its id."""
+        return self._accounts.get(entry.name) or account_pb2.Account(account_id=entry.name)
 
     def is_local(self, domain: str) -> bool:
         """Return whether the domain is local, which means that `user@domain` maps to `user`."""
@@ -227,4 +230,5 @@ class AddressDirectory:
             except errors.AliasNotFoundError:
                 return None
             return DirectoryEntry.from_alias(alias)
+        self._accounts[name] = account
         return DirectoryEntry.from_account(account)

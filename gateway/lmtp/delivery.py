@@ -20,7 +20,7 @@ from typing import Final
 
 from mailraft.client import AsyncClient, Consistency, MailboxRole, Recipient, paths
 from mailraft.client.ids import derive_id_from_digest, derive_step_id
-from mailraft.gateway.common.addresses import DeliveryTarget
+from mailraft.gateway.common.addresses import DeliveryTarget, LocalRecipient
 from mailraft.gateway.common.special_use import infer_role
 from mailraft.gateway.common.spool import SpoolBudget, SpooledMessage, SpoolExtent
 from mailraft.v1 import mailbox_pb2
@@ -45,16 +45,16 @@ async def deliver(
     sender: str,
     trace_fields: bytes,
     data: SpoolExtent,
-    incarnations: Mapping[DeliveryTarget, str],
+    recipients: Mapping[DeliveryTarget, LocalRecipient],
 ) -> DeliveryFailures:
     """Deliver a message, which consists of `trace_fields` and `data`, to each destination.
 
-    `incarnations` maps each destination to the incarnation that its account must still have. Return
-    the error for each destination that did not receive the message.
+    Each account must still have the incarnation that `recipients` records. Return the error for
+    each destination that did not receive the message.
     """
     accounts: defaultdict[str, dict[str, str]] = defaultdict(dict)
-    for destination, incarnation in incarnations.items():
-        accounts[destination.mailbox][destination.account_id] = incarnation
+    for destination, recipient in recipients.items():
+        accounts[destination.mailbox][destination.account_id] = recipient.account.incarnation
     # These are the bytes from which version 0.4.0 derives its ids, so a retry can span an upgrade.
     return_path = b"Return-Path: <%b>\r\n" % sender.encode(errors="surrogateescape")
     identity = SpooledMessage([return_path, data])

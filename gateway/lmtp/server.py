@@ -14,7 +14,12 @@ from dataclasses import dataclass, field
 from typing import Final, NoReturn
 
 from mailraft.client import AsyncClient
-from mailraft.gateway.common.addresses import AddressResolver, DeliveryTarget, ExternalTargetError
+from mailraft.gateway.common.addresses import (
+    AddressResolver,
+    DeliveryTarget,
+    ExternalTargetError,
+    LocalRecipient,
+)
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.common.pacing import Pacer
 from mailraft.gateway.common.spool import Spool, SpoolBudget, SpoolFullError
@@ -59,7 +64,9 @@ class _MailTransaction:
 
     sender: str
     spool: Spool
-    recipients: list[tuple[str, Mapping[DeliveryTarget, str]]] = field(default_factory=list)
+    recipients: list[tuple[str, Mapping[DeliveryTarget, LocalRecipient]]] = field(
+        default_factory=list
+    )
     chunking: bool = False  # Whether BDAT has been used.
     rejection: str = ""  # The reply for all recipients once the data has been rejected.
 
@@ -122,10 +129,10 @@ class Lmtp:
         if transaction.rejection or len(fields) + len(data) > limits.UPLOAD_MAX_BYTES:
             return [transaction.rejection or _TOO_LARGE] * len(recipients)
         # If a name was reused between two RCPT commands, the first incarnation defers both.
-        incarnations = dict(
+        local = dict(
             each for _, destinations in reversed(recipients) for each in destinations.items()
         )
-        failed = await deliver(self._client, self.budget, sender, fields, data, incarnations)
+        failed = await deliver(self._client, self.budget, sender, fields, data, local)
         return [
             _choose_final_reply(
                 [failed[destination] for destination in destinations if destination in failed]
