@@ -23,12 +23,12 @@ def find_damaged_block(data: bytes) -> int | None:
     for offset in range(0, len(data), BLOCK_BYTES):
         block = data[offset : offset + BLOCK_BYTES]
         last = offset + BLOCK_BYTES >= len(data)
-        if not is_intact(block, last=last) or (last and _has_records_after_gap(block)):
+        if not is_intact(block, last=last) or (last and has_records_after_gap(block)):
             return offset
     return None
 
 
-def _has_records_after_gap(block: bytes) -> bool:
+def has_records_after_gap(block: bytes) -> bool:
     """Return whether a valid record follows the apparent end of the records in a block."""
     offset = 0
     while (size := _record_bytes(block, offset)) > 0:

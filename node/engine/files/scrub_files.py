@@ -117,11 +117,15 @@ class FileCheck:
         """
         offset, end = 0, os.fstat(file).st_size
         open_ended = not self._is_settled(file) or not self._is_newest()
+        # A corrupt length looks like an incomplete last record, unless valid records follow it. That
+        # proves nothing in a write-ahead log, because a message can contain such bytes.
+        is_manifest = self._path.name.startswith("MANIFEST-")
         while data := os.pread(file, CHUNK_BYTES, offset):
             for begin in range(0, len(data), log_blocks.BLOCK_BYTES):
                 last = open_ended and offset + begin + log_blocks.BLOCK_BYTES >= end
-                if not log_blocks.is_intact(
-                    data[begin : begin + log_blocks.BLOCK_BYTES], last=last
+                block = data[begin : begin + log_blocks.BLOCK_BYTES]
+                if not log_blocks.is_intact(block, last=last) or (
+                    last and is_manifest and log_blocks.has_records_after_gap(block)
                 ):
                     self.problem = f"a record is damaged in the block at offset {offset + begin}"
                     return

@@ -120,6 +120,22 @@ def test_a_log_that_is_being_written_passes(image: Path, tmp_path: Path) -> None
     assert run_check(copy).problem
 
 
+def test_a_corrupt_length_in_a_recently_written_manifest_is_detected(
+    image: Path, tmp_path: Path
+) -> None:
+    """A length that points past the end is not mistaken for a record that is being written."""
+    [manifest] = (image / "db").glob("MANIFEST-*")
+    copy = Path(shutil.copy(manifest, tmp_path / manifest.name))
+    os.truncate(copy, copy.stat().st_size - 3)
+    partial = FileCheck(copy, None)
+    list(partial.steps())
+    assert not partial.problem
+    flip_bit(copy, 5, 6)  # The high byte of the first record's length.
+    corrupt = FileCheck(copy, None)
+    list(corrupt.steps())
+    assert "damaged" in corrupt.problem
+
+
 def test_a_table_that_is_being_written_is_not_remembered(image: Path, tmp_path: Path) -> None:
     """No hash is recorded for a table that is incomplete or was modified a moment ago."""
     table = next((image / "db").glob("*.sst"))
