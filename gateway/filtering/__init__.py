@@ -1,0 +1,1 @@
+"""Stores the Sieve scripts of accounts, and applies them to incoming mail."""
