@@ -117,8 +117,8 @@ class FileCheck:
         """
         offset, end = 0, os.fstat(file).st_size
         open_ended = not self._is_settled(file) or not self._is_newest()
-        # A corrupt length looks like an incomplete last record, unless valid records follow it. That
-        # proves nothing in a write-ahead log, because a message can contain such bytes.
+        # A corrupt length looks like an incomplete last record, unless valid records follow it.
+        # That proves nothing in a write-ahead log, because a message can contain such bytes.
         is_manifest = self._path.name.startswith("MANIFEST-")
         while data := os.pread(file, CHUNK_BYTES, offset):
             for begin in range(0, len(data), log_blocks.BLOCK_BYTES):
