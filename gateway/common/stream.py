@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import ssl
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import Final
@@ -142,6 +143,28 @@ class ProtocolStream:
                 await self._writer.drain()
         except (TimeoutError, ConnectionError) as error:
             raise ConnectionClosedError from error
+
+    async def pause_for_tls(self) -> bool:
+        """Stop reading until `start_tls`, and return whether all input so far has been consumed.
+
+        If it has not, the caller must close the connection, because the remaining plaintext would
+        be mistaken for data that TLS has protected.
+        """
+        self._writer.transport.pause_reading()  # type: ignore[attr-defined]  # all streams can
+        return not self._buffer and not await has_buffered_data(self._reader)
+
+    async def start_tls(self, context: ssl.SSLContext, timeout_s: float) -> None:
+        """Perform the server's side of a TLS handshake. Raises OSError if it fails."""
+        await self._writer.start_tls(context, ssl_handshake_timeout=timeout_s)
+
+
+async def has_buffered_data(reader: asyncio.StreamReader) -> bool:
+    """Return whether input is waiting in a reader, at the cost of consuming one byte of it."""
+    try:
+        async with asyncio.timeout(0):
+            return bool(await reader.read(1))
+    except TimeoutError:
+        return False
 
 
 async def close_gracefully(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

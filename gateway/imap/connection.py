@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import WeakValueDictionary
 
 from mailraft.client import AsyncClient, MailraftError, errors
+from mailraft.gateway.common.connection_limit import ConnectionLimit
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.common.spool import SpoolBudget
 from mailraft.gateway.common.watching import RETRY_S, AccountWatchRegistry
@@ -29,7 +30,6 @@ from mailraft.gateway.imap.grammar import parser
 from mailraft.gateway.imap.grammar.output import ResponseWriter
 from mailraft.gateway.imap.grammar.reader import CommandReader, CommandTooLargeError
 from mailraft.gateway.imap.grammar.scanner import Piece
-from mailraft.gateway.imap.limits import ImapConnectionLimit
 from mailraft.gateway.imap.mailbox.indexes import MailboxIndexCache
 from mailraft.gateway.imap.mailbox.recent import MailboxKey, RecentTracker
 from mailraft.gateway.imap.untagged import MailboxSession
@@ -68,9 +68,9 @@ class ImapServerState:
     recent: RecentTracker
     indexes: MailboxIndexCache
     handlers: dict[type, Handler]
-    per_user: ImapConnectionLimit
-    per_address: ImapConnectionLimit
-    unauthenticated: ImapConnectionLimit
+    per_user: ConnectionLimit
+    per_address: ConnectionLimit
+    unauthenticated: ConnectionLimit
     spools: SpoolBudget
     # This holds the keywords in use in each selected mailbox, by account incarnation and mailbox.
     keywords: WeakValueDictionary[tuple[str, MailboxKey], set[str]] = field(

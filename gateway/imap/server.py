@@ -7,16 +7,21 @@ from contextlib import suppress
 
 from mailraft.client import AsyncClient
 from mailraft.gateway.auth.logins import Authenticator
+from mailraft.gateway.common.connection_limit import ConnectionLimit
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.common.spool import SpoolBudget
 from mailraft.gateway.common.watching import AccountWatchRegistry
 from mailraft.gateway.imap.commands import HANDLERS
 from mailraft.gateway.imap.commands.session import format_capabilities
 from mailraft.gateway.imap.connection import ImapConnection, ImapServerState
-from mailraft.gateway.imap.limits import ImapConnectionLimit
+from mailraft.gateway.imap.errors import NoError
 from mailraft.gateway.imap.mailbox.indexes import MailboxIndexCache
 from mailraft.gateway.imap.mailbox.recent import RecentTracker
 from mailraft.gateway.imap.settings import ImapSettings
+
+
+def _create_limit(maximum: int, description: str) -> ConnectionLimit:
+    return ConnectionLimit(maximum, description, lambda text: NoError(text, "LIMIT"))
 
 
 class ImapServer:
@@ -44,13 +49,9 @@ class ImapServer:
             RecentTracker(),
             indexes,
             HANDLERS,
-            ImapConnectionLimit(settings.connections_per_user_max, "connections of this user"),
-            ImapConnectionLimit(
-                settings.connections_per_address_max, "connections from this address"
-            ),
-            ImapConnectionLimit(
-                settings.connections_per_address_max, "pending logins from this address"
-            ),
+            _create_limit(settings.connections_per_user_max, "connections of this user"),
+            _create_limit(settings.connections_per_address_max, "connections from this address"),
+            _create_limit(settings.connections_per_address_max, "pending logins from this address"),
             spools or SpoolBudget(),
         )
 

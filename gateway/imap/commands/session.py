@@ -7,6 +7,7 @@ from base64 import b64encode
 from typing import TYPE_CHECKING
 
 from mailraft.gateway.auth.logins import AuthenticationError, LoginThrottledError
+from mailraft.gateway.common.stream import has_buffered_data
 from mailraft.gateway.imap.errors import BadError, ByeError, NoError
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar.parser import decode_base64
@@ -78,7 +79,7 @@ async def _handle_start_tls(connection: ImapConnection, _: c.StartTlsCommand) ->
         raise BadError("STARTTLS is not available")
     # Plaintext that follows the command would be mistaken for data that TLS has protected.
     writer.transport.pause_reading()  # type: ignore[attr-defined]  # all stream transports can
-    if connection.reader.pending or await _has_buffered_data(connection.stream):
+    if connection.reader.pending or await has_buffered_data(connection.stream):
         raise ByeError("Unexpected data after STARTTLS")
     connection.after_response = lambda: writer.start_tls(tls)
     return "Begin TLS negotiation now"
@@ -97,14 +98,6 @@ async def _handle_compress(connection: ImapConnection, _: c.CompressCommand) -> 
 
     connection.after_response = start_compression
     return "DEFLATE active"
-
-
-async def _has_buffered_data(stream: asyncio.StreamReader) -> bool:
-    try:
-        async with asyncio.timeout(0):
-            return bool(await stream.read(1))
-    except TimeoutError:
-        return False
 
 
 async def _handle_login(connection: ImapConnection, command: c.LoginCommand) -> str:
