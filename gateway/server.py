@@ -31,6 +31,8 @@ from mailraft.gateway.imap.settings import (
 from mailraft.gateway.lmtp.server import Lmtp
 from mailraft.gateway.postfix.maps import SocketmapServer
 from mailraft.gateway.postfix.sasl import SaslServer
+from mailraft.gateway.quota.policy import OVER_QUOTA_ACTION, QuotaPolicyServer
+from mailraft.gateway.quota.warning_mail import PERCENTAGES, QuotaWarnings
 from mailraft.gateway.readiness import ReadinessProbe
 
 log = logging.getLogger(__name__)
@@ -74,6 +76,9 @@ class GatewayOptions:
     mails_max: int = 32  # The limit for concurrent message writes to the store.
     registry: CollectorRegistry = field(default=REGISTRY)
     audit: Callable[[LoginAttempt], None] = lambda _: None
+    postfix_policy: str = ""
+    over_quota_action: str = OVER_QUOTA_ACTION
+    quota_warning_percentages: Sequence[int] = PERCENTAGES
 
 
 class Gateway:
@@ -117,14 +122,19 @@ class Gateway:
         self._imap = imap
         if options.imaps and tls is not None:
             bound_addresses["imaps"] = await self._listen("imaps", options.imaps, imap.serve, tls)
+        warnings = QuotaWarnings(
+            self._client, options.name, options.quota_warning_percentages, self._metrics
+        )
+        lmtp = Lmtp(
+            self._client, addresses, options.name, spools, self._metrics, quota_warnings=warnings
+        )
+        policy = QuotaPolicyServer(addresses, options.over_quota_action, self._metrics)
         listeners: Mapping[str, tuple[str, ConnectionHandler]] = {
             "imap": (options.imap, imap.serve),
-            "lmtp": (
-                options.lmtp,
-                Lmtp(self._client, addresses, options.name, spools, self._metrics).serve,
-            ),
+            "lmtp": (options.lmtp, lmtp.serve),
             "postfix_maps": (options.postfix_maps, SocketmapServer(addresses).serve),
             "postfix_sasl": (options.postfix_sasl, SaslServer(logins).serve),
+            "postfix_policy": (options.postfix_policy, policy.serve),
         }
         for name, (address, serve) in listeners.items():
             if address:

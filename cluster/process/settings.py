@@ -325,6 +325,17 @@ class GatewaySettings(ProcessSettings):
     """HOST:PORT or Unix socket path on which to authenticate users for Postfix (`smtpd_sasl_type =
     dovecot`); disabled if empty.
     """
+    postfix_policy_address: ListenerAddress = ""
+    """HOST:PORT or Unix socket path on which to tell Postfix whether a mailbox is full
+    (`check_policy_service`); disabled if empty.
+    """
+    over_quota_action: str = Field(default="552 5.2.2 Mailbox is full", pattern=r"^[ -~]+$")
+    """The access(5) action that Postfix receives for a full mailbox.
+
+    With `452 4.2.2 Mailbox is full`, the sending server tries again later.
+    """
+    quota_warning_percentages: list[Annotated[int, Field(ge=10, le=99)]] = [80, 95]
+    """Percentages of the quota at which a user receives a warning; disabled if empty."""
     mails_max: int = Field(default=32, ge=1)
     """Maximum number of incoming messages (LMTP and APPEND) that are written to the store at the
     same time. Others wait in memory (128 MiB in total) or in temporary files in TMPDIR."""
@@ -355,8 +366,9 @@ class GatewaySettings(ProcessSettings):
     def _lookups_need_domains(self) -> Self:
         # Postfix also looks up the recipients of outgoing mail. Without a list of domains, info@ at
         # any domain would match the local alias info.
-        if self.postfix_maps_address and not self.domains:
-            raise ValueError("domains: required if postfix_maps_address is set")
+        for name in ("postfix_maps_address", "postfix_policy_address"):
+            if getattr(self, name) and not self.domains:
+                raise ValueError(f"domains: required if {name} is set")
         return self
 
     @model_validator(mode="after")

@@ -36,6 +36,14 @@ class GatewayMetrics:
             "LMTP recipients by outcome: delivered, deferred or refused.",
             "outcome",
         )
+        self.quota_checks = create_counter(
+            "quota_checks",
+            "Policy requests from Postfix by outcome: ok, full, or unknown (the store failed).",
+            "outcome",
+        )
+        self.quota_warnings = create_counter(
+            "quota_warnings", "Quota warnings by outcome: stored or failed.", "outcome"
+        )
         self.responses = create_counter(
             "imap_answers", "IMAP commands by result: OK, NO, BAD or UNAVAILABLE.", "outcome"
         )

@@ -31,6 +31,7 @@ from mailraft.gateway.common.stream import (
 )
 from mailraft.gateway.lmtp.delivery import deliver
 from mailraft.gateway.lmtp.envelope import format_trace_fields, parse_path
+from mailraft.gateway.quota.warning_mail import QuotaWarnings
 from mailraft.wire import errors, limits
 
 log = logging.getLogger(__name__)
@@ -100,10 +101,13 @@ class Lmtp:
         name: str,
         budget: SpoolBudget,
         metrics: GatewayMetrics | None = None,
+        *,
+        quota_warnings: QuotaWarnings | None = None,
     ) -> None:
         self.addresses, self.name = addresses, name
         self.budget = budget
         self._client, self._metrics = mail, metrics or GatewayMetrics()
+        self._quota_warnings = quota_warnings
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Serve one LMTP connection until either side closes it."""
@@ -133,6 +137,9 @@ class Lmtp:
             each for _, destinations in reversed(recipients) for each in destinations.items()
         )
         failed = await deliver(self._client, self.budget, sender, fields, data, local)
+        if self._quota_warnings is not None:
+            delivered = [each for destination, each in local.items() if destination not in failed]
+            await self._quota_warnings.check(delivered, len(fields) + len(data))
         return [
             _choose_final_reply(
                 [failed[destination] for destination in destinations if destination in failed]

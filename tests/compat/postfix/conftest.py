@@ -18,7 +18,12 @@ from mailraft.gateway.server import Gateway, GatewayOptions
 
 GUIDE = Path(__file__).parents[3] / "docs" / "mail-server.md"
 DOMAINS = ("example.org", "example.net", "xn--bcher-kva.example", "bücher.example")
-DOCUMENTED_PORTS = {"lmtp": 2424, "postfix_maps": 2425, "postfix_sasl": 2426}
+DOCUMENTED_PORTS = {
+    "lmtp": 2424,
+    "postfix_maps": 2425,
+    "postfix_sasl": 2426,
+    "postfix_policy": 2427,
+}
 
 
 def read_documented_settings(addresses: dict[str, str]) -> tuple[dict[str, str], dict[str, str]]:
@@ -59,6 +64,7 @@ async def postfix(store: AsyncClient) -> AsyncIterator[postfix_instance.Postfix]
         lmtp="127.0.0.1:0",
         postfix_maps="127.0.0.1:0",
         postfix_sasl="127.0.0.1:0",
+        postfix_policy="127.0.0.1:0",
         registry=CollectorRegistry(),
     )
     gateway = Gateway(store, options)

@@ -1,0 +1,114 @@
+"""Tells Postfix whether a recipient's mailbox is full, as Dovecot's quota-status service does.
+
+    smtpd_recipient_restrictions = check_policy_service unix:private/mailraft-policy
+
+Postfix can then refuse the message during the SMTP session, instead of accepting it and bouncing it
+days later. The protocol is described in Postfix's SMTPD_POLICY_README. LMTP enforces the quota in
+any case, so the reply is DUNNO whenever the answer is not certain.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Final
+
+from mailraft.gateway.common.address_syntax import has_control_characters
+from mailraft.gateway.common.addresses import AddressResolver, ExternalTargetError
+from mailraft.gateway.common.metrics import GatewayMetrics
+from mailraft.gateway.common.stream import ConnectionClosedError, LineTooLongError, ProtocolStream
+from mailraft.v1 import account_pb2
+from mailraft.wire.errors import MailraftError
+
+log = logging.getLogger(__name__)
+
+OVER_QUOTA_ACTION: Final = "552 5.2.2 Mailbox is full"
+LINE_MAX_BYTES: Final = 16_384
+ATTRIBUTES_MAX: Final = 200  # Postfix 3.7 sends about 30.
+IDLE_TIMEOUT_S: Final = 3_600.0  # Postfix closes an idle connection after 5 minutes by default.
+# The SMTP client is waiting, and Postfix defers the mail if the reply takes 100 seconds.
+LOOKUP_TIMEOUT_S: Final = 10.0
+# An account is rarely full to the last byte, but every message that Postfix relays is this large.
+_MESSAGE_MIN_BYTES: Final = 200
+_NO_DECISION: Final = "DUNNO"
+_SIZE_DIGITS_MAX: Final = 19
+
+
+class QuotaPolicyServer:
+    """A Postfix policy server that replies with `over_quota_action` for a full mailbox."""
+
+    def __init__(
+        self,
+        addresses: AddressResolver,
+        over_quota_action: str = OVER_QUOTA_ACTION,
+        metrics: GatewayMetrics | None = None,
+    ) -> None:
+        self._addresses, self._over_quota_action = addresses, over_quota_action
+        self._metrics = metrics or GatewayMetrics()
+
+    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Serve one policy connection until either side closes it."""
+        stream = ProtocolStream(reader, writer, IDLE_TIMEOUT_S)
+        with suppress(ConnectionClosedError):
+            try:
+                while True:
+                    outcome = await self._check(await _read_request(stream))
+                    self._metrics.quota_checks.labels(outcome).inc()
+                    action = self._over_quota_action if outcome == "full" else _NO_DECISION
+                    await stream.write(f"action={action}\n\n".encode())
+            except _MalformedRequestError as error:
+                # The protocol has no error reply. A server logs a warning and disconnects.
+                log.warning("the policy listener received a malformed request: %s", error)
+
+    async def _check(self, request: Mapping[str, str]) -> str:
+        """Return "full", "ok", or "unknown" if the store does not respond."""
+        # Postfix names no recipient before RCPT, or after the data of a message that has several.
+        address = request.get("recipient")
+        if not address or has_control_characters(address):
+            return "ok"
+        size = request.get("size", "")
+        size_bytes = int(size) if size.isdecimal() and len(size) <= _SIZE_DIGITS_MAX else 0
+        try:
+            async with asyncio.timeout(LOOKUP_TIMEOUT_S):
+                recipients = await self._addresses.resolve(address)
+        except ExternalTargetError:
+            return "ok"
+        except (MailraftError, TimeoutError) as error:
+            log.warning("a quota check for Postfix failed: %s", str(error) or "timed out")
+            return "unknown"
+        # One full member of an alias must not deprive the other members of the message.
+        is_full = recipients and all(
+            _would_exceed_quota(each.account, size_bytes) for each in recipients.values()
+        )
+        return "full" if is_full else "ok"
+
+
+def _would_exceed_quota(account: account_pb2.Account, size_bytes: int) -> bool:
+    """Return whether a message does not fit into an account. A size of 0 means unknown."""
+    quota, usage = account.quota, account.usage
+    return (
+        0 < quota.max_bytes < usage.bytes + max(size_bytes, _MESSAGE_MIN_BYTES)
+        or 0 < quota.max_messages <= usage.messages
+    )
+
+
+class _MalformedRequestError(Exception):
+    """The client does not follow the policy delegation protocol."""
+
+
+async def _read_request(stream: ProtocolStream) -> dict[str, str]:
+    attributes: dict[str, str] = {}
+    for _ in range(ATTRIBUTES_MAX):
+        try:
+            line = await stream.read_line(LINE_MAX_BYTES)
+        except LineTooLongError:
+            raise _MalformedRequestError(f"a line exceeds {LINE_MAX_BYTES} bytes") from None
+        if not line:
+            return attributes
+        name, equals, value = line.decode(errors="surrogateescape").partition("=")
+        if not equals:
+            raise _MalformedRequestError("a line does not have the form name=value")
+        attributes[name] = value
+    raise _MalformedRequestError(f"it has more than {ATTRIBUTES_MAX} attributes")
