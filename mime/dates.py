@@ -81,7 +81,7 @@ def parse_time_ms(text: str) -> int | None:
     """Parse a Date field into milliseconds since the Unix epoch, or return None if it is
     invalid.
     """
-    parsed = _parse(text)
+    parsed = parse_local_time_and_offset(text)
     return parsed and parsed[0] - parsed[1] * 1000
 
 
@@ -90,11 +90,11 @@ def parse_local_time_ms(text: str) -> int | None:
 
     Return None if the text is not a date.
     """
-    parsed = _parse(text)
+    parsed = parse_local_time_and_offset(text)
     return parsed and parsed[0]
 
 
-def _parse(text: str) -> tuple[int, int] | None:
+def parse_local_time_and_offset(text: str) -> tuple[int, int] | None:
     """Parse a date into its local time in milliseconds and its UTC offset in seconds, or None."""
     match = _STANDARD_DATE.match(text)
     if match is None:

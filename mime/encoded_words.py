@@ -64,8 +64,11 @@ def is_plain_ascii(text: str) -> bool:
 
 def encode_words(text: str) -> str:
     """Return the text as UTF-8 encoded words, or unchanged if it is printable ASCII."""
-    if is_plain_ascii(text):
-        return text
+    return text if is_plain_ascii(text) else encode_all_as_words(text)
+
+
+def encode_all_as_words(text: str) -> str:
+    """Return the text as UTF-8 encoded words that are separated by spaces, even if it is ASCII."""
     starts = range(0, len(text), _CHARS_PER_WORD)
     pieces = (text[start : start + _CHARS_PER_WORD].encode() for start in starts)
     return " ".join(f"=?utf-8?b?{b64encode(piece).decode()}?=" for piece in pieces)
