@@ -5,6 +5,7 @@ from __future__ import annotations
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
 _DURATION_BUCKETS_S = (0.002, 0.01, 0.05, 0.25, 1.0, 5.0, 30.0)
+_QUEUE_DELAY_BUCKETS_S = (0.1, 1.0, 10.0, 60.0, 600.0, 3_600.0, 86_400.0)
 
 
 class GatewayMetrics:
@@ -52,5 +53,30 @@ class GatewayMetrics:
             "Duration of IMAP commands other than IDLE.",
             ["command"],
             buckets=_DURATION_BUCKETS_S,
+            registry=registry,
+        )
+        self.queue_attempts = create_counter(
+            "queue_attempts",
+            "Attempts to process a queue entry, by kind and outcome: done, continued, deferred, "
+            "failed, expired or interrupted.",
+            "kind",
+            "outcome",
+        )
+        self.queue_takeovers = create_counter(
+            "queue_takeovers",
+            "Attempts that were repeated because their claim had expired. Each may be a duplicate.",
+            "kind",
+        )
+        self.queue_active = Gauge(
+            "mailraft_gateway_queue_active",
+            "Queue entries that this gateway is processing.",
+            ["kind"],
+            registry=registry,
+        )
+        self.queue_delay = Histogram(
+            "mailraft_gateway_queue_delay_seconds",
+            "Age of a queue entry at the end of each attempt.",
+            ["kind"],
+            buckets=_QUEUE_DELAY_BUCKETS_S,
             registry=registry,
         )

@@ -1,0 +1,184 @@
+"""One attempt to process a queue entry: claim it, run its handler, and record the outcome."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from contextlib import suppress
+from typing import Final, Literal, NamedTuple
+
+from mailraft.client import AsyncClient, Consistency, UpdateDocument, errors
+from mailraft.gateway.common.metrics import GatewayMetrics
+from mailraft.gateway.queue.claim import Claim, ClaimLostError, MissingChunkError
+from mailraft.gateway.queue.entries import Entry, EntryRef, now_ms
+from mailraft.gateway.queue.handler import (
+    PermanentError,
+    QueueHandler,
+    QueuePolicy,
+    ServiceDownError,
+    TemporaryError,
+)
+
+log = logging.getLogger(__name__)
+
+_DETAIL_MAX_CHARS: Final = 500
+_REMOVAL_RETRY_S: Final = 0.5
+
+
+class Outcome(NamedTuple):
+    """The result of an attempt. `status` is a label of the metric and appears in the log."""
+
+    status: Literal["done", "continued", "deferred", "failed", "expired", "interrupted"]
+    detail: str
+    is_service_down: bool = False
+
+
+def compute_backoff_s(policy: QueuePolicy, attempts: int, is_service_down: bool) -> float:
+    """Return the delay after a failed attempt, with jitter that spreads out a backlog."""
+    limit_s = policy.service_down_backoff_max_s if is_service_down else policy.backoff_max_s
+    delay_s = min(policy.backoff_min_s * 2.0 ** min(attempts - 1, 32), limit_s)
+    return delay_s * random.uniform(0.75, 1.0)
+
+
+def _to_line(text: str) -> str:
+    return "".join(each if each.isprintable() else " " for each in text[:_DETAIL_MAX_CHARS])
+
+
+class EntryProcessor:
+    """Makes the attempts for the entries of one kind."""
+
+    def __init__(
+        self,
+        client: AsyncClient,
+        handler: QueueHandler,
+        policy: QueuePolicy,
+        metrics: GatewayMetrics,
+    ) -> None:
+        self._client, self._handler, self._policy, self._metrics = client, handler, policy, metrics
+
+    async def process(self, ref: EntryRef) -> Outcome | None:
+        """Make one attempt. Return None if the entry is gone, not due or claimed by another."""
+        try:
+            claim = await self._acquire(ref)
+        except (ClaimLostError, errors.AccountNotFoundError):
+            return None
+        if claim is None:
+            return None
+        renewing = asyncio.create_task(claim.keep_renewed())
+        try:
+            with self._metrics.queue_active.labels(ref.kind).track_inprogress():
+                outcome = await self._run_handler(claim)
+        except ClaimLostError as error:
+            outcome = Outcome("interrupted", str(error))
+        finally:
+            renewing.cancel()
+        self._report(claim, outcome)
+        with suppress(ClaimLostError):
+            await self._record(claim, outcome)
+        return outcome
+
+    async def _acquire(self, ref: EntryRef) -> Claim | None:
+        client = self._client.for_incarnation(ref.account_id, ref.incarnation)
+        found = await client.get_documents(
+            ref.account_id, [ref.name], consistency=Consistency.LEASE
+        )
+        document = found.get(ref.name)
+        if document is None or document.due_time_ms > now_ms():
+            return None
+        try:
+            entry = Entry.decode(document.content)
+        except ValueError as error:
+            log.error("%r of account %r is malformed: %s", ref.name, ref.account_id, error)  # noqa: TRY400
+            # Otherwise it would stay at the head of every listing.
+            due_ms = now_ms() + round(self._policy.backoff_max_s * 1000)
+            change = UpdateDocument(ref.name, due_time_ms=due_ms, if_etag=document.etag)
+            await client.write_documents(ref.account_id, [change])
+            return None
+        claim = Claim(client, ref, entry, document.etag, self._policy.claim_s)
+        await claim.renew()
+        if claim.is_takeover:
+            # A claim also expires while the store is down. Its holder may be alive and have
+            # finished, and then needs a moment to remove the entry.
+            await asyncio.sleep(self._policy.takeover_wait_s)
+            await claim.renew()
+            self._metrics.queue_takeovers.labels(ref.kind).inc()
+            log.warning("%s: repeating an attempt whose outcome is unknown", ref.entry_id)
+        return claim
+
+    async def _run_handler(self, claim: Claim) -> Outcome:
+        try:
+            async with asyncio.timeout(self._policy.attempt_timeout_s):
+                completion = await self._handler.handle(claim)
+        except PermanentError as error:
+            return await self._abandon(claim, Outcome("failed", str(error)))
+        except ClaimLostError:
+            raise
+        except Exception as error:  # noqa: BLE001
+            reason = _explain(claim, error)
+            if now_ms() - claim.entry.created_ms > self._policy.age_max_s * 1000:
+                return await self._abandon(claim, Outcome("expired", reason))
+            return Outcome("deferred", reason, isinstance(error, ServiceDownError))
+        return Outcome("continued" if completion.run_again else "done", completion.detail)
+
+    async def _abandon(self, claim: Claim, failure: Outcome) -> Outcome:
+        try:
+            async with asyncio.timeout(self._policy.attempt_timeout_s):
+                detail = await self._handler.abandon(claim, _to_line(failure.detail))
+        except ClaimLostError:
+            raise
+        except Exception as error:  # noqa: BLE001
+            reason = _explain(claim, error)
+            return Outcome("deferred", f"{failure.detail}; the entry stays queued: {reason}")
+        return failure._replace(detail=f"{failure.detail}; {detail}")
+
+    async def _record(self, claim: Claim, outcome: Outcome) -> None:
+        if outcome.status == "deferred":
+            delay_s = compute_backoff_s(self._policy, claim.entry.attempts, outcome.is_service_down)
+            await claim.release(delay_s, _to_line(outcome.detail))
+        elif outcome.status == "continued":
+            await claim.release(0.0, "")
+        elif outcome.status == "interrupted":
+            await claim.release(0.0, outcome.detail)
+        else:
+            await self._remove(claim)
+
+    async def _remove(self, claim: Claim) -> None:
+        """Remove a finished entry, and outlast an outage of the store, which would repeat it."""
+        end_ms = now_ms() + self._policy.backoff_max_s * 1000
+        while True:
+            try:
+                return await claim.remove()
+            except errors.MailraftError as error:
+                if now_ms() > end_ms:
+                    raise
+                log.debug("%s: cannot remove the entry yet: %s", claim.ref.entry_id, error)
+                await asyncio.sleep(_REMOVAL_RETRY_S)
+
+    def _report(self, claim: Claim, outcome: Outcome) -> None:
+        ref, entry = claim.ref, claim.entry
+        delay_s = max(now_ms() - entry.created_ms, 0) / 1000
+        is_success = outcome.status in ("done", "continued")
+        self._metrics.queue_attempts.labels(ref.kind, outcome.status).inc()
+        self._metrics.queue_delay.labels(ref.kind).observe(delay_s)
+        log.log(
+            logging.INFO if is_success else logging.WARNING,
+            "%s: kind=%s, account=%s, %s, attempt=%d, delay=%.1f, status=%s (%s)",
+            ref.entry_id,
+            ref.kind,
+            _to_line(ref.account_id),
+            _to_line(self._handler.describe(entry)),
+            entry.attempts,
+            delay_s,
+            outcome.status,
+            _to_line(outcome.detail),
+        )
+
+
+def _explain(claim: Claim, error: Exception) -> str:
+    """Return the reason for a temporary failure, and log the traceback of an unexpected one."""
+    if isinstance(error, TimeoutError):
+        return "the attempt has timed out"
+    if not isinstance(error, TemporaryError | MissingChunkError | errors.MailraftError):
+        log.error("%s: the handler has failed", claim.ref.entry_id, exc_info=error)
+    return str(error) or type(error).__name__

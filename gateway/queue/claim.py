@@ -1,0 +1,165 @@
+"""The exclusive, renewable right of one gateway to process a queue entry.
+
+A gateway claims an entry by moving its due time into the future, on the condition of its etag. If
+the gateway dies, the entry becomes due again, and another gateway takes it over.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from dataclasses import replace
+from typing import Final
+
+from mailraft.client import AsyncClient, Consistency, DocumentChange, PutDocument, errors
+from mailraft.gateway.common.retry import write_once
+from mailraft.gateway.queue.entries import Entry, EntryRef, build_removal, generate_id, now_ms
+
+log = logging.getLogger(__name__)
+
+_CONFLICTS_MAX: Final = 8
+_RENEWALS_PER_CLAIM: Final = 4
+
+
+class ClaimLostError(Exception):
+    """The entry has been removed, replaced or taken over, or the claim is about to expire."""
+
+
+class MissingChunkError(Exception):
+    """A chunk of the payload of an existing entry is absent."""
+
+
+class Claim:
+    """One gateway's claim on an entry. `client` is bound to the incarnation of the account."""
+
+    def __init__(
+        self, client: AsyncClient, ref: EntryRef, entry: Entry, etag: str, duration_s: float
+    ) -> None:
+        self.client, self.ref = client, ref
+        self.is_takeover = bool(entry.claim)
+        self.entry = replace(entry, claim=generate_id(), attempts=entry.attempts + 1)
+        self._etag, self._duration_ms = etag, round(duration_s * 1000)
+        self._end_ms = 0
+        self._is_removed = False
+        self._writing = asyncio.Lock()  # Each write needs the etag that the previous one returned.
+
+    async def renew(self) -> None:
+        """Acquire the claim, or extend it to its full duration. Raises ClaimLostError."""
+        end_ms = now_ms() + self._duration_ms
+        await self._put(self.entry, end_ms)
+        self._end_ms = end_ms
+
+    async def keep_renewed(self) -> None:
+        """Renew the claim periodically, until it is lost or the task is cancelled."""
+        pause_s = interval_s = self._duration_ms / 1000 / _RENEWALS_PER_CLAIM
+        while True:
+            await asyncio.sleep(pause_s)
+            try:
+                await self.renew()
+            except ClaimLostError:
+                return
+            except errors.MailraftError as error:
+                log.warning("%s: cannot renew the claim: %s", self.ref.entry_id, error)
+                pause_s = interval_s / 10
+            else:
+                pause_s = interval_s
+
+    def check(self) -> None:
+        """Raise ClaimLostError unless the claim lasts long enough for a step that is not undoable.
+
+        The margin allows for the duration of that step and for the clock skew between gateways.
+        """
+        if now_ms() > self._end_ms - self._duration_ms // _RENEWALS_PER_CLAIM:
+            raise ClaimLostError("the claim could not be renewed")
+
+    async def read_chunks(self) -> AsyncGenerator[bytes, None]:
+        """Yield the payload in chunks of at most 1 MiB."""
+        for index in range(self.entry.chunks):
+            name = self.ref.get_chunk_name(index)
+            found = await self.client.get_documents(
+                self.ref.account_id, [name], consistency=Consistency.LEASE
+            )
+            if name not in found:
+                await self.renew()  # This raises ClaimLostError if the entry was deleted.
+                raise MissingChunkError(f"the document {name} is missing")
+            yield found[name].content
+
+    async def release(self, delay_s: float, error: str) -> None:
+        """End the claim, and make the entry due after a delay.
+
+        An empty `error` means that the attempt has made progress, which resets the age of the entry
+        and its backoff.
+        """
+        entry = replace(self.entry, claim="", last_error=error)
+        if not error:
+            entry = replace(entry, attempts=0, created_ms=now_ms())
+        await self._put(entry, now_ms() + round(delay_s * 1000))
+
+    async def remove(
+        self, write: Callable[[Sequence[DocumentChange]], Awaitable[object]] | None = None
+    ) -> None:
+        """Delete the entry and its payload, even if another gateway has taken it over.
+
+        A handler can pass `write` to commit the given changes atomically with changes of its own.
+        Raises ClaimLostError if the entry no longer exists or has been replaced.
+        """
+
+        async def delete() -> None:
+            if not self._is_removed:
+                changes = build_removal(self.ref, self.entry.chunks, self._etag)
+                await (write or self._write)(changes)
+                self._is_removed = True
+
+        await self._retry_conflicts(delete, lambda stored: stored.nonce == self.entry.nonce)
+
+    async def _write(self, changes: Sequence[DocumentChange]) -> str:
+        return await write_once(self.client.write_documents, self.ref.account_id, changes)
+
+    async def _put(self, entry: Entry, due_ms: int) -> None:
+        async def put() -> None:
+            change = PutDocument(
+                self.ref.name, entry.encode(), due_time_ms=due_ms, if_etag=self._etag
+            )
+            self._etag = await self._write([change])
+
+        await self._retry_conflicts(put, lambda stored: stored.claim == self.entry.claim)
+
+    async def _retry_conflicts(
+        self, write: Callable[[], Awaitable[None]], is_own: Callable[[Entry], bool]
+    ) -> None:
+        """Run a write that is conditional on the etag, for as long as the entry satisfies `is_own`.
+
+        The etag can be outdated although the claim is intact, because the response to a renewal may
+        have been lost.
+        """
+        async with self._writing:
+            for _ in range(_CONFLICTS_MAX):
+                try:
+                    if await self._try_write(write):
+                        return
+                    if not await self._refresh_etag(is_own):
+                        break
+                except errors.AccountNotFoundError:
+                    break
+            self._end_ms = 0
+            raise ClaimLostError("the entry has been removed, replaced or taken over")
+
+    async def _try_write(self, write: Callable[[], Awaitable[None]]) -> bool:
+        try:
+            await write()
+        except errors.EtagMismatchError as error:
+            if error.metadata.get("document", self.ref.name) != self.ref.name:
+                raise  # A precondition of the handler has failed.
+            return False
+        return True
+
+    async def _refresh_etag(self, is_own: Callable[[Entry], bool]) -> bool:
+        name = self.ref.name
+        found = await self.client.get_documents(
+            self.ref.account_id, [name], consistency=Consistency.LEASE
+        )
+        if name not in found or not is_own(Entry.decode(found[name].content)):
+            return False
+        self._etag = found[name].etag
+        return True
