@@ -29,8 +29,12 @@ from mailraft.gateway.imap.settings import (
     ImapSettings,
 )
 from mailraft.gateway.lmtp.server import Lmtp
+from mailraft.gateway.outgoing.mail import OutgoingPolicy
+from mailraft.gateway.outgoing.outbox import Outbox
+from mailraft.gateway.outgoing.smtp import SmtpRelay
 from mailraft.gateway.postfix.maps import SocketmapServer
 from mailraft.gateway.postfix.sasl import SaslServer
+from mailraft.gateway.queue.service import WorkQueue
 from mailraft.gateway.quota.policy import OVER_QUOTA_ACTION, QuotaPolicyServer
 from mailraft.gateway.quota.warning_mail import PERCENTAGES, QuotaWarnings
 from mailraft.gateway.readiness import ReadinessProbe
@@ -79,6 +83,8 @@ class GatewayOptions:
     postfix_policy: str = ""
     over_quota_action: str = OVER_QUOTA_ACTION
     quota_warning_percentages: Sequence[int] = PERCENTAGES
+    smtp_relay: SmtpRelay | None = None  # Without a relay, Sieve scripts send no mail.
+    outgoing: OutgoingPolicy | None = None
 
 
 class Gateway:
@@ -98,6 +104,10 @@ class Gateway:
         self._monitor_task: asyncio.Task[None] | None = None
         self._imap: ImapServer | None = None
         self._metrics = GatewayMetrics(options.registry)
+        self._spools = SpoolBudget(options.mails_max)  # LMTP and APPEND share one budget.
+        self._queue = WorkQueue(mail, self._metrics)
+        outgoing = options.outgoing or OutgoingPolicy(options.name)
+        self._outbox = Outbox(self._queue, self._spools, outgoing, options.smtp_relay)
 
     async def start(self) -> Mapping[str, str]:
         """Open the configured listeners, and return the address of each by listener name.
@@ -117,7 +127,7 @@ class Gateway:
             connections_per_user_max=options.imap_connections_per_user_max,
             connections_per_address_max=options.imap_connections_per_address_max,
         )
-        spools = SpoolBudget(options.mails_max)  # LMTP and APPEND share one budget.
+        spools = self._spools
         imap = ImapServer(self._client, logins, settings, self._metrics, spools=spools)
         self._imap = imap
         if options.imaps and tls is not None:
@@ -139,6 +149,7 @@ class Gateway:
         for name, (address, serve) in listeners.items():
             if address:
                 bound_addresses[name] = await self._listen(name, address, serve)
+        self._queue.start()
         return bound_addresses
 
     def checks(self) -> Mapping[str, str]:
@@ -167,11 +178,13 @@ class Gateway:
             self._monitor_task.cancel()
         for server in self._servers:
             server.close()
+        queue_stopped = asyncio.create_task(self._queue.stop(grace_s))
         if tasks := self._imap_tasks | self._mta_tasks:
             await asyncio.wait(tasks, timeout=grace_s)
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks)
+        await queue_stopped
         if self._imap is not None:
             await self._imap.close()
 

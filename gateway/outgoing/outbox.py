@@ -1,0 +1,160 @@
+"""Puts outgoing mail into the durable queue, and submits the queued mail to the SMTP relay."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import aclosing
+from typing import Final
+
+from mailraft.client import DocumentChange, NewMessage
+from mailraft.gateway.common.retry import write_once
+from mailraft.gateway.common.spool import SpoolBudget, SpooledMessage, SpoolExtent
+from mailraft.gateway.lmtp.envelope import format_trace_fields
+from mailraft.gateway.outgoing.fields import format_field, remove_controls
+from mailraft.gateway.outgoing.mail import NotSentError, OutgoingMail, OutgoingPolicy
+from mailraft.gateway.outgoing.smtp import SmtpEnvelope, SmtpRelay
+from mailraft.gateway.queue.claim import Claim
+from mailraft.gateway.queue.entries import CHUNK_BYTES, Entry
+from mailraft.gateway.queue.handler import Completion, QueuePolicy
+from mailraft.gateway.queue.service import PreparedEntry, WorkQueue
+from mailraft.mime.encoded_words import encode_words
+
+KIND: Final = "smtp"
+FAILURE_FIELD: Final = "X-Sieve-Redirect-Failed"
+NO_RELAY: Final = "no SMTP relay is configured (the gateway setting smtp_relay)"
+
+# A listener receives the claim and a sentence for the user. It must not raise an exception.
+FailureListener = Callable[[Claim, str], Awaitable[None]]
+
+
+class Outbox:
+    """The outgoing mail of one gateway. It registers itself as the handler of its queue entries.
+
+    `on_failure` is called for mail that could not be sent, so that the user can be informed.
+    """
+
+    def __init__(
+        self,
+        queue: WorkQueue,
+        spools: SpoolBudget,
+        policy: OutgoingPolicy,
+        relay: SmtpRelay | None,
+        queue_policy: QueuePolicy = QueuePolicy(),  # noqa: B008
+    ) -> None:
+        self.queue, self.policy = queue, policy
+        self.on_failure: FailureListener | None = None
+        self._spools, self._relay = spools, relay
+        if relay is not None:
+            queue.register(KIND, self, queue_policy)
+
+    @property
+    def has_relay(self) -> bool:
+        """Whether this gateway can send mail."""
+        return self._relay is not None
+
+    async def prepare(
+        self,
+        account_id: str,
+        incarnation: str,
+        mail: OutgoingMail,
+        *,
+        body: Iterable[bytes | SpoolExtent] = (),
+        return_path: str | None = None,
+    ) -> PreparedEntry:
+        """Return the queue entry for a message, which the caller commits as WorkQueue describes.
+
+        `body` is the body of a redirected message. If the delivery stores no copy of that message,
+        the caller must pass its envelope sender as `return_path`, and the message is then stored in
+        the INBOX if it cannot be sent. Raises NotSentError if there is no relay.
+        """
+        if self._relay is None:
+            raise NotSentError(NO_RELAY)
+        payload = SpooledMessage([mail.content, *body])
+        attributes = {
+            "action": mail.action,
+            "sender": mail.sender,
+            "recipient": mail.recipient,
+            "message_id": mail.message_id,
+        }
+        if await _has_8bit_data(payload):
+            attributes["8bit"] = "yes"
+        if _needs_smtputf8(mail):
+            attributes["smtputf8"] = "yes"
+        if return_path is not None:
+            attributes["return_path"] = return_path
+        return await self.queue.prepare(account_id, incarnation, KIND, attributes, payload)
+
+    def describe(self, entry: Entry) -> str:
+        """Return the action, the envelope and the Message-ID of an entry, for the log."""
+        get = entry.attributes.get
+        envelope = f"from=<{get('sender')}>, to=<{get('recipient')}>"
+        return f"action={get('action')}, {envelope}, message-id={get('message_id')}"
+
+    async def handle(self, claim: Claim) -> Completion:
+        """Submit a queued message to the relay."""
+        assert self._relay is not None
+        attributes = claim.entry.attributes
+        envelope = SmtpEnvelope(
+            attributes["sender"],
+            attributes["recipient"],
+            claim.entry.size_bytes,
+            is_8bit="8bit" in attributes,
+            needs_smtputf8="smtputf8" in attributes,
+        )
+        async with aclosing(claim.read_chunks()) as chunks:
+            reply = await self._relay.submit(self.policy.hostname, envelope, chunks, claim.check)
+        return Completion(reply)
+
+    async def abandon(self, claim: Claim, reason: str) -> str:
+        """Store a redirected message in the INBOX if the queue holds its only copy."""
+        attributes = claim.entry.attributes
+        action, recipient = attributes.get("action"), attributes.get("recipient")
+        if holds_only_copy(claim.entry):
+            await self._store_in_inbox(claim, f"<{recipient}>: {reason}")
+            result = "the message was stored in the INBOX"
+        elif action == "redirect":
+            result = "the account has its own copy of the message"
+        else:
+            result = "the reply was discarded"
+        if self.on_failure is not None:
+            await self.on_failure(claim, f"{action} to <{recipient}> failed: {reason}; {result}")
+        return result
+
+    async def _store_in_inbox(self, claim: Claim, failure: str) -> None:
+        client, account_id = claim.client, claim.ref.account_id
+        added = format_trace_fields(claim.entry.attributes["return_path"], ())
+        added += format_field(FAILURE_FIELD, encode_words(remove_controls(failure)))
+        with self._spools.open() as spool:
+            async for chunk in claim.read_chunks():
+                await spool.write(chunk)
+            message = SpooledMessage([added, spool.get_extent_from(0)])
+            async with self._spools.uploads:
+                blob_id = await client.upload(account_id, message.open())
+
+        async def append(removal: Sequence[DocumentChange]) -> None:
+            messages = [NewMessage(blob_id=blob_id)]
+            await write_once(client.append, account_id, messages, documents=removal)
+
+        await claim.remove(append)
+
+
+def holds_only_copy(entry: Entry) -> bool:
+    """Return whether an entry is a redirect of a message that the delivery did not store."""
+    return "return_path" in entry.attributes
+
+
+async def _has_8bit_data(payload: SpooledMessage) -> bool:
+    for offset in range(0, len(payload), CHUNK_BYTES):
+        if offset:
+            await asyncio.sleep(0)
+        if not payload.read(offset, CHUNK_BYTES).isascii():
+            return True
+    return False
+
+
+def _needs_smtputf8(mail: OutgoingMail) -> bool:
+    # Much legacy mail has 8-bit header fields. Requesting SMTPUTF8 for such a redirect would make
+    # Postfix bounce it if the next hop lacks the extension, although that hop would accept it.
+    header = b"" if mail.action == "redirect" else mail.content.partition(b"\r\n\r\n")[0]
+    return not (header.isascii() and mail.sender.isascii() and mail.recipient.isascii())

@@ -1,0 +1,167 @@
+"""Decides whether a message may be answered automatically, and composes the vacation reply.
+
+The rules are those of RFC 5230 sections 4.5, 4.6 and 5, and of RFC 3834 section 2. The caller
+enforces the interval between two replies, with the key that `derive_reply_key` returns.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from itertools import islice
+from typing import Final
+
+from mailraft.gateway.common.address_syntax import MailAddress, fold, fold_local_part
+from mailraft.gateway.outgoing import fields
+from mailraft.gateway.outgoing.mail import (
+    IncomingMail,
+    NotSentError,
+    OutgoingMail,
+    OutgoingPolicy,
+    to_smtp_address,
+)
+from mailraft.gateway.sieve.actions import Vacation
+from mailraft.mime.addresses import parse_addresses
+from mailraft.mime.fields import decode_value
+from mailraft.mime.raw_fields import find_empty_line, locate_fields
+
+DEFAULT_SUBJECT: Final = "Automated reply"
+_RECIPIENT_FIELDS: Final = ("to", "cc", "bcc", "resent-to", "resent-cc", "resent-bcc")
+_AUTHOR_FIELDS: Final = ("sender", "resent-from", "from")
+_LIST_FIELDS: Final = (
+    *("list-id", "list-help", "list-subscribe", "list-unsubscribe"),
+    *("list-post", "list-owner", "list-archive"),
+)
+_ADDRESS_FIELDS_MAX: Final = 16  # This limits the time that one header can take to parse.
+_SYSTEM_LOCAL_PART = re.compile(
+    r"mailer-daemon|double-bounce|listserv|majordomo|owner-.*|.*-(?:request|owner|bounces)"
+    r"|(?:no|do[-_.]?not)[-_.]?reply"
+)
+_KEYWORD = re.compile(r"(?:\s|\([^()]*\))*+([^\s;(]*)")
+
+
+def derive_reply_key(action: Vacation, sender: str) -> str:
+    """Return the hash under which a reply to an envelope sender is remembered."""
+    text = f"{fold(sender)}\0{action.handle}"
+    return hashlib.sha256(text.encode(errors="replace")).hexdigest()[:32]
+
+
+def compose_vacation(
+    action: Vacation, incoming: IncomingMail, policy: OutgoingPolicy
+) -> OutgoingMail:
+    """Return the reply to a message. Raises NotSentError if the message must not be answered."""
+    own = (incoming.recipient, *action.addresses, *incoming.user_addresses)
+    _check_sender(incoming.sender, own)
+    _check_header(incoming)
+    addressed = _find_addressed(incoming, own)
+    if addressed is None and policy.vacation_check_recipient:
+        raise NotSentError("no address of the user appears among the recipients in the header")
+    recipient = to_smtp_address(incoming.sender, "envelope sender")
+    message_id = incoming.derive_message_id(policy, "vacation")
+    content = [
+        fields.format_field("From", _format_author(action, addressed or incoming.user_address)),
+        fields.format_field("To", _format_addressee(incoming, policy, recipient)),
+        fields.format_subject(_choose_subject(action, incoming)),
+        fields.format_reply_fields(incoming, message_id, "vacation"),
+        _format_body(action),
+    ]
+    sender = ""
+    if policy.vacation_from_recipient:  # A script must not be able to choose the envelope sender.
+        sender = to_smtp_address(incoming.user_address, "address of the user")
+    return OutgoingMail("vacation", sender, recipient, message_id, b"".join(content))
+
+
+def _fold_base(address: str) -> tuple[str, str]:
+    """Return the canonical local part of an address without its extension, and its domain."""
+    return fold_local_part(address), MailAddress.parse(fold(address)).domain
+
+
+def _check_sender(sender: str, own: Iterable[str]) -> None:
+    if not sender:
+        raise NotSentError("the envelope sender is null")
+    if _fold_base(sender) in map(_fold_base, own):
+        raise NotSentError("the sender is an address of the user")
+    if _SYSTEM_LOCAL_PART.fullmatch(fold_local_part(sender)):
+        raise NotSentError("the sender is a mail system or a list manager")
+
+
+def _read_keywords(values: Iterable[str]) -> set[str]:
+    """Return the first word of each value in lower case, without comments and parameters."""
+    return {match[1].lower() for value in values if (match := _KEYWORD.match(value))}
+
+
+def _check_header(incoming: IncomingMail) -> None:
+    if _read_keywords(incoming.get_values("auto-submitted")) - {"no"}:
+        raise NotSentError("the message was submitted automatically")
+    if any(incoming.get_values(name) for name in _LIST_FIELDS):
+        raise NotSentError("the message comes from a mailing list")
+    if _read_keywords(incoming.get_values("precedence")) & {"bulk", "junk", "list"}:
+        raise NotSentError("the Precedence field marks the message as bulk mail")
+    suppressed = ",".join(incoming.get_values("x-auto-response-suppress")).split(",")
+    if _read_keywords(suppressed) & {"all", "oof"}:
+        raise NotSentError("the X-Auto-Response-Suppress field forbids a reply")
+    if "multipart/report" in _read_keywords(incoming.get_values("content-type")):
+        raise NotSentError("the message is a delivery or disposition report")
+    if _read_keywords(incoming.get_values("x-spam-flag") + incoming.get_values("x-spam")) & {"yes"}:
+        raise NotSentError("the message is marked as spam, so its sender is probably forged")
+
+
+def _parse_mailboxes(values: Iterable[str]) -> Iterator[tuple[str, str]]:
+    """Yield the display name and the address of each mailbox in some address fields."""
+    for value in islice(values, _ADDRESS_FIELDS_MAX):
+        for name, local_part, domain in parse_addresses(decode_value(value))[0]:
+            if domain:
+                yield name, f"{local_part}@{domain}"
+
+
+def _read_mailboxes(incoming: IncomingMail, names: Iterable[str]) -> Iterator[tuple[str, str]]:
+    return _parse_mailboxes(value for name in names for value in incoming.get_values(name))
+
+
+def _find_addressed(incoming: IncomingMail, own: Iterable[str]) -> str | None:
+    """Return the first of the user's addresses that the header names as a recipient."""
+    named = {_fold_base(address) for _, address in _read_mailboxes(incoming, _RECIPIENT_FIELDS)}
+    return next((address for address in own if _fold_base(address) in named), None)
+
+
+def _format_addressee(incoming: IncomingMail, policy: OutgoingPolicy, recipient: str) -> str:
+    for name, address in _read_mailboxes(incoming, _AUTHOR_FIELDS):
+        if policy.vacation_to_header_ignore_envelope or fold(address) == fold(recipient):
+            with suppress(NotSentError):
+                return fields.format_mailbox(name, to_smtp_address(address, "author"))
+    return fields.format_mailbox("", recipient)
+
+
+def _format_author(action: Vacation, default: str) -> str:
+    # RFC 5230 section 4.3 suggests to ignore a :from argument that is not valid.
+    for name, address in _parse_mailboxes([fields.remove_controls(action.sender or "")]):
+        with suppress(NotSentError):
+            return fields.format_mailbox(name, to_smtp_address(address, ":from address"))
+    return fields.format_mailbox("", to_smtp_address(default, "address of the user"))
+
+
+def _choose_subject(action: Vacation, incoming: IncomingMail) -> str:
+    if subject := fields.decode_text(action.subject or ""):
+        return subject
+    original = fields.decode_text(incoming.get_first_value("subject"))
+    return f"Auto: {original}" if original else DEFAULT_SUBJECT
+
+
+def _format_body(action: Vacation) -> bytes:
+    """Return the content fields and the body of the reply."""
+    reason = action.reason.encode(errors="replace")
+    if action.is_mime:
+        entity = fields.normalize_lines(reason)
+        body_start = find_empty_line(entity, 0, len(entity))
+        header = entity[: body_start or 0]
+        located = list(locate_fields(header))
+        if located or header == b"\r\n":
+            # Only content fields have a meaning in a MIME entity (RFC 2046 section 5.1). Any other
+            # field would become a field of the reply, such as a second From or a Bcc.
+            content_fields = (
+                header[start:end] for name, start, end in located if name.startswith(b"content-")
+            )
+            return b"".join(content_fields) + b"\r\n" + entity[body_start:]
+    return fields.format_text_part("text/plain; charset=utf-8", reason)
