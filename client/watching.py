@@ -68,13 +68,15 @@ class _StreamBackoff:
 class ShardWatchProgress(_StreamBackoff):
     """The progress of a shard watch, which is the cursor at which its next stream starts."""
 
-    def __init__(self, shard: int, cursor: str) -> None:
+    def __init__(self, shard: int, cursor: str, *, include_documents: bool = False) -> None:
         super().__init__()
-        self._shard, self._cursor = shard, cursor
+        self._shard, self._cursor, self._include_documents = shard, cursor, include_documents
 
     def build_request(self) -> change_pb2.WatchShardRequest:
         """Return the request that opens a new stream at the current cursor."""
-        return change_pb2.WatchShardRequest(shard=self._shard, cursor=self._cursor)
+        return change_pb2.WatchShardRequest(
+            shard=self._shard, cursor=self._cursor, include_documents=self._include_documents
+        )
 
     def process(self, response: change_pb2.WatchShardResponse) -> None:
         """Advance the cursor to that of a response that is passed to the caller."""

@@ -45,6 +45,8 @@ MODSEQ_FLOOR = 4
 PASSWORD_SCHEMES = 4
 # Nodes accept the consistency level LEASE, and leaders serve such reads under a lease.
 LEASE_READS = 4
+# Accounts can have documents.
+DOCUMENTS = 4
 # The cluster settings include a default quota for new accounts.
 DEFAULT_QUOTA = 4
 # This table maps each feature level to the release that introduced it.
@@ -85,6 +87,14 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.internal.v1.DoChore.keep_modseq_floor": MODSEQ_FLOOR,
         "mailraft.internal.v1.SetPassword.if_hash": PASSWORD_SCHEMES,
         "mailraft.v1.Consistency.CONSISTENCY_LEASE": LEASE_READS,
+        "mailraft.internal.v1.Command.write_documents": DOCUMENTS,
+        "mailraft.internal.v1.Append.document_changes": DOCUMENTS,
+        "mailraft.internal.v1.ChoreKind.CHORE_KIND_PURGE_DOCUMENTS": DOCUMENTS,
+        "mailraft.internal.v1.Reply.documents": DOCUMENTS,
+        "mailraft.internal.v1.DocumentRecord": DOCUMENTS,
+        "mailraft.internal.v1.DocumentSummaryRecord": DOCUMENTS,
+        "mailraft.internal.v1.ObjectChange.name": DOCUMENTS,
+        "mailraft.internal.v1.ObjectKind.OBJECT_KIND_DOCUMENT": DOCUMENTS,
         "mailraft.v1.Settings.default_max_bytes": DEFAULT_QUOTA,
         "mailraft.v1.Settings.default_max_messages": DEFAULT_QUOTA,
         "mailraft.v1.LevelPolicy.default_max_bytes": DEFAULT_QUOTA,
@@ -162,7 +172,11 @@ def check(command: object, enabled: int, names: Iterable[str] = ()) -> None:
     """Raise FeatureNotEnabledError if a command needs a higher feature level than `enabled`."""
     if enabled >= LEVEL or not isinstance(command, Message):
         return
-    needed = get_required_level(command, names)
+    require(get_required_level(command, names), enabled)
+
+
+def require(needed: int, enabled: int) -> None:
+    """Raise FeatureNotEnabledError if the level `needed` is higher than `enabled`."""
     if needed > enabled:
         raise errors.FeatureNotEnabledError(
             f"this operation needs feature level {needed}, but the cluster is at level {enabled}: "

@@ -20,7 +20,7 @@ ALIAS_TARGET_MAX_BYTES = 1_024
 
 DOCUMENT_MAX_BYTES = 1024 * 1024
 DOCUMENT_NAME_MAX_BYTES = 1_024
-DOCUMENTS_PER_CALL_MAX = 256
+DOCUMENTS_PER_CALL_MAX = 512
 # This limits the content of all documents in one request or response.
 DOCUMENTS_PER_CALL_MAX_BYTES = 3 * 1024 * 1024
 # Documents are limited per collection, so that one full collection does not block the others.

@@ -16,7 +16,7 @@ from mailraft.client.options import Consistency, ReadArgs, WriteArgs
 from mailraft.client.session import Session
 from mailraft.client.settings import ClientSettings
 from mailraft.router.core.methods import get_method
-from mailraft.v1 import account_pb2, common_pb2, mailbox_pb2
+from mailraft.v1 import account_pb2, cluster_pb2, common_pb2, mailbox_pb2
 from mailraft.wire import errors, feature_levels
 
 _make_compression = functools.cache(BodyCompression)
@@ -71,6 +71,21 @@ class ClientBase:
                 "deadline_s": self._get_deadline_s(args),
             }
             await self._read(account_pb2.GetAccountRequest(account_id=account_id), read)
+
+    async def _find_feature_level(self, needed: int, args: ReadArgs | WriteArgs) -> int:
+        """Return the cluster's feature level, and query it again if it is below `needed`."""
+        if self._transport.feature_level >= needed:
+            return self._transport.feature_level
+        request = cluster_pb2.GetClusterMapRequest()
+        response = await self._send(request, self._get_deadline_s(args))
+        return int(response.map.feature_level) or feature_levels.FIRST
+
+    async def _require_feature_level(self, needed: int, args: WriteArgs) -> None:
+        """Raise FeatureNotEnabledError unless the cluster has reached a feature level.
+
+        This check cannot be left to the leader, because an older one ignores unknown fields.
+        """
+        feature_levels.require(needed, await self._find_feature_level(needed, args))
 
     def _get_compression(self) -> BodyCompression:
         return _make_compression(self._compress, self._transport.dictionary)

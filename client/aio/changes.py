@@ -116,7 +116,7 @@ class ChangeCalls(ClientBase):
             await self._transport.pause(progress.compute_pause_s())
 
     async def watch_shard(
-        self, shard: int, cursor: str = ""
+        self, shard: int, cursor: str = "", *, include_documents: bool = False
     ) -> AsyncGenerator[change_pb2.WatchShardResponse, None]:
         """Yield all changes in a shard until the generator is closed.
 
@@ -125,11 +125,12 @@ class ChangeCalls(ClientBase):
         Each change is delivered at least once, in commit order within its account. `cursor` is that
         of the last response that the caller has processed, and is valid at any replica; "" starts
         at the current position. An idle shard sends a response with only a cursor at least every 15
-        seconds. A broken stream is reopened where it stopped.
+        seconds. A broken stream is reopened where it stopped. Changes to documents are reported
+        only with `include_documents`.
 
         Raises ShardNotFoundError, or StateTooOldError if the shard must be indexed from scratch.
         """
-        progress = ShardWatchProgress(shard, cursor)
+        progress = ShardWatchProgress(shard, cursor, include_documents=include_documents)
         while True:
             try:
                 stream = self._transport.stream(progress.build_request(), STREAM_DEADLINE_S)

@@ -13,7 +13,7 @@ from mailraft.client.documents import DocumentChange, build_changes
 from mailraft.client.options import ReadArgs, WriteArgs
 from mailraft.client.sync.base import ClientBase
 from mailraft.v1 import document_pb2
-from mailraft.wire import limits
+from mailraft.wire import errors, feature_levels, limits
 
 
 class DocumentCalls(ClientBase):
@@ -24,7 +24,7 @@ class DocumentCalls(ClientBase):
     ) -> dict[str, document_pb2.Document]:
         """Return documents with their content, by name. Absent and expired ones are omitted.
 
-        Up to 256 names and 3 MiB are read at one account state. More take several calls, and
+        Up to 512 names and 3 MiB are read at one account state. More take several calls, and
         `deadline_s` applies to each of them.
         """
         pending = list(calls.require_list(names, "names"))
@@ -33,7 +33,12 @@ class DocumentCalls(ClientBase):
             request = document_pb2.GetDocumentsRequest(
                 account_id=account_id, names=pending[: limits.DOCUMENTS_PER_CALL_MAX]
             )
-            response: document_pb2.GetDocumentsResponse = self._read(request, args)
+            try:
+                response: document_pb2.GetDocumentsResponse = self._read(request, args)
+            except errors.UnimplementedError:
+                if self._may_have_documents(args):
+                    raise
+                return found
             found.update((document.name, document) for document in response.documents)
             pending[: limits.DOCUMENTS_PER_CALL_MAX] = response.remaining_names
             if not pending:
@@ -62,7 +67,12 @@ class DocumentCalls(ClientBase):
                 page_size=page_size,
                 page_token=page_token,
             )
-            response: document_pb2.ListDocumentsResponse = self._read(request, args)
+            try:
+                response: document_pb2.ListDocumentsResponse = self._read(request, args)
+            except errors.UnimplementedError:
+                if self._may_have_documents(args):
+                    raise
+                return
             yield from response.documents
             page_token = response.next_page_token
             if not page_token:
@@ -73,7 +83,7 @@ class DocumentCalls(ClientBase):
     ) -> str:
         """Apply changes atomically, and return the new etag of the documents put or updated.
 
-        One call takes at most 256 changes to distinct documents and 3 MiB of content. A call
+        One call takes at most 512 changes to distinct documents and 3 MiB of content. A call
         without changes only records its request_id.
 
         Raises EtagMismatchError if a precondition fails, with the name in metadata["document"].
@@ -83,6 +93,7 @@ class DocumentCalls(ClientBase):
         request = document_pb2.WriteDocumentsRequest(
             account_id=account_id, changes=build_changes(changes)
         )
+        self._require_feature_level(feature_levels.DOCUMENTS, args)
         response: document_pb2.WriteDocumentsResponse = self._write(request, args)
         return calls.require_level_met(response.served, response.etag)
 
@@ -113,10 +124,24 @@ class DocumentCalls(ClientBase):
                 page_size=page_size,
                 page_token=page_token,
             )
-            response: document_pb2.ListDueDocumentsResponse = self._send(
-                request, self._get_deadline_s(args)
-            )
+            try:
+                response: document_pb2.ListDueDocumentsResponse = self._send(
+                    request, self._get_deadline_s(args)
+                )
+            except errors.UnimplementedError:
+                if self._may_have_documents(args):
+                    raise
+                return
             yield from response.documents
             page_token = response.next_page_token
             if not page_token:
                 return
+
+    def _may_have_documents(self, args: ReadArgs) -> bool:
+        """Return whether documents can exist although a server did not know the call.
+
+        A node older than 0.5.0 belongs to a cluster without documents, but an older router can
+        serve a cluster that has them.
+        """
+        needed = feature_levels.DOCUMENTS
+        return self._find_feature_level(needed, args) >= needed

@@ -26,7 +26,7 @@ from mailraft.client.results import (
 from mailraft.client.sync.bodies import BodyCalls
 from mailraft.client.sync.flags import FlagCalls
 from mailraft.v1 import common_pb2, delivery_pb2, message_pb2, message_service_pb2
-from mailraft.wire import errors, limits
+from mailraft.wire import errors, feature_levels, limits
 
 
 class MessageCalls(BodyCalls, FlagCalls):
@@ -115,6 +115,8 @@ class MessageCalls(BodyCalls, FlagCalls):
         """
         args["request_id"] = calls.get_request_id(args)
         changes = build_changes(documents)
+        if changes:
+            self._require_feature_level(feature_levels.DOCUMENTS, args)
         messages = self._upload_large(account_id, messages, args)
         packing = self._get_compression()
         items = [calls.build_append_item(each, mailbox, packing) for each in messages]

@@ -163,6 +163,9 @@ async def collect_garbage(space: DiskSpace, collect: Callable[[float], bool]) ->
 
 def _adds_data(command: command_pb2.Command) -> bool:
     action = command.WhichOneof("action")
+    if action == "write_documents":  # Queued mail can still be claimed and removed.
+        changes = command.write_documents.document_changes
+        return any(each.operation == command_pb2.DOCUMENT_OPERATION_PUT for each in changes)
     return action in _ACTIONS_THAT_ADD_DATA or (
         action == "copy_messages" and command.copy_messages.duplicate
     )

@@ -124,6 +124,7 @@ _ACCOUNT, _MAILBOX, _NAME, _ROLE, _MESSAGE, _UID, _CHANGE, _ACCESS, _RECEIVED, _
     _EXPIRES,
 ) = range(11, 19)
 _UPLOAD, _PASSWORD = 19, 20
+_DOCUMENT_SUMMARY, _DOCUMENT, _DOCUMENT_EXPIRY, _DOCUMENT_CONTENT = range(21, 25)
 _TOMBSTONE = 255  # Sorts after every other row of its account.
 _TIME_BIAS = 1 << 63  # Makes times before 1970 sort first.
 # These formats encode a row family followed by the fields of its keys.
@@ -335,6 +336,41 @@ def password(prefix: bytes, name: bytes = b"") -> bytes:
     return prefix + bytes((_PASSWORD,)) + name
 
 
+def document_summary(prefix: bytes) -> bytes:
+    """Return the key of the totals of an account's documents."""
+    return prefix + bytes((_DOCUMENT_SUMMARY,))
+
+
+def document(prefix: bytes, name: str = "") -> bytes:
+    """Return the key of a document's record."""
+    return prefix + bytes((_DOCUMENT,)) + name.encode()
+
+
+def document_content(prefix: bytes, name: str) -> bytes:
+    """Return the key whose value is the content of a document."""
+    return prefix + bytes((_DOCUMENT_CONTENT,)) + name.encode()
+
+
+def document_expiry(prefix: bytes, expire_ms: int, name: str) -> bytes:
+    """Return the key of the index that orders an account's documents by their expiry time.
+
+    The value is empty.
+    """
+    return prefix + _FAMILY_U64.pack(_DOCUMENT_EXPIRY, expire_ms) + name.encode()
+
+
+def document_expiries(prefix: bytes) -> tuple[bytes, bytes]:
+    """Return the half-open range of all document_expiry() keys of an account."""
+    return prefix + bytes((_DOCUMENT_EXPIRY,)), prefix + bytes((_DOCUMENT_EXPIRY + 1,))
+
+
+def parse_document_expiry(key: bytes) -> tuple[int, str]:
+    """Return the expiry time and the name in a document_expiry() key."""
+    offset = ACCOUNT_HEADER_BYTES + key[2]
+    _, expire_ms = _FAMILY_U64.unpack_from(key, offset)
+    return expire_ms, key[offset + _FAMILY_U64.size :].decode()
+
+
 def blob(index: int, ordinal: int) -> bytes:
     return _BLOBS + _POSITION.pack(index, ordinal)
 
@@ -439,6 +475,26 @@ def alias_name(key: bytes) -> str:
 ALIASES = (_SHARD + b"\x09", _SHARD + b"\x0a")  # The half-open range of all alias() keys.
 # The progress of recomputing the data that is derived from stored messages.
 DERIVATION = _SHARD + b"\x0a"
+
+
+def due_documents(collection: str) -> bytes:
+    """Return the prefix of the index that orders a collection by due time, across all accounts.
+
+    A key of the index is this prefix followed by a due_position(). The value is empty.
+    """
+    encoded = collection.encode()
+    return _SHARD + b"\x0b" + bytes((len(encoded),)) + encoded
+
+
+def due_position(due_ms: int, prefix: bytes = b"", name: str = "") -> bytes:
+    """Return the position of a document in the due index of its collection."""
+    return U64.pack(due_ms) + prefix + name.encode()
+
+
+def parse_due_position(position: bytes) -> tuple[str, str]:
+    """Return the account id and the document name in a due_position()."""
+    account = parse_account(position[U64.size :])
+    return account.decode(), position[U64.size + ACCOUNT_HEADER_BYTES + len(account) :].decode()
 
 
 # ---- state of the meta group ---------------------------------------------------------------------

@@ -23,15 +23,14 @@ class UnknownFormatError(Exception):
 class MailstoreError(Exception):
     """The mail store rejected a command or a query, with an error reason of the public API.
 
-    `metadata` holds numeric error details, named like the fields of the public error detail
-    message.
+    `metadata` holds the error details, named like the fields of the public error detail message.
     """
 
     def __init__(
         self,
         reason: error_pb2.ErrorReason.ValueType,
         message: str,
-        metadata: Mapping[str, int] | None = None,
+        metadata: Mapping[str, int | str] | None = None,
     ) -> None:
         super().__init__(message)
         self.reason = reason

@@ -16,6 +16,7 @@ from mailraft.node.mailstore.accounts import (
     logins,
     mailbox_change,
 )
+from mailraft.node.mailstore.documents import commands as documents
 from mailraft.node.mailstore.errors import MailstoreError, UnknownFormatError
 from mailraft.node.mailstore.maintenance import derivation, run_task
 from mailraft.node.mailstore.messages import (
@@ -206,6 +207,7 @@ _ACCOUNT_COMMANDS: dict[str, tuple[str, _CommandHandler]] = {
     "undelete_messages": ("undeleted", undelete.undelete),
     "set_password": ("login", logins.set_password),
     "set_alias": ("login", logins.set_alias),
+    "write_documents": ("documents", documents.write),
 }
 # The request ids of these commands stay valid across incarnations of an account, because a late
 # retry must not delete a new account with the same name.

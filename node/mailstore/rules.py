@@ -36,6 +36,16 @@ PASSWORD_HASH_MAX_BYTES = 1_024
 ALIAS_TARGETS_MAX = 1_000
 ALIAS_TARGET_MAX_BYTES = 1_024
 
+DOCUMENT_MAX_BYTES = 1024 * 1024
+DOCUMENT_NAME_MAX_BYTES = 1_024
+DOCUMENTS_PER_CALL_MAX = 512
+DOCUMENTS_PER_CALL_MAX_BYTES = 3 * 1024 * 1024
+COLLECTIONS_PER_ACCOUNT_MAX = 32
+COLLECTION_NAME_MAX_BYTES = 128
+COLLECTION_MAX_BYTES = 512 * 1024 * 1024
+DOCUMENTS_PER_COLLECTION_MAX = 50_000
+DOCUMENT_PURGE_INTERVAL_MS = 60_000  # A purge is due at most this long after a document expires.
+
 REQUEST_ID_WINDOW_MS = 7 * 24 * 3600 * 1000
 REQUEST_ID_FUTURE_MS = 10 * 60 * 1000
 REQUEST_BUCKET_MS = 3600 * 1000
@@ -87,6 +97,10 @@ def encode_account_id(account_id: str) -> bytes:
     return encoded
 
 
+def has_control_characters(text: str) -> bool:
+    return _CONTROL.search(text) is not None
+
+
 def encode_mailbox_name(name: str) -> bytes:
     """Validate and encode a mailbox name, without case folding or Unicode normalization."""
     encoded = name.encode()
@@ -94,7 +108,7 @@ def encode_mailbox_name(name: str) -> bytes:
         raise bad_field_error(
             f"name: must be 1 to {MAILBOX_NAME_MAX_BYTES} bytes long, not {len(encoded)}"
         )
-    if _CONTROL.search(name):
+    if has_control_characters(name):
         raise bad_field_error("name: control characters are not allowed")
     return encoded
 

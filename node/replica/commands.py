@@ -13,20 +13,19 @@ from mailraft.node.mailstore.rules import MESSAGES_PER_COMMAND_MAX
 # Maintenance steps and other commands that select their own messages do not state a count.
 _UNCOUNTED = frozenset({"do_chore", "collect_bodies", "undelete_messages"})
 # The request fields that the fingerprint does not cover, and that a retry must also match.
-_CONDITIONS = ("account_id", "recipients", "if_in_state", "if_object")
+_CONDITIONS = ("account_id", "recipients", "if_in_state", "if_object", "document_changes")
 
 
 def count_messages(command: object) -> int:
     """Return the maximum number of messages that a command affects, as a measure of its cost."""
-    if not isinstance(command, command_pb2.Command):
-        return 1
-    action = command.WhichOneof("action")
-    if action is None:
+    if not isinstance(command, command_pb2.Command) or not (action := command.WhichOneof("action")):
         return 1
     if action == "deliver":
         return len(command.deliver.recipients)
     if action == "append":
-        return len(command.append.items)
+        return len(command.append.items) + len(command.append.document_changes)
+    if action == "write_documents":
+        return max(1, len(command.write_documents.document_changes))
     if action in _UNCOUNTED:
         return command.step_messages or MESSAGES_PER_COMMAND_MAX
     selected = getattr(getattr(command, action), "messages", None)
@@ -37,6 +36,16 @@ def count_messages(command: object) -> int:
     ranges = selected.uids.ranges
     in_ranges = sum(ranges[1::2]) - sum(ranges[::2]) + len(ranges) // 2
     return min(len(selected.messages) + in_ranges, MESSAGES_PER_COMMAND_MAX)
+
+
+def count_document_bytes(command: object) -> int:
+    """Return the size of the document changes in a command, which travel in it, not as bodies."""
+    if not isinstance(command, command_pb2.Command):
+        return 0
+    action = command.WhichOneof("action")
+    if action not in ("append", "write_documents"):
+        return 0
+    return sum(change.ByteSize() for change in getattr(command, action).document_changes)
 
 
 def count_entry_messages(payload: bytes) -> int:

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 
 from mailraft.node.common.interfaces import Proposal
 from mailraft.node.common.timing import EntryTimes
-from mailraft.node.replica.commands import affected_accounts, count_messages
+from mailraft.node.replica.commands import affected_accounts, count_document_bytes, count_messages
 from mailraft.wire import errors
 
 # The limits on commands that wait for an entry. Further callers receive OVERLOADED.
@@ -62,6 +62,7 @@ class PendingCommand:
     on_local_disk: asyncio.Future[bool] | None = None
     trace: str = ""  # The W3C traceparent, if the call is traced.
     messages: int = 1  # The maximum number of messages that the command affects.
+    size_bytes: int = 0  # The estimated size of the command in a log entry, with its bodies.
     # For a large command: the number of small commands enqueued before it, and the accounts that it
     # modifies.
     small_commands_before: int = 0
@@ -141,11 +142,12 @@ class ProposalQueue:
 
     def put(self, pending: PendingCommand) -> bool:
         """Enqueue a command, or return False if the queue is full."""
-        size_bytes, command = pending.proposal.size_bytes, pending.proposal.command
+        command = pending.proposal.command
+        size_bytes = pending.proposal.size_bytes + count_document_bytes(command)
         if len(self) >= QUEUE_COMMANDS_MAX or self._bytes + size_bytes > QUEUE_BYTES_MAX:
             return False
         self._bytes += size_bytes
-        pending.messages = count_messages(command)
+        pending.size_bytes, pending.messages = size_bytes, count_messages(command)
         is_large = pending.messages > SMALL_MESSAGES_MAX
         meets_large = bool(self._large or self._large_in_flight)
         accounts = affected_accounts(command) if is_large or meets_large else frozenset[str]()
@@ -205,12 +207,12 @@ class ProposalQueue:
             and len(taken) < ENTRY_COMMANDS_MAX
             and queue[0].small_commands_before <= self._small_dequeued
         ):
-            size_bytes += queue[0].proposal.size_bytes
+            size_bytes += queue[0].size_bytes
             messages += queue[0].messages
             if taken and (size_bytes > ENTRY_BYTES_MAX or messages > messages_max):
                 break
             pending = queue.popleft()
-            self._bytes -= pending.proposal.size_bytes
+            self._bytes -= pending.size_bytes
             if queue is self._small:
                 self._small_dequeued += 1
             else:

@@ -1,8 +1,8 @@
 """Proposes the scheduled maintenance tasks of the shards that this node leads.
 
 The tasks remove the remaining rows of deleted accounts and mailboxes, expunged messages whose
-undelete window has ended, messages past their retention time, old change records, and unreferenced
-bodies.
+undelete window has ended, messages past their retention time, old change records, expired
+documents, and unreferenced bodies.
 
 Each round runs a few bounded steps per shard, one after another, so that a client command never
 waits for more than one step. A step that is lost, proposed twice, or proposed by a deposed leader

@@ -264,9 +264,12 @@ def to_api_error(rejection: command_pb2.Refusal) -> errors.MailraftError:
                 detail=error_pb2.StateMismatch(state=tokens.encode_state(_parse_state(numbers))),
             )
         case error_pb2.ERROR_REASON_ETAG_MISMATCH:
-            current_etag = tokens.encode_etag(_parse_state(numbers))
+            # An absent document has no etag.
+            current_etag = tokens.encode_etag(_parse_state(numbers)) if "modseq" in numbers else ""
             return errors.EtagMismatchError(
-                rejection.message, detail=error_pb2.EtagMismatch(etag=current_etag)
+                rejection.message,
+                detail=error_pb2.EtagMismatch(etag=current_etag),
+                metadata={"document": numbers["document"]} if "document" in numbers else None,
             )
         case error_pb2.ERROR_REASON_UID_VALIDITY_MISMATCH:
             number = int(numbers.get("mailbox", 0))

@@ -16,6 +16,7 @@ from mailraft.node.services.base import BoundService, NodeBackend, bind_service,
 from mailraft.node.services.batch import BatchHandler
 from mailraft.node.services.cluster import ClusterHandler, Maps
 from mailraft.node.services.reading import blobs, flags, messages
+from mailraft.node.services.reading import documents as document_reads
 from mailraft.node.services.reading.pages import PageCache
 from mailraft.node.services.reading.search import SearchHandler
 from mailraft.node.services.reading.structure import StructureService
@@ -25,6 +26,7 @@ from mailraft.node.services.watching import changes
 from mailraft.node.services.watching.watch import WatchHandler
 from mailraft.node.services.watching.watch_shard import WatchShardHandler
 from mailraft.node.services.writing import append, delivery, expunge, keywords, moves, waiting
+from mailraft.node.services.writing import documents as document_writes
 from mailraft.node.services.writing.uploads import UploadHandler
 from mailraft.wire.server import tunnel
 from mailraft.wire.server.health import add_health_service
@@ -65,6 +67,7 @@ def create_services(
             WatchShardHandler(stopping),
         ),
         bind_service("BlobService", blobs, StructureService(), UploadHandler()),
+        bind_service("DocumentService", document_reads, document_writes),
         bind_service("LoginService", logins, logins.PasswordCheckHandler()),
     ]
     return [

@@ -20,7 +20,8 @@ _UPDATED = record_pb2.CHANGE_KIND_UPDATED
 _DESTROYED = record_pb2.CHANGE_KIND_DESTROYED
 _MESSAGE = record_pb2.OBJECT_KIND_MESSAGE
 
-_Object = tuple[record_pb2.ObjectKind.ValueType, int]
+# A document is identified by its name, and every other object by its number.
+_Object = tuple[record_pb2.ObjectKind.ValueType, int | str]
 _Change = tuple[record_pb2.ChangeKind.ValueType, int]
 
 
@@ -139,6 +140,9 @@ class AccountChange:
         message.modseq = self.modseq
         self.record_updated(_MESSAGE, message.message)
 
+    def record_document_change(self, name: str, change: record_pb2.ChangeKind.ValueType) -> None:
+        self._changes[record_pb2.OBJECT_KIND_DOCUMENT, name] = change, 0
+
     @property
     def changed(self) -> bool:
         return bool(self._changes)
@@ -212,17 +216,13 @@ class AccountChange:
             change = record_pb2.ChangeRecord()
             change.format, change.time_ms = rules.FORMAT, self.context.now_ms
             add = change.changes.add
-            for (kind, number), (
-                change_kind,
-                thread,
-            ) in self._changes.items():  # tidy: a plain dict
+            for (kind, key), (change_kind, thread) in self._changes.items():  # tidy: a plain dict
                 entry = add()
-                entry.object, entry.change, entry.number, entry.thread = (
-                    kind,
-                    change_kind,
-                    number,
-                    thread,
-                )
+                entry.object, entry.change, entry.thread = kind, change_kind, thread
+                if isinstance(key, str):
+                    entry.name = key
+                else:
+                    entry.number = key
             self.txn.put(keys.change(self.prefix, self.modseq), change)
             if not self.record.trim_due_ms:
                 due_ms = self.context.now_ms + rules.CHANGES_KEPT_MS

@@ -18,6 +18,7 @@ from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.accounts.account_change import open_account, to_account_state
+from mailraft.node.mailstore.documents import rows as document_rows
 from mailraft.node.mailstore.errors import MailstoreError
 from mailraft.node.mailstore.maintenance import task_queue
 from mailraft.node.mailstore.messages import blobs, uploads
@@ -54,7 +55,7 @@ def delete(context: CommandContext, command: command_pb2.DeleteAccount) -> comma
 
 
 def clear(context: CommandContext, prefix: bytes) -> bool:
-    """Remove one batch of a deleted account's messages, and return whether more remain.
+    """Remove a batch of a deleted account's messages and documents. Return whether more remain.
 
     The messages release their bodies. Maintenance tasks that are still queued for the account find
     no account when they run, and remove themselves.
@@ -73,6 +74,7 @@ def clear(context: CommandContext, prefix: bytes) -> bool:
         txn.delete(key)
         budget -= 1
     budget = uploads.clear(txn, prefix, now_ms, budget)
+    budget = document_rows.clear(txn, prefix, budget)
     if budget <= 0:
         return True
     txn.delete_range(*keys.account_rows(prefix))

@@ -14,6 +14,7 @@ from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.accounts import account_delete, mailbox_change
 from mailraft.node.mailstore.accounts.account_change import AccountChange, account_key_prefix
+from mailraft.node.mailstore.documents import commands as documents
 from mailraft.node.mailstore.errors import bad_field_error
 from mailraft.node.mailstore.maintenance import retention, task_queue
 from mailraft.node.mailstore.messages import expunge, uploads
@@ -106,4 +107,5 @@ _STEP_HANDLERS: dict[int, _StepHandler] = {
     task_queue.EXPIRE_UPLOADS: lambda account, task: uploads.expire(
         account.txn, account.prefix, task.due_ms, account.context.now_ms
     ),
+    task_queue.PURGE_DOCUMENTS: lambda account, task: documents.purge_expired(account, task.due_ms),
 }

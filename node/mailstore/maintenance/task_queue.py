@@ -28,6 +28,7 @@ FORGET_EXPUNGED: TaskKind = command_pb2.CHORE_KIND_FORGET_EXPUNGED
 APPLY_RETENTION: TaskKind = command_pb2.CHORE_KIND_APPLY_RETENTION
 TRIM_CHANGES: TaskKind = command_pb2.CHORE_KIND_TRIM_CHANGES
 EXPIRE_UPLOADS: TaskKind = command_pb2.CHORE_KIND_EXPIRE_UPLOADS
+PURGE_DOCUMENTS: TaskKind = command_pb2.CHORE_KIND_PURGE_DOCUMENTS
 
 NOW = 0  # A scheduled time that sorts before all others.
 

@@ -10,6 +10,7 @@ from mailraft.node.mailstore.accounts.account_change import (
     account_key_prefix,
     open_account,
 )
+from mailraft.node.mailstore.documents import commands as documents
 from mailraft.node.mailstore.errors import MailstoreError, bad_field_error, limit_reached_error
 from mailraft.node.mailstore.messages import blobs, messages
 from mailraft.node.mailstore.messages.messages import NewMessageContent
@@ -84,13 +85,15 @@ def _deliver_one(
 def append(context: CommandContext, command: command_pb2.Append) -> command_pb2.Reply:
     """Append messages to an account atomically and in order, with a single MODSEQ.
 
-    RFC 3502 requires MULTIAPPEND to store all messages or none.
+    RFC 3502 requires MULTIAPPEND to store all messages or none. Changes to documents are part of
+    the same atomic change.
     """
     if not command.items:
         raise bad_field_error("messages: must not be empty")
     if len(command.items) > rules.MESSAGES_PER_COMMAND_MAX:
         raise limit_reached_error("messages", rules.MESSAGES_PER_COMMAND_MAX)
     account = open_account(context, command)
+    documents.apply_changes(account, command.document_changes)
     reply = command_pb2.Reply(format=rules.FORMAT)
     reply.append.SetInParent()
     for item in command.items:

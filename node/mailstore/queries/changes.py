@@ -24,6 +24,8 @@ ObjectKind: TypeAlias = record_pb2.ObjectKind.ValueType
 # Threads have no records and therefore no ObjectKind value. A thread changes when a message joins
 # or leaves it (RFC 8621 section 3).
 THREAD = record_pb2.ObjectKind.ValueType(100)
+# A document is identified by its name, and every other object by its number.
+ObjectKey: TypeAlias = int | str
 _MESSAGE = record_pb2.OBJECT_KIND_MESSAGE
 _MAILBOX = record_pb2.OBJECT_KIND_MAILBOX
 _CREATED = record_pb2.CHANGE_KIND_CREATED
@@ -55,14 +57,14 @@ class ChangePosition(NamedTuple):
 
 @dataclass(slots=True)
 class ChangedObjects:
-    """The numbers of the created, updated and destroyed objects of one kind.
+    """The keys of the created, updated and destroyed objects of one kind.
 
-    Each number is in only one list, and each list is in the order of first change.
+    Each key is in only one list, and each list is in the order of first change.
     """
 
-    created: list[int] = field(default_factory=list)
-    updated: list[int] = field(default_factory=list)
-    destroyed: list[int] = field(default_factory=list)
+    created: list[ObjectKey] = field(default_factory=list)
+    updated: list[ObjectKey] = field(default_factory=list)
+    destroyed: list[ObjectKey] = field(default_factory=list)
     # For mailboxes: only their counters changed, not their names or other properties.
     only_counts: bool = False
 
@@ -103,14 +105,14 @@ class _ChangePage:
     def __init__(self, kinds: Collection[ObjectKind] | None, count: int) -> None:
         self._includes_threads = kinds is None or THREAD in kinds
         self._kinds, self._count = kinds, count
-        self._net_changes: dict[tuple[ObjectKind, int], _NetChange] = {}
+        self._net_changes: dict[tuple[ObjectKind, ObjectKey], _NetChange] = {}
         self._scanned = 0
         # Maps each thread to the net changes of the messages that joined or left it.
         self.threads: dict[int, dict[int, _NetChange]] = {}
 
     def try_add(self, change: record_pb2.ObjectChange) -> bool:
         """Add a change to the page and return True, or return False if the page is full."""
-        key = change.object, change.number
+        key = change.object, change.name or change.number
         is_requested = self._kinds is None or change.object in self._kinds
         thread = change.thread if self._includes_threads else 0
         new = (is_requested and key not in self._net_changes) + (
@@ -128,8 +130,8 @@ class _ChangePage:
 
     def group_by_kind(self) -> dict[ObjectKind, ChangedObjects]:
         by_kind: dict[ObjectKind, ChangedObjects] = {}
-        for (kind, number), net_change in self._net_changes.items():
-            _classify(by_kind.setdefault(kind, ChangedObjects()), number, net_change)
+        for (kind, key), net_change in self._net_changes.items():
+            _classify(by_kind.setdefault(kind, ChangedObjects()), key, net_change)
         return by_kind
 
     def list_changed_threads(
@@ -166,14 +168,14 @@ def _merge_change(
     net_changes.setdefault(key, _NetChange(change)).exists = change != _DESTROYED
 
 
-def _classify(changed: ChangedObjects, number: int, net_change: _NetChange) -> None:
+def _classify(changed: ChangedObjects, key: ObjectKey, net_change: _NetChange) -> None:
     if not net_change.existed:
         if net_change.exists:
-            changed.created.append(number)
+            changed.created.append(key)
     elif net_change.exists:
-        changed.updated.append(number)
+        changed.updated.append(key)
     else:
-        changed.destroyed.append(number)
+        changed.destroyed.append(key)
 
 
 def _has_member(view: View, prefix: bytes, thread: int, excluded: Collection[int]) -> bool:
@@ -281,10 +283,10 @@ def _scan_records(
 
 
 def _have_only_counts_changed(
-    view: View, prefix: bytes, numbers: list[int], since: ChangePosition
+    view: View, prefix: bytes, numbers: list[ObjectKey], since: ChangePosition
 ) -> bool:
     for number in numbers:
-        stored = view.get(keys.mailbox_record(prefix, number))
+        stored = view.get(keys.mailbox_record(prefix, int(number)))
         if stored is None:
             return False  # The mailbox was destroyed since then, which a later page reports.
         if record_pb2.MailboxRecord.FromString(stored).object_modseq > since.modseq:

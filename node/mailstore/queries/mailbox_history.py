@@ -39,7 +39,7 @@ def may_have_updated_messages(
         if change.object == record_pb2.OBJECT_KIND_MESSAGE:
             if change.change == record_pb2.CHANGE_KIND_UPDATED:
                 updated.add(change.number)
-        elif change.change == record_pb2.CHANGE_KIND_DESTROYED:
+        elif change.change == record_pb2.CHANGE_KIND_DESTROYED and not change.name:
             # A deleted mailbox disappears from its messages before their records are updated.
             return True
     if len(updated) > MESSAGES_MAX:

@@ -13,6 +13,7 @@ from mailraft.node.replica.shard import Replica
 from mailraft.node.services import convert, read_levels, validate
 from mailraft.node.services.accounts.usage import UsageCalculator
 from mailraft.node.services.base import HandlerCall, ResponseBudget
+from mailraft.node.services.reading import documents
 from mailraft.node.services.writing import mutations
 from mailraft.v1 import account_pb2 as pb
 from mailraft.v1 import error_pb2
@@ -82,6 +83,7 @@ class AccountHandler:
         deleted_ms = queries.deletion_time_ms(snapshot.replica.view, request.account_id)
         account = convert.to_account(request.account_id, record)
         account.predecessor_deleted_time_ms = deleted_ms
+        documents.add_summary(account, snapshot.replica.view, record)
         return pb.GetAccountResponse(
             state=convert.to_state_token(record), served=snapshot.served, account=account
         )

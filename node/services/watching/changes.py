@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.mailstore import uid_sets
@@ -21,7 +21,10 @@ TYPES_BY_KIND: dict[changes.ObjectKind, ApiObjectType] = {
     record_pb2.OBJECT_KIND_MAILBOX: common_pb2.OBJECT_TYPE_MAILBOX,
     record_pb2.OBJECT_KIND_MESSAGE: common_pb2.OBJECT_TYPE_MESSAGE,
     changes.THREAD: common_pb2.OBJECT_TYPE_THREAD,
+    record_pb2.OBJECT_KIND_DOCUMENT: common_pb2.OBJECT_TYPE_DOCUMENT,
 }
+# Clients older than 0.5.0 do not know documents, so those are reported only on request.
+_DEFAULT_KINDS = frozenset(TYPES_BY_KIND) - {record_pb2.OBJECT_KIND_DOCUMENT}
 _KINDS_BY_TYPE = {object_type: kind for kind, object_type in TYPES_BY_KIND.items()}
 
 
@@ -133,20 +136,21 @@ def with_min_state(
     return raised
 
 
-def parse_kinds(types: Iterable[ApiObjectType], field: str) -> frozenset[changes.ObjectKind] | None:
-    """Convert the requested object types to object kinds. Returns None, meaning all, if empty."""
+def parse_kinds(types: Iterable[ApiObjectType], field: str) -> frozenset[changes.ObjectKind]:
+    """Convert the requested object types to object kinds. No types mean all except documents."""
     requested = set(types)
     if not requested:
-        return None
+        return _DEFAULT_KINDS
     if not requested <= set(common_pb2.ObjectType.values()) - {common_pb2.OBJECT_TYPE_UNSPECIFIED}:
         raise validate.bad_field_error(field, "must contain only valid object types")
     return frozenset(_KINDS_BY_TYPE[each] for each in requested)
 
 
-def _make_id_formatters(account_id: str) -> dict[changes.ObjectKind, Callable[[int], str]]:
+def _make_id_formatters(account_id: str) -> dict[changes.ObjectKind, Callable[[Any], str]]:
     return {
         record_pb2.OBJECT_KIND_ACCOUNT: lambda _: account_id,
         record_pb2.OBJECT_KIND_MAILBOX: tokens.format_mailbox_id,
         record_pb2.OBJECT_KIND_MESSAGE: tokens.format_message_id,
         changes.THREAD: tokens.format_thread_id,
+        record_pb2.OBJECT_KIND_DOCUMENT: str,
     }

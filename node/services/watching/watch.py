@@ -50,7 +50,7 @@ class _AccountSubscription:
     key: bytes  # The storage key of the account's record.
     since: tokens.StateToken  # This identifies the incarnation that is being watched.
     position: changes.ChangePosition  # Changes up to this position have been sent.
-    kinds: frozenset[changes.ObjectKind] | None
+    kinds: frozenset[changes.ObjectKind]
     view: object  # The replica's view at the last read. Installing a snapshot replaces the view.
 
 
@@ -339,9 +339,7 @@ class _AccountWatchStream:
             return None
         changed = changes.summarize_changes(view, account_id, subscription.position)
         subscription.position = changes.ChangePosition(changed.modseq)
-        kinds = frozenset(TYPES_BY_KIND) if changed.kinds is None else changed.kinds
-        if subscription.kinds is not None:
-            kinds &= subscription.kinds
+        kinds = subscription.kinds if changed.kinds is None else subscription.kinds & changed.kinds
         if not kinds:
             return None
         change = pb.WatchChange(

@@ -72,7 +72,9 @@ class WatchShardHandler:
         stop_listening = replica.listen(changed_accounts.on_applied)
         try:
             yield since.make_response()
-            async for response in self._stream_changes(replica, since, changed_accounts, call):
+            async for response in self._stream_changes(
+                replica, since, changed_accounts, call, include_documents=request.include_documents
+            ):
                 yield response
         finally:
             stop_listening()
@@ -83,6 +85,8 @@ class WatchShardHandler:
         since: _ShardCursor,
         changed_accounts: _ChangedAccounts,
         call: HandlerCall,
+        *,
+        include_documents: bool,
     ) -> AsyncGenerator[pb.WatchShardResponse, None]:
         view, last_sent_s = replica.view, call.node.now_s()
         while True:
@@ -105,6 +109,8 @@ class WatchShardHandler:
                     changes, after = changes_shard.list_changes_since(
                         replica.view, name, since.time_ms, after
                     )
+                    if not include_documents:
+                        changes = [each for each in changes if not each.change.name]
                     for start in range(0, len(changes), CHANGES_PER_RESPONSE_MAX):
                         part = changes[start : start + CHANGES_PER_RESPONSE_MAX]
                         yield since.make_response(_to_shard_change(name, each) for each in part)
@@ -219,6 +225,8 @@ def _to_shard_change(account_id: str, feed_change: changes_shard.ShardFeedChange
             object_id = tokens.format_mailbox_id(change.number)
         case record_pb2.OBJECT_KIND_MESSAGE:
             object_id = tokens.format_message_id(change.number)
+        case record_pb2.OBJECT_KIND_DOCUMENT:
+            object_id = change.name
         case _:
             object_id = account_id
     return pb.ShardChange(

@@ -6,7 +6,7 @@ from mailraft.internal.v1 import command_pb2
 from mailraft.node.services import convert, validate
 from mailraft.node.services.base import HandlerCall
 from mailraft.node.services.reading import blob_source
-from mailraft.node.services.writing import internal_time, mutations
+from mailraft.node.services.writing import documents, internal_time, mutations
 from mailraft.node.services.writing.content import DecompressionBudget, prepare
 from mailraft.v1 import delivery_pb2 as pb
 from mailraft.wire import bodies, tokens
@@ -22,8 +22,9 @@ async def AppendMessages(
     mutations.parse_if_in_state(request.write_options)
     if not 1 <= len(request.messages) <= ITEMS_MAX:
         raise validate.bad_field_error("messages", f"must contain 1 to {ITEMS_MAX} messages")
+    document_changes = documents.parse_changes(request.document_changes, "document_changes")
     replica = mutations.require_leader(request.account_id, call)
-    action = command_pb2.Append(account_id=request.account_id)
+    action = command_pb2.Append(account_id=request.account_id, document_changes=document_changes)
     budget, dictionary = (
         DecompressionBudget(),
         bodies.max_dictionary_for_level(call.node.cluster.feature_level),
@@ -65,11 +66,15 @@ async def AppendMessages(
         fingerprint_parts.append(b"deleted" if item.deleted else b"")
         if item.uid:
             fingerprint_parts.append(b"uid %d" % item.uid)
+    if document_changes:  # Without them, the fingerprint must be that of earlier releases.
+        fingerprint_parts.append(documents.fingerprint_changes(document_changes))
     fingerprint = mutations.compute_fingerprint("append", *fingerprint_parts)
     result = await mutations.commit_action(
         request, call, "append", action, request_fingerprint=fingerprint, bodies=compressed_bodies
     )
     response = pb.AppendMessagesResponse(state=result.state, served=result.served)
+    if document_changes:
+        response.document_etag = documents.make_new_etag(result)
     for stored in result.reply.append.messages:
         await call.step.yield_if_expired()
         response_message = response.messages.add(

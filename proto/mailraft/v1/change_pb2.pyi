@@ -63,7 +63,9 @@ class ListChangesRequest(_message.Message):
     def read_options(self) -> _common_pb2.ReadOptions: ...
     @_builtins.property
     def types(self) -> _containers.RepeatedScalarFieldContainer[_common_pb2.ObjectType.ValueType]:
-        """Returns only changes to objects of these types. If empty, all types are returned."""
+        """Returns only changes to objects of these types. If empty, all types except DOCUMENT are
+        returned.
+        """
 
     def __init__(
         self,
@@ -356,7 +358,9 @@ class WatchSubscribe(_message.Message):
     """
     @_builtins.property
     def types(self) -> _containers.RepeatedScalarFieldContainer[_common_pb2.ObjectType.ValueType]:
-        """Reports only changes to objects of these types. If empty, all types are reported."""
+        """Reports only changes to objects of these types. If empty, all types except DOCUMENT are
+        reported.
+        """
 
     def __init__(
         self,
@@ -547,11 +551,14 @@ class WatchShardRequest(_message.Message):
     SHARD_FIELD_NUMBER: _builtins.int
     READ_OPTIONS_FIELD_NUMBER: _builtins.int
     CURSOR_FIELD_NUMBER: _builtins.int
+    INCLUDE_DOCUMENTS_FIELD_NUMBER: _builtins.int
     shard: _builtins.int
     cursor: _builtins.str
     """The cursor of the last response. If empty, only future changes are reported. A cursor that is
     too old fails with STATE_TOO_OLD. Resuming from a cursor scans every account of the shard.
     """
+    include_documents: _builtins.bool
+    """Also reports the changes to documents."""
     @_builtins.property
     def read_options(self) -> _common_pb2.ReadOptions:
         """Selects the replica that serves the stream. min_state must be empty, because a state token
@@ -564,10 +571,11 @@ class WatchShardRequest(_message.Message):
         shard: _builtins.int = ...,
         read_options: _common_pb2.ReadOptions | None = ...,
         cursor: _builtins.str = ...,
+        include_documents: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["read_options", b"read_options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "read_options", b"read_options", "shard", b"shard"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "include_documents", b"include_documents", "read_options", b"read_options", "shard", b"shard"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -613,7 +621,7 @@ class ShardChange(_message.Message):
     account_id: _builtins.str
     type: _common_pb2.ObjectType.ValueType
     id: _builtins.str
-    """The ID of the object. For an account, this is its account_id."""
+    """The ID of the object. For an account, this is its account_id, and for a document its name."""
     kind: Global___ChangeKind.ValueType
     state: _builtins.str
     """The account's state after this change."""

@@ -80,7 +80,7 @@ Global___Document: _TypeAlias = Document  # noqa: Y015
 @_typing.final
 class DocumentCollection(_message.Message):
     """The totals of one collection. They include expired documents until those are purged, which
-    normally takes a few seconds.
+    normally happens within a minute.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -265,7 +265,7 @@ class GetDocumentsRequest(_message.Message):
     def read_options(self) -> _common_pb2.ReadOptions: ...
     @_builtins.property
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """At most 256 names."""
+        """At most 512 names."""
 
     def __init__(
         self,
@@ -397,7 +397,7 @@ class WriteDocumentsRequest(_message.Message):
     def write_options(self) -> _common_pb2.WriteOptions: ...
     @_builtins.property
     def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___DocumentChange]:
-        """At most 256 changes to distinct documents, with at most 3 MiB of content in total. A call
+        """At most 512 changes to distinct documents, with at most 3 MiB of content in total. A call
         without changes only records its request_id.
         """
 

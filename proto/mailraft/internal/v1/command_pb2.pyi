@@ -24,6 +24,27 @@ else:
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
+class _DocumentOperation:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _DocumentOperationEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_DocumentOperation.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    DOCUMENT_OPERATION_UNSPECIFIED: _DocumentOperation.ValueType  # 0
+    DOCUMENT_OPERATION_PUT: _DocumentOperation.ValueType  # 1
+    DOCUMENT_OPERATION_UPDATE: _DocumentOperation.ValueType  # 2
+    DOCUMENT_OPERATION_DELETE: _DocumentOperation.ValueType  # 3
+    DOCUMENT_OPERATION_CHECK: _DocumentOperation.ValueType  # 4
+
+class DocumentOperation(_DocumentOperation, metaclass=_DocumentOperationEnumTypeWrapper): ...
+
+DOCUMENT_OPERATION_UNSPECIFIED: DocumentOperation.ValueType  # 0
+DOCUMENT_OPERATION_PUT: DocumentOperation.ValueType  # 1
+DOCUMENT_OPERATION_UPDATE: DocumentOperation.ValueType  # 2
+DOCUMENT_OPERATION_DELETE: DocumentOperation.ValueType  # 3
+DOCUMENT_OPERATION_CHECK: DocumentOperation.ValueType  # 4
+Global___DocumentOperation: _TypeAlias = DocumentOperation  # noqa: Y015
+
 class _ChoreKind:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -42,6 +63,8 @@ class _ChoreKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ChoreKind.V
     """Removes change records that are past their retention period."""
     CHORE_KIND_EXPIRE_UPLOADS: _ChoreKind.ValueType  # 6
     """Removes uploads that were not completed in time."""
+    CHORE_KIND_PURGE_DOCUMENTS: _ChoreKind.ValueType  # 7
+    """Removes documents that have expired."""
 
 class ChoreKind(_ChoreKind, metaclass=_ChoreKindEnumTypeWrapper): ...
 
@@ -57,6 +80,8 @@ CHORE_KIND_TRIM_CHANGES: ChoreKind.ValueType  # 5
 """Removes change records that are past their retention period."""
 CHORE_KIND_EXPIRE_UPLOADS: ChoreKind.ValueType  # 6
 """Removes uploads that were not completed in time."""
+CHORE_KIND_PURGE_DOCUMENTS: ChoreKind.ValueType  # 7
+"""Removes documents that have expired."""
 Global___ChoreKind: _TypeAlias = ChoreKind  # noqa: Y015
 
 @_typing.final
@@ -120,6 +145,7 @@ class Command(_message.Message):
     SET_PASSWORD_FIELD_NUMBER: _builtins.int
     SET_ALIAS_FIELD_NUMBER: _builtins.int
     DERIVE_AGAIN_FIELD_NUMBER: _builtins.int
+    WRITE_DOCUMENTS_FIELD_NUMBER: _builtins.int
     body_base: _builtins.int
     """The ordinal of the command's first body within the entry (`body_count` is the number of its
     bodies). Both are set when the entry is built, so that applying a command never requires the
@@ -197,6 +223,8 @@ class Command(_message.Message):
     def set_alias(self) -> Global___SetAlias: ...
     @_builtins.property
     def derive_again(self) -> Global___DeriveAgain: ...
+    @_builtins.property
+    def write_documents(self) -> Global___WriteDocuments: ...
     def __init__(
         self,
         *,
@@ -231,12 +259,13 @@ class Command(_message.Message):
         set_password: Global___SetPassword | None = ...,
         set_alias: Global___SetAlias | None = ...,
         derive_again: Global___DeriveAgain | None = ...,
+        write_documents: Global___WriteDocuments | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "append", b"append", "begin_upload", b"begin_upload", "collect_bodies", b"collect_bodies", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver", b"deliver", "derive_again", b"derive_again", "do_chore", b"do_chore", "drop_upload", b"drop_upload", "expunge_messages", b"expunge_messages", "incarnation", b"incarnation", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "read_barrier", b"read_barrier", "set_alias", b"set_alias", "set_password", b"set_password", "undelete_messages", b"undelete_messages", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships", "upload_part", b"upload_part"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "append", b"append", "begin_upload", b"begin_upload", "collect_bodies", b"collect_bodies", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver", b"deliver", "derive_again", b"derive_again", "do_chore", b"do_chore", "drop_upload", b"drop_upload", "expunge_messages", b"expunge_messages", "incarnation", b"incarnation", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "read_barrier", b"read_barrier", "set_alias", b"set_alias", "set_password", b"set_password", "undelete_messages", b"undelete_messages", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships", "upload_part", b"upload_part", "write_documents", b"write_documents"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "append", b"append", "begin_upload", b"begin_upload", "body_base", b"body_base", "body_count", b"body_count", "collect_bodies", b"collect_bodies", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver", b"deliver", "derive_again", b"derive_again", "do_chore", b"do_chore", "drop_upload", b"drop_upload", "expunge_messages", b"expunge_messages", "fingerprint", b"fingerprint", "incarnation", b"incarnation", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "read_barrier", b"read_barrier", "request_id", b"request_id", "set_alias", b"set_alias", "set_password", b"set_password", "step_messages", b"step_messages", "time_ms", b"time_ms", "undelete_messages", b"undelete_messages", "undelete_window_ms", b"undelete_window_ms", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships", "upload_part", b"upload_part"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "append", b"append", "begin_upload", b"begin_upload", "body_base", b"body_base", "body_count", b"body_count", "collect_bodies", b"collect_bodies", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver", b"deliver", "derive_again", b"derive_again", "do_chore", b"do_chore", "drop_upload", b"drop_upload", "expunge_messages", b"expunge_messages", "fingerprint", b"fingerprint", "incarnation", b"incarnation", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "read_barrier", b"read_barrier", "request_id", b"request_id", "set_alias", b"set_alias", "set_password", b"set_password", "step_messages", b"step_messages", "time_ms", b"time_ms", "undelete_messages", b"undelete_messages", "undelete_window_ms", b"undelete_window_ms", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships", "upload_part", b"upload_part", "write_documents", b"write_documents"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["create_account", "update_account", "create_mailbox", "deliver", "append", "read_barrier", "modify_keywords", "update_memberships", "move_messages", "copy_messages", "expunge_messages", "undelete_messages", "update_mailbox", "delete_mailbox", "delete_account", "do_chore", "collect_bodies", "begin_upload", "upload_part", "drop_upload", "set_password", "set_alias", "derive_again"]  # noqa: Y015
+    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["create_account", "update_account", "create_mailbox", "deliver", "append", "read_barrier", "modify_keywords", "update_memberships", "move_messages", "copy_messages", "expunge_messages", "undelete_messages", "update_mailbox", "delete_mailbox", "delete_account", "do_chore", "collect_bodies", "begin_upload", "upload_part", "drop_upload", "set_password", "set_alias", "derive_again", "write_documents"]  # noqa: Y015
     _WhichOneofArgType_action: _TypeAlias = _typing.Literal["action", b"action"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_action) -> _WhichOneofReturnType_action | None: ...
 
@@ -653,6 +682,85 @@ class SetAlias(_message.Message):
 Global___SetAlias: _TypeAlias = SetAlias  # noqa: Y015
 
 @_typing.final
+class WriteDocuments(_message.Message):
+    """Changes documents of one account atomically. Without changes, only the request ID is recorded."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACCOUNT_ID_FIELD_NUMBER: _builtins.int
+    DOCUMENT_CHANGES_FIELD_NUMBER: _builtins.int
+    IF_IN_STATE_FIELD_NUMBER: _builtins.int
+    account_id: _builtins.str
+    @_builtins.property
+    def document_changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___DocumentChange]: ...
+    @_builtins.property
+    def if_in_state(self) -> Global___AccountState: ...
+    def __init__(
+        self,
+        *,
+        account_id: _builtins.str = ...,
+        document_changes: _abc.Iterable[Global___DocumentChange] | None = ...,
+        if_in_state: Global___AccountState | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["if_in_state", b"if_in_state"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "document_changes", b"document_changes", "if_in_state", b"if_in_state"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WriteDocuments: _TypeAlias = WriteDocuments  # noqa: Y015
+
+@_typing.final
+class DocumentChange(_message.Message):
+    """See mailraft.v1.DocumentChange."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    OPERATION_FIELD_NUMBER: _builtins.int
+    CONTENT_FIELD_NUMBER: _builtins.int
+    EXPIRE_MS_FIELD_NUMBER: _builtins.int
+    DUE_MS_FIELD_NUMBER: _builtins.int
+    IF_OBJECT_FIELD_NUMBER: _builtins.int
+    IF_ABSENT_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    operation: Global___DocumentOperation.ValueType
+    content: _builtins.bytes
+    expire_ms: _builtins.int
+    """0 means never. An update keeps a time that is not set."""
+    due_ms: _builtins.int
+    if_absent: _builtins.bool
+    @_builtins.property
+    def if_object(self) -> Global___AccountState:
+        """An optional precondition decoded from an etag: the incarnation and the document's MODSEQ."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        operation: Global___DocumentOperation.ValueType = ...,
+        content: _builtins.bytes = ...,
+        expire_ms: _builtins.int | None = ...,
+        due_ms: _builtins.int | None = ...,
+        if_object: Global___AccountState | None = ...,
+        if_absent: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_due_ms", b"_due_ms", "_expire_ms", b"_expire_ms", "due_ms", b"due_ms", "expire_ms", b"expire_ms", "if_object", b"if_object"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_due_ms", b"_due_ms", "_expire_ms", b"_expire_ms", "content", b"content", "due_ms", b"due_ms", "expire_ms", b"expire_ms", "if_absent", b"if_absent", "if_object", b"if_object", "name", b"name", "operation", b"operation"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__due_ms: _TypeAlias = _typing.Literal["due_ms"]  # noqa: Y015
+    _WhichOneofArgType__due_ms: _TypeAlias = _typing.Literal["_due_ms", b"_due_ms"]  # noqa: Y015
+    _WhichOneofReturnType__expire_ms: _TypeAlias = _typing.Literal["expire_ms"]  # noqa: Y015
+    _WhichOneofArgType__expire_ms: _TypeAlias = _typing.Literal["_expire_ms", b"_expire_ms"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__due_ms) -> _WhichOneofReturnType__due_ms | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__expire_ms) -> _WhichOneofReturnType__expire_ms | None: ...
+
+Global___DocumentChange: _TypeAlias = DocumentChange  # noqa: Y015
+
+@_typing.final
 class NewBody(_message.Message):
     """Describes a new message body that is carried in the same log entry."""
 
@@ -805,6 +913,7 @@ class Append(_message.Message):
     ACCOUNT_ID_FIELD_NUMBER: _builtins.int
     ITEMS_FIELD_NUMBER: _builtins.int
     IF_IN_STATE_FIELD_NUMBER: _builtins.int
+    DOCUMENT_CHANGES_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     @_builtins.property
     def items(self) -> _containers.RepeatedCompositeFieldContainer[Global___AppendItem]: ...
@@ -812,16 +921,19 @@ class Append(_message.Message):
     def if_in_state(self) -> Global___AccountState:
         """An optional precondition: the account must still be in this state."""
 
+    @_builtins.property
+    def document_changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___DocumentChange]: ...
     def __init__(
         self,
         *,
         account_id: _builtins.str = ...,
         items: _abc.Iterable[Global___AppendItem] | None = ...,
         if_in_state: Global___AccountState | None = ...,
+        document_changes: _abc.Iterable[Global___DocumentChange] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["if_in_state", b"if_in_state"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "if_in_state", b"if_in_state", "items", b"items"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "document_changes", b"document_changes", "if_in_state", b"if_in_state", "items", b"items"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1497,6 +1609,7 @@ class Reply(_message.Message):
     CHORE_FIELD_NUMBER: _builtins.int
     UPLOAD_FIELD_NUMBER: _builtins.int
     LOGIN_FIELD_NUMBER: _builtins.int
+    DOCUMENTS_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     @_builtins.property
@@ -1528,6 +1641,8 @@ class Reply(_message.Message):
     @_builtins.property
     def login(self) -> Global___LoginOutcome: ...
     @_builtins.property
+    def documents(self) -> Global___DocumentsOutcome: ...
+    @_builtins.property
     def state(self) -> Global___AccountState:
         """The state of the account after the command, for commands that concern one account."""
 
@@ -1549,13 +1664,14 @@ class Reply(_message.Message):
         chore: Global___ChoreOutcome | None = ...,
         upload: Global___UploadOutcome | None = ...,
         login: Global___LoginOutcome | None = ...,
+        documents: Global___DocumentsOutcome | None = ...,
         state: Global___AccountState | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "append", b"append", "barrier", b"barrier", "changed", b"changed", "chore", b"chore", "deleted", b"deleted", "deliver", b"deliver", "expunged", b"expunged", "login", b"login", "mailbox", b"mailbox", "mapped", b"mapped", "outcome", b"outcome", "refusal", b"refusal", "state", b"state", "undeleted", b"undeleted", "upload", b"upload"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "append", b"append", "barrier", b"barrier", "changed", b"changed", "chore", b"chore", "deleted", b"deleted", "deliver", b"deliver", "documents", b"documents", "expunged", b"expunged", "login", b"login", "mailbox", b"mailbox", "mapped", b"mapped", "outcome", b"outcome", "refusal", b"refusal", "state", b"state", "undeleted", b"undeleted", "upload", b"upload"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "append", b"append", "barrier", b"barrier", "changed", b"changed", "chore", b"chore", "deleted", b"deleted", "deliver", b"deliver", "expunged", b"expunged", "format", b"format", "login", b"login", "mailbox", b"mailbox", "mapped", b"mapped", "outcome", b"outcome", "refusal", b"refusal", "state", b"state", "undeleted", b"undeleted", "upload", b"upload"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "append", b"append", "barrier", b"barrier", "changed", b"changed", "chore", b"chore", "deleted", b"deleted", "deliver", b"deliver", "documents", b"documents", "expunged", b"expunged", "format", b"format", "login", b"login", "mailbox", b"mailbox", "mapped", b"mapped", "outcome", b"outcome", "refusal", b"refusal", "state", b"state", "undeleted", b"undeleted", "upload", b"upload"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_outcome: _TypeAlias = _typing.Literal["refusal", "account", "mailbox", "deliver", "append", "barrier", "changed", "mapped", "expunged", "undeleted", "deleted", "chore", "upload", "login"]  # noqa: Y015
+    _WhichOneofReturnType_outcome: _TypeAlias = _typing.Literal["refusal", "account", "mailbox", "deliver", "append", "barrier", "changed", "mapped", "expunged", "undeleted", "deleted", "chore", "upload", "login", "documents"]  # noqa: Y015
     _WhichOneofArgType_outcome: _TypeAlias = _typing.Literal["outcome", b"outcome"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_outcome) -> _WhichOneofReturnType_outcome | None: ...
 
@@ -1592,6 +1708,23 @@ class LoginOutcome(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___LoginOutcome: _TypeAlias = LoginOutcome  # noqa: Y015
+
+@_typing.final
+class DocumentsOutcome(_message.Message):
+    """The result of WriteDocuments. The new etag is derived from the state of the reply."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DocumentsOutcome: _TypeAlias = DocumentsOutcome  # noqa: Y015
 
 @_typing.final
 class Refusal(_message.Message):

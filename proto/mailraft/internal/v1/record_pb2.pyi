@@ -33,6 +33,7 @@ class _ObjectKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ObjectKind
     OBJECT_KIND_ACCOUNT: _ObjectKind.ValueType  # 1
     OBJECT_KIND_MAILBOX: _ObjectKind.ValueType  # 2
     OBJECT_KIND_MESSAGE: _ObjectKind.ValueType  # 3
+    OBJECT_KIND_DOCUMENT: _ObjectKind.ValueType  # 4
 
 class ObjectKind(_ObjectKind, metaclass=_ObjectKindEnumTypeWrapper): ...
 
@@ -40,6 +41,7 @@ OBJECT_KIND_UNSPECIFIED: ObjectKind.ValueType  # 0
 OBJECT_KIND_ACCOUNT: ObjectKind.ValueType  # 1
 OBJECT_KIND_MAILBOX: ObjectKind.ValueType  # 2
 OBJECT_KIND_MESSAGE: ObjectKind.ValueType  # 3
+OBJECT_KIND_DOCUMENT: ObjectKind.ValueType  # 4
 Global___ObjectKind: _TypeAlias = ObjectKind  # noqa: Y015
 
 class _ChangeKind:
@@ -456,6 +458,108 @@ class AliasRecord(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AliasRecord: _TypeAlias = AliasRecord  # noqa: Y015
+
+@_typing.final
+class DocumentRecord(_message.Message):
+    """A document of an account. Its content is stored in a separate row."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FORMAT_FIELD_NUMBER: _builtins.int
+    MODSEQ_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    MODIFIED_MS_FIELD_NUMBER: _builtins.int
+    EXPIRE_MS_FIELD_NUMBER: _builtins.int
+    DUE_MS_FIELD_NUMBER: _builtins.int
+    format: _builtins.int
+    modseq: _builtins.int
+    """The MODSEQ of the last put or update. The etag is derived from it."""
+    size_bytes: _builtins.int
+    modified_ms: _builtins.int
+    expire_ms: _builtins.int
+    """0 means never."""
+    due_ms: _builtins.int
+    def __init__(
+        self,
+        *,
+        format: _builtins.int = ...,
+        modseq: _builtins.int = ...,
+        size_bytes: _builtins.int = ...,
+        modified_ms: _builtins.int = ...,
+        expire_ms: _builtins.int = ...,
+        due_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["due_ms", b"due_ms", "expire_ms", b"expire_ms", "format", b"format", "modified_ms", b"modified_ms", "modseq", b"modseq", "size_bytes", b"size_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DocumentRecord: _TypeAlias = DocumentRecord  # noqa: Y015
+
+@_typing.final
+class DocumentSummaryRecord(_message.Message):
+    """The totals of an account's documents. The row exists only while the account has documents."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FORMAT_FIELD_NUMBER: _builtins.int
+    COLLECTIONS_FIELD_NUMBER: _builtins.int
+    MODSEQ_FIELD_NUMBER: _builtins.int
+    PURGE_DUE_MS_FIELD_NUMBER: _builtins.int
+    format: _builtins.int
+    modseq: _builtins.int
+    """The MODSEQ of the last change to any document."""
+    purge_due_ms: _builtins.int
+    """The time at which expired documents are purged next, or 0 if no purge is scheduled."""
+    @_builtins.property
+    def collections(self) -> _containers.RepeatedCompositeFieldContainer[Global___CollectionTotals]:
+        """The collections that contain documents, sorted by name."""
+
+    def __init__(
+        self,
+        *,
+        format: _builtins.int = ...,
+        collections: _abc.Iterable[Global___CollectionTotals] | None = ...,
+        modseq: _builtins.int = ...,
+        purge_due_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["collections", b"collections", "format", b"format", "modseq", b"modseq", "purge_due_ms", b"purge_due_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DocumentSummaryRecord: _TypeAlias = DocumentSummaryRecord  # noqa: Y015
+
+@_typing.final
+class CollectionTotals(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    DOCUMENTS_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    MODSEQ_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    documents: _builtins.int
+    size_bytes: _builtins.int
+    modseq: _builtins.int
+    """The MODSEQ of the last change to a document of this collection."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        documents: _builtins.int = ...,
+        size_bytes: _builtins.int = ...,
+        modseq: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["documents", b"documents", "modseq", b"modseq", "name", b"name", "size_bytes", b"size_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CollectionTotals: _TypeAlias = CollectionTotals  # noqa: Y015
 
 @_typing.final
 class Attribute(_message.Message):
@@ -1073,12 +1177,15 @@ class ObjectChange(_message.Message):
     CHANGE_FIELD_NUMBER: _builtins.int
     NUMBER_FIELD_NUMBER: _builtins.int
     THREAD_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
     object: Global___ObjectKind.ValueType
     change: Global___ChangeKind.ValueType
     number: _builtins.int
     """The number of the mailbox or message."""
     thread: _builtins.int
     """The thread of a message that was created or destroyed."""
+    name: _builtins.str
+    """The name of a document."""
     def __init__(
         self,
         *,
@@ -1086,10 +1193,11 @@ class ObjectChange(_message.Message):
         change: Global___ChangeKind.ValueType = ...,
         number: _builtins.int = ...,
         thread: _builtins.int = ...,
+        name: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "number", b"number", "object", b"object", "thread", b"thread"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "name", b"name", "number", b"number", "object", b"object", "thread", b"thread"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
