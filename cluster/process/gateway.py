@@ -10,6 +10,8 @@ from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.process.settings import GatewaySettings
 from mailraft.gateway.auth.logins import LoginAttempt
 from mailraft.gateway.common.tls import ServerTls
+from mailraft.gateway.outgoing.mail import OutgoingPolicy
+from mailraft.gateway.outgoing.smtp import SmtpRelay
 from mailraft.gateway.server import Gateway, GatewayOptions
 from mailraft.wire.server.access import AuditEntry
 from mailraft.wire.server.audit import AuditLog
@@ -65,6 +67,8 @@ class GatewayProcess:
             default_mailboxes=settings.default_mailboxes,
             mails_max=settings.mails_max,
             audit=self._audit_login,
+            smtp_relay=_build_relay(settings),
+            outgoing=_build_outgoing_policy(settings),
         )
         self._gateway = Gateway(self._client, options)
 
@@ -104,3 +108,20 @@ def load_server_tls(settings: GatewaySettings) -> ServerTls | None:
             f"bad setting tls_certificate: {settings.tls_certificate} with the key "
             f"{settings.tls_key}: {error}"
         ) from error
+
+
+def _build_relay(settings: GatewaySettings) -> SmtpRelay | None:
+    if not settings.smtp_relay:
+        return None
+    return SmtpRelay(settings.smtp_relay, settings.smtp_relay_starttls)
+
+
+def _build_outgoing_policy(settings: GatewaySettings) -> OutgoingPolicy:
+    return OutgoingPolicy(
+        settings.name,
+        postmaster=settings.postmaster_address,
+        redirect_sender=settings.sieve_redirect_envelope_from,
+        vacation_from_recipient=settings.sieve_vacation_send_from_recipient,
+        vacation_check_recipient=settings.sieve_vacation_check_recipient,
+        vacation_to_header_ignore_envelope=settings.sieve_vacation_to_header_ignore_envelope,
+    )

@@ -28,6 +28,8 @@ ENV_PREFIX = "MAILRAFT_"
 MIB = 1024 * 1024
 # Labels may be international (RFC 6531). An address literal is a domain too (RFC 5321).
 _DOMAIN = re.compile(r"(?:(?:[\w-]|[^\s\x00-\x7f])++\.?)++|\[[\w.:]+\]")
+_MAIL_ADDRESS = re.compile(rf'[^\s\x00-\x1f\x7f"<>@,]+@(?:{_DOMAIN.pattern})')
+_REDIRECT_SENDERS = ("sender", "recipient", "orig_recipient", "<>")
 
 
 def _validate_address(address: str) -> str:
@@ -43,6 +45,18 @@ def _validate_domain(domain: str) -> str:
     if not _DOMAIN.fullmatch(domain):
         raise ValueError('each entry must be one domain, as in ["example.org", "example.com"]')
     return domain
+
+
+def _validate_mail_address(address: str) -> str:
+    if address and not _MAIL_ADDRESS.fullmatch(address):
+        raise ValueError("must be one mail address, such as postmaster@example.org")
+    return address
+
+
+def _validate_redirect_sender(sender: str) -> str:
+    if sender not in _REDIRECT_SENDERS and not _MAIL_ADDRESS.fullmatch(sender):
+        raise ValueError(f"must be {', '.join(_REDIRECT_SENDERS)} or one mail address")
+    return sender
 
 
 Domain = Annotated[str, AfterValidator(_validate_domain)]
@@ -336,6 +350,30 @@ class GatewaySettings(ProcessSettings):
     """
     quota_warning_percentages: list[Annotated[int, Field(ge=10, le=99)]] = [80, 95]
     """Percentages of the quota at which a user receives a warning; disabled if empty."""
+    smtp_relay: ListenerAddress = ""
+    """HOST:PORT or Unix socket path of the MTA that sends redirects and automatic replies.
+
+    If empty, this gateway sends no mail: a redirected message is kept in the INBOX instead, and
+    vacation replies are not sent.
+    """
+    smtp_relay_starttls: bool = False
+    """Require STARTTLS from `smtp_relay`, with a certificate that the system trusts."""
+    postmaster_address: Annotated[str, AfterValidator(_validate_mail_address)] = ""
+    """The From address of rejections; postmaster in the domain of the recipient if empty."""
+    sieve_redirect_envelope_from: Annotated[str, AfterValidator(_validate_redirect_sender)] = (
+        "sender"
+    )
+    """The envelope sender of a redirect: `sender` (that of the message), `recipient` (the user's
+    address), `orig_recipient` (the address that the message was sent to), `<>`, or an address.
+    """
+    sieve_vacation_send_from_recipient: bool = False
+    """Use the user's address as the envelope sender of a vacation reply, instead of `<>`."""
+    sieve_vacation_check_recipient: bool = True
+    """Send a vacation reply only if the header names an address of the user as a recipient."""
+    sieve_vacation_to_header_ignore_envelope: bool = False
+    """Name the author of a message in the To field of a vacation reply, even if the envelope sender
+    is another address, as it is after a rewrite by SRS.
+    """
     mails_max: int = Field(default=32, ge=1)
     """Maximum number of incoming messages (LMTP and APPEND) that are written to the store at the
     same time. Others wait in memory (128 MiB in total) or in temporary files in TMPDIR."""
@@ -369,6 +407,12 @@ class GatewaySettings(ProcessSettings):
         for name in ("postfix_maps_address", "postfix_policy_address"):
             if getattr(self, name) and not self.domains:
                 raise ValueError(f"domains: required if {name} is set")
+        return self
+
+    @model_validator(mode="after")
+    def _starttls_needs_host_name(self) -> Self:
+        if self.smtp_relay_starttls and self.smtp_relay[:1] in ("", "/"):
+            raise ValueError("smtp_relay: must be HOST:PORT if smtp_relay_starttls is set")
         return self
 
     @model_validator(mode="after")

@@ -14,7 +14,7 @@ import typer
 
 from mailraft.cluster.cli.connect import LOCAL_DIRECTORY
 from mailraft.cluster.cli.output import Output, OutputOption, emit_json, report_errors
-from mailraft.cluster.errors import NotReadyError
+from mailraft.cluster.errors import NotReadyError, SettingsError
 from mailraft.cluster.process.log_level import LogLevel
 
 if TYPE_CHECKING:
@@ -55,6 +55,13 @@ def up(
     lmtp_port: Annotated[
         int, typer.Option(min=0, max=65_535, help="LMTP port; 0 picks a free one.")
     ] = LMTP_PORT,
+    smtp_relay: Annotated[
+        str,
+        typer.Option(
+            metavar="HOST:PORT",
+            help="SMTP server for redirects and automatic replies. Without one, none are sent.",
+        ),
+    ] = "",
     insecure: Annotated[
         bool, typer.Option("--insecure", help="Run without TLS or certificates.")
     ] = False,
@@ -82,8 +89,21 @@ def up(
             log_level=log_level,
             imap_port=imap_port,
             lmtp_port=lmtp_port,
+            smtp_relay=_check_relay(smtp_relay),
         )
         asyncio.run(_run(folder, options, output))
+
+
+def _check_relay(address: str) -> str:
+    """Report a malformed address here rather than in the gateway's log."""
+    from mailraft.cluster.control.topology.addresses import split_address
+
+    try:
+        if address:
+            split_address(address)
+    except ValueError as error:
+        raise SettingsError(f"--smtp-relay: {error}") from None
+    return address
 
 
 async def _run(directory: Path, options: LocalOptions, output: Output) -> None:
@@ -151,7 +171,7 @@ def _print_banner(cluster: LocalCluster, directory: Path, elapsed_s: float, outp
     connection_options = "" if directory == LOCAL_DIRECTORY else _format_connection_options(cluster)
     counts = f"{len(started)} nodes, {len(cluster.map.shards)} shards"
     certs = f'certs="{cluster.certs_folder}"' if cluster.certs_folder else "insecure=True"
-    security = "none"
+    relay, security = cluster.options.smtp_relay, "none"
     if cluster.certs_folder:
         security += f", or STARTTLS (trust {directory}/certs/ca.pem)"
     typer.echo(
@@ -162,6 +182,7 @@ def _print_banner(cluster: LocalCluster, directory: Path, elapsed_s: float, outp
         "                  log in as alice, with the password that you set with:\n"
         f"                  mailraft account password alice{connection_options}\n"
         f"  mail servers    LMTP at {cluster.lmtp_address}\n"
+        f"  outgoing mail   {f'SMTP to {relay}' if relay else 'not sent (see --smtp-relay)'}\n"
         f"  try             mailraft cluster status{connection_options}\n"
         f"                  mailraft account create alice{connection_options}\n"
         f"                  mailraft mail deliver message.eml --to alice{connection_options}\n"

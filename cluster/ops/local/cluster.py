@@ -86,6 +86,7 @@ class LocalOptions:
         imap_port: The gateway's IMAP port; 0 picks a free one.
         lmtp_port: The gateway's LMTP port; 0 picks a free one. If both ports are None, no gateway
             is started.
+        smtp_relay: The SMTP server to which the gateway submits outgoing mail, if any.
     """
 
     nodes: int | None = None
@@ -96,6 +97,7 @@ class LocalOptions:
     log_level: LogLevel = LogLevel.INFO
     imap_port: int | None = None
     lmtp_port: int | None = None
+    smtp_relay: str = ""
 
 
 class LocalCluster:
@@ -572,6 +574,7 @@ class LocalCluster:
             "audit_file": Path("audit.jsonl"),
             "imap_address": self.imap_address,
             "lmtp_address": self.lmtp_address,
+            "smtp_relay": self.options.smtp_relay,
             "log_level": self.options.log_level,
             "log_format": "json",
             "stop_grace_s": 0.0,

@@ -1,0 +1,166 @@
+"""The `mailraft queue` commands, which show and control the work queue of the gateways."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+import typer
+
+from mailraft.cluster.cli.output import emit
+from mailraft.cluster.cli.session import CommandSession, DryRunOption, client_command
+from mailraft.cluster.errors import NotConfirmedError, SettingsError
+from mailraft.wire import errors
+
+if TYPE_CHECKING:
+    from mailraft.gateway.queue.admin import ListedEntry
+
+app = typer.Typer(
+    help="List, flush and delete queued outgoing mail.", no_args_is_help=True, rich_markup_mode=None
+)
+
+KINDS: Final = ("smtp", "learn")
+_COLUMNS: Final = {
+    "ID": "id",
+    "ACCOUNT": "account",
+    "ACTION": "action",
+    "RECIPIENT": "recipient",
+    "BYTES": "size_bytes",
+    "QUEUED": "queued",
+    "STATE": "state",
+    "ATTEMPTS": "attempts",
+    "NEXT ATTEMPT": "next_attempt",
+    "LAST ERROR": "last_error",
+}
+
+IdsArgument = Annotated[
+    list[str] | None, typer.Argument(metavar="[ID]...", help="IDs from `mailraft queue list`.")
+]
+AccountOption = Annotated[
+    str, typer.Option("--account", metavar="ACCOUNT", help="Only the entries of this account.")
+]
+
+
+@app.command("list")
+@client_command
+async def list_queue(session: CommandSession, account: AccountOption = "") -> None:
+    """List the redirects, automatic replies and spam lessons that are still queued.
+
+    Example: mailraft queue list --account alice
+    """
+    documents = [_to_document(each) for each in await _select(session, None, account)]
+    rows = [[document[key] for key in _COLUMNS.values()] for document in documents]
+    emit(session.output, documents, tuple(_COLUMNS), rows)
+
+
+@app.command("flush")
+@client_command
+async def flush_queue(
+    session: CommandSession, ids: IdsArgument = None, account: AccountOption = ""
+) -> None:
+    """Make deferred entries due now. Without an ID, this applies to all entries.
+
+    The gateways find them at their next poll, within about 20 seconds.
+
+    Example: mailraft queue flush
+    """
+    from mailraft.gateway.queue import admin
+
+    selected = await _select(session, ids, account)
+    done = [each for each in selected if await admin.flush_entry(session.client, each)]
+    _report(session, "flushed", selected, done)
+
+
+@app.command("delete")
+@client_command
+async def delete_entries(
+    session: CommandSession,
+    ids: IdsArgument = None,
+    account: AccountOption = "",
+    force: Annotated[
+        bool, typer.Option("--force", help="Delete even the only copy of a redirected message.")
+    ] = False,
+    dry_run: DryRunOption = False,
+) -> None:
+    """Delete entries by ID, or all entries of an account, without sending them.
+
+    Example: mailraft queue delete 5f0c2a9e41d7b368
+    """
+    from mailraft.gateway.queue import admin
+
+    if not ids and not account:
+        raise SettingsError("no entry was selected", "give the ID of an entry, or --account")
+    selected = await _select(session, ids, account)
+    if not force and (only_copies := [each for each in selected if _holds_only_copy(each)]):
+        raise NotConfirmedError(
+            f"nothing was deleted, because {only_copies[0].ref.entry_id} is the only copy of a "
+            "redirected message",
+            "add --force to delete it anyway",
+        )
+    if dry_run:
+        done = [each for each in selected if not each.is_active]
+    else:
+        done = [each for each in selected if await admin.delete_entry(session.client, each)]
+    _report(session, "deleted", selected, done, dry=dry_run)
+
+
+async def _select(
+    session: CommandSession, ids: list[str] | None, account: str
+) -> list[ListedEntry]:
+    """Return the entries that have the given IDs, or all entries, oldest first."""
+    from mailraft.gateway.queue import admin
+
+    listing = admin.list_entries(session.client, KINDS, account)
+    found = {each.ref: each async for each in listing if not ids or each.ref.entry_id in ids}
+    if missing := set(ids or ()) - {ref.entry_id for ref in found}:
+        raise errors.NotFoundError(f"the queue has no entry {', '.join(sorted(missing))}")
+    return sorted(found.values(), key=lambda each: each.entry.created_ms if each.entry else 0)
+
+
+def _holds_only_copy(listed: ListedEntry) -> bool:
+    from mailraft.gateway.outgoing.outbox import holds_only_copy
+
+    return listed.entry is not None and holds_only_copy(listed.entry)
+
+
+def _report(
+    session: CommandSession,
+    verb: str,
+    selected: list[ListedEntry],
+    done: list[ListedEntry],
+    *,
+    dry: bool = False,
+) -> None:
+    refs = {each.ref for each in done}
+    skipped = [each.ref.entry_id for each in selected if each.ref not in refs]
+    line = f"{verb} {len(done)} of {len(selected)} entries"
+    if skipped:
+        line += f"; a gateway is processing or has just processed {', '.join(skipped)}"
+    document = {verb: [each.ref.entry_id for each in done], "skipped": skipped}
+    session.print_result(line, document, dry=dry)
+
+
+def _format_time(time_ms: int) -> str:
+    return datetime.fromtimestamp(time_ms / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+
+
+def _to_document(listed: ListedEntry) -> dict[str, Any]:
+    ref, entry = listed.ref, listed.entry
+    attributes = entry.attributes if entry else {}
+    state = "malformed" if entry is None else "deferred" if entry.attempts else "waiting"
+    return {
+        "id": ref.entry_id,
+        "account": ref.account_id,
+        "kind": ref.kind,
+        "action": attributes.get("action", ref.kind),
+        "sender": attributes.get("sender", ""),
+        "recipient": attributes.get("recipient", ""),
+        "message_id": attributes.get("message_id", ""),
+        "only_copy": _holds_only_copy(listed),
+        "size_bytes": entry.size_bytes if entry else 0,
+        "queued": _format_time(entry.created_ms) if entry else "",
+        "state": "active" if listed.is_active else state,
+        "attempts": entry.attempts if entry else 0,
+        "next_attempt": "" if listed.is_active else _format_time(listed.due_ms),
+        "last_error": entry.last_error if entry else "",
+    }
