@@ -15,9 +15,12 @@ def collation_key(text: str) -> bytes:
 
     IMAP SORT and THREAD use this key. It is truncated to KEY_MAX_BYTES.
     """
-    text = text[:KEY_MAX_BYTES]
-    canonical = text.upper() if text.isascii() else "".join(map(_canonicalize, text))
-    return canonical.encode()[:KEY_MAX_BYTES]
+    return canonicalize_text(text[:KEY_MAX_BYTES]).encode()[:KEY_MAX_BYTES]
+
+
+def canonicalize_text(text: str) -> str:
+    """Return the titlecased canonical form by which i;unicode-casemap compares text (RFC 5051)."""
+    return text.upper() if text.isascii() else "".join(map(_canonicalize, text))
 
 
 def casefold_key(text: str) -> str:

@@ -2,3 +2,36 @@
 
 The package is pure: it performs no I/O, reads no clock and executes no action.
 """
+
+from mailraft.gateway.sieve.actions import Action, MarkDuplicate, Redirect, Reject, Store, Vacation
+from mailraft.gateway.sieve.context import Context, Envelope, MailboxInfo
+from mailraft.gateway.sieve.errors import LimitExceededError, ScriptError
+from mailraft.gateway.sieve.extensions import CAPABILITIES
+from mailraft.gateway.sieve.interpreter import Result, compile_script, run
+from mailraft.gateway.sieve.limits import DEFAULT_LIMITS, Limits
+from mailraft.gateway.sieve.message import Message
+from mailraft.gateway.sieve.runtime import Script
+from mailraft.gateway.sieve.settings import Settings
+
+__all__ = [
+    "CAPABILITIES",
+    "DEFAULT_LIMITS",
+    "Action",
+    "Context",
+    "Envelope",
+    "LimitExceededError",
+    "Limits",
+    "MailboxInfo",
+    "MarkDuplicate",
+    "Message",
+    "Redirect",
+    "Reject",
+    "Result",
+    "Script",
+    "ScriptError",
+    "Settings",
+    "Store",
+    "Vacation",
+    "compile_script",
+    "run",
+]

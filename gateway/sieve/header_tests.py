@@ -1,0 +1,87 @@
+"""The tests `header`, `address` and `exists` (RFC 5228 sections 5.7, 5.1 and 5.5)."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from mailraft.gateway.sieve.address_parts import (
+    ADDRESS_PART_TAGS,
+    choose_address_part,
+    extract_address_parts,
+)
+from mailraft.gateway.sieve.call import Call
+from mailraft.gateway.sieve.definitions import Definition, Kind, Parameter
+from mailraft.gateway.sieve.errors import quote
+from mailraft.gateway.sieve.matching import KEYS, MATCH_TAGS, Matcher
+from mailraft.gateway.sieve.runtime import Condition, Runtime
+from mailraft.gateway.sieve.values import Value
+
+_NAMES: Final = Parameter("header names", Kind.STRING_LIST)
+_FIELD_NAME: Final = re.compile(r"[!-9;-~]+")
+
+
+def _compile_header(call: Call) -> Condition:
+    def load(runtime: Runtime, name: str) -> Sequence[str]:
+        return runtime.message.header.get_values(name)
+
+    return _compile_field_test(call, "header", load)
+
+
+def _compile_address(call: Call) -> Condition:
+    # Unlike Pigeonhole, this test accepts any field name, as RFC 5228 section 5.1 recommends for
+    # all fields that contain addresses.
+    part = choose_address_part(call)
+
+    def load(runtime: Runtime, name: str) -> Sequence[str]:
+        return extract_address_parts(runtime, part, runtime.message.header.get_addresses(name))
+
+    return _compile_field_test(call, f"address {part}", load)
+
+
+def _compile_exists(call: Call) -> Condition:
+    get_names = _compile_names(call).get
+
+    def exists(runtime: Runtime) -> bool:
+        names = get_names(runtime)
+        runtime.charge(len(names))
+        return all(map(runtime.message.header.has_field, names))
+
+    return exists
+
+
+def _compile_field_test(
+    call: Call, source: str, load_field: Callable[[Runtime, str], Sequence[str]]
+) -> Condition:
+    names = _compile_names(call)
+    matcher = Matcher(call)
+
+    def load(runtime: Runtime) -> list[str]:
+        values: list[str] = []
+        for name in names.get(runtime):
+            field_values = load_field(runtime, name)
+            runtime.charge(1 + len(field_values))
+            values += field_values
+        return values
+
+    if names.constant is None:
+        return lambda runtime: matcher.test(runtime, load(runtime))
+    return matcher.compile_cached_test(f"{source} {names.constant!r}", load)
+
+
+def _compile_names(call: Call) -> Value[tuple[str, ...]]:
+    names = call.strings(_NAMES.name)
+    for name in names.constant or ():
+        if not _FIELD_NAME.fullmatch(name):
+            call.warn(f"{quote(name)} is not a valid header name, so it never matches", _NAMES.name)
+    return names.map(
+        lambda texts: tuple(text.lower() if text.isascii() else text for text in texts)
+    )
+
+
+HEADER_TESTS: Final = (
+    Definition("header", _compile_header, (_NAMES, KEYS), MATCH_TAGS),
+    Definition("address", _compile_address, (_NAMES, KEYS), MATCH_TAGS + ADDRESS_PART_TAGS),
+    Definition("exists", _compile_exists, (_NAMES,)),
+)
