@@ -29,6 +29,8 @@ from mailraft.gateway.imap.settings import (
     ImapSettings,
 )
 from mailraft.gateway.lmtp.server import Lmtp
+from mailraft.gateway.managesieve import settings as managesieve_settings
+from mailraft.gateway.managesieve.server import ManageSieveServer
 from mailraft.gateway.outgoing.mail import OutgoingPolicy
 from mailraft.gateway.outgoing.outbox import Outbox
 from mailraft.gateway.outgoing.smtp import SmtpRelay
@@ -38,6 +40,7 @@ from mailraft.gateway.queue.service import WorkQueue
 from mailraft.gateway.quota.policy import OVER_QUOTA_ACTION, QuotaPolicyServer
 from mailraft.gateway.quota.warning_mail import PERCENTAGES, QuotaWarnings
 from mailraft.gateway.readiness import ReadinessProbe
+from mailraft.gateway.sieve import DEFAULT_LIMITS
 
 log = logging.getLogger(__name__)
 
@@ -48,6 +51,7 @@ BACKLOG: Final = 1_024  # All mail clients reconnect at once after a restart.
 _BUSY_REPLIES: Final = {
     "lmtp": b"421 4.3.2 too many connections\r\n",
     **dict.fromkeys(("imap", "imaps"), b"* BYE [UNAVAILABLE] Too many connections\r\n"),
+    "managesieve": b'BYE (TRYLATER) "Too many connections"\r\n',
 }
 
 ConnectionHandler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
@@ -85,6 +89,11 @@ class GatewayOptions:
     quota_warning_percentages: Sequence[int] = PERCENTAGES
     smtp_relay: SmtpRelay | None = None  # Without a relay, Sieve scripts send no mail.
     outgoing: OutgoingPolicy | None = None
+    managesieve: str = ""  # This listener offers STARTTLS.
+    managesieve_plain_login: bool = False
+    managesieve_connections_max: int = managesieve_settings.CONNECTIONS_MAX
+    managesieve_connections_per_user_max: int = managesieve_settings.CONNECTIONS_PER_USER_MAX
+    managesieve_connections_per_address_max: int = managesieve_settings.CONNECTIONS_PER_ADDRESS_MAX
 
 
 class Gateway:
@@ -96,8 +105,9 @@ class Gateway:
     def __init__(self, mail: AsyncClient, options: GatewayOptions) -> None:
         self._client, self._options = mail, options
         self._servers: list[asyncio.Server] = []
-        # IMAP clients and MTAs are counted separately, so that a flood of IMAP connections cannot
-        # block the delivery of mail.
+        # Mail clients and MTAs are counted separately, so that a flood of IMAP or ManageSieve
+        # connections cannot block the delivery of mail.
+        self._managesieve_tasks: set[asyncio.Task[None]] = set()
         self._imap_tasks: set[asyncio.Task[None]] = set()
         self._mta_tasks: set[asyncio.Task[None]] = set()
         self._readiness = ReadinessProbe(mail)
@@ -141,6 +151,7 @@ class Gateway:
         policy = QuotaPolicyServer(addresses, options.over_quota_action, self._metrics)
         listeners: Mapping[str, tuple[str, ConnectionHandler]] = {
             "imap": (options.imap, imap.serve),
+            "managesieve": (options.managesieve, self._create_managesieve(logins, tls).serve),
             "lmtp": (options.lmtp, lmtp.serve),
             "postfix_maps": (options.postfix_maps, SocketmapServer(addresses).serve),
             "postfix_sasl": (options.postfix_sasl, SaslServer(logins).serve),
@@ -157,6 +168,19 @@ class Gateway:
         passes.
         """
         return {"cluster": self._readiness.failure}
+
+    def _create_managesieve(
+        self, logins: PasswordAuthenticator, tls: ssl.SSLContext | None
+    ) -> ManageSieveServer:
+        options = self._options
+        settings = managesieve_settings.ManageSieveSettings(
+            DEFAULT_LIMITS.max_redirects,
+            tls,
+            options.managesieve_plain_login,
+            connections_per_user_max=options.managesieve_connections_per_user_max,
+            connections_per_address_max=options.managesieve_connections_per_address_max,
+        )
+        return ManageSieveServer(self._client, logins, settings, self._metrics)
 
     def _record_login(self, attempt: LoginAttempt) -> None:
         self._metrics.logins.labels(attempt.listener, attempt.outcome).inc()
@@ -179,7 +203,7 @@ class Gateway:
         for server in self._servers:
             server.close()
         queue_stopped = asyncio.create_task(self._queue.stop(grace_s))
-        if tasks := self._imap_tasks | self._mta_tasks:
+        if tasks := self._imap_tasks | self._managesieve_tasks | self._mta_tasks:
             await asyncio.wait(tasks, timeout=grace_s)
             for task in tasks:
                 task.cancel()
@@ -198,6 +222,9 @@ class Gateway:
         tasks, connections_max = self._mta_tasks, self._options.connections_max
         if name.startswith("imap"):
             tasks, connections_max = self._imap_tasks, self._options.imap_connections_max
+        elif name == "managesieve":
+            tasks = self._managesieve_tasks
+            connections_max = self._options.managesieve_connections_max
 
         async def handle_connection(
             reader: asyncio.StreamReader, writer: asyncio.StreamWriter

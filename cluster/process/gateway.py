@@ -52,6 +52,13 @@ class GatewayProcess:
             tls=load_server_tls(settings),
             plain_login=settings.plain_login,
             imap_cache_bytes=settings.imap_cache_bytes,
+            managesieve=settings.managesieve_address,
+            managesieve_plain_login=settings.managesieve_plain_login,
+            managesieve_connections_max=settings.managesieve_connections_max,
+            managesieve_connections_per_user_max=settings.managesieve_connections_per_user_max,
+            managesieve_connections_per_address_max=(
+                settings.managesieve_connections_per_address_max
+            ),
             name=settings.name,
             domains=settings.domains,
             lmtp=settings.lmtp_address,

@@ -320,6 +320,19 @@ class GatewaySettings(ProcessSettings):
     """
     imaps_address: ListenerAddress = ""
     """HOST:PORT or Unix socket path on which to serve IMAP with implicit TLS; disabled if empty."""
+    managesieve_address: ListenerAddress = ""
+    """HOST:PORT or Unix socket path on which to serve ManageSieve with STARTTLS; disabled if empty.
+
+    The standard port is 4190. Logins need TLS unless the address is local to this host.
+    """
+    managesieve_connections_max: int = Field(default=500, ge=1)
+    """Maximum number of ManageSieve connections, each of which may hold a script in memory."""
+    managesieve_connections_per_user_max: int = Field(default=20, ge=0)
+    """Maximum number of ManageSieve connections per account to this gateway; 0 means no limit."""
+    managesieve_connections_per_address_max: int = Field(default=200, ge=0)
+    """Maximum number of ManageSieve connections per client IP address to this gateway; 0 means no
+    limit.
+    """
     imap_cache_bytes: int = Field(default=128 * MIB, ge=0)
     """Size of the cache for flags, envelopes and other metadata of recently read mailboxes, in
     bytes. One mailbox may use up to half of it.
@@ -421,6 +434,10 @@ class GatewaySettings(ProcessSettings):
             raise ValueError("tls_certificate: required if imaps_address is set")
         if self.tls_certificate is None and not self.plain_login:
             raise ValueError("tls_certificate: required unless imap_address is a loopback address")
+        if self.tls_certificate is None and not self.managesieve_plain_login:
+            raise ValueError(
+                "tls_certificate: required unless managesieve_address is a loopback address"
+            )
         if (self.tls_certificate is None) != (self.tls_key is None):
             raise ValueError("tls_key: must be set together with tls_certificate")
         return self
@@ -430,8 +447,16 @@ class GatewaySettings(ProcessSettings):
         """Whether IMAP logins without TLS are allowed, which requires a listener that is local to
         this host.
         """
-        address = self.imap_address
-        return not address or address.startswith("/") or is_loopback(address)
+        return _is_local_listener(self.imap_address)
+
+    @property
+    def managesieve_plain_login(self) -> bool:
+        """Whether ManageSieve logins without TLS are allowed, under the same condition."""
+        return _is_local_listener(self.managesieve_address)
+
+
+def _is_local_listener(address: str) -> bool:
+    return not address or address.startswith("/") or is_loopback(address)
 
 
 S = TypeVar("S", bound=ProcessSettings)

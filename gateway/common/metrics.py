@@ -48,6 +48,12 @@ class GatewayMetrics:
         self.responses = create_counter(
             "imap_answers", "IMAP commands by result: OK, NO, BAD or UNAVAILABLE.", "outcome"
         )
+        self.managesieve_commands = create_counter(
+            "managesieve_commands",
+            "ManageSieve commands by name and result: OK, NO or TRYLATER.",
+            "command",
+            "outcome",
+        )
         self.commands = Histogram(
             "mailraft_gateway_imap_command_seconds",
             "Duration of IMAP commands other than IDLE.",

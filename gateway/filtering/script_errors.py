@@ -14,6 +14,13 @@ class ScriptNotFoundError(ScriptStoreError):
         super().__init__(f'the script "{name}" does not exist')
 
 
+class NoActiveScriptError(ScriptStoreError):
+    """An operation needs the active script, and the account has none."""
+
+    def __init__(self) -> None:
+        super().__init__("the account has no active script")
+
+
 class ScriptExistsError(ScriptStoreError):
     """The account already has a script with this name."""
 

@@ -30,7 +30,11 @@ from mailraft.gateway.filtering.script_errors import (
     ScriptQuotaError,
     TooManyScriptsError,
 )
-from mailraft.gateway.filtering.validation import check_script_size, validate_script
+from mailraft.gateway.filtering.validation import (
+    check_script_size,
+    compile_in_thread,
+    validate_script,
+)
 from mailraft.v1 import document_pb2
 
 SCRIPTS_PREFIX: Final = "sieve/scripts/"
@@ -102,10 +106,11 @@ class AccountScripts:
 
     A method raises ScriptStoreError if it refuses an operation, and MailraftError if the store
     fails. Below feature level 4 there are no scripts, and `put` raises FeatureNotEnabledError.
+    With `dry_run`, changes are checked but not written.
     """
 
-    def __init__(self, client: AsyncClient, account_id: str) -> None:
-        self._client, self._account_id = client, account_id
+    def __init__(self, client: AsyncClient, account_id: str, *, dry_run: bool = False) -> None:
+        self._client, self._account_id, self._dry_run = client, account_id, dry_run
 
     async def list(self) -> Sequence[ScriptInfo]:
         """Return the scripts in the order of their names."""
@@ -185,7 +190,7 @@ class AccountScripts:
 
         async def plan(scripts: _ScriptSet) -> Sequence[DocumentChange]:
             scripts.require(name)
-            await validate_script(await self.get(name), name)
+            await compile_in_thread(await self.get(name), name)
             scripts.active = name
             return []
 
@@ -242,7 +247,7 @@ class AccountScripts:
         for _ in range(ATTEMPTS_MAX):
             scripts = await self._read_set()
             changes = await plan(scripts)
-            if changes is None:
+            if changes is None or self._dry_run:
                 return
             try:
                 await write_once(

@@ -2,13 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
 import codecs
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from typing import Final, NamedTuple
 
+from mailraft.client import errors
 from mailraft.gateway.filtering.script_errors import InvalidScriptError, ScriptTooLargeError
+from mailraft.gateway.sieve import DEFAULT_LIMITS, Script, ScriptError, compile_script
 
-SCRIPT_MAX_BYTES: Final = 1024 * 1024
+SCRIPT_MAX_BYTES: Final = DEFAULT_LIMITS.max_script_bytes
+COMPILE_TIMEOUT_S: Final = 60.0  # This includes the wait for a thread.
+# A large script takes seconds to compile, so it must not delay the small ones. More threads would
+# only take more of the interpreter lock from the event loop.
+_SMALL_SCRIPT_MAX_BYTES: Final = 32 * 1024
+_SMALL_SCRIPT_THREAD: Final = ThreadPoolExecutor(1, "sieve-check-small")
+_LARGE_SCRIPT_THREAD: Final = ThreadPoolExecutor(1, "sieve-check-large")
 # The marks of UTF-32 come first, because one of them begins with a mark of UTF-16.
 _BYTE_ORDER_MARKS: Final = (
     ((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE), "UTF-32"),
@@ -71,4 +81,27 @@ async def validate_script(data: bytes, name: str) -> ValidScript:
     check_script_size(len(source))
     if not source:
         raise InvalidScriptError("the script is empty")
-    return ValidScript(source, ())
+    return ValidScript(source, (await compile_in_thread(source, name)).warnings)
+
+
+async def compile_in_thread(source: bytes, name: str) -> Script:
+    """Compile a script without blocking the event loop.
+
+    Raises InvalidScriptError with one line for each error, and OverloadedError after a timeout.
+    """
+    is_small = len(source) <= _SMALL_SCRIPT_MAX_BYTES
+    thread = _SMALL_SCRIPT_THREAD if is_small else _LARGE_SCRIPT_THREAD
+    loop = asyncio.get_running_loop()
+    try:
+        async with asyncio.timeout(COMPILE_TIMEOUT_S):
+            return await loop.run_in_executor(thread, compile_script, source, name)
+    except TimeoutError:
+        raise errors.OverloadedError("too many scripts are being compiled; retry later") from None
+    except ScriptError as error:
+        # Roundcube marks the lines in its editor only if they appear as "NAME: line N:".
+        prefix = f"{name}: " if name else ""
+        lines = (
+            f"{prefix}line {each.line}: column {each.column}: {each.cause}"
+            for each in (error, *error.later_errors)
+        )
+        raise InvalidScriptError("\n".join(lines)) from None

@@ -1,0 +1,48 @@
+"""Fixtures that serve ManageSieve for a single-node cluster."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack
+from typing import Any
+
+import pytest
+
+from listeners import run_listener
+from mailraft.client import AsyncClient
+from mailraft.gateway.auth.logins import PasswordAuthenticator
+from mailraft.gateway.common.addresses import AddressResolver
+from mailraft.gateway.managesieve.server import ManageSieveServer
+from mailraft.gateway.managesieve.settings import ManageSieveSettings
+from managesieve_client import PASSWORD_HASH, ManageSieveTestClient, connect
+
+
+@pytest.fixture
+async def store(node: str) -> AsyncIterator[AsyncClient]:
+    """Yield a client of a single-node cluster in which alice can log in."""
+    async with AsyncClient(node, insecure=True) as client:
+        await client.set_password("alice", PASSWORD_HASH)
+        yield client
+
+
+@pytest.fixture
+async def start_server(store: AsyncClient) -> AsyncIterator[Callable[..., Awaitable[int]]]:
+    """Yield a function that starts a ManageSieve server with some settings and returns its port."""
+    async with AsyncExitStack() as stack:
+
+        async def start(**values: Any) -> int:
+            settings = ManageSieveSettings(**{"redirects_max": 4, "plain_login": True, **values})
+            logins = PasswordAuthenticator(store, AddressResolver(store))
+            server = ManageSieveServer(store, logins, settings)
+            return await stack.enter_async_context(run_listener(server.serve))
+
+        yield start
+
+
+@pytest.fixture
+async def sieve(
+    start_server: Callable[..., Awaitable[int]],
+) -> AsyncIterator[ManageSieveTestClient]:
+    """Yield a ManageSieve client that is logged in as alice."""
+    async with connect(await start_server()) as client:
+        yield client
