@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 
 DEFAULT_PORT = 7400
-IMAP_PORT, LMTP_PORT = 1143, 2424
+IMAP_PORT, LMTP_PORT, SIEVE_PORT = 1143, 2424, 4190
 POLL_INTERVAL_S = 0.5
 # A process that exits is restarted, unless the restarts become too frequent.
 RESTART_DELAY_S = 2.0
@@ -55,6 +55,9 @@ def up(
     lmtp_port: Annotated[
         int, typer.Option(min=0, max=65_535, help="LMTP port; 0 picks a free one.")
     ] = LMTP_PORT,
+    sieve_port: Annotated[
+        int, typer.Option(min=0, max=65_535, help="ManageSieve port; 0 picks a free one.")
+    ] = SIEVE_PORT,
     smtp_relay: Annotated[
         str,
         typer.Option(
@@ -70,8 +73,8 @@ def up(
 ) -> None:
     """Run a local cluster until Ctrl-C.
 
-    Starts the nodes, a router, and a gateway for mail clients (IMAP) and mail servers (LMTP). The
-    data is kept in --dir between runs.
+    Starts the nodes, a router, and a gateway for mail clients (IMAP and ManageSieve) and mail
+    servers (LMTP). The data is kept in --dir between runs.
 
     Example: mailraft up --nodes 3 --shards 8 --port 7400
     """
@@ -89,6 +92,7 @@ def up(
             log_level=log_level,
             imap_port=imap_port,
             lmtp_port=lmtp_port,
+            sieve_port=sieve_port,
             smtp_relay=_check_relay(smtp_relay),
         )
         asyncio.run(_run(folder, options, output))
@@ -159,6 +163,7 @@ def _print_banner(cluster: LocalCluster, directory: Path, elapsed_s: float, outp
                 "router": address,
                 "imap": cluster.imap_address,
                 "lmtp": cluster.lmtp_address,
+                "managesieve": cluster.sieve_address,
                 "certs": str(cluster.certs_folder or ""),
                 "nodes": {
                     each.name: each.address for each in cluster.map.nodes if each.id in started
@@ -181,6 +186,7 @@ def _print_banner(cluster: LocalCluster, directory: Path, elapsed_s: float, outp
         f"  mail clients    IMAP at {cluster.imap_address}, security: {security}\n"
         "                  log in as alice, with the password that you set with:\n"
         f"                  mailraft account password alice{connection_options}\n"
+        f"  mail filters    ManageSieve at {cluster.sieve_address}\n"
         f"  mail servers    LMTP at {cluster.lmtp_address}\n"
         f"  outgoing mail   {f'SMTP to {relay}' if relay else 'not sent (see --smtp-relay)'}\n"
         f"  try             mailraft cluster status{connection_options}\n"

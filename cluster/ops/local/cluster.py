@@ -86,6 +86,7 @@ class LocalOptions:
         imap_port: The gateway's IMAP port; 0 picks a free one.
         lmtp_port: The gateway's LMTP port; 0 picks a free one. If both ports are None, no gateway
             is started.
+        sieve_port: The gateway's ManageSieve port; 0 picks a free one, and None disables it.
         smtp_relay: The SMTP server to which the gateway submits outgoing mail, if any.
     """
 
@@ -97,6 +98,7 @@ class LocalOptions:
     log_level: LogLevel = LogLevel.INFO
     imap_port: int | None = None
     lmtp_port: int | None = None
+    sieve_port: int | None = None
     smtp_relay: str = ""
 
 
@@ -115,6 +117,7 @@ class LocalCluster:
         self.map = cluster_pb2.ClusterMap()
         self.router_address = ""
         self.imap_address = self.lmtp_address = ""  # Empty if there is no gateway.
+        self.sieve_address = ""  # Empty if the gateway does not serve ManageSieve.
         self._lock: int | None = None
         # The addresses that are not in the cluster map, by process name and setting.
         self._extra_addresses: dict[tuple[str, str], str] = {}
@@ -579,6 +582,14 @@ class LocalCluster:
             "log_format": "json",
             "stop_grace_s": 0.0,
         }
+        if (sieve_port := self.options.sieve_port) is not None:
+            # The standard port may belong to another server, such as Dovecot.
+            [port] = ports.choose(
+                1,
+                preferred=[sieve_port] if sieve_port else [],
+                in_use=[*used_ports, *self._list_used_ports()],
+            )
+            self.sieve_address = values["managesieve_address"] = f"{ports.LOOPBACK}:{port}"
         if self.options.insecure:
             values["insecure"] = True
         else:
