@@ -30,6 +30,7 @@ COMMANDS = {
     "mailbox": ("mailraft.cluster.cli.mail.mailbox", "app", MAIL),
     "mail": ("mailraft.cluster.cli.mail.mail", "app", MAIL),
     "queue": ("mailraft.cluster.cli.mail.queue", "app", MAIL),
+    "sieve": ("mailraft.cluster.cli.mail.sieve", "app", MAIL),
     "locate": ("mailraft.cluster.cli.mail.account", "locate", MAIL),
     "cluster": ("mailraft.cluster.cli.observe.status", "cluster", OPERATE),
     "top": ("mailraft.cluster.cli.observe.top", "top", OPERATE),

@@ -1,0 +1,230 @@
+"""The `mailraft sieve` commands, which manage and test the Sieve scripts of an account."""
+
+from __future__ import annotations
+
+import dataclasses
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Final
+
+import typer
+
+from mailraft.cluster.cli.output import Output, emit, emit_json, fail, print_text, sanitize
+from mailraft.cluster.cli.session import CommandSession, DryRunOption, client_command
+from mailraft.cluster.errors import ExitCode
+from mailraft.gateway.filtering import script_errors
+
+if TYPE_CHECKING:
+    from mailraft.gateway.filtering.scripts import AccountScripts
+
+app = typer.Typer(
+    help="Manage and test the Sieve scripts of an account.",
+    no_args_is_help=True,
+    rich_markup_mode=None,
+)
+
+AccountArgument = Annotated[str, typer.Argument(metavar="ACCOUNT", help="Account ID.")]
+NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="Script name.")]
+
+# For each kind of refusal: the reason, the exit status and the hint.
+_REFUSALS: Final = (
+    (
+        script_errors.ScriptNotFoundError,
+        "SCRIPT_NOT_FOUND",
+        ExitCode.NOT_FOUND,
+        "list the scripts: mailraft sieve list ACCOUNT",
+    ),
+    (
+        script_errors.NoActiveScriptError,
+        "SCRIPT_NOT_FOUND",
+        ExitCode.NOT_FOUND,
+        "name one of the scripts: mailraft sieve list ACCOUNT",
+    ),
+    (
+        script_errors.ScriptActiveError,
+        "SCRIPT_ACTIVE",
+        ExitCode.FAILED,
+        "first run: mailraft sieve deactivate ACCOUNT",
+    ),
+    (script_errors.InvalidScriptNameError, "BAD_SCRIPT_NAME", ExitCode.USAGE, ""),
+    (script_errors.InvalidScriptError, "BAD_SCRIPT", ExitCode.USAGE, ""),
+    (script_errors.ScriptQuotaError, "LIMIT_REACHED", ExitCode.FAILED, ""),
+)
+
+
+@contextmanager
+def _report_refusals(session: CommandSession) -> Iterator[None]:
+    """Convert a refused operation on scripts into an error line and an exit status."""
+    try:
+        yield
+    except script_errors.ScriptStoreError as error:
+        for error_class, reason, exit_code, hint in _REFUSALS:
+            if isinstance(error, error_class):
+                fail(session.output, reason, str(error), hint, exit_code)
+        raise
+
+
+def _open_scripts(session: CommandSession, account: str, dry_run: bool = False) -> AccountScripts:
+    from mailraft.gateway.filtering.scripts import AccountScripts
+
+    return AccountScripts(session.client, account, dry_run=dry_run)
+
+
+def _read_script_file(file: Path) -> bytes:
+    """Return the bytes of a script file, or of standard input if the path is "-"."""
+    from mailraft.gateway.filtering.validation import SCRIPT_MAX_BYTES
+
+    max_bytes = 4 * (SCRIPT_MAX_BYTES + 1)  # The file may be UTF-32.
+    if str(file) == "-":
+        data = typer.get_binary_stream("stdin").read(max_bytes + 1)
+    else:
+        with file.open("rb") as stream:
+            data = stream.read(max_bytes + 1)
+    if len(data) > max_bytes:
+        raise script_errors.ScriptTooLargeError(
+            f"the script is larger than the limit of {SCRIPT_MAX_BYTES} bytes"
+        )
+    return data
+
+
+@app.command("list")
+@client_command
+async def list_scripts(session: CommandSession, account: AccountArgument) -> None:
+    """List the scripts of an account.
+
+    Example: mailraft sieve list alice
+    """
+    scripts = await _open_scripts(session, account).list()
+    rows = [(each.name, each.size_bytes, "yes" if each.active else "") for each in scripts]
+    emit(session.output, [each._asdict() for each in scripts], ("NAME", "BYTES", "ACTIVE"), rows)
+
+
+@app.command("get")
+@client_command
+async def get_script(
+    session: CommandSession,
+    account: AccountArgument,
+    name: Annotated[
+        str | None,
+        typer.Argument(metavar="NAME", help="Script name.  [default: the active script]"),
+    ] = None,
+) -> None:
+    """Print a script.
+
+    Example: mailraft sieve get alice filters > filters.sieve
+    """
+    scripts = _open_scripts(session, account)
+    with _report_refusals(session):
+        if name is not None:
+            source = await scripts.get(name)
+        elif active := await scripts.get_active():
+            name, source = active
+        else:
+            raise script_errors.NoActiveScriptError
+    text = source.decode(errors="replace")
+    if session.output is Output.JSON:
+        emit_json({"account": account, "name": name, "script": text})
+    elif sys.stdout.isatty():  # A user's script must not control the administrator's terminal.
+        typer.echo(sanitize(text.replace("\r\n", "\n"), keep="\n\t").removesuffix("\n"))
+    else:
+        typer.echo(source, nl=False)
+
+
+@app.command("put")
+@client_command
+async def put_script(
+    session: CommandSession,
+    account: AccountArgument,
+    name: NameArgument,
+    file: Annotated[
+        Path, typer.Argument(metavar="FILE", help="Script file, or - for standard input.")
+    ] = Path("-"),
+    activate: Annotated[
+        bool, typer.Option("--activate", help="Also make it the active script.")
+    ] = False,
+    dry_run: DryRunOption = False,
+) -> None:
+    """Create or replace a script, if it compiles.
+
+    Example: mailraft sieve put alice filters filters.sieve --activate
+    """
+    with _report_refusals(session):
+        data = _read_script_file(file)
+        warnings = await _open_scripts(session, account, dry_run).put(name, data, activate=activate)
+    for warning in warnings if session.output is Output.TABLE else ():
+        print_text(f"warning: {warning}", err=True)
+    session.print_result(
+        f"stored {'and activated ' if activate else ''}{name}",
+        {"account": account, "name": name, "activated": activate, "warnings": list(warnings)},
+        dry=dry_run,
+    )
+
+
+@app.command("activate")
+@client_command
+async def activate_script(
+    session: CommandSession,
+    account: AccountArgument,
+    name: NameArgument,
+    dry_run: DryRunOption = False,
+) -> None:
+    """Make a script the one that filters the account's incoming mail.
+
+    Example: mailraft sieve activate alice filters
+    """
+    with _report_refusals(session):
+        await _open_scripts(session, account, dry_run).activate(name)
+    session.print_result(f"activated {name}", {"account": account, "active": name}, dry=dry_run)
+
+
+@app.command("deactivate")
+@client_command
+async def deactivate_script(
+    session: CommandSession, account: AccountArgument, dry_run: DryRunOption = False
+) -> None:
+    """Leave an account without an active script. Its scripts are kept.
+
+    Example: mailraft sieve deactivate alice
+    """
+    await _open_scripts(session, account, dry_run).deactivate()
+    session.print_result("no script is active", {"account": account, "active": None}, dry=dry_run)
+
+
+@app.command("delete")
+@client_command
+async def delete_script(
+    session: CommandSession,
+    account: AccountArgument,
+    name: NameArgument,
+    dry_run: DryRunOption = False,
+) -> None:
+    """Delete a script that is not active.
+
+    Example: mailraft sieve delete alice filters
+    """
+    with _report_refusals(session):
+        await _open_scripts(session, account, dry_run).delete(name)
+    session.print_result(f"deleted {name}", {"account": account, "name": name}, dry=dry_run)
+
+
+@app.command("errors")
+@client_command
+async def list_errors(session: CommandSession, account: AccountArgument) -> None:
+    """List the most recent errors of scripts that ran on an account's mail.
+
+    Example: mailraft sieve errors alice
+    """
+    from mailraft.gateway.filtering.error_log import read_failures
+
+    failures = await read_failures(session.client, account)
+    emit(
+        session.output,
+        [dataclasses.asdict(each) for each in failures],
+        ("TIME", "COUNT", "SCRIPT", "LINE", "ERROR", "MESSAGE-ID"),
+        [
+            (each.format_time(), each.count, each.script, each.line, each.message, each.message_id)
+            for each in failures
+        ],
+    )
