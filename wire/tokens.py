@@ -24,7 +24,7 @@ import xxhash
 from mailraft.wire import errors
 from mailraft.wire.varints import UINT64_MAX, decode_varints, encode_varint
 
-TOKEN_MAX_CHARS = 1_024
+TOKEN_MAX_CHARS = 2_048  # A page token can hold an account id and the name of a document.
 _VERSION = "1"
 _ETAG = "E"
 _INCARNATION = "I"
