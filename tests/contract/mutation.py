@@ -317,6 +317,30 @@ MUTANTS = (
         "pass",
         "pages::every_order_lists_all_once",
     ),
+    Mutant(
+        20,
+        "a stale etag is rejected",
+        "documents.commands",
+        "change.if_object != current",
+        "False",
+        "document_model::documents_match_the_model",
+    ),
+    Mutant(
+        20,
+        "an expired document is absent",
+        "documents.rows",
+        "0 < record.expire_ms <= now_ms",
+        "False",
+        "document_model::documents_match_the_model",
+    ),
+    Mutant(
+        20,
+        "a deleted account leaves no due entry",
+        "accounts.account_delete",
+        "budget = document_rows.clear(txn, prefix, budget)",
+        "pass",
+        "document_model::documents_match_the_model",
+    ),
 )
 
 

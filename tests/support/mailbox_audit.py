@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 
+from document_audit import audit_documents
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
@@ -37,6 +38,7 @@ def audit(view: View, bodies: Iterable[_Position]) -> None:
     references += _count_part_references(view)
     _audit_bodies(view, references, set(bodies))
     _audit_requests(view)
+    audit_documents(view)
 
 
 def _audit_bodies(view: View, references: Counter[_Position], bodies: set[_Position]) -> None:

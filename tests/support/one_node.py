@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 
 from prometheus_client import CollectorRegistry
 
+from document_audit import audit_documents
 from grpc_driver import GrpcDriver, OnDemandLoop
 from mailbox_audit import audit
 from mailbox_driver import START_MS
@@ -96,6 +97,10 @@ class OneNode:
             keys.parse_free_body(key)[1:] for key, _ in view.scan(free, keys.prefix_end(free))
         }
         audit(view, stored_bodies)
+
+    def audit_documents(self) -> None:
+        """Audit only the documents, which is much faster than a complete audit."""
+        audit_documents(self._node._store.view(SHARD))
 
     def close(self) -> None:
         """Stop the node and remove its data directory."""

@@ -34,6 +34,14 @@ ADD = (
     command_pb2.Command(begin_upload=command_pb2.BeginUpload()),
     command_pb2.Command(upload_part=command_pb2.UploadPart()),
     command_pb2.Command(derive_again=command_pb2.DeriveAgain()),
+    command_pb2.Command(
+        write_documents={
+            "document_changes": [
+                {"operation": "DOCUMENT_OPERATION_DELETE"},
+                {"operation": "DOCUMENT_OPERATION_PUT"},
+            ]
+        }
+    ),
 )
 FREE = (
     command_pb2.Command(expunge_messages=command_pb2.ExpungeMessages()),
@@ -47,6 +55,15 @@ FREE = (
     command_pb2.Command(update_mailbox=command_pb2.UpdateMailbox()),
     command_pb2.Command(do_chore=command_pb2.DoChore()),
     command_pb2.Command(collect_bodies=command_pb2.CollectBodies()),
+    # This claims or removes queued mail.
+    command_pb2.Command(
+        write_documents={
+            "document_changes": [
+                {"operation": "DOCUMENT_OPERATION_UPDATE"},
+                {"operation": "DOCUMENT_OPERATION_DELETE"},
+            ]
+        }
+    ),
 )
 
 

@@ -13,7 +13,7 @@ from dict_view import DictView
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.common.interfaces import ApplyResult, Entry, EntryKind, Proposal
 from mailraft.node.mailstore.machine import MailStateMachine
-from mailraft.node.replica.commands import count_messages
+from mailraft.node.replica.commands import count_messages, is_retry
 from mailraft.node.replica.proposals import (
     ENTRY_COMMANDS_MAX,
     ENTRY_MESSAGES_MAX,
@@ -69,6 +69,25 @@ def test_the_number_of_messages_that_a_command_affects() -> None:
     assert count_messages(flag("alice", 1, 5_000)) == 1_000
     assert count_messages(command_pb2.Command(read_barrier=command_pb2.ReadBarrier())) == 1
     assert count_messages(object()) == 1
+
+
+def write_document(size_bytes: int, *, if_absent: bool = False) -> command_pb2.Command:
+    """Return a command that writes one document of the given size."""
+    change = command_pb2.DocumentChange(content=bytes(size_bytes), if_absent=if_absent)
+    return command_pb2.Command(write_documents={"document_changes": [change]})
+
+
+async def test_documents_count_toward_the_size_of_an_entry() -> None:
+    """Documents are part of their commands, but they fill an entry as message bodies do."""
+    queue, waiting = await make_queue(*[write_document(1024 * 1024)] * 5)
+    assert queue.take(LATER_S) == waiting[:3]
+    assert queue.take(LATER_S) == waiting[3:]
+
+
+def test_a_write_with_another_document_precondition_is_not_merged() -> None:
+    """A pending write does not answer one with another precondition, which might succeed."""
+    assert is_retry(write_document(1), write_document(1))
+    assert not is_retry(write_document(1), write_document(1, if_absent=True))
 
 
 async def test_small_commands_do_not_wait_behind_large_ones() -> None:
