@@ -236,3 +236,12 @@ async def test_an_alias_without_a_target_is_refused(site: MailSite) -> None:
     await site.set_alias("f@example.org", "finn")
     await site.store.delete_account("finn")
     assert await site.send("f@example.org") == ["550"]
+
+
+async def test_a_full_mailbox_is_refused_at_rcpt(site: MailSite) -> None:
+    """Postfix refuses mail for a full mailbox during the session, and accepts it after a raise."""
+    await site.create("hoarder")
+    await site.store.update_account("hoarder", max_bytes=100)
+    assert await site.send("hoarder@example.org") == ["552"]
+    await site.store.update_account("hoarder", max_bytes=100_000)
+    assert await site.send("hoarder@example.org") == ["hoarder/INBOX"]

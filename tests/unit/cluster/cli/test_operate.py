@@ -298,6 +298,9 @@ def test_settings(fake: FakeCluster) -> None:
     assert run_for_lines("settings", "set", *levels) == [
         "default_consistency session→local, default_ack quorum→each_zone, allow_accepted no→yes"
     ]
+    assert run_for_lines("settings", "set", "default_max_bytes=1536m") == [
+        "default_max_bytes 0→1536M"
+    ]
 
 
 @pytest.mark.parametrize(
@@ -309,6 +312,7 @@ def test_settings(fake: FakeCluster) -> None:
         ("concurrent_moves", "expected a number"),
         ("default_ack=most", "expected one of accepted, quorum, replicas, each_zone, all"),
         ("allow_accepted=1", "expected yes or no"),
+        ("default_max_bytes=much", "expected a size"),
         ("nothing=1", "unknown setting 'nothing'"),
     ],
 )

@@ -195,6 +195,16 @@ def test_invalid_settings_are_rejected(fields: tuple[str, ...], values: dict[str
     assert meta.head == before
 
 
+@pytest.mark.parametrize(("level", "reason", "distributed"), [(3, "BAD_FIELD", 0), (4, "", 500)])
+def test_default_quota_needs_feature_level_4(level: int, reason: str, distributed: int) -> None:
+    """Below level 4, every replica rejects the field as 0.4.0 does. Above, the map carries it."""
+    initial = make_initial_map()
+    initial.feature_level = level
+    meta = MetaDriver(initial)
+    assert get_rejection_reason(meta.change("default_max_bytes", default_max_bytes=500)) == reason
+    assert meta.map.policy.default_max_bytes == distributed
+
+
 def test_default_ack_accepted_requires_allow_accepted() -> None:
     """ACCEPTED can be the default only while allow_accepted is set, whichever is changed."""
     meta, accepted = MetaDriver(make_initial_map()), common_pb2.ACK_LEVEL_ACCEPTED
