@@ -50,6 +50,9 @@ class ActionList:
         self._check_conflicts(action)
         self._has_implicit_keep = False
         self._put(_KEEP, action)
+        if (key := _identify(action)) in self._pending:
+            # This keep repeats a `fileinto`, whose flags `finish` will use.
+            _merge_into(self._pending, key, action)
 
     def discard(self) -> None:
         """Cancel the implicit keep."""
@@ -77,8 +80,10 @@ class ActionList:
     def finish(self) -> tuple[Action, ...]:
         """Return the actions of all committed scripts, with at most one Store per mailbox."""
         actions: dict[Hashable, Action] = {}
-        for action in self._committed.values():
-            _merge_into(actions, _identify(action), action)
+        for key, action in self._committed.items():
+            # A keep adds nothing to a `fileinto` of the same mailbox that precedes it.
+            if key != _KEEP or _identify(action) not in actions:
+                _merge_into(actions, _identify(action), action)
         return tuple(actions.values())
 
     def _check_conflicts(self, action: Action) -> None:
@@ -114,7 +119,7 @@ def _identify(action: Action) -> Hashable:
         case MarkDuplicate():
             return MarkDuplicate, action.key
         case Reject() | Vacation():
-            return type(action)
+            return type(action).__name__
         case _:
             assert_never(action)
 

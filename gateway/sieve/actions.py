@@ -7,12 +7,13 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Store:
-    """Store the message in a mailbox, as `keep`, the implicit keep and `fileinto` do.
+    r"""Store the message in a mailbox, as `keep`, the implicit keep and `fileinto` do.
 
-    `mailbox` is a path with "/" as the separator, and is "INBOX" for a keep. A mailbox that matches
-    `mailbox_id` (RFC 9042) or `special_use` (RFC 8579) takes precedence over it. `flags` are IMAP
-    flags, such as "\\Seen" or "$Label1". `header` replaces the header of the message, including the
-    empty line that ends it, and is None unless editheader had changed it before this action.
+    `mailbox` is a path with "/" as the separator, and is the context's `default_mailbox` for a
+    keep. A mailbox that matches `mailbox_id` (RFC 9042) or `special_use` (RFC 8579) takes
+    precedence over it. `flags` are IMAP flags, such as "\Seen" or "$Label1". `header` replaces the
+    header of the message, including the empty line that ends it, and is None unless editheader had
+    changed it before this action.
     """
 
     mailbox: str

@@ -16,18 +16,18 @@ _ADDRESS_MAX_CHARS: Final = 254  # RFC 5321 section 4.5.3.1.3.
 _MAILBOX_MAX_CHARS: Final = 1_024  # An address with a display name and comments.
 
 _ATOM: Final = r"[^\x00-\x20\x7f()<>\[\]:;@\\,\".]++"
-_DOT_ATOM: Final = re.compile(rf"{_ATOM}(?:\.{_ATOM})*+")
-_QUOTED: Final = r'"(?:[^"\\\x00-\x1f\x7f]|\\[\x20-\x7e])*+"'
-_LOCAL_PART: Final = rf"(?:{_ATOM}|\.)++|{_QUOTED}"
+_DOT_ATOM: Final = re.compile(rf"{_ATOM}(?>(?:\.{_ATOM})*)")
+_QUOTED: Final = r'"(?>(?:[^"\\\x00-\x1f\x7f]|\\[\x20-\x7e])*)"'
+_LOCAL_PART: Final = rf"(?>(?:{_ATOM}|\.)+)|{_QUOTED}"
 _DOMAIN: Final = rf"{_DOT_ATOM.pattern}|\[[!-Z^-~]++\]"
 _PATH: Final = re.compile(
-    rf"(?:@(?:{_DOMAIN})(?:,@(?:{_DOMAIN}))*+:)?({_LOCAL_PART})(?:@({_DOMAIN}))?"
+    rf"(?:@(?:{_DOMAIN})(?>(?:,@(?:{_DOMAIN}))*):)?({_LOCAL_PART})(?:@({_DOMAIN}))?"
 )
-_SPACE: Final = r"(?:[ \t\r\n]|\([^()\\]*+\))*+"
+_SPACE: Final = r"(?>(?:[ \t\r\n]|\([^()\\]*+\))*)"
 _ADDR_SPEC: Final = rf"{_SPACE}({_LOCAL_PART}){_SPACE}@{_SPACE}({_DOMAIN}){_SPACE}"
 _BARE_ADDRESS: Final = re.compile(_ADDR_SPEC)
 _NAMED_ADDRESS: Final = re.compile(
-    rf"(?:{_SPACE}(?:{_ATOM}|{_QUOTED}|\.))*+{_SPACE}<{_ADDR_SPEC}>{_SPACE}"
+    rf"(?>(?:{_SPACE}(?:{_ATOM}|{_QUOTED}|\.))*){_SPACE}<{_ADDR_SPEC}>{_SPACE}"
 )
 _QUOTED_PAIR: Final = re.compile(r"\\(.)")
 

@@ -11,6 +11,7 @@ from typing import Final
 from mailraft.gateway.sieve.text import from_octets, to_octets
 from mailraft.mime.collation import canonicalize_text
 
+_PIECE_CHARS: Final = 128
 _LEADING_NUMBER: Final = re.compile(r"(?=[0-9])0*+([0-9]*+)")
 
 
@@ -58,7 +59,20 @@ def _fold_number(text: str) -> str:
 
 
 def _compose(text: str) -> str:
-    return unicodedata.normalize("NFC", text)
+    """Return the NFC form of a string.
+
+    It is normalized in pieces, because a long run of combining marks would take quadratic time.
+    """
+    pieces = []
+    start = 0
+    while start < len(text):
+        end = start + _PIECE_CHARS
+        limit = min(len(text), end + _PIECE_CHARS)
+        while end < limit and unicodedata.combining(text[end]):
+            end += 1
+        pieces.append(unicodedata.normalize("NFC", text[start:end]))
+        start = end
+    return "".join(pieces)
 
 
 def _fold_composed(text: str) -> str:

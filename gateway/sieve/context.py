@@ -28,7 +28,7 @@ class Envelope:
 
 @dataclass(frozen=True, slots=True)
 class MailboxInfo:
-    """A mailbox that can receive messages. `special_uses` are attributes such as "\\Junk"."""
+    r"""A mailbox that can receive messages. `special_uses` are attributes such as "\Junk"."""
 
     path: str
     mailbox_id: str = ""

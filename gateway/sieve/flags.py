@@ -25,7 +25,7 @@ def split_flags(texts: Iterable[str]) -> tuple[str, ...]:
 
 
 def parse_flags(texts: Iterable[str]) -> tuple[str, ...]:
-    """Return the valid flags in strings, without those that differ only in case from an earlier one.
+    """Return the valid flags in strings, without duplicates, which may differ in case.
 
     RFC 5232 section 2 requires that invalid flags are ignored.
     """

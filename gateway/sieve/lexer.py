@@ -12,11 +12,12 @@ from typing import Final, NamedTuple
 from mailraft.gateway.sieve.errors import LimitExceededError, Position, ScriptError, quote
 from mailraft.gateway.sieve.limits import IDENTIFIER_MAX_CHARS, NUMBER_MAX
 
-# All quantifiers are possessive or bounded by a literal, so that no input causes backtracking.
-_IGNORED: Final = re.compile(r"(?:[ \t\n]++|\#[^\n]*+|/\*.*?\*/)*+", re.DOTALL)
+# No input causes backtracking. This package repeats a group with (?>(?:...)*), because in Python
+# 3.11.2 the possessive form (?:...)*+ can consume part of an iteration that fails.
+_IGNORED: Final = re.compile(r"(?>(?:[ \t\n]++|\#[^\n]*+|/\*.*?\*/)*)", re.DOTALL)
 _TOKEN: Final = re.compile(
     r"""(?P<punctuation>[\[\](){},;])
-    | "(?P<string>[^"\\]*+(?:\\.[^"\\]*+)*+)"
+    | "(?P<string>[^"\\]*+(?>(?:\\.[^"\\]*+)*))"
     | (?P<multiline>text:)
     | (?P<identifier>[a-z_][a-z0-9_]*+)
     | (?P<tag>:[a-z_][a-z0-9_]*+)

@@ -1,7 +1,7 @@
-"""Runs POSIX extended regular expressions on RE2, which takes time linear in the text.
+r"""Runs POSIX extended regular expressions on RE2, which takes time linear in the text.
 
 Like Pigeonhole, which uses the GNU C library in the C locale, the patterns match octets, ignore
-only the case of ASCII letters, and have the GNU escapes such as "\\w" and "\\b". Back-references
+only the case of ASCII letters, and have the GNU escapes such as "\w" and "\b". Back-references
 are not supported, because no algorithm matches them in linear time.
 """
 
@@ -19,7 +19,7 @@ from mailraft.gateway.sieve.limits import MATCH_VARIABLE_MAX_INDEX
 from mailraft.gateway.sieve.text import from_octets, to_octets
 
 _PATTERN_MAX_CHARS: Final = 32 * 1024
-_PROGRAM_MAX_BYTES: Final = 1 << 20  # The memory of one expression, including its DFA cache.
+_PROGRAM_MAX_BYTES: Final = 512 * 1024  # The memory of one expression, including its DFA cache.
 _CACHED_PATTERNS_MAX: Final = 512
 # A match cannot be interrupted. At worst, it visits every instruction for every octet of the text.
 _VISITS_MAX: Final = 1 << 29
@@ -33,7 +33,7 @@ _RESTORE_OCTETS: Final = {hidden: octet for octet, hidden in _HIDE_OCTETS.items(
 
 _TOKEN: Final = re.compile(
     r"\\(?P<escaped>.)"
-    r"|\[(?P<negation>\^?+)(?P<members>\]?+(?:\[:[a-z]++:\]|\[\..\.\]|\[=.=\]|[^\]])*+)\]"
+    r"|\[(?P<negation>\^?+)(?P<members>\]?+(?>(?:\[:[a-z]++:\]|\[\..\.\]|\[=.=\]|[^\]])*))\]"
     r"|\{,(?P<maximum>[0-9]*+)\}"
     r"|(?P<other>.)",
     re.DOTALL,

@@ -33,11 +33,11 @@ class Script:
     warnings: tuple[str, ...] = ()
 
 
-class StopExecution(Exception):  # noqa: N818 (This is control flow, not an error.)
+class StopExecution(Exception):
     """Ends the top-level script, as `stop` does."""
 
 
-class ReturnFromScript(Exception):  # noqa: N818 (This is control flow, not an error.)
+class ReturnFromScript(Exception):
     """Ends the current script, as `return` does (RFC 6609 section 3.3)."""
 
 

@@ -19,7 +19,7 @@ from mailraft.gateway.sieve.text import truncate
 from mailraft.gateway.sieve.values import Value
 
 _IDENTIFIER: Final = r"[A-Za-z_][A-Za-z0-9_]*+"
-_NAME: Final = re.compile(rf"[0-9]++|{_IDENTIFIER}(?:\.(?:{_IDENTIFIER}|[0-9]++))*+")
+_NAME: Final = re.compile(rf"[0-9]++|{_IDENTIFIER}(?>(?:\.(?:{_IDENTIFIER}|[0-9]++))*)")
 _REFERENCE: Final = re.compile(rf"\$\{{({_NAME.pattern})\}}")
 
 _Reader = Callable[[Runtime], str]

@@ -13,7 +13,7 @@ from typing import Final
 
 from mailraft.gateway.sieve.runtime import CHARS_PER_STEP
 
-_TOKEN: Final = re.compile(r"([*?])|((?:[^*?\\]++|\\.?)++)", re.DOTALL)
+_TOKEN: Final = re.compile(r"([*?])|((?:[^*?\\]++|\\.?)+)", re.DOTALL)
 _ESCAPE: Final = re.compile(r"\\(.)", re.DOTALL)
 
 
@@ -28,7 +28,7 @@ class _Segment:
         self.question_marks: list[int] = []
 
     def matches_at(self, text: str, start: int) -> bool:
-        for offset, literal in self.literals:
+        for offset, literal in self.literals:  # noqa: SIM110 (A generator is much slower.)
             if not text.startswith(literal, start + offset):
                 return False
         return True

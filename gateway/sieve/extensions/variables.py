@@ -31,7 +31,7 @@ _CHARS_PER_STEP: Final = 32
 
 
 def compile_assignment(call: Call) -> Callable[[Runtime, str], None]:
-    """Return the function that applies the MODIFIER_TAGS of a call and assigns its VARIABLE_NAME."""
+    """Return a function that applies the MODIFIER_TAGS of a call and sets its VARIABLE_NAME."""
     variable = call.variable(VARIABLE_NAME.name)
     modifiers = [tag.name for tag in MODIFIER_TAGS if call.has(tag.name)]
 
