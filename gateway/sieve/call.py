@@ -75,6 +75,11 @@ class Call:
             raise
         return Value.of(tuple(texts))
 
+    def unexpanded(self, name: str) -> str:
+        """Return a string argument without expanding its variables, or "" if it is omitted."""
+        node = self._arguments.get(name)
+        return node.values[0] if isinstance(node, StringsNode) else ""
+
     def literal(self, name: str, default: str = "") -> str:
         """Return a string argument that must not contain variables."""
         return self.literals(name, (default,))[0]
@@ -152,8 +157,8 @@ class Call:
 
     def _bind_positional(self, definition: Definition[Any], nodes: list[ArgumentNode]) -> None:
         parameters = definition.parameters
-        if len(nodes) < len(parameters) and parameters[0].is_optional:
-            parameters = parameters[1:]
+        if len(nodes) < len(parameters):
+            parameters = tuple(each for each in parameters if not each.is_optional)
         for parameter, node in zip(parameters, nodes, strict=False):
             self._bind(parameter.name, parameter.kind, node)
         if len(nodes) > len(parameters):

@@ -8,7 +8,7 @@ from typing import Final, NoReturn, TypeVar
 from mailraft.gateway.sieve.call import Call
 from mailraft.gateway.sieve.definitions import Definition, Extension, Kind, Parameter, Subtests
 from mailraft.gateway.sieve.errors import Position, ScriptError, UnknownNameError, quote
-from mailraft.gateway.sieve.limits import COMPILE_ERRORS_MAX
+from mailraft.gateway.sieve.limits import COMPILE_ERRORS_MAX, DEFAULT_LIMITS, Limits
 from mailraft.gateway.sieve.runtime import (
     Condition,
     Runtime,
@@ -44,8 +44,11 @@ class Compiler:
     base language, which is always enabled.
     """
 
-    def __init__(self, script_name: str, extensions: Sequence[Extension]) -> None:
+    def __init__(
+        self, script_name: str, extensions: Sequence[Extension], limits: Limits = DEFAULT_LIMITS
+    ) -> None:
         self.script_name = script_name
+        self.limits = limits
         self.scope = Scope()
         # The commands whose blocks are being compiled, from the outermost to the innermost.
         self.enclosing: list[Call] = []
@@ -73,6 +76,11 @@ class Compiler:
             except ScriptError as error:
                 self._add_error(error, nodes[start].position)
             start += 1
+        for capability in sorted(self._enabled):
+            for needed in self._extensions[capability].needs:
+                if needed not in self._enabled:
+                    cause = f'the extension {capability} needs: require "{needed}"'
+                    self._add_error(ScriptError(cause), nodes[0].position)
         # An unsupported extension would cause a misleading error wherever it is used.
         body = do_nothing if self._errors else self.compile_block(nodes[start:])
         if self._errors:

@@ -37,7 +37,7 @@ class Subtests(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class Parameter:
-    """A positional argument. Only the first one of a definition can be optional."""
+    """A positional argument. Only one of a definition can be optional."""
 
     name: str
     kind: Kind
@@ -82,6 +82,8 @@ class Extension:
     tests: tuple[Definition[Condition], ...] = ()
     # The capabilities that are enabled together with this one.
     implies: tuple[str, ...] = ()
+    # The capabilities that a script must require if it requires this one.
+    needs: tuple[str, ...] = ()
     # Read-only variable namespaces (RFC 5229 section 3). Each function receives the rest of the
     # variable's name at compile time, and returns the closure that reads the variable.
     namespaces: Mapping[str, Callable[[str], Callable[[Runtime], str]]] = field(

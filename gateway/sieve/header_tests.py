@@ -14,15 +14,27 @@ from mailraft.gateway.sieve.address_parts import (
 from mailraft.gateway.sieve.call import Call
 from mailraft.gateway.sieve.definitions import Definition, Kind, Parameter
 from mailraft.gateway.sieve.errors import quote
+from mailraft.gateway.sieve.field_selection import (
+    INDEX_TAGS,
+    MIME_OPTION_TAGS,
+    MIME_TAGS,
+    FieldSelection,
+)
 from mailraft.gateway.sieve.matching import KEYS, MATCH_TAGS, Matcher
+from mailraft.gateway.sieve.message_header import parse_address_field
 from mailraft.gateway.sieve.runtime import Condition, Runtime
 from mailraft.gateway.sieve.values import Value
 
 _NAMES: Final = Parameter("header names", Kind.STRING_LIST)
+_FIELD_TEST_TAGS: Final = MATCH_TAGS + INDEX_TAGS + MIME_TAGS
 _FIELD_NAME: Final = re.compile(r"[!-9;-~]+")
 
 
 def _compile_header(call: Call) -> Condition:
+    selection = FieldSelection(call)
+    if not selection.is_default:
+        return _compile_selective_test(call, selection.load_header_values)
+
     def load(runtime: Runtime, name: str) -> Sequence[str]:
         return runtime.message.header.get_values(name)
 
@@ -33,6 +45,16 @@ def _compile_address(call: Call) -> Condition:
     # Unlike Pigeonhole, this test accepts any field name, as RFC 5228 section 5.1 recommends for
     # all fields that contain addresses.
     part = choose_address_part(call)
+    selection = FieldSelection(call)
+
+    def load_selected(runtime: Runtime, names: Sequence[str]) -> list[str]:
+        def parse(_name: str, raw_value: str) -> list[str]:
+            return extract_address_parts(runtime, part, parse_address_field(raw_value))
+
+        return selection.load(runtime, names, parse)
+
+    if not selection.is_default:
+        return _compile_selective_test(call, load_selected)
 
     def load(runtime: Runtime, name: str) -> Sequence[str]:
         return extract_address_parts(runtime, part, runtime.message.header.get_addresses(name))
@@ -42,13 +64,28 @@ def _compile_address(call: Call) -> Condition:
 
 def _compile_exists(call: Call) -> Condition:
     get_names = _compile_names(call).get
+    selection = FieldSelection(call)
+
+    def exists_in_parts(runtime: Runtime) -> bool:
+        names, headers = get_names(runtime), selection.list_headers(runtime)
+        runtime.charge(len(names) * len(headers))
+        return all(any(header.has_field(name) for header in headers) for name in names)
 
     def exists(runtime: Runtime) -> bool:
         names = get_names(runtime)
         runtime.charge(len(names))
         return all(map(runtime.message.header.has_field, names))
 
-    return exists
+    return exists if selection.is_default else exists_in_parts
+
+
+def _compile_selective_test(
+    call: Call, load: Callable[[Runtime, Sequence[str]], Sequence[str]]
+) -> Condition:
+    # The values are not cached, because they can depend on the current part of a loop.
+    get_names = _compile_names(call).get
+    matcher = Matcher(call)
+    return lambda runtime: matcher.test(runtime, load(runtime, get_names(runtime)))
 
 
 def _compile_field_test(
@@ -81,7 +118,7 @@ def _compile_names(call: Call) -> Value[tuple[str, ...]]:
 
 
 HEADER_TESTS: Final = (
-    Definition("header", _compile_header, (_NAMES, KEYS), MATCH_TAGS),
-    Definition("address", _compile_address, (_NAMES, KEYS), MATCH_TAGS + ADDRESS_PART_TAGS),
-    Definition("exists", _compile_exists, (_NAMES,)),
+    Definition("header", _compile_header, (_NAMES, KEYS), _FIELD_TEST_TAGS + MIME_OPTION_TAGS),
+    Definition("address", _compile_address, (_NAMES, KEYS), _FIELD_TEST_TAGS + ADDRESS_PART_TAGS),
+    Definition("exists", _compile_exists, (_NAMES,), MIME_TAGS),
 )

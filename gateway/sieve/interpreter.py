@@ -51,7 +51,7 @@ def compile_script(
             )
         # Some editors start a UTF-8 file with a byte order mark.
         nodes = parse(from_octets(octets).removeprefix("\ufeff"))
-        return Compiler(name, extensions).compile_script(nodes)
+        return Compiler(name, extensions, limits).compile_script(nodes)
     except ScriptError as error:
         error.locate(name)
         raise

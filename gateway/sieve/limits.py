@@ -24,13 +24,14 @@ COMPILE_ERRORS_MAX: Final = 20  # The compiler reports no more errors or warning
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """The limits that the caller can change. All but the first apply to a whole sequence.
+    """The limits that the caller can change. All but the first two apply to a whole sequence.
 
     A step is one command, or the comparison of one key with a few hundred characters. Unlike CPU
     time, the number of steps is the same on every gateway and in every retry.
     """
 
     max_script_bytes: int = 1 << 20
+    max_added_value_bytes: int = 2_048  # The value of one `addheader`, before it is encoded.
     max_steps: int = 1_000_000
     max_cpu_time_s: float = 1.0
     max_actions: int = 32

@@ -9,6 +9,7 @@ import re
 from collections.abc import Callable, Iterator
 from typing import Final
 
+from mailraft.gateway.sieve.errors import LimitExceededError
 from mailraft.gateway.sieve.message_header import Header
 from mailraft.mime import charsets, html_text, transfer
 from mailraft.mime.chunked_bytes import ChunkedBytes
@@ -34,8 +35,11 @@ _HTML_TYPES: Final = ("text/html", "application/xhtml+xml")
 _CLOSE_DELIMITER = re.compile(rb"\A(?:\r?\n)?--.*\n?")
 
 
-class MessageTooComplexError(Exception):
+class MessageTooComplexError(LimitExceededError):
     """Parsing the MIME structure of the message would exceed the limits on work."""
+
+    def __init__(self) -> None:
+        super().__init__("the MIME structure of the message is too complex")
 
 
 def read_header(read: Reader, size_bytes: int) -> Header:
@@ -66,7 +70,7 @@ class Body:
     def get_raw_text(self) -> str | None:
         """Return the body without any MIME decoding, or None if the message has no body."""
         start = len(self._header)
-        if start == self._size_bytes:
+        if start == self._size_bytes and not self._header.has_empty_line:
             return None
         return self.decode(start, self._size_bytes - start, "raw", _decode_unlabelled)
 
@@ -79,7 +83,7 @@ class Body:
             except MessageTooComplexError:
                 self._is_too_complex = True  # The other recipients must not repeat the attempt.
         if self._root is None:
-            raise MessageTooComplexError("the MIME structure of the message is too complex")
+            raise MessageTooComplexError
         return self._root
 
     def decode(
@@ -123,6 +127,11 @@ class Part:
         return self.header.has_empty_line or self._parsed.body_size_bytes > 0
 
     @property
+    def content_size_bytes(self) -> int:
+        """The number of bytes that are decoded for the content of a part without children."""
+        return 0 if self.children else min(self._parsed.body_size_bytes, CONTENT_MAX_BYTES)
+
+    @property
     def is_text(self) -> bool:
         """Whether the part has readable text."""
         return self.content_type.startswith("text/") or self.content_type in _HTML_TYPES
@@ -154,9 +163,7 @@ class Part:
         return [preamble, epilogue] if epilogue else [preamble]
 
     def get_text(self) -> str:
-        """Return the text of the part without HTML markup, or "" if it is not a text part."""
-        if not self.is_text:
-            return ""
+        """Return the first string of `get_contents`, without the markup if the part is HTML."""
         if self.content_type not in _HTML_TYPES:
             return self.get_contents()[0]
         offset, size_bytes = self._parsed.body_offset_bytes, self._parsed.body_size_bytes
@@ -170,7 +177,7 @@ class Part:
         return charsets.decode_with_guess(content, charset)
 
     def _decode_html(self, raw: bytes) -> str:
-        return html_text.extract_text(self._decode_content(raw))
+        return html_text.extract_text(self._decode_content(raw)).strip()
 
 
 def _decode_unlabelled(raw: bytes) -> str:

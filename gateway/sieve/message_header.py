@@ -65,11 +65,15 @@ class Header:
         """Return whether the header has a field of this name."""
         return bool(self._find_spans(name))
 
+    def measure_fields(self, name: str) -> int:
+        """Return the size in bytes of all fields of this name."""
+        return sum(end - start for start, end in self._find_spans(name))
+
     def get_values(self, name: str) -> tuple[str, ...]:
         """Return the unfolded and trimmed values of a field, with encoded words decoded."""
         values = self._values.get(name)
         if values is None:
-            values = tuple([decode_words(raw).rstrip(" \t") for raw in self.get_raw_values(name)])
+            values = tuple(map(decode_field_value, self.get_raw_values(name)))
             if len(self._values) < _CACHED_NAMES_MAX:
                 self._values[name] = values
         return values
@@ -123,6 +127,11 @@ class Header:
                 spans.setdefault(name, []).append((start + skipped, end + skipped))
             self._spans = spans
         return self._spans
+
+
+def decode_field_value(raw_value: str) -> str:
+    """Decode the encoded words in one of the values that `Header.get_raw_values` returns."""
+    return decode_words(raw_value).rstrip(" \t")
 
 
 def parse_address_field(raw_value: str) -> list[Address]:

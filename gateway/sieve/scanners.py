@@ -13,7 +13,9 @@ from mailraft.gateway.sieve.message_header import Header
 
 SPAMTEST_MAX: Final = 10
 VIRUSTEST_MAX: Final = 5
-_FIELDS_MAX: Final = 20  # Only this many fields of one name are examined.
+# A scanner adds its field before or after those of the sender, so this many fields of one name are
+# examined at each end of the header.
+_OUTER_FIELDS_MAX: Final = 10
 _VALUE_MAX_CHARS: Final = 16 * 1024
 
 _FIELD_NAME = re.compile(r"[!-9;-~]+")
@@ -43,7 +45,9 @@ class FieldPattern:
 
     def extract(self, header: Header) -> list[str | None]:
         """Return the selected text of each field, or None where the regex does not match."""
-        values = [each[:_VALUE_MAX_CHARS] for each in header.get_values(self._name)[:_FIELDS_MAX]]
+        values = [*header.get_values(self._name)]
+        del values[_OUTER_FIELDS_MAX:-_OUTER_FIELDS_MAX]
+        values = [each[:_VALUE_MAX_CHARS] for each in values]
         if self._regex is None:
             return [*values]
         return [match[1] if (match := self._regex.search(each)) else None for each in values]

@@ -5,32 +5,52 @@ from typing import Final
 from mailraft.gateway.sieve.base_language import BASE_LANGUAGE
 from mailraft.gateway.sieve.comparators import COMPARATORS
 from mailraft.gateway.sieve.definitions import Extension
+from mailraft.gateway.sieve.extensions.body import BODY
+from mailraft.gateway.sieve.extensions.date import DATE
+from mailraft.gateway.sieve.extensions.duplicate import DUPLICATE
+from mailraft.gateway.sieve.extensions.editheader import EDITHEADER
 from mailraft.gateway.sieve.extensions.envelope import ENVELOPE
 from mailraft.gateway.sieve.extensions.environment import ENVIRONMENT
+from mailraft.gateway.sieve.extensions.foreverypart import EXTRACTTEXT, FOREVERYPART
 from mailraft.gateway.sieve.extensions.ihave import IHAVE
 from mailraft.gateway.sieve.extensions.imap4flags import IMAP4FLAGS
 from mailraft.gateway.sieve.extensions.include import INCLUDE
 from mailraft.gateway.sieve.extensions.mailboxes import FILEINTO, MAILBOX, MAILBOX_ID, SPECIAL_USE
 from mailraft.gateway.sieve.extensions.reject import EREJECT, REJECT
+from mailraft.gateway.sieve.extensions.spamtest import SPAMTEST, SPAMTEST_PLUS, VIRUSTEST
+from mailraft.gateway.sieve.extensions.vacation import VACATION, VACATION_SECONDS
 from mailraft.gateway.sieve.extensions.variables import VARIABLES
 
 EXTENSIONS: Final = (
     BASE_LANGUAGE,
+    BODY,
+    DATE,
+    DUPLICATE,
+    EDITHEADER,
     ENVELOPE,
     ENVIRONMENT,
     EREJECT,
+    EXTRACTTEXT,
     FILEINTO,
+    FOREVERYPART,
     IHAVE,
     IMAP4FLAGS,
     INCLUDE,
     MAILBOX,
     MAILBOX_ID,
     REJECT,
+    SPAMTEST,
+    SPAMTEST_PLUS,
     SPECIAL_USE,
+    VACATION,
+    VACATION_SECONDS,
     VARIABLES,
+    VIRUSTEST,
     # The following extensions only enable tags, comparators or the syntax of strings.
     Extension("copy"),
     Extension("encoded-character"),
+    Extension("index"),
+    Extension("mime"),
     Extension("regex"),
     Extension("relational"),
     Extension("subaddress"),

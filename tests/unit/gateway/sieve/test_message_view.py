@@ -49,6 +49,7 @@ class SyntheticMessage:
     ],
 )
 def test_values_are_unfolded_trimmed_and_decoded(field, value):
+    """Values are compared as text, however the sender encoded and folded them."""
     header = Message.from_bytes(field + b"\r\n\r\nSubject: body\r\n").header
     assert header.get_values("Subject") == (value,)
 
@@ -65,10 +66,12 @@ def test_values_are_unfolded_trimmed_and_decoded(field, value):
     ],
 )
 def test_a_field_yields_its_addresses_or_else_its_text(value, addresses):
+    """Display names, comments and group names are never part of an address."""
     assert list(Header(b"To: " + value + b"\r\n").get_addresses("to")) == addresses
 
 
 def test_the_last_of_a_thousand_recipients_is_found():
+    """The limit of 100 addresses in a stored envelope does not apply to scripts."""
     header = Header(b"To: " + b",\r\n ".join(b"u%d@example.org" % n for n in range(1000)))
     assert header.get_addresses("to")[-1].text == "u999@example.org"
 
@@ -97,16 +100,19 @@ def test_an_edit_changes_only_its_own_copy():
     ],
 )
 def test_a_field_can_be_added_to_an_unusual_header(raw, last, expected):
+    """The new field uses the line ending of the message, and never joins another line."""
     assert bytes(Message.from_bytes(raw).header.add_field([b"N: v"], last)) == expected
 
 
 def test_an_oversized_header_is_cut_between_two_fields():
+    """Edits can then replace the beginning of the header without splitting a field."""
     field = b"X: " + b"a" * 500 + b"\r\n " + b"b" * 500 + b"\r\n"
     header = SyntheticMessage(b"", field, 3000).view.header
     assert bytes(header) == field * (HEADER_MAX_BYTES // len(field))
 
 
 def test_any_added_value_is_one_field_that_decodes_to_the_same_text():
+    """Random values survive encoding, and no line exceeds the limit of RFC 5322."""
     generator = random.Random(5293)
     pieces = ["a", "ü", "😀", " ", "  ", "\t", '"', "=?", "?=", "=?utf-8?q?x?=", "\x07", "w" * 400]
     for _ in range(500):
@@ -118,6 +124,7 @@ def test_any_added_value_is_one_field_that_decodes_to_the_same_text():
 
 
 def test_parts_are_decoded_and_include_attached_messages():
+    """Each kind of part yields the strings of RFC 5173 section 5.2."""
     raw = MULTIPART + (
         b"before\r\n--b\r\nContent-Type: text/html; charset=koi8-r\r\n"
         b"Content-Transfer-Encoding: base64\r\n\r\n"
@@ -127,14 +134,15 @@ def test_parts_are_decoded_and_include_attached_messages():
     )
     parts = Message.from_bytes(raw).body.get_root().walk()
     assert [(each.content_type, each.get_contents(), each.get_text()) for each in parts] == [
-        ("multipart/mixed", ["before", "after"], ""),
+        ("multipart/mixed", ["before", "after"], "before"),
         ("text/html", ["<b>да</b>"], "да"),
-        ("message/rfc822", ["Subject: inner\r\n"], ""),
+        ("message/rfc822", ["Subject: inner\r\n"], "Subject: inner\r\n"),
         ("text/plain", ["hello"], "hello"),
     ]
 
 
 def test_a_message_of_100_mb_is_read_in_pieces_and_only_once():
+    """Nothing is read before it is needed, no read is large, and results are cached."""
     message = SyntheticMessage(
         MULTIPART + b"--b\r\nContent-Type: application/zip\r\n\r\n",
         b"A" * 78 + b"\r\n",
@@ -158,6 +166,7 @@ def test_a_message_of_100_mb_is_read_in_pieces_and_only_once():
 
 
 def test_a_flood_of_boundaries_is_given_up_once_for_all_recipients(monkeypatch):
+    """The parser stops early, and a second script does not pay for the attempt again."""
     monkeypatch.setattr(message_body, "_PARSER_CALLS_MAX", 1000)
     message = SyntheticMessage(MULTIPART, b"--b", 100 * MIB // 3)
     with pytest.raises(MessageTooComplexError):
