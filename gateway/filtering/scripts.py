@@ -23,6 +23,7 @@ from mailraft.client import (
 )
 from mailraft.gateway.common.retry import write_once
 from mailraft.gateway.filtering.script_errors import (
+    InvalidScriptError,
     InvalidScriptNameError,
     ScriptActiveError,
     ScriptExistsError,
@@ -151,6 +152,7 @@ class AccountScripts:
         """Raise ScriptQuotaError if a script with this name and size could not be stored now."""
         check_script_name(name)
         check_script_size(size_bytes)
+        _refuse_empty_script(size_bytes)
         (await self._read_set()).add(name, size_bytes)
 
     async def put(
@@ -171,6 +173,7 @@ class AccountScripts:
         warnings: Sequence[str] = ()
         if validate:
             source, warnings = await validate_script(source, name)
+            _refuse_empty_script(len(source))
         check_script_size(len(source))
 
         async def plan(scripts: _ScriptSet) -> Sequence[DocumentChange]:
@@ -283,6 +286,12 @@ class AccountScripts:
             self._account_id, [name], consistency=Consistency.LINEARIZABLE
         )
         return documents.get(name)
+
+
+def _refuse_empty_script(size_bytes: int) -> None:
+    """Refuse an empty upload, which is usually an accident (RFC 5804 section 2.6)."""
+    if not size_bytes:
+        raise InvalidScriptError("the script is empty")
 
 
 def _build_contention_error() -> errors.OverloadedError:

@@ -79,8 +79,6 @@ async def validate_script(data: bytes, name: str) -> ValidScript:
     """Check a submitted script. Raises InvalidScriptError or ScriptTooLargeError."""
     source = decode_script_file(data)
     check_script_size(len(source))
-    if not source:
-        raise InvalidScriptError("the script is empty")
     return ValidScript(source, (await compile_in_thread(source, name)).warnings)
 
 

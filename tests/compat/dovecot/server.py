@@ -57,8 +57,11 @@ class Dovecot:
 
 
 @asynccontextmanager
-async def run_dovecot() -> AsyncIterator[Dovecot]:
-    """Run Dovecot in a temporary directory that its unprivileged processes can enter."""
+async def run_dovecot(settings: str = "") -> AsyncIterator[Dovecot]:
+    """Run Dovecot in a temporary directory that its unprivileged processes can enter.
+
+    `settings` holds further lines of dovecot.conf.
+    """
     with tempfile.TemporaryDirectory(prefix="dovecot-", ignore_cleanup_errors=True) as name:
         directory = Path(name)
         await asyncio.to_thread(directory.chmod, 0o711)
@@ -67,7 +70,7 @@ async def run_dovecot() -> AsyncIterator[Dovecot]:
         config = directory / "dovecot.conf"
         home = f"{directory}/mail/%n"
         text = render_dovecot_config(
-            directory, _SETTINGS.format(home=home), imap_port=port, home=home
+            directory, _SETTINGS.format(home=home) + settings, imap_port=port, home=home
         )
         config.write_text(text, "utf-8")
         daemon = Daemon(["dovecot", "-F", "-c", str(config)], directory / "log")
