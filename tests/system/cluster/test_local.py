@@ -262,7 +262,10 @@ def test_up_serves_commands_and_stops_on_ctrl_c(tmp_path: Path) -> None:
         stderr=subprocess.PIPE,
     )
     try:
-        assert len(_wait_ready(up)["nodes"]) == 3
+        started = _wait_ready(up)
+        assert len(started["nodes"]) == 3
+        with socket.create_connection(tuple(started["managesieve"].split(":")), 30) as managesieve:
+            assert managesieve.recv(16, socket.MSG_WAITALL) == b'"IMPLEMENTATION"'
         status = mailraft("cluster", "status", directory=tmp_path)
         first, _, _ = status.stdout.partition(b"\n")
         counts = rb"nodes=3/3 shards=8 under_replicated=0 no_leader=0"

@@ -40,6 +40,18 @@ async def test_lease_reads_can_be_disabled(values: dict[str, bool], expected: bo
     assert mocks["AsyncClient"].call_args.kwargs["lease_reads"] is expected
 
 
+def test_managesieve_needs_tls_unless_it_is_local() -> None:
+    """Whether ManageSieve accepts passwords without TLS depends on its own address, not IMAP's."""
+    with pytest.raises(ValueError, match="required unless managesieve_address is a loopback"):
+        build_gateway_settings(insecure=True, managesieve_address="[::]:4190")
+    files = {"tls_certificate": Path("a.pem"), "tls_key": Path("a.key")}
+    for imap, sieve in (("127.0.0.1:143", "[::]:4190"), ("[::]:143", "127.0.0.1:4190")):
+        loaded = build_gateway_settings(
+            insecure=True, imap_address=imap, managesieve_address=sieve, **files
+        )
+        assert loaded.managesieve_plain_login == sieve.startswith("127.") != loaded.plain_login
+
+
 def test_a_gateway_prefers_its_own_certificate(tmp_path: Path) -> None:
     """A gateway uses `client`, with a note, until `certs init` creates a gateway certificate."""
     loaded = build_gateway_settings(certs_folder=tmp_path)
