@@ -93,6 +93,11 @@ imaptest: $(VENV) ## run the scripted tests of Dovecot's imaptest (IMAPTEST=path
 	@[ -n "$$IMAPTEST" ] || { echo "usage: make imaptest IMAPTEST=path/to/src/imaptest" >&2; exit 2; }
 	@$(PYTEST) tests/compat/mail_clients/test_imaptest.py -s --tb=short
 
+.PHONY: sieve-suite
+sieve-suite: $(VENV) ## run the Sieve test suite of Pigeonhole (PIGEONHOLE=path of a checkout)
+	@[ -n "$$PIGEONHOLE" ] || { echo "usage: make sieve-suite PIGEONHOLE=path/to/checkout" >&2; exit 2; }
+	@$(BIN)/python -m tests.compat.sieve.svtest.run "$$PIGEONHOLE"
+
 # ---- Longer runs of the randomized tests ---------------------------------------------------------
 
 .PHONY: sim

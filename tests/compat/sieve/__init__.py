@@ -1,0 +1,1 @@
+"""Comparisons of the Sieve interpreter with Pigeonhole, the implementation in Dovecot."""
