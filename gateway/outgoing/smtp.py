@@ -89,7 +89,8 @@ class SmtpRelay:
             await _send_envelope(session, envelope)
             return await _send_data(session, chunks, before_commit)
         except (aiosmtplib.SMTPException, OSError) as error:
-            raise TemporaryError(f"lost the connection to {self.address}: {error}") from error
+            reason = str(error) or "timeout"
+            raise TemporaryError(f"lost the connection to {self.address}: {reason}") from error
         finally:
             _close(session)
 
@@ -164,7 +165,12 @@ async def _send_data(
             await _drain(transport)
     before_commit()
     protocol.write(encoder.finish())
-    reply = await protocol.read_response(timeout=END_OF_DATA_TIMEOUT_S)
+    try:
+        reply = await protocol.read_response(timeout=END_OF_DATA_TIMEOUT_S)
+    except (aiosmtplib.SMTPException, OSError) as error:
+        raise TemporaryError(
+            f"no reply to the end of DATA, so the message may be sent more than once: {error}"
+        ) from error
     if protocol.is_connected:
         protocol.write(b"QUIT\r\n")  # Waiting for the reply would delay the removal of the entry.
     _check_reply(reply, "the end of DATA")

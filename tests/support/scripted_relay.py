@@ -1,0 +1,77 @@
+"""An SMTP server for tests, whose replies can be scripted and delayed."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field
+
+from listeners import run_listener
+
+
+@dataclass
+class ScriptedRelay:
+    """A relay that records its commands and the messages that it has accepted.
+
+    `replies` maps a step to the replies that it gets before the default applies. A step is a
+    command, "CONNECT", or "." for the end of the data. A step in `gates` waits for that event.
+    """
+
+    address: str = ""
+    extensions: tuple[str, ...] = ("8BITMIME", "SMTPUTF8", "SIZE")
+    replies: dict[str, list[str]] = field(default_factory=dict)
+    gates: dict[str, asyncio.Event] = field(default_factory=dict)
+    commands: list[str] = field(default_factory=list)
+    messages: list[bytes] = field(default_factory=list)
+    waiting: int = 0  # The number of connections that wait at a gate.
+
+    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Serve one connection."""
+
+        async def reply(step: str, default: str) -> bool:
+            if gate := self.gates.get(step):
+                self.waiting += 1
+                await gate.wait()
+                self.waiting -= 1
+            text = self.replies[step].pop(0) if self.replies.get(step) else default
+            writer.write(text.encode() + b"\r\n")
+            return text == default
+
+        with suppress(ConnectionError, asyncio.IncompleteReadError):
+            await reply("CONNECT", "220 relay")
+            while line := (await reader.readuntil(b"\r\n")).decode().rstrip():
+                self.commands.append(line)
+                if line.startswith("EHLO"):
+                    offered = "".join(f"250-{each}\r\n" for each in self.extensions)
+                    await reply("EHLO", f"250-relay\r\n{offered}250 HELP")
+                elif line != "DATA":
+                    await reply(line[:4], "250 ok")
+                elif await reply("DATA", "354 continue"):
+                    message = await read_data(reader)
+                    if await reply(".", "250 queued"):
+                        self.messages.append(message)
+
+
+async def read_data(reader: asyncio.StreamReader) -> bytes:
+    """Read the message of a DATA command, and undo its dot-stuffing."""
+    lines = []
+    while (line := await reader.readuntil(b"\r\n")) != b".\r\n":
+        lines.append(line.removeprefix(b"."))
+    return b"".join(lines)
+
+
+@asynccontextmanager
+async def run_relay() -> AsyncIterator[ScriptedRelay]:
+    """Run a scripted relay on a free loopback port."""
+    relay = ScriptedRelay()
+    async with run_listener(relay.serve) as port:
+        relay.address = f"127.0.0.1:{port}"
+        yield relay
+
+
+async def wait_until(condition: Callable[[], object | Awaitable[object]]) -> None:
+    """Wait until a function or coroutine function returns a true value."""
+    async with asyncio.timeout(60):
+        while not (await result if asyncio.iscoroutine(result := condition()) else result):  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
