@@ -8,6 +8,7 @@ from contextlib import aclosing
 from typing import Final
 
 from mailraft.client import DocumentChange, NewMessage
+from mailraft.gateway.common.address_syntax import MailAddress
 from mailraft.gateway.common.retry import write_once
 from mailraft.gateway.common.spool import SpoolBudget, SpooledMessage, SpoolExtent
 from mailraft.gateway.lmtp.envelope import format_trace_fields
@@ -86,10 +87,9 @@ class Outbox:
         return await self.queue.prepare(account_id, incarnation, KIND, attributes, payload)
 
     def describe(self, entry: Entry) -> str:
-        """Return the action, the envelope and the Message-ID of an entry, for the log."""
-        get = entry.attributes.get
-        envelope = f"from=<{get('sender')}>, to=<{get('recipient')}>"
-        return f"action={get('action')}, {envelope}, message-id={get('message_id')}"
+        """Return the action of an entry and the domain of its recipient, for the log."""
+        domain = MailAddress.parse(entry.attributes.get("recipient", "")).domain
+        return f"action={entry.attributes.get('action')}, domain={domain}"
 
     async def handle(self, claim: Claim) -> Completion:
         """Submit a queued message to the relay."""

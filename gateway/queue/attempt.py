@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+import re
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, Literal, NamedTuple
 
@@ -24,6 +26,7 @@ log = logging.getLogger(__name__)
 
 _DETAIL_MAX_CHARS: Final = 500
 _REMOVAL_RETRY_S: Final = 0.5
+_LOCAL_PART = re.compile(r'(?:"[^"]*"|[^\s<@]+)@')
 
 
 class Outcome(NamedTuple):
@@ -54,7 +57,9 @@ class EntryProcessor:
         handler: QueueHandler,
         policy: QueuePolicy,
         metrics: GatewayMetrics,
+        log_name: Callable[[str], str],
     ) -> None:
+        self._log_name = log_name
         self._client, self._handler, self._policy, self._metrics = client, handler, policy, metrics
 
     async def process(self, ref: EntryRef) -> Outcome | None:
@@ -89,7 +94,8 @@ class EntryProcessor:
         try:
             entry = Entry.decode(document.content)
         except ValueError as error:
-            log.error("%r of account %r is malformed: %s", ref.name, ref.account_id, error)  # noqa: TRY400
+            account = {"account": self._log_name(ref.account_id)}
+            log.warning("%r is malformed: %s", ref.name, error, extra=account)
             # Otherwise it would stay at the head of every listing.
             due_ms = now_ms() + round(self._policy.backoff_max_s * 1000)
             change = UpdateDocument(ref.name, due_time_ms=due_ms, if_etag=document.etag)
@@ -163,15 +169,16 @@ class EntryProcessor:
         self._metrics.queue_delay.labels(ref.kind).observe(delay_s)
         log.log(
             logging.INFO if is_success else logging.WARNING,
-            "%s: kind=%s, account=%s, %s, attempt=%d, delay=%.1f, status=%s (%s)",
+            "%s: kind=%s, %s, attempt=%d, delay=%.1f, status=%s (%s)",
             ref.entry_id,
             ref.kind,
-            _to_line(ref.account_id),
             _to_line(self._handler.describe(entry)),
             entry.attempts,
             delay_s,
             outcome.status,
-            _to_line(outcome.detail),
+            # A reply can quote an address, and logs must not contain the names of accounts.
+            _LOCAL_PART.sub("*@", _to_line(outcome.detail)),
+            extra={"account": self._log_name(ref.account_id)},
         )
 
 

@@ -40,7 +40,7 @@ class QueueHandler(Protocol):
     """The code that processes the entries of one kind."""
 
     def describe(self, entry: Entry) -> str:
-        """Return the `name=value` pairs that identify an entry in the log."""
+        """Return the `name=value` pairs that describe an entry in the log, without user names."""
 
     async def handle(self, claim: Claim) -> Completion:
         """Process a claimed entry, or raise TemporaryError or PermanentError.

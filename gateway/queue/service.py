@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -45,16 +45,24 @@ class PreparedEntry:
 
 
 class WorkQueue:
-    """One gateway's access to the queue. It leaves the kinds without a handler to the others."""
+    """One gateway's access to the queue. It leaves the kinds without a handler to the others.
 
-    def __init__(self, client: AsyncClient, metrics: GatewayMetrics) -> None:
-        self._client, self._metrics = client, metrics
+    `log_name` returns the pseudonym under which an account appears in the log.
+    """
+
+    def __init__(
+        self,
+        client: AsyncClient,
+        metrics: GatewayMetrics,
+        log_name: Callable[[str], str] = lambda _: "",
+    ) -> None:
+        self._client, self._metrics, self._log_name = client, metrics, log_name
         self._runners: dict[str, QueueRunner] = {}
         self._staging = asyncio.Semaphore(STAGING_WRITES_MAX)
 
     def register(self, kind: str, handler: QueueHandler, policy: QueuePolicy) -> None:
         """Set the handler for one kind of entry, which gets its own workers. Call before start."""
-        processor = EntryProcessor(self._client, handler, policy, self._metrics)
+        processor = EntryProcessor(self._client, handler, policy, self._metrics, self._log_name)
         self._runners[kind] = QueueRunner(self._client, kind, processor, policy)
 
     def start(self) -> None:

@@ -123,7 +123,7 @@ async def test_large_message_is_sent_unchanged(
     assert site.relay.messages == [HEADER + LARGE_BODY]
     assert site.relay.commands[1] == f"MAIL FROM:<bob@example.net> SIZE={len(HEADER + LARGE_BODY)}"
     [line] = [each for each in caplog.messages if each.startswith(prepared.ref.entry_id)]
-    assert "to=<carol@example.com>" in line
+    assert "action=redirect, domain=example.com" in line
     assert line.endswith("status=done (250 queued)")
     await outbox.queue.discard(await site.prepare(body=LARGE_BODY))
     assert await site.is_empty()
@@ -342,16 +342,17 @@ async def test_malformed_entry_blocks_nothing(site: Site) -> None:
     assert await site.is_empty()
 
 
-async def test_flush_ends_the_backoff(site: Site) -> None:
-    """A deferred entry shows its error, and is retried after a flush."""
-    site.relay.replies = {"RCPT": ["450 later"]}
+async def test_flush_ends_the_backoff(site: Site, caplog: pytest.LogCaptureFixture) -> None:
+    """A deferred entry shows its error, which the log has without names, and can be flushed."""
+    site.relay.replies = {"RCPT": ["450 <carol@example.com>: later"]}
     await site.enqueue()
     site.start_gateway(backoff_min_s=3_600)
 
     async def is_deferred() -> bool:
-        return "450 later" in (await site.list_entries())[0].entry.last_error
+        return "450 <carol@" in (await site.list_entries())[0].entry.last_error
 
     await wait_until(is_deferred)
+    assert "450 <*@example.com>: later" in caplog.text
     assert await admin.flush_entry(site.client, (await site.list_entries())[0])
     await wait_until(site.is_empty)
     assert site.relay.messages == [HEADER]
