@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -13,6 +14,7 @@ from mailraft.cluster.errors import NotConfirmedError, SettingsError
 from mailraft.wire import errors
 
 if TYPE_CHECKING:
+    from mailraft.client import AsyncClient
     from mailraft.gateway.queue.admin import ListedEntry
 
 app = typer.Typer(
@@ -26,10 +28,10 @@ _COLUMNS: Final = {
     "ACTION": "action",
     "RECIPIENT": "recipient",
     "BYTES": "size_bytes",
-    "QUEUED": "queued",
+    "QUEUED": "queued_time_ms",
     "STATE": "state",
     "ATTEMPTS": "attempts",
-    "NEXT ATTEMPT": "next_attempt",
+    "NEXT ATTEMPT": "next_attempt_time_ms",
     "LAST ERROR": "last_error",
 }
 
@@ -44,19 +46,24 @@ AccountOption = Annotated[
 @app.command("list")
 @client_command
 async def list_queue(session: CommandSession, account: AccountOption = "") -> None:
-    """List the redirects, automatic replies and spam lessons that are still queued.
+    """List the queued redirects, automatic replies and spam learning tasks.
 
     Example: mailraft queue list --account alice
     """
     documents = [_to_document(each) for each in await _select(session, None, account)]
-    rows = [[document[key] for key in _COLUMNS.values()] for document in documents]
+    rows = [
+        [_format_cell(key, document[key]) for key in _COLUMNS.values()] for document in documents
+    ]
     emit(session.output, documents, tuple(_COLUMNS), rows)
 
 
 @app.command("flush")
 @client_command
 async def flush_queue(
-    session: CommandSession, ids: IdsArgument = None, account: AccountOption = ""
+    session: CommandSession,
+    ids: IdsArgument = None,
+    account: AccountOption = "",
+    dry_run: DryRunOption = False,
 ) -> None:
     """Make deferred entries due now. Without an ID, this applies to all entries.
 
@@ -67,8 +74,7 @@ async def flush_queue(
     from mailraft.gateway.queue import admin
 
     selected = await _select(session, ids, account)
-    done = [each for each in selected if await admin.flush_entry(session.client, each)]
-    _report(session, "flushed", selected, done)
+    await _apply(session, "flushed", admin.flush_entry, selected, dry=dry_run)
 
 
 @app.command("delete")
@@ -97,11 +103,7 @@ async def delete_entries(
             "redirected message",
             "add --force to delete it anyway",
         )
-    if dry_run:
-        done = [each for each in selected if not each.is_active]
-    else:
-        done = [each for each in selected if await admin.delete_entry(session.client, each)]
-    _report(session, "deleted", selected, done, dry=dry_run)
+    await _apply(session, "deleted", admin.delete_entry, selected, dry=dry_run)
 
 
 async def _select(
@@ -123,14 +125,17 @@ def _holds_only_copy(listed: ListedEntry) -> bool:
     return listed.entry is not None and holds_only_copy(listed.entry)
 
 
-def _report(
+async def _apply(
     session: CommandSession,
     verb: str,
+    change: Callable[[AsyncClient, ListedEntry], Awaitable[bool]],
     selected: list[ListedEntry],
-    done: list[ListedEntry],
     *,
-    dry: bool = False,
+    dry: bool,
 ) -> None:
+    """Change each selected entry that no gateway is processing, and print the result."""
+    idle = [each for each in selected if not each.is_active]
+    done = [each for each in idle if dry or await change(session.client, each)]
     refs = {each.ref for each in done}
     skipped = [each.ref.entry_id for each in selected if each.ref not in refs]
     line = f"{verb} {len(done)} of {len(selected)} entries"
@@ -140,8 +145,10 @@ def _report(
     session.print_result(line, document, dry=dry)
 
 
-def _format_time(time_ms: int) -> str:
-    return datetime.fromtimestamp(time_ms / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+def _format_cell(key: str, value: Any) -> object:
+    if not key.endswith("_time_ms"):
+        return value
+    return f"{datetime.fromtimestamp(value / 1000, UTC):%Y-%m-%dT%H:%M:%SZ}" if value else ""
 
 
 def _to_document(listed: ListedEntry) -> dict[str, Any]:
@@ -158,9 +165,9 @@ def _to_document(listed: ListedEntry) -> dict[str, Any]:
         "message_id": attributes.get("message_id", ""),
         "only_copy": _holds_only_copy(listed),
         "size_bytes": entry.size_bytes if entry else 0,
-        "queued": _format_time(entry.created_ms) if entry else "",
+        "queued_time_ms": entry.created_ms if entry else 0,
         "state": "active" if listed.is_active else state,
         "attempts": entry.attempts if entry else 0,
-        "next_attempt": "" if listed.is_active else _format_time(listed.due_ms),
+        "next_attempt_time_ms": 0 if listed.is_active else listed.due_ms,
         "last_error": entry.last_error if entry else "",
     }

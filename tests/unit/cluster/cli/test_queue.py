@@ -45,7 +45,7 @@ def test_list_flush_and_delete(tmp_path: Path) -> None:
         assert due_ms[0] <= now_ms() < due_ms[1]
         run("delete", status=ExitCode.USAGE)
         run("delete", "b", "unknown", status=ExitCode.NOT_FOUND)
-        assert "only copy" in run("delete", "a", "b", status=ExitCode.FAILED)
+        assert "only copy" in run("delete", "a", "b", status=ExitCode.USAGE)
         run("delete", "a", "b", "--force", "--dry-run")
         assert sorted(list_ids()) == ["a", "b"]
         run("delete", "--account", "bob")
