@@ -7,6 +7,7 @@ INPUTS ?= 60000
 HOSTILE ?= 100000
 MINUTES ?= 60
 SEARCHES ?= 5000
+MAILS ?= 5000
 
 # What `make test-all` runs after `make test`. A test is skipped, with the reason, if it needs root
 # or a program that is not installed.
@@ -111,6 +112,10 @@ disasters: $(VENV) ## simulate combined disasters, recovery and backups (SEEDS, 
 .PHONY: readers
 readers: $(VENV) ## check random API calls against a model while processes are killed (MINUTES, SEED)
 	@PYTHONPATH=tests/support $(BIN)/python -m tests.system.readers.run --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
+
+.PHONY: sieve-faults
+sieve-faults: $(VENV) ## filter, redirect and answer mail behind Postfix while processes are killed (root; MAILS, SEED)
+	@PYTHONPATH=tests/support $(BIN)/python -m tests.system.outgoing.run --mails $(MAILS) $(if $(SEED),--seed $(SEED))
 
 .PHONY: imap-model
 imap-model: $(VENV) ## check random IMAP clients on two gateways against a model (MINUTES, SEED)

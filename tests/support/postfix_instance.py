@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from listeners import run_listener
+from scripted_relay import read_data
 
 SBIN = Path("/usr/sbin")
 SERVICES = """\
@@ -67,6 +68,11 @@ class Postfix:
                 await asyncio.sleep(0.02)
         assert not _has_files(queue / "deferred"), self.read_log()
 
+    def count_queued(self) -> int:
+        """Return the number of messages that Postfix has accepted and not yet delivered."""
+        queues = (self.directory / "queue" / name for name in ("incoming", "active", "deferred"))
+        return sum(len(files) for queue in queues for _, _, files in os.walk(queue))
+
     async def serve_sink(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Act as the external SMTP server on one connection, and record each message in
         `relayed`.
@@ -81,7 +87,7 @@ class Postfix:
                 recipients.append(line[line.index("<") + 1 : line.rindex(">")])
             elif line == "DATA":
                 writer.write(b"354 continue\r\n")
-                message = await reader.readuntil(b"\r\n.\r\n")
+                message = await read_data(reader)
                 self.relayed += [(each, message) for each in recipients]
                 recipients = []
             writer.write(reply)
