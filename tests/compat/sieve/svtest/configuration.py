@@ -28,9 +28,9 @@ class Configuration:
         """Restore the default of a setting."""
         self._values.pop(name, None)
 
-    def get_user_address(self) -> str:
-        """Return the primary address of the user, or an empty string if none is configured."""
-        return self._values.get("sieve_user_email", "")
+    def list_user_addresses(self) -> list[str]:
+        """Return the primary address of the user, if one is configured."""
+        return self._values.get("sieve_user_email", "").split()
 
     def build_limits(self) -> Limits:
         """Return the limits of the interpreter."""
@@ -52,8 +52,8 @@ class Configuration:
         """Return the policy for outgoing mail."""
         get = self._values.get
         sender = get("sieve_redirect_envelope_from", "sender")
-        if sender == "user_email":
-            sender = "recipient" if self.get_user_address() else "sender"
+        if sender == "user_email":  # In mailraft, "recipient" means the primary address.
+            sender = "recipient"
         return OutgoingPolicy(
             "mail.example.org",
             redirect_sender=sender if sender == "<>" else sender.strip("<>"),

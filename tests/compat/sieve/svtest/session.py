@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import re
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -72,7 +73,7 @@ class Session:
         if name == "message":
             self._select(to_octets(value))
         else:
-            address = value.removeprefix("<").removesuffix(">")
+            address = re.sub(r"\A<(.*)>\Z", r"\1", value)
             self._change_envelope(**dict.fromkeys(_ENVELOPE_FIELDS[name], address))
 
     def reload(self) -> None:
@@ -174,13 +175,14 @@ class Session:
         return self._raw if header is None else header + self._raw[size_bytes:]
 
     def _store(self, action: sieve.Store) -> bool:
+        mailbox = re.sub(r"(?i)^inbox\.", "INBOX.", action.mailbox)  # The suite's separator is ".".
         if action.create:
-            self.create_mailbox(action.mailbox)
-        if action.mailbox not in self._mailboxes:
+            self.create_mailbox(mailbox)
+        if mailbox not in self._mailboxes:
             self._mailboxes["INBOX"].append((self._raw, (_STORAGE_KEYWORD,)))
             return False
         stored = self._apply_header(action.header), (*action.flags, _STORAGE_KEYWORD)
-        self._mailboxes[action.mailbox].append(stored)
+        self._mailboxes[mailbox].append(stored)
         return True
 
     def _send(self, action: sieve.Action) -> None:
@@ -191,7 +193,7 @@ class Session:
             bytes(header),
             delivery_id=b"delivery",
             time_s=time.time(),
-            user_addresses=(self.configuration.get_user_address() or envelope.recipient,),
+            user_addresses=(*self.configuration.list_user_addresses(), envelope.recipient),
         )
         policy = self.configuration.build_policy()
         with suppress(NotSentError):
@@ -212,6 +214,7 @@ class Session:
             return next((address.text for address in addresses if address.domain), "")
 
         self.runtime.replace_message(message)
+        self.runtime.flags = ()
         sender = find_address("Return-Path", "Sender", "From") or "sender@example.com"
         self.set_input("envelope.from", sender)
         self.set_input("envelope.to", find_address("Envelope-To", "To") or "recipient@example.com")
