@@ -21,6 +21,8 @@ from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.common.spool import SpoolBudget
 from mailraft.gateway.common.stream import close_gracefully
 from mailraft.gateway.common.tls import ServerTls
+from mailraft.gateway.filtering.options import FilterOptions
+from mailraft.gateway.filtering.service import MailFilter
 from mailraft.gateway.imap.server import ImapServer
 from mailraft.gateway.imap.settings import (
     CACHE_BYTES,
@@ -40,7 +42,6 @@ from mailraft.gateway.queue.service import WorkQueue
 from mailraft.gateway.quota.policy import OVER_QUOTA_ACTION, QuotaPolicyServer
 from mailraft.gateway.quota.warning_mail import PERCENTAGES, QuotaWarnings
 from mailraft.gateway.readiness import ReadinessProbe
-from mailraft.gateway.sieve import DEFAULT_LIMITS
 
 log = logging.getLogger(__name__)
 
@@ -89,6 +90,7 @@ class GatewayOptions:
     quota_warning_percentages: Sequence[int] = PERCENTAGES
     smtp_relay: SmtpRelay | None = None  # Without a relay, Sieve scripts send no mail.
     outgoing: OutgoingPolicy | None = None
+    filtering: FilterOptions | None = None
     managesieve: str = ""  # This listener offers STARTTLS.
     managesieve_plain_login: bool = False
     managesieve_connections_max: int = managesieve_settings.CONNECTIONS_MAX
@@ -115,9 +117,11 @@ class Gateway:
         self._imap: ImapServer | None = None
         self._metrics = GatewayMetrics(options.registry)
         self._spools = SpoolBudget(options.mails_max)  # LMTP and APPEND share one budget.
-        self._queue = WorkQueue(mail, self._metrics)
+        self._filtering = options.filtering or FilterOptions(options.name)
+        self._queue = WorkQueue(mail, self._metrics, self._filtering.log_name)
         outgoing = options.outgoing or OutgoingPolicy(options.name)
         self._outbox = Outbox(self._queue, self._spools, outgoing, options.smtp_relay)
+        self._filter = MailFilter(mail, self._filtering, self._outbox, self._spools, self._metrics)
 
     async def start(self) -> Mapping[str, str]:
         """Open the configured listeners, and return the address of each by listener name.
@@ -146,7 +150,13 @@ class Gateway:
             self._client, options.name, options.quota_warning_percentages, self._metrics
         )
         lmtp = Lmtp(
-            self._client, addresses, options.name, spools, self._metrics, quota_warnings=warnings
+            self._client,
+            addresses,
+            options.name,
+            spools,
+            self._metrics,
+            quota_warnings=warnings,
+            mail_filter=self._filter,
         )
         policy = QuotaPolicyServer(addresses, options.over_quota_action, self._metrics)
         listeners: Mapping[str, tuple[str, ConnectionHandler]] = {
@@ -174,7 +184,7 @@ class Gateway:
     ) -> ManageSieveServer:
         options = self._options
         settings = managesieve_settings.ManageSieveSettings(
-            DEFAULT_LIMITS.max_redirects,
+            self._filtering.limits.max_redirects,
             tls,
             options.managesieve_plain_login,
             connections_per_user_max=options.managesieve_connections_per_user_max,
@@ -187,10 +197,11 @@ class Gateway:
         self._options.audit(attempt)
 
     async def _monitor(self) -> None:
-        """Probe the store and reload a renewed TLS certificate periodically, until cancelled."""
+        """Probe the store and reload changed certificates and scripts, until cancelled."""
         while True:
             if self._options.tls is not None:
                 self._options.tls.reload_if_changed()
+            await self._filter.reload_if_changed()
             await self._readiness.probe(PROBE_INTERVAL_S)
             await asyncio.sleep(PROBE_INTERVAL_S)
 
@@ -209,6 +220,7 @@ class Gateway:
                 task.cancel()
             await asyncio.wait(tasks)
         await queue_stopped
+        self._filter.close()
         if self._imap is not None:
             await self._imap.close()
 

@@ -33,7 +33,10 @@ SLOW_CALL_MARKER = f'"event": "{EVENT}"'  # Marks the log line of a slow call.
 # process.
 _NAMED_BY_DIRECTORY = frozenset({"node.toml", "router.toml", "audit.jsonl"})
 # Settings that hold paths, which could identify the operator.
-_PATH_SETTINGS = frozenset({"map_file", "certs_folder", "data_dir", "audit_file", "log_key_file"})
+_PATH_SETTINGS = frozenset(
+    {"map_file", "certs_folder", "data_dir", "audit_file", "log_key_file"}
+    | {"sieve_before", "sieve_after", "sieve_global_dir"}
+)
 
 
 @dataclass(slots=True)

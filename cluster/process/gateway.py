@@ -4,15 +4,24 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from datetime import UTC
+from zoneinfo import ZoneInfo
 
 from mailraft.client import AsyncClient, metrics
 from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.process.settings import GatewaySettings
 from mailraft.gateway.auth.logins import LoginAttempt
 from mailraft.gateway.common.tls import ServerTls
+from mailraft.gateway.filtering.global_scripts import (
+    GlobalScriptError,
+    GlobalScripts,
+    GlobalScriptSources,
+)
+from mailraft.gateway.filtering.options import FilterOptions
 from mailraft.gateway.outgoing.mail import OutgoingPolicy
 from mailraft.gateway.outgoing.smtp import SmtpRelay
 from mailraft.gateway.server import Gateway, GatewayOptions
+from mailraft.gateway.sieve import Limits
 from mailraft.wire.server.access import AuditEntry
 from mailraft.wire.server.audit import AuditLog
 from mailraft.wire.server.call_stats import pseudonymize
@@ -76,6 +85,7 @@ class GatewayProcess:
             audit=self._audit_login,
             smtp_relay=_build_relay(settings),
             outgoing=_build_outgoing_policy(settings),
+            filtering=load_filter_options(settings, log_key),
         )
         self._gateway = Gateway(self._client, options)
 
@@ -115,6 +125,27 @@ def load_server_tls(settings: GatewaySettings) -> ServerTls | None:
             f"bad setting tls_certificate: {settings.tls_certificate} with the key "
             f"{settings.tls_key}: {error}"
         ) from error
+
+
+def load_filter_options(settings: GatewaySettings, log_key: bytes = b"") -> FilterOptions:
+    """Compile the global Sieve scripts. Raises SettingsError if one of them is not valid."""
+    sources = GlobalScriptSources(
+        settings.sieve_before,
+        settings.sieve_after,
+        settings.sieve_global_dir,
+        settings.spam_to_junk,
+    )
+    try:
+        global_scripts = GlobalScripts(sources)
+    except GlobalScriptError as error:
+        raise SettingsError(f"bad setting {error.setting}: {error}") from error
+    return FilterOptions(
+        settings.name,
+        global_scripts,
+        UTC if settings.sieve_time_zone == "UTC" else ZoneInfo(settings.sieve_time_zone),
+        Limits(max_redirects=settings.sieve_redirects_max),
+        log_name=lambda account_id: pseudonymize(account_id, log_key),
+    )
 
 
 def _build_relay(settings: GatewaySettings) -> SmtpRelay | None:

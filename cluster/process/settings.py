@@ -15,6 +15,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Literal, Self, TypeVar
+from zoneinfo import ZoneInfo
 
 from pydantic import AfterValidator, Field, ValidationError, model_validator
 from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsConfigDict
@@ -57,6 +58,15 @@ def _validate_redirect_sender(sender: str) -> str:
     if sender not in _REDIRECT_SENDERS and not _MAIL_ADDRESS.fullmatch(sender):
         raise ValueError(f"must be {', '.join(_REDIRECT_SENDERS)} or one mail address")
     return sender
+
+
+def _validate_time_zone(name: str) -> str:
+    try:
+        if name != "UTC":  # The default must work on a host without a time zone database.
+            ZoneInfo(name)
+    except (KeyError, ValueError, OSError):
+        raise ValueError("must be the name of a time zone, such as Europe/Berlin") from None
+    return name
 
 
 Domain = Annotated[str, AfterValidator(_validate_domain)]
@@ -363,6 +373,21 @@ class GatewaySettings(ProcessSettings):
     """
     quota_warning_percentages: list[Annotated[int, Field(ge=10, le=99)]] = [80, 95]
     """Percentages of the quota at which a user receives a warning; disabled if empty."""
+    spam_to_junk: bool = False
+    """File mail that rspamd or SpamAssassin has marked as spam into the Junk mailbox."""
+    sieve_before: list[Path] = Field(default_factory=list)
+    """Sieve scripts, or directories of `*.sieve` files, that run before the user's script.
+
+    They are reloaded when they change.
+    """
+    sieve_after: list[Path] = Field(default_factory=list)
+    """Sieve scripts, or directories of `*.sieve` files, that run after the user's script."""
+    sieve_global_dir: Path | None = None
+    """Directory with the `*.sieve` files that `include :global` refers to."""
+    sieve_time_zone: Annotated[str, AfterValidator(_validate_time_zone)] = "UTC"
+    """Time zone, such as `Europe/Berlin`, of the date tests of scripts that specify none."""
+    sieve_redirects_max: int = Field(default=4, ge=0, le=8)
+    """Maximum number of addresses to which Sieve scripts may redirect one message."""
     smtp_relay: ListenerAddress = ""
     """HOST:PORT or Unix socket path of the MTA that sends redirects and automatic replies.
 
@@ -526,8 +551,9 @@ def list_environment_names() -> set[str]:
 
 _PATHS = (
     *("map_file", "certs_folder", "data_dir", "audit_file", "log_key_file"),
-    *("tls_certificate", "tls_key"),
+    *("tls_certificate", "tls_key", "sieve_global_dir"),
 )
+_PATH_LISTS = ("sieve_before", "sieve_after")
 
 
 def _read(path: Path | None) -> Mapping[str, object]:
@@ -544,6 +570,12 @@ def _read(path: Path | None) -> Mapping[str, object]:
     for name in _PATHS:
         if isinstance(value := values.get(name), str):
             values[name] = path.absolute().parent / value
+    for name in _PATH_LISTS:
+        if isinstance(value := values.get(name), str | list):
+            values[name] = [
+                path.absolute().parent / each if isinstance(each, str) else each
+                for each in ([value] if isinstance(value, str) else value)
+            ]
     return values
 
 

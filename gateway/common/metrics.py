@@ -37,6 +37,21 @@ class GatewayMetrics:
             "LMTP recipients by outcome: delivered, deferred or refused.",
             "outcome",
         )
+        self.sieve_actions = create_counter(
+            "sieve_actions",
+            "Executed Sieve actions: keep, fileinto, discard, redirect, reject, ereject, vacation "
+            "or vacation_suppressed.",
+            "action",
+        )
+        self.sieve_errors = create_counter(
+            "sieve_errors", "Sieve scripts and actions that failed during a delivery."
+        )
+        self.sieve_reload_failed = Gauge(
+            "mailraft_gateway_sieve_reload_failed",
+            "1 while the files of the global Sieve scripts are not valid, so that the previous "
+            "scripts stay in use.",
+            registry=registry,
+        )
         self.quota_checks = create_counter(
             "quota_checks",
             "Policy requests from Postfix by outcome: ok, full, or unknown (the store failed).",

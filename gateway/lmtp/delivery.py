@@ -10,69 +10,80 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import re
+import time
 import zlib
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Container, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC
 from email.utils import parsedate_to_datetime
 from typing import Final
 
-from mailraft.client import AsyncClient, Consistency, MailboxRole, Recipient, paths
+from mailraft.client import AsyncClient, Recipient, RecipientReceipt
 from mailraft.client.ids import derive_id_from_digest, derive_step_id
 from mailraft.gateway.common.addresses import DeliveryTarget, LocalRecipient
-from mailraft.gateway.common.special_use import infer_role
+from mailraft.gateway.common.pacing import Pacer
 from mailraft.gateway.common.spool import SpoolBudget, SpooledMessage, SpoolExtent
-from mailraft.v1 import mailbox_pb2
+from mailraft.gateway.filtering.evaluation import FilterRecipient
+from mailraft.gateway.filtering.execution import FilteredDelivery
+from mailraft.gateway.filtering.mailboxes import INBOX
+from mailraft.gateway.filtering.memory import find_rejection
+from mailraft.gateway.filtering.plan import ReceivedMessage, Rejection
+from mailraft.gateway.filtering.planning import DEADLINE_S, require_uncommitted
+from mailraft.gateway.filtering.service import MailFilter
+from mailraft.gateway.lmtp.extension import find_extension_mailbox
 from mailraft.wire import errors, limits
 
-DEADLINE_S: Final = 55.0  # An MTA waits longer than this for the reply to a message.
 HEADER_MAX_BYTES: Final = 64 * 1024
-# These are the roles of the mailboxes that an address extension may select. Anyone can choose an
-# extension, and mail in the other special-use mailboxes would look like the user's own or be
-# deleted unread. Junk is allowed because spam filters add an extension to reach it.
-EXTENSION_ROLES: Final = frozenset(
-    {MailboxRole.NONE, MailboxRole.INBOX, MailboxRole.JUNK, MailboxRole.ARCHIVE}
-)
+CONCURRENT_RECIPIENTS_MAX: Final = 8
+# During an outage, each recipient of a long list would otherwise wait for its own deadline.
+START_DEADLINE_S: Final = 240.0
 _HEADER_END = re.compile(rb"(?:\A|\n)\r?\n")
 
-DeliveryFailures = dict[DeliveryTarget, errors.MailraftError]
+DeliveryFailure = errors.MailraftError | Rejection
 
 
-async def deliver(
-    mail: AsyncClient,
-    budget: SpoolBudget,
-    sender: str,
-    trace_fields: bytes,
-    data: SpoolExtent,
-    recipients: Mapping[DeliveryTarget, LocalRecipient],
-) -> DeliveryFailures:
-    """Deliver a message, which consists of `trace_fields` and `data`, to each destination.
+class Deliverer:
+    """Stores the messages of one gateway. Without a filter, no Sieve script runs."""
 
-    Each account must still have the incarnation that `recipients` records. Return the error for
-    each destination that did not receive the message.
-    """
-    accounts: defaultdict[str, dict[str, str]] = defaultdict(dict)
-    for destination, recipient in recipients.items():
-        accounts[destination.mailbox][destination.account_id] = recipient.account.incarnation
-    # These are the bytes from which version 0.4.0 derives its ids, so a retry can span an upgrade.
-    return_path = b"Return-Path: <%b>\r\n" % sender.encode(errors="surrogateescape")
-    identity = SpooledMessage([return_path, data])
-    if len(identity) > limits.CHUNK_BYTES:
-        digest = await asyncio.to_thread(_sha256, identity)
-    else:
-        digest = _sha256(identity)
-    time_s = _stable_time_s(SpooledMessage([data]).read(0, HEADER_MAX_BYTES))
-    failures: DeliveryFailures = {}
-    for mailbox_name, names in accounts.items():
-        request_id = derive_id_from_digest(digest, time_s, mailbox_name)
-        failed = await _Delivery(mail, budget, trace_fields, data, request_id).run(
-            names, mailbox_name
-        )
-        failures |= {
-            DeliveryTarget(account, mailbox_name): error for account, error in failed.items()
-        }
-    return failures
+    def __init__(
+        self, client: AsyncClient, budget: SpoolBudget, mail_filter: MailFilter | None
+    ) -> None:
+        self.client, self.budget, self.mail_filter = client, budget, mail_filter
+
+    async def deliver(
+        self,
+        sender: str,
+        trace_fields: bytes,
+        data: SpoolExtent,
+        recipients: Mapping[DeliveryTarget, LocalRecipient],
+        shared: Container[DeliveryTarget] = (),
+    ) -> dict[DeliveryTarget, DeliveryFailure]:
+        """Deliver a message, which consists of `trace_fields` and `data`, to each destination.
+
+        Each account must still have the incarnation that `recipients` records. `shared` holds the
+        destinations whose LMTP reply also covers other destinations. Return the failure for each
+        destination that did not accept the message.
+        """
+        by_extension: defaultdict[str, dict[str, LocalRecipient]] = defaultdict(dict)
+        for destination, recipient in recipients.items():
+            by_extension[destination.mailbox][destination.account_id] = recipient
+        # Version 0.4.0 derives its ids from the same bytes, so a retry can span an upgrade.
+        return_path = b"Return-Path: <%b>\r\n" % sender.encode(errors="surrogateescape")
+        identity = SpooledMessage([return_path, data])
+        if len(identity) > limits.CHUNK_BYTES:
+            digest = await asyncio.to_thread(_sha256, identity)
+        else:
+            digest = _sha256(identity)
+        time_s = _stable_time_s(SpooledMessage([data]).read(0, HEADER_MAX_BYTES))
+        failures: dict[DeliveryTarget, DeliveryFailure] = {}
+        for extension, accounts in by_extension.items():
+            request_id = derive_id_from_digest(digest, time_s, extension)
+            message = ReceivedMessage(sender, trace_fields, data, request_id)
+            failed = await _Delivery(self, message, extension, accounts, shared).run()
+            for account_id, failure in failed.items():
+                failures[DeliveryTarget(account_id, extension)] = failure
+        return failures
 
 
 def _sha256(message: SpooledMessage) -> bytes:
@@ -98,9 +109,9 @@ def _stable_time_s(head: bytes) -> float | None:
     else:
         return None
     try:
-        time = parsedate_to_datetime(date.decode("ascii"))
+        parsed = parsedate_to_datetime(date.decode("ascii"))
         # The local time zone may differ between gateways.
-        return (time if time.tzinfo else time.replace(tzinfo=UTC)).timestamp()
+        return (parsed if parsed.tzinfo else parsed.replace(tzinfo=UTC)).timestamp()
     except (ValueError, OverflowError):
         return None
 
@@ -111,95 +122,121 @@ def _find_header_field(header: bytes, name: bytes) -> bytes:
 
 
 class _Delivery:
-    """The delivery of one message under one request id."""
+    """The delivery of one message under one request id, to the accounts in `recipients`."""
 
     def __init__(
         self,
-        mail: AsyncClient,
-        budget: SpoolBudget,
-        trace_fields: bytes,
-        data: SpoolExtent,
-        request_id: bytes,
+        deliverer: Deliverer,
+        message: ReceivedMessage,
+        extension: str,
+        recipients: Mapping[str, LocalRecipient],
+        shared: Container[DeliveryTarget],
     ) -> None:
-        self._client, self._budget, self._request_id = mail, budget, request_id
-        self._message = SpooledMessage([trace_fields, data])
-        # An upload is resumed by its id, which must therefore change with the trace fields.
-        self._upload_id = derive_step_id(request_id, zlib.crc32(trace_fields) or 1)
-        self._failed: dict[str, errors.MailraftError] = {}
+        self._client, self._budget = deliverer.client, deliverer.budget
+        self._filter, self._message = deliverer.mail_filter, message
+        self._extension, self._recipients, self._shared = extension, recipients, shared
+        # These recipients share a call. Those that are filtered then complete with their receipt.
+        self._inline: list[Recipient] = []
+        self._filtered: dict[str, FilteredDelivery] = {}
+        self._receipts: dict[str, RecipientReceipt] = {}
+        self._failed: dict[str, DeliveryFailure] = {}
+        self._start_deadline_s = time.monotonic() + START_DEADLINE_S
 
-    async def run(
-        self, accounts: Mapping[str, str], mailbox_name: str
-    ) -> Mapping[str, errors.MailraftError]:
-        """Deliver the message to the named mailbox of each account, and return the errors by
-        account.
-
-        `accounts` maps each account id to the incarnation that the account must still have.
-        """
-        inline: list[Recipient] = []
-        for account, incarnation in accounts.items():
-            try:
-                mailboxes = await _find_mailbox(self._client, account, mailbox_name)
-                recipient = Recipient(account, mailboxes, incarnation=incarnation)
-                if len(self._message) <= limits.UPLOAD_ABOVE_BYTES:
-                    inline.append(recipient)
-                else:
-                    await self._upload_and_commit(recipient)
-            except errors.MailraftError as error:
-                self._failed[account] = error
+    async def run(self) -> Mapping[str, DeliveryFailure]:
+        """Deliver the message, and return the failures by account id."""
+        await self._for_each(self._recipients, self._start)
         step = limits.RECIPIENTS_PER_DELIVERY_MAX  # Aliases may exceed the limit of one call.
-        for start in range(0, len(inline), step):
+        for start in range(0, len(self._inline), step):
             async with self._budget.writes:
-                await self._commit(bytes(self._message), inline[start : start + step])
+                await self._commit(bytes(self._message.content), self._inline[start : start + step])
+        await self._for_each(self._filtered, self._complete_filtered)
+        # The store remembers only requests that succeeded. An account that knows the request id has
+        # therefore processed the message, with other trace fields or with other actions.
+        retried = [
+            account_id
+            for account_id, failure in self._failed.items()
+            if isinstance(failure, errors.RequestIdReusedError)
+        ]
+        await self._for_each(retried, self._repeat_outcome)
         return self._failed
 
-    async def _upload_and_commit(self, recipient: Recipient) -> None:
-        account = recipient.account_id
-        mail = self._client.for_incarnation(account, recipient.incarnation)
-        # An account that already has the message may not have the quota to upload it again.
-        if await mail.wait_committed(account, self._request_id, deadline_s=DEADLINE_S):
+    async def _for_each(
+        self, account_ids: Collection[str], step: Callable[[str], Awaitable[None]]
+    ) -> None:
+        """Run a step for several accounts concurrently, and record the errors of the store."""
+        if not account_ids:
             return
+        pending, pacer = iter(account_ids), Pacer()
+
+        async def work() -> None:
+            for account_id in pending:
+                try:
+                    await step(account_id)
+                except errors.MailraftError as error:
+                    self._failed[account_id] = error
+                if len(account_ids) > 1:
+                    await pacer.checkpoint()
+
+        if len(account_ids) == 1:
+            await work()
+            return
+        async with asyncio.TaskGroup() as group:
+            for _ in range(min(len(account_ids), CONCURRENT_RECIPIENTS_MAX)):
+                group.create_task(work())
+
+    async def _start(self, account_id: str) -> None:
+        if time.monotonic() > self._start_deadline_s:
+            raise errors.DeadlineExceededError("the other recipients have taken too long")
+        local = self._recipients[account_id]
+        mailbox = await find_extension_mailbox(self._client, account_id, self._extension)
+        if self._filter is not None and self._filter.applies_to(local.account):
+            is_shared = DeliveryTarget(account_id, self._extension) in self._shared
+            filtered = self._filter.begin(self._message, FilterRecipient(local, mailbox, is_shared))
+            if recipient := await filtered.prepare():
+                self._inline.append(recipient)
+                self._filtered[account_id] = filtered
+            elif rejection := await filtered.complete():
+                self._failed[account_id] = rejection
+            return
+        targets = () if mailbox is INBOX else (mailbox.target,)
+        recipient = Recipient(account_id, targets, incarnation=local.account.incarnation)
+        if len(self._message.content) <= limits.UPLOAD_ABOVE_BYTES:
+            self._inline.append(recipient)
+        else:
+            await self._upload_and_commit(recipient)
+
+    async def _upload_and_commit(self, recipient: Recipient) -> None:
+        account_id, message = recipient.account_id, self._message
+        client = self._client.for_incarnation(account_id, recipient.incarnation)
+        # An account that already has the message may not have the quota to upload it again.
+        await require_uncommitted(client, account_id, message.request_id)
+        # An upload is resumed by its id, which must therefore change with the trace fields.
+        upload_id = derive_step_id(message.request_id, zlib.crc32(message.trace_fields) or 1)
         async with self._budget.uploads:
-            blob_id = await mail.upload(account, self._message.open(), request_id=self._upload_id)
+            blob_id = await client.upload(account_id, message.content.open(), request_id=upload_id)
         await self._commit(b"", [replace(recipient, blob_id=blob_id)])
 
     async def _commit(self, raw: bytes, recipients: Sequence[Recipient]) -> None:
         try:
             receipt = await self._client.deliver(
-                raw, recipients, request_id=self._request_id, deadline_s=DEADLINE_S
+                raw, recipients, request_id=self._message.request_id, deadline_s=DEADLINE_S
             )
-            failed = receipt.failed
+            receipts = receipt.recipients
         except errors.MailraftError as error:
-            failed = {recipient.account_id: error for recipient in recipients}
-        # The store remembers only requests that succeeded. An account that knows the request id
-        # therefore has the message, with a different Delivered-To field or in a different mailbox.
-        self._failed |= {
-            account: error
-            for account, error in failed.items()
-            if not isinstance(error, errors.RequestIdReusedError)
-        }
+            receipts = tuple(RecipientReceipt(each.account_id, error) for each in recipients)
+        for each in receipts:
+            if each.account_id in self._filtered:
+                self._receipts[each.account_id] = each
+            elif each.error is not None:
+                self._failed[each.account_id] = each.error
 
+    async def _complete_filtered(self, account_id: str) -> None:
+        if rejection := await self._filtered[account_id].complete(self._receipts[account_id]):
+            self._failed[account_id] = rejection
 
-async def _find_mailbox(mail: AsyncClient, account: str, mailbox_name: str) -> Sequence[str]:
-    """Return the id of the mailbox that an address extension names, as a one-element sequence.
-
-    The result is empty if the message has to go to the INBOX.
-    """
-    if not mailbox_name:
-        return ()
-    mailboxes = await mail.list_mailboxes(account, consistency=Consistency.LEASE)
-    return await asyncio.to_thread(_choose_mailbox, mailboxes, mailbox_name)
-
-
-def _choose_mailbox(mailboxes: Sequence[mailbox_pb2.Mailbox], mailbox_name: str) -> Sequence[str]:
-    try:
-        target = paths.find(mailboxes, mailbox_name)
-    except (errors.NotFoundError, errors.BadFieldError):
-        return ()
-    by_id = {mailbox.id: mailbox for mailbox in mailboxes}
-    lineage = [target]
-    while parent := by_id.pop(lineage[0].parent_id, None):
-        lineage.insert(0, parent)
-    names = tuple(mailbox.name for mailbox in lineage)
-    # A client may treat "Sent Items" as special even if another mailbox has the role.
-    roles = {infer_role(names[:depth]) for depth in (1, 2)} | {int(each.role) for each in lineage}
-    return (target.id,) if roles <= EXTENSION_ROLES else ()
+    async def _repeat_outcome(self, account_id: str) -> None:
+        reason = await find_rejection(self._client, account_id, self._message.request_id)
+        if reason is None:
+            del self._failed[account_id]
+        else:
+            self._failed[account_id] = Rejection(reason)

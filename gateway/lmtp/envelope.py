@@ -1,9 +1,8 @@
-"""Parses the arguments of MAIL and RCPT, and writes the envelope into header fields."""
+"""Parses the arguments of MAIL and RCPT."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
 from typing import NamedTuple
 
 # A quoted local part may contain angle brackets (RFC 5321 section 4.1.2).
@@ -12,7 +11,6 @@ _PATH = re.compile(r'<((?:"(?:[^"\\]|\\.)*+"|[^<>"])*+)>', re.DOTALL)
 _MALFORMED_PATH = re.compile(r"<(.*?)>(?= |\Z)", re.DOTALL)
 _SOURCE_ROUTE = re.compile(r"\A@[^:]*:")  # Source routes are ignored (RFC 5321 appendix C).
 _SIZE = re.compile(r"(?:\A| )SIZE=(\d+)(?= |\Z)", re.IGNORECASE | re.ASCII)
-_CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]")
 
 
 class EnvelopePath(NamedTuple):
@@ -37,16 +35,3 @@ def parse_path(keyword: str, arguments: str) -> EnvelopePath | None:
         return None
     size = _SIZE.search(rest[match.end() :])
     return EnvelopePath(_SOURCE_ROUTE.sub("", match[1]), int(size[1]) if size else 0)
-
-
-def format_trace_fields(sender: str, recipients: Sequence[str]) -> bytes:
-    """Return the Return-Path and Delivered-To header fields that are prepended to a message.
-
-    Delivered-To is omitted if there are several recipients, because it would disclose one of them
-    to the others.
-    """
-    fields = [f"Return-Path: <{sender}>"]
-    if len(recipients) == 1:
-        fields.append(f"Delivered-To: {recipients[0]}")
-    text = "".join(_CONTROL.sub("?", field) + "\r\n" for field in fields)
-    return text.encode(errors="surrogateescape")

@@ -29,8 +29,11 @@ from mailraft.gateway.common.stream import (
     LineTooLongError,
     ProtocolStream,
 )
-from mailraft.gateway.lmtp.delivery import deliver
-from mailraft.gateway.lmtp.envelope import format_trace_fields, parse_path
+from mailraft.gateway.common.trace_fields import format_trace_fields
+from mailraft.gateway.filtering.plan import Rejection
+from mailraft.gateway.filtering.service import MailFilter
+from mailraft.gateway.lmtp.delivery import Deliverer, DeliveryFailure
+from mailraft.gateway.lmtp.envelope import parse_path
 from mailraft.gateway.quota.warning_mail import QuotaWarnings
 from mailraft.wire import errors, limits
 
@@ -103,10 +106,12 @@ class Lmtp:
         metrics: GatewayMetrics | None = None,
         *,
         quota_warnings: QuotaWarnings | None = None,
+        mail_filter: MailFilter | None = None,
     ) -> None:
         self.addresses, self.name = addresses, name
         self.budget = budget
-        self._client, self._metrics = mail, metrics or GatewayMetrics()
+        self._deliverer = Deliverer(mail, budget, mail_filter)
+        self._metrics = metrics or GatewayMetrics()
         self._quota_warnings = quota_warnings
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -136,14 +141,13 @@ class Lmtp:
         local = dict(
             each for _, destinations in reversed(recipients) for each in destinations.items()
         )
-        failed = await deliver(self._client, self.budget, sender, fields, data, local)
+        shared = {each for _, group in recipients if len(group) > 1 for each in group}
+        failed = await self._deliverer.deliver(sender, fields, data, local, shared)
         if self._quota_warnings is not None:
             delivered = [each for destination, each in local.items() if destination not in failed]
             await self._quota_warnings.check(delivered, len(fields) + len(data))
         return [
-            _choose_final_reply(
-                [failed[destination] for destination in destinations if destination in failed]
-            )
+            _choose_final_reply([failed.get(destination) for destination in destinations])
             for _, destinations in recipients
         ]
 
@@ -324,12 +328,15 @@ _COMMANDS: Mapping[str, Callable[[_LmtpSession, str], Awaitable[None]]] = {
 }
 
 
-def _choose_final_reply(failures: Sequence[errors.MailraftError]) -> str:
-    """Return the LMTP reply for one recipient, given the errors of its failed deliveries.
+def _choose_final_reply(outcomes: Sequence[DeliveryFailure | None]) -> str:
+    """Return the LMTP reply for one recipient, given the failure of each destination, or None.
 
     A recipient may be an alias of several accounts. A temporary failure takes precedence over a
     permanent one, because the retry skips the accounts that succeeded.
     """
+    if len(outcomes) == 1 and isinstance(outcomes[0], Rejection):
+        return f"550 5.7.1 {outcomes[0].reason}"
+    failures = (each for each in outcomes if isinstance(each, errors.MailraftError))
     return min(map(_error_to_reply, failures), default="250 2.0.0 delivered")
 
 

@@ -11,7 +11,7 @@ from mailraft.client import DocumentChange, NewMessage
 from mailraft.gateway.common.address_syntax import MailAddress
 from mailraft.gateway.common.retry import write_once
 from mailraft.gateway.common.spool import SpoolBudget, SpooledMessage, SpoolExtent
-from mailraft.gateway.lmtp.envelope import format_trace_fields
+from mailraft.gateway.common.trace_fields import format_trace_fields
 from mailraft.gateway.outgoing.fields import format_field, remove_controls
 from mailraft.gateway.outgoing.mail import NotSentError, OutgoingMail, OutgoingPolicy
 from mailraft.gateway.outgoing.smtp import SmtpEnvelope, SmtpRelay

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from itertools import accumulate
 
 from mailraft.client import AsyncClient, Consistency, MailboxRole, errors
 from mailraft.client.paths import LEVELS_MAX, SEPARATOR
@@ -126,13 +127,26 @@ async def find(
 
 
 async def create(
-    mail: AsyncClient, account: str, path: str, role: MailboxRole = MailboxRole.NONE
+    mail: AsyncClient,
+    account: str,
+    path: str,
+    role: MailboxRole = MailboxRole.NONE,
+    *,
+    subscribe: bool = False,
 ) -> mailbox_pb2.Mailbox:
-    """Create a mailbox and any of its parent mailboxes that are missing."""
+    """Create a mailbox and any of its parent mailboxes that are missing.
+
+    With `subscribe`, all mailboxes that are created are subscribed.
+    """
     folders = await read(mail, account)
     if folders.get(path) is not None:
         raise NoError("Mailbox already exists", "ALREADYEXISTS")
     path = names.validate(path)
+    if subscribe:
+        levels = path.split(SEPARATOR)
+        folders.subscribed.update(
+            accumulate(levels, lambda parent, name: parent + SEPARATOR + name)
+        )
     try:
         if role in folders.path_by_role:
             raise errors.MailboxRoleExistsError(role.name)

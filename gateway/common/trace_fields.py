@@ -1,0 +1,21 @@
+"""Writes the envelope of a delivered message into header fields."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+
+_CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]")
+
+
+def format_trace_fields(sender: str, recipients: Sequence[str]) -> bytes:
+    """Return the Return-Path and Delivered-To header fields that are prepended to a message.
+
+    Delivered-To is omitted if there are several recipients, because it would disclose one of them
+    to the others.
+    """
+    fields = [f"Return-Path: <{sender}>"]
+    if len(recipients) == 1:
+        fields.append(f"Delivered-To: {recipients[0]}")
+    text = "".join(_CONTROL.sub("?", field) + "\r\n" for field in fields)
+    return text.encode(errors="surrogateescape")

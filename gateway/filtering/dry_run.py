@@ -1,0 +1,53 @@
+"""Evaluates scripts for a message as a delivery would, without executing any action."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from mailraft.client import AsyncClient, Consistency
+from mailraft.gateway.common.addresses import LocalRecipient
+from mailraft.gateway.filtering.evaluation import Evaluation, FilterRecipient, FilterResources
+from mailraft.gateway.filtering.options import FilterOptions
+from mailraft.gateway.filtering.scheduler import MessageViews
+from mailraft.gateway.sieve import Result, Script, Store
+
+
+class DryRun(NamedTuple):
+    """The result of the scripts, and its Store actions whose mailboxes do not exist.
+
+    `script_name` is the name of the personal script, and is None if the account has no active one.
+    """
+
+    result: Result
+    missing_mailboxes: Sequence[Store]
+    script_name: str | None
+
+
+async def evaluate_message(
+    client: AsyncClient,
+    account_id: str,
+    raw: bytes,
+    sender: str,
+    recipient: str,
+    *,
+    script: Script | None = None,
+    options: FilterOptions | None = None,
+) -> DryRun:
+    """Return the actions for a message, given the account's mailboxes, scripts and duplicates.
+
+    `script` takes the place of the active script. Global scripts run only if `options` has them.
+    Nothing is written. Raises MailraftError if the account cannot be read.
+    """
+    account = await client.get_account(account_id, consistency=Consistency.LINEARIZABLE)
+    resources = FilterResources(options or FilterOptions())
+    views = MessageViews(len(raw), lambda offset, count: raw[offset : offset + count])
+    local = LocalRecipient(account, recipient, recipient)
+    evaluation = Evaluation(client, resources, views, sender, FilterRecipient(local))
+    try:
+        result = await evaluation.run(script)
+    finally:
+        resources.scheduler.close()
+    stores = (action for action in result.actions if isinstance(action, Store))
+    missing = [action for action in stores if await evaluation.mailboxes.find(action) is None]
+    return DryRun(result, missing, evaluation.user_script.name if evaluation.user_script else None)

@@ -1,0 +1,159 @@
+"""Runs the scripts of one recipient, and fetches the data that they ask for. It writes nothing."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from importlib.metadata import version
+from typing import Final, NamedTuple
+
+from mailraft.client import AsyncClient
+from mailraft.gateway.common.addresses import LocalRecipient
+from mailraft.gateway.filtering.mailboxes import INBOX, AccountMailboxes, MailboxCache, MailboxRef
+from mailraft.gateway.filtering.memory import DUPLICATE, DeliveryMemory
+from mailraft.gateway.filtering.options import FilterOptions
+from mailraft.gateway.filtering.scheduler import Clock, MessageViews, ScriptScheduler
+from mailraft.gateway.filtering.script_cache import ScriptCache
+from mailraft.gateway.sieve import (
+    Context,
+    Envelope,
+    MailboxInfo,
+    Message,
+    Result,
+    Script,
+    ScriptError,
+    Store,
+    run,
+)
+
+LOOKUPS_MAX: Final = 256
+_VERSION: Final = version("mailraft")
+
+
+class FilterResources:
+    """The configuration, the worker threads and the caches that all deliveries share."""
+
+    def __init__(self, options: FilterOptions) -> None:
+        self.options = options
+        self.scheduler = ScriptScheduler()
+        self.scripts = ScriptCache(self.scheduler)
+        self.mailboxes = MailboxCache()
+
+
+class FilterRecipient(NamedTuple):
+    """A recipient whose mail is filtered. `keep` stores the message in `default_mailbox`.
+
+    `is_shared` is true if other accounts receive the message through the same RCPT command.
+    """
+
+    local: LocalRecipient
+    default_mailbox: MailboxRef = INBOX
+    is_shared: bool = False
+
+
+class _MissingDataError(Exception):
+    """A script needs data from the store. It can run again once `fetch` has completed."""
+
+    def __init__(self, fetch: Callable[[], Awaitable[object]]) -> None:
+        super().__init__()
+        self.fetch = fetch
+
+
+class Evaluation:
+    """The evaluation of the global and the personal scripts for one message and one recipient."""
+
+    def __init__(
+        self,
+        client: AsyncClient,
+        resources: FilterResources,
+        views: MessageViews,
+        sender: str,
+        recipient: FilterRecipient,
+    ) -> None:
+        self._account = account = recipient.local.account
+        self.client = client.for_incarnation(account.account_id, account.incarnation)
+        self.mailboxes = AccountMailboxes(self.client, resources.mailboxes, account)
+        self.memory = DeliveryMemory(self.client, account)
+        self.time_s = time.time()
+        self.user_script: Script | None = None
+        self._resources, self._views = resources, views
+        self._sender, self._recipient = sender, recipient
+        self._global_scripts = resources.options.global_scripts.current
+        self._personal: dict[str, Script | None] | None = None
+        self._abandoned_cpu_time_s = 0.0
+
+    async def run(self, user_script: Script | None = None) -> Result:
+        """Return the actions of all scripts. `user_script` takes the place of the active script."""
+        resources, account = self._resources, self._account
+        self.user_script = user_script or await resources.scripts.load_active(self.client, account)
+        self._abandoned_cpu_time_s = 0.0
+        for _ in range(LOOKUPS_MAX + 1):
+            try:
+                return await resources.scheduler.run(
+                    account.account_id, self._views, self._run_once
+                )
+            except _MissingDataError as missing:
+                # Each run has the full limit, so a script could otherwise multiply it.
+                if self._abandoned_cpu_time_s > resources.options.limits.max_cpu_time_s:
+                    break
+                await missing.fetch()
+        error = ScriptError("the script needs too many lookups of scripts and duplicates")
+        error.locate(self.user_script.name if self.user_script else "")
+        return Result((Store(self._recipient.default_mailbox.path),), error)
+
+    def _run_once(self, message: Message, clock: Clock) -> Result:
+        options, local = self._resources.options, self._recipient.local
+        own = () if self.user_script is None else (self.user_script,)
+        context = Context(
+            Envelope(self._sender, local.original_address, user=self._account.account_id),
+            self.time_s,
+            options.time_zone,
+            {
+                "host": options.hostname,
+                "domain": options.hostname.partition(".")[2] or options.hostname,
+                "version": _VERSION,
+            },
+            self._recipient.default_mailbox.path,
+            options.settings,
+            options.limits,
+            load_script=self._get_script,
+            list_mailboxes=self._get_mailboxes,
+            is_duplicate=self._is_duplicate,
+            cpu_clock=clock,
+        )
+        start_s = time.thread_time()
+        try:
+            scripts = (*self._global_scripts.before, *own, *self._global_scripts.after)
+            return run(scripts, message, context)
+        except _MissingDataError:
+            self._abandoned_cpu_time_s += time.thread_time() - start_s
+            raise
+
+    # The following lookups may run in a worker thread, so they must not use the shared caches.
+
+    def _get_script(self, name: str, is_global: bool) -> Script | None:
+        if is_global:
+            return self._global_scripts.includes.get(name)
+        if self.user_script is not None and name == self.user_script.name:
+            return self.user_script
+        if self._personal is None or name not in self._personal:
+            raise _MissingDataError(lambda: self._fetch_script(name))
+        return self._personal[name]
+
+    def _get_mailboxes(self) -> Sequence[MailboxInfo]:
+        if self.mailboxes.listing is None:
+            raise _MissingDataError(self.mailboxes.reload)
+        return self.mailboxes.listing
+
+    def _is_duplicate(self, key: str) -> bool:
+        found = self.memory.peek(DUPLICATE, key)
+        if found is None:
+            raise _MissingDataError(lambda: self.memory.contains(DUPLICATE, key))
+        return found
+
+    async def _fetch_script(self, name: str) -> None:
+        cache = self._resources.scripts
+        if self._personal is None:
+            self._personal = cache.get_cached(self._account)
+        if name not in self._personal:
+            self._personal[name] = await cache.load(self.client, self._account, name)

@@ -1,0 +1,194 @@
+"""Finds and creates the mailboxes that scripts name, and caches their ids.
+
+A cached id would file mail into a mailbox that has been renamed since. Every change to an account
+takes one MODSEQ, and RCPT reads the latest. The cache is therefore used only if all MODSEQs since
+it was filled belong to this gateway's own deliveries, which change no name and no special use.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from cachetools import LRUCache
+
+from mailraft.client import AsyncClient, Consistency, MailboxRole, errors
+from mailraft.client.paths import LEVELS_MAX, SEPARATOR
+from mailraft.gateway.common.keywords import KeywordSpellings
+from mailraft.gateway.common.pacing import iterate_paced
+from mailraft.gateway.imap.errors import NoError
+from mailraft.gateway.imap.grammar.scanner import normalize_inbox
+from mailraft.gateway.imap.mailbox import folders, names
+from mailraft.gateway.sieve.actions import Store
+from mailraft.gateway.sieve.context import MailboxInfo
+from mailraft.v1 import account_pb2
+
+CACHED_MAILBOXES_MAX: Final = 200_000
+# Listing this many mailboxes costs about as much as a few lookups by name.
+LISTING_PREFERRED_MAX: Final = 128
+CACHED_SPELLINGS_MAX: Final = 20_000
+UNORDERED_DELIVERIES_MAX: Final = 64
+PATH_MAX_CHARS: Final = LEVELS_MAX * (names.LEVEL_MAX_BYTES + 1)
+
+
+class MailboxRef(NamedTuple):
+    """A mailbox under its IMAP name. `target` is the id or the role that a write refers to."""
+
+    path: str
+    target: str | MailboxRole
+
+
+INBOX: Final = MailboxRef(folders.INBOX, MailboxRole.INBOX)
+
+
+class MailboxUnavailableError(Exception):
+    """A mailbox cannot be created. The text of the error states the cause."""
+
+
+@dataclass(slots=True)
+class _KnownMailboxes:
+    """Some mailboxes of an account, or all of them if `listing` is set, as they are at `modseq`."""
+
+    modseq: int
+    by_path: dict[str, MailboxRef] = field(default_factory=dict)
+    by_id: dict[str, MailboxRef] = field(default_factory=dict)
+    by_special_use: dict[str, MailboxRef] = field(default_factory=dict)
+    listing: Sequence[MailboxInfo] | None = None
+    # These are MODSEQs of deliveries whose predecessors have not been confirmed yet.
+    unordered: set[int] = field(default_factory=set)
+
+    def find(self, action: Store, path: str) -> MailboxRef | None:
+        return (
+            self.by_id.get(action.mailbox_id)
+            or self.by_special_use.get(action.special_use.lower())
+            or (INBOX if path == INBOX.path else None)
+            or self.by_path.get(path)
+            or self.by_path.get(names.normalize(path))
+        )
+
+
+class MailboxCache:
+    """The mailboxes that are known for recently filtered accounts."""
+
+    def __init__(self) -> None:
+        self._accounts: LRUCache[tuple[str, str], _KnownMailboxes] = LRUCache(
+            CACHED_MAILBOXES_MAX, lambda known: 4 + len(known.by_path)
+        )
+        # The key is an account, its incarnation and a keyword. A stored spelling never changes.
+        self.spellings: LRUCache[tuple[str, str, str], bool] = LRUCache(CACHED_SPELLINGS_MAX)
+
+    def get(self, account: account_pb2.Account) -> _KnownMailboxes | None:
+        """Return the cached mailboxes, unless they may be older than `account`."""
+        known = self._accounts.get((account.account_id, account.incarnation))
+        return known if known is not None and known.modseq >= account.highest_modseq else None
+
+    def put(self, account: account_pb2.Account, known: _KnownMailboxes) -> None:
+        """Cache mailboxes, or update the size of those that are already cached."""
+        self._accounts[account.account_id, account.incarnation] = known
+
+    def record_delivery(self, account: account_pb2.Account, modseq: int) -> None:
+        """Record that a MODSEQ belongs to a delivery, and therefore changed no mailbox."""
+        known = self._accounts.get((account.account_id, account.incarnation))
+        if known is None or not 0 < modseq - known.modseq <= UNORDERED_DELIVERIES_MAX:
+            return
+        known.unordered.add(modseq)
+        while known.modseq + 1 in known.unordered:
+            known.modseq += 1
+            known.unordered.remove(known.modseq)
+
+
+class AccountMailboxes:
+    """The mailboxes of one account during one delivery."""
+
+    def __init__(
+        self, client: AsyncClient, cache: MailboxCache, account: account_pb2.Account
+    ) -> None:
+        self._client, self._cache, self._account = client, cache, account
+        self._known = cache.get(account) or _KnownMailboxes(account.highest_modseq)
+
+    @property
+    def listing(self) -> Sequence[MailboxInfo] | None:
+        """All mailboxes, or None if they have not been listed."""
+        return self._known.listing
+
+    async def reload(self) -> None:
+        """List all mailboxes again."""
+        known = _KnownMailboxes(self._known.modseq, unordered=set(self._known.unordered))
+        tree, listing = await folders.read(self._client, self._account.account_id), []
+        async for path, mailbox in iterate_paced(tree.by_path.items()):
+            ref = INBOX if folders.is_inbox(mailbox) else MailboxRef(path, mailbox.id)
+            known.by_id[mailbox.id] = known.by_path[path] = ref
+            known.by_path.setdefault(names.normalize(path), ref)
+            if special_use := folders.get_special_use(mailbox):
+                known.by_special_use[special_use.lower()] = ref
+            listing.append(MailboxInfo(path, mailbox.id, (special_use,) if special_use else ()))
+        known.listing, self._known = listing, known
+        self._cache.put(self._account, known)
+
+    def record_delivery(self, modseq: int) -> None:
+        """Record the MODSEQ of this delivery, so that it does not invalidate the cache."""
+        self._cache.record_delivery(self._account, modseq)
+
+    async def register_spellings(self, keywords: Iterable[str]) -> None:
+        """Store the letter case of keywords in the INBOX, as an IMAP command would."""
+        account, cached = self._account, self._cache.spellings
+        keys = [(account.account_id, account.incarnation, each) for each in keywords]
+        if new := [key for key in keys if not cached.get(key)]:
+            spellings = KeywordSpellings(self._client, account.account_id)
+            await spellings.register(keyword for _, _, keyword in new)
+            cached.update(dict.fromkeys(new, True))
+
+    def guess(self, action: Store) -> MailboxRef | None:
+        """Return the special use of an action as its target, without checking that it exists.
+
+        If it does not exist, the write fails with MailboxNotFoundError. Call `reload` then.
+        """
+        role = folders.ROLES.get(action.special_use.lower())
+        if role is None or action.mailbox_id or self.listing is not None:
+            return None
+        return MailboxRef(action.special_use, role)
+
+    async def find(self, action: Store) -> MailboxRef | None:
+        """Return the mailbox that an action selects, or None if it does not exist."""
+        path = normalize_inbox(action.mailbox[:PATH_MAX_CHARS])
+        if self.listing is None and (action.mailbox_id or action.special_use):
+            await self.reload()
+        if (ref := self._known.find(action, path)) or self.listing is not None:
+            return ref
+        # A cache that is still valid at its second miss belongs to a busy account.
+        is_busy = self._known.by_path and self._account.mailboxes <= LISTING_PREFERRED_MAX
+        if not is_busy and names.is_text(path):
+            with suppress(errors.MailboxNotFoundError, errors.BadFieldError):
+                return await self._read_by_path(path)
+        # The stored name may contain the separator, or be in another normalization form.
+        await self.reload()
+        return self._known.find(action, path)
+
+    async def _read_by_path(self, path: str) -> MailboxRef:
+        mailbox = await self._client.get_mailbox_by_path(
+            self._account.account_id,
+            path.split(SEPARATOR, LEVELS_MAX),
+            consistency=Consistency.LEASE,
+        )
+        ref = INBOX if folders.is_inbox(mailbox) else MailboxRef(path, mailbox.id)
+        self._known.by_path[path] = ref
+        self._cache.put(self._account, self._known)
+        return ref
+
+    async def create(self, action: Store) -> MailboxRef:
+        """Create and subscribe the mailbox of an action, or raise MailboxUnavailableError."""
+        role = folders.ROLES.get(action.special_use.lower(), MailboxRole.NONE)
+        path, cause = normalize_inbox(action.mailbox), "it was deleted at the same time"
+        try:
+            await folders.create(self._client, self._account.account_id, path, role, subscribe=True)
+        except NoError as error:
+            cause = error.text[:1].lower() + error.text[1:]
+        except (errors.AlreadyExistsError, errors.LimitReachedError, errors.BadFieldError) as error:
+            cause = str(error)
+        # A failure does not matter if a concurrent delivery has created the mailbox.
+        await self.reload()
+        if ref := await self.find(action):
+            return ref
+        raise MailboxUnavailableError(cause)

@@ -1,0 +1,25 @@
+"""The configuration of filtering at delivery."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from datetime import UTC, tzinfo
+
+from mailraft.gateway.filtering.global_scripts import GlobalScripts
+from mailraft.gateway.sieve import DEFAULT_LIMITS, Limits, Settings
+
+
+@dataclass(frozen=True, slots=True)
+class FilterOptions:
+    """The global scripts, and the circumstances in which all scripts run.
+
+    `log_name` returns the name under which an account appears in the log.
+    """
+
+    hostname: str = "localhost"
+    global_scripts: GlobalScripts = field(default_factory=GlobalScripts)
+    time_zone: tzinfo = UTC
+    limits: Limits = DEFAULT_LIMITS
+    settings: Settings = field(default_factory=Settings)
+    log_name: Callable[[str], str] = lambda account_id: account_id

@@ -1,0 +1,92 @@
+"""The input of a filtered delivery, and the single write that executes its actions."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Final, NamedTuple
+
+from mailraft.client import DocumentChange
+from mailraft.gateway.common.spool import SpooledMessage, SpoolExtent
+from mailraft.gateway.filtering.error_log import ScriptFailure
+from mailraft.gateway.filtering.mailboxes import MailboxRef
+from mailraft.gateway.filtering.scheduler import MessageViews
+from mailraft.gateway.queue.service import PreparedEntry
+
+_QUEUE_ID_WINDOW_BYTES: Final = 2_048
+_RECEIVED: Final = re.compile(rb"(?im)^Received:(.*+(?:\n[ \t].*+)*+)")
+_QUEUE_ID: Final = re.compile(rb"\sid\s+([0-9A-Za-z.-]{1,40})")
+
+
+class ReceivedMessage:
+    """A message that LMTP has received, with the trace fields that it prepends."""
+
+    def __init__(
+        self, sender: str, trace_fields: bytes, data: SpoolExtent, request_id: bytes
+    ) -> None:
+        self.sender, self.trace_fields, self.request_id = sender, trace_fields, request_id
+        self.content = SpooledMessage([trace_fields, data])
+
+    @cached_property
+    def views(self) -> MessageViews:
+        """The message as scripts see it."""
+        return MessageViews(len(self.content), self.content.read)
+
+    @cached_property
+    def header(self) -> bytes:
+        """The header, including the empty line that ends it."""
+        return bytes(self.views.complete.original_header)
+
+    @cached_property
+    def queue_id(self) -> str:
+        """The id under which the MTA has logged the message, or "" if that is not known."""
+        received = _RECEIVED.search(self.content.read(0, _QUEUE_ID_WINDOW_BYTES))
+        match = _QUEUE_ID.search(received[1]) if received else None
+        return match[1].decode() if match else ""
+
+    def get_body(self) -> list[bytes | SpoolExtent]:
+        """Return the segments that follow the header."""
+        return self.content.segments(len(self.header), len(self.content))
+
+    def replace_header(self, header: bytes | None) -> SpooledMessage:
+        """Return the message with another header, or the unchanged message for None."""
+        return self.content if header is None else SpooledMessage([header, *self.get_body()])
+
+
+class Copy(NamedTuple):
+    """A copy of the message in one mailbox. `header` is None unless it replaces the original."""
+
+    mailbox: MailboxRef
+    keywords: tuple[str, ...] = ()
+    deleted: bool = False
+    header: bytes | None = None
+
+
+class Rejection(NamedTuple):
+    """A refusal of the message in the LMTP reply. The reason is printable ASCII."""
+
+    reason: str
+
+
+class ActionRecord(NamedTuple):
+    """An action as the log and the metrics show it."""
+
+    action: str
+    detail: str = ""
+
+
+@dataclass(slots=True)
+class DeliveryPlan:
+    """Everything that a delivery does. `copies` and `documents` are committed atomically.
+
+    If `is_recorded` is false, the delivery writes nothing, not even its request id.
+    """
+
+    copies: list[Copy] = field(default_factory=list)
+    documents: list[DocumentChange] = field(default_factory=list)
+    queue_entries: list[PreparedEntry] = field(default_factory=list)
+    rejection: Rejection | None = None
+    is_recorded: bool = True
+    failures: list[ScriptFailure] = field(default_factory=list)
+    actions: list[ActionRecord] = field(default_factory=list)

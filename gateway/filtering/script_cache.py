@@ -1,0 +1,179 @@
+"""A bounded cache of the compiled scripts of accounts.
+
+The account that RCPT reads has the etags of the collections that hold its scripts. The cache is
+used only while those are unchanged, so it never hides a script that was saved before the RCPT.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from dataclasses import dataclass, field
+from typing import Final, NoReturn
+
+from cachetools import LRUCache
+
+from mailraft.client import AsyncClient, Consistency, errors
+from mailraft.gateway.filtering.scheduler import ScriptScheduler
+from mailraft.gateway.filtering.scripts import ACTIVE_DOCUMENT, SCRIPTS_MAX, SCRIPTS_PREFIX
+from mailraft.gateway.sieve import Script, ScriptError, compile_script
+from mailraft.gateway.sieve.errors import Position
+from mailraft.v1 import account_pb2
+
+SCRIPTS_COLLECTION: Final = SCRIPTS_PREFIX.removesuffix("/")
+ACTIVE_COLLECTION: Final = ACTIVE_DOCUMENT.partition("/")[0]
+ACCOUNTS_MAX: Final = 20_000
+SOURCES_MAX_BYTES: Final = 8 * 1024 * 1024
+SCRIPT_OVERHEAD_BYTES: Final = 256
+INLINE_COMPILE_MAX_BYTES: Final = 512
+READ_ATTEMPTS_MAX: Final = 8
+
+# The name of a script and the hash of its source. Accounts with the same script share one entry.
+_ScriptKey = tuple[str, bytes]
+
+
+@dataclass(slots=True)
+class _AccountEntry:
+    """What is known about one version of an account's scripts. A missing script has no key."""
+
+    etags: tuple[str, str]
+    active: str
+    keys: dict[str, _ScriptKey | None] = field(default_factory=dict)
+
+
+def has_scripts(account: account_pb2.Account) -> bool:
+    """Return whether an account has any script, whether or not it is active."""
+    return SCRIPTS_COLLECTION in account.document_collections
+
+
+class ScriptCache:
+    """Loads and compiles the scripts of accounts.
+
+    A script that does not compile is returned as a script that raises its error when it runs.
+    """
+
+    def __init__(self, scheduler: ScriptScheduler) -> None:
+        self._scheduler = scheduler
+        self._accounts: LRUCache[tuple[str, str], _AccountEntry] = LRUCache(ACCOUNTS_MAX)
+        self._compiled: LRUCache[_ScriptKey, tuple[Script, int]] = LRUCache(
+            SOURCES_MAX_BYTES, lambda entry: entry[1] + SCRIPT_OVERHEAD_BYTES
+        )
+        self._compiling: dict[_ScriptKey, asyncio.Task[Script]] = {}
+
+    async def load_active(self, client: AsyncClient, account: account_pb2.Account) -> Script | None:
+        """Return the active script of an account, or None if it has none."""
+        if not has_scripts(account):
+            return None
+        cache_key, etags = (account.account_id, account.incarnation), _get_etags(account)
+        entry = self._accounts.get(cache_key)
+        if entry is not None and entry.etags == etags:
+            if not entry.active:
+                return None
+            if script := self._find_compiled(entry, entry.active):
+                return script
+        name, source = await _read_active(client, account.account_id, entry.active if entry else "")
+        entry = self._accounts[cache_key] = _AccountEntry(etags, name)
+        if not name:
+            return None
+        if source is None:  # Only another client of the API can leave the documents in this state.
+            return _make_failing_script(name, ScriptError("the active script does not exist"))
+        entry.keys[name] = key = name, hashlib.sha256(source).digest()
+        return await self._compile(account.account_id, key, source)
+
+    def get_cached(self, account: account_pb2.Account) -> dict[str, Script | None]:
+        """Return the cached scripts of an account by name. None marks a missing script."""
+        entry = self._get_current_entry(account)
+        if entry is None:
+            return {}
+        scripts = {name: self._find_compiled(entry, name) for name in entry.keys}
+        return {name: each for name, each in scripts.items() if each or entry.keys[name] is None}
+
+    async def load(
+        self, client: AsyncClient, account: account_pb2.Account, name: str
+    ) -> Script | None:
+        """Read a script for `include :personal`. Return None if it does not exist."""
+        if not has_scripts(account):
+            return None
+        entry = self._get_current_entry(account)
+        try:
+            documents = await client.get_documents(
+                account.account_id, [SCRIPTS_PREFIX + name], consistency=Consistency.LEASE
+            )
+        except errors.BadFieldError:  # No document can have this name.
+            documents = {}
+        document = documents.get(SCRIPTS_PREFIX + name)
+        key = None if document is None else (name, hashlib.sha256(document.content).digest())
+        if entry is not None and len(entry.keys) < SCRIPTS_MAX:
+            entry.keys[name] = key
+        if document is None or key is None:
+            return None
+        return await self._compile(account.account_id, key, document.content)
+
+    def _get_current_entry(self, account: account_pb2.Account) -> _AccountEntry | None:
+        entry = self._accounts.get((account.account_id, account.incarnation))
+        return entry if entry is not None and entry.etags == _get_etags(account) else None
+
+    def _find_compiled(self, entry: _AccountEntry, name: str) -> Script | None:
+        key = entry.keys.get(name)
+        cached = self._compiled.get(key) if key else None
+        return cached[0] if cached else None
+
+    async def _compile(self, account_id: str, key: _ScriptKey, source: bytes) -> Script:
+        if cached := self._compiled.get(key):
+            return cached[0]
+        if len(source) <= INLINE_COMPILE_MAX_BYTES:
+            script = _compile_or_defer_error(source, key[0])
+        else:
+            if key not in self._compiling:
+                self._compiling[key] = task = asyncio.create_task(
+                    self._scheduler.run_in_worker(
+                        account_id, lambda _: _compile_or_defer_error(source, key[0])
+                    )
+                )
+                task.add_done_callback(lambda _: self._compiling.pop(key))
+            script = await asyncio.shield(self._compiling[key])
+        self._compiled[key] = script, len(source)
+        return script
+
+
+def _get_etags(account: account_pb2.Account) -> tuple[str, str]:
+    # Indexing a protobuf map with an absent key would insert it.
+    collections = account.document_collections
+    active, scripts = collections.get(ACTIVE_COLLECTION), collections.get(SCRIPTS_COLLECTION)
+    return active.etag if active else "", scripts.etag if scripts else ""
+
+
+async def _read_active(
+    client: AsyncClient, account_id: str, expected_name: str
+) -> tuple[str, bytes | None]:
+    """Return the name and the source of the active script, as they were at one account state."""
+    name = expected_name
+    for _ in range(READ_ATTEMPTS_MAX):
+        names = [ACTIVE_DOCUMENT, SCRIPTS_PREFIX + name] if name else [ACTIVE_DOCUMENT]
+        try:
+            documents = await client.get_documents(account_id, names, consistency=Consistency.LEASE)
+        except errors.BadFieldError:  # No document can have this name.
+            return name, None
+        active, script = documents.get(ACTIVE_DOCUMENT), documents.get(SCRIPTS_PREFIX + name)
+        expected_name, name = name, active.content.decode(errors="replace") if active else ""
+        if not name or name == expected_name:
+            return name, script.content if script else None
+    raise errors.UnavailableError("the active Sieve script keeps changing")
+
+
+def _compile_or_defer_error(source: bytes, name: str) -> Script:
+    try:
+        return compile_script(source, name)
+    except ScriptError as error:
+        return _make_failing_script(name, error)
+
+
+def _make_failing_script(name: str, error: ScriptError) -> Script:
+    cause, position = error.cause, Position(error.line, error.column)
+
+    def fail(_runtime: object) -> NoReturn:
+        failure = ScriptError(cause, position)
+        failure.locate(name)
+        raise failure
+
+    return Script(name, fail, frozenset())

@@ -1,0 +1,156 @@
+"""Test helpers that deliver mail through gateways with Sieve filters, in the test's own process."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import AsyncIterable, AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from email.utils import formatdate
+from typing import Any
+
+from prometheus_client import CollectorRegistry
+
+from mailraft.client import AsyncClient, Consistency, paths
+from mailraft.gateway.filtering.error_log import read_failures
+from mailraft.gateway.filtering.options import FilterOptions
+from mailraft.gateway.filtering.scripts import AccountScripts
+from mailraft.gateway.outgoing.smtp import SmtpEnvelope
+from mailraft.gateway.server import Gateway, GatewayOptions
+
+DELIVERED = "250 2.0.0 delivered"
+SENDER = "carol@example.net"
+_numbers = itertools.count()
+
+
+def make_message(
+    to: str = "", *fields: str, subject: str = "hello", body: bytes = b"text"
+) -> bytes:
+    """Return a new message with a Received field, so that its retries are recognized."""
+    number = next(_numbers)
+    lines = [
+        f"Received: by mx (Postfix) id Q{number}; {formatdate()}",
+        *fields,
+        f"Message-ID: <{number}@example.net>",
+        f"From: {SENDER}",
+        f"To: {to}",
+        f"Subject: {subject}",
+    ]
+    return "\r\n".join(lines).encode() + b"\r\n\r\n" + body + b"\r\n"
+
+
+@dataclass
+class RecordingRelay:
+    """A fake of SmtpRelay that accepts every message."""
+
+    sent: asyncio.Queue[tuple[SmtpEnvelope, bytes]] = field(default_factory=asyncio.Queue)
+
+    async def submit(
+        self,
+        _hostname: str,
+        envelope: SmtpEnvelope,
+        chunks: AsyncIterable[bytes],
+        _before_commit: Callable[[], None],
+    ) -> str:
+        self.sent.put_nowait((envelope, b"".join([chunk async for chunk in chunks])))
+        return "250 ok"
+
+    async def receive(self) -> tuple[SmtpEnvelope, bytes]:
+        """Wait for the next message."""
+        return await asyncio.wait_for(self.sent.get(), 60)
+
+
+@dataclass
+class FilteringGateway:
+    """A running gateway, with its own client of the store."""
+
+    client: AsyncClient
+    port: int
+    registry: CollectorRegistry
+
+    async def send(self, data: bytes, *to: str, sender: str = SENDER) -> list[str]:
+        """Send a message over LMTP, and return the final reply for each recipient."""
+        reader, writer = await asyncio.open_connection("127.0.0.1", self.port)
+        try:
+            commands = ["LHLO mta", f"MAIL FROM:<{sender}>", *(f"RCPT TO:<{each}>" for each in to)]
+            writer.write("\r\n".join([*commands, f"BDAT {len(data)} LAST", ""]).encode() + data)
+            writer.write_eof()
+            return (await asyncio.wait_for(reader.read(), 120)).decode().splitlines()[-len(to) :]
+        finally:
+            writer.close()
+
+    def count(self, action: str) -> float:
+        """Return how often the gateway has executed an action."""
+        name = "mailraft_gateway_sieve_actions_total"
+        return self.registry.get_sample_value(name, {"action": action}) or 0
+
+
+@asynccontextmanager
+async def run_filtering_gateway(
+    node: str, filtering: FilterOptions | None = None, relay: Any = None
+) -> AsyncIterator[FilteringGateway]:
+    """Run a gateway that serves LMTP for the domain example.org."""
+    registry = CollectorRegistry()
+    options = GatewayOptions(
+        "mx.example.org",
+        ["example.org"],
+        lmtp="127.0.0.1:0",
+        registry=registry,
+        smtp_relay=relay,
+        filtering=filtering,
+    )
+    async with AsyncClient(node, insecure=True) as client:
+        gateway = Gateway(client, options)
+        address = (await gateway.start())["lmtp"]
+        try:
+            yield FilteringGateway(client, int(address.rpartition(":")[2]), registry)
+        finally:
+            await gateway.stop(0.5)
+
+
+class User:
+    """An account, as its owner sees it."""
+
+    def __init__(self, store: AsyncClient) -> None:
+        self.store, self.name = store, f"user{next(_numbers)}"
+        self.address = f"{self.name}@example.org"
+
+    @classmethod
+    async def create(
+        cls, store: AsyncClient, script: str = "", mailboxes: Sequence[str] = ()
+    ) -> User:
+        """Create an account with an active script and some top-level mailboxes."""
+        user = cls(store)
+        await store.create_account(user.name)
+        for name in mailboxes:
+            await store.create_mailbox(user.name, name)
+        if script:
+            await user.save(script)
+        return user
+
+    async def save(self, script: str, name: str = "main") -> None:
+        """Store a script without checking it. The script `main` is activated."""
+        scripts = AccountScripts(self.store, self.name)
+        await scripts.put(name, script.encode(), activate=name == "main", validate=False)
+
+    async def count_messages(self) -> dict[str, int]:
+        """Return the number of messages in each mailbox that is not empty."""
+        mailboxes = await self.store.list_mailboxes(self.name, consistency=Consistency.LINEARIZABLE)
+        names = paths.build_paths(mailboxes)
+        return {names[each.id]: each.total_messages for each in mailboxes if each.total_messages}
+
+    async def list_messages(self, path: str = "INBOX") -> list[Any]:
+        """Return the metadata of the messages in a mailbox."""
+        level = Consistency.LINEARIZABLE
+        mailbox = await self.store.find_mailbox(self.name, path, consistency=level)
+        return [each async for each in self.store.iter_messages(self.name, mailbox.id)]
+
+    async def fetch(self, path: str = "INBOX") -> list[bytes]:
+        """Return the content of the messages in a mailbox."""
+        messages = await self.list_messages(path)
+        return [await self.store.fetch_body(self.name, each.id) for each in messages]
+
+    async def read_errors(self) -> list[str]:
+        """Return the messages of the recorded failures."""
+        return [each.message for each in await read_failures(self.store, self.name)]
