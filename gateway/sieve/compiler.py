@@ -55,7 +55,9 @@ class Compiler:
         # After an `ihave` test has failed, unknown names are errors only if they are reached at run
         # time (RFC 5463 section 4).
         self.defers_unknown_names = False
+        # These are the total sizes of the constant patterns, which determine their memory.
         self.regex_instructions = 0
+        self.wildcards = 0
         self._extensions = {extension.capability: extension for extension in extensions}
         self._enabled: set[str] = set()
         self._commands: dict[str, Definition[Statement]] = {}
@@ -131,6 +133,8 @@ class Compiler:
         """Compile a list of commands. Errors are collected, and raised by `compile_script`."""
         instructions: list[_Instruction] = []
         for group in _group_clauses(nodes):
+            if len(self._errors) == COMPILE_ERRORS_MAX:
+                break
             clauses = []
             is_reachable = True
             for node in group:

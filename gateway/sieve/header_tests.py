@@ -28,6 +28,13 @@ from mailraft.gateway.sieve.values import Value
 _NAMES: Final = Parameter("header names", Kind.STRING_LIST)
 _FIELD_TEST_TAGS: Final = MATCH_TAGS + INDEX_TAGS + MIME_TAGS
 _FIELD_NAME: Final = re.compile(r"[!-9;-~]+")
+# RFC 5228 section 5.1 restricts `address` to the fields that contain addresses. This pattern covers
+# all that Pigeonhole accepts, and others such as Return-Path and X-Envelope-To.
+_ADDRESS_FIELD_NAME: Final = re.compile(
+    r"(?:[!-9;-~]*-)?(?:from|to|cc|bcc|sender|recipient|return-path|requested|requested-by)"
+    r"|for-(?:approval|comment|handling)|author|x-admin|x-beenthere",
+    re.IGNORECASE,
+)
 
 
 def _compile_header(call: Call) -> Condition:
@@ -42,8 +49,12 @@ def _compile_header(call: Call) -> Condition:
 
 
 def _compile_address(call: Call) -> Condition:
-    # Unlike Pigeonhole, this test accepts any field name, as RFC 5228 section 5.1 recommends for
-    # all fields that contain addresses.
+    for name in call.strings(_NAMES.name).constant or ():
+        if not _ADDRESS_FIELD_NAME.fullmatch(name):
+            raise call.error(
+                f"{quote(name)} is not a header that contains addresses; use the header test",
+                _NAMES.name,
+            )
     part = choose_address_part(call)
     selection = FieldSelection(call)
 

@@ -19,6 +19,9 @@ VARIABLE_NAME_MAX_CHARS: Final = 64
 MATCH_VARIABLE_MAX_INDEX: Final = 32
 EXPANSION_MAX_CHARS: Final = 1 << 20  # One string or string list, after variables are expanded.
 REGEX_INSTRUCTIONS_MAX: Final = 500_000  # RE2 instructions per script, about one per character.
+WILDCARDS_MAX: Final = (
+    50_000  # In all constant keys of a script, or in the expanded keys of a test.
+)
 COMPILE_ERRORS_MAX: Final = 20  # The compiler reports no more errors or warnings than this.
 
 

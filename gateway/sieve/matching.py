@@ -10,7 +10,7 @@ from mailraft.gateway.sieve.call import Call
 from mailraft.gateway.sieve.comparators import ASCII_CASEMAP, COMPARATORS, OCTET, Comparator
 from mailraft.gateway.sieve.definitions import Kind, Parameter, Tag
 from mailraft.gateway.sieve.errors import LimitExceededError, UnknownNameError, quote
-from mailraft.gateway.sieve.limits import REGEX_INSTRUCTIONS_MAX
+from mailraft.gateway.sieve.limits import REGEX_INSTRUCTIONS_MAX, WILDCARDS_MAX
 from mailraft.gateway.sieve.match_types import RELATIONS, Predicate
 from mailraft.gateway.sieve.posix_regex import compile_regex
 from mailraft.gateway.sieve.runtime import CHARS_PER_STEP, Condition, Runtime
@@ -61,6 +61,8 @@ class Matcher:
         constant = self._keys.constant
         if constant is not None and self._match_type == ":regex":
             _check_regexes(call, constant, self._comparator is ASCII_CASEMAP)
+        if constant is not None and self._match_type == ":matches":
+            call.compiler.wildcards = _count_wildcards(constant, call.compiler.wildcards)
         self._prepared = None if constant is None else self._prepare(constant)
 
     def test(self, runtime: Runtime, values: Iterable[str]) -> bool:
@@ -116,6 +118,8 @@ class Matcher:
         keys = self._keys.get(runtime)
         is_pattern = self._match_type in (":matches", ":regex")
         runtime.charge(sum(map(len if is_pattern else self._weigh, keys)))
+        if self._match_type == ":matches":
+            _count_wildcards(keys)
         return self._prepare(keys)
 
     def _prepare(self, keys: tuple[str, ...]) -> tuple[Predicate, int]:
@@ -159,6 +163,14 @@ def _find_relation(call: Call, match_type: str) -> str:
             match_type,
         )
     return relation
+
+
+def _count_wildcards(patterns: Sequence[str], earlier_count: int = 0) -> int:
+    """Return the total number of wildcards, or raise an error if it exceeds the limit."""
+    count = earlier_count + sum(pattern.count("*") + pattern.count("?") for pattern in patterns)
+    if count > WILDCARDS_MAX:
+        raise LimitExceededError(f"the limit of {WILDCARDS_MAX} wildcards is exceeded")
+    return count
 
 
 def _check_regexes(call: Call, patterns: Sequence[str], ignores_case: bool) -> None:

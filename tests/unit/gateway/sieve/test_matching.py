@@ -71,6 +71,7 @@ def test_a_value_is_compared_with_a_key(tags, value, key, expected):
         ('string :regex "a" "(?i)a"', "invalid regular expression"),
         (r'string :regex "a" "(a)\\1"', "back-references are not supported"),
         ('string :regex "a" "(a{1000}){1000}"', "invalid regular expression"),
+        ('address "subject" "a"', '"subject" is not a header that contains addresses'),
         ('envelope "bcc" "a"', 'unknown envelope part "bcc"'),
     ],
 )
@@ -83,6 +84,18 @@ def test_the_regular_expressions_of_a_script_are_limited_in_total():
     """Short expressions with large programs cannot make compiling arbitrarily expensive."""
     source = REQUIRE_ALL + 'if string :regex "a" "a{1000}b{1000}" {}' * 300
     assert isinstance(get_compile_error(source), LimitExceededError)
+
+
+def test_the_number_of_wildcards_is_limited():
+    """A parsed wildcard takes far more memory than its one character of the script."""
+    source = (
+        REQUIRE_ALL
+        + 'if string :matches "" "*" {}'
+        + f'if string :matches "" "{"?" * 50_000}" {{}}'
+    )
+    assert "50000 wildcards" in get_compile_error(source).cause
+    result = run_scripts(f'set "a" "{"*" * 4_000}"; if string :matches "" "{"${a}" * 13}" {{}}')
+    assert "50000 wildcards" in result.error.cause
 
 
 def test_wildcards_agree_with_a_backtracking_matcher():
