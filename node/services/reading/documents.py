@@ -70,7 +70,7 @@ async def ListDueDocuments(
     request: pb.ListDueDocumentsRequest, call: HandlerCall
 ) -> pb.ListDueDocumentsResponse:
     collections = _validate_due_request(request)
-    scope = ("ListDueDocuments", request.shard, *collections)
+    scope: tuple[str | int, ...] = ("ListDueDocuments", request.shard, *collections)
     after = tokens.decode_page_token(request.page_token, scope) if request.page_token else b""
     level = read_levels.resolve_read_level(request.read_options, call)
     replica = read_levels.find_shard_replica(

@@ -75,4 +75,6 @@ def _parse_change(requested: pb.DocumentChange) -> command_pb2.DocumentChange:
             change.operation = command_pb2.DOCUMENT_OPERATION_DELETE
         case "check":
             change.operation = command_pb2.DOCUMENT_OPERATION_CHECK
+        case None:  # The validation rejects a change without an operation.
+            pass
     return change
