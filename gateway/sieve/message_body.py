@@ -15,6 +15,7 @@ from mailraft.mime import charsets, html_text, transfer
 from mailraft.mime.chunked_bytes import ChunkedBytes
 from mailraft.mime.fields import HEADER_MAX_BYTES, find_body, find_header_end, split_value
 from mailraft.mime.parts import MimePart, parse_parts
+from mailraft.mime.transfer_streams import DECODERS, IDENTITY_ENCODINGS
 
 Reader = Callable[[int, int], bytes]
 """A function that takes an offset and a size, and returns those bytes of a message."""
@@ -31,6 +32,7 @@ _PARSER_CALLS_MAX: Final = 50_000
 _PARSER_COPIED_MAX_BYTES: Final = 16 * _MIB
 _PARSER_LOADED_MAX_BYTES: Final = 1024 * _MIB
 
+_KNOWN_ENCODINGS: Final = IDENTITY_ENCODINGS | DECODERS.keys()
 _HTML_TYPES: Final = ("text/html", "application/xhtml+xml")
 _CLOSE_DELIMITER = re.compile(rb"\A(?:\r?\n)?--.*\n?")
 
@@ -170,6 +172,8 @@ class Part:
         return self._body.decode(offset, size_bytes, "html", self._decode_html)
 
     def _decode_content(self, raw: bytes) -> str:
+        if self._parsed.encoding not in _KNOWN_ENCODINGS:
+            return ""  # RFC 5703 section 7 requires this, and RFC 5173 section 5.2 allows it.
         content = transfer.decode_body(raw, self._parsed.encoding)
         charset = self._parsed.parameters.get("charset", "")
         if not charset and self.content_type in _HTML_TYPES:

@@ -135,6 +135,13 @@ def test_a_message_without_a_body_does_not_even_contain_the_empty_string():
         assert evaluate(f'body {transform} :is ""', b"Subject: x\r\n\r\n")
 
 
+def test_a_part_in_an_unknown_transfer_encoding_has_no_content():
+    """As in Dovecot, only the raw body shows text that could not be decoded."""
+    raw = b"Content-Transfer-Encoding: x-unknown\r\n\r\nhello"
+    assert evaluate('body :text :is ""', raw)
+    assert evaluate('body :raw :is "hello"', raw)
+
+
 def test_body_leaves_the_match_variables_unchanged():
     """A wildcard match of the body sets no variables (RFC 5173 section 6)."""
     source = 'if allof(address :matches "cc" "*@*", body :matches "*aus*") { set "out" "${1}"; }'
