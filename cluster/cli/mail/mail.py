@@ -62,7 +62,7 @@ async def deliver(
     """
     if not to:
         raise SettingsError("no recipient was specified", "specify a recipient with --to ACCOUNT")
-    raw = _read_message(file)
+    raw = read_message_file(file)
     for account in to if create else ():
         with contextlib.suppress(errors.AccountExistsError):
             await session.client.create_account(account)
@@ -291,7 +291,8 @@ async def _resolve_mailbox_id(session: CommandSession, account: str, mailbox: st
         raise
 
 
-def _read_message(file: Path) -> bytes:
+def read_message_file(file: Path) -> bytes:
+    """Return the message in a file, or on standard input if the path is "-"."""
     try:
         if str(file) == "-":
             raw = typer.get_binary_stream("stdin").read(UPLOAD_MAX_BYTES + 1)

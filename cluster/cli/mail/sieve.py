@@ -11,13 +11,15 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
+from mailraft.cluster.cli.mail.account import AccountArgument
 from mailraft.cluster.cli.output import Output, emit, emit_json, fail, print_text, sanitize
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, client_command
-from mailraft.cluster.errors import ExitCode
+from mailraft.cluster.errors import ExitCode, SettingsError
 from mailraft.gateway.filtering import script_errors
 
 if TYPE_CHECKING:
     from mailraft.gateway.filtering.scripts import AccountScripts
+    from mailraft.gateway.sieve import Script
 
 app = typer.Typer(
     help="Manage and test the Sieve scripts of an account.",
@@ -25,7 +27,6 @@ app = typer.Typer(
     rich_markup_mode=None,
 )
 
-AccountArgument = Annotated[str, typer.Argument(metavar="ACCOUNT", help="Account ID.")]
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="Script name.")]
 
 # For each kind of refusal: the reason, the exit status and the hint.
@@ -207,6 +208,84 @@ async def delete_script(
     with _report_refusals(session):
         await _open_scripts(session, account, dry_run).delete(name)
     session.print_result(f"deleted {name}", {"account": account, "name": name}, dry=dry_run)
+
+
+@app.command("test")
+@client_command
+async def test_script(
+    session: CommandSession,
+    account: AccountArgument,
+    file: Annotated[
+        Path,
+        typer.Argument(metavar="FILE", help="File with one raw message, or - for standard input."),
+    ] = Path("-"),
+    *,
+    name: Annotated[
+        str | None, typer.Option("--name", help="Run this stored script, not the active one.")
+    ] = None,
+    script_file: Annotated[
+        Path | None, typer.Option("--script", help="Run this script file, not the active script.")
+    ] = None,
+    sender: Annotated[
+        str | None,
+        typer.Option("--from", help="Envelope sender.  [default: Return-Path, or else From]"),
+    ] = None,
+    recipient: Annotated[
+        str | None,
+        typer.Option("--to", help="Envelope recipient.  [default: Delivered-To, or else To]"),
+    ] = None,
+    config: Annotated[
+        Path | None,
+        typer.Option("--config", help="A gateway's settings file, to also run its global scripts."),
+    ] = None,
+) -> None:
+    """Print the actions of a script for a message, and execute none of them.
+
+    The script sees the account's mailboxes, included scripts and duplicates. Delivery may still
+    suppress a vacation reply or a redirect that would loop. The exit status is 1 if a script fails.
+
+    Example: mailraft sieve test alice message.eml --script filters.sieve
+    """
+    from mailraft.cluster.cli.mail import sieve_dry_run
+    from mailraft.cluster.cli.mail.mail import read_message_file
+    from mailraft.gateway.filtering.dry_run import evaluate_message
+    from mailraft.mime.line_ends import convert_to_crlf
+
+    if name is not None and script_file is not None:
+        raise SettingsError("--name and --script cannot be combined")
+    options = None
+    if config is not None:
+        from mailraft.cluster.process import gateway, settings
+
+        options = gateway.load_filter_options(settings.load(settings.GatewaySettings, config))
+    raw = read_message_file(file)
+    if raw.startswith(b"From "):  # Mail clients save a message with the separator of an mbox file.
+        raw = raw.partition(b"\n")[2]
+    raw = convert_to_crlf(raw)  # A message arrives over LMTP in this form.
+    default_sender, default_recipient = sieve_dry_run.guess_envelope(raw)
+    sender = default_sender if sender is None else sender
+    recipient = recipient or default_recipient or account
+    with _report_refusals(session):
+        script = await _compile_chosen_script(session, account, name, script_file)
+        run = await evaluate_message(
+            session.client, account, raw, sender, recipient, script=script, options=options
+        )
+    sieve_dry_run.print_dry_run(session.output, run, sender, recipient)
+    if run.result.error is not None:
+        fail(session.output, "SCRIPT_FAILED", str(run.result.error), "", ExitCode.FAILED)
+
+
+async def _compile_chosen_script(
+    session: CommandSession, account: str, name: str | None, file: Path | None
+) -> Script | None:
+    """Compile the script file or the stored script that was specified, if any."""
+    from mailraft.gateway.filtering.validation import compile_in_thread, decode_script_file
+
+    if file is not None:
+        return await compile_in_thread(decode_script_file(_read_script_file(file)), file.name)
+    if name is not None:
+        return await compile_in_thread(await _open_scripts(session, account).get(name), name)
+    return None
 
 
 @app.command("errors")

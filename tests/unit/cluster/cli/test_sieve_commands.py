@@ -74,3 +74,37 @@ def test_scripts_are_managed(admin, tmp_path):
     admin.client.write_documents("alice", [PutDocument(ERRORS_DOCUMENT, content)])
     assert "too many actions" in admin.run("errors").stdout
     assert [each["line"] for each in admin.run_json("errors")] == [7]
+
+
+@pytest.mark.slow
+def test_actions_are_printed_and_not_executed(admin, tmp_path):
+    """`sieve test` runs the chosen scripts with the envelope, and leaves the account unchanged."""
+    message = b"From bob Mon\nFrom: Bob <bob@example.net>\nTo: alice+news@example.org\n\nText\n"
+    script = b"""require ["fileinto", "mailbox", "envelope", "subaddress", "vacation", "duplicate"];
+        if duplicate :uniqueid "1" { stop; }
+        if envelope :detail "to" "news" { fileinto :create "News"; vacation "Away"; }
+        elsif envelope "from" "" { discard; } else { redirect "carol@example.net"; }"""
+
+    def list_actions(*options, status=ExitCode.OK):
+        result = admin.run_json("test", *options, stdin=message, status=status)
+        return sorted(each["action"] for each in result["actions"])
+
+    assert "no active script" in admin.run("test", stdin=message).stderr
+    admin.run("put", "a", "--activate", stdin=script)
+    admin.run("put", "b", stdin=b'require "include"; include "missing";')
+    before = admin.client.get_account("alice")
+    lines = admin.run("test", stdin=message).stdout.splitlines()
+    assert 'fileinto mailbox="News" create=true mailbox_missing=true' in lines
+    assert list_actions() == ["duplicate", "fileinto", "vacation"]
+    assert list_actions("--to", "alice@example.org") == ["duplicate", "redirect"]
+    assert list_actions("--to", "alice@example.org", "--from", "") == ["discard", "duplicate"]
+    assert list_actions("--name", "b", status=ExitCode.FAILED) == ["keep"]
+    (tmp_path / "discard.sieve").write_bytes("discard;".encode("utf-16"))
+    assert list_actions("--script", tmp_path / "discard.sieve") == ["discard"]
+    (tmp_path / "global.sieve").write_text('require "reject"; reject "No";')
+    config = tmp_path / "gateway.toml"
+    config.write_text(
+        'server = "h:1"\nname = "mx"\ninsecure = true\nsieve_before = ["global.sieve"]'
+    )
+    assert list_actions("--config", config) == ["reject"]
+    assert admin.client.get_account("alice") == before
