@@ -7,6 +7,7 @@ from mailraft.gateway.sieve.actions import Action, MarkDuplicate, Redirect, Reje
 from mailraft.gateway.sieve.context import Context, Envelope, MailboxInfo
 from mailraft.gateway.sieve.errors import LimitExceededError, ScriptError
 from mailraft.gateway.sieve.extensions import CAPABILITIES
+from mailraft.gateway.sieve.inclusions import check_includes
 from mailraft.gateway.sieve.interpreter import Result, compile_script, run
 from mailraft.gateway.sieve.limits import DEFAULT_LIMITS, Limits
 from mailraft.gateway.sieve.message import Message
@@ -32,6 +33,7 @@ __all__ = [
     "Settings",
     "Store",
     "Vacation",
+    "check_includes",
     "compile_script",
     "run",
 ]

@@ -8,6 +8,7 @@ from typing import Final, NoReturn, TypeVar
 from mailraft.gateway.sieve.call import Call
 from mailraft.gateway.sieve.definitions import Definition, Extension, Kind, Parameter, Subtests
 from mailraft.gateway.sieve.errors import Position, ScriptError, UnknownNameError, quote
+from mailraft.gateway.sieve.inclusions import Include
 from mailraft.gateway.sieve.limits import COMPILE_ERRORS_MAX, DEFAULT_LIMITS, Limits
 from mailraft.gateway.sieve.runtime import (
     Condition,
@@ -52,6 +53,7 @@ class Compiler:
         self.scope = Scope()
         # The commands whose blocks are being compiled, from the outermost to the innermost.
         self.enclosing: list[Call] = []
+        self.includes: list[Include] = []
         # After an `ihave` test has failed, unknown names are errors only if they are reached at run
         # time (RFC 5463 section 4).
         self.defers_unknown_names = False
@@ -89,7 +91,8 @@ class Compiler:
             first = self._errors[0]
             first.later_errors = tuple(self._errors[1:])
             raise first
-        return Script(self.script_name, body, frozenset(self._enabled - {""}), (*self._warnings,))
+        capabilities = frozenset(self._enabled - {""})
+        return Script(self.script_name, body, capabilities, (*self._warnings,), (*self.includes,))
 
     def is_supported(self, capability: str) -> bool:
         """Return whether a script can require a capability."""

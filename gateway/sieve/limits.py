@@ -5,15 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-# The compiler and the compiled script are recursive. With these three limits, the deepest script
-# stays within Python's default recursion limit.
+# The compiler and the compiled script are recursive. With this limit and the default of
+# `max_include_depth`, the deepest script stays within Python's default recursion limit.
 NESTING_MAX_DEPTH: Final = 32  # Blocks within blocks, and separately tests within tests.
-INCLUDE_MAX_DEPTH: Final = 10  # This includes the top-level script.
 ARGUMENTS_MAX: Final = 32  # Arguments of one command or test.
 
 IDENTIFIER_MAX_CHARS: Final = 32
 NUMBER_MAX: Final = 2**64 - 1
-INCLUDES_MAX: Final = 255  # Executed `include` commands per top-level script.
 VARIABLES_MAX: Final = 255  # Variable names per script, and global variables per run.
 VARIABLE_NAME_MAX_CHARS: Final = 64
 MATCH_VARIABLE_MAX_INDEX: Final = 32
@@ -39,6 +37,8 @@ class Limits:
     max_cpu_time_s: float = 1.0
     max_actions: int = 32
     max_redirects: int = 4
+    max_includes: int = 255  # Executed `include` commands per top-level script.
+    max_include_depth: int = 10  # This includes the top-level script.
     max_variable_bytes: int = 4_096  # A longer value is truncated (RFC 5229 section 6).
 
 

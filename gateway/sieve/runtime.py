@@ -11,6 +11,7 @@ from mailraft.gateway.sieve.errors import LimitExceededError
 
 if TYPE_CHECKING:
     from mailraft.gateway.sieve.context import Context
+    from mailraft.gateway.sieve.inclusions import Include
     from mailraft.gateway.sieve.message import Message
 
 # Scanning this many characters in C takes about as long as one command.
@@ -31,6 +32,7 @@ class Script:
     body: Statement
     capabilities: frozenset[str]
     warnings: tuple[str, ...] = ()
+    includes: tuple[Include, ...] = ()
 
 
 class StopExecution(Exception):

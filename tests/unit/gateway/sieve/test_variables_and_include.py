@@ -2,7 +2,7 @@
 
 import pytest
 
-from mailraft.gateway.sieve import LimitExceededError, Limits, Store
+from mailraft.gateway.sieve import LimitExceededError, Limits, ScriptError, Store, check_includes
 from sieve_scripts import (
     KEEP,
     REQUIRE_ALL,
@@ -138,3 +138,12 @@ def test_includes_cannot_multiply_the_work():
     assert "255 included scripts" in result.error.cause
     result = run_scripts('include "a";', load_script=load, limits=Limits(max_steps=1_000))
     assert "1000 steps" in result.error.cause
+
+
+def test_includes_can_be_checked_without_a_message():
+    """The check finds faults in every branch, and counts a script once however often it is used."""
+    load = make_loader(a='include "b";' * 300, b='include :once "a";', c='\ninclude "c";')
+    check_includes(compile_with_all('include "a"; include :optional "none";'), load)
+    for name, error in [("none", "main: line 1, .* does not exist"), ("c", "c: line 2, .* itself")]:
+        with pytest.raises(ScriptError, match=error):
+            check_includes(compile_with_all(f'if size :under 1 {{ include "{name}"; }}'), load)
