@@ -33,7 +33,7 @@ from mailraft.gateway.filtering.script_errors import (
 )
 from mailraft.gateway.filtering.validation import (
     check_script_size,
-    compile_in_thread,
+    validate_active_script,
     validate_script,
 )
 from mailraft.v1 import document_pb2
@@ -182,18 +182,20 @@ class AccountScripts:
             scripts.add(name, len(source))
             if activate:
                 scripts.active = name
+            if validate and scripts.active == name:
+                await self._validate_active(scripts, name, source)
             return [PutDocument(SCRIPTS_PREFIX + name, source)]
 
         await self._change(plan)
         return warnings
 
     async def activate(self, name: str) -> None:
-        """Make a script the active one. It must compile, which an imported script may not."""
+        """Make a script the active one. It and the scripts that it includes must compile."""
         check_script_name(name)
 
         async def plan(scripts: _ScriptSet) -> Sequence[DocumentChange]:
             scripts.require(name)
-            await compile_in_thread(await self.get(name), name)
+            await self._validate_active(scripts, name, await self.get(name))
             scripts.active = name
             return []
 
@@ -239,6 +241,12 @@ class AccountScripts:
             return [DeleteDocument(SCRIPTS_PREFIX + name)]
 
         await self._change(plan)
+
+    async def _validate_active(self, scripts: _ScriptSet, name: str, source: bytes) -> None:
+        async def read_script(included: str) -> bytes | None:
+            return await self.get(included) if included in scripts.sizes else None
+
+        await validate_active_script(source, name, read_script)
 
     async def _change(
         self, plan: Callable[[_ScriptSet], Awaitable[Sequence[DocumentChange] | None]]

@@ -4,13 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import codecs
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final, NamedTuple
 
 from mailraft.client import errors
 from mailraft.gateway.filtering.script_errors import InvalidScriptError, ScriptTooLargeError
-from mailraft.gateway.sieve import DEFAULT_LIMITS, Script, ScriptError, compile_script
+from mailraft.gateway.sieve import (
+    DEFAULT_LIMITS,
+    Script,
+    ScriptError,
+    check_includes,
+    compile_script,
+)
 
 SCRIPT_MAX_BYTES: Final = DEFAULT_LIMITS.max_script_bytes
 COMPILE_TIMEOUT_S: Final = 60.0  # This includes the wait for a thread.
@@ -96,10 +102,44 @@ async def compile_in_thread(source: bytes, name: str) -> Script:
     except TimeoutError:
         raise errors.OverloadedError("too many scripts are being compiled; retry later") from None
     except ScriptError as error:
-        # Roundcube marks the lines in its editor only if they appear as "NAME: line N:".
-        prefix = f"{name}: " if name else ""
-        lines = (
-            f"{prefix}line {each.line}: column {each.column}: {each.cause}"
-            for each in (error, *error.later_errors)
+        raise _convert_error(error) from None
+
+
+async def validate_active_script(
+    source: bytes, name: str, read_script: Callable[[str], Awaitable[bytes | None]]
+) -> None:
+    """Check a script that is to be active, and those that it includes (RFC 6609 section 3.1).
+
+    `read_script` returns another script of the account, or None if it does not exist. Global
+    scripts are assumed to be valid, because only a gateway has them. Raises InvalidScriptError.
+    """
+    active = await compile_in_thread(source, name)
+    if not active.includes:
+        return
+    scripts: dict[str, Script | None] = {name: active}
+    unvisited = [active]
+    while unvisited:
+        for include in unvisited.pop().includes:
+            if include.is_global or include.name in scripts:
+                continue
+            scripts[include.name] = None
+            if (included := await read_script(include.name)) is not None:
+                script = scripts[include.name] = await compile_in_thread(included, include.name)
+                unvisited.append(script)
+    empty = compile_script("")
+    try:
+        await asyncio.to_thread(
+            check_includes, active, lambda name, is_global: empty if is_global else scripts[name]
         )
-        raise InvalidScriptError("\n".join(lines)) from None
+    except ScriptError as error:
+        raise _convert_error(error) from None
+
+
+def _convert_error(error: ScriptError) -> InvalidScriptError:
+    # Roundcube marks the lines in its editor only if they appear as "NAME: line N:".
+    prefix = f"{error.script_name}: " if error.script_name else ""
+    lines = (
+        f"{prefix}line {each.line}: column {each.column}: {each.cause}"
+        for each in (error, *error.later_errors)
+    )
+    return InvalidScriptError("\n".join(lines))

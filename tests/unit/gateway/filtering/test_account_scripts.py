@@ -10,6 +10,7 @@ from mailraft.client import AsyncClient
 from mailraft.gateway.filtering import error_log, scripts
 from mailraft.gateway.filtering.error_log import ScriptFailure, append_failure, parse_failures
 from mailraft.gateway.filtering.script_errors import (
+    InvalidScriptError,
     ScriptActiveError,
     ScriptExistsError,
     ScriptNotFoundError,
@@ -76,3 +77,24 @@ def test_a_damaged_error_log_is_replaced(content):
     """Content that another client of the API wrote does not prevent recording an error."""
     failure = ScriptFailure(1, "a", "failed")
     assert parse_failures(append_failure(content, failure)) == [failure]
+
+
+async def test_the_active_script_cannot_include_a_faulty_one(node):
+    """Includes are checked when a script becomes active, so scripts can be stored in any order."""
+    async with AsyncClient(node, insecure=True) as client:
+        stored = AccountScripts(client, "alice")
+        main = b'require "include"; include :global "site";\ninclude "part";'
+        await stored.put("main", main)
+        with pytest.raises(InvalidScriptError, match=r'^main: line 2: .* "part" does not exist'):
+            await stored.activate("main")
+        await stored.put("part", b'require "include"; include "main";')
+        with pytest.raises(InvalidScriptError, match=r"^part: line 1: .* includes itself"):
+            await stored.activate("main")
+        await stored.put("part", b"keep", validate=False)
+        with pytest.raises(InvalidScriptError, match=r"^part: line 1: .* expected"):
+            await stored.activate("main")
+        await stored.put("part", b"keep;")
+        await stored.activate("main")
+        with pytest.raises(InvalidScriptError, match="includes itself"):
+            await stored.put("main", b'require "include"; include "main";')
+        assert await stored.get_active() == ("main", main)
