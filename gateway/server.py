@@ -30,6 +30,8 @@ from mailraft.gateway.imap.settings import (
     CONNECTIONS_PER_USER_MAX,
     ImapSettings,
 )
+from mailraft.gateway.learning.rspamd import RspamdEndpoint
+from mailraft.gateway.learning.service import SpamLearning
 from mailraft.gateway.lmtp.server import Lmtp
 from mailraft.gateway.managesieve import settings as managesieve_settings
 from mailraft.gateway.managesieve.server import ManageSieveServer
@@ -90,6 +92,7 @@ class GatewayOptions:
     quota_warning_percentages: Sequence[int] = PERCENTAGES
     smtp_relay: SmtpRelay | None = None  # Without a relay, Sieve scripts send no mail.
     outgoing: OutgoingPolicy | None = None
+    rspamd: RspamdEndpoint | None = None  # Without an endpoint, spam learning is disabled.
     filtering: FilterOptions | None = None
     managesieve: str = ""  # This listener offers STARTTLS.
     managesieve_plain_login: bool = False
@@ -115,6 +118,7 @@ class Gateway:
         self._readiness = ReadinessProbe(mail)
         self._monitor_task: asyncio.Task[None] | None = None
         self._imap: ImapServer | None = None
+        self._learning: SpamLearning | None = None
         self._metrics = GatewayMetrics(options.registry)
         self._spools = SpoolBudget(options.mails_max)  # LMTP and APPEND share one budget.
         self._filtering = options.filtering or FilterOptions(options.name)
@@ -142,7 +146,10 @@ class Gateway:
             connections_per_address_max=options.imap_connections_per_address_max,
         )
         spools = self._spools
-        imap = ImapServer(self._client, logins, settings, self._metrics, spools=spools)
+        if options.rspamd is not None:
+            self._learning = SpamLearning(self._client, self._queue, options.rspamd, self._metrics)
+        lessons = self._learning.recorder if self._learning else None
+        imap = ImapServer(self._client, logins, settings, self._metrics, spools, lessons=lessons)
         self._imap = imap
         if options.imaps and tls is not None:
             bound_addresses["imaps"] = await self._listen("imaps", options.imaps, imap.serve, tls)
@@ -220,6 +227,8 @@ class Gateway:
                 task.cancel()
             await asyncio.wait(tasks)
         await queue_stopped
+        if self._learning is not None:
+            await self._learning.close()
         self._filter.close()
         if self._imap is not None:
             await self._imap.close()

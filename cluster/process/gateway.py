@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping
 from datetime import UTC
+from importlib.util import find_spec
 from zoneinfo import ZoneInfo
 
 from mailraft.client import AsyncClient, metrics
@@ -18,6 +19,7 @@ from mailraft.gateway.filtering.global_scripts import (
     GlobalScriptSources,
 )
 from mailraft.gateway.filtering.options import FilterOptions
+from mailraft.gateway.learning.rspamd import RspamdEndpoint
 from mailraft.gateway.outgoing.mail import OutgoingPolicy
 from mailraft.gateway.outgoing.smtp import SmtpRelay
 from mailraft.gateway.server import Gateway, GatewayOptions
@@ -83,6 +85,7 @@ class GatewayProcess:
             default_mailboxes=settings.default_mailboxes,
             mails_max=settings.mails_max,
             audit=self._audit_login,
+            rspamd=load_rspamd_endpoint(settings),
             smtp_relay=_build_relay(settings),
             outgoing=_build_outgoing_policy(settings),
             filtering=load_filter_options(settings, log_key),
@@ -146,6 +149,31 @@ def load_filter_options(settings: GatewaySettings, log_key: bytes = b"") -> Filt
         Limits(max_redirects=settings.sieve_redirects_max),
         log_name=lambda account_id: pseudonymize(account_id, log_key),
     )
+
+
+def load_rspamd_endpoint(settings: GatewaySettings) -> RspamdEndpoint | None:
+    """Return the address and password of rspamd, or None if spam learning is disabled.
+
+    Raises SettingsError if the password cannot be read or aiohttp is not installed.
+    """
+    if not settings.rspamd_url:
+        return None
+    if find_spec("aiohttp") is None:
+        raise SettingsError(
+            "bad setting rspamd_url: spam learning needs aiohttp", "pip install 'mailraft[rspamd]'"
+        )
+    if (path := settings.rspamd_password_file) is None:
+        return RspamdEndpoint(settings.rspamd_url)
+    problem = f"bad setting rspamd_password_file: {path}"
+    try:
+        password = path.read_text(encoding="utf-8-sig").rstrip("\n")
+    except OSError as error:
+        raise SettingsError(f"{problem}: {error.strerror}") from error
+    except UnicodeDecodeError:
+        raise SettingsError(f"{problem} is not UTF-8") from None
+    if not password or not password.isprintable():
+        raise SettingsError(f"{problem} must contain one line with the password")
+    return RspamdEndpoint(settings.rspamd_url, password)
 
 
 def _build_relay(settings: GatewaySettings) -> SmtpRelay | None:

@@ -15,6 +15,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Literal, Self, TypeVar
+from urllib.parse import urlsplit
 from zoneinfo import ZoneInfo
 
 from pydantic import AfterValidator, Field, ValidationError, model_validator
@@ -46,6 +47,18 @@ def _validate_domain(domain: str) -> str:
     if not _DOMAIN.fullmatch(domain):
         raise ValueError('each entry must be one domain, as in ["example.org", "example.com"]')
     return domain
+
+
+def _validate_rspamd_url(url: str) -> str:
+    if not url or url.startswith("/"):
+        return url
+    parts = urlsplit(url)
+    if parts.username is not None:
+        raise ValueError("must not contain a password; use rspamd_password_file")
+    is_http = parts.scheme in ("http", "https") and parts.hostname and parts.port != 0
+    if not is_http or parts.query or parts.fragment:
+        raise ValueError("must be a URL such as http://127.0.0.1:11334, or a Unix socket path")
+    return url
 
 
 def _validate_mail_address(address: str) -> str:
@@ -412,6 +425,14 @@ class GatewaySettings(ProcessSettings):
     """Name the author of a message in the To field of a vacation reply, even if the envelope sender
     is another address, as it is after a rewrite by SRS.
     """
+    rspamd_url: Annotated[str, AfterValidator(_validate_rspamd_url)] = ""
+    """URL or Unix socket path of rspamd's controller, such as http://127.0.0.1:11334.
+
+    Messages that users move into or out of Junk are posted to it. If empty, spam learning is
+    disabled. It requires the extra `rspamd`.
+    """
+    rspamd_password_file: Path | None = None
+    """File with the `enable_password` of rspamd's controller, if it requires one."""
     mails_max: int = Field(default=32, ge=1)
     """Maximum number of incoming messages (LMTP and APPEND) that are written to the store at the
     same time. Others wait in memory (128 MiB in total) or in temporary files in TMPDIR."""
@@ -445,6 +466,12 @@ class GatewaySettings(ProcessSettings):
         for name in ("postfix_maps_address", "postfix_policy_address"):
             if getattr(self, name) and not self.domains:
                 raise ValueError(f"domains: required if {name} is set")
+        return self
+
+    @model_validator(mode="after")
+    def _rspamd_password_needs_url(self) -> Self:
+        if self.rspamd_password_file is not None and not self.rspamd_url:
+            raise ValueError("rspamd_url: required if rspamd_password_file is set")
         return self
 
     @model_validator(mode="after")

@@ -83,6 +83,13 @@ class GatewayMetrics:
             "kind",
             "outcome",
         )
+        self.lessons = create_counter(
+            "spam_lessons",
+            "Spam lessons by verdict (spam or ham) and outcome: queued or not_queued, and later "
+            "learned, already_learned, declined, too_large, unreadable or expired.",
+            "verdict",
+            "outcome",
+        )
         self.queue_takeovers = create_counter(
             "queue_takeovers",
             "Attempts that were repeated because their claim had expired. Each may be a duplicate.",

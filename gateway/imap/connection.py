@@ -36,6 +36,7 @@ from mailraft.gateway.imap.untagged import MailboxSession
 
 if TYPE_CHECKING:
     from mailraft.gateway.auth.logins import Authenticator
+    from mailraft.gateway.learning.recorder import LessonRecorder
 
 T = TypeVar("T")
 Handler = Callable[["ImapConnection", Any], Awaitable[str]]
@@ -72,6 +73,7 @@ class ImapServerState:
     per_address: ConnectionLimit
     unauthenticated: ConnectionLimit
     spools: SpoolBudget
+    lessons: LessonRecorder | None  # This is None if spam learning is disabled.
     # This holds the keywords in use in each selected mailbox, by account incarnation and mailbox.
     keywords: WeakValueDictionary[tuple[str, MailboxKey], set[str]] = field(
         default_factory=WeakValueDictionary

@@ -18,6 +18,7 @@ from mailraft.gateway.imap.errors import NoError
 from mailraft.gateway.imap.mailbox.indexes import MailboxIndexCache
 from mailraft.gateway.imap.mailbox.recent import RecentTracker
 from mailraft.gateway.imap.settings import ImapSettings
+from mailraft.gateway.learning.recorder import LessonRecorder
 
 
 def _create_limit(maximum: int, description: str) -> ConnectionLimit:
@@ -37,6 +38,8 @@ class ImapServer:
         settings: ImapSettings,
         metrics: GatewayMetrics | None = None,
         spools: SpoolBudget | None = None,
+        *,
+        lessons: LessonRecorder | None = None,
     ) -> None:
         metrics = metrics or GatewayMetrics()
         indexes = MailboxIndexCache(settings.cache_bytes)
@@ -53,6 +56,7 @@ class ImapServer:
             _create_limit(settings.connections_per_address_max, "connections from this address"),
             _create_limit(settings.connections_per_address_max, "pending logins from this address"),
             spools or SpoolBudget(),
+            lessons,
         )
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

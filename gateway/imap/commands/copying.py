@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from mailraft.client import MailboxRole, MailraftError, errors
+from mailraft.client.paths import SEPARATOR
 from mailraft.gateway.common.retry import is_definite_failure, write_once
 from mailraft.gateway.imap.errors import NoError
 from mailraft.gateway.imap.grammar import commands as c
@@ -140,6 +141,15 @@ async def _handle_copy_or_move(connection: ImapConnection, command: c.CopyComman
         connection, await folders.find(mail, account, command.mailbox, "TRYCREATE")
     )
     try:
+        if lessons := connection.shared.lessons:
+            await lessons.record_transfer(
+                account,
+                connection.incarnation,
+                selected.split_for_writes(ranges),
+                selected.mailbox_id,
+                transfer.target,
+                command.mailbox.split(SEPARATOR),
+            )
         if command.move:
             return await _move(transfer, ranges)
         return await _copy(transfer, ranges, command.numbers.by_uid)

@@ -1,0 +1,105 @@
+"""The client of rspamd's controller, which accepts lessons at /learnspam and /learnham."""
+
+from __future__ import annotations
+
+import io
+import json
+from dataclasses import dataclass, field
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Final, Literal
+
+from mailraft.gateway.learning.lessons import Verdict
+from mailraft.gateway.queue.handler import ServiceDownError, TemporaryError
+
+if TYPE_CHECKING:
+    import aiohttp
+
+_RESPONSE_MAX_BYTES: Final = 1024
+# Any other client error concerns the URL or the password, and so all lessons.
+_MESSAGE_ERRORS: Final = (HTTPStatus.BAD_REQUEST, HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
+
+LearningResult = Literal["learned", "already_learned", "declined"]
+
+
+@dataclass(frozen=True, slots=True)
+class RspamdEndpoint:
+    """The URL or Unix socket path of rspamd's controller, and its `enable_password`.
+
+    The timeout is shorter than the margin of a claim on a queue entry, so that a request ends
+    before another gateway can take the entry over.
+    """
+
+    url: str
+    password: str = field(default="", repr=False)
+    timeout_s: float = 12.0
+
+
+class RspamdClient:
+    """Posts messages to rspamd. The constructor raises ImportError if aiohttp is missing."""
+
+    def __init__(self, endpoint: RspamdEndpoint) -> None:
+        import aiohttp  # noqa: PLC0415  # It is an optional dependency.
+
+        is_socket = endpoint.url.startswith("/")
+        self._base_url = "http://localhost" if is_socket else endpoint.url.rstrip("/")
+        self._errors = (aiohttp.ClientError, OSError)
+        self._session = aiohttp.ClientSession(
+            connector=aiohttp.UnixConnector(endpoint.url) if is_socket else None,
+            headers={"Password": endpoint.password} if endpoint.password else None,
+            timeout=aiohttp.ClientTimeout(total=endpoint.timeout_s),
+        )
+
+    async def close(self) -> None:
+        """Close the connections."""
+        await self._session.close()
+
+    async def learn(self, verdict: Verdict, message: bytes) -> tuple[LearningResult, str]:
+        """Post a message, and return the result and rspamd's explanation.
+
+        Raises ServiceDownError if no lesson could succeed now, and TemporaryError if the failure
+        may be caused by this message.
+        """
+        try:
+            # A redirect would send the password and the message to another server.
+            async with self._session.post(
+                f"{self._base_url}/learn{verdict}", data=io.BytesIO(message), allow_redirects=False
+            ) as response:
+                body = await _read_start(response)
+        except TimeoutError:
+            raise TemporaryError("rspamd has not responded in time") from None
+        except self._errors as error:
+            # The representation of an aiohttp error includes the header with the password.
+            reason = f"{type(error).__name__}: {error}"
+            raise ServiceDownError(f"the request to rspamd has failed: {reason}") from None
+        return _interpret(response.status, response.reason or "", body)
+
+
+async def _read_start(response: aiohttp.ClientResponse) -> bytes:
+    body = b""
+    while len(body) < _RESPONSE_MAX_BYTES and (
+        chunk := await response.content.read(_RESPONSE_MAX_BYTES - len(body))
+    ):
+        body += chunk
+    return body
+
+
+def _interpret(status: int, reason: str, body: bytes) -> tuple[LearningResult, str]:
+    try:
+        members = json.loads(body)
+    except (ValueError, RecursionError):
+        members = None
+    members = members if isinstance(members, dict) else {}
+    detail = f"{status} {members.get('error', reason)}"
+    if status == HTTPStatus.OK and members.get("success"):
+        return "learned", detail
+    if status == HTTPStatus.ALREADY_REPORTED or "already learned" in detail:
+        return "already_learned", detail
+    # rspamd also uses 404 to decline a message, but its response to a wrong path is not JSON.
+    is_declined = status == HTTPStatus.NOT_FOUND and "error" in members
+    if is_declined or status == HTTPStatus.NO_CONTENT or status in _MESSAGE_ERRORS:
+        return "declined", detail
+    if status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+        raise TemporaryError(f"rspamd has responded with {detail}")
+    raise ServiceDownError(
+        f"rspamd has responded with {detail}; check rspamd_url and rspamd_password_file"
+    )
