@@ -11,12 +11,18 @@ from google.protobuf.message import DecodeError
 from mailraft.cluster.backup.format.chunks import decode_rows
 from mailraft.cluster.backup.format.envelope import DamagedBackupError
 from mailraft.cluster.backup.format.manifest import ShardBackup
-from mailraft.cluster.backup.restoring.account import iter_account_ids, read_account, read_body
+from mailraft.cluster.backup.restoring.account import (
+    iter_account_ids,
+    read_account,
+    read_body,
+    read_document,
+)
 from mailraft.cluster.backup.restoring.replay import RestoredShard
 from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.common.interfaces import Entry, EntryKind
 from mailraft.node.engine import keys
 from mailraft.node.engine.snapshot import BODY_FAMILY, SnapshotPack
+from mailraft.node.mailstore.queries.documents import scan_documents
 from mailraft.wire import bodies
 
 # The number of affected accounts to list by name; the rest are only counted.
@@ -85,7 +91,7 @@ def find_unreadable(shard: RestoredShard, above: int = 0) -> Iterator[str]:
         try:
             if not _is_intact(shard, account_id, bad):
                 affected.append(account_id)
-        except DecodeError as error:
+        except (DecodeError, DamagedBackupError) as error:
             yield f"account {account_id!r} cannot be read: {error}"
     if bad or affected:
         names = ", ".join(
@@ -102,10 +108,12 @@ def find_unreadable(shard: RestoredShard, above: int = 0) -> Iterator[str]:
 
 def _is_intact(shard: RestoredShard, account_id: str, bad: set[tuple[int, int]]) -> bool:
     """Return whether every message of the account has an undamaged body with the right hash and
-    size.
+    size. Raises DamagedBackupError if one of its documents cannot be read.
     """
     account = read_account(shard, account_id)
     assert account is not None, "the account was just listed"
+    for name, record in scan_documents(shard.view, account_id, shard.clock_ms):
+        read_document(account, name, record)
     for message in account.messages:
         position = message.body.index, message.body.ordinal
         row = shard.view.get(keys.blob(*position))

@@ -17,6 +17,7 @@ from mailraft.client import AsyncClient, Consistency, MailboxRole, NewMessage
 from mailraft.client.calls import INBOX_ID
 from mailraft.cluster.errors import ClusterError
 from mailraft.cluster.ops.alias_references import AliasChange
+from mailraft.cluster.ops.rename_documents import DocumentCopy
 from mailraft.cluster.progress import ProgressBar
 from mailraft.v1 import common_pb2, mailbox_pb2, message_pb2
 from mailraft.wire import errors
@@ -25,6 +26,7 @@ from mailraft.wire.limits import PAGE_SIZE_MAX
 BATCH_MESSAGES_MAX, BATCH_MAX_BYTES = 50, 1024 * 1024
 # The maximum number of catch-up rounds for an account that keeps changing.
 CATCH_UP_ROUNDS_MAX = 1_000
+SENDING_POLL_S = 0.5  # The pause between rounds while a gateway sends a queued mail.
 UID_VALIDITY_LEAD_MAX = 1_000_000
 _MAILBOX, _MESSAGE = common_pb2.OBJECT_TYPE_MAILBOX, common_pb2.OBJECT_TYPE_MESSAGE
 _EPOCH = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
@@ -58,19 +60,28 @@ class AccountRename:
         self._operator, self._plan_aliases = operator, plan_aliases
         self._mailboxes: dict[str, str] = {}  # Maps old mailbox IDs to new ones.
         self._messages: dict[str, str] = {}
+        self._blobs: dict[str, str] = {}
         self._hashes: dict[str, str] = {}
+        self._documents: DocumentCopy | None = None
         self._created = self._deleting = False
         self.alias_changes: list[AliasChange] = []
+        self.notes: list[str] = []
 
     def describe_interruption(self) -> str:
         """Return what a failed run has left behind, or "" if it has changed nothing."""
         if not self._created:
             return ""
         if self._deleting:
-            return (
+            text = (
                 f"{self._new} is a complete copy, but {self._old} may still exist: "
                 f"do not delete {self._new}, and check its quota"
             )
+            if self._documents is not None and (count := self._documents.queued_mails):
+                text += (
+                    f"; its {count} queued mails are sent within an hour, and are duplicates if "
+                    f"{self._old} exists"
+                )
+            return text
         text = f"{self._old} is unchanged, and {self._new} is an unfinished copy"
         if names := ", ".join(each.holder.name for each in self.alias_changes):
             text += f"; these aliases deliver to the copy, so keep its new mail: {names}"
@@ -84,7 +95,7 @@ class AccountRename:
         account = await self._client.get_account(self._old, consistency=Consistency.LINEARIZABLE)
         self._client = self._client.for_incarnation(self._old, account.incarnation)
         self._operator = self._operator.for_incarnation(self._old, account.incarnation)
-        await self._client.create_account(
+        created = await self._client.create_account(
             self._new,
             max_bytes=0,  # The default quota could be too small for the copy.
             attributes=account.attributes,
@@ -95,27 +106,43 @@ class AccountRename:
             self._old, page_size=1, consistency=Consistency.LINEARIZABLE
         )
         state = first_page.state
+        # The scripts come first, because mail for the new name may arrive from now on.
+        documents = self._documents = DocumentCopy(self._client, self._old, created, state)
+        await documents.catch_up()
         await self._copy_mailboxes()
         for mailbox_id in list(self._mailboxes):
             # The mailbox was deleted in the meantime.
             with contextlib.suppress(errors.MailboxNotFoundError):
                 await self._copy_all(mailbox_id)
         state = await self._catch_up(state)
+        await documents.catch_up()
         # The aliases move while both accounts exist, so that their mail never bounces.
         for change in await self._plan_aliases():
             self.alias_changes.append(change)
             await change.apply(self._client)
         for _ in range(CATCH_UP_ROUNDS_MAX):
             state = await self._catch_up(state)
+            await documents.catch_up()
+            if documents.is_sending():
+                await asyncio.sleep(SENDING_POLL_S)
+                continue
+            await documents.transfer_lessons(self._blobs)
             account = await self._client.get_account(self._old)
             # A password change does not advance the state, so passwords are copied last.
             await self._copy_passwords()
             self._deleting = True
+            await documents.schedule_fallback()
             try:
                 await self._client.delete_account(self._old, force=True, if_in_state=state)
             except errors.StateMismatchError:
+                await documents.cancel_fallback()
                 self._deleting = False
                 continue
+            await documents.release()
+            if count := documents.untransferred_lessons:
+                self.notes.append(
+                    f"{count} pending spam lessons for expunged messages were dropped"
+                )
             # The quota comes last, because the old account may have exceeded it.
             await self._client.update_account(
                 self._new,
@@ -245,6 +272,7 @@ class AccountRename:
         )
         for (each, _), appended in zip(new, created, strict=True):
             self._messages[each.id] = appended.message_id
+            self._blobs[each.blob_id] = appended.blob_id
             memberships = {
                 self._mailboxes.get(item.mailbox_id): item.deleted for item in each.memberships
             }

@@ -1,4 +1,4 @@
-"""Reads an account's record, mailboxes and messages from a restored shard."""
+"""Reads an account's record, mailboxes, messages and documents from a restored shard."""
 
 from __future__ import annotations
 
@@ -61,6 +61,15 @@ def _read_part(shard: RestoredShard, part: record_pb2.BlobPart) -> bytes:
         return bodies.decode(compressed, part.size_bytes)
     except bodies.BodyCorruptError as error:
         raise DamagedBackupError(f"body {part.index}-{part.ordinal}: {error}") from error
+
+
+def read_document(snapshot: AccountSnapshot, name: str, record: record_pb2.DocumentRecord) -> bytes:
+    """Return the content of a document of the account. Raises DamagedBackupError."""
+    prefix = keys.account_prefix(compute_slot(snapshot.account_id), snapshot.account_id.encode())
+    content = snapshot.shard.view.get(keys.document_content(prefix, name))
+    if content is None or len(content) != record.size_bytes:
+        raise DamagedBackupError(f"document {name!r} is missing or has the wrong size")
+    return content
 
 
 def read_account(shard: RestoredShard, account_id: str) -> AccountSnapshot | None:

@@ -53,6 +53,8 @@ class AccountRestoreResult:
     # How restored mailboxes differ from the snapshot.
     notes: list[str] = field(default_factory=list)
     damaged: list[str] = field(default_factory=list)  # Messages that are damaged in the backup.
+    documents: int = 0  # Documents, such as Sieve scripts, that were written or deleted.
+    requeued: int = 0  # Outgoing mails that were queued again.
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +65,7 @@ class RestorePolicy:
     keep: bool  # Keep messages and mailboxes that are not in the snapshot.
     stay_deleted: bool = False  # Do not restore messages that users have expunged since.
     keep_later_changes: bool = False  # Keep later changes to a message's keywords and mailboxes.
+    requeue: bool = False  # Send the outgoing mail that was queued in the snapshot.
 
 
 @dataclass(slots=True)

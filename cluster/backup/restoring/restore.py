@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
@@ -29,6 +29,7 @@ from mailraft.cluster.backup.restoring.account_writer import (
 )
 from mailraft.cluster.backup.restoring.base_backups import NotArchivedError
 from mailraft.cluster.backup.restoring.contents import AccountContents
+from mailraft.cluster.backup.restoring.documents import DocumentWriter
 from mailraft.cluster.backup.restoring.logins import restore_aliases, restore_passwords
 from mailraft.cluster.backup.restoring.replay import RestoredShard, reconstruct_shard
 from mailraft.cluster.errors import ClusterError, ExitCode
@@ -67,6 +68,8 @@ class ClusterRestoreResult:
     damaged: list[str] = field(default_factory=list)  # Messages that are damaged in the backup.
     # Accounts that were not completed, with reasons.
     failed: list[str] = field(default_factory=list)
+    documents: int = 0  # Documents, such as Sieve scripts, that were written.
+    requeued: int = 0  # Outgoing mails that were queued again.
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,6 +94,7 @@ async def restore_account(
     into: str = "",
     keep_new: bool = False,
     before_recovery: bool = False,
+    requeue: bool = False,
     dry_run: bool = False,
     scratch_directory: Path | None = None,
     on_progress: ProgressCallback = lambda _: None,
@@ -100,7 +104,8 @@ async def restore_account(
     An in-place restore expunges later messages unless `keep_new` is set. The contents of a
     different account, or of a different incarnation of this one, are kept. In another cluster, the
     account starts a new incarnation (docs/decisions/0012). With `before_recovery`, only the data
-    lost in the shard's last forced recovery is restored.
+    lost in the shard's last forced recovery is restored. With `requeue`, the outgoing mail that was
+    queued at that time is sent, although it may have been sent since.
 
     Raises AccountAbsentAtTimeError, NotArchivedError, DamagedBackupError or MailraftError.
     """
@@ -125,9 +130,8 @@ async def restore_account(
         same_cluster = target.map.cluster_id == cluster_id
         live = await _find_account(target.client, name)
         if live is None and dry_run:
-            return AccountRestoreResult(
-                name, len(snapshot.mailboxes), len(snapshot.messages), len(snapshot.messages)
-            )
+            policy = RestorePolicy(same_account=False, keep=True, requeue=requeue)
+            return await _preview(target, snapshot, name, policy)
         if live is None:
             await _create(target, snapshot, name, above_earlier=not same_cluster)
             if name == account_id:
@@ -140,6 +144,7 @@ async def restore_account(
             keep=keep_new or before_recovery or not same,
             stay_deleted=before_recovery,
             keep_later_changes=before_recovery,
+            requeue=requeue,
         )
         return await _write(
             target, snapshot, name, policy, dry_run=dry_run, on_progress=on_progress
@@ -153,6 +158,7 @@ async def restore_cluster(
     *,
     at_ms: int | None = None,
     backup: str = "",
+    requeue: bool = False,
     dry_run: bool = False,
     scratch_directory: Path | None = None,
     on_progress: ProgressCallback = lambda _: None,
@@ -167,6 +173,7 @@ async def restore_cluster(
     if not dry_run:
         await target.nodes.check_restore_support()
     totals = ClusterRestoreResult()
+    policy = RestorePolicy(same_account=False, keep=True, stay_deleted=True, requeue=requeue)
     for group in [shard.group for shard in _find_newest_backup(store, cluster_id).shards]:
         with reconstruct_shard(
             store,
@@ -177,7 +184,9 @@ async def restore_cluster(
             scratch_directory=scratch_directory,
             on_progress=on_progress,
         ) as shard:
-            await _restore_shard(target, shard, totals, dry_run=dry_run, on_progress=on_progress)
+            await _restore_shard(
+                target, shard, policy, totals, dry_run=dry_run, on_progress=on_progress
+            )
             totals.shards += 1
             totals.clock_ms = max(totals.clock_ms, shard.clock_ms)
     return totals
@@ -214,6 +223,7 @@ def read_settings(
 async def _restore_shard(
     target: RestoreTarget,
     shard: RestoredShard,
+    policy: RestorePolicy,
     totals: ClusterRestoreResult,
     *,
     dry_run: bool,
@@ -225,7 +235,9 @@ async def _restore_shard(
         try:
             _add_to_totals(
                 totals,
-                await _restore_one(target, snapshot, dry_run=dry_run, on_progress=on_progress),
+                await _restore_one(
+                    target, snapshot, policy, dry_run=dry_run, on_progress=on_progress
+                ),
             )
         # New mail used up the quota; continue with the other accounts.
         except errors.OverQuotaError as error:
@@ -241,23 +253,30 @@ async def _restore_shard(
 async def _restore_one(
     target: RestoreTarget,
     snapshot: AccountSnapshot,
+    policy: RestorePolicy,
     *,
     dry_run: bool,
     on_progress: ProgressCallback,
 ) -> AccountRestoreResult:
     if dry_run:
-        size_bytes = sum(each.size_bytes for each in snapshot.messages)
-        count = len(snapshot.messages)
-        return AccountRestoreResult(
-            snapshot.account_id, len(snapshot.mailboxes), count, count, new_bytes=size_bytes
-        )
+        return await _preview(target, snapshot, snapshot.account_id, policy)
     if await _find_account(target.client, snapshot.account_id) is None:
         await _create(target, snapshot, snapshot.account_id, above_earlier=True)
     await restore_passwords(target.client, snapshot.shard, snapshot.account_id)
-    policy = RestorePolicy(same_account=False, keep=True, stay_deleted=True)
     return await _write(
         target, snapshot, snapshot.account_id, policy, dry_run=False, on_progress=on_progress
     )
+
+
+async def _preview(
+    target: RestoreTarget, snapshot: AccountSnapshot, name: str, policy: RestorePolicy
+) -> AccountRestoreResult:
+    """Return what a restore into a new account would write."""
+    size_bytes = sum(each.size_bytes for each in snapshot.messages)
+    count = len(snapshot.messages)
+    result = AccountRestoreResult(name, len(snapshot.mailboxes), count, count, new_bytes=size_bytes)
+    await DocumentWriter(target.client, snapshot, policy, result).write(dry_run=True, exists=False)
+    return result
 
 
 async def _write(
@@ -269,10 +288,15 @@ async def _write(
     dry_run: bool,
     on_progress: ProgressCallback,
 ) -> AccountRestoreResult:
+    # The documents come first, so that mail that arrives during a long restore is filtered.
+    first = AccountRestoreResult(name)
+    await DocumentWriter(target.client, snapshot, policy, first).write(dry_run=dry_run)
     fetch_hashes = partial(target.nodes.fetch_contents, _find_shard(target.map, name), name)
     contents = AccountContents(target.client, name, fetch_hashes)
     writer = AccountWriter(target.client, snapshot, name, policy, contents, on_progress=on_progress)
-    return await writer.write(dry_run=dry_run)
+    result = await writer.write(dry_run=dry_run)
+    notes = [*result.notes, *first.notes]
+    return replace(result, documents=first.documents, requeued=first.requeued, notes=notes)
 
 
 def _add_to_totals(totals: ClusterRestoreResult, result: AccountRestoreResult) -> None:
@@ -284,6 +308,8 @@ def _add_to_totals(totals: ClusterRestoreResult, result: AccountRestoreResult) -
     totals.deleted += result.deleted
     totals.notes += [f"{result.account_id}: {each}" for each in result.notes]
     totals.damaged += result.damaged
+    totals.documents += result.documents
+    totals.requeued += result.requeued
 
 
 async def _find_account(client: AsyncClient, account_id: str) -> account_pb2.Account | None:

@@ -45,6 +45,14 @@ AtOption = Annotated[
         show_default=False,
     ),
 ]
+RequeueOption = Annotated[
+    bool,
+    typer.Option(
+        "--requeue",
+        help="Send the redirects and replies that were in the queue at the restored time. Their "
+        "recipients may have received them already.",
+    ),
+]
 
 
 @app.command("account")
@@ -70,6 +78,7 @@ async def restore_account(
             help="Restore only the data that `mailraft unsafe recover` lost.",
         ),
     ] = False,
+    requeue: RequeueOption = False,
     of: ClusterIdOption = "",
     scratch: ScratchOption = None,
     dry_run: DryRunOption = False,
@@ -100,6 +109,7 @@ async def restore_account(
                 into=into,
                 keep_new=keep_new,
                 before_recovery=before_recovery,
+                requeue=requeue,
                 dry_run=dry_run,
                 scratch_directory=scratch,
                 on_progress=bar.advance,
@@ -109,6 +119,7 @@ async def restore_account(
         f" changed={result.changed} expunged={result.expunged} kept={result.kept}"
         f" mailboxes={result.mailboxes}"
     )
+    line += _format_document_counts(result.documents, result.requeued)
     if result.left:
         line += (
             f" left={len(result.left)} (newer mailboxes that were kept because they received mail)"
@@ -128,6 +139,7 @@ async def restore_cluster(
     backup: Annotated[
         str, typer.Option("--backup", metavar="ID", help="Start from this backup.")
     ] = "",
+    requeue: RequeueOption = False,
     of: ClusterIdOption = "",
     scratch: ScratchOption = None,
     dry_run: DryRunOption = False,
@@ -158,6 +170,7 @@ async def restore_cluster(
                 target,
                 at_ms=at,
                 backup=backup,
+                requeue=requeue,
                 dry_run=dry_run,
                 scratch_directory=scratch,
                 on_progress=bar.advance,
@@ -166,10 +179,17 @@ async def restore_cluster(
         f"restored shards={result.shards} accounts={result.accounts} messages={result.messages} "
         f"appended={result.appended} kept={result.kept} deleted={result.deleted} "
         f"bytes={format_size(result.new_bytes)} newest={format_time(result.clock_ms)} "
-        f"settings={','.join(changed) or 'unchanged'} in {time.monotonic() - start_s:.1f} s"
+        f"settings={','.join(changed) or 'unchanged'}"
+        f"{_format_document_counts(result.documents, result.requeued)} "
+        f"in {time.monotonic() - start_s:.1f} s"
     )
     session.print_result(line, {**asdict(result), "settings": changed}, dry=dry_run)
     _report_problems(session, result.notes, [*result.failed, *result.damaged])
+
+
+def _format_document_counts(documents: int, requeued: int) -> str:
+    counts = {"documents": documents, "requeued": requeued}
+    return "".join(f" {name}={count}" for name, count in counts.items() if count)
 
 
 def _report_problems(session: CommandSession, notes: list[str], problems: list[str]) -> None:

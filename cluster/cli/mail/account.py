@@ -171,10 +171,10 @@ async def rename(
 ) -> None:
     """Rename an account.
 
-    Mailboxes, messages, flags, dates, quota and passwords are copied, but expunged messages are
-    not. Aliases are updated to the new name. The old account stays online until the copy is
-    complete, and is then deleted. Mail clients must download the mail again. Copying passwords
-    requires the admin certificate.
+    Mailboxes, messages, flags, dates, quota, passwords, Sieve scripts and queued outgoing mail are
+    copied, but expunged messages are not. Aliases are updated to the new name. The old account
+    stays online until the copy is complete, and is then deleted. Mail clients must download the
+    mail again. Copying passwords requires the admin certificate.
 
     Example: mailraft account rename alice alice.miller
     """
@@ -202,6 +202,8 @@ async def rename(
                     print_text(status, err=True)
                 raise
         changes = renaming.alias_changes
+        for note in renaming.notes:
+            print_text(note, err=True)
     document = {"account": new, "before": account, "messages": count}
     session.print_result(
         f"renamed {account}→{new} messages={count}",
