@@ -62,7 +62,8 @@ async def export(
 
     Messages are written byte for byte as they were delivered. Flags and dates are stored where
     other programs expect them, and index.jsonl holds all metadata of each message. Damaged messages
-    are skipped and listed, and the exit status is then 1.
+    are skipped and listed, and the exit status is then 1. Sieve scripts are written as Dovecot
+    stores them.
 
     Example: mailraft mail export alice backup --format mbox
     """
@@ -111,6 +112,8 @@ def _print_reports(
                 print_text(
                     f"skipped {name}: {each}" if per_account else f"skipped {each}", err=True
                 )
+            if report.scripts:
+                print_text(f"{name}: exported {report.scripts} Sieve scripts", err=True)
             for each in report.notes:
                 print_text(f"{name}: {each}", err=True)
     headers = ("ACCOUNT", "FOUND", "EXPORTED", "BEFORE", "CHANGED", "REMOVED", "SKIPPED")

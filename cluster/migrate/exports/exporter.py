@@ -59,6 +59,8 @@ class ExportReport:
     removed: int = 0
     skipped: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
+    scripts: int = 0  # The Sieve scripts that the export holds.
+    documents: int = 0  # The other documents that the export holds.
 
 
 class Exporter:
@@ -89,10 +91,11 @@ class Exporter:
         finally:
             self._target.close()
         self._report.changed, self._report.removed = self._target.changed, self._target.removed
-        self._report.notes = self._target.notes
+        self._report.notes += self._target.notes
         return self._report
 
     async def _run(self) -> None:
+        from mailraft.cluster.migrate.exports.documents import DocumentExporter
         from mailraft.gateway.common.keywords import KeywordSpellings
 
         account = await self._client.get_account(self._account)
@@ -133,6 +136,9 @@ class Exporter:
         if subscribed <= {(INBOX,)}:
             subscribed = set(paths.values())
         self._target.finish(sorted(subscribed), whole=not self._mailbox)
+        if not self._mailbox:
+            directory, layout = self._target.directory, self._target.document_layout
+            await DocumentExporter(directory, layout, self._report).run(self._client, account)
 
     async def _check_owner(self, account: account_pb2.Account) -> None:
         """Raise SettingsError if the export target contains mail of a different account."""

@@ -11,6 +11,7 @@ from pathlib import Path
 from mailraft.cluster import private_files
 from mailraft.cluster.migrate import files as mailfiles
 from mailraft.cluster.migrate.corpus import MESSAGE_SUFFIX
+from mailraft.cluster.migrate.document_files import MAILDIR_LAYOUT
 from mailraft.cluster.migrate.exports.target import ExportTarget
 from mailraft.cluster.migrate.files import IndexEntry
 from mailraft.cluster.migrate.sources import maildir
@@ -81,6 +82,8 @@ class MaildirTarget(EmlTarget):
     Software that opens a Maildir renames its files, so files are identified by the unique prefix of
     their names.
     """
+
+    document_layout = MAILDIR_LAYOUT
 
     def _read(self) -> list[IndexEntry]:
         entries = super()._read()

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from mailraft.cluster import private_files
 from mailraft.cluster.errors import SettingsError
+from mailraft.cluster.migrate.document_files import HIDDEN_LAYOUT
 from mailraft.cluster.migrate.files import (
     HIDDEN_INDEX_NAME,
     INDEX_NAME,
@@ -31,6 +32,7 @@ class ExportTarget(ABC):
     """
 
     index_name = INDEX_NAME
+    document_layout = HIDDEN_LAYOUT
 
     def __init__(self, directory: Path) -> None:
         """Create or open the export directory, lock it and read its index.

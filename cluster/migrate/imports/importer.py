@@ -11,16 +11,19 @@ import threading
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, field, replace
 from functools import partial
+from pathlib import Path
 
 from mailraft.client import AsyncClient
 from mailraft.cluster.errors import CorpusError
 from mailraft.cluster.migrate import header, marks
 from mailraft.cluster.migrate.imports import leftovers, resuming
 from mailraft.cluster.migrate.imports.account import ImportAccount
+from mailraft.cluster.migrate.imports.documents import import_documents
 from mailraft.cluster.migrate.imports.mailboxes import MailboxMapper, TargetMailbox
 from mailraft.cluster.migrate.imports.report import ImportReport
 from mailraft.cluster.migrate.imports.state import ImportRecord, ImportState, make_legacy_key
 from mailraft.cluster.migrate.imports.writer import Arrival, ImportWriter, RecordChange
+from mailraft.cluster.migrate.sources.sieve_scripts import SourceScripts
 from mailraft.cluster.migrate.sources.source import (
     ImportSource,
     SkippedItem,
@@ -58,17 +61,25 @@ class Importer:
         self._source, self._mailbox, self._bar = source, mailbox, bar
 
     async def run(
-        self, *, expunge: bool = False, keep_uids: bool = False, again: bool = False
+        self,
+        *,
+        expunge: bool = False,
+        keep_uids: bool = False,
+        again: bool = False,
+        scripts: SourceScripts | None = None,
+        document_file: Path | None = None,
     ) -> ImportReport:
         """Run the import and return its report.
 
         `expunge` removes the messages that are no longer in the source. `keep_uids` preserves the
         UIDs of the source. `again` reimports the messages that were expunged from the account.
+        `scripts` and `document_file` are imported before the mail, which may take hours.
         """
         account, only_mailbox = self._account, None
         if self._mailbox:
             only_mailbox = await account.client.find_mailbox(account.name, self._mailbox)
         await resuming.resume(account, only_mailbox.id if only_mailbox else "", again=again)
+        await import_documents(account, scripts, document_file)
         keep_uids = keep_uids or account.state.keeps_uids()
         mailboxes = MailboxMapper(account, only_mailbox, keep_uids)
         await mailboxes.refresh()

@@ -23,6 +23,8 @@ class ImportReport:
     # The names of items that were ignored without any loss of mail, by reason.
     passed_over: dict[str, list[str]] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
+    scripts: int = 0  # Sieve scripts that this run stored.
+    documents: int = 0  # Other documents of an export that this run stored.
 
     def record_ignored(self, name: str, reason: str) -> None:
         self.passed_over.setdefault(reason, []).append(name)

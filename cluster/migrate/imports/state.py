@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import sqlite3
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -36,6 +36,13 @@ _TABLES = """
     );
     CREATE INDEX by_digest ON done (target, digest, run);
     CREATE INDEX by_original ON done (target, original_id) WHERE original_id != '';
+"""
+# This table was added in version 0.5.0, so it is created when a state file is opened. It holds the
+# digest that each script or document had in the source when it was last imported.
+_DOCUMENT_TABLE = """
+    CREATE TABLE IF NOT EXISTS document (
+        target INTEGER, name TEXT, digest BLOB, PRIMARY KEY (target, name)
+    )
 """
 PAGE_SIZE = 500
 COPIES_MAX = 64  # The most copies of one message that are examined.
@@ -104,6 +111,7 @@ class ImportState:
             state._db.execute("PRAGMA locking_mode = EXCLUSIVE")
             state._db.execute("PRAGMA journal_mode = WAL")
             [head] = state._db.execute("UPDATE head SET run = run + 1 RETURNING *").fetchall()
+            state._db.execute(_DOCUMENT_TABLE)
         except sqlite3.OperationalError as error:
             state.close()
             raise SettingsError(
@@ -175,6 +183,20 @@ class ImportState:
         """Return the IDs of the mailboxes that imports have created, children before parents."""
         query = "SELECT mailbox_id FROM made WHERE target = ? ORDER BY rowid DESC"
         return [each for (each,) in self._db.execute(query, (self._target,))]
+
+    # ---- Imported scripts and documents ----------------------------------------------------------
+
+    def get_document_digest(self, name: str) -> bytes | None:
+        """Return the digest with which a document was last imported, or None if it never was."""
+        query = "SELECT digest FROM document WHERE target = ? AND name = ?"
+        row = self._db.execute(query, (self._target, name)).fetchone()
+        return row[0] if row else None
+
+    def save_document_digests(self, digests: Mapping[str, bytes]) -> None:
+        """Record the digests of imported documents, by name."""
+        insert = "INSERT OR REPLACE INTO document VALUES (?, ?, ?)"
+        with self.transaction():
+            self._db.executemany(insert, [(self._target, *each) for each in digests.items()])
 
     # ---- Imported messages -----------------------------------------------------------------------
 

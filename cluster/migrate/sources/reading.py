@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -62,12 +62,21 @@ class FileSource:
     imported.
     """
 
-    def __init__(self, path: Path, max_bytes: int, dialect: MboxDialect | None = None) -> None:
-        """Prepare to read a path. Raises CorpusError if it is not an existing file or directory."""
+    def __init__(
+        self,
+        path: Path,
+        max_bytes: int,
+        dialect: MboxDialect | None = None,
+        excluded: Container[Path] = (),
+    ) -> None:
+        """Prepare to read a path, except for the files whose absolute paths are in `excluded`.
+
+        Raises CorpusError if the path is not an existing file or directory.
+        """
         check_source_exists(path)
         self._path, self._max_bytes = path, max_bytes
         self._root = path if path.is_dir() else path.parent
-        self._dialect = dialect
+        self._dialect, self._excluded = dialect, excluded
         self._subscribed: set[tuple[str, ...]] = set()  # If it is empty, all are subscribed.
 
     def size_bytes(self) -> int:
@@ -136,6 +145,8 @@ class FileSource:
     def _read_entry(
         self, path: Path, names: tuple[str, ...], metadata: ExportMetadata, *, in_maildir: bool
     ) -> Iterator[SourceItem]:
+        if self._excluded and path.absolute() in self._excluded:
+            return
         if path.is_symlink() and escapes_directory(self._root, path):
             yield SkippedItem(self._format_name(path), ESCAPES_DIRECTORY)
         elif path.is_file():

@@ -119,7 +119,7 @@ async def test_repeated_export_equals_fresh_export(format_: ExportFormat, tmp_pa
 
         before = read_tree(tmp_path / "out")
         report = await export(client, tmp_path / "out", format_)
-        assert dataclasses.astuple(report) == (4, 0, 4, 0, 0, [], [])
+        assert dataclasses.astuple(report) == (4, 0, 4, 0, 0, [], [], 0, 0)
         assert read_tree(tmp_path / "out") == before
 
 
