@@ -11,6 +11,7 @@ from zoneinfo import ZoneInfo
 from mailraft.client import AsyncClient, metrics
 from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.process.settings import GatewaySettings
+from mailraft.cluster.process.sieve_settings import build_sieve_settings
 from mailraft.gateway.auth.logins import LoginAttempt
 from mailraft.gateway.common.tls import ServerTls
 from mailraft.gateway.filtering.global_scripts import (
@@ -147,6 +148,7 @@ def load_filter_options(settings: GatewaySettings, log_key: bytes = b"") -> Filt
         global_scripts,
         UTC if settings.sieve_time_zone == "UTC" else ZoneInfo(settings.sieve_time_zone),
         Limits(max_redirects=settings.sieve_redirects_max),
+        build_sieve_settings(settings),
         log_name=lambda account_id: pseudonymize(account_id, log_key),
     )
 

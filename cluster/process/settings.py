@@ -401,6 +401,34 @@ class GatewaySettings(ProcessSettings):
     """Time zone, such as `Europe/Berlin`, of the date tests of scripts that specify none."""
     sieve_redirects_max: int = Field(default=4, ge=0, le=8)
     """Maximum number of addresses to which Sieve scripts may redirect one message."""
+    sieve_spamtest_status_header: str = ""
+    """The header field that `spamtest` reads, as `Name`, or as `Name: regex` with one group.
+
+    If empty, the fields of rspamd, SpamAssassin and amavis are read.
+    """
+    sieve_spamtest_status_type: Literal["score", "strlen", "text"] = "score"
+    """Whether that status is a number, a run of one character such as `****`, or a word."""
+    sieve_spamtest_max_value: float = Field(default=0, ge=0)
+    """The score, or the length of the run, at which a message is certainly spam."""
+    sieve_spamtest_max_header: str = ""
+    """The header field that states that score instead, as `Name` or `Name: regex`."""
+    sieve_spamtest_text_values: list[str] = Field(default_factory=list, max_length=10)
+    """The words for the results 1 to 10 of the status type `text`; `""` skips a result."""
+    sieve_virustest_status_header: str = ""
+    """The header field that `virustest` reads, as `Name`, or as `Name: regex` with one group.
+
+    If empty, the fields of rspamd, clamav-milter and amavis are read.
+    """
+    sieve_virustest_text_values: list[str] = Field(default_factory=list, max_length=5)
+    """The words in that field for the results 1 (clean) to 5 (infected); `""` skips a result."""
+    sieve_editheader_forbid_add: list[str] = Field(default_factory=list)
+    """Names of header fields that Sieve scripts cannot add."""
+    sieve_editheader_forbid_delete: list[str] = Field(default_factory=list)
+    """Names of header fields that Sieve scripts cannot delete, besides those that detect loops."""
+    sieve_vacation_min_period_s: int = Field(default=60, ge=1)
+    """Shortest period between two vacation replies to one sender that a script can choose."""
+    sieve_vacation_max_period_s: int = Field(default=60 * 86_400, ge=1, le=366 * 86_400)
+    """Longest period between two vacation replies to one sender that a script can choose."""
     smtp_relay: ListenerAddress = ""
     """HOST:PORT or Unix socket path of the MTA that sends redirects and automatic replies.
 
