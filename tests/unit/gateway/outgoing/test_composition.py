@@ -12,6 +12,7 @@ from itertools import pairwise
 
 import pytest
 
+from mailraft.gateway.outgoing.fields import format_field
 from mailraft.gateway.outgoing.mail import IncomingMail, NotSentError, OutgoingMail, OutgoingPolicy
 from mailraft.gateway.outgoing.redirect import compose_redirect
 from mailraft.gateway.outgoing.rejection import compose_rejection
@@ -169,6 +170,11 @@ def test_rejection_is_a_disposition_notification() -> None:
     assert header.get_content().strip() == HEADER.strip()
     with pytest.raises(NotSentError, match="null"):
         compose_rejection(Reject("No."), replace(incoming, sender=""), POLICY)
+
+
+def test_line_break_in_a_value_becomes_a_space() -> None:
+    """A value cannot start another field, even if its caller has not encoded it."""
+    assert format_field("Subject", "a\r\nBcc: b\n\nc\0") == b"Subject: a Bcc: b c\r\n"
 
 
 PIECES = (
