@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from importlib.metadata import version
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 from mailraft.client import AsyncClient
 from mailraft.gateway.common.addresses import LocalRecipient
@@ -26,6 +26,8 @@ from mailraft.gateway.sieve import (
     run,
 )
 
+T = TypeVar("T")
+
 LOOKUPS_MAX: Final = 256
 _VERSION: Final = version("mailraft")
 
@@ -36,7 +38,7 @@ class FilterResources:
     def __init__(self, options: FilterOptions) -> None:
         self.options = options
         self.scheduler = ScriptScheduler()
-        self.scripts = ScriptCache(self.scheduler)
+        self.scripts = ScriptCache(self.scheduler, options.cache_bytes)
         self.mailboxes = MailboxCache()
 
 
@@ -100,6 +102,11 @@ class Evaluation:
         error = ScriptError("the script needs too many lookups of scripts and duplicates")
         error.locate(self.user_script.name if self.user_script else "")
         return Result((Store(self._recipient.default_mailbox.path),), error)
+
+    async def run_in_worker(self, work: Callable[[], T]) -> T:
+        """Call a function that may be slow in the worker thread of the account."""
+        scheduler = self._resources.scheduler
+        return await scheduler.run_in_worker(self._account.account_id, lambda _: work())
 
     def _run_once(self, message: Message, clock: Clock) -> Result:
         options, local = self._resources.options, self._recipient.local

@@ -6,7 +6,6 @@ effect on any gateway, even if the scripts have changed and now produce another 
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 import logging
 from typing import Final
@@ -119,11 +118,7 @@ class FilteredDelivery:
         if self._fallback_cause:
             keep = Store(self._recipient.default_mailbox.path)
             return Result((keep,), ScriptError(self._fallback_cause))
-        try:
-            async with asyncio.timeout(DEADLINE_S):
-                return await self._evaluation.run()
-        except TimeoutError:
-            raise errors.OverloadedError("the scripts have waited too long to run") from None
+        return await self._evaluation.run()
 
     async def _recover(self, error: errors.MailraftError) -> None:
         """Arrange for the next plan to avoid the error, or raise the error."""

@@ -47,11 +47,20 @@ class GlobalScriptSources:
 
 
 class GlobalScriptSet(NamedTuple):
-    """One version of all global scripts. `includes` is keyed by the name in `include :global`."""
+    """One version of all global scripts. `includes` is keyed by the name in `include :global`.
+
+    `before` ends with the script of `spam_to_junk` if `files_spam` is true.
+    """
 
     before: tuple[Script, ...]
     after: tuple[Script, ...]
     includes: Mapping[str, Script]
+    files_spam: bool
+
+    @property
+    def has_own_scripts(self) -> bool:
+        """Whether a script from a file runs for every message."""
+        return len(self.before) + len(self.after) > self.files_spam
 
 
 class _ScriptFile(NamedTuple):
@@ -112,6 +121,7 @@ class GlobalScripts:
                 for file, script in compiled
                 if file.setting == "sieve_global_dir"
             },
+            self._sources.spam_to_junk,
         )
 
 

@@ -7,6 +7,7 @@ it was filled belong to this gateway's own deliveries, which change no name and 
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -25,11 +26,12 @@ from mailraft.gateway.sieve.actions import Store
 from mailraft.gateway.sieve.context import MailboxInfo
 from mailraft.v1 import account_pb2
 
-CACHED_MAILBOXES_MAX: Final = 200_000
+CACHED_MAILBOXES_MAX: Final = 100_000
 # Listing this many mailboxes costs about as much as a few lookups by name.
 LISTING_PREFERRED_MAX: Final = 128
 CACHED_SPELLINGS_MAX: Final = 20_000
-UNORDERED_DELIVERIES_MAX: Final = 64
+RECENT_ACCOUNTS_MAX: Final = 5_000
+RECENT_DELIVERIES_MAX: Final = 128  # This limit applies to each account.
 PATH_MAX_CHARS: Final = LEVELS_MAX * (names.LEVEL_MAX_BYTES + 1)
 
 
@@ -56,8 +58,6 @@ class _KnownMailboxes:
     by_id: dict[str, MailboxRef] = field(default_factory=dict)
     by_special_use: dict[str, MailboxRef] = field(default_factory=dict)
     listing: Sequence[MailboxInfo] | None = None
-    # These are MODSEQs of deliveries whose predecessors have not been confirmed yet.
-    unordered: set[int] = field(default_factory=set)
 
     def find(self, action: Store, path: str) -> MailboxRef | None:
         return (
@@ -76,13 +76,20 @@ class MailboxCache:
         self._accounts: LRUCache[tuple[str, str], _KnownMailboxes] = LRUCache(
             CACHED_MAILBOXES_MAX, lambda known: 4 + len(known.by_path)
         )
+        self._deliveries: LRUCache[tuple[str, str], deque[int]] = LRUCache(RECENT_ACCOUNTS_MAX)
         # The key is an account, its incarnation and a keyword. A stored spelling never changes.
         self.spellings: LRUCache[tuple[str, str, str], bool] = LRUCache(CACHED_SPELLINGS_MAX)
 
     def get(self, account: account_pb2.Account) -> _KnownMailboxes | None:
         """Return the cached mailboxes, unless they may be older than `account`."""
-        known = self._accounts.get((account.account_id, account.incarnation))
-        return known if known is not None and known.modseq >= account.highest_modseq else None
+        key = account.account_id, account.incarnation
+        known = self._accounts.get(key)
+        if known is None:
+            return None
+        deliveries = self._deliveries.get(key, ())
+        while known.modseq + 1 in deliveries:
+            known.modseq += 1
+        return known if known.modseq >= account.highest_modseq else None
 
     def put(self, account: account_pb2.Account, known: _KnownMailboxes) -> None:
         """Cache mailboxes, or update the size of those that are already cached."""
@@ -90,13 +97,10 @@ class MailboxCache:
 
     def record_delivery(self, account: account_pb2.Account, modseq: int) -> None:
         """Record that a MODSEQ belongs to a delivery, and therefore changed no mailbox."""
-        known = self._accounts.get((account.account_id, account.incarnation))
-        if known is None or not 0 < modseq - known.modseq <= UNORDERED_DELIVERIES_MAX:
-            return
-        known.unordered.add(modseq)
-        while known.modseq + 1 in known.unordered:
-            known.modseq += 1
-            known.unordered.remove(known.modseq)
+        key = account.account_id, account.incarnation
+        if key not in self._deliveries:
+            self._deliveries[key] = deque(maxlen=RECENT_DELIVERIES_MAX)
+        self._deliveries[key].append(modseq)
 
 
 class AccountMailboxes:
@@ -115,7 +119,7 @@ class AccountMailboxes:
 
     async def reload(self) -> None:
         """List all mailboxes again."""
-        known = _KnownMailboxes(self._known.modseq, unordered=set(self._known.unordered))
+        known = _KnownMailboxes(self._known.modseq)
         tree, listing = await folders.read(self._client, self._account.account_id), []
         async for path, mailbox in iterate_paced(tree.by_path.items()):
             ref = INBOX if folders.is_inbox(mailbox) else MailboxRef(path, mailbox.id)

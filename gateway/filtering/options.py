@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, tzinfo
 
 from mailraft.gateway.filtering.global_scripts import GlobalScripts
+from mailraft.gateway.filtering.script_cache import CACHE_BYTES
 from mailraft.gateway.sieve import DEFAULT_LIMITS, Limits, Settings
 
 
@@ -22,4 +23,5 @@ class FilterOptions:
     time_zone: tzinfo = UTC
     limits: Limits = DEFAULT_LIMITS
     settings: Settings = field(default_factory=Settings)
+    cache_bytes: int = CACHE_BYTES
     log_name: Callable[[str], str] = lambda account_id: account_id

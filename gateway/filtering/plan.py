@@ -16,6 +16,9 @@ from mailraft.gateway.queue.service import PreparedEntry
 
 _QUEUE_ID_WINDOW_BYTES: Final = 2_048
 _RECEIVED: Final = re.compile(rb"(?im)^Received:(.*+(?:\n[ \t].*+)*+)")
+_MESSAGE_ID: Final = re.compile(rb"(?i)\nMessage-ID:\s{0,80}(<[^\s>]{1,250}>)")
+_SPAM_WINDOW_BYTES: Final = 16 * 1024
+_SPAM_MARK: Final = re.compile(rb"\nx-spam[\w-]*+\s*+:\s*+yes")
 _QUEUE_ID: Final = re.compile(rb"\sid\s+([0-9A-Za-z.-]{1,40})")
 
 
@@ -44,6 +47,19 @@ class ReceivedMessage:
         received = _RECEIVED.search(self.content.read(0, _QUEUE_ID_WINDOW_BYTES))
         match = _QUEUE_ID.search(received[1]) if received else None
         return match[1].decode() if match else ""
+
+    @cached_property
+    def message_id(self) -> str:
+        """The value of the Message-ID field, or "" if there is none."""
+        match = _MESSAGE_ID.search(self.header)
+        return match[1].decode(errors="replace") if match else ""
+
+    @cached_property
+    def may_be_spam(self) -> bool:
+        """Whether the script of `spam_to_junk` has to run. This is much faster than that script."""
+        start = self.content.read(0, _SPAM_WINDOW_BYTES)
+        end = start.find(b"\r\n\r\n")
+        return end < 0 or _SPAM_MARK.search(start[:end].lower()) is not None
 
     def get_body(self) -> list[bytes | SpoolExtent]:
         """Return the segments that follow the header."""

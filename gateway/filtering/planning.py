@@ -6,9 +6,10 @@ An action that cannot be executed becomes a recorded failure, and never causes t
 from __future__ import annotations
 
 import unicodedata
+from collections.abc import Callable
 from dataclasses import dataclass, field
-from functools import cached_property
-from typing import Final
+from functools import cached_property, partial
+from typing import Final, TypeVar
 
 from mailraft.client import AsyncClient, Consistency, PutDocument, errors
 from mailraft.gateway.common.address_syntax import RECIPIENT_DELIMITER, MailAddress
@@ -23,9 +24,10 @@ from mailraft.gateway.filtering.plan import (
     ReceivedMessage,
     Rejection,
 )
+from mailraft.gateway.filtering.scheduler import INLINE_READ_MAX_BYTES
 from mailraft.gateway.imap.mailbox import flags
 from mailraft.gateway.outgoing import fields
-from mailraft.gateway.outgoing.mail import IncomingMail, NotSentError, OutgoingMail
+from mailraft.gateway.outgoing.mail import IncomingMail, NotSentError, OutgoingMail, OutgoingPolicy
 from mailraft.gateway.outgoing.outbox import KIND, NO_RELAY, Outbox
 from mailraft.gateway.outgoing.redirect import compose_redirect
 from mailraft.gateway.outgoing.rejection import compose_rejection
@@ -35,6 +37,8 @@ from mailraft.gateway.sieve import MarkDuplicate, Redirect, Reject, Result, Stor
 from mailraft.gateway.sieve.errors import quote
 from mailraft.mime.encoded_words import encode_words
 from mailraft.wire import limits
+
+A = TypeVar("A", Redirect, Reject, Vacation)
 
 DEADLINE_S: Final = 55.0  # An MTA waits longer than this for the reply to a message.
 ERROR_FIELD: Final = "X-Sieve-Error"
@@ -109,11 +113,11 @@ class Planner:
                 case Store():
                     await self._plan_store(action, is_only_store=len(stores) == 1)
                 case Redirect():
-                    self._plan_redirect(action)
+                    await self._plan_redirect(action)
                 case Vacation():
                     await self._plan_vacation(action)
                 case Reject():
-                    self._plan_reject(action)
+                    await self._plan_reject(action)
                 case MarkDuplicate():
                     self._plan_mark(action)
         if self._needs_copy and not self._copies:
@@ -144,7 +148,7 @@ class Planner:
                 cause,
                 line,
                 column,
-                fields.find_message_id(self._incoming),
+                self._message.message_id,
             )
         )
 
@@ -239,16 +243,24 @@ class Planner:
             tuple(dict.fromkeys(each for each in addresses if MailAddress.parse(each).domain)),
         )
 
+    async def _compose(
+        self, compose: Callable[[A, IncomingMail, OutgoingPolicy], OutgoingMail], action: A
+    ) -> OutgoingMail:
+        work = partial(compose, action, self._incoming, self._outbox.policy)
+        if len(self._message.header) <= INLINE_READ_MAX_BYTES:
+            return work()
+        return await self._evaluation.run_in_worker(work)
+
     def _find_sending_obstacle(self, *collections: str) -> str:
         if not self._outbox.has_relay:
             return NO_RELAY
         return self._obstacles.find(QUEUE_COLLECTION, *collections)
 
-    def _plan_redirect(self, action: Redirect) -> None:
+    async def _plan_redirect(self, action: Redirect) -> None:
         cause = self._find_sending_obstacle()
         if not cause:
             try:
-                self._outgoing.append(compose_redirect(action, self._incoming, self._outbox.policy))
+                self._outgoing.append(await self._compose(compose_redirect, action))
             except NotSentError as error:
                 cause = str(error)
         if cause:
@@ -257,7 +269,7 @@ class Planner:
 
     async def _plan_vacation(self, action: Vacation) -> None:
         try:
-            reply = compose_vacation(action, self._incoming, self._outbox.policy)
+            reply = await self._compose(compose_vacation, action)
         except NotSentError as error:
             self.plan.actions.append(ActionRecord("vacation_suppressed", str(error)))
             return
@@ -272,7 +284,7 @@ class Planner:
             if action.interval_s:
                 self._remember(memory.VACATION, key, action.interval_s)
 
-    def _plan_reject(self, action: Reject) -> None:
+    async def _plan_reject(self, action: Reject) -> None:
         obstacle = self._find_sending_obstacle()
         # One LMTP reply covers all members of an alias, so none of them can use it for a refusal.
         if (action.in_protocol or obstacle) and not self._recipient.is_shared:
@@ -282,9 +294,7 @@ class Planner:
             self._needs_copy = True
         else:
             try:
-                self._outgoing.append(
-                    compose_rejection(action, self._incoming, self._outbox.policy)
-                )
+                self._outgoing.append(await self._compose(compose_rejection, action))
             except NotSentError as error:
                 self.plan.actions.append(ActionRecord("reject", f"without a notification: {error}"))
 

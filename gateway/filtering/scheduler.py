@@ -17,6 +17,7 @@ from weakref import WeakValueDictionary
 
 from cachetools import LRUCache
 
+from mailraft.client import errors
 from mailraft.gateway.sieve.message import Message
 from mailraft.gateway.sieve.message_body import Reader
 
@@ -27,6 +28,7 @@ INLINE_MAX_S: Final = 0.003
 # Decoding and parsing cannot be interrupted, so only this much of a message is read on the loop.
 INLINE_READ_MAX_BYTES: Final = 32 * 1024
 WORKERS_MAX: Final = 4
+WORKER_TIMEOUT_S: Final = 55.0
 WORKER_SLICE_S: Final = 0.0005
 WORKER_PAUSE_MAX_S: Final = 0.02
 EXPENSIVE_ACCOUNTS_MAX: Final = 1_000
@@ -84,7 +86,17 @@ class ScriptScheduler:
         return result
 
     async def run_in_worker(self, account_id: str, work: Callable[[Clock], T]) -> T:
-        """Call `work` in a worker thread, after the earlier work of the same account."""
+        """Call `work` in a worker thread, after the earlier work of the same account.
+
+        Raises OverloadedError if that takes too long, so that the delivery is deferred.
+        """
+        try:
+            async with asyncio.timeout(WORKER_TIMEOUT_S):
+                return await self._submit(account_id, work)
+        except TimeoutError:
+            raise errors.OverloadedError("a Sieve script has waited too long to run") from None
+
+    async def _submit(self, account_id: str, work: Callable[[Clock], T]) -> T:
         cancelled = threading.Event()
         async with self._account_locks.setdefault(account_id, asyncio.Lock()):
             self._jobs += 1

@@ -23,8 +23,10 @@ from mailraft.v1 import account_pb2
 SCRIPTS_COLLECTION: Final = SCRIPTS_PREFIX.removesuffix("/")
 ACTIVE_COLLECTION: Final = ACTIVE_DOCUMENT.partition("/")[0]
 ACCOUNTS_MAX: Final = 20_000
-SOURCES_MAX_BYTES: Final = 8 * 1024 * 1024
-SCRIPT_OVERHEAD_BYTES: Final = 256
+CACHE_BYTES: Final = 256 * 1024 * 1024
+# A compiled script of typical rules takes this many times the size of its source.
+COMPILED_SIZE_FACTOR: Final = 70
+SCRIPT_OVERHEAD_BYTES: Final = 2_048
 INLINE_COMPILE_MAX_BYTES: Final = 512
 READ_ATTEMPTS_MAX: Final = 8
 
@@ -52,11 +54,11 @@ class ScriptCache:
     A script that does not compile is returned as a script that raises its error when it runs.
     """
 
-    def __init__(self, scheduler: ScriptScheduler) -> None:
+    def __init__(self, scheduler: ScriptScheduler, capacity_bytes: int = CACHE_BYTES) -> None:
         self._scheduler = scheduler
         self._accounts: LRUCache[tuple[str, str], _AccountEntry] = LRUCache(ACCOUNTS_MAX)
         self._compiled: LRUCache[_ScriptKey, tuple[Script, int]] = LRUCache(
-            SOURCES_MAX_BYTES, lambda entry: entry[1] + SCRIPT_OVERHEAD_BYTES
+            capacity_bytes, lambda entry: entry[1]
         )
         self._compiling: dict[_ScriptKey, asyncio.Task[Script]] = {}
 
@@ -132,7 +134,9 @@ class ScriptCache:
                 )
                 task.add_done_callback(lambda _: self._compiling.pop(key))
             script = await asyncio.shield(self._compiling[key])
-        self._compiled[key] = script, len(source)
+        size_bytes = SCRIPT_OVERHEAD_BYTES + COMPILED_SIZE_FACTOR * len(source)
+        if size_bytes <= self._compiled.maxsize:
+            self._compiled[key] = script, size_bytes
         return script
 
 

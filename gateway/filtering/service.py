@@ -43,10 +43,12 @@ class MailFilter:
         """Let the worker threads end."""
         self._resources.scheduler.close()
 
-    def applies_to(self, account: account_pb2.Account) -> bool:
-        """Return whether any script may run for an account. This needs no call to the store."""
+    def applies_to(self, account: account_pb2.Account, message: ReceivedMessage) -> bool:
+        """Return whether any script may affect a delivery. This needs no call to the store."""
         current = self._global_scripts.current
-        return bool(current.before or current.after) or has_scripts(account)
+        if current.has_own_scripts or has_scripts(account):
+            return True
+        return current.files_spam and message.may_be_spam
 
     def begin(self, message: ReceivedMessage, recipient: FilterRecipient) -> FilteredDelivery:
         """Return the delivery of a message to one recipient, which has not started yet."""

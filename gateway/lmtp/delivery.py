@@ -189,7 +189,7 @@ class _Delivery:
             raise errors.DeadlineExceededError("the other recipients have taken too long")
         local = self._recipients[account_id]
         mailbox = await find_extension_mailbox(self._client, account_id, self._extension)
-        if self._filter is not None and self._filter.applies_to(local.account):
+        if self._filter is not None and self._filter.applies_to(local.account, self._message):
             is_shared = DeliveryTarget(account_id, self._extension) in self._shared
             filtered = self._filter.begin(self._message, FilterRecipient(local, mailbox, is_shared))
             if recipient := await filtered.prepare():
