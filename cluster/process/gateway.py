@@ -149,6 +149,7 @@ def load_filter_options(settings: GatewaySettings, log_key: bytes = b"") -> Filt
         UTC if settings.sieve_time_zone == "UTC" else ZoneInfo(settings.sieve_time_zone),
         Limits(max_redirects=settings.sieve_redirects_max),
         build_sieve_settings(settings),
+        cache_bytes=settings.sieve_cache_bytes,
         log_name=lambda account_id: pseudonymize(account_id, log_key),
     )
 

@@ -399,6 +399,10 @@ class GatewaySettings(ProcessSettings):
     """Directory with the `*.sieve` files that `include :global` refers to."""
     sieve_time_zone: Annotated[str, AfterValidator(_validate_time_zone)] = "UTC"
     """Time zone, such as `Europe/Berlin`, of the date tests of scripts that specify none."""
+    sieve_cache_bytes: int = Field(default=256 * MIB, ge=0)
+    """Size of the cache for compiled Sieve scripts, in bytes. A script counts as 70 times the size
+    of its source.
+    """
     sieve_redirects_max: int = Field(default=4, ge=0, le=8)
     """Maximum number of addresses to which Sieve scripts may redirect one message."""
     sieve_spamtest_status_header: str = ""
