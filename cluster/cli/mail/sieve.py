@@ -212,7 +212,7 @@ async def delete_script(
 
 @app.command("test")
 @client_command
-async def test_script(
+async def print_actions(
     session: CommandSession,
     account: AccountArgument,
     file: Annotated[
