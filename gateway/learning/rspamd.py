@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     import aiohttp
 
 _RESPONSE_MAX_BYTES: Final = 1024
+_STRAY_BODY: Final = "Data after `Connection: close`"
 # Any other client error concerns the URL or the password, and so all lessons.
 _MESSAGE_ERRORS: Final = (HTTPStatus.BAD_REQUEST, HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
 
@@ -43,8 +44,15 @@ class RspamdClient:
         is_socket = endpoint.url.startswith("/")
         self._base_url = "http://localhost" if is_socket else endpoint.url.rstrip("/")
         self._errors = (aiohttp.ClientError, OSError)
+        self._parse_error = aiohttp.ClientResponseError
+        # On a reused connection, the stray body of a 204 response would precede the next response.
+        connector = (
+            aiohttp.UnixConnector(endpoint.url, force_close=True)
+            if is_socket
+            else aiohttp.TCPConnector(force_close=True)
+        )
         self._session = aiohttp.ClientSession(
-            connector=aiohttp.UnixConnector(endpoint.url) if is_socket else None,
+            connector=connector,
             headers={"Password": endpoint.password} if endpoint.password else None,
             timeout=aiohttp.ClientTimeout(total=endpoint.timeout_s),
         )
@@ -67,6 +75,12 @@ class RspamdClient:
                 body = await _read_start(response)
         except TimeoutError:
             raise TemporaryError("rspamd has not responded in time") from None
+        except self._parse_error as error:
+            # rspamd declines a short message with a 204 response that has a body. RFC 9110 forbids
+            # that, and aiohttp reports it only in this way.
+            if _STRAY_BODY in error.message:
+                return "declined", "204 No Content"
+            raise TemporaryError(f"the response of rspamd is not HTTP: {error.message}") from None
         except self._errors as error:
             # The representation of an aiohttp error includes the header with the password.
             reason = f"{type(error).__name__}: {error}"

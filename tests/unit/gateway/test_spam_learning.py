@@ -332,6 +332,25 @@ async def test_responses(rspamd: MockRspamd, status: int, body: str, expected: o
     assert result == expected
 
 
+async def test_a_204_response_with_a_body() -> None:
+    """The invalid response with which rspamd 3.4 declines a short message ends the lesson."""
+
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"text")
+        writer.write(
+            b"HTTP/1.1 204 too short\r\nConnection: close\r\nContent-Length: 13\r\n\r\n"
+            b'{"error":"x"}'
+        )
+        writer.close()
+
+    async with run_listener(respond) as port:
+        client = RspamdClient(RspamdEndpoint(f"http://127.0.0.1:{port}/"))
+        try:
+            assert (await client.learn(Verdict.SPAM, b"text"))[0] == "declined"
+        finally:
+            await client.close()
+
+
 def test_settings(tmp_path: Path) -> None:
     """The password is one line of a file, and an invalid setting is named in the error."""
     path = tmp_path / "password"
