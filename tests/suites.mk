@@ -12,7 +12,7 @@ MAILS ?= 5000
 # What `make test-all` runs after `make test`. A test is skipped, with the reason, if it needs root
 # or a program that is not installed.
 ALL_SUITES := test-slow cluster faults quorum backup runbooks alerts upgrade interop mail-clients \
-	migration
+	migration rspamd
 
 IN_PROCESS_TESTS := tests/unit tests/contract tests/sim tests/golden
 LONG_CLUSTER_TESTS := $(foreach subject,\
@@ -78,6 +78,10 @@ interop: $(VENV) ## test the gateway behind Postfix and compare it with Dovecot 
 mail-clients: $(VENV) ## use the gateway with mbsync, OfflineIMAP, NeoMutt, getmail and Roundcube
 	@$(PYTEST) tests/compat/mail_clients -v -rs
 mail-programs: mail-clients
+
+.PHONY: rspamd
+rspamd: $(VENV) ## train a private rspamd by moving mail into and out of Junk
+	@$(PYTEST) tests/compat/rspamd
 
 .PHONY: migration moving
 migration: $(VENV) ## migrate the mail in CORPUS from Dovecot and back (needs root)

@@ -64,10 +64,15 @@ def check(settings: ProcessSettings) -> None:
     if settings.log_key_file is not None:
         compose.read_log_key(settings.log_key_file)
     if isinstance(settings, GatewaySettings):
-        from mailraft.cluster.process.gateway import load_filter_options, load_server_tls
+        from mailraft.cluster.process.gateway import (
+            load_filter_options,
+            load_rspamd_endpoint,
+            load_server_tls,
+        )
 
         load_server_tls(settings)
         load_filter_options(settings)
+        load_rspamd_endpoint(settings)
     if settings.audit_file is not None:
         _check_writable("audit_file", settings.audit_file.parent)
     _check_addresses(settings)
