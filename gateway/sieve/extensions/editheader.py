@@ -51,7 +51,7 @@ def _compile_deleteheader(call: Call) -> Statement:
     field_name = call.string(_NAME.name).map(_check_name)
     if (field_name.constant or "").lower() in _UNDELETABLE:
         call.warn(f"the field {field_name.constant} is protected and is not deleted", _NAME.name)
-    matcher = Matcher(call, call.strings(_PATTERNS.name), sets_match_variables=False)
+    matcher = Matcher(call, call.strings(_PATTERNS.name))
     has_patterns = call.has(_PATTERNS.name)
 
     def delete(runtime: Runtime) -> None:

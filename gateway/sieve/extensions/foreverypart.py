@@ -82,7 +82,8 @@ def _compile_extracttext(call: Call) -> Statement:
 
     def extract(runtime: Runtime) -> None:
         part = get_current_parts(runtime)[-1]
-        text = part.get_text()
+        # As in Pigeonhole, a container has no text, although `body` can search its preamble.
+        text = "" if part.children else part.get_text()
         runtime.charge(1 + max(part.content_size_bytes, len(text)) // CHARS_PER_STEP)
         assign(runtime, text[:max_chars])
 

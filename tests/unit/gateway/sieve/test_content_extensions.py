@@ -228,6 +228,17 @@ def test_extracttext_counts_characters_and_applies_modifiers():
     assert collect(source) == " Grüß Rich"
 
 
+def test_extracttext_finds_no_text_in_a_container():
+    """As in Pigeonhole, neither a preamble nor the header of an attached message is extracted."""
+    source = 'foreverypart { extracttext :first 3 "text"; set "out" "${out}[${text}]"; }'
+    assert collect(source) == "[][][Grü][ric][sec][][for]"
+
+
+def test_deleteheader_sets_the_match_variables():
+    """As in Pigeonhole, a script can reuse parts of the field that it has deleted."""
+    assert collect('deleteheader :matches "cc" "*@*"; set "out" "${2}";') == "example.org"
+
+
 @pytest.mark.parametrize(
     ("source", "cause"),
     [
