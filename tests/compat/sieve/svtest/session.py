@@ -13,6 +13,8 @@ from pathlib import Path
 from tests.compat.sieve.svtest.configuration import Configuration
 
 from mailraft.gateway import sieve
+from mailraft.gateway.imap.errors import NoError
+from mailraft.gateway.imap.mailbox import names
 from mailraft.gateway.outgoing.mail import IncomingMail, NotSentError, OutgoingMail
 from mailraft.gateway.outgoing.redirect import compose_redirect
 from mailraft.gateway.outgoing.rejection import compose_rejection
@@ -120,8 +122,8 @@ class Session:
     def list_action_names(self, position: int) -> list[str]:
         """Return Pigeonhole's names for an action. A keep is also a store in the INBOX."""
         actions = self.list_actions()[position - 1 : position]
-        names = [type(action).__name__.lower() for action in actions]
-        return [*names, "keep"] if names == ["store"] and actions[0].mailbox == "INBOX" else names
+        kinds = [type(action).__name__.lower() for action in actions]
+        return [*kinds, "keep"] if kinds == ["store"] and actions[0].mailbox == "INBOX" else kinds
 
     def execute_result(self) -> bool:
         """Execute the new actions, and return whether all of them were possible."""
@@ -177,7 +179,8 @@ class Session:
     def _store(self, action: sieve.Store) -> bool:
         mailbox = re.sub(r"(?i)^inbox\.", "INBOX.", action.mailbox)  # The suite's separator is ".".
         if action.create:
-            self.create_mailbox(mailbox)
+            with suppress(NoError):
+                self.create_mailbox(names.validate(mailbox))
         if mailbox not in self._mailboxes:
             self._mailboxes["INBOX"].append((self._raw, (_STORAGE_KEYWORD,)))
             return False
@@ -209,8 +212,8 @@ class Session:
         """Replace the message. Pigeonhole's runner derives the envelope from its header."""
         self._raw, message = raw, sieve.Message.from_bytes(raw)
 
-        def find_address(*names: str) -> str:
-            addresses = (each for name in names for each in message.header.get_addresses(name))
+        def find_address(*fields: str) -> str:
+            addresses = (each for name in fields for each in message.header.get_addresses(name))
             return next((address.text for address in addresses if address.domain), "")
 
         self.runtime.replace_message(message)
