@@ -75,7 +75,7 @@ interop: $(VENV) ## test the gateway behind Postfix and compare it with Dovecot 
 	@$(PYTEST) tests/compat/postfix tests/compat/dovecot
 
 .PHONY: mail-clients mail-programs
-mail-clients: $(VENV) ## use the gateway with mbsync, OfflineIMAP, NeoMutt, getmail and Roundcube
+mail-clients: $(VENV) ## use the gateway with mbsync, OfflineIMAP, NeoMutt, getmail, Roundcube and sieve-connect
 	@$(PYTEST) tests/compat/mail_clients -v -rs
 mail-programs: mail-clients
 
