@@ -7,7 +7,7 @@ import ssl
 from collections.abc import AsyncIterable, Callable
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Final
+from typing import Final, cast
 
 import aiosmtplib
 
@@ -20,6 +20,7 @@ END_OF_DATA_TIMEOUT_S: Final = 600.0
 _BLOCK_BYTES: Final = 128 * 1024  # This much is converted in one step of the event loop.
 _DRAIN_POLL_S: Final = 0.005
 _SERVICE_CLOSING: Final = 421
+_QUIT: Final = b"QUIT\r\n"
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,9 +120,14 @@ class SmtpRelay:
             raise ServiceDownError(f"cannot connect to {self.address}: {reason}") from error
 
 
+def _get_transport(session: aiosmtplib.SMTP) -> asyncio.WriteTransport | None:
+    # The transports of uvloop have this interface, but are not instances of the class.
+    return cast("asyncio.WriteTransport | None", session.transport)
+
+
 def _close(session: aiosmtplib.SMTP) -> None:
-    transport = session.transport
-    if isinstance(transport, asyncio.WriteTransport) and transport.get_write_buffer_size():
+    transport = _get_transport(session)
+    if transport is not None and transport.get_write_buffer_size() > len(_QUIT):
         transport.abort()  # Closing would wait for a relay that has stopped reading.
     session.close()
 
@@ -154,10 +160,10 @@ async def _send_data(
     session: aiosmtplib.SMTP, chunks: AsyncIterable[bytes], before_commit: Callable[[], None]
 ) -> str:
     # SMTP.data needs the whole message in memory, and converts it in one step of the event loop.
-    protocol, transport = session.protocol, session.transport
+    protocol, transport = session.protocol, _get_transport(session)
     _check_reply(await session.execute_command(b"DATA"), "DATA", expected_class=3)
     assert protocol is not None
-    assert isinstance(transport, asyncio.WriteTransport)
+    assert transport is not None
     encoder = DataEncoder()
     async for chunk in chunks:
         for start in range(0, len(chunk), _BLOCK_BYTES):
@@ -172,7 +178,7 @@ async def _send_data(
             f"no reply to the end of DATA, so the message may be sent more than once: {error}"
         ) from error
     if protocol.is_connected:
-        protocol.write(b"QUIT\r\n")  # Waiting for the reply would delay the removal of the entry.
+        protocol.write(_QUIT)  # Waiting for the reply would delay the removal of the entry.
     _check_reply(reply, "the end of DATA")
     return f"{reply.code} {reply.message}"
 
