@@ -12,6 +12,7 @@ import asyncio
 import itertools
 import random
 import shutil
+import signal
 import smtplib
 import sys
 import tempfile
@@ -230,18 +231,23 @@ class Site:
 
 async def run(directory: Path, count: int, seed: int) -> bool:
     """Perform one run, print its report, and return whether it has passed."""
+    # Postfix is a daemon, which would outlive a run that SIGTERM ends without cleaning up.
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, asyncio.current_task().cancel)
     rng = random.Random(seed)
     mails, site = workload.generate_mails(count, rng), Site(directory, rng)
     async with AsyncExitStack() as stack:
         await site.start(stack)
         async with asyncio.TaskGroup() as tasks:
             await site.inject_faults(tasks.create_task(site.send(mails)))
+        print("all mails have been sent; waiting for the queues to drain", flush=True)
         left = await site.drain()
         stored = [each async for each in site.read_stored()]
         postfix_log = site.postfix.read_log()
     (directory / "logs" / "postfix.log").write_text(postfix_log)
     verdict = workload.check(mails, stored, site.postfix.relayed)
     unknown = site.count_log_lines(*UNKNOWN_OUTCOMES)
+    if errors := site.count_log_lines('"level": "error"'):
+        verdict.violations.append(f"the gateways have logged {errors} errors")
     if left:
         verdict.violations.append(f"{left} mails are still queued")
     if len(verdict.duplicates) > unknown:
