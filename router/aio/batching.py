@@ -332,8 +332,8 @@ class BatchQueue(Generic[Item, Result]):
         if not self.waits_for_replicas:
             return latest_s
         # An item whose time has nearly run out in the queue must not shorten the time of the
-        # others.
-        half_s = (time.monotonic() + latest_s) / 2
+        # others. All deadlines may have expired since the batch was formed.
+        half_s = min((time.monotonic() + latest_s) / 2, latest_s)
         return min(each.deadline_s for each in batch if each.deadline_s >= half_s)
 
     def _fail(self, batch: list[QueuedItem[Item, Result]], error: errors.MailraftError) -> None:

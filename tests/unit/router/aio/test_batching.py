@@ -275,6 +275,21 @@ async def test_an_item_that_expires_in_the_queue_is_reported_as_not_executed() -
     assert isinstance(outcomes[1], errors.DeadlineExceededError)
 
 
+async def test_a_deadline_that_expires_just_before_sending_is_a_timeout() -> None:
+    """If the event loop stalls after a batch was formed, its items do not get INTERNAL."""
+
+    async def send(_: Sequence[str], deadline_s: float) -> Sequence[str]:
+        assert deadline_s < time.monotonic()
+        raise errors.DeadlineExceededError
+
+    queue = BatchQueue[str, str](send, waits_for_replicas=True)
+    queued = queue.put("late", 1, deadline_in(0.05), 1)
+    asyncio.get_running_loop().call_soon(time.sleep, 0.06)
+    with pytest.raises(errors.DeadlineExceededError):
+        await queued.future
+    await queue.close()
+
+
 async def test_each_item_ends_at_its_own_deadline() -> None:
     """Items fail in deadline order, not arrival order, although the queue has only one timer."""
     outcomes: list[str] = []
