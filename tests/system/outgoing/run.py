@@ -36,7 +36,7 @@ from mailraft.gateway.filtering.scripts import AccountScripts
 from mailraft.gateway.queue import admin
 
 MAILS_PER_S = 20.0
-SENDING_MIN_S = 40.0  # A short run still lasts long enough for each kind of fault.
+SENDING_MIN_S = 70.0  # A short run still lasts long enough for each kind of fault.
 STALL_MAX_S = 300.0  # The run ends if nothing leaves a queue for this long.
 UP_S, DOWN_S = (1.0, 4.0), (0.2, 3.0)
 FAULTS = (
@@ -175,7 +175,7 @@ class Site:
             self._relays[index].connected.clear()
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._relays[index].connected.wait(), 5)
-            await asyncio.sleep(self._random.uniform(0, 0.1))
+            await asyncio.sleep(self._random.uniform(0, 0.02))
         if fault == "node":
             self.cluster.kill(self._random.choice(self.cluster.nodes))
         elif fault == "all nodes":
