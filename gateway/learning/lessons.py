@@ -15,7 +15,14 @@ import enum
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from mailraft.client import AsyncClient, CheckDocument, DocumentChange, PutDocument, errors
+from mailraft.client import (
+    AsyncClient,
+    CheckDocument,
+    Consistency,
+    DocumentChange,
+    PutDocument,
+    errors,
+)
 from mailraft.gateway.common.retry import write_once
 from mailraft.gateway.queue.entries import EntryRef, build_entry, now_ms
 from mailraft.wire import limits
@@ -67,8 +74,11 @@ async def store_lessons(
     # Replacing an existing entry would void its claim, and let two gateways post in any order.
     entry = build_entry(ref, {})
     create = PutDocument(entry.name, entry.content, due_time_ms=entry.due_time_ms, if_absent=True)
-    for attempt in range(_CONFLICTS_MAX):
-        guard = CheckDocument(ref.name) if attempt % 2 else create
+    for _ in range(_CONFLICTS_MAX):
+        found = await client.get_documents(
+            ref.account_id, [ref.name], consistency=Consistency.LEASE
+        )
+        guard = CheckDocument(ref.name) if found else create
         try:
             await write_once(client.write_documents, ref.account_id, [*changes, guard])
         except errors.EtagMismatchError:
