@@ -59,7 +59,8 @@ class DocumentEntry:
                 name.encode()  # JSON allows lone surrogates, which the API does not.
                 decoded = base64.b64decode(content, validate=True)
                 return cls(name, decoded, expire_time_ms, due_time_ms)
-        raise ValueError("a field is missing or invalid")
+            case _:
+                raise ValueError("a field is missing or invalid")
 
 
 def read_document_entries(path: Path, problems: list[str]) -> Iterator[DocumentEntry]:

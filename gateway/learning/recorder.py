@@ -80,7 +80,7 @@ class LessonRecorder:
     async def _store(
         self, client: AsyncClient, ref: EntryRef, blob_ids: Sequence[str], verdict: Verdict
     ) -> None:
-        stored = blob_ids
+        stored, reason = blob_ids, ""
         try:
             await store_lessons(client, ref, dict.fromkeys(blob_ids, verdict))
         except errors.FeatureNotEnabledError:

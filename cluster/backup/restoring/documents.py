@@ -145,7 +145,7 @@ class DocumentWriter:
 
     async def _requeue(self, name: str, marker: PutDocument) -> bool:
         """Write the chunks of a queued mail, and then its entry together with the marker."""
-        chunks = []
+        chunks: list[str] = []
         while (chunk := f"{name}/{len(chunks)}") in self._saved:
             chunks.append(chunk)
         puts = (PutDocument(each, self._read(each)) for each in chunks)

@@ -7,6 +7,7 @@ changed there since, and never overwrites a change that was made in the account.
 from __future__ import annotations
 
 import hashlib
+import os
 import time
 from itertools import islice
 from pathlib import Path
@@ -32,7 +33,8 @@ _BATCH_SIZE = 64
 def find_document_file(source: Path) -> Path | None:
     """Return the document file of a mailraft export, or None if the source has none."""
     candidates = (source / layout.documents for layout in LAYOUTS)
-    return next((each for each in candidates if each.is_file()), None)
+    # os.path does not raise for an unreadable directory, which the mail source reports.
+    return next(filter(os.path.isfile, candidates), None)
 
 
 async def import_documents(

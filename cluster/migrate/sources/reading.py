@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -67,7 +67,7 @@ class FileSource:
         path: Path,
         max_bytes: int,
         dialect: MboxDialect | None = None,
-        excluded: Container[Path] = (),
+        excluded: Collection[Path] = (),
     ) -> None:
         """Prepare to read a path, except for the files whose absolute paths are in `excluded`.
 

@@ -43,7 +43,7 @@ def find_scripts(source: Path) -> SourceScripts | None:
     if not source.is_dir():
         return None
     homes = [source]
-    if not (source / "home").is_symlink():
+    if not os.path.islink(source / "home"):  # noqa: PTH114  # Path.is_symlink() may raise
         homes.append(source / "home")  # This is the layout of docker-mailserver.
     # Any other parent may hold the mail of several users, and scripts that belong to none of them.
     absolute = Path(os.path.abspath(source))  # noqa: PTH100  # resolve() would follow links

@@ -127,6 +127,7 @@ async def wait_until_drained(store: AsyncClient) -> None:
             await asyncio.sleep(0.01)
 
 
+@pytest.mark.slow
 async def test_what_teaches(store: AsyncClient, rspamd: MockRspamd) -> None:
     """Only COPY and MOVE into or out of Junk teach, and never those into a trash mailbox."""
     for name in ("Work", "Deleted Messages", "Spam", "Bulk"):
