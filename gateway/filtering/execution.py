@@ -6,24 +6,17 @@ effect on any gateway, even if the scripts have changed and now produce another 
 
 from __future__ import annotations
 
-import hashlib
 import logging
 from typing import Final
 
 from mailraft.client import NewMessage, Recipient, RecipientReceipt, errors
-from mailraft.client.ids import derive_step_id
+from mailraft.gateway.common.delivery_steps import DEADLINE_S, require_uncommitted, upload_message
 from mailraft.gateway.common.retry import write_once
 from mailraft.gateway.common.spool import SpoolBudget
 from mailraft.gateway.filtering.action_log import ActionLog
 from mailraft.gateway.filtering.evaluation import Evaluation, FilterRecipient
 from mailraft.gateway.filtering.plan import DeliveryPlan, ReceivedMessage, Rejection
-from mailraft.gateway.filtering.planning import (
-    DEADLINE_S,
-    NOT_FINALIZED,
-    Obstacles,
-    Planner,
-    require_uncommitted,
-)
+from mailraft.gateway.filtering.planning import NOT_FINALIZED, Obstacles, Planner
 from mailraft.gateway.outgoing.outbox import Outbox
 from mailraft.gateway.sieve import Result, ScriptError, Store
 from mailraft.wire import limits
@@ -84,17 +77,21 @@ class FilteredDelivery:
         while True:
             try:
                 modseq = await self._write() if receipt is None else _get_modseq(receipt)
-                break
             except errors.MailraftError as error:
                 await self._recover(error)
+            else:
+                self._publish(modseq)
+                return self._plan.rejection
             receipt = None
             await self._build_plan()
+
+    def _publish(self, modseq: int) -> None:
+        """Inform the cache, the queue and the log of the committed plan."""
         self._evaluation.mailboxes.record_delivery(modseq)
         for entry in self._plan.queue_entries:
             self._outbox.queue.notify(entry.ref)
         has_script = self._evaluation.user_script is not None
         self._action_log.record(self._account.account_id, self._message, self._plan, has_script)
-        return self._plan.rejection
 
     async def _build_plan(self) -> None:
         while True:
@@ -186,15 +183,12 @@ class FilteredDelivery:
 
     async def _upload(self) -> None:
         account_id, message = self._account.account_id, self._message
-        # An account that already has the message may not have the quota to upload it again.
         await require_uncommitted(self._client, account_id, message.request_id)
         for header in {copy.header for copy in self._plan.copies} - self._blob_ids.keys():
-            # An upload is resumed by its id, which must therefore change with the content.
-            digest = hashlib.sha256(message.header if header is None else header).digest()
-            upload_id = derive_step_id(message.request_id, int.from_bytes(digest[:4]) or 1)
+            content, prefix = message.replace_header(header), header or message.trace_fields
             async with self._budget.uploads:
-                self._blob_ids[header] = await self._client.upload(
-                    account_id, message.replace_header(header).open(), request_id=upload_id
+                self._blob_ids[header] = await upload_message(
+                    self._client, account_id, message.request_id, content, prefix
                 )
 
 

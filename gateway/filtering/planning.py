@@ -11,8 +11,9 @@ from dataclasses import dataclass, field
 from functools import cached_property, partial
 from typing import Final, TypeVar
 
-from mailraft.client import AsyncClient, Consistency, PutDocument, errors
+from mailraft.client import Consistency, PutDocument
 from mailraft.gateway.common.address_syntax import RECIPIENT_DELIMITER, MailAddress
+from mailraft.gateway.common.delivery_steps import require_uncommitted
 from mailraft.gateway.filtering import memory
 from mailraft.gateway.filtering.error_log import ERRORS_DOCUMENT, ScriptFailure, append_failure
 from mailraft.gateway.filtering.evaluation import Evaluation, FilterRecipient
@@ -40,7 +41,6 @@ from mailraft.wire import limits
 
 A = TypeVar("A", Redirect, Reject, Vacation)
 
-DEADLINE_S: Final = 55.0  # An MTA waits longer than this for the reply to a message.
 ERROR_FIELD: Final = "X-Sieve-Error"
 ERROR_FIELD_MAX_CHARS: Final = 500
 REASON_MAX_CHARS: Final = 490  # The reply must fit in 512 bytes (RFC 5321 section 4.5.3.1.5).
@@ -63,15 +63,6 @@ class Obstacles:
         """Return the reason why one of the collections cannot be written, or ""."""
         full = (each for each in collections if each in self.full_collections)
         return self.no_documents or next((f"the account's {each} is full" for each in full), "")
-
-
-async def require_uncommitted(client: AsyncClient, account_id: str, request_id: bytes) -> None:
-    """Raise RequestIdReusedError if an earlier attempt has committed the delivery.
-
-    Call this before any effect that is not part of the delivery's own write.
-    """
-    if await client.wait_committed(account_id, request_id, deadline_s=DEADLINE_S):
-        raise errors.RequestIdReusedError("an earlier attempt has committed the delivery")
 
 
 def sanitize_reason(reason: str) -> str:

@@ -11,7 +11,6 @@ import asyncio
 import hashlib
 import re
 import time
-import zlib
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Container, Mapping, Sequence
 from dataclasses import replace
@@ -20,8 +19,9 @@ from email.utils import parsedate_to_datetime
 from typing import Final
 
 from mailraft.client import AsyncClient, Recipient, RecipientReceipt
-from mailraft.client.ids import derive_id_from_digest, derive_step_id
+from mailraft.client.ids import derive_id_from_digest
 from mailraft.gateway.common.addresses import DeliveryTarget, LocalRecipient
+from mailraft.gateway.common.delivery_steps import DEADLINE_S, require_uncommitted, upload_message
 from mailraft.gateway.common.pacing import Pacer
 from mailraft.gateway.common.spool import SpoolBudget, SpooledMessage, SpoolExtent
 from mailraft.gateway.filtering.evaluation import FilterRecipient
@@ -29,7 +29,6 @@ from mailraft.gateway.filtering.execution import FilteredDelivery
 from mailraft.gateway.filtering.mailboxes import INBOX
 from mailraft.gateway.filtering.memory import find_rejection
 from mailraft.gateway.filtering.plan import ReceivedMessage, Rejection
-from mailraft.gateway.filtering.planning import DEADLINE_S, require_uncommitted
 from mailraft.gateway.filtering.service import MailFilter
 from mailraft.gateway.lmtp.extension import find_extension_mailbox
 from mailraft.wire import errors, limits
@@ -208,12 +207,11 @@ class _Delivery:
     async def _upload_and_commit(self, recipient: Recipient) -> None:
         account_id, message = recipient.account_id, self._message
         client = self._client.for_incarnation(account_id, recipient.incarnation)
-        # An account that already has the message may not have the quota to upload it again.
         await require_uncommitted(client, account_id, message.request_id)
-        # An upload is resumed by its id, which must therefore change with the trace fields.
-        upload_id = derive_step_id(message.request_id, zlib.crc32(message.trace_fields) or 1)
         async with self._budget.uploads:
-            blob_id = await client.upload(account_id, message.content.open(), request_id=upload_id)
+            blob_id = await upload_message(
+                client, account_id, message.request_id, message.content, message.trace_fields
+            )
         await self._commit(b"", [replace(recipient, blob_id=blob_id)])
 
     async def _commit(self, raw: bytes, recipients: Sequence[Recipient]) -> None:

@@ -281,6 +281,20 @@ async def test_an_unreadable_script_defers(
     assert await user.count_messages() == {}
 
 
+@pytest.mark.parametrize("script", ["", "keep;"])
+async def test_a_reused_upload_id_is_not_taken_for_a_delivery(
+    store: AsyncClient, gateway: FilteringGateway, monkeypatch: pytest.MonkeyPatch, script: str
+) -> None:
+    """Only the request id of the delivery itself proves that an earlier attempt succeeded."""
+
+    async def fail(*_: object, **__: object) -> None:
+        raise errors.RequestIdReusedError("other content")
+
+    user = await User.create(store, script)
+    monkeypatch.setattr(AsyncClient, "upload", fail)
+    assert (await gateway.send(make_message(body=LARGE_BODY), user.address))[0].startswith("451")
+
+
 OUTCOMES = {
     "keep;": (DELIVERED, {"INBOX": 1}),
     'fileinto :create "A"; keep;': (DELIVERED, {"A": 1, "INBOX": 1}),
