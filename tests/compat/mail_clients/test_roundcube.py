@@ -3,60 +3,21 @@
 import asyncio
 import http.cookiejar
 import json
-import os
 import re
 import shutil
-import socket
-import subprocess
-import time
 import urllib.parse
 import urllib.request
-from contextlib import contextmanager, suppress
-from pathlib import Path
 
 import pytest
 from tests.compat.mail_clients.plain_gateway import plain_gateway
+from tests.compat.mail_clients.roundcube_instance import WEB_ROOT, roundcube
 
 from mailraft.client import Consistency
 
-WEB_ROOT = Path("/var/lib/roundcube/public_html")
-DEFAULTS = Path("/etc/roundcube/defaults.inc.php")
 MESSAGE = (
     "From: bob@example.org\r\nSubject: =?utf-8?q?Gr=C3=BC=C3=9Fe?=\r\n"
     "Content-Type: text/plain; charset=utf-8\r\n\r\nBis später\r\n"
 ).encode()
-CONFIGURATION = """<?php
-$config = [];
-$config['db_dsnw'] = 'sqlite:///{folder}/roundcube.db?mode=0600';
-$config['imap_host'] = '127.0.0.1:{imap_port}';
-$config['des_key'] = 'only-used-in-this-test-0';
-$config['log_dir'] = $config['temp_dir'] = '{folder}';
-$config['plugins'] = [];
-$config['enable_spellcheck'] = false;
-"""
-
-
-@contextmanager
-def roundcube(directory, imap_port):
-    """Serve Roundcube on loopback, and yield its port."""
-    directory.mkdir()
-    shutil.copy(DEFAULTS, directory)
-    (directory / "config.inc.php").write_text(
-        CONFIGURATION.format(folder=directory, imap_port=imap_port)
-    )
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
-    command = ["php", "-S", f"127.0.0.1:{port}", "-t", WEB_ROOT]
-    environment = {**os.environ, "ROUNDCUBE_CONFIG_DIR": str(directory)}
-    with subprocess.Popen(command, env=environment, stderr=subprocess.DEVNULL) as server:
-        try:
-            for _ in range(300):
-                with suppress(OSError), socket.create_connection(("127.0.0.1", port)):
-                    break
-                time.sleep(0.1)
-            yield port
-        finally:
-            server.terminate()
 
 
 class Browser:
