@@ -392,6 +392,11 @@ async def test_a_full_collection_loses_no_mail(
         assert await gateway.send(data, user.address) == [reply]
     assert await user.count_messages() == counts
     assert all(b"X-Sieve-Error" in each for each in await user.fetch())
+    # A refusal that was not remembered must not look like a delivery to the next retry.
+    monkeypatch.undo()
+    await user.save("keep;")
+    assert await gateway.send(data, user.address) == [DELIVERED]
+    assert await user.count_messages() == {"INBOX": 1}
 
 
 async def test_a_full_account_defers_all_actions(
