@@ -288,15 +288,20 @@ async def _write(
     dry_run: bool,
     on_progress: ProgressCallback,
 ) -> AccountRestoreResult:
-    # The documents come first, so that mail that arrives during a long restore is filtered.
-    first = AccountRestoreResult(name)
-    await DocumentWriter(target.client, snapshot, policy, first).write(dry_run=dry_run)
+    counts = AccountRestoreResult(name)
+    documents = DocumentWriter(target.client, snapshot, policy, counts)
+    # The documents come first, so that mail that arrives during a long restore is filtered. But an
+    # in-place restore would expunge the mail that arrives before it has listed the messages.
+    if policy.keep:
+        await documents.write(dry_run=dry_run)
     fetch_hashes = partial(target.nodes.fetch_contents, _find_shard(target.map, name), name)
     contents = AccountContents(target.client, name, fetch_hashes)
     writer = AccountWriter(target.client, snapshot, name, policy, contents, on_progress=on_progress)
     result = await writer.write(dry_run=dry_run)
-    notes = [*result.notes, *first.notes]
-    return replace(result, documents=first.documents, requeued=first.requeued, notes=notes)
+    if not policy.keep:
+        await documents.write(dry_run=dry_run)
+    notes = [*result.notes, *counts.notes]
+    return replace(result, documents=counts.documents, requeued=counts.requeued, notes=notes)
 
 
 def _add_to_totals(totals: ClusterRestoreResult, result: AccountRestoreResult) -> None:

@@ -23,6 +23,7 @@ from mailraft.cluster.backup.create import create
 from mailraft.cluster.backup.format.manifest import list_backups
 from mailraft.cluster.backup.format.store import DirectoryStore
 from mailraft.cluster.backup.node_client import BackupNodeClient
+from mailraft.cluster.backup.restoring.documents import DocumentWriter
 from mailraft.cluster.backup.restoring.restore import (
     RestoreTarget,
     restore_account,
@@ -130,6 +131,21 @@ async def test_a_restore_in_place(client: AsyncClient, restore: Any) -> None:
     assert ('"a" was replaced' in replaced, '"b" was deleted' in deleted) == (True, True)
     assert "1 outgoing mails" in queued
     assert (await restore()).documents == 0
+
+
+async def test_mail_that_arrives_meanwhile_is_kept(
+    client: AsyncClient, restore: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An in-place restore does not expunge mail that is delivered while it writes documents."""
+    write = DocumentWriter.write
+
+    async def deliver_and_write(self: DocumentWriter, *, dry_run: bool) -> None:
+        await client.deliver(b"Subject: new\r\n\r\n", to=["alice"])
+        await write(self, dry_run=dry_run)
+
+    monkeypatch.setattr(DocumentWriter, "write", deliver_and_write)
+    await restore()
+    assert (await client.get_account("alice")).usage.messages == 1
 
 
 async def test_queued_mail_is_sent_only_on_request(client: AsyncClient, restore: Any) -> None:
