@@ -8,6 +8,8 @@ sessions and gateways, so the active script always exists and the limits are exa
 
 from __future__ import annotations
 
+import asyncio
+import random
 import re
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
@@ -45,6 +47,7 @@ SCRIPTS_TOTAL_MAX_BYTES: Final = 8 * 1024 * 1024
 NAME_MAX_BYTES: Final = 512  # RFC 5804 section 1.6 requires 128 characters of any length.
 # An attempt fails only if another change succeeds, so this many concurrent changes all complete.
 ATTEMPTS_MAX: Final = 32
+BACKOFF_STEP_S: Final = 0.01
 # RFC 5804 section 1.6 forbids the control characters. Dovecot also forbids the slash, which could
 # not be part of the name of an exported file.
 _FORBIDDEN_IN_NAME: Final = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff/]")
@@ -115,7 +118,8 @@ class AccountScripts:
 
     async def list(self) -> Sequence[ScriptInfo]:
         """Return the scripts in the order of their names."""
-        for _ in range(ATTEMPTS_MAX):
+        for attempt in range(ATTEMPTS_MAX):
+            await _back_off(attempt)
             scripts = await self._read_set()
             if (await self._read_active())[1] == scripts.etag:
                 return [
@@ -134,7 +138,8 @@ class AccountScripts:
 
     async def get_active(self) -> tuple[str, bytes] | None:
         """Return the name and the source of the active script, or None if no script is active."""
-        for _ in range(ATTEMPTS_MAX):
+        for attempt in range(ATTEMPTS_MAX):
+            await _back_off(attempt)
             name, etag = await self._read_active()
             if not name:
                 return None
@@ -255,7 +260,8 @@ class AccountScripts:
 
         `plan` updates the set that it is given, and returns None if there is nothing to write.
         """
-        for _ in range(ATTEMPTS_MAX):
+        for attempt in range(ATTEMPTS_MAX):
+            await _back_off(attempt)
             scripts = await self._read_set()
             changes = await plan(scripts)
             if changes is None or self._dry_run:
@@ -294,6 +300,12 @@ class AccountScripts:
             self._account_id, [name], consistency=Consistency.LINEARIZABLE
         )
         return documents.get(name)
+
+
+async def _back_off(attempt: int) -> None:
+    """Wait for a random time before a retry, so that competing sessions do not keep colliding."""
+    if attempt:
+        await asyncio.sleep(random.uniform(0, attempt * BACKOFF_STEP_S))
 
 
 def _refuse_empty_script(size_bytes: int) -> None:
