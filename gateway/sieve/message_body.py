@@ -174,6 +174,9 @@ class Part:
     def _decode_content(self, raw: bytes) -> str:
         if self._parsed.encoding not in _KNOWN_ENCODINGS:
             return ""  # RFC 5703 section 7 requires this, and RFC 5173 section 5.2 allows it.
+        if self._parsed.encoding == "base64":
+            # The decoder preserves text after the padding, which would include the line ending.
+            raw = raw.rstrip()
         content = transfer.decode_body(raw, self._parsed.encoding)
         charset = self._parsed.parameters.get("charset", "")
         if not charset and self.content_type in _HTML_TYPES:

@@ -228,6 +228,12 @@ def test_extracttext_counts_characters_and_applies_modifiers():
     assert collect(source) == " Grüß Rich"
 
 
+def test_the_line_ending_after_base64_is_not_content():
+    """The decoded content ends where the base64 data ends."""
+    raw = b"Content-Transfer-Encoding: base64\r\n\r\nc3RvcA==\r\n"
+    assert evaluate('body :is "stop"', raw)
+
+
 def test_extracttext_finds_no_text_in_a_container():
     """As in Pigeonhole, neither a preamble nor the header of an attached message is extracted."""
     source = 'foreverypart { extracttext :first 3 "text"; set "out" "${out}[${text}]"; }'
