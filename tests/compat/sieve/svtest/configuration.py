@@ -11,6 +11,8 @@ from mailraft.gateway.sieve.scanners import Scanner
 _LIMITS = {
     "sieve_variables_max_variable_size": "max_variable_bytes",
     "sieve_editheader_max_header_size": "max_added_value_bytes",
+    "sieve_include_max_includes": "max_includes",
+    "sieve_include_max_nesting_depth": "max_include_depth",
 }
 
 

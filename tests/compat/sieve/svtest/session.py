@@ -96,9 +96,12 @@ class Session:
     def compile_file(self, path: str) -> bool:
         """Compile a script for `run_compiled`, and return whether it is valid."""
         try:
-            self._compiled = self._compile(self.directory / path)
+            script = self._compile(self.directory / path)
+            # Pigeonhole's compiler follows includes, which mailraft does at activation.
+            sieve.check_includes(script, self._load_included, self.runtime.context.limits)
         except sieve.ScriptError:
             return False
+        self._compiled = script
         return True
 
     def run_compiled(self) -> bool:
