@@ -7,6 +7,7 @@ INPUTS ?= 60000
 HOSTILE ?= 100000
 MINUTES ?= 60
 SEARCHES ?= 5000
+SCRIPTS ?= 2000
 MAILS ?= 5000
 
 # What `make test-all` runs after `make test`. A test is skipped, with the reason, if it needs root
@@ -72,7 +73,7 @@ upgrade: $(VENV) ## upgrade from the last release and roll back, under load
 
 .PHONY: interop
 interop: $(VENV) ## test the gateway behind Postfix and compare it with Dovecot (needs root)
-	@$(PYTEST) tests/compat/postfix tests/compat/dovecot
+	@$(PYTEST) tests/compat/postfix tests/compat/dovecot tests/compat/sieve
 
 .PHONY: mail-clients mail-programs
 mail-clients: $(VENV) ## use the gateway with mbsync, OfflineIMAP, NeoMutt, getmail, Roundcube and sieve-connect
@@ -103,6 +104,11 @@ sieve-suite: $(VENV) ## run the Sieve test suite of Pigeonhole (PIGEONHOLE=path 
 	@[ -n "$$PIGEONHOLE" ] || { echo "usage: make sieve-suite PIGEONHOLE=path/to/checkout" >&2; exit 2; }
 	@$(BIN)/python -m tests.compat.sieve.svtest.run "$$PIGEONHOLE"
 
+.PHONY: sieve-distributions
+sieve-distributions: $(VENV) ## compare the global Sieve scripts of four mail servers with Dovecot (CHECKOUTS)
+	@[ -n "$$CHECKOUTS" ] || { echo 'usage: make $@ CHECKOUTS="mailcow docker-mailserver Mailu mailinabox"' >&2; exit 2; }
+	@$(BIN)/python -m tests.compat.sieve.distributions $$CHECKOUTS
+
 # ---- Longer runs of the randomized tests ---------------------------------------------------------
 
 .PHONY: sim
@@ -129,6 +135,10 @@ imap-model: $(VENV) ## check random IMAP clients on two gateways against a model
 imap-dovecot: $(VENV) ## compare the responses to random IMAP commands with Dovecot (root; MINUTES, SEED)
 	@$(BIN)/python -m tests.compat.dovecot.run --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
+.PHONY: sieve-dovecot
+sieve-dovecot: $(VENV) ## compare generated Sieve scripts with sieve-test (CORPUS=a:b, SCRIPTS, SEED0)
+	@$(BIN)/python -m tests.compat.sieve.differential --corpus "$$CORPUS" --count $(SCRIPTS) --seed $(SEED0)
+
 .PHONY: search-index
 search-index: $(VENV) ## compare random searches with and without the index (CORPUS=a:b, SEARCHES, SEED)
 	@$(BIN)/python -m tests.system.search_index.run --corpus "$$CORPUS" --searches $(SEARCHES) \
@@ -140,9 +150,10 @@ hostile: $(VENV) ## send malformed input to every port of a cluster (HOSTILE=num
 		$(PYTEST) tests/system/faults/test_hostile.py -s
 
 .PHONY: fuzz
-fuzz: $(VENV) ## fuzz the decoders (INPUTS=count for each, SEED0)
+fuzz: $(VENV) ## fuzz the decoders and the Sieve interpreter (INPUTS=count for each, SEED0)
 	@MAILRAFT_FUZZ_INPUTS=$(INPUTS) MAILRAFT_FUZZ_SEED=$(SEED0) \
-		$(PYTEST) tests/unit/project/test_fuzz.py --numprocesses $(WORKERS) -rP
+		$(PYTEST) tests/unit/project/test_fuzz.py tests/unit/gateway/sieve/test_fuzz.py \
+		--numprocesses $(WORKERS) -rP
 
 build/libcore-sanitized.so: $(CORE_SOURCES)
 	@mkdir -p build
