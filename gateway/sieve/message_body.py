@@ -15,7 +15,7 @@ from mailraft.mime import charsets, html_text, transfer
 from mailraft.mime.chunked_bytes import ChunkedBytes
 from mailraft.mime.fields import HEADER_MAX_BYTES, find_body, find_header_end, split_value
 from mailraft.mime.parts import MimePart, parse_parts
-from mailraft.mime.transfer_streams import DECODERS, IDENTITY_ENCODINGS
+from mailraft.mime.transfer_streams import DECODERS, IDENTITY_ENCODINGS, decode_base64
 
 Reader = Callable[[int, int], bytes]
 """A function that takes an offset and a size, and returns those bytes of a message."""
@@ -34,6 +34,7 @@ _PARSER_LOADED_MAX_BYTES: Final = 1024 * _MIB
 
 _KNOWN_ENCODINGS: Final = IDENTITY_ENCODINGS | DECODERS.keys()
 _HTML_TYPES: Final = ("text/html", "application/xhtml+xml")
+_VALID_BASE64 = re.compile(rb"[A-Za-z0-9+/\r\n]*+[=\s]*+")
 _CLOSE_DELIMITER = re.compile(rb"\A(?:\r?\n)?--.*\n?")
 
 
@@ -174,10 +175,10 @@ class Part:
     def _decode_content(self, raw: bytes) -> str:
         if self._parsed.encoding not in _KNOWN_ENCODINGS:
             return ""  # RFC 5703 section 7 requires this, and RFC 5173 section 5.2 allows it.
-        if self._parsed.encoding == "base64":
-            # The decoder preserves text after the padding, which would include the line ending.
-            raw = raw.rstrip()
-        content = transfer.decode_body(raw, self._parsed.encoding)
+        if self._parsed.encoding == "base64" and _VALID_BASE64.fullmatch(raw):
+            content = decode_base64(raw, final=True)[0]
+        else:  # This decoder keeps plain text around base64, such as the footer of a mailing list.
+            content = transfer.decode_body(raw, self._parsed.encoding)
         charset = self._parsed.parameters.get("charset", "")
         if not charset and self.content_type in _HTML_TYPES:
             charset = charsets.find_html_charset(content)

@@ -141,6 +141,20 @@ def test_parts_are_decoded_and_include_attached_messages():
     ]
 
 
+@pytest.mark.parametrize(
+    ("encoded", "text"),
+    [
+        (b"aGVsbG8=\r\n\r\n", "hello"),
+        (b"aGVs\r\nbG8=\r\n", "hello"),
+        (b"aGVsbG8=\r\n-- footer", "hello\n-- footer"),
+    ],
+)
+def test_base64_is_decoded_exactly_unless_plain_text_surrounds_it(encoded, text):
+    """The line breaks of the encoding are not part of the content, however short the lines are."""
+    message = Message.from_bytes(b"Content-Transfer-Encoding: base64\r\n\r\n" + encoded)
+    assert message.body.get_root().get_text() == text
+
+
 def test_a_message_of_100_mb_is_read_in_pieces_and_only_once():
     """Nothing is read before it is needed, no read is large, and results are cached."""
     message = SyntheticMessage(
