@@ -28,6 +28,7 @@ BENCHES = {
     "rehearse": ("rehearsal.day", "a day of cluster operations under load; fails on any violation"),
     "scale": ("scale", "vary the node count, shard count, message size and concurrency"),
     "search": ("search.run", "the search index: a million messages, size, cost to deliveries"),
+    "sieve": ("sieve", "deliveries through a Sieve script, compared with Dovecot"),
     "written": ("written", "write amplification of the storage engine (no cluster)"),
     "tradeoffs": ("tradeoffs", "cost and availability of each consistency level"),
 }

@@ -87,12 +87,13 @@ service anvil {{
 
 
 class DovecotServer(PeerServer):
-    """Runs Debian's Dovecot on loopback."""
+    """Runs Debian's Dovecot on loopback. `more_config` is appended to its configuration."""
 
     name, title = "dovecot", "Dovecot, LMTP and IMAP, mdbox, 1 node"
     version_command: Sequence[str] = ("dovecot", "--version")
 
-    def __init__(self) -> None:
+    def __init__(self, more_config: str = "") -> None:
+        self._more_config = more_config
         self._server: Daemon | None = None
         self._lmtp = self._imap = 0
 
@@ -106,7 +107,7 @@ class DovecotServer(PeerServer):
         self._lmtp, self._imap = choose_ports(2)
         path = directory / "dovecot.conf"
         text = CONFIG.format(folder=directory, user=MAIL_USER, lmtp=self._lmtp, imap=self._imap)
-        path.write_text(text, "utf-8")
+        path.write_text(text + self._more_config, "utf-8")
         self._server = Daemon(["dovecot", "-F", "-c", str(path)], directory / "dovecot.log")
         self._server.start()
         await wait_until_ready([self._server], self._is_serving)

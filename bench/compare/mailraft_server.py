@@ -68,6 +68,7 @@ class MailraftServer(PeerServer):
             insecure=not tls,
             log_level=LogLevel.WARNING,
             imap_port=0 if gateway else None,
+            lmtp_port=0 if gateway else None,
         )
         self._settings = {**NO_SCRUB, **(settings or {})}
         self._cluster: LocalCluster | None = None
@@ -116,6 +117,7 @@ class MailraftServer(PeerServer):
             "target": cluster.router_address,
             "certs": str(cluster.certs_folder) if cluster.certs_folder else None,
             "imap": cluster.imap_address,
+            "lmtp": int(cluster.lmtp_address.rpartition(":")[2] or 0),
             "metrics": [cluster.metrics_address(f"n{node}") for node in cluster.nodes],
         }
 
