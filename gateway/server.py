@@ -147,7 +147,9 @@ class Gateway:
         )
         spools = self._spools
         if options.rspamd is not None:
-            self._learning = SpamLearning(self._client, self._queue, options.rspamd, self._metrics)
+            self._learning = SpamLearning(
+                self._client, self._queue, options.rspamd, self._metrics, self._filtering.log_name
+            )
         lessons = self._learning.recorder if self._learning else None
         imap = ImapServer(self._client, logins, settings, self._metrics, spools, lessons=lessons)
         self._imap = imap

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from mailraft.client import AsyncClient, Consistency, MailboxRole, errors
@@ -33,20 +33,27 @@ def is_junk(mailbox: mailbox_pb2.Mailbox) -> bool:
     return not mailbox.parent_id and mailbox.name.lower() in _JUNK_NAMES
 
 
-def is_trash(mailbox: mailbox_pb2.Mailbox, path: Sequence[str]) -> bool:
-    """Return whether a client may use a mailbox for deleted mail, whatever role it has.
+def may_hold_unwanted_mail(mailbox: mailbox_pb2.Mailbox, path: Sequence[str]) -> bool:
+    """Return whether a client may use a mailbox for deleted mail or spam, whatever role it has.
 
-    Clients that ignore special-use attributes create their own, such as "Deleted Messages".
+    Clients that ignore special-use attributes create their own mailboxes, such as "Deleted
+    Messages" and "Junk E-mail".
     """
     roles = (int(mailbox.role), infer_role(tuple(path[:1])), infer_role(tuple(path[:2])))
-    return MailboxRole.TRASH in roles
+    return MailboxRole.TRASH in roles or MailboxRole.JUNK in roles
 
 
 class LessonRecorder:
     """Stores lessons in the queue. It never waits for rspamd."""
 
-    def __init__(self, client: AsyncClient, queue: WorkQueue, metrics: GatewayMetrics) -> None:
-        self._client, self._queue, self._metrics = client, queue, metrics
+    def __init__(
+        self,
+        client: AsyncClient,
+        queue: WorkQueue,
+        metrics: GatewayMetrics,
+        log_name: Callable[[str], str],
+    ) -> None:
+        self._client, self._queue, self._metrics, self._log_name = client, queue, metrics, log_name
 
     async def record_transfer(
         self,
@@ -61,7 +68,7 @@ class LessonRecorder:
 
         Call this before the command changes anything, so that no crash can lose a lesson.
         """
-        if not is_junk(target) and is_trash(target, target_path):
+        if not is_junk(target) and may_hold_unwanted_mail(target, target_path):
             return
         client = self._client.for_incarnation(account_id, incarnation)
         source = await client.get_mailbox(account_id, source_id, consistency=Consistency.LEASE)
@@ -97,7 +104,8 @@ class LessonRecorder:
         self._metrics.lessons.labels(verdict, "queued").inc(len(stored))
         if dropped := len(blob_ids) - len(stored):
             self._metrics.lessons.labels(verdict, "not_queued").inc(dropped)
-            log.warning("%d lessons of account %r are dropped: %s", dropped, ref.account_id, reason)
+            account = {"account": self._log_name(ref.account_id)}
+            log.warning("%d lessons are dropped: %s", dropped, reason, extra=account)
 
 
 async def _read_blob_ids(

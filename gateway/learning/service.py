@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from mailraft.client import AsyncClient
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.learning.lessons import KIND
@@ -13,7 +15,10 @@ from mailraft.gateway.queue.service import WorkQueue
 
 
 class SpamLearning:
-    """The recorder and the trainer of one gateway. Create it before the queue is started."""
+    """The recorder and the trainer of one gateway. Create it before the queue is started.
+
+    `log_name` returns the name under which an account appears in the log.
+    """
 
     def __init__(
         self,
@@ -21,11 +26,12 @@ class SpamLearning:
         queue: WorkQueue,
         endpoint: RspamdEndpoint,
         metrics: GatewayMetrics,
+        log_name: Callable[[str], str],
         policy: QueuePolicy = POLICY,
     ) -> None:
         self._rspamd = RspamdClient(endpoint)
-        self.recorder = LessonRecorder(client, queue, metrics)
-        queue.register(KIND, SpamTrainer(self._rspamd, metrics), policy)
+        self.recorder = LessonRecorder(client, queue, metrics, log_name)
+        queue.register(KIND, SpamTrainer(self._rspamd, metrics, log_name), policy)
 
     async def close(self) -> None:
         """Close the connections to rspamd. Call this after the queue has stopped."""

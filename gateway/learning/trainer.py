@@ -7,7 +7,7 @@ import math
 import random
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import aclosing, suppress
 from typing import Final
 
@@ -57,8 +57,10 @@ class _LessonsAddedError(Exception):
 class SpamTrainer:
     """Posts the lessons of an account one at a time, and deletes each after rspamd's response."""
 
-    def __init__(self, rspamd: RspamdClient, metrics: GatewayMetrics) -> None:
-        self._rspamd, self._metrics = rspamd, metrics
+    def __init__(
+        self, rspamd: RspamdClient, metrics: GatewayMetrics, log_name: Callable[[str], str]
+    ) -> None:
+        self._rspamd, self._metrics, self._log_name = rspamd, metrics, log_name
 
     def describe(self, entry: Entry) -> str:
         """Return the destination of the lessons, for the log."""
@@ -134,8 +136,9 @@ class SpamTrainer:
         self._metrics.lessons.labels(verdict, result).inc()
         log.log(
             logging.WARNING if result in ("expired", "unreadable") else logging.INFO,
-            "learn %s: account=%r, blob=%s, status=%s (%r)",
-            *(verdict, claim.ref.account_id, blob_id, result, detail),
+            "learn %s: blob=%s, status=%s (%r)",
+            *(verdict, blob_id, result, detail),
+            extra={"account": self._log_name(claim.ref.account_id)},
         )
         return result
 

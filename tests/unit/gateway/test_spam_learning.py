@@ -106,7 +106,7 @@ async def run_gateway(
     registry = CollectorRegistry()
     metrics = GatewayMetrics(registry)
     queue = WorkQueue(store, metrics)
-    learning = SpamLearning(store, queue, endpoint, metrics, FAST)
+    learning = SpamLearning(store, queue, endpoint, metrics, "hash of {}".format, FAST)
     settings = ImapSettings(plain_login=True)
     server = ImapServer(store, SharedPasswordLogins(store), settings, lessons=learning.recorder)
     if posts:
@@ -135,13 +135,13 @@ async def test_what_teaches(store: AsyncClient, rspamd: MockRspamd) -> None:
     junk = await store.find_mailbox("alice", "Junk")
     await store.append("alice", [NewMessage(build_message(4))], junk.id)  # As Sieve files it.
     async with run_gateway(store, rspamd.endpoint) as gateway:
-        await gateway.run("CREATE Trash/Old")
+        await gateway.run("CREATE Trash/Old", "CREATE Junk/Old")
         for commands, expected in (
             (["SELECT INBOX", "COPY 1 Work", "COPY 1 Trash", "COPY 1 Bulk"], []),
             (["UID MOVE 1 Junk"], [("spam", 1)]),
             (["UID COPY 2,99 Spam"], [("spam", 2)]),
             (["SELECT Junk", "COPY 1 Trash", "COPY 1 Trash/Old", 'COPY 1 "Deleted Messages"'], []),
-            (["COPY 1 Junk", "COPY 1 Spam"], []),
+            (["COPY 1 Junk", "COPY 1 Spam", "COPY 1 Bulk", "COPY 1 Junk/Old"], []),
             (["COPY 1 Work"], [("ham", 4)]),
             (["MOVE 2 INBOX"], [("ham", 1)]),
         ):
@@ -239,7 +239,10 @@ async def test_the_lesson_precedes_the_move(
 
 
 async def test_a_full_queue(
-    store: AsyncClient, rspamd: MockRspamd, monkeypatch: pytest.MonkeyPatch
+    store: AsyncClient,
+    rspamd: MockRspamd,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     """With a full queue, a move succeeds, is counted, and still replaces pending lessons."""
 
@@ -249,6 +252,7 @@ async def test_a_full_queue(
         await store_lessons(*arguments)
 
     monkeypatch.setattr(recorder, "store_lessons", store_one)
+    caplog.set_level("INFO", "mailraft.gateway.learning")
     async with run_gateway(store, rspamd.endpoint, posts=False) as gateway:
         await gateway.run("SELECT INBOX", "MOVE 1 Junk", "MOVE 1:2 Junk")
         await gateway.run("SELECT Junk", "MOVE 1:3 INBOX")
@@ -256,6 +260,11 @@ async def test_a_full_queue(
     async with run_gateway(store, rspamd.endpoint):
         await wait_until_drained(store)
     assert rspamd.lessons == [("ham", build_message(1))]
+    # The log identifies an account only by its hash.
+    records = [each for each in caplog.records if each.name.startswith("mailraft.gateway.learning")]
+    assert {each.levelname for each in records} == {"INFO", "WARNING"}
+    assert not any("alice" in each.getMessage() for each in records)
+    assert {vars(each)["account"] for each in records} == {"hash of alice"}
 
 
 @pytest.mark.parametrize(
