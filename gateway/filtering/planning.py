@@ -99,6 +99,7 @@ class Planner:
         if error := result.error:
             self._fail(error.cause, error.script_name, error.line, error.column)
         stores = [action for action in result.actions if isinstance(action, Store)]
+        is_delivered = any(isinstance(action, Store | Redirect) for action in result.actions)
         for action in result.actions:
             match action:
                 case Store():
@@ -108,7 +109,7 @@ class Planner:
                 case Vacation():
                     await self._plan_vacation(action)
                 case Reject():
-                    await self._plan_reject(action)
+                    await self._plan_reject(action, is_delivered=is_delivered)
                 case MarkDuplicate():
                     self._plan_mark(action)
         if self._needs_copy and not self._copies:
@@ -275,10 +276,13 @@ class Planner:
             if action.interval_s:
                 self._remember(memory.VACATION, key, action.interval_s)
 
-    async def _plan_reject(self, action: Reject) -> None:
+    async def _plan_reject(self, action: Reject, *, is_delivered: bool) -> None:
+        """Plan a rejection. `is_delivered` means that an earlier script stores or redirects."""
         obstacle = self._find_sending_obstacle()
         # One LMTP reply covers all members of an alias, so none of them can use it for a refusal.
-        if (action.in_protocol or obstacle) and not self._recipient.is_shared:
+        # A refusal also states that no copy was delivered (RFC 5429 section 2.4).
+        can_refuse = not self._recipient.is_shared and not is_delivered
+        if can_refuse and (action.in_protocol or obstacle):
             self._plan_refusal(sanitize_reason(action.reason))
         elif obstacle:
             self._fail(f"the message was not rejected: {obstacle}")

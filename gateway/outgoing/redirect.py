@@ -53,7 +53,7 @@ def _check_loop(incoming: IncomingMail, user_address: str) -> None:
         raise NotSentError(f"mail loop: the message has been redirected {len(forwarders)} times")
     own = {fold(each) for each in (user_address, incoming.recipient, *incoming.user_addresses)}
     if any(fold(forwarder) in own for forwarder in forwarders):
-        raise NotSentError(f"mail loop: {user_address} has already redirected this message")
+        raise NotSentError("mail loop: this account has already redirected this message")
     if (hops := len(incoming.get_values("received"))) >= HOPS_MAX:
         raise NotSentError(f"mail loop: the message has {hops} Received fields")
 

@@ -38,9 +38,9 @@ class ActionList:
             raise ScriptError(f"{_describe(action)} can be executed only once for a message")
         self._check_conflicts(action)
         if isinstance(action, Reject) and any(
-            key != _KEEP and _conflicts_with_reject(other) for key, other in self._committed.items()
+            isinstance(other, Vacation) for other in self._committed.values()
         ):
-            # An earlier script has accepted the message, so the sender must not get a rejection.
+            # An earlier script answers the message, and the sender must not get a second response.
             return
         self._put(key, action)
 

@@ -26,7 +26,11 @@ from mailraft.client import AsyncClient, Consistency, MailboxRole, errors
 from mailraft.gateway.common.keywords import parse_spellings
 from mailraft.gateway.filtering import evaluation
 from mailraft.gateway.filtering.dry_run import evaluate_message
-from mailraft.gateway.filtering.global_scripts import GlobalScripts, GlobalScriptSources
+from mailraft.gateway.filtering.global_scripts import (
+    SPAM_SCRIPT,
+    GlobalScripts,
+    GlobalScriptSources,
+)
 from mailraft.gateway.filtering.options import FilterOptions
 from mailraft.gateway.filtering.scripts import AccountScripts
 from mailraft.gateway.sieve import MarkDuplicate, Store
@@ -215,6 +219,46 @@ async def test_global_scripts_surround_the_user_script(
     assert await user.count_messages() == {"Mine": 1, "After": 1}
 
 
+async def test_a_rejection_after_a_global_copy_notifies_the_sender(
+    store: AsyncClient, shared_node: str, tmp_path: Path
+) -> None:
+    """An archive gets its copy, and does not turn the user's rejection into a silent discard."""
+    (tmp_path / "before").write_text(REQUIRE + 'redirect :copy "archive@example.com";')
+    options = FilterOptions("mx", GlobalScripts(GlobalScriptSources([tmp_path / "before"])))
+    user, relay = await User.create(store, REQUIRE + 'ereject "no";'), RecordingRelay()
+    async with run_filtering_gateway(shared_node, options, relay) as gateway:
+        assert await gateway.send(make_message(), user.address) == [DELIVERED]
+        assert (gateway.count("redirect"), gateway.count("reject")) == (1, 1)
+        recipients = {(await relay.receive())[0].recipient for _ in range(2)}
+    assert recipients == {"archive@example.com", SENDER}
+    assert await user.count_messages() == {}
+
+
+async def test_users_override_a_spam_script_that_runs_last(
+    store: AsyncClient, shared_node: str, tmp_path: Path
+) -> None:
+    """As the manual says, `fileinto "INBOX"` overrides a script in sieve_after, unlike `keep`."""
+    (tmp_path / "after").write_bytes(SPAM_SCRIPT)
+    options = FilterOptions("mx", GlobalScripts(GlobalScriptSources(after=[tmp_path / "after"])))
+    async with run_filtering_gateway(shared_node, options) as gateway:
+        for script, mailbox in (('fileinto "INBOX";', "INBOX"), ("keep; stop;", "Junk")):
+            user = await User.create(store, REQUIRE + script)
+            await gateway.send(make_message("", "X-Spam: Yes"), user.address)
+            assert await user.count_messages() == {mailbox: 1}
+
+
+async def test_copies_of_a_large_message_share_one_upload(
+    store: AsyncClient, gateway: FilteringGateway
+) -> None:
+    """Several messages of one write can refer to the same uploaded blob."""
+    user = await User.create(store, REQUIRE + 'fileinto :copy "A";', ["A"])
+    data = make_message(body=LARGE_BODY)
+    assert await gateway.send(data, user.address) == [DELIVERED]
+    (kept,), (filed,) = await user.fetch(), await user.fetch("A")
+    assert kept == filed
+    assert kept.endswith(data)
+
+
 async def test_an_extension_selects_the_mailbox_of_keep(
     store: AsyncClient, gateway: FilteringGateway
 ) -> None:
@@ -253,6 +297,7 @@ async def test_a_failure_keeps_the_message(
     assert cause in error
     assert b"\r\nX-Sieve-Error: main: " in stored.removesuffix(data)
     assert caplog.text.count(error) == 1
+    assert user.name not in error  # The log must identify an account only by its hash.
 
 
 async def test_a_fault_of_the_interpreter_keeps_the_message(

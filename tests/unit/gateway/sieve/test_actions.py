@@ -4,7 +4,15 @@ import itertools
 
 import pytest
 
-from mailraft.gateway.sieve import LimitExceededError, Limits, MailboxInfo, Redirect, Reject, Store
+from mailraft.gateway.sieve import (
+    LimitExceededError,
+    Limits,
+    MailboxInfo,
+    Redirect,
+    Reject,
+    Store,
+    Vacation,
+)
 from sieve_scripts import KEEP, REQUIRE_ALL, evaluate, get_actions, get_compile_error, run_scripts
 
 
@@ -126,7 +134,8 @@ def test_mailbox_tests(test, expected):
         (['fileinto "INBOX";', 'fileinto "a";'], [KEEP]),
         (['fileinto "a"; keep;', 'fileinto :copy "a";', ""], [Store("a"), KEEP]),
         (["keep;", 'reject "no";'], [Reject("no")]),
-        (['fileinto :copy "a";', 'reject "no";'], [Store("a")]),
+        (['fileinto :copy "a";', 'reject "no";'], [Store("a"), Reject("no")]),
+        (['vacation :handle "h" :days 1 "a";', 'reject "no";'], [Vacation("a", "h", 86_400)]),
         (['addflag "a";', 'fileinto "b";'], [Store("b", ("a",))]),
         (['global "g"; set "g" "1"; set "v" "2";', 'fileinto "a${global.g}${v}";'], [Store("a")]),
     ],
