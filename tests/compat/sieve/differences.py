@@ -155,6 +155,13 @@ def _dovecot_cuts_by_bytes(mismatch: Mismatch, _run: Runner) -> bool:
     return bool(ours) and not remainder
 
 
+def _involves_binary_content(mismatch: Mismatch, _run: Runner) -> bool:
+    case = mismatch.case
+    if "extracttext" in case.commands and "[\ufffd" not in str(mismatch.dovecot.actions):
+        return False
+    return _has_one_command(case) and malformed.has_binary_part(case.sample)
+
+
 def _tests_field(is_malformed: Callable[[str, bytes], bool]) -> Check:
     """Check that the script names a header field that is malformed in this way."""
 
@@ -309,6 +316,13 @@ DIFFERENCES = (
             _has_one_command(m.case)
             and malformed.has_invalid_body_text(m.case.sample, ":raw" in m.case.commands)
         ),
+    ),
+    Difference(
+        "binary content",
+        "mailraft decodes it as text of a guessed charset. Pigeonhole's patterns end at a NUL, and "
+        "an incomplete character at its end moves into the next part.",
+        r'body :content "(?!text)|extracttext',
+        _involves_binary_content,
     ),
     Difference(
         "invalid address",

@@ -65,6 +65,11 @@ def has_invalid_body_text(sample: Sample, is_raw: bool) -> bool:
         return True
 
 
+def has_binary_part(sample: Sample) -> bool:
+    """Return whether the content of a part contains NUL."""
+    return any(b"\0" in (part.get_payload(decode=True) or b"") for part in sample.parts)
+
+
 def has_invalid_structure(sample: Sample) -> bool:
     """Return whether a header line, a MIME field, a boundary or base64 data is invalid."""
     for part in sample.parts:
