@@ -36,6 +36,9 @@ COLLECT_EVERY_S, COLLECT_EVERY_FULL_S = 3_600.0, 60.0
 # The retry delay for callers when another replica is about to take over as leader. Otherwise the
 # error's default applies.
 NEXT_LEADER_MS = 1_000
+# A gateway claims a queue entry by replacing it on the condition of its etag. A full disk accepts
+# such a replacement up to this size, so that queued mail can still be sent and removed.
+REPLACEMENT_MAX_BYTES = 16 * 1024
 
 _ACTIONS_THAT_ADD_DATA = frozenset(
     {
@@ -163,9 +166,12 @@ async def collect_garbage(space: DiskSpace, collect: Callable[[float], bool]) ->
 
 def _adds_data(command: command_pb2.Command) -> bool:
     action = command.WhichOneof("action")
-    if action == "write_documents":  # Queued mail can still be claimed and removed.
-        changes = command.write_documents.document_changes
-        return any(each.operation == command_pb2.DOCUMENT_OPERATION_PUT for each in changes)
+    if action == "write_documents":
+        return any(
+            each.operation == command_pb2.DOCUMENT_OPERATION_PUT
+            and (not each.HasField("if_object") or len(each.content) > REPLACEMENT_MAX_BYTES)
+            for each in command.write_documents.document_changes
+        )
     return action in _ACTIONS_THAT_ADD_DATA or (
         action == "copy_messages" and command.copy_messages.duplicate
     )

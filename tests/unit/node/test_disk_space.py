@@ -59,6 +59,7 @@ FREE = (
     command_pb2.Command(
         write_documents={
             "document_changes": [
+                {"operation": "DOCUMENT_OPERATION_PUT", "if_object": {}, "content": bytes(4_000)},
                 {"operation": "DOCUMENT_OPERATION_UPDATE"},
                 {"operation": "DOCUMENT_OPERATION_DELETE"},
             ]
@@ -150,6 +151,7 @@ async def test_garbage_is_collected_each_hour_and_at_once_on_a_full_disk(
         return len(ratios) < 3
 
     working = asyncio.create_task(disk_space.collect_garbage(space, collect))
+    await wait_until(lambda: len(ratios) >= 3)
     await asyncio.sleep(0.1)
     assert ratios == [disk_space.GARBAGE_RATIO] * 3
     space.update(FULL)
@@ -274,3 +276,15 @@ async def assert_only_deletions_work(mail: AsyncClient, message_id: str) -> None
         await mail.deliver(b"Subject: 4\r\n\r\n", to=["alice"])
     await mail.expunge_messages("alice", [message_id])
     assert not [each async for each in mail.iter_messages("alice")]
+
+
+def test_a_large_replacement_of_a_document_is_rejected_on_a_full_disk() -> None:
+    """The exception for the claims of queue entries does not extend to large content."""
+    change = command_pb2.DocumentChange(
+        operation=command_pb2.DOCUMENT_OPERATION_PUT,
+        if_object=command_pb2.AccountState(modseq=1),
+        content=bytes(disk_space.REPLACEMENT_MAX_BYTES + 1),
+    )
+    command = command_pb2.Command(write_documents={"document_changes": [change]})
+    with pytest.raises(errors.DiskFullError):
+        make_space(FULL).admit(command, VOTERS)
