@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from mailraft.gateway.filtering.memory import REJECTED, VACATION
 from mailraft.gateway.filtering.scripts import ACTIVE_DOCUMENT, SCRIPTS_PREFIX
 from mailraft.gateway.learning import lessons
 from mailraft.gateway.queue import entries
@@ -16,15 +17,16 @@ from mailraft.gateway.queue import entries
 RESTORE_PREFIX: Final = "restore/"
 _LEARNING_PREFIXES: Final = (lessons.PREFIX, f"{entries.PREFIX}{lessons.KIND}/")
 # These record which vacation replies and quota warnings have been sent.
-_SENT_MAIL_RECORDS: Final = ("sieve/vacation/", "quota/")
+_SENT_MAIL_RECORDS: Final = (f"{VACATION}/", "quota/")
 
 
 def is_portable(name: str) -> bool:
     """Return whether a restore or an export may copy a document while the original may exist.
 
-    A copy of any other document would repeat pending work, or describe another account.
+    A copy of any other document would repeat pending work, or describe another account. The
+    records of rejections belong to the request ids of deliveries, which a restore does not change.
     """
-    return not name.startswith((entries.PREFIX, lessons.PREFIX, RESTORE_PREFIX))
+    return not name.startswith((entries.PREFIX, lessons.PREFIX, RESTORE_PREFIX, f"{REJECTED}/"))
 
 
 def is_learning_document(name: str) -> bool:

@@ -35,8 +35,9 @@ class DocumentCopy:
 
     def __init__(self, client: AsyncClient, old: str, new: account_pb2.Account, state: str) -> None:
         self._client, self._old, self._new, self._state = client, old, new, state
-        self._etag = ""
         self._is_listed = False
+        # The etags of the documents that were copied after the change feed was last read.
+        self._unconfirmed: dict[str, str] = {}
         # The originals of the documents that have a due time, which their copies lack so far.
         self._scheduled: dict[str, document_pb2.Document] = {}
         self._lessons: dict[str, lessons.Verdict] = {}  # The verdicts to transfer, by old blob id.
@@ -57,14 +58,18 @@ class DocumentCopy:
 
     async def catch_up(self) -> None:
         """Make the documents of the new account match those of the old one, without due times."""
+        # The session makes the following reads at least as recent as this one.
         account = await self._client.get_account(self._old, consistency=Consistency.LINEARIZABLE)
-        # This also keeps the calls for documents away from a cluster that is too old for them.
-        if account.documents_etag == self._etag:
-            return
         if not self._is_listed:
+            # This also keeps the calls for documents away from a cluster that is too old for them.
+            if not account.documents:
+                return
             listing = self._client.list_documents(self._old, page_size=PAGE_SIZE_MAX)
             await self._copy([each.name async for each in listing])
             self._is_listed = True
+        # The change feed omits a document that was created and deleted after its last position. It
+        # reports a deletion only once the document is known to have existed at such a position.
+        earlier, self._unconfirmed = self._unconfirmed, {}
         more = True
         while more:
             page = await self._client.list_changes(
@@ -73,18 +78,24 @@ class DocumentCopy:
             for each in page.changes:
                 await self._copy([*each.created, *each.updated, *each.destroyed])
             self._state, more = page.new_state, page.more
-        self._etag = account.documents_etag
+        await self._copy(list(earlier), earlier)
 
-    async def _copy(self, names: Sequence[str]) -> None:
+    async def _copy(self, names: Sequence[str], copied: Mapping[str, str] | None = None) -> None:
+        """Copy or delete documents, except those that still have their etag in `copied`."""
         for start in range(0, len(names), _NAMES_PER_READ):
             batch = names[start : start + _NAMES_PER_READ]
             found = await self._client.get_documents(self._old, batch)
             changes: list[DocumentChange] = []
             for name in batch:
+                original = found.get(name)
+                if original is not None:
+                    if copied and copied[name] == original.etag:
+                        continue
+                    self._unconfirmed[name] = original.etag
                 if is_learning_document(name):
-                    self._update_lesson(name, found.get(name))
+                    self._update_lesson(name, original)
                 else:
-                    changes.append(self._build_change(name, found.get(name)))
+                    changes.append(self._build_change(name, original))
             await write_in_batches(self._client, self._new.account_id, changes)
 
     def _build_change(self, name: str, original: document_pb2.Document | None) -> DocumentChange:

@@ -133,6 +133,13 @@ async def test_a_restore_in_place(client: AsyncClient, restore: Any) -> None:
     assert (await restore()).documents == 0
 
 
+async def test_a_restore_keeps_the_record_of_a_rejection(client: AsyncClient, restore: Any) -> None:
+    """Without the record, the retry of a rejected delivery would be reported as delivered."""
+    await client.write_documents("alice", [PutDocument("sieve/rejected/1", b"no")])
+    await restore()
+    assert "sieve/rejected/1" in await read(client, "alice")
+
+
 async def test_mail_that_arrives_meanwhile_is_kept(
     client: AsyncClient, restore: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -301,6 +308,44 @@ async def test_a_rename_waits_for_a_mail_that_is_being_sent(
 
     monkeypatch.setattr(rename, "SENDING_POLL_S", 0)
     run_before(monkeypatch, "schedule_fallback", claim)
+    await run_rename(client)
+    assert await read(client, "ann") == PORTABLE
+
+
+async def test_a_rename_notices_that_the_last_document_was_deleted(
+    client: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Mail that is queued during a catch-up and then sent does not remain in the copy."""
+    created = await client.create_account("ann")
+    copy = DocumentCopy(client, "alice", created, (await client.list_messages("alice")).state)
+    await copy.catch_up()
+    await client.write_documents("alice", [DeleteDocument(each) for each in PORTABLE | QUEUE])
+
+    async def enqueue() -> None:
+        changes = [PutDocument(name, content, due_time_ms=5) for name, content in QUEUE.items()]
+        await client.write_documents("alice", changes)
+
+    run_before(monkeypatch, "_copy", enqueue)
+    await copy.catch_up()
+    await finish_sending(client)
+    await copy.catch_up()
+    assert (await read(client, "ann"), copy.queued_mails) == ({}, 0)
+
+
+async def test_a_rename_omits_mail_that_is_sent_during_the_first_copy(
+    client: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The change feed omits an entry that is both created and deleted after the rename began."""
+    await finish_sending(client)
+    changes = [PutDocument(name, content, due_time_ms=5) for name, content in QUEUE.items()]
+    list_changes = AsyncClient.list_changes
+
+    async def send_and_list(self: AsyncClient, *arguments: Any, **options: Any) -> object:
+        await finish_sending(client)
+        return await list_changes(self, *arguments, **options)
+
+    run_before(monkeypatch, "catch_up", lambda: client.write_documents("alice", changes))
+    monkeypatch.setattr(AsyncClient, "list_changes", send_and_list)
     await run_rename(client)
     assert await read(client, "ann") == PORTABLE
 
