@@ -94,11 +94,14 @@ class AddressResolver:
         """Return the accounts and mailboxes to which LMTP delivers the mail for an address."""
         return tuple(await self.resolve(address))
 
-    async def resolve(self, address: str) -> Mapping[DeliveryTarget, LocalRecipient]:
+    async def resolve(
+        self, address: str, *, is_expanded: bool = True
+    ) -> Mapping[DeliveryTarget, LocalRecipient]:
         """Return the LMTP destinations of an address, each with its account.
 
         The result is empty for an unknown user. Raises ExternalTargetError for an alias that the
-        MTA has to expand.
+        MTA has to expand. Before the MTA has expanded the address, which `is_expanded` indicates,
+        that includes an alias that forwards the mail and keeps a copy.
         """
         expansion, parsed = self._new_expansion(catch_all=True), MailAddress.parse(address)
         entry = await expansion.find(parsed)
@@ -106,7 +109,7 @@ class AddressResolver:
             self._index.check_available()
             return {}
         await expansion.expand(parsed, entry)
-        if expansion.external and not await expansion.is_retained(parsed, entry):
+        if expansion.external and not (is_expanded and await expansion.is_retained(parsed, entry)):
             target = next(iter(expansion.external)).to_unquoted()
             raise ExternalTargetError(f"{address} has the external target {target!r}")
         return {

@@ -72,7 +72,7 @@ class QuotaPolicyServer:
         size_bytes = int(size) if size.isdecimal() and len(size) <= _SIZE_DIGITS_MAX else 0
         try:
             async with asyncio.timeout(LOOKUP_TIMEOUT_S):
-                recipients = await self._addresses.resolve(address)
+                recipients = await self._addresses.resolve(address, is_expanded=False)
         except ExternalTargetError:
             return "ok"
         except (MailraftError, TimeoutError) as error:

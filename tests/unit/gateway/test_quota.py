@@ -58,6 +58,9 @@ async def test_policy_refuses_only_what_no_recipient_can_store(store: AsyncClien
     await store.set_alias("team@example.org", ["carol", "bob"])
     await store.set_alias("only@example.org", ["carol"])
     await store.set_alias("away@example.org", ["carol", "x@example.com"])
+    await store.create_account("dave", max_messages=1)
+    await store.append("dave", [make_message(100)])
+    await store.set_alias("dave@example.org", ["dave@example.org", "x@example.com"])
     expected = {
         b"recipient=alice@example.org\nsize=0": "DUNNO",
         b"recipient=alice@example.org\nsize=9000": "DUNNO",
@@ -68,6 +71,7 @@ async def test_policy_refuses_only_what_no_recipient_can_store(store: AsyncClien
         b"recipient=team@example.org": "DUNNO",
         b"recipient=only@example.org": FULL,
         b"recipient=away@example.org": "DUNNO",
+        b"recipient=dave@example.org": "DUNNO",
         b"recipient=nobody@example.org": "DUNNO",
         b"recipient=\xff@example.org": "DUNNO",
         b"recipient=\nsize=999999999": "DUNNO",
