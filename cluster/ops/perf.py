@@ -149,7 +149,7 @@ async def check_nodes(
 async def check_deliveries(client: AsyncClient, seconds: float) -> list[PerfFinding]:
     """Measure deliveries for `seconds`, using a temporary account that is deleted afterwards."""
     account = f"{ACCOUNT_PREFIX}{uuid4()}"
-    await client.create_account(account)
+    await client.create_account(account, max_bytes=0)  # The default quota could be too small.
     try:
         findings = [await _measure_deliveries(client, account, seconds)]
     finally:

@@ -76,9 +76,10 @@ async def test_a_cluster_is_measured_and_left_unchanged(
     async with nodes.client() as mail:
         create = mail.create_account
 
-        async def record_creation(account: str) -> object:
+        async def record_creation(account: str, *, max_bytes: int) -> object:
+            assert max_bytes == 0  # The cluster's default quota would end the measurement early.
             created.append(account)
-            return await create(account)
+            return await create(account, max_bytes=max_bytes)
 
         monkeypatch.setattr(mail, "create_account", record_creation)
         [delivered] = await perf.check_deliveries(mail, 0.5)
