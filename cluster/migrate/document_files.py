@@ -69,5 +69,5 @@ def read_document_entries(path: Path, problems: list[str]) -> Iterator[DocumentE
         for number, line in enumerate(file, 1):
             try:
                 yield DocumentEntry.from_line(line)
-            except ValueError as error:
+            except (ValueError, RecursionError) as error:  # The JSON parser is recursive.
                 problems.append(f"{path.name}: line {number} is not a document: {error}")
