@@ -249,6 +249,12 @@ async def delete(
     aliases = await references.load(session, domains or ())
     changes = await aliases.plan_deletion(account)
     await references.warn_of_ambiguous(aliases, account)
+    if queued_mails := await _count_queued_mails(session.client, existing):
+        print_text(
+            f"warning: deleting {account} discards {queued_mails} queued outgoing mails; "
+            f"see: mailraft queue list --account {account}",
+            err=True,
+        )
     session.confirm(f"Permanently delete {account} with {count} messages?", yes=yes or dry_run)
     if not dry_run:
         # The aliases come first, so that the command can be repeated if it is interrupted.
@@ -267,9 +273,23 @@ async def delete(
                     err=True,
                 )
             raise
-    document = _to_json(existing) | {"aliases": references.describe(changes)}
+    document = _to_json(existing) | {
+        "aliases": references.describe(changes),
+        "queued_mails": queued_mails,
+    }
     session.print_result(f"deleted {account} messages={count}", document, dry=dry_run)
     references.show(session, changes)
+
+
+async def _count_queued_mails(client: AsyncClient, account: account_pb2.Account) -> int:
+    from mailraft.cluster.documents import is_queued_mail
+    from mailraft.gateway.queue.entries import PREFIX
+
+    # A cluster that is older than 0.5.0 reports no documents, and cannot list them.
+    if not account.documents:
+        return 0
+    listing = client.list_documents(account.account_id, PREFIX, page_size=PAGE_SIZE_MAX)
+    return sum([is_queued_mail(each.name) async for each in listing])
 
 
 app.command("password")(login.password)

@@ -43,6 +43,8 @@ def test_list_flush_and_delete(tmp_path: Path) -> None:
         assert run("flush", "a") == "flushed 1 of 1 entries\n"
         due_ms = [next(client.list_documents(each)).due_time_ms for each in ("alice", "bob")]
         assert due_ms[0] <= now_ms() < due_ms[1]
+        words = ["account", "delete", "bob", "--dry-run", "--server", address, "--insecure"]
+        assert "1 queued outgoing mails" in CliRunner().invoke(app, words).stderr
         run("delete", status=ExitCode.USAGE)
         run("delete", "b", "unknown", status=ExitCode.NOT_FOUND)
         assert "only copy" in run("delete", "a", "b", status=ExitCode.USAGE)
