@@ -101,6 +101,13 @@ class GatewayMetrics:
             ["kind"],
             registry=registry,
         )
+        self.queue_poll_failed = Gauge(
+            "mailraft_gateway_queue_poll_failed",
+            "1 while this gateway cannot list the due queue entries of every shard, and therefore "
+            "does not retry all of them.",
+            ["kind"],
+            registry=registry,
+        )
         self.queue_delay = Histogram(
             "mailraft_gateway_queue_delay_seconds",
             "Age of a queue entry at the end of each attempt.",

@@ -9,6 +9,7 @@ from contextlib import aclosing, suppress
 from typing import Final
 
 from mailraft.client import AsyncClient, Consistency, errors
+from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.queue.attempt import EntryProcessor
 from mailraft.gateway.queue.entries import PREFIX, EntryRef, now_ms
 from mailraft.gateway.queue.handler import QueuePolicy
@@ -26,7 +27,12 @@ class QueueRunner:
     """The poller and the workers for one kind of entry."""
 
     def __init__(
-        self, client: AsyncClient, kind: str, processor: EntryProcessor, policy: QueuePolicy
+        self,
+        client: AsyncClient,
+        kind: str,
+        processor: EntryProcessor,
+        policy: QueuePolicy,
+        metrics: GatewayMetrics,
     ) -> None:
         self._client, self._kind, self._processor, self._policy = client, kind, processor, policy
         self._waiting: asyncio.Queue[EntryRef] = asyncio.Queue(WAITING_MAX)
@@ -34,7 +40,8 @@ class QueueRunner:
         self._tasks: list[asyncio.Task[None]] = []
         self._attempts: set[asyncio.Task[float]] = set()
         self._attempt_count = 0
-        self._is_poll_failing = False
+        self._is_poll_failing = self._is_poll_denied = False
+        self._poll_failed = metrics.queue_poll_failed.labels(kind)
 
     def start(self) -> None:
         """Start the poller and the workers."""
@@ -152,11 +159,22 @@ class QueueRunner:
         return page
 
     def _report_poll(self, failure: errors.MailraftError | None) -> None:
-        if failure is not None and not self._is_poll_failing:
+        if isinstance(failure, errors.AccountNotAllowedError) and not self._is_poll_denied:
+            # Unlike an outage, this does not end by itself.
+            self._is_poll_denied = True
+            log.error(
+                "this gateway cannot poll the %s queue, because its certificate is restricted to "
+                "some accounts; deferred entries are retried only if another gateway has an "
+                "unrestricted certificate",
+                self._kind,
+            )
+        elif failure is not None and not self._is_poll_failing:
             log.warning("cannot poll the %s queue: %s", self._kind, failure)
         elif failure is None and self._is_poll_failing:
             log.info("the %s queue can be polled again", self._kind)
+            self._is_poll_denied = False
         self._is_poll_failing = failure is not None
+        self._poll_failed.set(self._is_poll_failing)
 
 
 async def list_shards(client: AsyncClient) -> list[int]:

@@ -63,7 +63,7 @@ class WorkQueue:
     def register(self, kind: str, handler: QueueHandler, policy: QueuePolicy) -> None:
         """Set the handler for one kind of entry, which gets its own workers. Call before start."""
         processor = EntryProcessor(self._client, handler, policy, self._metrics, self._log_name)
-        self._runners[kind] = QueueRunner(self._client, kind, processor, policy)
+        self._runners[kind] = QueueRunner(self._client, kind, processor, policy, self._metrics)
 
     def start(self) -> None:
         """Start to process the entries of the registered kinds."""

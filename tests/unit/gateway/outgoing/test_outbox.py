@@ -363,3 +363,23 @@ async def test_nothing_is_queued_without_a_relay(site: Site) -> None:
     outbox = Outbox(WorkQueue(site.client, site.metrics), SpoolBudget(), OutgoingPolicy("mx"), None)
     with pytest.raises(NotSentError, match="smtp_relay"):
         await outbox.prepare("alice", site.incarnation, REDIRECT)
+
+
+async def test_a_restricted_certificate_is_reported(
+    site: Site, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A gateway that may not poll says so once, even if the store was unavailable at its start."""
+    failures: list[errors.MailraftError] = [errors.UnavailableError("down")]
+    failures += [errors.AccountNotAllowedError("limited")] * 2
+
+    async def list_shards(_: AsyncClient) -> list[int]:
+        if not failures:
+            await asyncio.Event().wait()
+        raise failures.pop(0)
+
+    monkeypatch.setattr(runner, "list_shards", list_shards)
+    site.start_gateway(poll_interval_s=0.001)
+    await wait_until(lambda: not failures)
+    assert caplog.text.count("its certificate is restricted") == 1
+    name = "mailraft_gateway_queue_poll_failed"
+    assert site.registry.get_sample_value(name, {"kind": "smtp"}) == 1
