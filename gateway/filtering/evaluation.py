@@ -127,6 +127,7 @@ class Evaluation:
             list_mailboxes=self._get_mailboxes,
             is_duplicate=self._is_duplicate,
             cpu_clock=clock,
+            before_slow_operation=lambda: self._views.require_worker(message),
         )
         start_s = time.thread_time()
         try:

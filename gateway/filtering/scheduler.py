@@ -50,6 +50,11 @@ class MessageViews:
         self.inline = Message(size_bytes, read_start)
         self.complete = Message(size_bytes, read)
 
+    def require_worker(self, view: Message) -> None:
+        """Abandon the run that was given this view, if that run is on the event loop."""
+        if view is self.inline:
+            raise _InterruptedError
+
 
 class ScriptScheduler:
     """Runs the CPU work of filtering. Each account uses at most one worker at a time."""

@@ -123,7 +123,8 @@ class ScriptCache:
     async def _compile(self, account_id: str, key: _ScriptKey, source: bytes) -> Script:
         if cached := self._compiled.get(key):
             return cached[0]
-        if len(source) <= INLINE_COMPILE_MAX_BYTES:
+        # Even a short regular expression can take a long time to compile.
+        if len(source) <= INLINE_COMPILE_MAX_BYTES and b":regex" not in source.lower():
             script = _compile_or_defer_error(source, key[0])
         else:
             if key not in self._compiling:

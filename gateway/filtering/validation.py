@@ -6,6 +6,7 @@ import asyncio
 import codecs
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from typing import Final, NamedTuple
 
 from mailraft.client import errors
@@ -116,6 +117,7 @@ async def validate_active_script(
     active = await compile_in_thread(source, name)
     if not active.includes:
         return
+    empty = compile_script("")
     scripts: dict[str, Script | None] = {name: active}
     unvisited = [active]
     while unvisited:
@@ -124,9 +126,10 @@ async def validate_active_script(
                 continue
             scripts[include.name] = None
             if (included := await read_script(include.name)) is not None:
-                script = scripts[include.name] = await compile_in_thread(included, include.name)
+                # The compiled commands of all scripts together could take hundreds of megabytes.
+                script = replace(await compile_in_thread(included, include.name), body=empty.body)
+                scripts[include.name] = script
                 unvisited.append(script)
-    empty = compile_script("")
     try:
         await asyncio.to_thread(
             check_includes, active, lambda name, is_global: empty if is_global else scripts[name]

@@ -136,11 +136,11 @@ class Compiler:
         """Compile a list of commands. Errors are collected, and raised by `compile_script`."""
         instructions: list[_Instruction] = []
         for group in _group_clauses(nodes):
-            if len(self._errors) == COMPILE_ERRORS_MAX:
-                break
             clauses = []
             is_reachable = True
             for node in group:
+                if len(self._errors) == COMPILE_ERRORS_MAX:
+                    return do_nothing
                 try:
                     condition, statement = self._compile_clause(node, group[0], is_reachable)
                 except ScriptError as error:

@@ -63,3 +63,6 @@ class Context:
     is_duplicate: Callable[[str], bool] = lambda _key: False
     # Return the CPU time of this thread in seconds, as `time.thread_time` does.
     cpu_clock: Callable[[], float] = lambda: 0.0
+    # This is called before an operation that may be slow and does not read the clock. A caller on
+    # an event loop can raise an exception, and run the scripts again in a thread.
+    before_slow_operation: Callable[[], None] = lambda: None

@@ -88,7 +88,8 @@ def prepare_regex(keys: Sequence[str], ignores_case: bool, captures: bool) -> Pr
     def search(runtime: Runtime, values: Sequence[str], _folded_values: Sequence[str]) -> bool:
         for value in values:
             for key in keys:
-                groups = compile_regex(key, ignores_case).search(value, runtime.charge)
+                regex = compile_regex(key, ignores_case, runtime.context.before_slow_operation)
+                groups = regex.search(value, runtime)
                 if groups is not None:
                     if captures:
                         runtime.match_values = groups

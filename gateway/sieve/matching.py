@@ -31,6 +31,11 @@ KEYS: Final = Parameter("keys", Kind.STRING_LIST)
 # These two limits bound the memory of the canonical forms that are cached for one message.
 _CACHE_ENTRIES_MAX: Final = 256
 _CACHE_ENTRY_MAX_STEPS: Final = 128
+# One substring search can take milliseconds, so the CPU limit is checked between batches of keys.
+_KEYS_PER_BATCH: Final = 8
+
+# The predicate for some consecutive keys, and the number of times that it scans each value.
+_Batch = tuple[Predicate, int]
 
 
 class Matcher:
@@ -71,10 +76,10 @@ class Matcher:
             count = sum(1 for _ in values)
             runtime.charge(count)
             values = (str(count),)
-        predicate, passes = self._prepared or self._prepare_variable_keys(runtime)
+        batches = self._prepared or self._prepare_variable_keys(runtime)
         for value in values:
-            runtime.charge(self._weigh(value) + (1 + len(value) // CHARS_PER_STEP) * passes)
-            if predicate(runtime, (value,), (self._fold(value),)):
+            runtime.charge(self._weigh(value))
+            if _test_value(runtime, batches, value, self._fold(value)):
                 return True
         return False
 
@@ -87,7 +92,8 @@ class Matcher:
         """
         if self._prepared is None or self.is_count:
             return lambda runtime: self.test(runtime, load(runtime))
-        predicate, passes = self._prepared
+        batches = self._prepared
+        (predicate, passes), *later_batches = batches
         fold = self._fold
         cache_key = f"{fold.__name__} {source}"
 
@@ -104,6 +110,9 @@ class Matcher:
                     return self.test(runtime, values)
                 entry = runtime.message_cache[cache_key] = values, [*map(fold, values)], steps
             values, folded_values, steps = entry
+            if later_batches:
+                pairs = zip(values, folded_values, strict=True)
+                return any(_test_value(runtime, batches, *pair) for pair in pairs)
             runtime.charge(steps * passes)
             return predicate(runtime, values, folded_values)
 
@@ -114,7 +123,7 @@ class Matcher:
         cost = 1 if text.isascii() else self._comparator.non_ascii_cost
         return 1 + len(text) * cost // CHARS_PER_STEP
 
-    def _prepare_variable_keys(self, runtime: Runtime) -> tuple[Predicate, int]:
+    def _prepare_variable_keys(self, runtime: Runtime) -> list[_Batch]:
         keys = self._keys.get(runtime)
         is_pattern = self._match_type in (":matches", ":regex")
         runtime.charge(sum(map(len if is_pattern else self._weigh, keys)))
@@ -122,8 +131,14 @@ class Matcher:
             _count_wildcards(keys)
         return self._prepare(keys)
 
-    def _prepare(self, keys: tuple[str, ...]) -> tuple[Predicate, int]:
-        """Return the predicate, and the number of times that it scans each value."""
+    def _prepare(self, keys: tuple[str, ...]) -> list[_Batch]:
+        """Return at least one batch. `:is` looks up a value in a set, so it needs only one."""
+        if self._match_type == ":is" or not keys:
+            return [self._prepare_batch(keys)]
+        starts = range(0, len(keys), _KEYS_PER_BATCH)
+        return [self._prepare_batch(keys[start : start + _KEYS_PER_BATCH]) for start in starts]
+
+    def _prepare_batch(self, keys: tuple[str, ...]) -> _Batch:
         folded_keys = [self._fold(key) for key in keys]
         characters = self._comparator.characters
         if self._match_type == ":is":
@@ -138,6 +153,15 @@ class Matcher:
         else:
             predicate = match_types.prepare_relation(folded_keys, self._relation)
         return predicate, len(keys)
+
+
+def _test_value(runtime: Runtime, batches: Sequence[_Batch], value: str, folded: str) -> bool:
+    steps, values, folded_values = 1 + len(value) // CHARS_PER_STEP, (value,), (folded,)
+    for predicate, passes in batches:
+        runtime.charge(steps * passes)
+        if predicate(runtime, values, folded_values):
+            return True
+    return False
 
 
 def _find_comparator(call: Call, match_type: str) -> Comparator:

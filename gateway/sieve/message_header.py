@@ -16,8 +16,6 @@ from mailraft.mime.steps import run_steps
 
 ADDRESSES_MAX: Final = 5_000  # The limit for all header fields of one name together.
 _ADDRESS_FIELD_MAX_BYTES: Final = 128 * 1024
-# Scripts can compute field names, so the number of cached names needs a limit of its own.
-_CACHED_NAMES_MAX: Final = 256
 
 _FOLD = re.compile(rb"\r?\n[ \t]")
 _NEEDS_QUOTES = re.compile(r'[\x00-\x20"(),:;<>@\[\\\]\x7f]')
@@ -47,6 +45,7 @@ class Header:
         """Store the header lines, and the empty line after them if there is one."""
         self._fields, self._empty_line = fields, empty_line
         self._spans: dict[bytes, list[tuple[int, int]]] | None = None
+        # Scripts can compute names, so these hold only the lower-case names of existing fields.
         self._values: dict[str, tuple[str, ...]] = {}
         self._addresses: dict[str, tuple[Address, ...]] = {}
 
@@ -71,12 +70,11 @@ class Header:
 
     def get_values(self, name: str) -> tuple[str, ...]:
         """Return the unfolded and trimmed values of a field, with encoded words decoded."""
-        values = self._values.get(name)
-        if values is None:
-            values = tuple(map(decode_field_value, self.get_raw_values(name)))
-            if len(self._values) < _CACHED_NAMES_MAX:
-                self._values[name] = values
-        return values
+        if not self.has_field(name):
+            return ()
+        if (name := name.lower()) not in self._values:
+            self._values[name] = tuple(map(decode_field_value, self.get_raw_values(name)))
+        return self._values[name]
 
     def get_raw_values(self, name: str) -> list[str]:
         """Return the unfolded and trimmed values of a field, without decoding encoded words."""
@@ -84,13 +82,12 @@ class Header:
 
     def get_addresses(self, name: str) -> tuple[Address, ...]:
         """Return the addresses in all fields of a name."""
-        addresses = self._addresses.get(name)
-        if addresses is None:
+        if not self.has_field(name):
+            return ()
+        if (name := name.lower()) not in self._addresses:
             found = (each for raw in self.get_raw_values(name) for each in parse_address_field(raw))
-            addresses = tuple(islice(found, ADDRESSES_MAX))
-            if len(self._addresses) < _CACHED_NAMES_MAX:
-                self._addresses[name] = addresses
-        return addresses
+            self._addresses[name] = tuple(islice(found, ADDRESSES_MAX))
+        return self._addresses[name]
 
     def add_field(self, lines: list[bytes], last: bool) -> Header:
         """Return a copy with a new first or last field, which is given as lines without endings."""

@@ -16,13 +16,16 @@ import re2
 
 from mailraft.gateway.sieve.errors import LimitExceededError, ScriptError, quote
 from mailraft.gateway.sieve.limits import MATCH_VARIABLE_MAX_INDEX
+from mailraft.gateway.sieve.runtime import Runtime
 from mailraft.gateway.sieve.text import from_octets, to_octets
 
 _PATTERN_MAX_CHARS: Final = 32 * 1024
 _PROGRAM_MAX_BYTES: Final = 512 * 1024  # The memory of one expression, including its DFA cache.
 _CACHED_PATTERNS_MAX: Final = 512
+_FAST_PATTERN_MAX_CHARS: Final = 256
 # A match cannot be interrupted. At worst, it visits every instruction for every octet of the text.
 _VISITS_MAX: Final = 1 << 29
+_FAST_VISITS_MAX: Final = 1 << 19
 _VISITS_PER_STEP: Final = 16 * 1024
 _OCTETS_PER_STEP: Final = 128
 
@@ -54,10 +57,6 @@ class Regex:
     """A compiled expression."""
 
     def __init__(self, pattern: str, ignores_case: bool) -> None:
-        if len(pattern) > _PATTERN_MAX_CHARS:
-            raise LimitExceededError(
-                f"the regular expression is longer than {_PATTERN_MAX_CHARS} characters"
-            )
         options = re2.Options()
         options.posix_syntax = options.longest_match = True
         options.perl_classes = options.word_boundary = True
@@ -76,13 +75,15 @@ class Regex:
             ) from None
         self.instructions: int = self._program.programsize
 
-    def search(self, text: str, charge: Callable[[int], None]) -> list[str] | None:
+    def search(self, text: str, runtime: Runtime) -> list[str] | None:
         """Return the leftmost longest match and its groups, or None if there is no match."""
         subject = _hide_octets(text).encode()
         visits = len(subject) * self.instructions
         if visits > _VISITS_MAX:
             raise LimitExceededError("the regular expression is too complex for a text this long")
-        charge(4 + len(subject) // _OCTETS_PER_STEP + visits // _VISITS_PER_STEP)
+        runtime.charge(4 + len(subject) // _OCTETS_PER_STEP + visits // _VISITS_PER_STEP)
+        if visits > _FAST_VISITS_MAX:
+            runtime.context.before_slow_operation()
         match = self._program.search(subject)
         if match is None:
             return None
@@ -90,10 +91,27 @@ class Regex:
         return [_restore_octets((match[group] or b"").decode()) for group in groups]
 
 
-@functools.lru_cache(maxsize=_CACHED_PATTERNS_MAX)
-def compile_regex(pattern: str, ignores_case: bool) -> Regex:
+def compile_regex(
+    pattern: str, ignores_case: bool, before_slow_operation: Callable[[], None] = lambda: None
+) -> Regex:
     """Return a compiled expression from a cache, which bounds the memory of all scripts."""
-    return Regex(pattern, ignores_case)
+    if len(pattern) > _PATTERN_MAX_CHARS:
+        raise LimitExceededError(
+            f"the regular expression is longer than {_PATTERN_MAX_CHARS} characters"
+        )
+    entry = _get_cache_entry(pattern, ignores_case)
+    if not entry:
+        # RE2 writes out counted repetitions, which can be slow even for a short pattern.
+        if "{" in pattern or len(pattern) > _FAST_PATTERN_MAX_CHARS:
+            before_slow_operation()
+        entry[:] = [Regex(pattern, ignores_case)]
+    return entry[0]
+
+
+@functools.lru_cache(maxsize=_CACHED_PATTERNS_MAX)
+def _get_cache_entry(_pattern: str, _ignores_case: bool) -> list[Regex]:
+    """Return the list that holds the compiled expression, and is empty until it is compiled."""
+    return []
 
 
 def _hide_octets(text: str) -> str:

@@ -19,6 +19,7 @@ CHARS_PER_STEP: Final = 512
 # Reading the CPU clock is a system call, so it is read only after this many steps.
 _STEPS_PER_CLOCK_CHECK: Final = 100
 _STEPS_PER_ACTION: Final = 8
+_SLOW_OPERATION_STEPS: Final = 512
 
 Statement = Callable[["Runtime"], object]  # A compiled command. Its result is ignored.
 Condition = Callable[["Runtime"], bool]  # A compiled test.
@@ -73,6 +74,8 @@ class Runtime:
         self.steps += steps
         if self.steps > self._next_check:
             self._check_limits()
+            if steps > _SLOW_OPERATION_STEPS:
+                self.context.before_slow_operation()
 
     def replace_message(self, message: Message) -> None:
         """Make later tests and actions use an edited copy of the message."""

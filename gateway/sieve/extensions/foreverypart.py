@@ -17,6 +17,7 @@ from mailraft.gateway.sieve.part_loops import get_current_parts
 from mailraft.gateway.sieve.runtime import CHARS_PER_STEP, Runtime, Statement
 
 LOOPS_MAX_DEPTH: Final = 4  # This counts the loops of including scripts too.
+LOOP_NAME_MAX_CHARS: Final = 256  # Every `break` reads the names of its enclosing loops again.
 _NAME_TAGS: Final = (Tag(":name", Kind.STRING),)
 
 
@@ -29,6 +30,8 @@ class _BreakLoop(Exception):
 
 
 def _compile_foreverypart(call: Call) -> Statement:
+    if len(call.unexpanded(":name")) > LOOP_NAME_MAX_CHARS:
+        raise LimitExceededError(f"the loop name is longer than {LOOP_NAME_MAX_CHARS} characters")
     call.literal(":name")  # A name with variables is an error even if no `break` refers to it.
     _check_depth(len(_list_enclosing_loops(call)))
     block = call.compile_block()

@@ -81,3 +81,13 @@ async def test_a_run_that_times_out_is_deferred_and_ends(
     with pytest.raises(errors.OverloadedError):
         await scheduler.run_in_worker("alice", spin)
     assert not started.is_set() or await asyncio.to_thread(ended.wait, 60)
+
+
+async def test_a_slow_operation_moves_the_run_to_a_worker(scheduler: ScriptScheduler) -> None:
+    """A run that announces work which cannot be interrupted does that work in a thread."""
+
+    def work(message: Message, _: Clock) -> bool:
+        VIEWS.require_worker(message)
+        return is_on_loop()
+
+    assert not await scheduler.run("alice", VIEWS, work)
