@@ -152,8 +152,6 @@ class QueueRunner:
                     page.append(EntryRef.from_due_document(due))
                     if len(page) == PAGE_SIZE:
                         break
-        except errors.UnimplementedError:
-            pass  # A cluster that still has a node of version 0.4.0 has no documents.
         except errors.MailraftError as error:
             return error
         return page
