@@ -181,16 +181,27 @@ def _tests_field(is_malformed: Callable[[str, bytes], bool]) -> Check:
 
 
 _MIME = r"\bbody\b|:mime|foreverypart"
+_REPEATED_TAG = r"(:\w+) \1\b"
 _STRING = r'"(?:[^"\\]|\\.)*"'
 _EDIT = rf'(?:add|delete)header (?:{_STRING}|[^";])*;'
 
-DIFFERENCES = (
+# Only these can explain that one implementation fails and the other does not.
+_STATUS_DIFFERENCES = (
     Difference(
         "Pigeonhole crashes",
         "It aborts or reports a corrupt binary for some uses of editheader and of nested loops.",
         "header|foreverypart",
         lambda m, _run: m.dovecot.status == CRASH,
     ),
+    Difference(
+        "repeated tag",
+        "Pigeonhole accepts some tags twice in one command, and mailraft refuses the script.",
+        _REPEATED_TAG,
+        _dovecot_ignores(_REPEATED_TAG, r"\1"),
+    ),
+)
+DIFFERENCES = (
+    *_STATUS_DIFFERENCES,
     Difference(
         "date with :index",
         "Pigeonhole 0.5 ignores the index and uses the first field. RFC 5260 section 6 does not.",
@@ -297,6 +308,12 @@ DIFFERENCES = (
         _agrees_after(_substitute(rb"\r(?!\n)", b"\r\n"), same_outcome=False),
     ),
     Difference(
+        "NUL in an edited header",
+        "After an edit, Pigeonhole 0.5 can miss the text after a NUL in a field.",
+        "(add|delete)header",
+        _agrees_after(_substitute(b"\0", b"")),
+    ),
+    Difference(
         "deeply nested parts",
         "mailraft parses only 32 levels of MIME parts.",
         _MIME,
@@ -347,9 +364,8 @@ DIFFERENCES = (
 
 def find_difference(mismatch: Mismatch, run: Runner) -> Difference | None:
     """Return the known difference that explains a reduced mismatch, if there is one."""
-    if mismatch.dovecot.status not in (mismatch.mailraft.status, CRASH):
-        return None
-    for difference in DIFFERENCES:
+    has_same_status = mismatch.dovecot.status == mismatch.mailraft.status
+    for difference in DIFFERENCES if has_same_status else _STATUS_DIFFERENCES:
         if re.search(difference.commands, mismatch.case.commands) and difference.check(
             mismatch, run
         ):
