@@ -154,5 +154,9 @@ def decode(content: bytes, codec: str, errors: str = "replace") -> str:
     """Decode bytes with a Python codec, and replace the unpaired surrogates that UTF-7 can
     yield.
     """
-    text = content.decode(codec, errors)
+    try:
+        text = content.decode(codec, errors)
+    except RuntimeError:
+        # The ISO-2022-JP-2 codec bypasses the error handler for some invalid escape sequences.
+        return content.decode("ascii", errors)
     return text.encode("utf-8", "replace").decode() if codec == "utf-7" else text

@@ -20,6 +20,15 @@ def parse_envelope(*lines: str | bytes, end: bytes = b"\r\n") -> message_pb2.Env
 # ---- Charsets ------------------------------------------------------------------------------------
 
 
+def test_an_internal_error_of_a_codec_is_a_decoding_error():
+    """Python's ISO-2022-JP-2 codec raises RuntimeError for a single shift to JIS X 0201."""
+    content = b"\x1b.J\x1bNC text"
+    word = f"=?iso-2022-jp-2?b?{base64.b64encode(content).decode()}?="
+    assert parse_envelope(f"Subject: {word}").subject.endswith(" text")
+    assert charsets.decode_text(content, "iso-2022-jp-2").endswith(" text")
+    assert charsets.decode_with_guess(content, "iso-2022-jp-2").endswith(" text")
+
+
 @pytest.mark.parametrize(
     ("charset", "codec", "text"),
     [
