@@ -91,10 +91,15 @@ def _format_validation(text: str, warnings: Sequence[str]) -> bytes:
     return format_response("OK", text)
 
 
+def _format_position(failure: ScriptFailure) -> str:
+    """Return the line and the column of an error, which a failed action does not have."""
+    return f", line {failure.line}, column {failure.column}" if failure.line else ""
+
+
 def _format_error_log(failures: Sequence[ScriptFailure]) -> bytes:
     """Return run-time errors as a script that consists of comments."""
     lines = [
-        f'{each.format_time()} script "{each.script}", line {each.line}, column {each.column}: '
+        f'{each.format_time()} script "{each.script}"{_format_position(each)}: '
         f"{each.message} (occurrences: {each.count}, last message: {each.message_id or 'unknown'})"
         for each in failures
     ]

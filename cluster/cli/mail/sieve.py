@@ -303,7 +303,14 @@ async def list_errors(session: CommandSession, account: AccountArgument) -> None
         [dataclasses.asdict(each) for each in failures],
         ("TIME", "COUNT", "SCRIPT", "LINE", "ERROR", "MESSAGE-ID"),
         [
-            (each.format_time(), each.count, each.script, each.line, each.message, each.message_id)
+            (
+                each.format_time(),
+                each.count,
+                each.script,
+                each.line or "-",
+                each.message,
+                each.message_id,
+            )
             for each in failures
         ],
     )
