@@ -80,11 +80,7 @@ class KeywordSpellings:
             break
         # If the spelling cannot be stored, the keyword is still accepted, and works in lower case.
         if unstored := self._find_unknown(flags):
-            log.warning(
-                "the letter case of %d keywords of account %r could not be stored",
-                len(unstored),
-                self._account_id,
-            )
+            log.warning("the letter case of %d keywords could not be stored", len(unstored))
             self._record_missing_spelling(unstored)
 
     async def _read_inbox(self) -> mailbox_pb2.Mailbox:

@@ -34,7 +34,7 @@ async def create_default_mailboxes(mail: AsyncClient, account: str) -> None:
         async with asyncio.timeout(_TIMEOUT_S):
             await _provision(mail, account)
     except (MailraftError, NoError, TimeoutError) as error:
-        log.warning("cannot create the default mailboxes of account %r: %r", account, error)
+        log.warning("cannot create the default mailboxes of an account: %r", error)
 
 
 def _is_pending(inbox: mailbox_pb2.Mailbox) -> bool:
