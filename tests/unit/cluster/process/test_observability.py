@@ -34,6 +34,9 @@ LABELS = {"door", "command", "method", "item", "level", "code", "reason"} | {
     "transport",
     "outcome",
     "family",
+    "action",
+    "kind",
+    "verdict",
     "le",
 }
 FOREIGN = {"process_resident_memory_bytes"}
