@@ -106,17 +106,19 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seed", type=int, default=0, help="the seed of the first script")
     parser.add_argument("--count", type=int, default=200, help="the number of scripts")
+    parser.add_argument("--seeds", type=int, nargs="+", help="run only the scripts of these seeds")
     parser.add_argument("--corpus", default="", help="directories of mail, separated by colons")
     parser.add_argument("--verbose", action="store_true", help="print each known difference")
     options = parser.parse_args()
     if PROGRAM is None:
         print(UNAVAILABLE, file=sys.stderr)
         return 2
+    seeds = options.seeds or range(options.seed, options.seed + options.count)
     samples = load_samples(Path(name) for name in options.corpus.split(":") if name)
     with open_reference() as reference:
         comparison = Comparison(reference, samples)
         report = comparison.report
-        for seed in range(options.seed, options.seed + options.count):
+        for seed in seeds:
             known = len(report.faults)
             try:
                 comparison.run_seed(seed)
@@ -129,7 +131,7 @@ def main() -> int:
     for name, count in report.differences.most_common():
         print(f"known difference, in {count:,} scripts: {name}")
     print(
-        f"{options.count:,} scripts from seed {options.seed} on {len(samples):,} messages: "
+        f"{len(seeds):,} scripts from seed {min(seeds, default=0)} on {len(samples):,} messages: "
         f"{dict(report.statuses)}, {report.actions:,} actions\n"
         f"{report.identical:,} identical, {len(report.faults):,} faults"
     )
