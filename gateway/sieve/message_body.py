@@ -35,6 +35,8 @@ _PARSER_LOADED_MAX_BYTES: Final = 1024 * _MIB
 _KNOWN_ENCODINGS: Final = IDENTITY_ENCODINGS | DECODERS.keys()
 _HTML_TYPES: Final = ("text/html", "application/xhtml+xml")
 _VALID_BASE64 = re.compile(rb"[A-Za-z0-9+/\r\n]*+[=\s]*+")
+# The lookbehind keeps the search linear in a long run of white space.
+_TRAILING_WHITE_SPACE = re.compile(rb"[ \t](?<![ \t]{2})[ \t]*+(?=\r?\n|\Z)")
 _CLOSE_DELIMITER = re.compile(rb"\A(?:\r?\n)?--.*\n?")
 
 
@@ -175,6 +177,8 @@ class Part:
     def _decode_content(self, raw: bytes) -> str:
         if self._parsed.encoding not in _KNOWN_ENCODINGS:
             return ""  # RFC 5703 section 7 requires this, and RFC 5173 section 5.2 allows it.
+        if self._parsed.encoding == "quoted-printable":
+            raw = _TRAILING_WHITE_SPACE.sub(b"", raw)  # RFC 2045 section 6.7, rule 3.
         if self._parsed.encoding == "base64" and _VALID_BASE64.fullmatch(raw):
             content = decode_base64(raw, final=True)[0]
         else:  # This decoder keeps plain text around base64, such as the footer of a mailing list.

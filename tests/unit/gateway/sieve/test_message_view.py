@@ -190,3 +190,18 @@ def test_a_flood_of_boundaries_is_given_up_once_for_all_recipients(monkeypatch):
     with pytest.raises(MessageTooComplexError):
         message.view.body.get_root()
     assert message.reads == []
+
+
+@pytest.mark.parametrize("line_end", [b"\r\n", b"\n"])
+def test_quoted_printable_loses_trailing_white_space(line_end):
+    """White space at the end of a line is deleted unless it is encoded (RFC 2045 section 6.7)."""
+    lines = [
+        b"Content-Transfer-Encoding: quoted-printable",
+        b"",
+        b"a  b \t",
+        b"c=20",
+        b"d = ",
+        b"e ",
+    ]
+    part = Message.from_bytes(line_end.join(lines)).body.get_root()
+    assert part.get_text().splitlines() == ["a  b", "c ", "d e"]
