@@ -11,9 +11,9 @@ import re
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from tests.compat.sieve import malformed
+from tests.compat.sieve import malformed, site
 from tests.compat.sieve.generator import Case, Statement
-from tests.compat.sieve.outcome import CRASH, Outcome
+from tests.compat.sieve.outcome import COMPILE_ERROR, CRASH, Outcome
 from tests.compat.sieve.samples import Sample
 
 
@@ -71,6 +71,20 @@ def _dovecot_ignores(pattern: str, replacement: Replacement = "") -> Check:
 def _agrees_without(pattern: str) -> Check:
     """Check that both agree once the script lacks this text."""
     return lambda m, run: not run(_rewrite(m.case, pattern, "")).differs
+
+
+def _agrees_when_written(pattern: str, replacement: Replacement) -> Check:
+    """Check that Dovecot has mailraft's outcome for an equivalent script."""
+
+    def check(mismatch: Mismatch, run: Runner) -> bool:
+        pair = run(_rewrite(mismatch.case, pattern, replacement))
+        return pair.mailraft == pair.dovecot == mismatch.mailraft
+
+    return check
+
+
+def _either(*checks: Check) -> Check:
+    return lambda m, run: any(check(m, run) for check in checks)
 
 
 def _replace_message(case: Case, raw: bytes) -> Case:
@@ -138,6 +152,24 @@ def _dovecot_parses_edited_header(mismatch: Mismatch, run: Runner) -> bool:
     return run(_replace_message(mismatch.case, raw)).mailraft == mismatch.dovecot
 
 
+def _agrees_without_inclusion(mismatch: Mismatch, run: Runner) -> bool:
+    """Replace each include command with the included commands."""
+    commands = re.sub(r"(?m)^include .*", "", mismatch.case.commands)
+    pair = run(replace(mismatch.case, statements=(Statement(commands),), included=()))
+    return bool(mismatch.case.included) and pair.mailraft == pair.dovecot == mismatch.mailraft
+
+
+def _dovecot_uses_first_score(mismatch: Mismatch, run: Runner) -> bool:
+    """Leave only the first field of the scanner before each test."""
+
+    def delete_other_fields(test: re.Match[str]) -> str:
+        name = site.SPAM_FIELD if test[1] == "spam" else site.VIRUS_FIELD
+        return f'deleteheader :index 2 "{name}"; ' * 4 + test[0]
+
+    case = _rewrite(mismatch.case, r"^if (spam|virus)test", delete_other_fields)
+    return run(case).mailraft == mismatch.dovecot
+
+
 def _dovecot_cuts_by_bytes(mismatch: Mismatch, _run: Runner) -> bool:
     """Check that each text of Dovecot has as many bytes as mailraft's may have characters."""
     limit = int(re.findall(r":first (\d+)", mismatch.case.commands)[-1])
@@ -169,7 +201,9 @@ def _tests_field(is_malformed: Callable[[str, bytes], bool]) -> Check:
         if not _has_one_command(mismatch.case):
             return False
         commands = mismatch.case.commands.lower()
-        parts = mismatch.case.sample.parts[: None if ":mime" in commands else 1]
+        # Python's parser ends the header at a field that has white space before its colon.
+        raw = _substitute(rb"^([\w-]+)[ \t]+:", rb"\1:")(mismatch.case.sample.raw)
+        parts = Sample("", raw).parts[: None if ":mime" in commands else 1]
         return any(
             f'"{name.lower()}"' in commands
             and is_malformed(name.lower(), value.encode("utf-8", "surrogateescape"))
@@ -180,8 +214,21 @@ def _tests_field(is_malformed: Callable[[str, bytes], bool]) -> Check:
     return check
 
 
+def _tests_invalid_address_after_edit(mismatch: Mismatch, run: Runner) -> bool:
+    """Check that the script only tests an invalid address, and agrees without its deletions."""
+    statements = tuple(s for s in mismatch.case.statements if not s.text.startswith("deleteheader"))
+    pair = run(replace(mismatch.case, statements=statements))
+    agrees = pair.mailraft == pair.dovecot == mismatch.mailraft
+    return agrees and _tests_field(malformed.has_invalid_address)(pair, run)
+
+
 _MIME = r"\bbody\b|:mime|foreverypart"
+_OTHER_PARAMETER = r'(?i):param "[\w-]+"(?=(?: :\w+(?: "[^"]*")??)* "(?!content-type|content-disp))'
+_STRING_TEST = r'\bstring (?=:)(?!:\w+ (?:"\w+" )?:comparator|:comparator)'
 _REPEATED_TAG = r"(:\w+) \1\b"
+_INVALID_KEY = rb"^(subject(?=:[ \t]*\r$)|message-id(?!:\s*<[\w.$%+=-]+@[\w.-]+>)):[^\r]*"
+_EMPTY_NAME = r'deleteheader(?: +:\w+(?: \d| "i;[\w-]+")?)* +"" *;'
+_IHAVE = r'ihave (\[.*?\]|"[^"]*")'
 _STRING = r'"(?:[^"\\]|\\.)*"'
 _EDIT = rf'(?:add|delete)header (?:{_STRING}|[^";])*;'
 
@@ -199,9 +246,40 @@ _STATUS_DIFFERENCES = (
         _REPEATED_TAG,
         _dovecot_ignores(_REPEATED_TAG, r"\1"),
     ),
+    Difference(
+        "empty field name",
+        "Pigeonhole accepts it in deleteheader. RFC 5293 section 5 requires an error.",
+        _EMPTY_NAME,
+        _dovecot_ignores(_EMPTY_NAME),
+    ),
+    Difference(
+        "error after a true ihave",
+        "Pigeonhole validates the later branches. mailraft skips them, as both do after true.",
+        r"\bihave .*\bels",
+        lambda m, run: (
+            m.dovecot.status == COMPILE_ERROR
+            and _dovecot_ignores(_IHAVE, "size :over 1")(m, run)
+            and _agrees_when_written(_IHAVE, "true")(m, run)
+        ),
+    ),
+    Difference(
+        "lost tag of fileinto",
+        "Pigeonhole 0.5 loses :specialuse after two other tags, and :create in a repeated action.",
+        ":specialuse|:create",
+        _either(
+            _agrees_when_written(r'fileinto ([^;]*) (:specialuse "[^"]*")', r"fileinto \2 \1"),
+            _agrees_when_written(r'(fileinto :copy) +("m\d+")', r"\1 :create \2"),
+        ),
+    ),
 )
 DIFFERENCES = (
     *_STATUS_DIFFERENCES,
+    Difference(
+        "default comparator of string",
+        "Before version 2.4, Pigeonhole uses i;octet. RFC 5228 section 2.7.3 has i;ascii-casemap.",
+        _STRING_TEST,
+        _dovecot_ignores(_STRING_TEST, 'string :comparator "i;octet" '),
+    ),
     Difference(
         "date with :index",
         "Pigeonhole 0.5 ignores the index and uses the first field. RFC 5260 section 6 does not.",
@@ -217,14 +295,54 @@ DIFFERENCES = (
     Difference(
         "duplicate after a header edit",
         "Pigeonhole reads the key from the unedited header. RFC 5293 section 7 requires the edits.",
-        r"(?s)(add|delete)header.*duplicate[^{]* :header",
+        r"(?s)(add|delete)header.*\bduplicate\b",
         _dovecot_ignores(_EDIT),
+    ),
+    Difference(
+        "duplicate with an invalid field",
+        "Only Pigeonhole tracks an empty field, and only mailraft a malformed Message-ID.",
+        r"\bduplicate\b",
+        _agrees_after(_substitute(_INVALID_KEY, rb"\1: <id@example.org>"), same_outcome=False),
+    ),
+    Difference(
+        "Content-Length after a header edit",
+        "Pigeonhole removes this field when it edits a header. mailraft changes no other field.",
+        "(add|delete)header",
+        _agrees_after(
+            _substitute(rb"^content-lengt(h[ \t]*:)", rb"Content-Widt\1"), same_outcome=False
+        ),
     ),
     Difference(
         "an action with and without :copy",
         "Pigeonhole merges the two and keeps the message. By RFC 3894, the keep is cancelled.",
         r"(?s)(fileinto|redirect).*\1",
         _dovecot_ignores(r"(fileinto|redirect)(?![^;]*:copy)", r"\1 :copy"),
+    ),
+    Difference(
+        "keep after fileinto and a header edit",
+        "Pigeonhole stores the header of the keep in the INBOX, and mailraft that of the first "
+        "action. RFC 5293 section 7 allows both.",
+        r'(?s)fileinto[^;]*"INBOX".*(add|delete)header.*keep',
+        _agrees_when_written(r"\bkeep\b([^;]*);", r'fileinto\1 "INBOX";'),
+    ),
+    Difference(
+        "keyword in two letter cases",
+        "When Dovecot stores such a list of flags in a Maildir, it loses the keywords that follow.",
+        "work Work|Work work",
+        _agrees_when_written("work Work|Work work", "work"),
+    ),
+    Difference(
+        "several fields of a scanner",
+        "Pigeonhole uses the first. mailraft uses the highest result, which a sender cannot lower.",
+        "(spam|virus)test",
+        _dovecot_uses_first_score,
+    ),
+    Difference(
+        "repeated spamtest or virustest",
+        "Pigeonhole caches the first result. It misses later edits, and the cache is invalid after "
+        "the end of the included script that filled it.",
+        r"(?s)(spam|virus)test.*\1test",
+        _either(_agrees_without_inclusion, _dovecot_ignores(_EDIT)),
     ),
     Difference(
         "order of punctuation and letters",
@@ -237,6 +355,13 @@ DIFFERENCES = (
         "Pigeonhole treats it as an empty string, and mailraft as no value.",
         ":param",
         _dovecot_sees_empty_parameter,
+    ),
+    Difference(
+        "parameter of another field",
+        "Pigeonhole finds parameters only in Content-Type and Content-Disposition. It treats other "
+        "fields as an empty string, as both do for :type.",
+        _OTHER_PARAMETER,
+        _dovecot_ignores(_OTHER_PARAMETER, ":type"),
     ),
     Difference(
         "deletion of the last field",
@@ -269,11 +394,14 @@ DIFFERENCES = (
         lambda m, _run: _has_one_command(m.case) and m.case.sample.has_part_after_container,
     ),
     Difference(
-        "white space before a value",
-        "Pigeonhole keeps it if the value starts on a continuation line. RFC 5228 section 5.7 "
-        "ignores it.",
+        "white space around a value",
+        "Pigeonhole keeps it if the value starts on a continuation line, and in MIME parts if it "
+        "ends the last encoded word. RFC 5228 section 5.7 ignores it.",
         "header|address",
-        _agrees_after(_substitute(rb"^([\w-]+:)[ \t]*\r\n[ \t]+", rb"\1 ")),
+        _either(
+            _agrees_after(_substitute(rb"^([\w-]+:)[ \t]*\r\n[ \t]+", rb"\1 ")),
+            _agrees_after(_substitute(rb"(?:_|=20)+(\?=\r\n)(?![ \t])", rb"\1")),
+        ),
     ),
     Difference(
         "letter case of a MIME type",
@@ -306,6 +434,14 @@ DIFFERENCES = (
         "The parsers recover differently from it, and Dovecot changes it in a stored message.",
         "",
         _agrees_after(_substitute(rb"\r(?!\n)", b"\r\n"), same_outcome=False),
+    ),
+    Difference(
+        "text before the first header field",
+        "Dovecot treats it as a part of the header. mailraft skips it or starts the body there.",
+        "",
+        _agrees_after(
+            _substitute(rb"\A(?:(?![!-9;-~]+:|\r\n).*\n)+", b"X-First: 1\r\n"), same_outcome=False
+        ),
     ),
     Difference(
         "NUL in an edited header",
@@ -348,6 +484,12 @@ DIFFERENCES = (
         _tests_field(malformed.has_invalid_address),
     ),
     Difference(
+        "invalid address after a deletion",
+        "After deleteheader, Pigeonhole 0.5 includes the line ending in the text of the field.",
+        r"(?s)deleteheader.*\baddress\b",
+        _tests_invalid_address_after_edit,
+    ),
+    Difference(
         "invalid date",
         "The parsers accept different nonstandard dates.",
         r"\bdate\b",
@@ -370,4 +512,8 @@ def find_difference(mismatch: Mismatch, run: Runner) -> Difference | None:
             mismatch, run
         ):
             return difference
+    if mismatch.case.execute:
+        # An experiment can also change the stored header, so it is repeated on the actions alone.
+        actions = run(replace(mismatch.case, execute=False))
+        return find_difference(actions, run) if actions.differs else None
     return None

@@ -58,8 +58,12 @@ class Case:
 
     @property
     def commands(self) -> str:
-        """The generated commands of both scripts, without the parts that all scripts share."""
-        return "\n".join(statement.text for statement in (*self.statements, *self.included))
+        """The generated commands in order. The included ones follow each include command."""
+        lines = []
+        for statement in self.statements:
+            included = self.included if statement.text.startswith("include") else ()
+            lines += [each.text for each in (statement, *included)]
+        return "\n".join(lines)
 
     def to_job(self) -> Job:
         """Return the job that runs the scripts."""

@@ -74,7 +74,7 @@ def has_invalid_structure(sample: Sample) -> bool:
     """Return whether a header line, a MIME field, a boundary or base64 data is invalid."""
     for part in sample.parts:
         part.get_payload(decode=True)  # This records the defects of the transfer encoding.
-        if part.defects:
+        if part.defects or part.get("content-transfer-encoding") == "":
             return True
         for name in ("content-type", "content-disposition"):
             values = [value for other, value in part.raw_items() if other.lower() == name]
