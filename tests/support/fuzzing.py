@@ -112,7 +112,10 @@ def mutate_message(rng: random.Random, message: Message) -> None:
     value: Any = getattr(message, field.name)
     kind = field.message_type
     if kind is not None and kind.GetOptions().map_entry:
-        value.update({rng.choice(_TEXTS): rng.choice(_TEXTS)})
+        if kind.fields_by_name["value"].message_type is None:
+            value.update({rng.choice(_TEXTS): rng.choice(_TEXTS)})
+        else:
+            mutate_message(rng, value[rng.choice(_TEXTS)])
     elif kind is not None:
         if field.is_repeated:
             value.extend(list(value)[: rng.randrange(3)] or [value.add()])

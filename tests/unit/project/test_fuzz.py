@@ -215,7 +215,10 @@ def _build_request(kind: type[Message], *, full: bool, depth: int = 1) -> Any:
         elif depth < 5 and (full or field.name in ("messages", "deliveries", "recipients")):
             assert isinstance(field.message_type, Descriptor)
             if field.message_type.GetOptions().map_entry:
-                value["k"] = "v"
+                if field.message_type.fields_by_name["value"].message_type is None:
+                    value["k"] = "v"
+                else:
+                    value.get_or_create("k")
                 continue
             child = _build_request(
                 message_factory.GetMessageClass(field.message_type), full=full, depth=depth + 1
