@@ -10,7 +10,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from tests.compat.sieve.differences import Mismatch, find_difference
+from tests.compat.sieve.differences import find_difference
+from tests.compat.sieve.experiments import Mismatch
 from tests.compat.sieve.generator import Case, Statement, generate_case
 from tests.compat.sieve.interpreter import run_job
 from tests.compat.sieve.reference import PROGRAM, UNAVAILABLE, Reference, open_reference
