@@ -7,7 +7,7 @@ from typing import Final
 from mailraft.gateway.sieve.call import Call
 from mailraft.gateway.sieve.definitions import Definition, Extension, Kind, Parameter
 from mailraft.gateway.sieve.errors import ScriptError, quote
-from mailraft.gateway.sieve.runtime import Condition, Runtime, Statement, always_false, always_true
+from mailraft.gateway.sieve.runtime import Condition, Runtime, Statement, always_false
 
 # These extensions change the meaning of strings, so only `require` can enable them (section 4).
 _REQUIRE_ONLY: Final = ("encoded-character", "variables")
@@ -21,7 +21,8 @@ def _compile_ihave(call: Call) -> Condition:
         return always_false
     for capability in capabilities:
         compiler.enable(capability)
-    return always_true
+    # A constant would replace an enclosing `anyof`, whose earlier tests can set match variables.
+    return lambda _runtime: True
 
 
 def _compile_error(call: Call) -> Statement:

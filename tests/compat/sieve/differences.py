@@ -35,7 +35,7 @@ from tests.compat.sieve.experiments import (
     tests_field,
     tests_invalid_address_after_edit,
 )
-from tests.compat.sieve.outcome import COMPILE_ERROR, CRASH
+from tests.compat.sieve.outcome import CRASH
 
 
 @dataclass(frozen=True)
@@ -54,7 +54,6 @@ _STRING_TEST = r'\bstring (?=:)(?!:\w+ (?:"\w+" )?:comparator|:comparator)'
 _REPEATED_TAG = r"(:\w+) \1\b"
 _INVALID_KEY = rb"^(subject(?=:[ \t]*\r$)|message-id(?!:\s*<[\w.$%+=-]+@[\w.-]+>)):[^\r]*"
 _EMPTY_NAME = r'deleteheader(?: +:\w+(?: \d| "i;[\w-]+")?)* +"" *;'
-_IHAVE = r'ihave (\[.*?\]|"[^"]*")'
 
 # Only these can explain that one implementation fails and the other does not.
 _STATUS_DIFFERENCES = (
@@ -75,16 +74,6 @@ _STATUS_DIFFERENCES = (
         "Pigeonhole accepts it in deleteheader. RFC 5293 section 5 requires an error.",
         _EMPTY_NAME,
         dovecot_ignores(_EMPTY_NAME),
-    ),
-    Difference(
-        "error after a true ihave",
-        "Pigeonhole validates the later branches. mailraft skips them, as both do after true.",
-        r"\bihave .*\bels",
-        lambda m, run: (
-            m.dovecot.status == COMPILE_ERROR
-            and dovecot_ignores(_IHAVE, "size :over 1")(m, run)
-            and agrees_when_written(_IHAVE, "true")(m, run)
-        ),
     ),
     Difference(
         "lost tag of fileinto",

@@ -21,6 +21,11 @@ def make_loader(**sources):
     return lambda name, is_global: scripts.get(f"global_{name}" if is_global else name)
 
 
+def test_match_before_ihave_sets_variables():
+    """Tests are evaluated from left to right, even if `ihave` is true (RFC 5463 section 4)."""
+    assert expand("${1}", 'if anyof (string :matches "abc" "a*", ihave "fileinto") {}') == "bc"
+
+
 def test_references_are_expanded_once():
     """Unknown variables are empty, invalid references stay, and values are not expanded again."""
     before = 'set "dollar" "$"; set "A" "${dollar}{b}"; set "b" "x";'
