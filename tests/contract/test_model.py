@@ -299,6 +299,10 @@ class MailMachine(RuleBasedStateMachine):
         for one, result in zip(call.to, outcome.results, strict=True):
             self.check_one(one.account, call.request, (call.raw, one), result, call, one)
 
+    def list_reuse_errors(self, _: Call) -> list[Outcome]:
+        """Return the rejections that a call may get if another call has used its request id."""
+        return [RejectedCall("REQUEST_ID_REUSED")]
+
     def check_one(
         self,
         account: str,
@@ -313,8 +317,7 @@ class MailMachine(RuleBasedStateMachine):
             request = b""
         known = self.stored_replies.get((request, account)) if request else None
         if known is not None:
-            expected = known[1] if known[0] == content else RejectedCall("REQUEST_ID_REUSED")
-            assert outcome == expected
+            assert outcome in ([known[1]] if known[0] == content else self.list_reuse_errors(call))
             return
         model_result = self.model.run(call, to)
         if isinstance(model_result, str):

@@ -14,12 +14,15 @@ from mailbox_driver import (
     BeginUpload,
     Call,
     CallRecipient,
+    CreateMailbox,
     Deliver,
     Driver,
     DropUpload,
     MessageToAppend,
     ModifyKeywords,
     ObservedAccount,
+    Outcome,
+    RejectedCall,
     State,
     UpdateMailbox,
     UpdateMemberships,
@@ -55,6 +58,13 @@ class GrpcMachine(MailMachine):
                 pass
             case _:
                 super().call(make_well_formed(call))
+
+    def list_reuse_errors(self, call: Call) -> list[Outcome]:
+        """Add the error for a second INBOX, which the service raises before it proposes a call."""
+        rejections = super().list_reuse_errors(call)
+        if isinstance(call, CreateMailbox | UpdateMailbox) and call.name in ("INBOX", None):
+            rejections.append(RejectedCall("MAILBOX_EXISTS"))
+        return rejections
 
     def check_feed(self, name: str, account: ModelAccount) -> None:
         """Check invariant 5: state(A) + ListChanges(A to B) = state(B).
