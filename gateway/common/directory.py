@@ -224,7 +224,9 @@ class AddressDirectory:
         try:
             # A lagging replica does not know a new account, and mail for it would bounce.
             account = await self._client.get_account(name, consistency=Consistency.LEASE)
-        except errors.AccountNotFoundError:
+        except errors.AccountNotFoundError as error:
+            if error.metadata.get("is_alias") == "false":  # Nodes of 0.4.0 do not report this.
+                return None
             try:
                 alias = await self._client.get_alias(name)
             except errors.AliasNotFoundError:

@@ -28,6 +28,10 @@ def list_passwords(view: View, account_id: str) -> list[tuple[str, record_pb2.Pa
     ]
 
 
+def has_alias(view: View, name: str) -> bool:
+    return view.get(alias_key(name)) is not None
+
+
 def get_alias(view: View, name: str) -> record_pb2.AliasRecord:
     stored = view.get(alias_key(name))
     if stored is None:

@@ -8,7 +8,7 @@ from mailraft.internal.v1 import command_pb2
 from mailraft.node.common.interfaces import ClusterView
 from mailraft.node.mailstore.accounts.accounts import INBOX
 from mailraft.node.mailstore.errors import MailstoreError
-from mailraft.node.mailstore.queries import queries
+from mailraft.node.mailstore.queries import logins, queries
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services import convert, read_levels, validate
 from mailraft.node.services.accounts.usage import UsageCalculator
@@ -76,7 +76,17 @@ class AccountHandler:
         self, request: pb.GetAccountRequest, call: HandlerCall
     ) -> pb.GetAccountResponse:
         validate.check_account_id(request.account_id)
-        snapshot = await read_levels.read_account(request.account_id, request.read_options, call)
+        try:
+            snapshot = await read_levels.read_account(
+                request.account_id, request.read_options, call
+            )
+        except MailstoreError as rejection:
+            if rejection.reason == error_pb2.ERROR_REASON_ACCOUNT_NOT_FOUND:
+                # This saves an address lookup its GetAlias call for every name that is unused.
+                view = call.node.replica_for_account(request.account_id).view
+                is_alias = logins.has_alias(view, request.account_id)
+                rejection.metadata["is_alias"] = "true" if is_alias else "false"
+            raise
         record = await self._usage.read_account(snapshot.replica, request.account_id, call)
         # Counting the usage may have let the replica apply more entries.
         snapshot.served.index = snapshot.replica.applied_index

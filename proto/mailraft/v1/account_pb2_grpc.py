@@ -74,7 +74,8 @@ class AccountServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def GetAccount(self, request, context):
-        """Returns an account with its quota and usage. Errors: ACCOUNT_NOT_FOUND.
+        """Returns an account with its quota and usage. Errors: ACCOUNT_NOT_FOUND, whose metadata may have
+        the key is_alias, with "true" if an alias has this name and "false" if none has.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -37,7 +37,9 @@ class AccountServiceStub:
     ACCOUNT_EXISTS.
     """
     GetAccount: _grpc.UnaryUnaryMultiCallable[_account_pb2.GetAccountRequest, _account_pb2.GetAccountResponse]
-    """Returns an account with its quota and usage. Errors: ACCOUNT_NOT_FOUND."""
+    """Returns an account with its quota and usage. Errors: ACCOUNT_NOT_FOUND, whose metadata may have
+    the key is_alias, with "true" if an alias has this name and "false" if none has.
+    """
     ListAccounts: _grpc.UnaryUnaryMultiCallable[_account_pb2.ListAccountsRequest, _account_pb2.ListAccountsResponse]
     """Lists the accounts of all shards. Each account appears once, in an order that is stable but
     otherwise unspecified. Errors: BAD_PAGE_TOKEN, SHARD_NOT_FOUND.
@@ -61,7 +63,9 @@ class AccountServiceAsyncStub(AccountServiceStub):
     ACCOUNT_EXISTS.
     """
     GetAccount: _aio.UnaryUnaryMultiCallable[_account_pb2.GetAccountRequest, _account_pb2.GetAccountResponse]  # type: ignore[assignment]
-    """Returns an account with its quota and usage. Errors: ACCOUNT_NOT_FOUND."""
+    """Returns an account with its quota and usage. Errors: ACCOUNT_NOT_FOUND, whose metadata may have
+    the key is_alias, with "true" if an alias has this name and "false" if none has.
+    """
     ListAccounts: _aio.UnaryUnaryMultiCallable[_account_pb2.ListAccountsRequest, _account_pb2.ListAccountsResponse]  # type: ignore[assignment]
     """Lists the accounts of all shards. Each account appears once, in an order that is stable but
     otherwise unspecified. Errors: BAD_PAGE_TOKEN, SHARD_NOT_FOUND.
@@ -94,7 +98,9 @@ class AccountServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _account_pb2.GetAccountRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_account_pb2.GetAccountResponse, _abc.Awaitable[_account_pb2.GetAccountResponse]]:
-        """Returns an account with its quota and usage. Errors: ACCOUNT_NOT_FOUND."""
+        """Returns an account with its quota and usage. Errors: ACCOUNT_NOT_FOUND, whose metadata may have
+        the key is_alias, with "true" if an alias has this name and "false" if none has.
+        """
 
     @_abc_1.abstractmethod
     def ListAccounts(

@@ -286,3 +286,22 @@ async def test_a_long_list_is_returned_without_looking_up_its_members(
     monkeypatch.setattr(store, "get_account", counting_get_account)
     assert await AddressResolver(store, DOMAINS).expand_alias("all@example.org") == members
     assert names == ["all@example.org"]
+
+
+async def test_an_unused_name_costs_no_alias_lookup(
+    node: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """GetAlias is called only for a name that GetAccount has reported to be an alias."""
+    async with AsyncClient(node, insecure=True) as client:
+        await client.set_alias("info@example.org", ["alice"])
+        names, get_alias = [], client.get_alias
+
+        async def record_lookup(name: str) -> object:
+            names.append(name)
+            return await get_alias(name)
+
+        monkeypatch.setattr(client, "get_alias", record_lookup)
+        resolver = AddressResolver(client, ["example.org"])
+        for address in ("alice@example.org", "info@example.org"):
+            assert [each.account_id for each in await resolver.resolve(address)] == ["alice"]
+    assert names == ["info@example.org"]
