@@ -376,7 +376,7 @@ class GatewaySettings(ProcessSettings):
     dovecot`); disabled if empty.
     """
     postfix_policy_address: ListenerAddress = ""
-    """HOST:PORT or Unix socket path on which to tell Postfix whether a mailbox is full
+    """HOST:PORT or Unix socket path on which to answer the quota checks of Postfix
     (`check_policy_service`); disabled if empty.
     """
     over_quota_action: str = Field(default="552 5.2.2 Mailbox is full", pattern=r"^[ -~]+$")

@@ -1,4 +1,4 @@
-"""Runs the scripts of one recipient, and fetches the data that they ask for. It writes nothing."""
+"""Runs the scripts of one recipient, and fetches the data that they need. It writes nothing."""
 
 from __future__ import annotations
 

@@ -44,7 +44,7 @@ log = logging.getLogger(__name__)
 # The entry is never too old, because each of its lessons has its own age.
 POLICY: Final = QueuePolicy(concurrency=4, age_max_s=math.inf, backoff_max_s=600.0)
 MESSAGE_MAX_BYTES: Final = 16 * 1024 * 1024  # A message is in memory while it is posted.
-# After this much work for one account, the other accounts get their turn.
+# After this much work for one account, the other accounts are served first.
 LESSONS_PER_ATTEMPT_MAX: Final = 100
 _ATTEMPT_S: Final = 5.0
 _FAILURES_PER_ATTEMPT_MAX: Final = 3

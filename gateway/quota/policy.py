@@ -1,4 +1,4 @@
-"""Tells Postfix whether a recipient's mailbox is full, as Dovecot's quota-status service does.
+"""Reports to Postfix whether a mailbox is full, as Dovecot's quota-status service does.
 
     smtpd_recipient_restrictions = check_policy_service unix:private/mailraft-policy
 

@@ -27,7 +27,7 @@ _Closure = TypeVar("_Closure")
 # of instructions to skip after the statement, which are the remaining clauses.
 _Instruction = tuple[Condition, Statement, Position, int]
 
-# The compiler itself implements the control commands that depend on their place in a block.
+# The compiler itself implements the control commands that depend on their position in a block.
 _CONTROL_COMMANDS: Final[Mapping[str, Definition[Statement]]] = {
     definition.name: definition
     for definition in (

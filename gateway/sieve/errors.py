@@ -8,7 +8,7 @@ _EXCERPT_MAX_CHARS: Final = 80
 
 
 class Position(NamedTuple):
-    """A place in a script. Lines and columns start at 1, and a column counts characters."""
+    """A position in a script. Lines and columns start at 1, and a column counts characters."""
 
     line: int
     column: int

@@ -25,7 +25,7 @@ _MAIL_DIRECTORY_NAMES = ("maildir", ".maildir", "mail")
 
 @dataclass(slots=True)
 class SourceScripts:
-    """The scripts that were found in one place.
+    """The scripts that were found in one location.
 
     `active` is the name of the active script, "" if there is none, or None if that is unknown.
     `files` holds every file that belongs to the scripts, so that none of them is read as mail.
