@@ -40,7 +40,7 @@ help: ## list these targets
 .PHONY: venv
 venv: $(VENV) ## install the locked dependencies and mailraft into .venv
 
-# setuptools is installed first, so that the one source-only dependency is built with the locked
+# setuptools is installed first, so that the source-only dependencies are built with the locked
 # version and nothing is downloaded without a hash. The source is byte-compiled here because every
 # process would otherwise compile it again where PYTHONDONTWRITEBYTECODE is set.
 $(VENV): requirements.lock pyproject.toml setup.py tools/lock_entries.py $(CORE_SOURCES)
@@ -51,8 +51,9 @@ $(VENV): requirements.lock pyproject.toml setup.py tools/lock_entries.py $(CORE_
 	@$(BIN)/python tools/lock_entries.py setuptools wheel > build/requirements-build.txt
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check \
 		--require-hashes --no-deps --only-binary :all: -r build/requirements-build.txt
+	@$(BIN)/python tools/lock_entries.py --all > build/requirements.txt
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check \
-		--require-hashes --no-deps --no-build-isolation -r requirements.lock
+		--require-hashes --no-deps --no-build-isolation -r build/requirements.txt
 	@rm -f $(CORE)/*.so
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check \
 		--no-deps --no-build-isolation --config-settings editable_mode=lenient -e .

@@ -3,10 +3,17 @@
 Usage:
     NAME...            the named packages, such as the build tools that `make venv` needs first
     --extras EXTRA...  everything that mailraft needs with these extras, for deploy/install.sh
+    --all              every package, for `make venv`
+
+The last two forms leave out bonsai, with a notice, on a machine that cannot compile it.
 """
 
+import os
 import re
+import shlex
+import subprocess
 import sys
+import sysconfig
 import tomllib
 from collections.abc import Iterable
 from pathlib import Path
@@ -17,6 +24,12 @@ PYPROJECT = ROOT / "pyproject.toml"
 # An entry is `name==version` followed by its hashes, with a backslash before each line break.
 _ENTRY = re.compile(
     r"^(?P<name>[\w.-]+)==(?:.*\\\n)*.*\n(?P<via>(?:    # .*\n)*)", re.MULTILINE | re.ASCII
+)
+# bonsai, the LDAP client, has no wheel for Linux and is compiled against these headers.
+LDAP_HEADERS = ("Python.h", "ldap.h", "sasl/sasl.h")
+LDAP_NOTICE = (
+    "notice: bonsai is not installed, so LDAP logins are unavailable; "
+    "building it needs gcc, python3-dev, libldap2-dev and libsasl2-dev"
 )
 
 
@@ -60,12 +73,35 @@ def _parse_name(requirement: str) -> str:
     return re.split(r"[^\w.-]", requirement, maxsplit=1)[0].lower()
 
 
+def has_headers(headers: Iterable[str]) -> bool:
+    """Return whether the C compiler that builds extension modules exists and finds the headers."""
+    compiler = os.environ.get("CC") or sysconfig.get_config_var("CC") or "cc"
+    flags = " ".join(os.environ.get(name, "") for name in ("CFLAGS", "CPPFLAGS"))
+    command = [*shlex.split(f"{compiler} {flags}"), "-I", sysconfig.get_path("include")]
+    source = "".join(f"#include <{name}>\n" for name in headers).encode()
+    try:
+        subprocess.run([*command, "-E", "-"], input=source, capture_output=True, check=True)
+    except (OSError, subprocess.CalledProcessError):
+        return False
+    return True
+
+
+def drop_unbuildable(names: list[str]) -> list[str]:
+    """Return the names without the optional packages that this machine cannot compile."""
+    if "bonsai" not in names or has_headers(LDAP_HEADERS):
+        return names
+    print(LDAP_NOTICE, file=sys.stderr)
+    return [name for name in names if name != "bonsai"]
+
+
 def main(arguments: list[str]) -> None:
     """Print the lock file entries that the command line selects."""
     lock = LOCK.read_text("utf-8")
     names = arguments
     if arguments[:1] == ["--extras"]:
-        names = find_required(lock, PYPROJECT.read_text("utf-8"), arguments[1:])
+        names = drop_unbuildable(find_required(lock, PYPROJECT.read_text("utf-8"), arguments[1:]))
+    elif arguments == ["--all"]:
+        names = drop_unbuildable([match["name"].lower() for match in _ENTRY.finditer(lock)])
     print(select_entries(lock, names), end="")
 
 

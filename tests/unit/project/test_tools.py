@@ -49,6 +49,36 @@ def test_the_real_lock_pins_the_build_tools() -> None:
     assert lock_entries.select_entries(lock, ["setuptools", "wheel"]).count("==") == 2
 
 
+@pytest.mark.parametrize("arguments", [["--all"], ["--extras", "gateway", "ldap"]])
+def test_bonsai_is_left_out_where_it_cannot_be_compiled(
+    arguments: list[str], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """A missing header or compiler removes only bonsai from an installation, with one notice."""
+    monkeypatch.setenv("CC", "true")
+    lock_entries.main(arguments)
+    complete = capsys.readouterr()
+    bonsai = lock_entries.select_entries(lock_entries.LOCK.read_text("utf-8"), ["bonsai"])
+    assert bonsai in complete.out
+    assert complete.err == ""
+    monkeypatch.setattr(lock_entries, "LDAP_HEADERS", ["no-such-header.h"])
+    for compiler in ("cc", "no-such-compiler"):
+        monkeypatch.setenv("CC", compiler)
+        lock_entries.main(arguments)
+        expected = complete.out.replace(bonsai, ""), lock_entries.LDAP_NOTICE + "\n"
+        assert capsys.readouterr() == expected
+
+
+def test_all_entries_of_the_lock_are_installed(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """`make venv` installs every line of the lock file, including its hashes and markers."""
+    monkeypatch.setenv("CC", "true")
+    lock_entries.main(["--all"])
+    lines = lock_entries.LOCK.read_text("utf-8").splitlines()
+    expected = [line for line in lines if not line.lstrip().startswith("#")]
+    assert capsys.readouterr().out.splitlines() == expected
+
+
 def test_required_packages_are_selected() -> None:
     """Selecting extras includes their transitive dependencies, but no test-only packages."""
     pyproject = """
