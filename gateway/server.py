@@ -3,14 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import ssl
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from pathlib import Path
-from socket import AF_UNIX, socket
-from typing import Any, Final
+from typing import Final
 
 from prometheus_client import REGISTRY, CollectorRegistry
 
@@ -19,7 +15,6 @@ from mailraft.gateway.auth.logins import LoginAttempt, PasswordAuthenticator
 from mailraft.gateway.common.addresses import AddressResolver
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.common.spool import SpoolBudget
-from mailraft.gateway.common.stream import close_gracefully
 from mailraft.gateway.common.tls import ServerTls
 from mailraft.gateway.filtering.options import FilterOptions
 from mailraft.gateway.filtering.service import MailFilter
@@ -32,6 +27,7 @@ from mailraft.gateway.imap.settings import (
 )
 from mailraft.gateway.learning.rspamd import RspamdEndpoint
 from mailraft.gateway.learning.service import SpamLearning
+from mailraft.gateway.listeners.group import ConnectionHandler, ListenerGroup
 from mailraft.gateway.lmtp.server import Lmtp
 from mailraft.gateway.managesieve import settings as managesieve_settings
 from mailraft.gateway.managesieve.server import ManageSieveServer
@@ -45,19 +41,7 @@ from mailraft.gateway.quota.policy import OVER_QUOTA_ACTION, QuotaPolicyServer
 from mailraft.gateway.quota.warning_mail import PERCENTAGES, QuotaWarnings
 from mailraft.gateway.readiness import ReadinessProbe
 
-log = logging.getLogger(__name__)
-
-TLS_HANDSHAKE_TIMEOUT_S: Final = 10.0
 PROBE_INTERVAL_S: Final = 5.0  # The interval between readiness probes.
-SOCKET_MODE: Final = 0o660
-BACKLOG: Final = 1_024  # All mail clients reconnect at once after a restart.
-_BUSY_REPLIES: Final = {
-    "lmtp": b"421 4.3.2 too many connections\r\n",
-    **dict.fromkeys(("imap", "imaps"), b"* BYE [UNAVAILABLE] Too many connections\r\n"),
-    "managesieve": b'BYE (TRYLATER) "Too many connections"\r\n',
-}
-
-ConnectionHandler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +59,7 @@ class GatewayOptions:
     imap: str = ""  # This listener offers STARTTLS.
     imaps: str = ""  # This listener uses implicit TLS.
     tls: ServerTls | None = None
+    reuse_port: bool = False  # Whether several processes share the TCP ports.
     plain_login: bool = False  # Whether passwords are accepted without TLS.
     imap_cache_bytes: int = CACHE_BYTES
     imap_connections_per_user_max: int = CONNECTIONS_PER_USER_MAX
@@ -109,17 +94,20 @@ class Gateway:
 
     def __init__(self, mail: AsyncClient, options: GatewayOptions) -> None:
         self._client, self._options = mail, options
-        self._servers: list[asyncio.Server] = []
-        # Mail clients and MTAs are counted separately, so that a flood of IMAP or ManageSieve
-        # connections cannot block the delivery of mail.
-        self._managesieve_tasks: set[asyncio.Task[None]] = set()
-        self._imap_tasks: set[asyncio.Task[None]] = set()
-        self._mta_tasks: set[asyncio.Task[None]] = set()
         self._readiness = ReadinessProbe(mail)
         self._monitor_task: asyncio.Task[None] | None = None
         self._imap: ImapServer | None = None
         self._learning: SpamLearning | None = None
         self._metrics = GatewayMetrics(options.registry)
+        pool_limits = {
+            "imap": options.imap_connections_max,
+            "managesieve": options.managesieve_connections_max,
+            "mta": options.connections_max,
+        }
+        tls = options.tls.context if options.tls is not None else None
+        self._listeners = ListenerGroup(
+            pool_limits, self._metrics, tls, reuse_port=options.reuse_port
+        )
         self._spools = SpoolBudget(options.mails_max)  # LMTP and APPEND share one budget.
         self._filtering = options.filtering or FilterOptions(options.name)
         self._queue = WorkQueue(mail, self._metrics, self._filtering.log_name)
@@ -132,7 +120,7 @@ class Gateway:
 
         Raises OSError if an address cannot be bound.
         """
-        options, bound_addresses = self._options, dict[str, str]()
+        options = self._options
         self._monitor_task = asyncio.create_task(self._monitor())
         addresses = AddressResolver(self._client, options.domains)
         logins = PasswordAuthenticator(self._client, addresses, self._record_login)
@@ -153,8 +141,6 @@ class Gateway:
         lessons = self._learning.recorder if self._learning else None
         imap = ImapServer(self._client, logins, settings, self._metrics, spools, lessons=lessons)
         self._imap = imap
-        if options.imaps and tls is not None:
-            bound_addresses["imaps"] = await self._listen("imaps", options.imaps, imap.serve, tls)
         warnings = QuotaWarnings(
             self._client, options.name, options.quota_warning_percentages, self._metrics
         )
@@ -169,6 +155,7 @@ class Gateway:
         )
         policy = QuotaPolicyServer(addresses, options.over_quota_action, self._metrics)
         listeners: Mapping[str, tuple[str, ConnectionHandler]] = {
+            "imaps": (options.imaps, imap.serve),
             "imap": (options.imap, imap.serve),
             "managesieve": (options.managesieve, self._create_managesieve(logins, tls).serve),
             "lmtp": (options.lmtp, lmtp.serve),
@@ -176,9 +163,7 @@ class Gateway:
             "postfix_sasl": (options.postfix_sasl, SaslServer(logins).serve),
             "postfix_policy": (options.postfix_policy, policy.serve),
         }
-        for name, (address, serve) in listeners.items():
-            if address:
-                bound_addresses[name] = await self._listen(name, address, serve)
+        bound_addresses = await self._listeners.open(listeners)
         self._queue.start()
         return bound_addresses
 
@@ -220,88 +205,11 @@ class Gateway:
         """
         if self._monitor_task is not None:
             self._monitor_task.cancel()
-        for server in self._servers:
-            server.close()
         queue_stopped = asyncio.create_task(self._queue.stop(grace_s))
-        if tasks := self._imap_tasks | self._managesieve_tasks | self._mta_tasks:
-            await asyncio.wait(tasks, timeout=grace_s)
-            for task in tasks:
-                task.cancel()
-            await asyncio.wait(tasks)
+        await self._listeners.close(grace_s)
         await queue_stopped
         if self._learning is not None:
             await self._learning.close()
         self._filter.close()
         if self._imap is not None:
             await self._imap.close()
-
-    async def _listen(
-        self,
-        name: str,
-        address: str,
-        serve: ConnectionHandler,
-        tls_context: ssl.SSLContext | None = None,
-    ) -> str:
-        tasks, connections_max = self._mta_tasks, self._options.connections_max
-        if name.startswith("imap"):
-            tasks, connections_max = self._imap_tasks, self._options.imap_connections_max
-        elif name == "managesieve":
-            tasks = self._managesieve_tasks
-            connections_max = self._options.managesieve_connections_max
-
-        async def handle_connection(
-            reader: asyncio.StreamReader, writer: asyncio.StreamWriter
-        ) -> None:
-            task = asyncio.current_task()
-            assert task is not None
-            tasks.add(task)
-            try:
-                if len(tasks) > connections_max:
-                    self._metrics.refused.labels(name).inc()
-                    writer.write(_BUSY_REPLIES.get(name, b""))
-                    return
-                with suppress(OSError), self._metrics.connections.labels(name).track_inprogress():
-                    await serve(reader, writer)
-                await close_gracefully(reader, writer)
-            except asyncio.CancelledError:
-                pass  # stop() has cancelled this task, which asyncio would log as an error.
-            except Exception:
-                log.exception("a connection to the %s listener failed", name)
-            finally:
-                writer.close()
-                tasks.discard(task)
-
-        server_options: dict[str, Any] = {"backlog": BACKLOG}
-        if tls_context is not None:
-            server_options |= {"ssl": tls_context, "ssl_handshake_timeout": TLS_HANDSHAKE_TIMEOUT_S}
-        if address.startswith("/"):
-            server = await asyncio.start_unix_server(
-                handle_connection, sock=_bind_unix_socket(Path(address)), **server_options
-            )
-        else:
-            host, _, port = address.rpartition(":")
-            # Binding to [::] would accept only IPv6, whereas no host binds both address families.
-            bind_host = None if host == "[::]" else host.strip("[]")
-            server = await asyncio.start_server(
-                handle_connection, bind_host, int(port), **server_options
-            )
-            address = f"{host}:{server.sockets[0].getsockname()[1]}"
-        self._servers.append(server)
-        return address
-
-
-def _bind_unix_socket(path: Path) -> socket:
-    """Return a Unix socket that is bound to the path and accessible to its owner and group.
-
-    A socket file that a killed process has left behind is replaced.
-    """
-    if path.is_socket():
-        path.unlink()
-    unix_socket = socket(AF_UNIX)
-    try:
-        unix_socket.bind(str(path))
-    except OSError as error:
-        unix_socket.close()
-        raise OSError(error.errno, error.strerror, str(path)) from None
-    path.chmod(SOCKET_MODE)
-    return unix_socket

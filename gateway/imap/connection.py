@@ -33,6 +33,7 @@ from mailraft.gateway.imap.grammar.scanner import Piece
 from mailraft.gateway.imap.mailbox.indexes import MailboxIndexCache
 from mailraft.gateway.imap.mailbox.recent import MailboxKey, RecentTracker
 from mailraft.gateway.imap.untagged import MailboxSession
+from mailraft.gateway.listeners.peer import Peer, get_peer
 
 if TYPE_CHECKING:
     from mailraft.gateway.auth.logins import Authenticator
@@ -113,9 +114,14 @@ class ImapConnection(MailboxSession):
         self._login_deadline_s = time.monotonic() + self.settings.login_timeout_s
 
     @property
+    def peer(self) -> Peer:
+        """The client, which a load balancer may have named in a PROXY header."""
+        return get_peer(self.writer)
+
+    @property
     def encrypted(self) -> bool:
         """Whether the connection is protected by TLS."""
-        return self.writer.get_extra_info("ssl_object") is not None
+        return self.peer.encrypted
 
     @property
     def utf8(self) -> bool:
@@ -125,8 +131,7 @@ class ImapConnection(MailboxSession):
     @property
     def address(self) -> str:
         """The IP address of the client, or "local" for a UNIX-domain socket."""
-        peer = self.writer.get_extra_info("peername")
-        return str(peer[0]) if isinstance(peer, tuple) else "local"
+        return self.peer.address
 
     def log_in(self, account_id: str, incarnation: str) -> None:
         """Enter the authenticated state for one incarnation of an account.

@@ -15,6 +15,7 @@ from mailraft.gateway.common.connection_limit import ConnectionLimit
 from mailraft.gateway.common.stream import ProtocolStream
 from mailraft.gateway.filtering.scripts import AccountScripts
 from mailraft.gateway.filtering.validation import SCRIPT_MAX_BYTES
+from mailraft.gateway.listeners.peer import Peer, get_peer
 from mailraft.gateway.managesieve.reader import LINE_MAX_BYTES, Token, read_tokens
 from mailraft.gateway.managesieve.responses import SessionEndedError
 from mailraft.gateway.managesieve.settings import ManageSieveSettings
@@ -60,15 +61,19 @@ class ManageSieveConnection:
         self._login_deadline_s = 0.0
 
     @property
+    def peer(self) -> Peer:
+        """The client, which a load balancer may have named in a PROXY header."""
+        return get_peer(self._writer)
+
+    @property
     def encrypted(self) -> bool:
         """Whether the connection is protected by TLS."""
-        return self._writer.get_extra_info("ssl_object") is not None
+        return self.peer.encrypted
 
     @property
     def address(self) -> str:
         """The IP address of the client, or "local" for a Unix socket."""
-        peer = self._writer.get_extra_info("peername")
-        return str(peer[0]) if isinstance(peer, tuple) else "local"
+        return self.peer.address
 
     @property
     def scripts(self) -> AccountScripts:

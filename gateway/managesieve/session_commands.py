@@ -42,7 +42,7 @@ def format_capabilities(connection: ManageSieveConnection, text: str) -> bytes:
 
 
 def _may_log_in(connection: ManageSieveConnection) -> bool:
-    return connection.encrypted or connection.settings.plain_login
+    return connection.peer.may_send_password(connection.settings.plain_login)
 
 
 async def handle_capability(connection: ManageSieveConnection) -> bytes:

@@ -50,7 +50,7 @@ def format_capabilities(connection: ImapConnection) -> str:
 
 
 def _may_log_in(connection: ImapConnection) -> bool:
-    return connection.encrypted or connection.settings.plain_login
+    return connection.peer.may_send_password(connection.settings.plain_login)
 
 
 async def _handle_capability(connection: ImapConnection, _: c.CapabilityCommand) -> str:

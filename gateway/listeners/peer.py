@@ -1,0 +1,44 @@
+"""The address and the TLS state of the client of a connection."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+from typing import Final
+
+# This is the key of `get_extra_info` under which a proxied connection provides its Peer.
+PROXIED_PEER: Final = "mailraft.proxied_peer"
+
+
+@dataclass(frozen=True, slots=True)
+class Peer:
+    """The client of a connection.
+
+    `address` is its IP address, or "local" for a Unix socket. If `proxied` is true, the connection
+    comes from a load balancer, whose PROXY header has named the client. `encrypted` is true if the
+    client uses TLS, whether with this gateway or with the load balancer.
+    """
+
+    address: str
+    port: int = 0
+    encrypted: bool = False
+    proxied: bool = False
+
+    def may_send_password(self, plain_login: bool) -> bool:
+        """Return whether the client may log in.
+
+        `plain_login` allows logins without TLS on a listener that only this host can reach. It
+        does not apply to a proxied connection, whose client may be anywhere.
+        """
+        return self.encrypted or (plain_login and not self.proxied)
+
+
+def get_peer(writer: asyncio.StreamWriter) -> Peer:
+    """Return the client of a connection. STARTTLS changes the result, so do not cache it."""
+    encrypted = writer.get_extra_info("ssl_object") is not None
+    if (client := writer.get_extra_info(PROXIED_PEER)) is not None:
+        return Peer(client.address, client.port, encrypted or client.encrypted, proxied=True)
+    name = writer.get_extra_info("peername")
+    if isinstance(name, tuple):
+        return Peer(str(name[0]), name[1], encrypted)
+    return Peer("local", encrypted=encrypted)
