@@ -1,0 +1,1 @@
+"""Turns one description of a mail server into a bundle for each host, and installs a bundle."""
