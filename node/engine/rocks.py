@@ -387,7 +387,9 @@ class RocksBackend:
         """
         converted = _read_error(error)
         if isinstance(converted, FileDamagedError):
-            self.on_damage(converted)
+            # The callback may keep its error. The one that is raised would keep the cursor of the
+            # failed scan alive through its traceback, and with it the lock on the directory.
+            self.on_damage(FileDamagedError(str(converted)))
         return converted
 
     def _on_write_error(self, operation: str, error: Exception) -> DiskError:

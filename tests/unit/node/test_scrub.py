@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import AsyncIterator
 from pathlib import Path
 from random import Random
@@ -21,6 +22,8 @@ from mailraft.node.common.interfaces import (
 from mailraft.node.engine import keys
 from mailraft.node.engine.errors import FileDamagedError
 from mailraft.node.engine.files import scrub_files
+from mailraft.node.engine.options import StoreOptions
+from mailraft.node.engine.rocks import RocksBackend
 from mailraft.node.engine.store import Store
 from mailraft.node.repair import scrub as scrubbing
 from mailraft.node.repair.rebuild import SCRUB_FILE
@@ -274,3 +277,17 @@ async def test_a_damaged_file_that_is_also_in_memory_is_rewritten(fixture: Scrub
     assert fixture.copies_written == 1
     assert not fixture.files
     assert fixture.scrub.state.errors == 1
+
+
+def test_reported_damage_does_not_keep_the_store_locked(tmp_path: Path) -> None:
+    """A node keeps the error that stopped it, which must not keep the failed scan open."""
+    store, reported = ScrubFixture(tmp_path).store, []
+    store.on_damage(reported.append)
+    for table in tmp_path.glob("db/*.sst"):
+        with table.open("r+b") as file:
+            file.write(bytes(16))
+    with contextlib.suppress(FileDamagedError):
+        list(store.bodies(GROUP))
+    assert len(reported) == 1
+    store.close()
+    RocksBackend(tmp_path / "db", StoreOptions()).close()
