@@ -73,6 +73,10 @@ A process reads its settings from one TOML file (`--config FILE`) and from envir
 which override the file. Either source is sufficient. Relative paths in the file are resolved
 against the file's directory, and those in the environment against the current directory.
 
+A size is a number of bytes, or text with a binary unit: `"512K"`, `"256M"`, `"1G"`, `"2T"`. A
+duration is a number in the unit that ends the setting's name (`_s` or `_ms`), or text with its own
+unit: `"500ms"`, `"90s"`, `"10m"`, `"12h"`, `"30d"`, `"2w"`.
+
 If a value is invalid or a name is unknown, the process prints one error line and exits with
 status 2. `mailraft config check FILE --show` prints the effective settings. No setting contains a
 secret, because keys are stored in files.
@@ -108,7 +112,7 @@ def render_configuration_page() -> str:
     parts = [CONFIGURATION]
     headers = ("setting", "type", "default", "environment", "meaning")
     for title, kind, names in chapters:
-        rows = [row for row in _settings(kind) if row[0].strip("`") in names]
+        rows = [row for row in _settings(kind) if re.split(r"\W", row[0])[1] in names]
         parts += [f"## {title}", _table(headers, rows)]
     return "\n\n".join(part.strip() for part in parts) + "\n"
 
@@ -234,11 +238,29 @@ def _statuses() -> Iterator[tuple[str, str]]:
 
 def _settings(kind: type[ProcessSettings]) -> Iterator[tuple[str, ...]]:
     schema = kind.model_json_schema()
-    for name, field in schema["properties"].items():
-        default = "required" if name in schema["required"] else _default(field.get("default"))
+    return _list_table_rows(schema, schema["$defs"], "")
+
+
+def _list_table_rows(
+    table: dict[str, Any], definitions: dict[str, Any], prefix: str
+) -> Iterator[tuple[str, ...]]:
+    """Yield a row for each setting of a TOML table and of its nested tables."""
+    for key, field in table["properties"].items():
+        name, resolved = prefix + key, _resolve_schema(field, definitions)
+        default = "required" if key in table.get("required", ()) else _default(field.get("default"))
         meaning = " ".join(field.get("description", "").split())
-        environment = f"`{ENV_PREFIX}{name.upper()}`"
-        yield f"`{name}`", _type(field, schema["$defs"]), default, environment, meaning
+        variable = f"`{ENV_PREFIX}{name.upper().replace('.', '__')}`" if "[]" not in name else ""
+        yield f"`{name}`", _type(resolved), default, variable, meaning
+        if "properties" in resolved:
+            yield from _list_table_rows(resolved, definitions, f"{name}.")
+        elif "properties" in (item := _resolve_schema(resolved.get("items", {}), definitions)):
+            yield from _list_table_rows(item, definitions, f"{name}[].")
+
+
+def _resolve_schema(field: dict[str, Any], definitions: dict[str, Any]) -> dict[str, Any]:
+    if "anyOf" in field:  # This is an optional value.
+        field = field["anyOf"][0]
+    return definitions[field["$ref"].rpartition("/")[2]] if "$ref" in field else field
 
 
 def _default(value: object) -> str:
@@ -247,15 +269,15 @@ def _default(value: object) -> str:
     return f"`{str(value).lower() if isinstance(value, bool) else value}`"
 
 
-def _type(field: dict[str, Any], definitions: dict[str, Any]) -> str:
+def _type(field: dict[str, Any]) -> str:
     """Describe the type of a setting in words, based on its JSON Schema."""
-    if "$ref" in field:
-        field = definitions[field["$ref"].rpartition("/")[2]]
-    elif "anyOf" in field:  # This is an optional value.
-        field = field["anyOf"][0]
+    if "properties" in field:
+        return "table"
     if "enum" in field:
         return ", ".join(f"`{each}`" for each in field["enum"])
-    words = "path" if field.get("format") == "path" else field["type"]
+    words = (
+        field["format"] if field.get("format") in ("path", "size", "duration") else field["type"]
+    )
     minimum, maximum = (
         field.get("minimum"),
         field.get("maximum", field.get("exclusiveMaximum", 0) - 1),

@@ -9,9 +9,9 @@ from typing import Annotated
 import typer
 
 from mailraft.cluster.cli import describe
-from mailraft.cluster.cli.quantities import parse_duration_ms, parse_size_bytes
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, admin_command
 from mailraft.cluster.errors import SettingsError
+from mailraft.cluster.quantities import parse_duration_ms, parse_size
 from mailraft.v1 import admin_pb2
 
 app = typer.Typer(
@@ -37,13 +37,6 @@ def _parse_number(text: str) -> int:
     if not text.isdecimal():
         raise ValueError("expected a number")
     return int(text)
-
-
-def _parse_size(text: str) -> int:
-    try:
-        return parse_size_bytes(text)
-    except typer.BadParameter:
-        raise ValueError("expected a size such as 500M or 5G") from None
 
 
 def _format_size(value: int) -> str:
@@ -127,7 +120,7 @@ SETTINGS = (
         _parse_flag,
     ),
     ClusterSetting(
-        "default_max_bytes", "storage quota of new accounts; 0: none", _format_size, _parse_size
+        "default_max_bytes", "storage quota of new accounts; 0: none", _format_size, parse_size
     ),
     ClusterSetting(
         "default_max_messages", "message quota of new accounts; 0: none", str, _parse_number

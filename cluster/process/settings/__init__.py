@@ -1,0 +1,48 @@
+"""The settings of nodes, routers and gateways: a TOML file, overridden by MAILRAFT_* variables.
+
+An invalid setting stops the process before it changes anything, with a one-line error that names
+the setting.
+"""
+
+from mailraft.cluster.process.settings.fields import MIB, Address, Domain, ListenerAddress
+from mailraft.cluster.process.settings.gateway import GatewaySettings
+from mailraft.cluster.process.settings.loading import (
+    EffectiveSetting,
+    Origin,
+    dump,
+    infer_settings_class,
+    list_effective,
+    list_environment_names,
+    list_listeners,
+    load,
+)
+from mailraft.cluster.process.settings.process import (
+    ENV_PREFIX,
+    Component,
+    LogFormat,
+    ProcessSettings,
+)
+from mailraft.cluster.process.settings.servers import NodeSettings, RouterSettings, ServerSettings
+
+__all__ = [
+    "ENV_PREFIX",
+    "MIB",
+    "Address",
+    "Component",
+    "Domain",
+    "EffectiveSetting",
+    "GatewaySettings",
+    "ListenerAddress",
+    "LogFormat",
+    "NodeSettings",
+    "Origin",
+    "ProcessSettings",
+    "RouterSettings",
+    "ServerSettings",
+    "dump",
+    "infer_settings_class",
+    "list_effective",
+    "list_environment_names",
+    "list_listeners",
+    "load",
+]

@@ -1,0 +1,119 @@
+"""The types of settings, with their validation."""
+
+from __future__ import annotations
+
+import re
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Annotated, Any
+
+from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field
+
+from mailraft.cluster import quantities
+from mailraft.cluster.control.topology.addresses import is_loopback, split_address
+from mailraft.cluster.errors import SettingsError
+
+MIB = 1024 * 1024
+# Labels may be international (RFC 6531). An address literal is a domain too (RFC 5321).
+_DOMAIN = re.compile(r"(?:(?:[\w-]|[^\s\x00-\x7f])++\.?)++|\[[\w.:]+\]")
+MAIL_ADDRESS = re.compile(rf'[^\s\x00-\x1f\x7f"<>@,]+@(?:{_DOMAIN.pattern})')
+# Marks the settings that name an address on which the process listens.
+LISTENER = object()
+# The reference page names the type of a setting after its format.
+_SIZE = Field(json_schema_extra={"format": "size"})
+_DURATION = Field(json_schema_extra={"format": "duration"})
+
+
+def _validate_address(address: str) -> str:
+    split_address(address)
+    return address
+
+
+def _validate_listener(address: str) -> str:
+    return address if not address or address.startswith("/") else _validate_address(address)
+
+
+def _validate_domain(domain: str) -> str:
+    if not _DOMAIN.fullmatch(domain):
+        raise ValueError('each entry must be one domain, as in ["example.org", "example.com"]')
+    return domain
+
+
+def _validate_mail_address(address: str) -> str:
+    if address and not MAIL_ADDRESS.fullmatch(address):
+        raise ValueError("must be one mail address, such as postmaster@example.org")
+    return address
+
+
+def _has_unit(value: object) -> bool:
+    """Return whether a value is text other than a plain number, which pydantic converts."""
+    if not isinstance(value, str):
+        return False
+    try:
+        float(value)
+    except ValueError:
+        return True
+    return False
+
+
+def _parse_size(value: Any) -> Any:
+    return quantities.parse_size(value) if _has_unit(value) else value
+
+
+def _parse_seconds(value: Any) -> Any:
+    return quantities.parse_duration_ms(value) / 1000 if _has_unit(value) else value
+
+
+def _parse_milliseconds(value: Any) -> Any:
+    return quantities.parse_duration_ms(value) if _has_unit(value) else value
+
+
+Domain = Annotated[str, AfterValidator(_validate_domain)]
+Address = Annotated[str, AfterValidator(_validate_address)]
+MailAddress = Annotated[str, AfterValidator(_validate_mail_address)]
+# HOST:PORT or a Unix socket path of another server, or "" for none.
+RemoteAddress = Annotated[str, AfterValidator(_validate_listener)]
+# HOST:PORT or a Unix socket path to listen on, or "" for none. `config check` and `doctor` find the
+# listeners of a process by these two types.
+ListenerAddress = Annotated[RemoteAddress, LISTENER]
+TcpListenerAddress = Annotated[Address, LISTENER]
+# Bytes, or text such as "1G".
+Size = Annotated[int, BeforeValidator(_parse_size), _SIZE]
+# Seconds, or text such as "30d".
+Duration = Annotated[float, BeforeValidator(_parse_seconds), _DURATION]
+WholeDuration = Annotated[int, BeforeValidator(_parse_seconds), _DURATION]
+# Milliseconds, or text such as "2s".
+DurationMs = Annotated[int, BeforeValidator(_parse_milliseconds), _DURATION]
+
+
+class SettingsTable(BaseModel):
+    """The base class of a TOML table of settings, such as `[ldap]`."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True, use_attribute_docstrings=True)
+
+
+def is_local_listener(address: str) -> bool:
+    """Return whether a listener is disabled or can be reached only from this host."""
+    return not address or address.startswith("/") or is_loopback(address)
+
+
+def read_secret(setting: str, path: Path) -> str:
+    """Read the one-line secret from the file that `setting` names. Raises SettingsError."""
+    problem = f"bad setting {setting}: {path}"
+    try:
+        secret = path.read_text(encoding="utf-8-sig").rstrip("\n")
+    except OSError as error:
+        raise SettingsError(f"{problem}: {error.strerror}") from error
+    except UnicodeDecodeError:
+        raise SettingsError(f"{problem} is not UTF-8") from None
+    if not secret or not secret.isprintable():
+        raise SettingsError(f"{problem} must contain one line with the password")
+    return secret
+
+
+def require_extra(setting: str, module: str, extra: str, feature: str) -> None:
+    """Raise SettingsError unless `module` is installed, which `feature` needs from an extra."""
+    if find_spec(module) is None:
+        raise SettingsError(
+            f"bad setting {setting}: {feature} needs {module}", f"pip install 'mailraft[{extra}]'"
+        )

@@ -1,0 +1,25 @@
+"""The settings of a gateway, with one module per feature.
+
+A feature contributes either a base class of GatewaySettings or a field that is a SettingsTable.
+"""
+
+from __future__ import annotations
+
+from mailraft.cluster.process.settings.gateway.general import GeneralSettings
+from mailraft.cluster.process.settings.gateway.imap import ImapSettings
+from mailraft.cluster.process.settings.gateway.managesieve import ManageSieveSettings
+from mailraft.cluster.process.settings.gateway.postfix import PostfixSettings
+from mailraft.cluster.process.settings.gateway.rspamd import RspamdSettings
+from mailraft.cluster.process.settings.gateway.sieve import FilteringSettings
+
+
+# The documentation lists the settings in the reverse order of the base classes.
+class GatewaySettings(
+    RspamdSettings,
+    FilteringSettings,
+    ManageSieveSettings,
+    ImapSettings,
+    PostfixSettings,
+    GeneralSettings,
+):
+    """The settings of a gateway, which serves IMAP to mail clients and LMTP to mail servers."""

@@ -1,0 +1,30 @@
+"""The gateway's settings that belong to no single protocol."""
+
+from __future__ import annotations
+
+import socket
+
+from pydantic import Field
+
+from mailraft.cluster.process.settings.process import ProcessSettings
+
+
+class GeneralSettings(ProcessSettings):
+    """The name of a gateway and its use of the cluster."""
+
+    server: str = Field(min_length=1)
+    """HOST:PORT of a router or node.
+
+    Separate several addresses with commas to provide fallbacks.
+    """
+    name: str = Field(default_factory=socket.getfqdn)
+    """The host name that the gateway announces in protocol greetings."""
+    mails_max: int = Field(default=32, ge=1)
+    """Maximum number of incoming messages (LMTP and APPEND) that are written to the store at the
+    same time. Others wait in memory (128 MiB in total) or in temporary files in TMPDIR."""
+    lease_reads: bool = True
+    """Read at the consistency level LEASE, which saves a round trip between nodes per command.
+
+    It assumes that no node's clock runs more than 1.25 times as fast as another's, or stops while
+    the node is paused. If false, the gateway reads at LINEARIZABLE, which needs no clocks.
+    """

@@ -1,0 +1,54 @@
+"""The gateway's settings for deliveries from Postfix and its lookups."""
+
+from __future__ import annotations
+
+from typing import Annotated, Self
+
+from pydantic import Field, model_validator
+
+from mailraft.cluster.process.settings.fields import Domain, ListenerAddress
+from mailraft.cluster.process.settings.process import ProcessSettings
+
+
+class PostfixSettings(ProcessSettings):
+    """The settings for deliveries from Postfix and its lookups."""
+
+    domains: list[Domain] = Field(default_factory=list)
+    """Domains in which `user@domain` maps to the account `user`.
+
+    With example.org, mail for alice@example.org goes to the account alice, unless an account is
+    named after the full address. If empty, this applies to every domain.
+    """
+    lmtp_address: ListenerAddress = ""
+    """HOST:PORT or Unix socket path on which to accept LMTP deliveries; disabled if empty.
+
+    There is no TLS or authentication, so anyone who can connect can deliver mail.
+    """
+    postfix_maps_address: ListenerAddress = ""
+    """HOST:PORT or Unix socket path on which to answer Postfix address lookups (`socketmap`);
+    disabled if empty.
+    """
+    postfix_sasl_address: ListenerAddress = ""
+    """HOST:PORT or Unix socket path on which to authenticate users for Postfix (`smtpd_sasl_type =
+    dovecot`); disabled if empty.
+    """
+    postfix_policy_address: ListenerAddress = ""
+    """HOST:PORT or Unix socket path on which to answer the quota checks of Postfix
+    (`check_policy_service`); disabled if empty.
+    """
+    over_quota_action: str = Field(default="552 5.2.2 Mailbox is full", pattern=r"^[ -~]+$")
+    """The access(5) action that Postfix receives for a full mailbox.
+
+    With `452 4.2.2 Mailbox is full`, the sending server tries again later.
+    """
+    quota_warning_percentages: list[Annotated[int, Field(ge=10, le=99)]] = Field(default=[80, 95])
+    """Percentages of the quota at which a user receives a warning; disabled if empty."""
+
+    @model_validator(mode="after")
+    def _lookups_need_domains(self) -> Self:
+        # Postfix also looks up the recipients of outgoing mail. Without a list of domains, info@ at
+        # any domain would match the local alias info.
+        for name in ("postfix_maps_address", "postfix_policy_address"):
+            if getattr(self, name) and not self.domains:
+                raise ValueError(f"domains: required if {name} is set")
+        return self

@@ -1,0 +1,192 @@
+"""Reads settings from a TOML file and the environment, and reports invalid ones."""
+
+from __future__ import annotations
+
+import difflib
+import os
+import tomllib
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from types import UnionType
+from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin
+
+from pydantic import ValidationError
+
+from mailraft.cluster import textfile
+from mailraft.cluster.errors import SettingsError
+from mailraft.cluster.process.settings.fields import LISTENER, TcpListenerAddress
+from mailraft.cluster.process.settings.gateway import GatewaySettings
+from mailraft.cluster.process.settings.process import ENV_PREFIX, ProcessSettings
+from mailraft.cluster.process.settings.servers import NodeSettings, RouterSettings, ServerSettings
+
+S = TypeVar("S", bound=ProcessSettings)
+Origin = Literal["default", "file", "environment"]
+
+
+@dataclass(frozen=True, slots=True)
+class EffectiveSetting:
+    """The effective value of one setting and its source.
+
+    No setting holds a secret, because keys and certificates are referenced by file name.
+    """
+
+    name: str
+    value: str | int | float | bool | None
+    origin: Origin
+
+
+def load(kind: type[S], path: Path | None) -> S:
+    """Load settings from a TOML file and the environment, or only the environment if `path` is
+    None.
+
+    Relative paths in the file are resolved against the file's directory. Raises SettingsError.
+    """
+    try:
+        return kind(**_resolve_paths(kind, _read(path), (path or Path()).absolute().parent))
+    except ValidationError as error:
+        raise SettingsError(_format_validation_error(error, path, kind)) from None
+
+
+def infer_settings_class(
+    path: Path | None,
+) -> type[NodeSettings | RouterSettings | GatewaySettings]:
+    """Infer from a configuration file and the environment which settings class they are for.
+
+    A node has `node` or `data_dir`, a gateway has a mail protocol listener, and anything else is a
+    router. Raises SettingsError if the file cannot be read.
+    """
+    names = _read(path).keys() | list_environment_names()
+    if {"node", "data_dir"} & names:
+        return NodeSettings
+    listeners = {
+        name for name, field in GatewaySettings.model_fields.items() if field.default == ""
+    }
+    listeners -= ServerSettings.model_fields.keys() | RouterSettings.model_fields.keys()
+    return GatewaySettings if listeners & names else RouterSettings
+
+
+def list_effective(loaded: ProcessSettings, path: Path | None) -> list[EffectiveSetting]:
+    """Return the value and source of every setting that `load` produced from the file at `path`."""
+    values = loaded.model_dump(mode="json")
+    in_file, in_environment = _read(path).keys(), list_environment_names()
+    origins: dict[str, Origin] = {
+        **dict.fromkeys(values, "default"),
+        **dict.fromkeys(in_file, "file"),
+        **dict.fromkeys(in_environment, "environment"),
+    }
+    return [EffectiveSetting(name, value, origins[name]) for name, value in values.items()]
+
+
+def list_environment_names() -> set[str]:
+    """Return the lower-case names of all MAILRAFT_* environment variables, without the prefix."""
+    names = {name.lower() for name in os.environ}
+    prefix = ENV_PREFIX.lower()
+    return {
+        name.removeprefix(prefix).partition("__")[0] for name in names if name.startswith(prefix)
+    }
+
+
+def list_listeners(loaded: ProcessSettings) -> dict[str, str]:
+    """Return the addresses on which a process listens, by the name of their setting."""
+    addresses = {name: getattr(loaded, name) for name in _list_listener_names(type(loaded))}
+    return {name: address for name, address in addresses.items() if address}
+
+
+def _list_listener_names(kind: type[ProcessSettings]) -> list[str]:
+    return [
+        name
+        for name, field in kind.model_fields.items()
+        if LISTENER in field.metadata or TcpListenerAddress in get_args(field.annotation)
+    ]
+
+
+def _resolve_paths(annotation: Any, value: Any, directory: Path) -> Any:
+    """Resolve every value of the type Path against `directory`, also in lists and tables.
+
+    A value of the wrong type is left unchanged for the validation to report.
+    """
+    origin, arguments = get_origin(annotation), get_args(annotation)
+    if annotation is Path and isinstance(value, str):
+        return directory / value
+    if origin in (Annotated, Union, UnionType):
+        return _resolve_paths(arguments[0], value, directory)
+    if origin is list and arguments[0] is Path and isinstance(value, str):
+        value = [value]
+    if origin is list and isinstance(value, list):
+        return [_resolve_paths(arguments[0], each, directory) for each in value]
+    if origin is dict and isinstance(value, dict):
+        return {key: _resolve_paths(arguments[1], each, directory) for key, each in value.items()}
+    if isinstance(value, dict) and (fields := getattr(annotation, "model_fields", None)):
+        return {
+            name: _resolve_paths(fields[name].annotation, each, directory)
+            if name in fields
+            else each
+            for name, each in value.items()
+        }
+    return value
+
+
+def _read(path: Path | None) -> Mapping[str, object]:
+    if path is None:
+        return {}
+    try:
+        return tomllib.loads(textfile.read(path))
+    except OSError as error:
+        raise SettingsError(f"cannot read {path}: {error.strerror}") from error
+    except tomllib.TOMLDecodeError as error:
+        raise SettingsError(f"{path} is not valid TOML: {error}") from error
+    except ValueError as error:
+        raise SettingsError(f"{path} {error}") from error
+
+
+def dump(path: Path, values: dict[str, str | int | float | bool | Path]) -> None:
+    """Write settings as a flat TOML file that `load` can read."""
+    lines = [f"{name} = {_format_toml_value(value)}" for name, value in values.items()]
+    path.write_text("\n".join([*lines, ""]), "utf-8")
+
+
+def _format_toml_value(value: str | int | float | bool | Path) -> str:
+    if isinstance(value, bool):
+        return "true" if value else "false"
+    if isinstance(value, int | float):
+        return repr(value)
+    escaped = "".join(
+        f"\\u{ord(c):04x}" if ord(c) < 0x20 or ord(c) == 0x7F or c in '"\\' else c
+        for c in str(value)
+    )
+    return f'"{escaped}"'
+
+
+def _format_validation_error(
+    error: ValidationError, path: Path | None, kind: type[ProcessSettings]
+) -> str:
+    # Report a misspelled name first, because it also explains why the correct one is missing.
+    problems = error.errors(include_url=False)
+    first, *others = sorted(problems, key=lambda each: each["type"] != "extra_forbidden")
+    name = ".".join(str(part) for part in first["loc"])
+    problem = first["msg"].removeprefix("Value error, ")
+    if not name:  # A validator of several fields names the field in its message.
+        name, _, problem = problem.partition(": ")
+    match first["type"]:
+        case "missing":
+            problem = f"is not set (in the file, or as {ENV_PREFIX}{name.upper()})"
+        case "extra_forbidden":
+            suggestions = difflib.get_close_matches(name, kind.model_fields, 1)
+            problem = "unknown setting" + "".join(f": did you mean {each}?" for each in suggestions)
+        case "value_error":
+            pass
+        case _:
+            problem = f"{problem[0].lower()}{problem[1:]}"
+    actual = (
+        ""
+        if first["type"] in ("missing", "extra_forbidden")
+        else _format_actual_value(first["input"])
+    )
+    location = f" in {path}" if path is not None else ""
+    more = f" ({len(others)} more)" if others else ""
+    return f"bad setting {name}{location}: {problem}{actual}{more}"
+
+
+def _format_actual_value(value: object) -> str:
+    return f", not {value!r}" if isinstance(value, str | int | float | bool) else ""

@@ -1,0 +1,118 @@
+"""The settings that every process has."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Literal, Self
+
+from pydantic import Field, model_validator
+from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsConfigDict
+
+from mailraft.cluster.control.topology.addresses import is_loopback
+from mailraft.cluster.process.log_level import LogLevel
+from mailraft.cluster.process.settings.fields import Address, Duration, TcpListenerAddress
+
+ENV_PREFIX = "MAILRAFT_"
+
+LogFormat = Literal["auto", "json", "console"]
+Component = Literal["node", "router", "client", "gateway", "cluster", "wire"]
+
+
+class ProcessSettings(BaseSettings):
+    """The settings that nodes, routers and gateways have in common."""
+
+    model_config = SettingsConfigDict(
+        env_prefix=ENV_PREFIX,
+        env_nested_delimiter="__",
+        extra="forbid",
+        frozen=True,
+        # The docstring of each field becomes its description in docs/configuration.md.
+        use_attribute_docstrings=True,
+    )
+
+    certs_folder: Path | None = None
+    """Directory that contains ca.pem and the certificate and key of this process.
+
+    Required unless `insecure` is set.
+    """
+    certificate: str = Field(default="", pattern=r"^[a-z0-9-]{0,63}$")
+    """Name of this process's certificate in `certs_folder`.
+
+    If empty, the name is node-NUMBER, router or gateway. A gateway falls back to client if the
+    directory has no certificate with the gateway role.
+    """
+    insecure: bool = False
+    """Disable TLS and client authentication. Allowed only on loopback addresses."""
+    metrics_address: TcpListenerAddress | None = None
+    """HOST:PORT on which to serve /metrics, /livez and /readyz; disabled if unset.
+
+    Loopback addresses use plain HTTP. Other addresses use HTTPS with this process's certificate,
+    and require a client certificate from the same authority.
+    """
+    log_level: LogLevel = LogLevel.INFO
+    """Minimum severity of the messages that are logged to standard error."""
+    log_levels: dict[Component, LogLevel] = Field(default_factory=dict)
+    """Log level per component (node, router, client, gateway, cluster, wire), overriding
+    `log_level`.
+    """
+    log_format: LogFormat = "auto"
+    """Log format. auto selects readable lines on a terminal and JSON elsewhere."""
+    log_key_file: Path | None = None
+    """File with the key that is used to hash account names in logs (see `mailraft account
+    log-name`). Use at least 16 arbitrary bytes, and the same key for all processes. If unset, a new
+    key is generated at each start.
+    """
+    audit_file: Path | None = None
+    """File to which the audit log is appended (see `mailraft audit tail`).
+
+    It records rejected requests, operator actions, operator access to mail, password and alias
+    changes, account deletions and gateway logins. If unset, a node uses audit.jsonl in its
+    `data_dir`, and other processes use their regular log.
+    """
+    trace_address: Address | None = None
+    """Loopback HOST:PORT of an OpenTelemetry collector that accepts OTLP over gRPC without TLS.
+
+    Tracing is disabled if unset. Requires the extra mailraft[tracing].
+    """
+    trace_share: float = Field(default=0.01, ge=0, le=1)
+    """Fraction of calls for which this process starts a trace.
+
+    A call that arrives with a trace context follows the caller's sampling decision.
+    """
+    connections_max: int = Field(default=4_096, ge=16)
+    """Maximum number of incoming connections; further connections are closed.
+
+    Keep this below the open file limit.
+    """
+    stop_grace_s: Duration = Field(default=5.0, ge=0, le=300)
+    """Seconds that running calls may continue after the process receives a stop signal."""
+
+    @model_validator(mode="after")
+    def _require_tls_unless_insecure(self) -> Self:
+        if self.insecure and self.metrics_address and not is_loopback(self.metrics_address):
+            raise ValueError("metrics_address: must be a loopback address if insecure is set")
+        if not self.insecure and self.certs_folder is None:
+            raise ValueError(
+                "certs_folder: required unless insecure is set (create one: mailraft certs init)"
+            )
+        return self
+
+    @model_validator(mode="after")
+    def _require_local_collector(self) -> Self:
+        if self.trace_address is not None and not is_loopback(self.trace_address):
+            raise ValueError(
+                "trace_address: must be a loopback address (run a collector on this host)"
+            )
+        return self
+
+    @classmethod
+    def settings_customise_sources(
+        cls,
+        settings_cls: type[BaseSettings],  # noqa: ARG003  # pydantic-settings passes all by name
+        init_settings: PydanticBaseSettingsSource,
+        env_settings: PydanticBaseSettingsSource,
+        dotenv_settings: PydanticBaseSettingsSource,  # noqa: ARG003
+        file_secret_settings: PydanticBaseSettingsSource,  # noqa: ARG003
+    ) -> tuple[PydanticBaseSettingsSource, ...]:
+        # The file's content is passed to the constructor, and the environment overrides it.
+        return (env_settings, init_settings)

@@ -1,0 +1,146 @@
+"""The settings of nodes and routers."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Self
+
+from pydantic import Field, model_validator
+
+from mailraft.cluster.control.topology.addresses import is_loopback
+from mailraft.cluster.process.settings.fields import (
+    MIB,
+    Address,
+    Duration,
+    DurationMs,
+    Size,
+    TcpListenerAddress,
+)
+from mailraft.cluster.process.settings.process import ProcessSettings
+
+
+class ServerSettings(ProcessSettings):
+    """The settings of the processes that serve the gRPC API: nodes and routers."""
+
+    listen_address: TcpListenerAddress
+    """HOST:PORT on which to serve gRPC."""
+    map_file: Path
+    """The initial cluster map, written by `mailraft config map`.
+
+    All processes use the same file.
+    """
+    slow_call_ms: DurationMs = Field(default=1_000, ge=0)
+    """Calls that take longer than this many milliseconds are logged with the reason (see `mailraft
+    slow-log`). 0 disables the slow log.
+    """
+    caller_calls_per_s: int = Field(default=20_000, ge=1)
+    """Maximum number of calls and batch items per second from one client certificate, with bursts
+    of twice as many. Further calls fail with RATE_LIMITED and a retry delay. Nodes and routers are
+    exempt, because their calls were counted where they entered the cluster.
+    """
+    caller_recipients_per_s: int = Field(default=100_000, ge=1)
+    """Maximum number of delivery recipients per second from one client certificate, enforced like
+    `caller_calls_per_s`.
+    """
+    caller_bytes_per_s: Size = Field(default=256 * MIB, ge=64 * 1024)
+    """Maximum number of request bytes per second from one client certificate, enforced like
+    `caller_calls_per_s`. Uploads are slowed down instead of rejected.
+    """
+    caller_calls_max: int = Field(default=3_072, ge=1)
+    """Maximum number of concurrent calls from one client certificate.
+
+    Further calls fail with OVERLOADED and a retry delay.
+    """
+    caller_streams_max: int = Field(default=3_072, ge=1)
+    """Maximum number of concurrent streams from one client certificate.
+
+    Further streams fail with OVERLOADED and a retry delay.
+    """
+
+    @model_validator(mode="after")
+    def _require_tls_off_loopback(self) -> Self:
+        if self.insecure and not is_loopback(self.listen_address):
+            raise ValueError("insecure: allowed only if listen_address is a loopback address")
+        return self
+
+
+class NodeSettings(ServerSettings):
+    """The settings of a storage node."""
+
+    node: int = Field(ge=1, lt=2**32)
+    """This node's number in the cluster map."""
+    data_dir: Path
+    """Directory in which this node stores all its data."""
+    peer_address: TcpListenerAddress | None = None
+    """HOST:PORT on which to accept Raft messages from other nodes, at less CPU cost than over gRPC.
+
+    Other nodes learn the port from this node, and connect to it at the host that they use for gRPC.
+    They use gRPC if this is unset or the port is unreachable.
+    """
+    reach: dict[int, Address] = Field(default_factory=dict)
+    """Overrides the addresses at which this node connects to other nodes, as HOST:PORT by node
+    number. Use it if nodes reach each other at different addresses than clients do.
+    """
+    block_cache_bytes: Size = Field(default=256 * MIB, ge=MIB)
+    """Size of the RocksDB block cache, which holds recently read data, in bytes."""
+    page_cache_bytes: Size = Field(default=64 * MIB, ge=0)
+    """Size of the cache for recently listed pages of mailboxes, in bytes; 0 disables it."""
+    memtable_bytes: Size = Field(default=64 * MIB, ge=4 * MIB)
+    """Memory for recently written data of all shards together, in bytes.
+
+    When it is full, the data is flushed to table files.
+    """
+    disk_reserve_bytes: Size = Field(default=2 * 1024 * MIB, ge=0)
+    """Free space to keep on the disk of `data_dir`, in bytes.
+
+    With less free space, the node rejects new mail for the shards that it leads and transfers their
+    leadership, but still accepts deletions. The smaller of this value and `disk_reserve_ratio`
+    applies. 0 disables the reserve.
+    """
+    disk_reserve_ratio: float = Field(default=0.1, ge=0, le=0.5)
+    """Free space to keep, as a fraction of the disk size.
+
+    The smaller of this value and `disk_reserve_bytes` applies.
+    """
+    scrub_bytes_per_s: Size = Field(default=8 * MIB, ge=0)
+    """Read rate of the daily scrub, which checks all stored data for damage, in bytes per second.
+
+    With 0, the node scrubs only on request (`mailraft check repair`).
+    """
+    search_index: bool = True
+    """Keep the text of all messages in `data_dir`/search-index, for fast searches of their bodies.
+
+    Without the index, a search has the same results but must read every message. Turning the index
+    off deletes it.
+    """
+    native_core: bool = True
+    """Use the native core, if a C++ compiler was present during installation.
+
+    Without it, a node stores identical data but is slower.
+    """
+
+    @model_validator(mode="after")
+    def _require_tls_for_peers_off_loopback(self) -> Self:
+        if self.insecure and self.peer_address and not is_loopback(self.peer_address):
+            raise ValueError("peer_address: must be a loopback address if insecure is set")
+        return self
+
+
+class RouterSettings(ServerSettings):
+    """The settings of a router."""
+
+    drain_s: Duration = Field(default=1.0, ge=0, le=60)
+    """Seconds for which the router still accepts new calls after it has reported its shutdown to
+    health checkers.
+    """
+    zone: str = ""
+    """The zone in which the router runs, named as in the cluster map.
+
+    Reads that any replica may serve go to a replica in this zone unless it is busy. If empty, they
+    go to the replica that is expected to respond first.
+    """
+    calls_max: int = Field(default=4_096, ge=1)
+    """Maximum number of concurrent calls, excluding streams.
+
+    Further calls fail with OVERLOADED and a retry delay.
+    """
