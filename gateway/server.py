@@ -40,6 +40,7 @@ from mailraft.gateway.queue.service import WorkQueue
 from mailraft.gateway.quota.policy import OVER_QUOTA_ACTION, QuotaPolicyServer
 from mailraft.gateway.quota.warning_mail import PERCENTAGES, QuotaWarnings
 from mailraft.gateway.readiness import ReadinessProbe
+from mailraft.gateway.sessions.registry import SessionRegistry
 
 PROBE_INTERVAL_S: Final = 5.0  # The interval between readiness probes.
 
@@ -108,6 +109,7 @@ class Gateway:
         self._listeners = ListenerGroup(
             pool_limits, self._metrics, tls, reuse_port=options.reuse_port
         )
+        self._sessions = SessionRegistry()
         self._spools = SpoolBudget(options.mails_max)  # LMTP and APPEND share one budget.
         self._filtering = options.filtering or FilterOptions(options.name)
         self._queue = WorkQueue(mail, self._metrics, self._filtering.log_name)
@@ -139,7 +141,15 @@ class Gateway:
                 self._client, self._queue, options.rspamd, self._metrics, self._filtering.log_name
             )
         lessons = self._learning.recorder if self._learning else None
-        imap = ImapServer(self._client, logins, settings, self._metrics, spools, lessons=lessons)
+        imap = ImapServer(
+            self._client,
+            logins,
+            settings,
+            self._metrics,
+            spools,
+            lessons=lessons,
+            sessions=self._sessions,
+        )
         self._imap = imap
         warnings = QuotaWarnings(
             self._client, options.name, options.quota_warning_percentages, self._metrics
@@ -184,7 +194,9 @@ class Gateway:
             connections_per_user_max=options.managesieve_connections_per_user_max,
             connections_per_address_max=options.managesieve_connections_per_address_max,
         )
-        return ManageSieveServer(self._client, logins, settings, self._metrics)
+        return ManageSieveServer(
+            self._client, logins, settings, self._metrics, sessions=self._sessions
+        )
 
     def _record_login(self, attempt: LoginAttempt) -> None:
         self._metrics.logins.labels(attempt.listener, attempt.outcome).inc()

@@ -36,8 +36,9 @@ from mailraft.gateway.imap.untagged import MailboxSession
 from mailraft.gateway.listeners.peer import Peer, get_peer
 
 if TYPE_CHECKING:
-    from mailraft.gateway.auth.logins import Authenticator
+    from mailraft.gateway.auth.logins import AuthenticatedUser, Authenticator
     from mailraft.gateway.learning.recorder import LessonRecorder
+    from mailraft.gateway.sessions.registry import SessionRegistry
 
 T = TypeVar("T")
 Handler = Callable[["ImapConnection", Any], Awaitable[str]]
@@ -75,6 +76,7 @@ class ImapServerState:
     unauthenticated: ConnectionLimit
     spools: SpoolBudget
     lessons: LessonRecorder | None  # This is None if spam learning is disabled.
+    sessions: SessionRegistry
     # This holds the keywords in use in each selected mailbox, by account incarnation and mailbox.
     keywords: WeakValueDictionary[tuple[str, MailboxKey], set[str]] = field(
         default_factory=WeakValueDictionary
@@ -107,7 +109,7 @@ class ImapConnection(MailboxSession):
         self._consecutive_errors = 0
         self._resources = ExitStack()  # These are released when the connection ends.
         self._before_login = self._resources.enter_context(ExitStack())
-        self._deleted = False
+        self._end_reason = ""  # This is set once the server has decided to close the connection.
         # This timeout is made to expire in order to interrupt a wait for the client.
         self._interrupt: asyncio.Timeout | None = None
         self.spool = shared.spools.open()  # The spool holds the literals of the running APPEND.
@@ -133,12 +135,12 @@ class ImapConnection(MailboxSession):
         """The IP address of the client, or "local" for a UNIX-domain socket."""
         return self.peer.address
 
-    def log_in(self, account_id: str, incarnation: str) -> None:
+    def log_in(self, user: AuthenticatedUser) -> None:
         """Enter the authenticated state for one incarnation of an account.
 
         Raises NoError if the user or the client address has too many connections.
         """
-        shared = self.shared
+        shared, account_id, incarnation = self.shared, user.account_id, user.incarnation
         with ExitStack() as acquired:
             acquired.enter_context(shared.per_user.acquire((account_id, incarnation)))
             acquired.enter_context(shared.per_address.acquire(self.address))
@@ -147,15 +149,22 @@ class ImapConnection(MailboxSession):
         self._before_login.close()
         self._bind(account_id, incarnation)
         self._resources.enter_context(shared.watching.watch(account_id, incarnation, self))
+        self._resources.enter_context(
+            shared.sessions.register(user, "imap", self.address, self.end)
+        )
 
     def account_deleted(self) -> None:
-        """Close the connection with BYE because its account was deleted.
+        """Close the connection with BYE because its account was deleted."""
+        self.end(ACCOUNT_DELETED)
+
+    def end(self, reason: str) -> None:
+        """Close the connection with a BYE response that gives the reason.
 
         An idle connection is closed at once, and any other after its running command.
         """
-        if self.waiting and not self._deleted and self._interrupt is not None:
+        if self.waiting and not self._end_reason and self._interrupt is not None:
             self._interrupt.reschedule(0)
-        self._deleted = True
+        self._end_reason = reason
         self.changed.set()
 
     async def run(self, greeting: str) -> None:
@@ -181,16 +190,16 @@ class ImapConnection(MailboxSession):
             async with asyncio.timeout(None) as self._interrupt:
                 while not self.ended:
                     await self.out.flush()
-                    if self._deleted:
-                        raise ByeError(ACCOUNT_DELETED)
+                    if self._end_reason:
+                        raise ByeError(self._end_reason)
                     with self.shared.spools.open(self.account) as self.spool:
                         await self._serve_command()
                     if self.reader.pending:  # Pipelined commands must not starve other clients.
                         await self.out.flush()
                         await asyncio.sleep(0)
         except TimeoutError:
-            if self._deleted:
-                raise ByeError(ACCOUNT_DELETED) from None
+            if self._end_reason:
+                raise ByeError(self._end_reason) from None
             raise
 
     async def send_updates_until(self, client_input: Awaitable[T], idling: bool) -> T:
@@ -212,8 +221,8 @@ class ImapConnection(MailboxSession):
                     self.waiting = False
                 finally:
                     change_task.cancel()
-                if self._deleted:
-                    raise ByeError(ACCOUNT_DELETED)
+                if self._end_reason:
+                    raise ByeError(self._end_reason)
                 if self.changed.is_set():
                     await self._send_unsolicited(idling)
                 elif not input_task.done():

@@ -19,6 +19,7 @@ from mailraft.gateway.imap.mailbox.indexes import MailboxIndexCache
 from mailraft.gateway.imap.mailbox.recent import RecentTracker
 from mailraft.gateway.imap.settings import ImapSettings
 from mailraft.gateway.learning.recorder import LessonRecorder
+from mailraft.gateway.sessions.registry import SessionRegistry
 
 
 def _create_limit(maximum: int, description: str) -> ConnectionLimit:
@@ -40,6 +41,7 @@ class ImapServer:
         spools: SpoolBudget | None = None,
         *,
         lessons: LessonRecorder | None = None,
+        sessions: SessionRegistry | None = None,
     ) -> None:
         metrics = metrics or GatewayMetrics()
         indexes = MailboxIndexCache(settings.cache_bytes)
@@ -57,6 +59,7 @@ class ImapServer:
             _create_limit(settings.connections_per_address_max, "pending logins from this address"),
             spools or SpoolBudget(),
             lessons,
+            sessions or SessionRegistry(),
         )
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

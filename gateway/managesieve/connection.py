@@ -19,6 +19,7 @@ from mailraft.gateway.listeners.peer import Peer, get_peer
 from mailraft.gateway.managesieve.reader import LINE_MAX_BYTES, Token, read_tokens
 from mailraft.gateway.managesieve.responses import SessionEndedError
 from mailraft.gateway.managesieve.settings import ManageSieveSettings
+from mailraft.gateway.sessions.registry import ClientSession, SessionRegistry
 
 # The name of a script may be a literal as well.
 LITERALS_MAX_BYTES: Final = SCRIPT_MAX_BYTES + LINE_MAX_BYTES
@@ -34,6 +35,7 @@ class ManageSieveServerState:
     per_user: ConnectionLimit
     per_address: ConnectionLimit
     unauthenticated: ConnectionLimit
+    sessions: SessionRegistry
 
 
 class ManageSieveConnection:
@@ -53,6 +55,7 @@ class ManageSieveConnection:
         # The deadlines of whole commands and responses expire before that of the stream.
         self.stream = ProtocolStream(reader, writer, 2 * shared.settings.idle_timeout_s)
         self.account, self.client = "", shared.client
+        self.session: ClientSession | None = None
         self.failed_logins, self.ended = 0, False
         # This callback runs after the response was sent, to start TLS.
         self.after_response: Callable[[], Awaitable[None]] | None = None
@@ -92,11 +95,14 @@ class ManageSieveConnection:
         self.release()
         self._slots.enter_context(self.shared.per_user.acquire(user))
         self._slots.enter_context(self.shared.per_address.acquire(self.address))
+        self.session = self._slots.enter_context(
+            self.shared.sessions.register(user, "managesieve", self.address)
+        )
         self.account = user.account_id
         self.client = self.shared.client.for_incarnation(user.account_id, user.incarnation)
 
     def release(self) -> None:
-        """Stop counting this connection toward the connection limits."""
+        """Stop counting this connection toward the connection limits, and end its session."""
         self._slots.close()
 
     async def read(self) -> list[Token]:

@@ -25,6 +25,7 @@ from mailraft.gateway.managesieve.responses import (
     format_response,
 )
 from mailraft.gateway.managesieve.settings import ManageSieveSettings
+from mailraft.gateway.sessions.registry import SessionRegistry
 
 log = logging.getLogger(__name__)
 
@@ -92,6 +93,8 @@ class ManageSieveServer:
         logins: PasswordAuthenticator,
         settings: ManageSieveSettings,
         metrics: GatewayMetrics | None = None,
+        *,
+        sessions: SessionRegistry | None = None,
     ) -> None:
         def create_limit(maximum: int, description: str) -> ConnectionLimit:
             return ConnectionLimit(
@@ -106,6 +109,7 @@ class ManageSieveServer:
             create_limit(settings.connections_per_user_max, "connections of this user"),
             create_limit(settings.connections_per_address_max, "connections from this address"),
             create_limit(settings.connections_per_address_max, "pending logins from this address"),
+            sessions or SessionRegistry(),
         )
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -120,7 +124,7 @@ class ManageSieveServer:
             except asyncio.CancelledError:
                 # Responses are written whole, so this cannot land in the middle of one.
                 if not writer.is_closing():
-                    writer.write(format_response("BYE", "Server shutting down", b"TRYLATER"))
+                    writer.write(_format_final_response(connection))
                 raise
             finally:
                 connection.release()
@@ -153,6 +157,13 @@ class ManageSieveServer:
             if connection.after_response is not None:
                 callback, connection.after_response = connection.after_response, None
                 await callback()
+
+
+def _format_final_response(connection: ManageSieveConnection) -> bytes:
+    """Return the BYE response for a connection whose task was cancelled."""
+    if connection.session is not None and connection.session.end_reason:
+        return format_response("BYE", connection.session.end_reason)
+    return format_response("BYE", "Server shutting down", b"TRYLATER")
 
 
 async def _execute(

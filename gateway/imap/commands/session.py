@@ -161,7 +161,7 @@ async def _log_in(connection: ImapConnection, name: str, password: str) -> str:
         if throttled:
             raise NoError("Too many failed logins, try again later", "UNAVAILABLE") from None
         raise NoError("Authentication failed", "AUTHENTICATIONFAILED") from None
-    connection.log_in(login.account_id, login.incarnation)
+    connection.log_in(login)
     if connection.settings.default_mailboxes:
         await create_default_mailboxes(connection.mail, connection.account)
     return f"[CAPABILITY {format_capabilities(connection)}] Logged in"

@@ -1,0 +1,1 @@
+"""The authenticated connections of a gateway, which an administrator can list and end."""
