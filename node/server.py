@@ -136,6 +136,7 @@ class NodeOptions:
     caller_limits: CallerLimits = CallerLimits()  # noqa: RUF009  # immutable
     search_index: bool = True
     peer_address: str | None = None  # With None, peers send their Raft messages over gRPC.
+    auto_rebalance: bool = False
 
 
 class NodeServer:
@@ -445,6 +446,7 @@ class NodeServer:
             digests=self.digest_exchange,
             repairs=self._repairs,
             version=self._version,
+            auto_rebalance=self._options.auto_rebalance,
         )
         audit = AuditService(self._store, self._scrub, self._repairs, self._lag.recent_lag_ms)
         recovery = RecoveryService(view, runtime, self._hosting, self._copies, self._version)

@@ -135,6 +135,9 @@ UNGATED: Mapping[str, str] = MappingProxyType(
         ),
         "mailraft.internal.v1.ShardLog.configuration_version": "it is stored only in backups",
         "mailraft.internal.v1.ShardLog.time_ms": "it is stored only in backups",
+        "mailraft.internal.v1.ReportResponse.auto_rebalance": (
+            "an older controller waits for an operator to start the rebalance"
+        ),
         "mailraft.internal.v1.AuditService.Scrub": "operator tools work without it",
         "mailraft.internal.v1.InspectService.Hot": "operator tools work without it",
         "mailraft.internal.v1.InspectService.HotNamed": "operator tools work without it",

@@ -65,6 +65,35 @@ def plan_replacements(observed: ClusterObservation, capacity: int) -> Iterator[S
         yield from _start_moves(observed, planned, capacity, parent="")
 
 
+def plan_automatic_rebalance(observed: ClusterObservation) -> StartJobAction | None:
+    """Return the action that starts a rebalance for nodes with the setting `auto_rebalance`.
+
+    A rebalance starts if it would give such a node its first replicas, or a replica of a shard that
+    has too few. Other imbalances are left alone, because an operator may have intended them.
+    """
+    willing = {
+        number
+        for number, report in observed.reports.items()
+        if report.auto_rebalance and observed.is_reachable(number)
+    }
+    is_moving = any(each.job.spec.WhichOneof("spec") != "drain" for each in observed.jobs)
+    if not willing or is_moving:
+        return None
+    empty = willing - {each.node_id for shard in observed.map.shards for each in shard.replicas}
+    hosts = {PlacementNode.from_proto(each).host_key for each in observed.map.nodes}
+    lacks_replicas = len(observed.map.meta.replicas) < min(META_REPLICATION, len(hosts)) or any(
+        len(shard.replicas) < min(observed.settings.replicas_per_shard, len(hosts))
+        for shard in observed.map.shards
+    )
+    if not empty and not lacks_replicas:
+        return None
+    if not any(
+        move.add in (willing if move.remove is None else empty) for move in plan_moves(observed)
+    ):
+        return None
+    return StartJobAction(job_pb2.JobSpec(rebalance=job_pb2.RebalanceSpec()))
+
+
 def plan_moves(
     observed: ClusterObservation, *, without: set[int] | None = None
 ) -> list[ReplicaMove]:

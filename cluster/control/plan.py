@@ -1,8 +1,8 @@
 """Plans the controller's next actions as a pure function of its observation.
 
 A plan records the groups' memberships, advances unfinished jobs, moves leaderships off drained
-nodes, balances leaders, replaces nodes that have been unreachable for too long, and removes
-learners that no job needs.
+nodes, balances leaders, replaces nodes that have been unreachable for too long, gives replicas to
+new nodes that ask for them, and removes learners that no job needs.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def plan(observed: ClusterObservation, *, balance: bool = True) -> list[ControlA
 
     The result does not depend on earlier plans.
 
-    With `balance`, leaders are balanced too, which requires a pass over all shards.
+    With `balance`, leaders and new nodes are considered too, which requires a pass over all shards.
     """
     result = ActionPlan()
     for group in observed.groups:
@@ -57,6 +57,8 @@ def plan(observed: ClusterObservation, *, balance: bool = True) -> list[ControlA
             result.add(action)
     for begin in node_jobs.plan_replacements(observed, capacity):
         result.add(begin)
+    if balance:
+        result.add(node_jobs.plan_automatic_rebalance(observed))
     for hand_over in _plan_leader_transfers(observed)[:TRANSFERS_PER_PLAN] if balance else ():
         result.add(hand_over)
     return result.actions

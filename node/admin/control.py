@@ -44,11 +44,12 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
         digests: DigestExchange,
         repairs: RepairManager,
         version: str,
+        auto_rebalance: bool,
     ) -> None:
         self._view, self._runtime = view, runtime
         self._store, self._host, self._replicas = runtime.store, runtime.host, runtime.replicas
         self._lag, self._clocks, self._space, self._digests = lag, clocks, space, digests
-        self._repairs, self._version = repairs, version
+        self._repairs, self._version, self._auto_rebalance = repairs, version, auto_rebalance
         self._used_bytes, self._used_s = 0, float("-inf")
         self._sizes = ShardSizes(self._store.view)
 
@@ -77,6 +78,7 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
             repairing=self._repairs.quarantine_reason,
             damage=self._repairs.damage,
             kept_copies=self._repairs.copies.kept_names,
+            auto_rebalance=self._auto_rebalance,
             address=next(p.address for p in self._view.peers() if p.node == self._view.node),
         )
 

@@ -34,6 +34,7 @@ class Role(enum.StrEnum):
     GATEWAY = "gateway"
     OPERATOR = "operator"
     AUDITOR = "auditor"
+    BACKUP = "backup"
 
     @property
     def is_server(self) -> bool:

@@ -113,6 +113,10 @@ class NodeSettings(ServerSettings):
     Without the index, a search has the same results but must read every message. Turning the index
     off deletes it.
     """
+    auto_rebalance: bool = False
+    """Start a rebalance automatically if this node has no replicas yet, or if it can hold a replica
+    of a shard that has too few. Otherwise, a new node waits for `mailraft rebalance start`.
+    """
     native_core: bool = True
     """Use the native core, if a C++ compiler was present during installation.
 

@@ -111,6 +111,8 @@ class MethodPolicy(_message.Message):
         """An administrator of the cluster."""
         ROLE_AUDITOR: MethodPolicy._Role.ValueType  # 6
         """An observer who can read the status of the cluster, but no mail."""
+        ROLE_BACKUP: MethodPolicy._Role.ValueType  # 7
+        """A process that takes backups. It can read all stored data, but change nothing."""
 
     class Role(_Role, metaclass=_RoleEnumTypeWrapper):
         """The role of a caller, which is the organizational unit (OU) of its certificate."""
@@ -131,6 +133,8 @@ class MethodPolicy(_message.Message):
     """An administrator of the cluster."""
     ROLE_AUDITOR: MethodPolicy.Role.ValueType  # 6
     """An observer who can read the status of the cluster, but no mail."""
+    ROLE_BACKUP: MethodPolicy.Role.ValueType  # 7
+    """A process that takes backups. It can read all stored data, but change nothing."""
 
     class _Audit:
         ValueType = _typing.NewType("ValueType", _builtins.int)

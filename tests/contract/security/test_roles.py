@@ -38,6 +38,7 @@ NAMES = {
     Role.GATEWAY: "gateway",
     Role.OPERATOR: "admin",
     Role.AUDITOR: "auditor",
+    Role.BACKUP: "backup",
 }
 DENIAL_TIMEOUT_S = 30.0  # A denial is immediate, but the machine may be busy.
 CONCURRENT_CALLS = 16
@@ -50,6 +51,7 @@ ROLE_DENIAL_TEXT = "may not call"
 async def ports(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[ServingPorts]:
     """Start a node and a router."""
     async with serve_node_and_router(tmp_path_factory.mktemp("roles")) as both:
+        authority.issue(both.certs, "backup", Role.BACKUP)
         yield both
 
 

@@ -60,6 +60,7 @@ class ReportResponse(_message.Message):
     REPAIRING_FIELD_NUMBER: _builtins.int
     DAMAGE_FIELD_NUMBER: _builtins.int
     KEPT_COPIES_FIELD_NUMBER: _builtins.int
+    AUTO_REBALANCE_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     version: _builtins.str
     feature_level: _builtins.int
@@ -88,6 +89,8 @@ class ReportResponse(_message.Message):
     """
     damage: _builtins.str
     """Describes the damaged data of which no peer has a copy. Empty if there is none."""
+    auto_rebalance: _builtins.bool
+    """True if the controller should start a rebalance when this node is needed for more replicas."""
     @_builtins.property
     def replicas(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReplicaReport]: ...
     @_builtins.property
@@ -113,10 +116,11 @@ class ReportResponse(_message.Message):
         repairing: _builtins.str = ...,
         damage: _builtins.str = ...,
         kept_copies: _abc.Iterable[_builtins.str] | None = ...,
+        auto_rebalance: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "clock_ahead_ms", b"clock_ahead_ms", "damage", b"damage", "disk_free_bytes", b"disk_free_bytes", "disk_full", b"disk_full", "disk_total_bytes", b"disk_total_bytes", "disk_used_bytes", b"disk_used_bytes", "epoch", b"epoch", "feature_level", b"feature_level", "flush_ms", b"flush_ms", "kept_copies", b"kept_copies", "loop_lag_ms", b"loop_lag_ms", "node_id", b"node_id", "repairing", b"repairing", "replicas", b"replicas", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "auto_rebalance", b"auto_rebalance", "clock_ahead_ms", b"clock_ahead_ms", "damage", b"damage", "disk_free_bytes", b"disk_free_bytes", "disk_full", b"disk_full", "disk_total_bytes", b"disk_total_bytes", "disk_used_bytes", b"disk_used_bytes", "epoch", b"epoch", "feature_level", b"feature_level", "flush_ms", b"flush_ms", "kept_copies", b"kept_copies", "loop_lag_ms", b"loop_lag_ms", "node_id", b"node_id", "repairing", b"repairing", "replicas", b"replicas", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
