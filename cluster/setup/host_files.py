@@ -1,0 +1,82 @@
+"""Renders the settings of a host's other software: systemd, Postfix, fail2ban and logrotate."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from importlib import resources
+
+from mailraft.cluster.setup.installer.paths import TLS_CERTIFICATE, TLS_KEY, UNIT_DIRECTORY
+
+MESSAGE_SIZE_LIMIT = 50_000_000
+
+
+def postfix_settings(
+    hostname: str, domains: Sequence[str], *, lmtp: str, maps: str, sasl: str, policy: str
+) -> tuple[dict[str, str], dict[str, str], dict[str, str]]:
+    """Return the main.cf parameters, the master.cf services and the overrides of those services.
+
+    The gateway's listeners must be TCP addresses, because Debian runs Postfix in a chroot from
+    which a Unix socket under /run cannot be reached.
+    """
+    main = {
+        "myhostname": hostname,
+        "recipient_delimiter": "+",
+        "message_size_limit": str(MESSAGE_SIZE_LIMIT),
+        "mailbox_size_limit": "0",
+        "virtual_mailbox_domains": ", ".join(domains),
+        "virtual_alias_domains": "",
+        "virtual_transport": f"lmtp:inet:{lmtp}",
+        "lmtp_send_xforward_command": "yes",
+        "virtual_mailbox_maps": f"socketmap:inet:{maps}:mailboxes",
+        "virtual_alias_maps": f"socketmap:inet:{maps}:aliases",
+        "smtpd_sender_login_maps": f"socketmap:inet:{maps}:senders",
+        "smtpd_recipient_restrictions": f"check_policy_service inet:{policy}",
+        "smtpd_sasl_type": "dovecot",
+        "smtpd_sasl_path": f"inet:{sasl}",
+        "smtpd_tls_security_level": "may",
+        "smtpd_tls_cert_file": TLS_CERTIFICATE,
+        "smtpd_tls_key_file": TLS_KEY,
+    }
+    submission = {
+        "syslog_name": "postfix/submission",
+        "smtpd_tls_security_level": "encrypt",
+        "smtpd_sasl_auth_enable": "yes",
+        "smtpd_sender_restrictions": "reject_sender_login_mismatch",
+        "smtpd_relay_restrictions": "permit_sasl_authenticated,reject",
+    }
+    master = {"submission/inet": "submission inet n - y - - smtpd"}
+    return main, master, {f"submission/inet/{name}": value for name, value in submission.items()}
+
+
+def system_files(*, backup_store: str) -> dict[str, bytes]:
+    """Return the systemd units and the files for fail2ban and logrotate, by their absolute path.
+
+    The unit of `backup stream` is included only if `backup_store` is not empty.
+    """
+    units = {
+        name: _read_template(name)
+        for name in (
+            "mailraft-node@.service",
+            "mailraft-router.service",
+            "mailraft-gateway.service",
+        )
+    }
+    units["mailraft-gateway@.service"] = (
+        units["mailraft-gateway.service"]
+        .replace("/etc/mailraft/gateway.", "/etc/mailraft/gateway-%i.")
+        .replace("Description=mailraft gateway", "Description=mailraft gateway %i")
+    )
+    if backup_store:
+        template = _read_template("mailraft-backup.service")
+        units["mailraft-backup.service"] = template.replace("@STORE@", backup_store)
+    files = {f"{UNIT_DIRECTORY}/{name}": text for name, text in units.items()}
+    files["/etc/logrotate.d/mailraft"] = _read_template("logrotate.conf")
+    files["/etc/fail2ban/jail.d/mailraft.conf"] = _read_template("jail.conf")
+    files["/etc/fail2ban/filter.d/mailraft.conf"] = (
+        resources.files("mailraft.gateway").joinpath("maillog/fail2ban.conf").read_text("utf-8")
+    )
+    return {path: text.encode() for path, text in files.items()}
+
+
+def _read_template(name: str) -> str:
+    return resources.files("mailraft.cluster.setup").joinpath("templates", name).read_text("utf-8")

@@ -1,0 +1,96 @@
+"""Writes and reads a bundle: a shell script followed by a ZIP archive that Python can run."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import zipfile
+import zlib
+from collections.abc import Mapping
+from importlib import resources
+from pathlib import Path
+
+from .errors import RefusedError
+from .manifest import FileEntry, Manifest
+
+MANIFEST = "manifest.json"
+# The installer has a name of its own in a bundle, because importing mailraft.cluster needs gRPC.
+PACKAGE = "mailraft_installer"
+MAIN = f"import sys\nfrom {PACKAGE}.command import main\nsys.exit(main(sys.argv))\n"
+HEADER = """\
+#!/bin/sh
+# A mailraft bundle. Install it as root with `sh FILE`, or list its content with `unzip -l FILE`.
+set -e
+if [ "$(wc -c < "$0")" -ne {size:<12} ]; then
+    echo "error: $0 is incomplete or was changed; copy it to this host again" >&2
+    exit 2
+fi
+if ! /usr/bin/python3 -c 'import zipfile' 2>/dev/null; then
+    if [ "$#" -gt 0 ]; then
+        case " $* " in *" --dry-run "* | *" --help "* | *" -h "*)
+            echo "error: this option needs Python: apt-get install python3" >&2
+            exit 2
+        esac
+    fi
+    echo "install the Debian package python3" >&2
+    export DEBIAN_FRONTEND=noninteractive
+    log=$(dpkg --configure --pending 2>&1 && {{ apt-get update 2>&1 || true; }} &&
+        apt-get -o DPkg::Lock::Timeout=300 install --yes --no-install-recommends python3 2>&1
+    ) || {{ echo "$log" >&2; exit 1; }}
+fi
+exec /usr/bin/python3 -I "$0" "$@"
+"""
+_COPY_AGAIN = "copy the bundle to this host again"
+
+
+def write_bundle(path: Path, manifest: Manifest, members: Mapping[str, bytes]) -> None:
+    """Write a bundle atomically, with mode 0600. Equal arguments produce equal files."""
+    sources = {
+        f"{PACKAGE}/{each.name}": each.read_bytes()
+        for each in resources.files(__package__).iterdir()
+        if each.name.endswith(".py")
+    }
+    contents = {"__main__.py": MAIN.encode(), MANIFEST: manifest.to_json().encode()}
+    temporary = path.with_name(f".{path.name}.tmp")
+    temporary.unlink(missing_ok=True)
+    temporary.touch(0o600)
+    with temporary.open("r+b") as file:
+        file.write(HEADER.format(size=0).encode())
+        with zipfile.ZipFile(file, "w") as archive:
+            for name, content in sorted({**contents, **sources, **members}.items()):
+                # Wheels are already compressed.
+                method = zipfile.ZIP_STORED if name.endswith(".whl") else zipfile.ZIP_DEFLATED
+                archive.writestr(zipfile.ZipInfo(name), content, method)
+        size = file.tell()
+        file.seek(0)
+        file.write(HEADER.format(size=size).encode())
+        file.flush()
+        os.fsync(file.fileno())
+    temporary.replace(path)
+
+
+class Bundle:
+    """A bundle file. All methods raise RefusedError if it is damaged."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        try:
+            with zipfile.ZipFile(path) as archive:
+                self.names = archive.namelist()
+            self.manifest = Manifest.from_json(self.read(MANIFEST))
+        except (zipfile.BadZipFile, ValueError) as error:
+            raise RefusedError(f"{path} is not a valid bundle: {error}", _COPY_AGAIN) from error
+
+    def read(self, name: str) -> bytes:
+        try:
+            with zipfile.ZipFile(self.path) as archive:
+                return archive.read(name)
+        except (zipfile.BadZipFile, zlib.error, KeyError) as error:
+            raise RefusedError(f"{self.path} is damaged: {error}", _COPY_AGAIN) from error
+
+    def read_file(self, entry: FileEntry) -> bytes:
+        """Return the content of a file of the manifest."""
+        content = self.read(entry.member)
+        if hashlib.sha256(content).hexdigest() != entry.sha256:
+            raise RefusedError(f"{entry.path} does not match the bundle's manifest", _COPY_AGAIN)
+        return content

@@ -1,0 +1,12 @@
+"""The standard locations and names on a host."""
+
+USER = "mailraft"
+LINK = "/opt/mailraft"
+COMMAND_LINK = "/usr/local/bin/mailraft"
+SETTINGS_DIRECTORY = "/etc/mailraft"
+MAP_FILE = f"{SETTINGS_DIRECTORY}/map.json"
+TLS_CERTIFICATE = f"{SETTINGS_DIRECTORY}/tls/fullchain.pem"
+TLS_KEY = f"{SETTINGS_DIRECTORY}/tls/privkey.pem"
+LOG_DIRECTORY = "/var/log/mailraft"
+STATE_DIRECTORY = "/var/lib/mailraft/installer"
+UNIT_DIRECTORY = "/etc/systemd/system"
