@@ -11,7 +11,7 @@ from typing import Final
 from prometheus_client import REGISTRY, CollectorRegistry
 
 from mailraft.client import AsyncClient
-from mailraft.gateway.auth.logins import LoginAttempt, PasswordAuthenticator
+from mailraft.gateway.auth.logins import LoginAttempt, LoginManager, LoginOptions
 from mailraft.gateway.common.addresses import AddressResolver
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.common.spool import SpoolBudget
@@ -85,6 +85,7 @@ class GatewayOptions:
     managesieve_connections_max: int = managesieve_settings.CONNECTIONS_MAX
     managesieve_connections_per_user_max: int = managesieve_settings.CONNECTIONS_PER_USER_MAX
     managesieve_connections_per_address_max: int = managesieve_settings.CONNECTIONS_PER_ADDRESS_MAX
+    logins: LoginOptions = field(default_factory=LoginOptions)
 
 
 class Gateway:
@@ -125,7 +126,13 @@ class Gateway:
         options = self._options
         self._monitor_task = asyncio.create_task(self._monitor())
         addresses = AddressResolver(self._client, options.domains)
-        logins = PasswordAuthenticator(self._client, addresses, self._record_login)
+        logins = LoginManager(
+            self._client,
+            addresses,
+            self._record_login,
+            options=options.logins,
+            metrics=self._metrics,
+        )
         tls = options.tls.context if options.tls is not None else None
         settings = ImapSettings(
             tls,
@@ -184,7 +191,7 @@ class Gateway:
         return {"cluster": self._readiness.failure}
 
     def _create_managesieve(
-        self, logins: PasswordAuthenticator, tls: ssl.SSLContext | None
+        self, logins: LoginManager, tls: ssl.SSLContext | None
     ) -> ManageSieveServer:
         options = self._options
         settings = managesieve_settings.ManageSieveSettings(
@@ -223,5 +230,7 @@ class Gateway:
         if self._learning is not None:
             await self._learning.close()
         self._filter.close()
+        for backend in self._options.logins.external_backends:
+            await backend.close()
         if self._imap is not None:
             await self._imap.close()

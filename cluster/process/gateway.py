@@ -36,6 +36,8 @@ _REJECTION_REASONS = {
     "ok": "",
     "wrong": "wrong name or password",
     "limited": "too many wrong passwords",
+    "denied": "not authorized",
+    "unavailable": "temporary failure",
 }
 
 

@@ -1,64 +1,109 @@
-"""Authenticates users by password, and throttles password guessing."""
+"""Logs users in: asks the back ends in order, throttles guessing and authorizes master users."""
 
 from __future__ import annotations
 
 import asyncio
-import ipaddress
 import time
-from collections.abc import Callable, Hashable
-from typing import Final, Literal, NamedTuple, Protocol
+import unicodedata
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Literal, NamedTuple
 
-from cachetools import LRUCache
-
-from mailraft.client import AsyncClient, Consistency, get_incarnation
-from mailraft.gateway.common.address_syntax import fold
+from mailraft.client import AsyncClient
+from mailraft.gateway.auth.accounts import provide_account, provide_user_account
+from mailraft.gateway.auth.authenticator import (
+    Accepted,
+    AuthenticationRequest,
+    Authenticator,
+    BackendUnavailableError,
+    Refusal,
+    SecretKind,
+)
+from mailraft.gateway.auth.calls import BackendCalls
+from mailraft.gateway.auth.store import STORE, StoreAuthenticator, read_account
+from mailraft.gateway.auth.throttle import LoginThrottle, ThrottledUser, get_network
+from mailraft.gateway.common.address_syntax import has_control_characters
 from mailraft.gateway.common.addresses import AddressResolver
+from mailraft.gateway.common.metrics import GatewayMetrics
+from mailraft.v1 import account_pb2
 from mailraft.wire import errors, limits
 
-# After this many wrong passwords from one IP address or for one account, further passwords are not
-# checked. The count decreases by one every FAILURE_DECAY_S seconds.
-FAILURES_PER_NETWORK_MAX: Final = 60
-FAILURES_PER_ACCOUNT_MAX: Final = 20
-FAILURE_DECAY_S: Final = 30.0
-# The delay of a rejection doubles with each failure.
-FAILURE_DELAY_MIN_S, FAILURE_DELAY_MAX_S = (
-    0.25,
-    5.0,
-)
-TRACKED_KEYS_MAX: Final = 100_000  # The number of networks and of accounts that are tracked.
-# Further attempts wait for a slot and are then subject to the failure limits, so that guessing in
-# parallel gains nothing.
-CONCURRENT_CHECKS_MAX: Final = 8
-CHECK_TIMEOUT_S: Final = 30.0
+LoginOutcome = Literal["ok", "wrong", "limited", "denied", "unavailable"]
 
-LoginOutcome = Literal["ok", "wrong", "limited"]
+
+@dataclass(frozen=True, slots=True)
+class LoginOptions:
+    """The login back ends in the order in which they are asked, and the master users.
+
+    A master user can log in as any other user with SASL's authorization identity, or with the login
+    name `user*master`, in which `*` is `master_separator`.
+    """
+
+    backends: Sequence[Authenticator | Literal["store"]] = (STORE,)
+    master_users: Sequence[str] = ()
+    master_separator: str = "*"
+
+    @property
+    def external_backends(self) -> Sequence[Authenticator]:
+        """The back ends other than the store."""
+        return [each for each in self.backends if isinstance(each, Authenticator)]
+
+
+@dataclass(frozen=True, slots=True)
+class LoginCredentials:
+    """What a client has sent to log in.
+
+    `authorization_id` names the user as whom the client wants to act, if it has named one.
+    `mechanism` is the SASL mechanism, or empty for a command such as IMAP's LOGIN.
+    """
+
+    name: str
+    secret: str = field(repr=False)
+    authorization_id: str = ""
+    kind: SecretKind = SecretKind.PASSWORD
+    mechanism: str = ""
 
 
 class AuthenticatedUser(NamedTuple):
-    """The identity of an authenticated user: an account id and the account's incarnation.
+    """The account to which a login gives access, and how the user was authenticated.
 
-    The incarnation distinguishes the account from a later account with the same id.
+    The incarnation distinguishes the account from a later account with the same id. `modseq` is the
+    account's highest modseq at the time of the login. `password_name` names the password in the
+    store that was used, and is None if another back end or a master user's credentials were used.
+    `master` is the master user who has logged in as this user, if any.
     """
 
     account_id: str
     incarnation: str
+    modseq: int = 0
+    password_name: str | None = None
+    master: AuthenticatedUser | None = None
 
 
 class LoginAttempt(NamedTuple):
-    """The record of one login attempt, for the metrics and the audit log.
+    """The record of one login attempt, for the metrics and the logs.
 
     `account` is empty if the login name is unknown, because the user may have typed a password
-    there.
+    there. If a client tries to act as another user, `account` is that user and `master` is the
+    account whose credentials it has sent. `backend` is the back end that accepted the credentials.
+    `name` is the login name as the client sent it, and `user` the result of a successful login.
     """
 
     listener: str
     account: str
     peer: str
     outcome: LoginOutcome
+    master: str = ""
+    backend: str = ""
+    mechanism: str = ""
+    name: str = ""
+    user: AuthenticatedUser | None = None
 
 
 class AuthenticationError(Exception):
     """The login was rejected, normally because the name or the password is wrong."""
+
+    outcome: LoginOutcome = "wrong"
 
 
 class LoginThrottledError(AuthenticationError):
@@ -67,23 +112,29 @@ class LoginThrottledError(AuthenticationError):
     Servers must report this as a temporary failure, or mail clients discard a correct password.
     """
 
-
-class Authenticator(Protocol):
-    """The interface through which the IMAP server checks a user's name and password."""
-
-    async def authenticate(self, name: str, password: str, peer: str, /) -> AuthenticatedUser:
-        """Return the account that the name and password identify.
-
-        `peer` is the client's IP address. Raises LoginFailedError if the login is rejected, and
-        MailraftError if the password cannot be checked at present.
-        """
+    outcome = "limited"
 
 
-class PasswordAuthenticator:
-    """Checks login names and passwords against the store, and throttles repeated failures.
+class AuthorizationError(AuthenticationError):
+    """The credentials are valid, but do not permit a login as the requested user."""
 
-    `record` is called with the outcome of each login attempt.
-    """
+    outcome = "denied"
+
+
+@dataclass(slots=True)
+class _Progress:
+    """One login in progress, with what is known about it so far."""
+
+    credentials: LoginCredentials
+    peer: str
+    listener: str
+    account_id: str = ""
+    master_id: str = ""
+    backend: str = ""
+
+
+class LoginManager:
+    """Performs the logins of all protocols. `record` is called once for each login attempt."""
 
     def __init__(
         self,
@@ -91,121 +142,172 @@ class PasswordAuthenticator:
         addresses: AddressResolver,
         record: Callable[[LoginAttempt], None] = lambda _: None,
         now: Callable[[], float] = time.monotonic,
+        *,
+        options: LoginOptions | None = None,
+        metrics: GatewayMetrics | None = None,
     ) -> None:
+        options, metrics = options or LoginOptions(), metrics or GatewayMetrics()
         self._client, self._addresses, self._record = mail, addresses, record
-        self._slots = asyncio.Semaphore(CONCURRENT_CHECKS_MAX)
-        self._by_network, self._by_account = _FailureCounter(now), _FailureCounter(now)
-        # This holds the networks from which each user has logged in successfully. A stranger's
-        # guesses must not lock the user out of those networks.
-        self._trusted_networks: LRUCache[tuple[str, AuthenticatedUser], None] = LRUCache(
-            TRACKED_KEYS_MAX
-        )
+        self._throttle = LoginThrottle(now)
+        self._masters = {addresses.canonicalize(each) for each in options.master_users}
+        self._master_separator = options.master_separator
+        backends = [
+            each if isinstance(each, Authenticator) else StoreAuthenticator(mail)
+            for each in options.backends
+        ]
+        self._chain = [BackendCalls(each, "login", metrics) for each in backends]
+        self.secret_kinds = frozenset(each.secret_kind for each in backends)
+        self.error_challenge_fields: Mapping[str, str] = {
+            key: value for each in backends for key, value in each.error_challenge_fields.items()
+        }
 
-    async def authenticate(
-        self, name: str, password: str, peer: str, listener: str = "imap"
+    async def log_in(
+        self, credentials: LoginCredentials, peer: str, listener: str
     ) -> AuthenticatedUser:
-        """Return the account that the login name and password identify.
+        """Verify the credentials, and return the account to which they give access.
 
         `peer` is the client's IP address, and `listener` names the protocol for the metrics and the
-        audit log. Raises LoginFailedError, after a delay that grows with each failure, and
-        MailraftError if the store fails.
+        logs. Raises AuthenticationError, after a delay that grows with each failure. Raises
+        MailraftError if the store or a back end fails, which servers must report as temporary.
         """
-        account_id, network = (
-            await self._addresses.find_login_account(name),
-            _throttling_network(peer),
-        )
-        # An unknown name is also checked and throttled, so that a client cannot tell it from an
-        # existing account.
-        claimed = AuthenticatedUser(fold(name[: limits.ACCOUNT_ID_MAX_BYTES + 1]), "")
-        if account_id:
-            claimed = AuthenticatedUser(account_id, await self._read_incarnation(account_id))
+        progress = _Progress(self._split_master_name(credentials), peer, listener)
         try:
-            async with asyncio.timeout(CHECK_TIMEOUT_S), self._slots:
-                login = await self._check(claimed, password, network)
-        except TimeoutError:
-            raise errors.OverloadedError(
-                "too many password checks are waiting; retry later"
-            ) from None
+            user = await self._authorize(progress, await self._authenticate(progress))
         except AuthenticationError as error:
-            outcome: LoginOutcome = "limited" if isinstance(error, LoginThrottledError) else "wrong"
-            self._record(LoginAttempt(listener, account_id, peer, outcome))
-            doublings = min(self._by_network.count(network), 10)
-            await asyncio.sleep(min(FAILURE_DELAY_MAX_S, FAILURE_DELAY_MIN_S * 2**doublings))
+            self._record_attempt(progress, error.outcome)
+            await asyncio.sleep(self._throttle.get_delay_s(get_network(peer)))
             raise
-        self._record(LoginAttempt(listener, account_id, peer, "ok"))
-        return login
+        except errors.MailraftError:
+            self._record_attempt(progress, "unavailable")
+            raise
+        self._record_attempt(progress, "ok", user)
+        return user
 
-    async def _check(
-        self, claimed: AuthenticatedUser, password: str, network: str
-    ) -> AuthenticatedUser:
-        if self._by_network.count(network) >= FAILURES_PER_NETWORK_MAX:
+    def _split_master_name(self, credentials: LoginCredentials) -> LoginCredentials:
+        """Convert the login name `user*master` to the two identities of SASL."""
+        if not self._masters or credentials.authorization_id not in ("", credentials.name):
+            return credentials
+        user, _, master = credentials.name.rpartition(self._master_separator)
+        if user and self._addresses.canonicalize(master) in self._masters:
+            return replace(credentials, name=master, authorization_id=user)
+        return credentials
+
+    async def _authenticate(self, progress: _Progress) -> AuthenticatedUser:
+        """Return the user to whom the credentials belong."""
+        credentials, account, claimed = progress.credentials, None, None
+        if credentials.kind is SecretKind.PASSWORD:
+            account = await self._find_login_account(credentials.name)
+            # An unknown name is also throttled, so that a client cannot tell it from an account.
+            claimed = _identify(account) if account else self._identify_unknown(credentials.name)
+            progress.account_id = account.account_id if account else ""
+        request = AuthenticationRequest(
+            credentials.name, credentials.secret, progress.peer, progress.listener, account
+        )
+        progress.backend, accepted = await self._ask_backends(request, credentials.kind, claimed)
+        if account is None or not accepted.incarnation:
+            account = await provide_user_account(self._client, self._addresses, accepted.name)
+        progress.account_id = account.account_id
+        user = self._admit(account)
+        self._throttle.trust(get_network(progress.peer), _identify(account))
+        modseq = accepted.modseq or user.modseq
+        return user._replace(modseq=modseq, password_name=accepted.password_name)
+
+    async def _ask_backends(
+        self, request: AuthenticationRequest, kind: SecretKind, claimed: ThrottledUser
+    ) -> tuple[str, Accepted]:
+        """Return the name and the verdict of the first back end that accepts the credentials."""
+        throttle, network = self._throttle, get_network(request.peer)
+        chain = [each for each in self._chain if _can_verify(each.backend, request, kind)]
+        refused_by: list[str] = []
+        outage: BackendUnavailableError | None = None
+        if not throttle.admit(network, claimed):
             raise LoginThrottledError
-        is_trusted = (network, claimed) in self._trusted_networks
-        if not is_trusted and self._by_account.count(claimed) >= FAILURES_PER_ACCOUNT_MAX:
-            self._by_network.add(network)
-            raise LoginThrottledError
-        login = await self._verify(claimed, password)
-        if login is None:
-            self._by_network.add(network)
-            self._by_account.add(claimed)
-            raise AuthenticationError
-        self._trusted_networks[network, login] = None
-        return login
+        for calls in chain:
+            backend = calls.backend
+            try:
+                async with calls.acquire_slot():
+                    # Other logins may have failed while this one was waiting.
+                    if not throttle.admit(network, claimed):
+                        raise LoginThrottledError
+                    if not throttle.may_ask(backend.name, network, claimed):
+                        continue
+                    verdict = await calls.run(backend.authenticate(request), _get_outcome)
+            except BackendUnavailableError as error:
+                outage = error
+                continue
+            if isinstance(verdict, Accepted):
+                throttle.forget_refusals(refused_by, claimed)
+                return backend.name, verdict
+            throttle.record_refusal(backend.name, claimed)
+            refused_by.append(backend.name)
+        if outage is not None:
+            raise outage
+        throttle.record_failure(network, claimed)
+        raise AuthenticationError if len(refused_by) == len(chain) else LoginThrottledError
 
-    async def _verify(self, claimed: AuthenticatedUser, password: str) -> AuthenticatedUser | None:
-        """Check the password in the store. Return the verified identity, or None if it is wrong."""
-        try:
-            reply = await self._client.verify_login(claimed.account_id, password)
-        except (errors.LoginFailedError, errors.BadFieldError):  # A field is empty or too long.
-            return None
-        if not claimed.incarnation:  # The name is not a login name, even if an account has this id.
-            return None
-        if reply.state:
-            return AuthenticatedUser(claimed.account_id, get_incarnation(reply.state))
-        # Nodes before 0.5.0 return no state. Incarnations never recur, so if the incarnation is the
-        # same before and after the check, it is the one that was checked.
-        if await self._read_incarnation(claimed.account_id) != claimed.incarnation:
-            raise errors.UnavailableError("the account was deleted or recreated during the login")
-        return claimed
+    async def _authorize(self, progress: _Progress, user: AuthenticatedUser) -> AuthenticatedUser:
+        """Apply the authorization identity (RFC 4422 section 3.4.1) to an authenticated user."""
+        name, own_id = progress.credentials.authorization_id, user.account_id
+        if name in ("", progress.credentials.name):
+            return user
+        account_id = await self._addresses.find_login_account(name, ask_backends=True)
+        if account_id == own_id:
+            return user
+        progress.account_id, progress.master_id = account_id, own_id
+        if not account_id or self._addresses.canonicalize(own_id) not in self._masters:
+            raise AuthorizationError
+        account = await provide_account(self._client, account_id)
+        return self._admit(account)._replace(master=user)
 
-    async def _read_incarnation(self, account_id: str) -> str:
-        """Return the account's current incarnation, or "" if the account does not exist."""
-        try:
-            account = await self._client.get_account(
-                account_id, consistency=Consistency.LINEARIZABLE
+    def _admit(self, account: account_pb2.Account) -> AuthenticatedUser:
+        """Return the identity of an account that a login uses, whichever back end verified it."""
+        return AuthenticatedUser(account.account_id, account.incarnation, account.highest_modseq)
+
+    async def _find_login_account(self, name: str) -> account_pb2.Account | None:
+        account_id = await self._addresses.find_login_account(name)
+        return await read_account(self._client, account_id) if account_id else None
+
+    def _identify_unknown(self, name: str) -> ThrottledUser:
+        # LDAP ignores these differences (RFC 4518), so they must not give a fresh failure count.
+        name = unicodedata.normalize("NFKC", name[: limits.ACCOUNT_ID_MAX_BYTES + 1])
+        return self._addresses.canonicalize(" ".join(name.split())), ""
+
+    def _record_attempt(
+        self, progress: _Progress, outcome: LoginOutcome, user: AuthenticatedUser | None = None
+    ) -> None:
+        self._record(
+            LoginAttempt(
+                progress.listener,
+                progress.account_id,
+                progress.peer,
+                outcome,
+                progress.master_id,
+                progress.backend,
+                progress.credentials.mechanism,
+                progress.credentials.name,
+                user,
             )
-        except errors.AccountNotFoundError:
-            return ""
-        return account.incarnation
+        )
 
 
-def _throttling_network(peer: str) -> str:
-    """Return the network under which a client's failed logins are counted.
-
-    That is the address itself for IPv4, and its /64 prefix for IPv6, because one client usually
-    controls a whole prefix.
-    """
-    try:
-        address = ipaddress.IPv6Address(peer)
-    except ValueError:
-        return peer
-    return str(address.ipv4_mapped or ipaddress.IPv6Network((int(address), 64), strict=False))
+def _identify(account: account_pb2.Account) -> ThrottledUser:
+    return account.account_id, account.incarnation
 
 
-class _FailureCounter:
-    """Counts failed logins for each network or account. The counts decay over time."""
+def _can_verify(backend: Authenticator, request: AuthenticationRequest, kind: SecretKind) -> bool:
+    """Return whether the credentials could be valid for the back end."""
+    # LDAP treats a bind with an empty password as anonymous, and reports success (RFC 4513).
+    if backend.secret_kind is not kind or not request.secret:
+        return False
+    if backend.name == STORE or kind is SecretKind.TOKEN:
+        return True
+    # C libraries would cut a password at a NUL character.
+    return (
+        0 < len(request.name) <= limits.ACCOUNT_ID_MAX_BYTES
+        and not has_control_characters(request.name)
+        and "\0" not in request.secret
+    )
 
-    def __init__(self, now: Callable[[], float]) -> None:
-        self._now = now
-        # Each value is a count and the time of the last failure.
-        self._counts: LRUCache[Hashable, tuple[float, float]] = LRUCache(TRACKED_KEYS_MAX)
 
-    def count(self, key: Hashable) -> int:
-        return round(self._decayed_count(key))
-
-    def _decayed_count(self, key: Hashable) -> float:
-        count, last_failure_s = self._counts.get(key, (0.0, 0.0))
-        return max(0.0, count - (self._now() - last_failure_s) / FAILURE_DECAY_S)
-
-    def add(self, key: Hashable) -> None:
-        self._counts[key] = self._decayed_count(key) + 1.0, self._now()
+def _get_outcome(verdict: Accepted | Refusal) -> str:
+    return "accepted" if isinstance(verdict, Accepted) else verdict.value

@@ -19,7 +19,12 @@ from mailraft.gateway.common.address_syntax import (
     ascii_domain,
     fold,
 )
-from mailraft.gateway.common.directory import AddressDirectory, DirectoryEntry
+from mailraft.gateway.common.directory import (
+    AddressDirectory,
+    DirectoryEntry,
+    RecipientLookup,
+    canonicalize,
+)
 from mailraft.gateway.common.name_index import NameIndex
 from mailraft.gateway.common.pacing import Pacer
 from mailraft.v1 import account_pb2
@@ -48,7 +53,8 @@ class LocalRecipient(NamedTuple):
     """An account that receives a message, as it was when the recipient address was resolved.
 
     `original_address` is the address of the RCPT command. `final_address` is the address at which
-    the expansion of aliases reached the account.
+    the expansion of aliases reached the account. If only a login back end knows the user, the
+    account does not exist yet and has no incarnation.
     """
 
     account: account_pb2.Account
@@ -83,11 +89,14 @@ class AddressResolver:
     """Resolves mail addresses and login names to accounts, following aliases.
 
     In the given domains, `user@domain` maps to the account `user`. If no domains are given, this
-    applies to every domain. All methods raise MailraftError if the store does not respond.
+    applies to every domain. `look_up` asks the login back ends about addresses that the store does
+    not know. All methods raise MailraftError if the store or a back end does not respond.
     """
 
-    def __init__(self, mail: AsyncClient, domains: Sequence[str] = ()) -> None:
-        self._client, self._domains = mail, tuple(domains)
+    def __init__(
+        self, mail: AsyncClient, domains: Sequence[str] = (), look_up: RecipientLookup | None = None
+    ) -> None:
+        self._client, self._domains, self._look_up = mail, tuple(domains), look_up
         self._index = NameIndex(mail)
 
     async def find_destinations(self, address: str) -> Sequence[DeliveryTarget]:
@@ -119,17 +128,28 @@ class AddressResolver:
             for destination, (account, final) in expansion.destinations.items()
         }
 
-    async def find_login_account(self, name: str) -> str:
-        """Return the id of the one account that a login name identifies, or "" if there is none."""
-        expansion = await self._expand_owners(name)
+    async def find_login_account(self, name: str, *, ask_backends: bool = False) -> str:
+        """Return the id of the one account that a login name identifies, or "" if there is none.
+
+        With `ask_backends`, the result can be the account of a user who does not have one yet.
+        """
+        expansion = await self._expand_owners(name, ask_backends=ask_backends)
         accounts = {destination.account_id for destination in expansion.destinations}
         if expansion.own_account:
             return expansion.own_account
         return accounts.pop() if len(accounts) == 1 and not expansion.external else ""
 
+    async def find_user_account(self, user_name: str) -> str:
+        """Return the id of the account, existing or not, of a user whom a back end has named."""
+        return (await self._new_directory().find_user(user_name)).name
+
+    def canonicalize(self, name: str) -> str:
+        """Return the form that all spellings of a user name have in common."""
+        return canonicalize(name, self._domains)
+
     async def find_senders(self, address: str) -> Sequence[str]:
         """Return the ids of the accounts that may use the address as their envelope sender."""
-        expansion = await self._expand_owners(address)
+        expansion = await self._expand_owners(address, ask_backends=True)
         accounts = {
             expansion.own_account,
             *(destination.account_id for destination in expansion.destinations),
@@ -185,14 +205,17 @@ class AddressResolver:
         directory, address = self._new_directory(), MailAddress.parse(entry.name)
         directory.assume(entry)
         # A catch-all would hide every mistyped target.
-        expansion = _Expansion(directory, self._domains, catch_all=False)
+        expansion = _Expansion(directory, self._domains, self._look_up, catch_all=False)
         await expansion.expand(address, entry)
         targets = await expansion.resolve_targets(address, entry)
         return [text for text, each in zip(entry.targets, targets, strict=True) if not each.entry]
 
-    async def _expand_owners(self, name: str) -> _Expansion:
-        expansion, parsed = self._new_expansion(catch_all=False), MailAddress.parse(name)
+    async def _expand_owners(self, name: str, *, ask_backends: bool) -> _Expansion:
+        look_up, parsed = self._look_up if ask_backends else None, MailAddress.parse(name)
+        expansion = _Expansion(self._new_directory(), self._domains, look_up, catch_all=False)
         entry = await expansion.find(parsed)
+        if entry is None and look_up is not None and not parsed.domain:
+            entry = await expansion.find(expansion.with_domain(parsed, ""))
         if entry is None:
             return expansion
         try:
@@ -215,7 +238,11 @@ class AddressResolver:
 
     def _new_expansion(self, *, catch_all: bool, shallow: bool = False) -> _Expansion:
         return _Expansion(
-            self._new_directory(), self._domains, catch_all=catch_all, shallow=shallow
+            self._new_directory(),
+            self._domains,
+            self._look_up,
+            catch_all=catch_all,
+            shallow=shallow,
         )
 
 
@@ -241,6 +268,7 @@ class _Expansion:
         self,
         directory: AddressDirectory,
         domains: Sequence[str],
+        look_up: RecipientLookup | None,
         *,
         catch_all: bool,
         shallow: bool = False,
@@ -249,7 +277,7 @@ class _Expansion:
         self.destinations: dict[DeliveryTarget, tuple[account_pb2.Account, MailAddress]] = {}
         self.external: dict[MailAddress, None] = {}
         self.own_account = ""
-        self._shallow = shallow
+        self._look_up, self._shallow = look_up, shallow
         self._current_targets: dict[tuple[str, str], tuple[str, ...]] = {}
         self._expanded: set[DirectoryEntry] = set()
         self._targets: dict[tuple[MailAddress, str], Sequence[_AliasTarget]] = {}
@@ -264,6 +292,9 @@ class _Expansion:
         while True:
             await self._pacer.checkpoint()
             entry = await self.directory.find(address)
+            # A catch-all must not take the mail of a user who has no account yet.
+            if entry is None and self._look_up is not None:
+                entry = await self.directory.find_external(address, self._look_up)
             if entry is None and self._catch_all and address.local_part:
                 entry = await self.directory.find_catch_all(address.domain)
             if entry is None or not entry.targets:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Final, NamedTuple, Self
 
 from mailraft.client import AsyncClient, Consistency
@@ -26,6 +26,16 @@ FORWARD_TIME_ATTRIBUTE: Final = "mailraft.forward.time_ms"
 # The name index may be this old. For that long, an existing name can hide a new and more specific
 # name that is not stored in canonical (lower-case) form.
 INDEX_MAX_AGE_S: Final = 5.0
+
+# This returns the name of the user to whom an external login back end assigns an address, or None.
+RecipientLookup = Callable[[MailAddress], Awaitable[str | None]]
+
+
+class UnusableNameError(errors.UnavailableError):
+    """A login back end has named a user who cannot have an account.
+
+    The error is temporary, because the user exists and an administrator can remove the cause.
+    """
 
 
 class DirectoryEntry(NamedTuple):
@@ -80,6 +90,16 @@ def with_forwarding(account: account_pb2.Account, targets: Sequence[str]) -> dic
     return attributes
 
 
+def canonicalize(name: str, domains: Sequence[str]) -> str:
+    """Return the id that a new account gets for a user name: folded, and without a local domain."""
+    address = MailAddress.parse(fold(name))
+    is_local = not domains or address.domain in map(ascii_domain, domains)
+    # Without its domain, `a@b@example.org` would be taken for the address `a@b`.
+    if is_local and "@" not in address.local_part:
+        return address.local_part
+    return address.to_unquoted()
+
+
 class AddressDirectory:
     """Looks up accounts and aliases for one request, and reads each name at most once.
 
@@ -106,7 +126,7 @@ class AddressDirectory:
         self._entries[name] = None
 
     def get_account(self, entry: DirectoryEntry) -> account_pb2.Account:
-        """Return the account of an entry as it was read. An assumed account has only its id."""
+        """Return the account of an entry as it was read, or only its id if it is not stored."""
         return self._accounts.get(entry.name) or account_pb2.Account(account_id=entry.name)
 
     def is_local(self, domain: str) -> bool:
@@ -132,6 +152,41 @@ class AddressDirectory:
     async def find_name(self, name: str) -> DirectoryEntry | None:
         """Return the account or alias with this name, in any letter case or encoding, or None."""
         return await self._search([(name, "")])
+
+    async def find_user(self, user_name: str) -> DirectoryEntry:
+        """Return the account of a user whom a login back end has named. It may not exist yet.
+
+        Aliases and address extensions are not followed, because a user named `info` or `alice+x`
+        must not gain access to the account `alice`. Raises UnusableNameError.
+        """
+        name = canonicalize(user_name, self._domains)
+        address = MailAddress.parse(name)
+        if (
+            not address.local_part
+            or has_control_characters(name)
+            or len(name.encode()) > limits.ACCOUNT_ID_MAX_BYTES
+        ):
+            raise UnusableNameError("a login back end has returned a name that is no account id")
+        names = dict.fromkeys([fold(user_name), name])
+        keys = [(each, "") for each in names]
+        if self._domains and not MailAddress.parse(user_name).domain:
+            keys.append((address._replace(domain=self._domains[0]).to_unquoted(), ""))
+        if entry := await self._search(keys, accounts_only=True):
+            return entry
+        if any(self._entries.get(each) for key in names for each in self._candidate_names(key)):
+            raise UnusableNameError("a login back end has returned the name of an alias as a user")
+        return DirectoryEntry(name, is_account=True)
+
+    async def find_external(
+        self, address: MailAddress, look_up: RecipientLookup
+    ) -> DirectoryEntry | None:
+        """Return the account to which a login back end assigns the address, or None."""
+        user, delimiter, extension = address.local_part.partition(RECIPIENT_DELIMITER)
+        if name := await look_up(address):
+            return await self.find_user(name)
+        if user and delimiter and (name := await look_up(address._replace(local_part=user))):
+            return (await self.find_user(name))._replace(extension=extension)
+        return None
 
     async def find_catch_all(self, domain: str) -> DirectoryEntry | None:
         """Return the catch-all alias `@domain`, or None if the domain has none."""

@@ -28,9 +28,25 @@ class GatewayMetrics:
         )
         self.logins = create_counter(
             "logins",
-            "Login attempts by outcome: ok, wrong, or limited (throttled after too many failures).",
+            "Login attempts by outcome: ok, wrong, limited (throttled after too many failures), "
+            "denied (valid credentials that do not permit the login) or unavailable.",
             "door",
             "outcome",
+        )
+        self.login_backend_requests = create_counter(
+            "login_backend_requests",
+            "Requests to login back ends by operation (login or recipient) and outcome: accepted, "
+            "rejected, unknown_user or unavailable.",
+            "backend",
+            "operation",
+            "outcome",
+        )
+        self.login_backend_seconds = Histogram(
+            "mailraft_gateway_login_backend_seconds",
+            "Duration of requests to login back ends.",
+            ["backend", "operation"],
+            buckets=_DURATION_BUCKETS_S,
+            registry=registry,
         )
         self.recipients = create_counter(
             "lmtp_recipients",

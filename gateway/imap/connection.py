@@ -36,7 +36,7 @@ from mailraft.gateway.imap.untagged import MailboxSession
 from mailraft.gateway.listeners.peer import Peer, get_peer
 
 if TYPE_CHECKING:
-    from mailraft.gateway.auth.logins import AuthenticatedUser, Authenticator
+    from mailraft.gateway.auth.logins import AuthenticatedUser, LoginManager
     from mailraft.gateway.learning.recorder import LessonRecorder
     from mailraft.gateway.sessions.registry import SessionRegistry
 
@@ -64,7 +64,7 @@ class ImapServerState:
     """The clients, settings, caches and limits that all connections of an IMAP server share."""
 
     mail: AsyncClient
-    logins: Authenticator
+    logins: LoginManager
     settings: settings.ImapSettings
     metrics: GatewayMetrics
     watching: AccountWatchRegistry

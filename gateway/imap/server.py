@@ -6,7 +6,7 @@ import asyncio
 from contextlib import suppress
 
 from mailraft.client import AsyncClient
-from mailraft.gateway.auth.logins import Authenticator
+from mailraft.gateway.auth.logins import LoginManager
 from mailraft.gateway.common.connection_limit import ConnectionLimit
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.common.spool import SpoolBudget
@@ -35,7 +35,7 @@ class ImapServer:
     def __init__(
         self,
         mail: AsyncClient,
-        logins: Authenticator,
+        logins: LoginManager,
         settings: ImapSettings,
         metrics: GatewayMetrics | None = None,
         spools: SpoolBudget | None = None,

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from mailraft.client import AsyncClient
-from mailraft.gateway.auth.logins import AuthenticatedUser, PasswordAuthenticator
+from mailraft.gateway.auth.logins import AuthenticatedUser, LoginManager
 from mailraft.gateway.common.connection_limit import ConnectionLimit
 from mailraft.gateway.common.stream import ProtocolStream
 from mailraft.gateway.filtering.scripts import AccountScripts
@@ -30,7 +30,7 @@ class ManageSieveServerState:
     """The clients, settings and limits that all connections of a ManageSieve server share."""
 
     client: AsyncClient
-    logins: PasswordAuthenticator
+    logins: LoginManager
     settings: ManageSieveSettings
     per_user: ConnectionLimit
     per_address: ConnectionLimit
@@ -93,7 +93,7 @@ class ManageSieveConnection:
     def log_in(self, user: AuthenticatedUser) -> None:
         """Enter the authenticated state. Raises SessionEndedError if a limit is reached."""
         self.release()
-        self._slots.enter_context(self.shared.per_user.acquire(user))
+        self._slots.enter_context(self.shared.per_user.acquire((user.account_id, user.incarnation)))
         self._slots.enter_context(self.shared.per_address.acquire(self.address))
         self.session = self._slots.enter_context(
             self.shared.sessions.register(user, "managesieve", self.address)

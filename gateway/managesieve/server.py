@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from mailraft.client import AsyncClient, MailraftError, errors
-from mailraft.gateway.auth.logins import PasswordAuthenticator
+from mailraft.gateway.auth.logins import LoginManager
 from mailraft.gateway.common.connection_limit import ConnectionLimit
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.common.stream import ConnectionClosedError
@@ -90,7 +90,7 @@ class ManageSieveServer:
     def __init__(
         self,
         client: AsyncClient,
-        logins: PasswordAuthenticator,
+        logins: LoginManager,
         settings: ManageSieveSettings,
         metrics: GatewayMetrics | None = None,
         *,

@@ -7,8 +7,11 @@ from __future__ import annotations
 
 import binascii
 from base64 import b64decode, b64encode
+from functools import partial
 from typing import Final
 
+from mailraft.gateway.auth import sasl
+from mailraft.gateway.auth.authenticator import BackendUnavailableError
 from mailraft.gateway.auth.logins import AuthenticationError, LoginThrottledError
 from mailraft.gateway.managesieve.connection import ManageSieveConnection
 from mailraft.gateway.managesieve.responses import (
@@ -33,7 +36,8 @@ def format_capabilities(connection: ManageSieveConnection, text: str) -> bytes:
     if connection.account:
         capabilities.append(("OWNER", connection.account))
     else:
-        capabilities.append(("SASL", "PLAIN LOGIN" if _may_log_in(connection) else ""))
+        mechanisms = " ".join(sasl.list_mechanisms(connection.shared.logins))
+        capabilities.append(("SASL", mechanisms if _may_log_in(connection) else ""))
         if connection.settings.tls is not None and not connection.encrypted:
             capabilities.append(("STARTTLS",))
     capabilities += [("UNAUTHENTICATE",), ("VERSION", "1.0")]
@@ -83,14 +87,21 @@ async def handle_start_tls(connection: ManageSieveConnection) -> bytes:
 async def handle_authenticate(
     connection: ManageSieveConnection, mechanism: bytes, initial: bytes | None = None
 ) -> bytes:
-    """Run AUTHENTICATE (RFC 5804 section 2.1) with PLAIN or LOGIN."""
+    """Run AUTHENTICATE (RFC 5804 section 2.1)."""
     if not _may_log_in(connection):
         raise CommandFailedError("Plaintext authentication requires TLS", "ENCRYPT-NEEDED")
-    name, password = await _read_credentials(connection, mechanism.upper(), initial)
+    exchange = sasl.SaslExchange(connection.shared.logins, partial(_send_challenge, connection))
     try:
-        user = await connection.shared.logins.authenticate(
-            name, password, connection.address, "managesieve"
+        user = await exchange.run(
+            mechanism.decode("ascii", "replace"),
+            None if initial is None else _decode(initial),
+            connection.address,
+            "managesieve",
         )
+    except (sasl.UnsupportedMechanismError, sasl.MalformedResponseError) as error:
+        raise InvalidCommandError(str(error)) from None
+    except BackendUnavailableError:
+        raise CommandFailedError("Temporary authentication failure", "TRYLATER") from None
     except AuthenticationError as error:
         connection.failed_logins += 1
         code = "TRYLATER" if isinstance(error, LoginThrottledError) else ""
@@ -106,32 +117,6 @@ async def handle_unauthenticate(connection: ManageSieveConnection) -> bytes:
     """Run UNAUTHENTICATE (RFC 5804 section 2.14.1)."""
     connection.enter_login_state()
     return format_response("OK", "Unauthenticate completed")
-
-
-async def _read_credentials(
-    connection: ManageSieveConnection, mechanism: bytes, initial: bytes | None
-) -> tuple[str, str]:
-    """Complete a SASL exchange, and return the login name and the password."""
-
-    async def read_first_response(challenge: bytes) -> bytes:
-        return await _send_challenge(connection, challenge) if initial is None else _decode(initial)
-
-    if mechanism == b"PLAIN":
-        fields = (await read_first_response(b"")).split(b"\0")
-        if len(fields) != 3:
-            raise InvalidCommandError("Invalid PLAIN response")
-    elif mechanism == b"LOGIN":
-        username = await read_first_response(b"Username:")
-        fields = [b"", username, await _send_challenge(connection, b"Password:")]
-    else:
-        raise InvalidCommandError("Unsupported authentication mechanism")
-    try:
-        authorization_id, name, password = (each.decode() for each in fields)
-    except UnicodeDecodeError:
-        raise InvalidCommandError("User name and password must be valid UTF-8") from None
-    if authorization_id not in ("", name):
-        raise InvalidCommandError("Logging in as another user is not supported")
-    return name, password
 
 
 async def _send_challenge(connection: ManageSieveConnection, challenge: bytes) -> bytes:

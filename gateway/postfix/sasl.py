@@ -1,9 +1,7 @@
 """Authenticates Postfix's submission clients through Dovecot's authentication protocol 1.2.
 
-    smtpd_sasl_type = dovecot
-    smtpd_sasl_path = private/mailraft-auth
-
-The mechanisms are PLAIN and LOGIN.
+smtpd_sasl_type = dovecot
+smtpd_sasl_path = private/mailraft-auth
 """
 
 from __future__ import annotations
@@ -13,12 +11,14 @@ import os
 import secrets
 from base64 import b64decode, b64encode
 from contextlib import suppress
-from typing import Final, NamedTuple
+from functools import partial
+from typing import Final
 
+from mailraft.gateway.auth import sasl
 from mailraft.gateway.auth.logins import (
     AuthenticationError,
+    LoginManager,
     LoginThrottledError,
-    PasswordAuthenticator,
 )
 from mailraft.gateway.common.address_syntax import sasl_username
 from mailraft.gateway.common.stream import ConnectionClosedError, LineTooLongError, ProtocolStream
@@ -34,27 +34,18 @@ _TEMPORARY_FAILURE: Final = ("temp", "code=temp_fail", "reason=Try again later")
 
 
 class SaslServer:
-    """A SASL server that checks passwords for Postfix, using Dovecot's authentication protocol."""
+    """A SASL server that checks logins for Postfix, using Dovecot's authentication protocol."""
 
-    def __init__(self, authenticator: PasswordAuthenticator) -> None:
-        self._authenticator, self._connections = authenticator, 0
+    def __init__(self, logins: LoginManager) -> None:
+        self._logins, self._connections = logins, 0
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Serve one authentication connection from Postfix until either side closes it."""
         self._connections += 1
         with suppress(ConnectionClosedError, LineTooLongError):
-            await _SaslConnection(
-                self._authenticator, ProtocolStream(reader, writer, IDLE_TIMEOUT_S)
-            ).run(self._connections)
-
-
-class _SaslRequest(NamedTuple):
-    """A SASL exchange in progress. `name` is set once the client has sent its user name."""
-
-    id: str
-    mechanism: str
-    peer: str
-    name: str = ""
+            await _SaslConnection(self._logins, ProtocolStream(reader, writer, IDLE_TIMEOUT_S)).run(
+                self._connections
+            )
 
 
 class _SaslConnection:
@@ -63,9 +54,10 @@ class _SaslConnection:
     Replies are sent in any order, so the delay after a wrong password holds up no other request.
     """
 
-    def __init__(self, authenticator: PasswordAuthenticator, stream: ProtocolStream) -> None:
-        self._authenticator, self._stream = authenticator, stream
-        self._pending: dict[str, _SaslRequest] = {}
+    def __init__(self, logins: LoginManager, stream: ProtocolStream) -> None:
+        self._logins, self._stream = logins, stream
+        # These are the exchanges that wait for a response of their client, the oldest first.
+        self._pending: dict[str, asyncio.Future[str]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def run(self, number: int) -> None:
@@ -73,10 +65,12 @@ class _SaslConnection:
 
         Raises ConnectionClosedError or LineTooLongError.
         """
+        mechanisms = "".join(
+            f"MECH\t{each}\tplaintext\n" for each in sasl.list_mechanisms(self._logins)
+        )
         await self._stream.write(
-            b"VERSION\t1\t2\nMECH\tPLAIN\tplaintext\nMECH\tLOGIN\tplaintext\n"
-            b"SPID\t%d\nCUID\t%d\nCOOKIE\t%s\nDONE\n"
-            % (os.getpid(), number, secrets.token_hex(16).encode())
+            b"VERSION\t1\t2\n%sSPID\t%d\nCUID\t%d\nCOOKIE\t%s\nDONE\n"
+            % (mechanisms.encode(), os.getpid(), number, secrets.token_hex(16).encode())
         )
         try:
             while True:
@@ -85,8 +79,8 @@ class _SaslConnection:
                 if verb == "AUTH" and len(fields) >= 2:
                     await self._begin(*fields)
                 elif verb == "CONT" and len(fields) >= 2:
-                    if request := self._pending.pop(fields[0], None):
-                        await self._step(request, fields[1])
+                    if waiter := self._pending.pop(fields[0], None):
+                        waiter.set_result(fields[1])
                     else:
                         await self._reply("FAIL", fields[0], *_TEMPORARY_FAILURE)
         finally:
@@ -103,70 +97,55 @@ class _SaslConnection:
                 # The protocol ignores everything after the response, which the user controls.
                 response = value
                 break
-        request = _SaslRequest(request_id, mechanism.upper(), peer)
-        if request.mechanism not in ("PLAIN", "LOGIN"):
-            await self._reply("FAIL", request_id, "reason=Unsupported mechanism")
-        elif request.mechanism == "LOGIN" and not response:
-            await self._challenge(request, b"Username:")
-        elif response is None:
-            await self._challenge(request, b"")
-        else:
-            await self._step(request, response)
-
-    async def _step(self, request: _SaslRequest, encoded: str) -> None:
-        """Process one base64-encoded response of the client in a SASL exchange."""
-        try:
-            response = b64decode(encoded, validate=True).decode()
-        except ValueError:
-            await self._reply("FAIL", request.id, "reason=Invalid base64 or UTF-8 data")
+        if len(self._tasks) - len(self._pending) >= REQUESTS_MAX:
+            await self._reply("FAIL", request_id, *_TEMPORARY_FAILURE)
             return
-        if request.mechanism == "PLAIN":
-            fields = response.split("\0")
-            if len(fields) != 3:
-                await self._reply("FAIL", request.id, "reason=Invalid PLAIN response")
-            elif fields[0] not in ("", fields[1]):
-                await self._reply("FAIL", request.id, "reason=Cannot log in as another user")
-            else:
-                await self._start_check(request._replace(name=fields[1]), fields[2])
-        elif request.name:
-            await self._start_check(request, response)
-        elif response:
-            await self._challenge(request._replace(name=response), b"Password:")
-        else:
-            await self._reply("FAIL", request.id, "reason=Empty user name")
-
-    async def _start_check(self, request: _SaslRequest, password: str) -> None:
-        if len(self._tasks) >= REQUESTS_MAX:
-            await self._fail(request, *_TEMPORARY_FAILURE)
-            return
-        task = asyncio.create_task(self._check(request, password))
+        task = asyncio.create_task(self._authenticate(request_id, mechanism, response, peer))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        await asyncio.sleep(0)  # A response in the next line must find its exchange waiting.
 
-    async def _check(self, request: _SaslRequest, password: str) -> None:
+    async def _authenticate(
+        self, request_id: str, mechanism: str, response: str | None, peer: str
+    ) -> None:
         with suppress(ConnectionClosedError):
+            exchange = sasl.SaslExchange(self._logins, partial(self._challenge, request_id))
             try:
-                login = await self._authenticator.authenticate(
-                    request.name, password, request.peer, "postfix_sasl"
+                user = await exchange.run(
+                    mechanism, None if response is None else _decode(response), peer, "postfix_sasl"
                 )
+            except sasl.UnsupportedMechanismError:
+                await self._reply("FAIL", request_id, "reason=Unsupported mechanism")
+            except sasl.MalformedResponseError as error:
+                await self._reply("FAIL", request_id, f"reason={error}")
             except (LoginThrottledError, MailraftError):
-                await self._fail(request, *_TEMPORARY_FAILURE)
+                await self._fail(request_id, exchange.name, *_TEMPORARY_FAILURE)
             except AuthenticationError:
-                await self._fail(request, f"reason={LOGIN_FAILED_TEXT}")
+                await self._fail(request_id, exchange.name, f"reason={LOGIN_FAILED_TEXT}")
             else:
-                await self._reply("OK", request.id, f"user={sasl_username(login.account_id)}")
+                await self._reply("OK", request_id, f"user={sasl_username(user.account_id)}")
 
-    async def _challenge(self, request: _SaslRequest, challenge: bytes) -> None:
-        if (
-            len(self._pending) >= REQUESTS_MAX
-        ):  # Postfix does not report that a client has given up.
-            del self._pending[next(iter(self._pending))]
-        self._pending[request.id] = request
-        await self._reply("CONT", request.id, b64encode(challenge).decode())
+    async def _challenge(self, request_id: str, challenge: bytes) -> bytes:
+        """Send a challenge to the client, and return its response."""
+        # Postfix does not report that a client has abandoned its exchange.
+        if request_id in self._pending:
+            self._pending.pop(request_id).cancel()
+        elif len(self._pending) >= REQUESTS_MAX:
+            self._pending.pop(next(iter(self._pending))).cancel()
+        waiter = self._pending[request_id] = asyncio.get_running_loop().create_future()
+        await self._reply("CONT", request_id, b64encode(challenge).decode())
+        return _decode(await waiter)
 
-    async def _fail(self, request: _SaslRequest, *fields: str) -> None:
-        name = sasl_username(request.name[: limits.ACCOUNT_ID_MAX_BYTES])
-        await self._reply("FAIL", request.id, f"user={name}", *fields)
+    async def _fail(self, request_id: str, name: str, *fields: str) -> None:
+        user = [f"user={sasl_username(name[: limits.ACCOUNT_ID_MAX_BYTES])}"] if name else []
+        await self._reply("FAIL", request_id, *user, *fields)
 
     async def _reply(self, *fields: str) -> None:
         await self._stream.write(("\t".join(fields) + "\n").encode())
+
+
+def _decode(response: str) -> bytes:
+    try:
+        return b64decode(response, validate=True)
+    except ValueError:
+        raise sasl.MalformedResponseError("Invalid base64 data") from None

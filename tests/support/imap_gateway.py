@@ -14,10 +14,13 @@ from listeners import run_listener
 from mailraft.client import AsyncClient, Consistency, errors
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.control.topology.maps import ClusterMaps
+from mailraft.gateway.auth.authenticator import SecretKind
 from mailraft.gateway.auth.logins import (
     AuthenticatedUser,
     AuthenticationError,
-    PasswordAuthenticator,
+    AuthorizationError,
+    LoginCredentials,
+    LoginManager,
 )
 from mailraft.gateway.common.addresses import AddressResolver
 from mailraft.gateway.imap import ImapServer, ImapSettings
@@ -30,19 +33,32 @@ PASSWORD = "secret"  # noqa: S105  # of everybody here
 
 
 class SharedPasswordLogins:
-    """A fake of Logins that accepts the same password for every existing account."""
+    """A fake of LoginManager that accepts the same password for every existing account."""
+
+    secret_kinds = frozenset([SecretKind.PASSWORD])
 
     def __init__(self, mail: AsyncClient) -> None:
         self._mail = mail
 
-    async def authenticate(self, name: str, password: str, _peer: str) -> AuthenticatedUser:
-        if password != PASSWORD:
+    async def log_in(self, credentials: LoginCredentials, *_: str) -> AuthenticatedUser:
+        name = credentials.name
+        if credentials.secret != PASSWORD:
             raise AuthenticationError
+        if credentials.authorization_id not in ("", name):
+            raise AuthorizationError
         try:
             account = await self._mail.get_account(name, consistency=Consistency.LINEARIZABLE)
         except errors.AccountNotFoundError:
             raise AuthenticationError from None
         return AuthenticatedUser(name, account.incarnation)
+
+
+async def log_in_with_password(
+    logins: LoginManager, name: str, password: str, peer: str = "192.0.2.1"
+) -> tuple[str, str]:
+    """Log in without a protocol, and return the account id and the incarnation."""
+    user = await logins.log_in(LoginCredentials(name, password), peer, "imap")
+    return user.account_id, user.incarnation
 
 
 def hide_list_flags(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -85,9 +101,7 @@ async def run_gateway(
     """Run an IMAP gateway with its own client of the node at `address`, and yield its port."""
     async with AsyncClient(address, insecure=True) as mail:
         logins = (
-            PasswordAuthenticator(mail, AddressResolver(mail))
-            if real_logins
-            else SharedPasswordLogins(mail)
+            LoginManager(mail, AddressResolver(mail)) if real_logins else SharedPasswordLogins(mail)
         )
         server = ImapServer(mail, logins, settings or ImapSettings(plain_login=True))
         try:

@@ -4,9 +4,19 @@ from __future__ import annotations
 
 import asyncio
 from base64 import b64encode
+from collections.abc import Awaitable
+from functools import partial
 from typing import TYPE_CHECKING
 
-from mailraft.gateway.auth.logins import AuthenticationError, LoginThrottledError
+from mailraft.gateway.auth import sasl
+from mailraft.gateway.auth.authenticator import BackendUnavailableError
+from mailraft.gateway.auth.logins import (
+    AuthenticatedUser,
+    AuthenticationError,
+    AuthorizationError,
+    LoginCredentials,
+    LoginThrottledError,
+)
 from mailraft.gateway.common.stream import has_buffered_data
 from mailraft.gateway.imap.errors import BadError, ByeError, NoError
 from mailraft.gateway.imap.grammar import commands as c
@@ -45,7 +55,10 @@ def format_capabilities(connection: ImapConnection) -> str:
         return " ".join(words)
     if connection.settings.tls and not connection.encrypted:
         words.append("STARTTLS")
-    words.append("AUTH=PLAIN AUTH=LOGIN" if _may_log_in(connection) else "LOGINDISABLED")
+    if _may_log_in(connection):
+        words += [f"AUTH={each}" for each in sasl.list_mechanisms(connection.shared.logins)]
+    else:
+        words.append("LOGINDISABLED")
     return " ".join(words)
 
 
@@ -102,31 +115,23 @@ async def _handle_compress(connection: ImapConnection, _: c.CompressCommand) -> 
 
 async def _handle_login(connection: ImapConnection, command: c.LoginCommand) -> str:
     _check_login_allowed(connection)
-    return await _log_in(connection, command.name, command.password)
+    credentials = LoginCredentials(command.name, command.password)
+    return await _log_in(
+        connection, connection.shared.logins.log_in(credentials, connection.address, "imap")
+    )
 
 
 async def _handle_authenticate(connection: ImapConnection, command: c.AuthenticateCommand) -> str:
-    """Run AUTHENTICATE with PLAIN (RFC 4616) or LOGIN (draft-murchison-sasl-login)."""
+    """Run AUTHENTICATE (RFC 9051 section 6.2.2)."""
     _check_login_allowed(connection)
-    if command.mechanism == "PLAIN":
-        response = command.initial
-        fields = (await _send_challenge(connection, b"") if response is None else response).split(
-            b"\0"
-        )
-        if len(fields) != 3:
-            raise BadError("Invalid PLAIN response")
-    elif command.mechanism == "LOGIN":
-        username = command.initial or await _send_challenge(connection, b"Username:")
-        fields = [b"", username, await _send_challenge(connection, b"Password:")]
-    else:
-        raise NoError("Unsupported authentication mechanism", "CANNOT")
+    exchange = sasl.SaslExchange(connection.shared.logins, partial(_send_challenge, connection))
+    attempt = exchange.run(command.mechanism, command.initial, connection.address, "imap")
     try:
-        authorization_id, name, password = (each.decode("utf-8") for each in fields)
-    except UnicodeDecodeError:
-        raise BadError("User name and password must be valid UTF-8") from None
-    if authorization_id not in ("", name):
-        raise NoError("Logging in as another user is not supported", "AUTHORIZATIONFAILED")
-    return await _log_in(connection, name, password)
+        return await _log_in(connection, attempt)
+    except sasl.UnsupportedMechanismError as error:
+        raise NoError(str(error), "CANNOT") from None
+    except sasl.MalformedResponseError as error:
+        raise BadError(str(error)) from None
 
 
 async def _send_challenge(connection: ImapConnection, challenge: bytes) -> bytes:
@@ -150,9 +155,11 @@ def _check_login_allowed(connection: ImapConnection) -> None:
         raise NoError("Plaintext authentication requires TLS", "PRIVACYREQUIRED")
 
 
-async def _log_in(connection: ImapConnection, name: str, password: str) -> str:
+async def _log_in(connection: ImapConnection, attempt: Awaitable[AuthenticatedUser]) -> str:
     try:
-        login = await connection.shared.logins.authenticate(name, password, connection.address)
+        login = await attempt
+    except BackendUnavailableError:
+        raise NoError("Temporary authentication failure, try again later", "UNAVAILABLE") from None
     except AuthenticationError as error:
         connection.failed_logins += 1
         throttled = isinstance(error, LoginThrottledError)
@@ -160,6 +167,8 @@ async def _log_in(connection: ImapConnection, name: str, password: str) -> str:
             raise ByeError("Too many failed logins", "UNAVAILABLE" if throttled else "") from None
         if throttled:
             raise NoError("Too many failed logins, try again later", "UNAVAILABLE") from None
+        if isinstance(error, AuthorizationError):
+            raise NoError("Authorization failed", "AUTHORIZATIONFAILED") from None
         raise NoError("Authentication failed", "AUTHENTICATIONFAILED") from None
     connection.log_in(login)
     if connection.settings.default_mailboxes:

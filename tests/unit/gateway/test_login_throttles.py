@@ -8,14 +8,14 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from imap_gateway import log_in_with_password
 from listeners import run_listener
 from mailraft.client import AsyncClient, errors
-from mailraft.gateway.auth import logins
+from mailraft.gateway.auth import throttle
 from mailraft.gateway.auth.logins import (
-    AuthenticatedUser,
     AuthenticationError,
+    LoginManager,
     LoginThrottledError,
-    PasswordAuthenticator,
 )
 from mailraft.gateway.common.addresses import AddressResolver
 from mailraft.gateway.postfix.sasl import SaslServer
@@ -29,90 +29,88 @@ HASH = passwords.hash_password("secret")
 @pytest.fixture
 async def mail(node: str, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[AsyncClient]:
     """Yield a client on which alice has a password. Two failed logins throttle an account."""
-    monkeypatch.setattr(logins, "FAILURE_DELAY_MIN_S", 0.0)
-    monkeypatch.setattr(logins, "FAILURES_PER_ACCOUNT_MAX", 2)
+    monkeypatch.setattr(throttle, "FAILURE_DELAY_MIN_S", 0.0)
+    monkeypatch.setattr(throttle, "FAILURES_PER_ACCOUNT_MAX", 2)
     async with AsyncClient(node, insecure=True) as client:
         await client.set_password("alice", HASH)
         yield client
 
 
 @pytest.fixture
-def authenticator(mail: AsyncClient) -> PasswordAuthenticator:
+def authenticator(mail: AsyncClient) -> LoginManager:
     """Return an authenticator whose clock does not advance, so that failures are never
     forgotten.
     """
-    return PasswordAuthenticator(mail, AddressResolver(mail), now=lambda: 0.0)
+    return LoginManager(mail, AddressResolver(mail), now=lambda: 0.0)
 
 
-async def recreate(mail: AsyncClient) -> AuthenticatedUser:
+async def recreate(mail: AsyncClient) -> tuple[str, str]:
     """Replace alice with a new account that has the same password, and return its identity."""
     await mail.delete_account("alice")
     account = await mail.create_account("alice")
     await mail.set_password("alice", HASH)
-    return AuthenticatedUser("alice", account.incarnation)
+    return "alice", account.incarnation
 
 
-async def guess_wrong_password(authenticator: PasswordAuthenticator, *names: str) -> None:
+async def guess_wrong_password(authenticator: LoginManager, *names: str) -> None:
     """Log in with a wrong password for each name, and assert that no attempt is throttled."""
     for name in names:
         with pytest.raises(AuthenticationError) as failure:
-            await authenticator.authenticate(name, "wrong", UNKNOWN_ADDRESS)
+            await log_in_with_password(authenticator, name, "wrong", UNKNOWN_ADDRESS)
         assert not isinstance(failure.value, LoginThrottledError)
 
 
 async def test_a_new_account_is_not_throttled(
-    mail: AsyncClient, authenticator: PasswordAuthenticator
+    mail: AsyncClient, authenticator: LoginManager
 ) -> None:
     """Failed logins for a deleted account do not throttle a new account with the same name."""
     await guess_wrong_password(authenticator, "alice", "Alice@example.org")
     with pytest.raises(LoginThrottledError):
-        await authenticator.authenticate("alice", "secret", HOME)
+        await log_in_with_password(authenticator, "alice", "secret", HOME)
     successor = await recreate(mail)
-    assert await authenticator.authenticate("alice", "secret", HOME) == successor
+    assert await log_in_with_password(authenticator, "alice", "secret", HOME) == successor
 
 
 @pytest.mark.slow
 async def test_a_former_owners_address_is_not_exempt(
-    mail: AsyncClient, authenticator: PasswordAuthenticator
+    mail: AsyncClient, authenticator: LoginManager
 ) -> None:
     """An IP address that the previous account's owner used does not bypass the new account's
     throttle.
     """
-    await authenticator.authenticate("alice", "secret", HOME)
+    await log_in_with_password(authenticator, "alice", "secret", HOME)
     await recreate(mail)
     await guess_wrong_password(authenticator, "alice", "alice")
     with pytest.raises(LoginThrottledError):
-        await authenticator.authenticate("alice", "secret", HOME)
+        await log_in_with_password(authenticator, "alice", "secret", HOME)
 
 
 @pytest.mark.slow
 async def test_an_unknown_name_is_throttled_like_an_account(
-    authenticator: PasswordAuthenticator,
+    authenticator: LoginManager,
 ) -> None:
     """An unknown login name is throttled too, so that responses do not reveal which accounts
     exist.
     """
     await guess_wrong_password(authenticator, "nobody", "NOBODY")
     with pytest.raises(LoginThrottledError):
-        await authenticator.authenticate("Nobody", "wrong", UNKNOWN_ADDRESS)
+        await log_in_with_password(authenticator, "Nobody", "wrong", UNKNOWN_ADDRESS)
 
 
 @pytest.mark.slow
-async def test_a_catch_all_is_no_login_name(
-    mail: AsyncClient, authenticator: PasswordAuthenticator
-) -> None:
+async def test_a_catch_all_is_no_login_name(mail: AsyncClient, authenticator: LoginManager) -> None:
     """An address that only a catch-all matches cannot log in, and does not throttle the target."""
     await mail.set_alias("@example.org", ["alice"])
     with pytest.raises(AuthenticationError):
-        await authenticator.authenticate("anybody@example.org", "secret", HOME)
+        await log_in_with_password(authenticator, "anybody@example.org", "secret", HOME)
     await guess_wrong_password(authenticator, "a@example.org", "b@example.org")
-    await authenticator.authenticate("alice", "secret", HOME)
+    await log_in_with_password(authenticator, "alice", "secret", HOME)
 
 
 @pytest.mark.parametrize("old_node", [False, True])
 async def test_a_login_never_yields_a_later_account(
     mail: AsyncClient,
-    authenticator: PasswordAuthenticator,
+    authenticator: LoginManager,
     monkeypatch: pytest.MonkeyPatch,
     old_node: bool,
 ) -> None:
@@ -133,15 +131,15 @@ async def test_a_login_never_yields_a_later_account(
     monkeypatch.setattr(mail, "verify_login", verify_and_replace)
     if old_node:
         with pytest.raises(errors.UnavailableError):
-            await authenticator.authenticate("alice", "secret", HOME)
+            await log_in_with_password(authenticator, "alice", "secret", HOME)
     else:
-        assert await authenticator.authenticate("alice", "secret", HOME) == (
+        assert await log_in_with_password(authenticator, "alice", "secret", HOME) == (
             "alice",
             first.incarnation,
         )
 
 
-async def authenticate_with_sasl(authenticator: PasswordAuthenticator, message: str) -> list[str]:
+async def authenticate_with_sasl(authenticator: LoginManager, message: str) -> list[str]:
     """Authenticate with PLAIN as Postfix does, and return the fields of the reply."""
     async with run_listener(SaslServer(authenticator).serve) as port:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
@@ -153,7 +151,7 @@ async def authenticate_with_sasl(authenticator: PasswordAuthenticator, message: 
 
 
 @pytest.mark.slow
-async def test_sasl_reports_a_throttle_as_temporary(authenticator: PasswordAuthenticator) -> None:
+async def test_sasl_reports_a_throttle_as_temporary(authenticator: LoginManager) -> None:
     """SASL reports a throttled login as a temporary failure, so Postfix replies 454 instead of
     535.
     """
@@ -164,7 +162,7 @@ async def test_sasl_reports_a_throttle_as_temporary(authenticator: PasswordAuthe
 
 
 async def test_sasl_names_stay_in_their_field(
-    mail: AsyncClient, authenticator: PasswordAuthenticator
+    mail: AsyncClient, authenticator: LoginManager
 ) -> None:
     """SASL replies percent-encode separators in user names, so a name cannot add fields or
     lines.
@@ -185,7 +183,7 @@ async def test_sasl_names_stay_in_their_field(
 
 @pytest.mark.parametrize("message", ["bob\0alice\0secret", "alice\0secret", "\0alice\0secret\0"])
 async def test_sasl_refuses_other_identities_and_bad_messages(
-    authenticator: PasswordAuthenticator, message: str
+    authenticator: LoginManager, message: str
 ) -> None:
     """SASL PLAIN rejects a different authorization identity and malformed messages (RFC 4616)."""
     assert (await authenticate_with_sasl(authenticator, message))[0] == "FAIL"

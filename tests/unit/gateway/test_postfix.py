@@ -7,10 +7,11 @@ from base64 import b64encode
 
 import pytest
 
+from imap_gateway import log_in_with_password
 from listeners import run_listener
 from mailraft.client import AsyncClient, errors
-from mailraft.gateway.auth import logins
-from mailraft.gateway.auth.logins import AuthenticationError, PasswordAuthenticator
+from mailraft.gateway.auth import calls, logins, throttle
+from mailraft.gateway.auth.logins import AuthenticationError, LoginManager
 from mailraft.gateway.common.addresses import AddressResolver
 from mailraft.gateway.postfix.maps import SocketmapServer
 from mailraft.gateway.postfix.sasl import SaslServer
@@ -20,15 +21,15 @@ from mailraft.wire import passwords
 @pytest.fixture(autouse=True)
 def short_failure_delay(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the delay after a failed login, so that the tests run quickly."""
-    monkeypatch.setattr(logins, "FAILURE_DELAY_MIN_S", 0.001)
+    monkeypatch.setattr(throttle, "FAILURE_DELAY_MIN_S", 0.001)
 
 
 @pytest.fixture
-async def authenticator(mail: AsyncClient) -> PasswordAuthenticator:
+async def authenticator(mail: AsyncClient) -> LoginManager:
     """Return an authenticator. The account alice has the password `geheim` and the alias `info`."""
     await mail.set_password("alice", passwords.hash_password("geheim"))
     await mail.set_alias("info@example.org", ["alice"])
-    return PasswordAuthenticator(mail, AddressResolver(mail, ["example.org"]))
+    return LoginManager(mail, AddressResolver(mail, ["example.org"]))
 
 
 async def look_up(port: int, *requests: str) -> list[str]:
@@ -92,7 +93,7 @@ async def test_a_malformed_netstring_ends_the_connection(mail: AsyncClient) -> N
 
 
 @pytest.mark.slow
-async def test_sasl_plain_and_login(authenticator: PasswordAuthenticator) -> None:
+async def test_sasl_plain_and_login(authenticator: LoginManager) -> None:
     """The SASL server supports PLAIN and LOGIN, and handles several requests concurrently."""
 
     def encode_base64(text: str) -> str:
@@ -133,38 +134,38 @@ async def test_sasl_plain_and_login(authenticator: PasswordAuthenticator) -> Non
 
 @pytest.mark.slow
 async def test_repeated_failures_throttle_an_account(
-    authenticator: PasswordAuthenticator, monkeypatch: pytest.MonkeyPatch
+    authenticator: LoginManager, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After repeated wrong passwords, an account accepts logins only from addresses it has used
     before.
     """
-    monkeypatch.setattr(logins, "FAILURES_PER_ACCOUNT_MAX", 3)
-    assert (await authenticator.authenticate("alice", "geheim", "192.0.2.1")).account_id == "alice"
+    monkeypatch.setattr(throttle, "FAILURES_PER_ACCOUNT_MAX", 3)
+    assert (await log_in_with_password(authenticator, "alice", "geheim", "192.0.2.1"))[0] == "alice"
     for _ in range(3):
         with pytest.raises(AuthenticationError):
-            await authenticator.authenticate("alice@example.org", "falsch", "198.51.100.7")
+            await log_in_with_password(authenticator, "alice@example.org", "falsch", "198.51.100.7")
     with pytest.raises(AuthenticationError):
-        await authenticator.authenticate("alice", "geheim", "198.51.100.8")
-    assert (await authenticator.authenticate("alice", "geheim", "192.0.2.1")).account_id == "alice"
+        await log_in_with_password(authenticator, "alice", "geheim", "198.51.100.8")
+    assert (await log_in_with_password(authenticator, "alice", "geheim", "192.0.2.1"))[0] == "alice"
 
 
 @pytest.mark.slow
 async def test_repeated_failures_throttle_an_ip_address(
-    authenticator: PasswordAuthenticator, monkeypatch: pytest.MonkeyPatch
+    authenticator: LoginManager, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Failed logins throttle their IP address, whichever accounts they were for, until they
     decay.
     """
-    monkeypatch.setattr(logins, "FAILURES_PER_NETWORK_MAX", 3)
+    monkeypatch.setattr(throttle, "FAILURES_PER_NETWORK_MAX", 3)
     for name in ("a", "b", "c"):
         with pytest.raises(AuthenticationError):
-            await authenticator.authenticate(name, "geheim", "198.51.100.7")
+            await log_in_with_password(authenticator, name, "geheim", "198.51.100.7")
     with pytest.raises(AuthenticationError):
-        await authenticator.authenticate("alice", "geheim", "198.51.100.7")
-    monkeypatch.setattr(logins, "FAILURE_DECAY_S", 1e-6)
-    assert (
-        await authenticator.authenticate("alice", "geheim", "198.51.100.7")
-    ).account_id == "alice"
+        await log_in_with_password(authenticator, "alice", "geheim", "198.51.100.7")
+    monkeypatch.setattr(throttle, "FAILURE_DECAY_S", 1e-6)
+    assert (await log_in_with_password(authenticator, "alice", "geheim", "198.51.100.7"))[
+        0
+    ] == "alice"
 
 
 @pytest.mark.slow
@@ -172,13 +173,13 @@ async def test_concurrent_guesses_are_throttled(
     mail: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Concurrent wrong passwords from different addresses in one IPv6 /64 share a single limit."""
-    monkeypatch.setattr(logins, "FAILURES_PER_NETWORK_MAX", 2)
-    monkeypatch.setattr(logins, "CONCURRENT_CHECKS_MAX", 2)
+    monkeypatch.setattr(throttle, "FAILURES_PER_NETWORK_MAX", 2)
+    monkeypatch.setattr(calls, "CONCURRENT_CALLS_MAX", 2)
     attempts: list[logins.LoginAttempt] = []
-    authenticator = PasswordAuthenticator(
-        mail, AddressResolver(mail), attempts.append, now=lambda: 0.0
+    authenticator = LoginManager(mail, AddressResolver(mail), attempts.append, now=lambda: 0.0)
+    guesses = (
+        log_in_with_password(authenticator, "alice", "falsch", f"2001:db8::{n}") for n in range(20)
     )
-    guesses = (authenticator.authenticate("alice", "falsch", f"2001:db8::{n}") for n in range(20))
     await asyncio.gather(*guesses, return_exceptions=True)
     assert [each.outcome for each in attempts].count("limited") >= 17
 

@@ -9,7 +9,7 @@ import pytest
 from imap_client import ImapTestClient, connect_client
 from imap_gateway import PASSWORD, run_gateway
 from mailraft.client import AsyncClient
-from mailraft.gateway.auth import logins
+from mailraft.gateway.auth import throttle
 from mailraft.gateway.imap import ImapSettings
 from mailraft.gateway.imap.settings import FAILED_LOGINS_MAX
 from mailraft.wire import passwords
@@ -18,7 +18,7 @@ from mailraft.wire import passwords
 @pytest.fixture
 async def port(node: str, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[int]:
     """Yield the port of a gateway that checks passwords in the store."""
-    monkeypatch.setattr(logins, "FAILURE_DELAY_MIN_S", 0.0)
+    monkeypatch.setattr(throttle, "FAILURE_DELAY_MIN_S", 0.0)
     async with AsyncClient(node, insecure=True) as client:
         await client.set_password("alice", passwords.hash_password(PASSWORD))
     async with run_gateway(node, real_logins=True) as gateway_port:
@@ -46,7 +46,7 @@ async def test_a_throttled_login_fails_temporarily(
     port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A throttled login gets a temporary error, so the client does not discard its password."""
-    monkeypatch.setattr(logins, "FAILURES_PER_ACCOUNT_MAX", 1)
+    monkeypatch.setattr(throttle, "FAILURES_PER_ACCOUNT_MAX", 1)
     async with connect_client(port, "") as imap_client:
         await imap_client("LOGIN alice wrong")
         assert (await imap_client(f"LOGIN alice {PASSWORD}"))[0].startswith("NO [UNAVAILABLE]")

@@ -10,7 +10,7 @@ import pytest
 
 from listeners import run_listener
 from mailraft.client import AsyncClient
-from mailraft.gateway.auth.logins import PasswordAuthenticator
+from mailraft.gateway.auth.logins import LoginManager
 from mailraft.gateway.common.addresses import AddressResolver
 from mailraft.gateway.managesieve.server import ManageSieveServer
 from mailraft.gateway.managesieve.settings import ManageSieveSettings
@@ -32,7 +32,7 @@ async def start_server(store: AsyncClient) -> AsyncIterator[Callable[..., Awaita
 
         async def start(**values: Any) -> int:
             settings = ManageSieveSettings(**{"redirects_max": 4, "plain_login": True, **values})
-            logins = PasswordAuthenticator(store, AddressResolver(store))
+            logins = LoginManager(store, AddressResolver(store))
             server = ManageSieveServer(store, logins, settings)
             return await stack.enter_async_context(run_listener(server.serve))
 

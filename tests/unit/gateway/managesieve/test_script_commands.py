@@ -11,7 +11,7 @@ import pytest
 import imap_gateway
 from listeners import run_listener
 from mailraft.client import AsyncClient, PutDocument, errors
-from mailraft.gateway.auth.logins import PasswordAuthenticator
+from mailraft.gateway.auth.logins import LoginManager
 from mailraft.gateway.common.addresses import AddressResolver
 from mailraft.gateway.filtering import scripts, validation
 from mailraft.gateway.filtering.error_log import ERRORS_DOCUMENT, ScriptFailure, append_failure
@@ -161,7 +161,7 @@ async def test_scripts_need_feature_level_4(tmp_path):
     ):
         await store.create_account("alice")
         await store.set_password("alice", PASSWORD_HASH)
-        logins = PasswordAuthenticator(store, AddressResolver(store))
+        logins = LoginManager(store, AddressResolver(store))
         server = ManageSieveServer(store, logins, ManageSieveSettings(4, plain_login=True))
         async with run_listener(server.serve) as port, connect(port) as sieve:
             assert await sieve.ok("LISTSCRIPTS") == []

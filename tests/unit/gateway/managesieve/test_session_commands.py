@@ -10,14 +10,14 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from mailraft.cluster.ops.certs import authority
-from mailraft.gateway.auth import logins
+from mailraft.gateway.auth import throttle
 from mailraft.gateway.server import Gateway, GatewayOptions
 from managesieve_client import PASSWORD_HASH, connect, encode_plain, literal
 
 
 @pytest.fixture(autouse=True)
 def _reject_logins_without_delay(monkeypatch):
-    monkeypatch.setattr(logins, "FAILURE_DELAY_MAX_S", 0.0)
+    monkeypatch.setattr(throttle, "FAILURE_DELAY_MAX_S", 0.0)
 
 
 def index_capabilities(lines):
@@ -95,7 +95,7 @@ async def test_sasl_exchanges(start_server):
 
 async def test_failed_logins_are_throttled(start_server, monkeypatch):
     """Throttled logins are temporary failures, and the fifth failure closes the connection."""
-    monkeypatch.setattr(logins, "FAILURES_PER_ACCOUNT_MAX", 3)
+    monkeypatch.setattr(throttle, "FAILURES_PER_ACCOUNT_MAX", 3)
     async with connect(await start_server(), "") as sieve:
         results = [(await sieve.log_in("alice", "wrong")).result for _ in range(5)]
         assert results == ["NO", "NO", "NO", "NO TRYLATER", "BYE TRYLATER"]
@@ -179,6 +179,6 @@ async def test_the_listener_of_the_gateway(store):
         await sieve('GETSCRIPT "a"')
         await gateway.stop(0)
         assert (await sieve.read_response()).text == "Server shutting down"
-    assert attempts == [logins.LoginAttempt("managesieve", "alice", "127.0.0.1", "ok")]
+    assert [each[:4] for each in attempts] == [("managesieve", "alice", "127.0.0.1", "ok")]
     labels = {"command": "GETSCRIPT", "outcome": "NO"}
     assert registry.get_sample_value("mailraft_gateway_managesieve_commands_total", labels) == 1
