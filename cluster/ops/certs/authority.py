@@ -12,7 +12,6 @@ from __future__ import annotations
 import datetime as dt
 import enum
 import ipaddress
-import os
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -25,6 +24,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from mailraft.cluster import private_files
 from mailraft.cluster.errors import CertificateError
 from mailraft.cluster.ops.certs.signatures import check_chain
 from mailraft.wire.server.access import Role, parse_role
@@ -258,7 +258,7 @@ def roll(folder: Path, step: Step, *, dry_run: bool = False) -> list[str]:
         if not dry_run:
             next_authority = next_authority or _make_authority()
             _write(folder, _NEXT, next_authority)
-            _replace(
+            private_files.replace(
                 path,
                 _encode_certificate(old.certificate)
                 + _encode_certificate(next_authority.certificate),
@@ -283,7 +283,7 @@ def roll(folder: Path, step: Step, *, dry_run: bool = False) -> list[str]:
             "run mailraft certs rotate first",
         )
     if not dry_run:
-        _replace(path, _encode_certificate(old.certificate), 0o644)
+        private_files.replace(path, _encode_certificate(old.certificate), 0o644)
     return [CA_NAME]
 
 
@@ -296,8 +296,8 @@ def _switch_signing_authority(
     """
     other_authorities = [each for each in trusted if each != next_authority.certificate]
     pems = b"".join(map(_encode_certificate, [next_authority.certificate, *other_authorities]))
-    _replace(directory / f"{CA_NAME}.pem", pems, 0o644)
-    _replace(directory / f"{CA_NAME}.key", _encode_key(next_authority), 0o600)
+    private_files.replace(directory / f"{CA_NAME}.pem", pems, 0o644)
+    private_files.replace(directory / f"{CA_NAME}.key", _encode_key(next_authority), 0o600)
     created = rotate(directory)
     (directory / f"{_NEXT}.pem").unlink()
     (directory / f"{_NEXT}.key").unlink()
@@ -536,8 +536,8 @@ def _write(directory: Path, name: str, identity: _Identity) -> None:
     path, backup = directory / f"{name}.pem", directory / f"{name}.pem{_BACKUP_SUFFIX}"
     if path.exists():
         path.replace(backup)
-    _replace(directory / f"{name}.key", _encode_key(identity), 0o600)
-    _replace(path, _encode_certificate(identity.certificate), 0o644)
+    private_files.replace(directory / f"{name}.key", _encode_key(identity), 0o600)
+    private_files.replace(path, _encode_certificate(identity.certificate), 0o644)
     backup.unlink(missing_ok=True)
 
 
@@ -561,14 +561,6 @@ def _encode_key(identity: _Identity) -> bytes:
         serialization.PrivateFormat.PKCS8,
         serialization.NoEncryption(),
     )
-
-
-def _replace(path: Path, content: bytes, mode: int) -> None:
-    temporary = path.with_name(f".{path.name}.{os.getpid()}")
-    temporary.unlink(missing_ok=True)
-    with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
-        file.write(content)
-    temporary.replace(path)
 
 
 names_of = list_required_names  # This name was released, so it remains as an alias.
