@@ -97,6 +97,23 @@ def from_dovecot(field: str, user: str) -> str:
     return stored
 
 
+def to_dovecot(stored: str, user: str) -> str:
+    """Convert a stored hash into the password field of a passwd-file. Raises ValueError."""
+    scheme, encoding, data = _split(stored)
+    if scheme == "DIGEST-MD5":
+        stored, _, hashed_user = stored.partition(":")
+        if hashed_user != user:
+            raise ValueError("its DIGEST-MD5 hash is valid only for an earlier name of the account")
+    elif scheme in _CRYPTS:
+        # Here the data selects the algorithm, but in Dovecot the scheme does.
+        text = data if data.startswith("$") else _decode_text(encoding, data)
+        argon2_variant = re.match(r"\$(argon2id?)\$", text)
+        stored = f"{{{argon2_variant[1].upper() if argon2_variant else 'CRYPT'}}}{text}"
+    if re.search(r"[:\s]", stored):
+        raise ValueError("its hash contains a colon or white space")
+    return stored
+
+
 def _strip_length(text: str) -> str:
     """Remove the `LENGTH-` prefix from a password in Dovecot's PLAIN-TRUNC scheme."""
     match = re.fullmatch(r"(\d{1,9})-(.*)", text, re.DOTALL | re.ASCII)

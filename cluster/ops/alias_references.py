@@ -71,6 +71,21 @@ class AliasChange(NamedTuple):
         return list(dict.fromkeys(filter(None, replaced)))
 
 
+async def list_entries(client: AsyncClient) -> list[DirectoryEntry]:
+    """Return all aliases and accounts, sorted by name. Raises MailraftError."""
+    page_size = limits.PAGE_SIZE_MAX
+    entries = [
+        DirectoryEntry.from_alias(alias) async for alias in client.list_aliases(page_size=page_size)
+    ]
+    entries += [
+        DirectoryEntry.from_account(account)
+        async for account in client.list_accounts(
+            page_size=page_size, consistency=Consistency.LINEARIZABLE
+        )
+    ]
+    return sorted(entries)
+
+
 class AliasReferences:
     """A snapshot of all alias targets and forwarding addresses, indexed by their local part.
 
@@ -96,18 +111,7 @@ class AliasReferences:
     @classmethod
     async def load(cls, client: AsyncClient, domains: Iterable[str] = ()) -> Self:
         """Read all aliases and accounts. Raises MailraftError."""
-        page_size = limits.PAGE_SIZE_MAX
-        entries = [
-            DirectoryEntry.from_alias(alias)
-            async for alias in client.list_aliases(page_size=page_size)
-        ]
-        entries += [
-            DirectoryEntry.from_account(account)
-            async for account in client.list_accounts(
-                page_size=page_size, consistency=Consistency.LINEARIZABLE
-            )
-        ]
-        return cls(client, sorted(entries), domains)
+        return cls(client, await list_entries(client), domains)
 
     async def find(self, name: str) -> list[AliasReference]:
         """Return the targets that deliver to the account or alias of this name."""

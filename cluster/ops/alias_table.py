@@ -33,10 +33,23 @@ async def set_alias(
 
     Raises InvalidAliasError, or AccountExistsError if the alias would shadow an account.
     """
-    _check_syntax(name, targets)
     domain = MailAddress.parse(name).domain
     addresses = AddressResolver(client, [domain] if domain else [])
-    existing = await addresses.find_name(name)
+    entry = build_entry(name, targets, await addresses.find_name(name))
+    if not force:
+        await check_targets(addresses, entry)
+    await store_entry(client, entry)
+    return entry.name
+
+
+def build_entry(
+    name: str, targets: Sequence[str], existing: DirectoryEntry | None
+) -> DirectoryEntry:
+    """Return the entry that replaces `existing`, which is the account or alias with this name.
+
+    Raises InvalidAliasError, or AccountExistsError if the alias would shadow an account.
+    """
+    _check_syntax(name, targets)
     entry = DirectoryEntry(
         existing.name if existing else name, is_account=False, targets=tuple(targets)
     )
@@ -47,13 +60,16 @@ async def set_alias(
                 f"{existing.name} is an account; to forward its mail, include it in the targets"
             )
         entry = existing._replace(targets=others, targets_set_ms=0)
-    if not force:
-        await _check_targets(addresses, entry)
+    _check_limits(entry)
+    return entry
+
+
+async def store_entry(client: AsyncClient, entry: DirectoryEntry) -> None:
+    """Store the targets of an alias, or the forwarding addresses of an account."""
     if entry.is_account:
         await _set_forwarding(client, entry.name, entry.targets)
     else:
-        await client.set_alias(entry.name, targets)
-    return entry.name
+        await client.set_alias(entry.name, entry.targets)
 
 
 async def delete_alias(
@@ -122,7 +138,25 @@ def _check_syntax(name: str, targets: Sequence[str]) -> None:
         )
 
 
-async def _check_targets(addresses: AddressResolver, entry: DirectoryEntry) -> None:
+def _check_limits(entry: DirectoryEntry) -> None:
+    if entry.is_account and len("\n".join(entry.targets).encode()) > limits.ATTRIBUTE_MAX_BYTES:
+        raise InvalidAliasError(
+            f"the forwarding addresses of an account exceed {limits.ATTRIBUTE_MAX_BYTES} bytes",
+            "forward to an alias that contains them",
+        )
+    if len(entry.targets) > limits.ALIAS_TARGETS_MAX:
+        raise InvalidAliasError(
+            f"the alias has more than {limits.ALIAS_TARGETS_MAX} targets",
+            "divide them among nested aliases",
+        )
+    if len(entry.name.encode()) > limits.ACCOUNT_ID_MAX_BYTES:
+        raise InvalidAliasError(f"the name is longer than {limits.ACCOUNT_ID_MAX_BYTES} bytes")
+    if any(len(each.encode()) > limits.ALIAS_TARGET_MAX_BYTES for each in entry.targets):
+        raise InvalidAliasError(f"a target is longer than {limits.ALIAS_TARGET_MAX_BYTES} bytes")
+
+
+async def check_targets(addresses: AddressResolver, entry: DirectoryEntry) -> None:
+    """Raise InvalidAliasError if the entry would create a loop, or if a local target is unknown."""
     try:
         unresolved = await addresses.find_unresolved_targets(entry)
     except AliasLoopError as error:
@@ -140,12 +174,6 @@ async def _check_targets(addresses: AddressResolver, entry: DirectoryEntry) -> N
 
 
 async def _set_forwarding(client: AsyncClient, account_id: str, targets: Sequence[str]) -> None:
-    value = "\n".join(targets)
-    if len(value.encode()) > limits.ATTRIBUTE_MAX_BYTES:
-        raise InvalidAliasError(
-            f"the forwarding addresses of an account exceed {limits.ATTRIBUTE_MAX_BYTES} bytes",
-            "forward to an alias that contains them",
-        )
     account = await client.get_account(account_id, consistency=Consistency.LINEARIZABLE)
     attributes = with_forwarding(account, targets)
     await client.update_account(account_id, attributes=attributes, etag=account.etag)

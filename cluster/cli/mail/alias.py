@@ -9,12 +9,14 @@ from typing import Annotated
 
 import typer
 
-from mailraft.cluster.cli.mail import references
+from mailraft.cluster.cli.mail import references, tables
 from mailraft.cluster.cli.output import emit
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, client_command
 
 aliases = typer.Typer(
-    help="Set, list and delete aliases.", no_args_is_help=True, rich_markup_mode=None
+    help="Set, list, delete, import and export aliases.",
+    no_args_is_help=True,
+    rich_markup_mode=None,
 )
 
 AliasArgument = Annotated[
@@ -86,3 +88,7 @@ async def delete_alias(
 
     name, targets = await alias_table.delete_alias(session.client, alias, dry_run=dry_run)
     session.print_result(f"deleted {name}", {"alias": name, "targets": targets}, dry=dry_run)
+
+
+aliases.command("import")(tables.import_aliases)
+aliases.command("export")(tables.export_aliases)

@@ -1,0 +1,177 @@
+"""The commands that import and export the lookup tables of Postfix and Dovecot."""
+
+from __future__ import annotations
+
+from fnmatch import fnmatchcase
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Literal
+
+import typer
+
+from mailraft.cluster import private_files
+from mailraft.cluster.cli.output import Output, print_text
+from mailraft.cluster.cli.session import (
+    CommandSession,
+    DryRunOption,
+    admin_command,
+    client_command,
+)
+from mailraft.cluster.errors import ExitCode, FileError, SettingsError
+from mailraft.cluster.progress import show_progress
+from mailraft.wire.limits import PAGE_SIZE_MAX
+
+if TYPE_CHECKING:
+    from mailraft.cluster.ops.export_report import ExportedTable
+
+DestinationArgument = Annotated[Path, typer.Argument(metavar="FILE", help="The file to write.")]
+ReplaceOption = Annotated[bool, typer.Option("--force", help="Replace the file if it exists.")]
+
+
+@client_command
+async def import_aliases(
+    session: CommandSession,
+    file: Annotated[
+        Path, typer.Argument(metavar="FILE", help="/etc/aliases, or a virtual file of Postfix.")
+    ],
+    syntax: Annotated[
+        Literal["auto", "aliases", "virtual"],
+        typer.Option("--format", help="The syntax of the file: aliases(5) or virtual(5)."),
+    ] = "auto",
+    domain: Annotated[
+        str,
+        typer.Option(
+            "--domain", metavar="DOMAIN", help="Append @DOMAIN to names and targets that have none."
+        ),
+    ] = "",
+    force: Annotated[
+        bool, typer.Option("--force", help="Accept targets that do not exist yet, and loops.")
+    ] = False,
+    dry_run: DryRunOption = False,
+) -> None:
+    """Import aliases from a file of Postfix or Sendmail.
+
+    Import the accounts first. An alias of the same name is replaced, and other aliases are kept. A
+    line that cannot be imported, such as one that delivers to a command or a file, is reported with
+    the reason and changes nothing.
+
+    Example: mailraft alias import /etc/postfix/virtual
+    """
+    from mailraft.cluster.ops import alias_file
+    from mailraft.cluster.ops.alias_import import AliasImport
+
+    _check_domains([domain] if domain else [])
+    content = file.read_bytes()
+    if b"\0\0\0" in content:
+        raise FileError(f"{file} is not a text file", "import the source file, not the .db file")
+    lines = alias_file.parse(content, None if syntax == "auto" else alias_file.AliasFormat(syntax))
+    importer = AliasImport(session.client, domain=domain, force=force, dry_run=dry_run)
+    with show_progress("imported", len(lines), in_bytes=False) as bar:
+        report = await importer.run(lines, bar)
+    counts = {"created": report.created, "changed": report.changed, "unchanged": report.unchanged}
+    summary = " ".join(f"{name}={count}" for name, count in counts.items())
+    remarks = {
+        "left": [each._asdict() for each in report.refused],
+        "notices": [each._asdict() for each in report.notices],
+    }
+    session.print_result(f"{summary} left={len(report.refused)}", counts | remarks, dry=dry_run)
+    if session.output is Output.TABLE:
+        for line, alias, why in sorted([*report.refused, *report.notices]):
+            print_text(": ".join(filter(None, (f"line {line}", alias, why))), err=True)
+    if report.refused:
+        raise typer.Exit(ExitCode.FAILED)
+
+
+@client_command
+async def export_aliases(
+    session: CommandSession,
+    file: DestinationArgument,
+    domains: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--domain",
+            metavar="DOMAIN",
+            help="A domain in which user@DOMAIN refers to the account or alias user. Repeatable.",
+        ),
+    ] = None,
+    force: ReplaceOption = False,
+    dry_run: DryRunOption = False,
+) -> None:
+    """Write all aliases and forwarding addresses as a virtual file for Postfix.
+
+    Example: mailraft alias export virtual --domain example.org
+    """
+    from mailraft.cluster.ops import alias_export
+
+    _check_domains(domains or [])
+    _check_destination(file, force=force)
+    table = await alias_export.export_aliases(session.client, domains or ())
+    _write_table(session, file, table, "aliases", dry_run=dry_run)
+
+
+@admin_command
+async def export_accounts(
+    session: CommandSession,
+    file: DestinationArgument,
+    pattern: Annotated[
+        str,
+        typer.Argument(
+            metavar="PATTERN", help="Export only accounts that match this pattern; * is a wildcard."
+        ),
+    ] = "*",
+    force: ReplaceOption = False,
+    dry_run: DryRunOption = False,
+) -> None:
+    """Write password hashes, quotas and disabled states as a passwd-file for Dovecot.
+
+    Only its owner can read the file. Everything that the format cannot express, such as the
+    passwords of devices, is reported. This requires the admin certificate.
+
+    Example: mailraft account export users
+    """
+    from mailraft.client import Consistency
+    from mailraft.cluster.ops import account_export
+
+    _check_destination(file, force=force)
+    listing = session.client.list_accounts(
+        page_size=PAGE_SIZE_MAX, consistency=Consistency.LINEARIZABLE
+    )
+    accounts = [each async for each in listing if fnmatchcase(each.account_id, pattern)]
+    with show_progress("exported", len(accounts), in_bytes=False) as bar:
+        table = await account_export.export_accounts(session.client, accounts, bar)
+    _write_table(session, file, table, "accounts", dry_run=dry_run)
+
+
+def _check_domains(domains: list[str]) -> None:
+    from mailraft.gateway.common.address_syntax import is_valid_domain
+
+    for domain in domains:
+        if not is_valid_domain(domain):
+            raise SettingsError(f"--domain {domain!r} is not a domain name")
+
+
+def _check_destination(file: Path, *, force: bool) -> None:
+    if file.is_symlink() or (file.exists() and not file.is_file()):
+        raise FileError(f"{file} is not a regular file", "name the file to write")
+    if file.exists() and not force:
+        raise FileError(f"{file} exists", "add --force to replace it")
+    if not file.parent.is_dir():
+        raise FileError(f"the directory {file.parent} does not exist")
+
+
+def _write_table(
+    session: CommandSession, file: Path, table: ExportedTable, noun: str, *, dry_run: bool
+) -> None:
+    if not dry_run:
+        private_files.replace(file, "".join(f"{line}\n" for line in table.lines).encode())
+    document = {
+        noun: len(table.lines),
+        "left": [each._asdict() for each in table.omitted],
+        "notices": [each._asdict() for each in table.notices],
+    }
+    summary = f"{noun}={len(table.lines)} left={len(table.omitted)}"
+    session.print_result(summary, document, dry=dry_run)
+    if session.output is Output.TABLE:
+        for remark in sorted([*table.omitted, *table.notices]):
+            print_text(": ".join(filter(None, remark)), err=True)
+    if table.omitted:
+        raise typer.Exit(ExitCode.FAILED)
