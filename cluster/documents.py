@@ -11,6 +11,7 @@ from typing import Final
 from mailraft.gateway.filtering.memory import REJECTED, VACATION
 from mailraft.gateway.filtering.scripts import ACTIVE_DOCUMENT, SCRIPTS_PREFIX
 from mailraft.gateway.learning import lessons
+from mailraft.gateway.pop3 import saved_uidls
 from mailraft.gateway.queue import entries
 
 # These documents record the progress of a restore into their account.
@@ -26,7 +27,13 @@ def is_portable(name: str) -> bool:
     A copy of any other document would repeat pending work, or describe another account. The
     records of rejections belong to the request ids of deliveries, which a restore does not change.
     """
-    return not name.startswith((entries.PREFIX, lessons.PREFIX, RESTORE_PREFIX, f"{REJECTED}/"))
+    prefixes = (entries.PREFIX, lessons.PREFIX, RESTORE_PREFIX, f"{REJECTED}/")
+    return not (name.startswith(prefixes) or is_uidl_document(name))
+
+
+def is_uidl_document(name: str) -> bool:
+    """Return whether a document holds POP3 UIDLs, which refer to the UIDs of their own account."""
+    return name.startswith(saved_uidls.PREFIX)
 
 
 def is_learning_document(name: str) -> bool:

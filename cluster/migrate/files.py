@@ -105,11 +105,15 @@ class IndexEntry:
     uid: int = 0
     account: str = ""
     account_created_ms: int = 0  # Distinguishes a recreated account from its predecessor.
+    # A line has these two fields only if the message has a saved POP3 UIDL or position.
+    pop3_uidl: str = ""
+    pop3_order: int = 0
 
     def to_line(self) -> str:
-        return (
-            json.dumps({name: getattr(self, name) for name in _FIELDS}, ensure_ascii=False) + "\n"
-        )
+        values = {name: getattr(self, name) for name in _FIELDS}
+        if not (self.pop3_uidl or self.pop3_order):
+            del values["pop3_uidl"], values["pop3_order"]
+        return json.dumps(values, ensure_ascii=False) + "\n"
 
     @classmethod
     def from_line(cls, line: str) -> IndexEntry:
@@ -123,7 +127,7 @@ class IndexEntry:
         values = {name: value for name, value in parsed.items() if name in _FIELDS}
         for name in ("mailbox", "keywords"):
             values[name] = tuple(map(str, values.get(name, ())))
-        for name in ("file", "sha256", "message_id", "mailbox_id", "account"):
+        for name in ("file", "sha256", "message_id", "mailbox_id", "account", "pop3_uidl"):
             if not isinstance(values.get(name, ""), str):
                 raise TypeError(f"{name} is not a string")
         if values.get("file", "").startswith("/") or ".." in values.get("file", "").split("/"):
@@ -131,6 +135,8 @@ class IndexEntry:
         for name, each in _FIELDS.items():
             if each.type == "int" and not isinstance(values.get(name, 0), int):
                 raise TypeError(f"{name} is not an integer")
+        if not 0 <= values.get("pop3_order", 0) < 2**32:
+            raise ValueError("pop3_order is out of range")
         return cls(**values)
 
 

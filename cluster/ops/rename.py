@@ -18,6 +18,7 @@ from mailraft.client.calls import INBOX_ID
 from mailraft.cluster.errors import ClusterError
 from mailraft.cluster.ops.alias_references import AliasChange
 from mailraft.cluster.ops.rename_documents import DocumentCopy
+from mailraft.cluster.ops.rename_uidls import UidlCopy
 from mailraft.cluster.progress import ProgressBar
 from mailraft.v1 import common_pb2, mailbox_pb2, message_pb2
 from mailraft.wire import errors
@@ -41,7 +42,8 @@ class BusyAccountError(ClusterError):
 class AccountRename:
     """One account rename.
 
-    Messages and mailboxes get new IDs and UIDs, and expunged messages are dropped.
+    Messages and mailboxes get new IDs and UIDs, and expunged messages are dropped. POP3 UIDLs stay
+    the same.
 
     `operator` is a client that may export passwords. `plan_aliases` returns the changes that point
     the aliases at the new account.
@@ -63,6 +65,7 @@ class AccountRename:
         self._blobs: dict[str, str] = {}
         self._hashes: dict[str, str] = {}
         self._documents: DocumentCopy | None = None
+        self._uidls = UidlCopy(old, new)
         self._created = self._deleting = False
         self.alias_changes: list[AliasChange] = []
         self.notes: list[str] = []
@@ -273,6 +276,7 @@ class AccountRename:
         for (each, _), appended in zip(new, created, strict=True):
             self._messages[each.id] = appended.message_id
             self._blobs[each.blob_id] = appended.blob_id
+            self._uidls.record(each)
             memberships = {
                 self._mailboxes.get(item.mailbox_id): item.deleted for item in each.memberships
             }
@@ -328,6 +332,7 @@ class AccountRename:
                     if deleted_ids := [self._messages.pop(item) for item in copied_ids]:
                         await self._client.expunge_messages(self._new, deleted_ids)
             state, more = reply.new_state, reply.more
+        await self._uidls.save(self._client, self._messages)
         return state
 
     async def _sync_messages(self, ids: Sequence[str]) -> None:
@@ -340,6 +345,7 @@ class AccountRename:
                         self._new, [self._messages[each.id]], replace=each.keywords
                     )
                     await self._sync_memberships(each)
+                    self._uidls.record(each)
                 elif each.memberships:
                     await self._copy([each], each.memberships[0].mailbox_id)
             page_token = page.next_page_token

@@ -18,7 +18,7 @@ from mailraft.client import (
     PutDocument,
     UpdateDocument,
 )
-from mailraft.cluster.documents import is_learning_document, is_queued_mail
+from mailraft.cluster.documents import is_learning_document, is_queued_mail, is_uidl_document
 from mailraft.gateway.common.document_batches import write_in_batches
 from mailraft.gateway.learning import lessons
 from mailraft.gateway.queue.entries import is_claimed, now_ms
@@ -82,6 +82,7 @@ class DocumentCopy:
 
     async def _copy(self, names: Sequence[str], copied: Mapping[str, str] | None = None) -> None:
         """Copy or delete documents, except those that still have their etag in `copied`."""
+        names = [each for each in names if not is_uidl_document(each)]
         for start in range(0, len(names), _NAMES_PER_READ):
             batch = names[start : start + _NAMES_PER_READ]
             found = await self._client.get_documents(self._old, batch)

@@ -20,6 +20,7 @@ from mailraft.cluster.backup.restoring import mailboxes
 from mailraft.cluster.backup.restoring.account import AccountSnapshot
 from mailraft.cluster.backup.restoring.contents import AccountContents
 from mailraft.cluster.backup.restoring.mailboxes import MailboxPlan
+from mailraft.cluster.backup.restoring.uidls import restore_uidls
 from mailraft.gateway.common.keywords import KeywordSpellings, parse_spellings
 from mailraft.internal.v1 import record_pb2
 from mailraft.v1 import message_pb2
@@ -145,6 +146,9 @@ class AccountWriter:
         appended = await self._append(plan.missing, mailbox_plan.ids, result)
         result.changed = await self._update_messages(plan.matched, mailbox_plan)
         await self._update_messages(appended, mailbox_plan)
+        if self._target == snapshot.account_id:
+            pairs, same_account = [*plan.matched, *appended], self._policy.same_account
+            await restore_uidls(self._client, snapshot, pairs, same_account=same_account)
         if not keep:
             await self._expunge(plan.surplus)
             result.left = await mailboxes.remove_surplus(self._client, self._target, mailbox_plan)

@@ -5,12 +5,20 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from mailraft.cluster.cli.mail.account import AccountArgument
+from mailraft.cluster.cli.mail.uidl_options import (
+    IMAP_UIDL_NOTE,
+    ReuseXuidlOption,
+    SourceUidlFormatOption,
+    build_uidl_options,
+    needs_guids,
+)
 from mailraft.cluster.cli.output import Output, emit, fail, print_text
 from mailraft.cluster.cli.session import CommandSession, client_command
 from mailraft.cluster.errors import ClusterError, ExitCode, SettingsError
@@ -52,9 +60,9 @@ async def import_(
         bool,
         typer.Option(
             "--keep-uids",
-            help="Preserve UIDs and UIDVALIDITY, so that mail clients need not download messages "
-            "again. Requires mailboxes that have never held mail; later runs preserve them "
-            "too.",
+            help="Preserve UIDs, UIDVALIDITY and POP3 UIDLs, so that mail clients need not "
+            "download messages again. Requires mailboxes that have never held mail; later runs "
+            "preserve them too.",
         ),
     ] = False,
     again: Annotated[
@@ -96,6 +104,8 @@ async def import_(
         ),
     ] = None,
     no_sieve: Annotated[bool, typer.Option("--no-sieve", help="Import no Sieve scripts.")] = False,
+    pop3_uidl_format: SourceUidlFormatOption = "",
+    pop3_reuse_xuidl: ReuseXuidlOption = False,
 ) -> None:
     """Import mail from files or from an IMAP server.
 
@@ -120,6 +130,7 @@ async def import_(
         )
     if sieve and no_sieve:
         raise SettingsError("--sieve and --no-sieve cannot be combined", "omit one of them")
+    uidl_options = build_uidl_options(pop3_uidl_format, pop3_reuse_xuidl)
     scripts = read_scripts(sieve) if sieve else None
     server = open_server(source, password_file) if "://" in source else None
     path = Path(server.name if server else source)
@@ -142,6 +153,9 @@ async def import_(
                 await session.client.create_account(account)
         with show_progress("importing", message_source.size_bytes()) as bar:
             importer = Importer(session.client, account, message_source, import_state, mailbox, bar)
+            if server:
+                server.needs_guids = partial(needs_guids, import_state)
+                importer.report.notes += [IMAP_UIDL_NOTE] if keep_uids else []
             for each in found.paths.values() if found and found is not scripts else ():
                 importer.report.record_ignored(str(each), "Sieve script that was not requested")
             try:
@@ -151,6 +165,7 @@ async def import_(
                     again=again,
                     scripts=scripts,
                     document_file=None if mailbox else document_file,
+                    uidl_options=uidl_options,
                 )
             except (errors.MailraftError, ClusterError, asyncio.CancelledError):
                 if importer.report.found or importer.report.scripts or importer.report.skipped:

@@ -67,14 +67,21 @@ class Exporter:
     """Exports the messages of one account to an export target.
 
     `mailbox` restricts the export to one mailbox, given by its ID, its slash-separated path or
-    INBOX. If it is empty, all mailboxes are exported.
+    INBOX. If it is empty, all mailboxes are exported. `uidl_format` is the gateways'
+    `pop3_uidl_format`, or empty for the default.
     """
 
     def __init__(
-        self, client: AsyncClient, account: str, target: ExportTarget, mailbox: str = ""
+        self,
+        client: AsyncClient,
+        account: str,
+        target: ExportTarget,
+        mailbox: str = "",
+        *,
+        uidl_format: str = "",
     ) -> None:
         self._client, self._account = client, account
-        self._target, self._mailbox = target, mailbox
+        self._target, self._mailbox, self._uidl_format = target, mailbox, uidl_format
         self._report = ExportReport()
 
     async def run(self) -> ExportReport:
@@ -125,6 +132,9 @@ class Exporter:
         with show_progress("exporting", self._report.found, in_bytes=False) as bar:
             for mailbox_id, mailbox_entry in mailbox_entries.items():
                 entries = sorted(entries_by_mailbox.pop(mailbox_id), key=lambda each: each.uid)
+                # A cluster that is older than 0.5.0 reports no documents, and cannot list them.
+                if mailbox_entry.role == INBOX_ROLE and account.documents:
+                    await self._add_uidls(mailbox_entry.uid_validity, entries)
                 missing = self._target.sync_mailbox(mailbox_entry, entries)
                 self._report.before += len(entries) - len(missing)
                 bar.advance(len(entries) - len(missing))
@@ -139,6 +149,18 @@ class Exporter:
         if not self._mailbox:
             directory, layout = self._target.directory, self._target.document_layout
             await DocumentExporter(directory, layout, self._report).run(self._client, account)
+
+    async def _add_uidls(self, uid_validity: int, entries: list[IndexEntry]) -> None:
+        """Put the saved POP3 UIDLs into the index entries of the INBOX."""
+        from mailraft.gateway.pop3.saved_uidls import read_uidls
+        from mailraft.gateway.pop3.uidl_format import DEFAULT_FORMAT, UidlFormat
+
+        uidl_format = UidlFormat(self._uidl_format or DEFAULT_FORMAT)
+        saved = await read_uidls(self._client, self._account, uid_validity)
+        for index, each in enumerate(entries):
+            if uidl := saved.get(each.uid):
+                text = uidl.expand(uidl_format)
+                entries[index] = replace(each, pop3_uidl=text, pop3_order=uidl.order)
 
     async def _check_owner(self, account: account_pb2.Account) -> None:
         """Raise SettingsError if the export target contains mail of a different account."""

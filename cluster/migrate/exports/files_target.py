@@ -187,11 +187,22 @@ class MaildirTarget(EmlTarget):
             ).hexdigest()[:32]
             text = f"3 V{mailbox.uid_validity} N{mailbox.uid} G{guid}\n"
             for each in messages.get(mailbox.mailbox_id, []):
-                text += f"{each.uid} :{maildir.strip_volatile_name(Path(each.file).name)}\n"
+                name = maildir.strip_volatile_name(Path(each.file).name)
+                text += f"{each.uid}{_format_pop3_fields(each)} :{name}\n"
             mailfiles.write_file(directory / UIDS_NAME, text.encode(), directory / "tmp/uidlist")
+        if count := sum(" " in each.pop3_uidl for each in self._messages):
+            self.notes.append(
+                f"the POP3 UIDLs of {count} messages contain a space, so they are only in the index"
+            )
         directories = [self._build_mailbox_path(each) for each in subscribed]
         existing = [each for each in directories if (self.directory / each / "cur").is_dir()]
         names = "".join(f"{each.removeprefix('.') or 'INBOX'}\n" for each in existing)
         mailfiles.write_file(
             self.directory / "subscriptions", names.encode(), self.directory / "tmp/subscriptions"
         )
+
+
+def _format_pop3_fields(entry: IndexEntry) -> str:
+    """Return the extension fields of dovecot-uidlist for a saved POP3 UIDL and position."""
+    uidl = f" P{entry.pop3_uidl}" if entry.pop3_uidl and " " not in entry.pop3_uidl else ""
+    return uidl + (f" O{entry.pop3_order}" if entry.pop3_order else "")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from mailraft.client import AsyncClient
+from mailraft.client import AsyncClient, MessageView
 from mailraft.cluster.migrate.imports.report import ImportReport
 from mailraft.cluster.migrate.imports.state import ImportState
 from mailraft.v1 import message_pb2
@@ -20,14 +20,16 @@ class ImportAccount:
     state: ImportState
     report: ImportReport
 
-    async def get_messages(self, ids: Iterable[str]) -> dict[str, message_pb2.Message]:
+    async def get_messages(
+        self, ids: Iterable[str], view: MessageView = MessageView.BASIC
+    ) -> dict[str, message_pb2.Message]:
         """Return the messages with the given IDs, by ID, omitting those that no longer exist."""
         unique_ids = list(dict.fromkeys(ids))
         messages: dict[str, message_pb2.Message] = {}
         for start in range(0, len(unique_ids), IDS_MAX):
             batch, token = unique_ids[start : start + IDS_MAX], ""
             while True:
-                page = await self.client.get_messages(self.name, batch, page_token=token)
+                page = await self.client.get_messages(self.name, batch, page_token=token, view=view)
                 messages |= {each.id: each for each in page.messages}
                 if not (token := page.next_page_token):
                     break

@@ -14,14 +14,21 @@ from functools import partial
 from pathlib import Path
 
 from mailraft.client import AsyncClient
-from mailraft.cluster.errors import CorpusError
+from mailraft.client.calls import INBOX_ID
+from mailraft.cluster.errors import CorpusError, SettingsError
 from mailraft.cluster.migrate import header, marks
 from mailraft.cluster.migrate.imports import leftovers, resuming
 from mailraft.cluster.migrate.imports.account import ImportAccount
 from mailraft.cluster.migrate.imports.documents import import_documents
 from mailraft.cluster.migrate.imports.mailboxes import MailboxMapper, TargetMailbox
 from mailraft.cluster.migrate.imports.report import ImportReport
-from mailraft.cluster.migrate.imports.state import ImportRecord, ImportState, make_legacy_key
+from mailraft.cluster.migrate.imports.state import (
+    ImportRecord,
+    ImportState,
+    UidlOptions,
+    make_legacy_key,
+)
+from mailraft.cluster.migrate.imports.uidls import UidlImport
 from mailraft.cluster.migrate.imports.writer import Arrival, ImportWriter, RecordChange
 from mailraft.cluster.migrate.sources.sieve_scripts import SourceScripts
 from mailraft.cluster.migrate.sources.source import (
@@ -68,24 +75,32 @@ class Importer:
         again: bool = False,
         scripts: SourceScripts | None = None,
         document_file: Path | None = None,
+        uidl_options: UidlOptions | None = None,
     ) -> ImportReport:
         """Run the import and return its report.
 
         `expunge` removes the messages that are no longer in the source. `keep_uids` preserves the
         UIDs of the source. `again` reimports the messages that were expunged from the account.
         `scripts` and `document_file` are imported before the mail, which may take hours.
+        `uidl_options` replace those of earlier runs, and require that UIDs are preserved.
         """
         account, only_mailbox = self._account, None
         if self._mailbox:
             only_mailbox = await account.client.find_mailbox(account.name, self._mailbox)
         await resuming.resume(account, only_mailbox.id if only_mailbox else "", again=again)
-        await import_documents(account, scripts, document_file)
         keep_uids = keep_uids or account.state.keeps_uids()
+        if uidl_options is not None:
+            if not keep_uids:
+                raise SettingsError("POP3 UIDLs are imported only with UIDs", "add --keep-uids")
+            account.state.save_uidl_options(uidl_options)
+        await import_documents(account, scripts, document_file)
         mailboxes = MailboxMapper(account, only_mailbox, keep_uids)
         await mailboxes.refresh()
-        reader = _SourceReader(account, self._source, mailboxes, self._bar)
+        uidls = UidlImport(account, keep_uids=keep_uids)
+        reader = _SourceReader(account, self._source, mailboxes, uidls, self._bar)
         await reader.run()
         await mailboxes.finish_uids()
+        await uidls.save()
         await leftovers.remove_missing(
             account, is_complete=reader.is_complete, expunge=expunge, keep_uids=keep_uids
         )
@@ -120,11 +135,12 @@ class _SourceReader:
         account: ImportAccount,
         source: ImportSource,
         mailboxes: MailboxMapper,
+        uidls: UidlImport,
         bar: ProgressBar,
     ) -> None:
         self._state, self._report = account.state, account.report
         self._source, self._mailboxes, self._bar = source, mailboxes, bar
-        self._writer = ImportWriter(account, mailboxes)
+        self._writer, self._uidls = ImportWriter(account, mailboxes), uidls
         self._pending = _PendingWrites()
         self._interrupted = threading.Event()
         self._is_first_run = self._state.is_new()
@@ -186,6 +202,8 @@ class _SourceReader:
                 yield partial(self._mailboxes.open, folder)
             if isinstance(item, SourceFolder):
                 continue
+            if target.id == INBOX_ID:
+                self._uidls.record(item)
             if self._is_full() or item.key in self._pending.keys:
                 yield self._send
             if previous := self._state.get(item.key):

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 from urllib.parse import quote
 
 from mailraft.cluster import private_files
@@ -44,12 +44,26 @@ _DOCUMENT_TABLE = """
         target INTEGER, name TEXT, digest BLOB, PRIMARY KEY (target, name)
     )
 """
+# This table is new in version 0.5.0 as well. It holds the fields of UidlOptions.
+_UIDL_TABLE = """
+    CREATE TABLE IF NOT EXISTS uidl (target INTEGER PRIMARY KEY, format TEXT, reuse_xuidl INTEGER)
+"""
 PAGE_SIZE = 500
 COPIES_MAX = 64  # The most copies of one message that are examined.
 
 
 # The cluster ID, account incarnation and optional mailbox ID.
 ImportDestination = tuple[str, str, str]
+
+
+class UidlOptions(NamedTuple):
+    """The settings `pop3_uidl_format` and `pop3_reuse_xuidl` of the source's server.
+
+    An empty format means that it is the same as that of the gateways.
+    """
+
+    uidl_format: str = ""
+    reuse_xuidl: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,6 +126,7 @@ class ImportState:
             state._db.execute("PRAGMA journal_mode = WAL")
             [head] = state._db.execute("UPDATE head SET run = run + 1 RETURNING *").fetchall()
             state._db.execute(_DOCUMENT_TABLE)
+            state._db.execute(_UIDL_TABLE)
         except sqlite3.OperationalError as error:
             state.close()
             raise SettingsError(
@@ -175,6 +190,16 @@ class ImportState:
     def keeps_uids(self) -> bool:
         query = "SELECT keep_uids FROM target WHERE id = ?"
         return bool(self._db.execute(query, (self._target,)).fetchone()[0])
+
+    def save_uidl_options(self, options: UidlOptions) -> None:
+        """Record how this and all later runs for this destination determine POP3 UIDLs."""
+        self._db.execute("INSERT OR REPLACE INTO uidl VALUES (?, ?, ?)", (self._target, *options))
+
+    def get_uidl_options(self) -> UidlOptions:
+        """Return the options that `save_uidl_options` has recorded, or the defaults."""
+        query = "SELECT format, reuse_xuidl FROM uidl WHERE target = ?"
+        row = self._db.execute(query, (self._target,)).fetchone()
+        return UidlOptions(row[0], bool(row[1])) if row else UidlOptions()
 
     def record_mailbox(self, mailbox_id: str) -> None:
         self._db.execute("INSERT INTO made VALUES (?, ?)", (self._target, mailbox_id))

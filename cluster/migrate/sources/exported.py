@@ -120,6 +120,10 @@ class ExportMetadata:
             received_ms=find_entry.internal_time_ms,
             uid=find_entry.uid,
             original_id=find_entry.message_id and f"{find_entry.account}/{find_entry.message_id}",
+            pop3=message.pop3._replace(
+                uidl=find_entry.pop3_uidl or message.pop3.uidl,
+                order=find_entry.pop3_order or message.pop3.order,
+            ),
         )
 
     def _to_relative_path(self, path: Path) -> str:

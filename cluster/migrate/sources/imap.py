@@ -30,7 +30,12 @@ from mailraft.cluster.migrate.folders import INBOX, decode_name, infer_role
 from mailraft.cluster.migrate.marks import to_keyword
 from mailraft.cluster.migrate.sources import imap_responses
 from mailraft.cluster.migrate.sources.imap_throttling import ThrottleBackoff, is_temporary
-from mailraft.cluster.migrate.sources.source import SkippedItem, SourceFolder, SourceMessage
+from mailraft.cluster.migrate.sources.source import (
+    Pop3Identity,
+    SkippedItem,
+    SourceFolder,
+    SourceMessage,
+)
 from mailraft.wire.limits import UPLOAD_MAX_BYTES
 
 T = TypeVar("T")
@@ -121,6 +126,8 @@ class ImapSource:
         self._uid_validities: dict[bytes, int] = {}
         self._bodies: dict[tuple[bytes, int], Fetched | None] = {}
         self._fetch_next = 1
+        # This returns whether the POP3 UIDLs of the import are derived from GUIDs.
+        self.needs_guids: Callable[[], bool] = lambda: False
 
     def close(self) -> None:
         if self._client:
@@ -191,6 +198,7 @@ class ImapSource:
         known = self._fetch(
             name, uids, ["FLAGS", "INTERNALDATE", "RFC822.SIZE", *self._choose_id_items()]
         )
+        guids = self._fetch_guids(name, uids) if folder.path == (INBOX,) else {}
         sizes = {
             uid: each.get(b"RFC822.SIZE", 0)
             for uid, each in sorted(known.items())
@@ -223,7 +231,27 @@ class ImapSource:
                     received_ms=int(received.timestamp() * 1000) if received else None,
                     uid=uid,
                     original_id=_get_original_id(fetched),
+                    pop3=Pop3Identity(guid=guids.get(uid, "")),
                 )
+
+    def _fetch_guids(self, name: bytes, uids: Sequence[int]) -> dict[int, str]:
+        """Return Dovecot's GUIDs by UID if they are needed.
+
+        No capability announces X-GUID, so another server simply rejects the command.
+        """
+        if not self.needs_guids():
+            return {}
+        command = partial(imap_responses.fetch, uids=uids, items=["X-GUID"])
+        try:
+            fetched = self._run_command(name, command)
+        except IMAPClientError:
+            return {}
+        guids = {uid: each.get(b"X-GUID") or b"" for uid, each in fetched.items()}
+        # The parser converts a GUID that consists of digits to a number.
+        return {
+            uid: each.decode("latin-1") if isinstance(each, bytes) else str(each)
+            for uid, each in guids.items()
+        }
 
     def _choose_id_items(self) -> list[str]:
         """Return the FETCH item, if the server has one, that identifies a message across

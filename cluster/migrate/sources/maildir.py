@@ -20,6 +20,7 @@ from mailraft.cluster.migrate.corpus import escapes_directory
 from mailraft.cluster.migrate.folders import INBOX, decode_name
 from mailraft.cluster.migrate.sources import saved
 from mailraft.cluster.migrate.sources.disk_map import DiskMap
+from mailraft.cluster.migrate.sources.source import Pop3Identity
 
 # In this order, a message that moves from new to cur during the listing is seen twice instead of
 # being missed.
@@ -57,6 +58,7 @@ class MaildirFile:
     deleted: bool
     uid: int
     letters: str
+    pop3: Pop3Identity
 
 
 class Maildir:
@@ -102,7 +104,8 @@ class Maildir:
 
     def _make_sort_entry(self, unique_name: str, relative_path: str) -> tuple[str, str]:
         field, named = _UID_FIELD.search(relative_path), _NAME.match(unique_name)
-        uid = marks.parse_uid(self._uids.get(unique_name) or (field[1] if field else "")) or _NO_UID
+        listed_uid = self._uids.get(unique_name).partition(" ")[0]
+        uid = marks.parse_uid(listed_uid or (field[1] if field else "")) or _NO_UID
         timestamp = f"{named[1]:0>20}{named[2] or '':0>6}" if named else ""
         return f"{uid:010d} {timestamp} {unique_name}", relative_path
 
@@ -211,7 +214,20 @@ class Maildir:
             "T" in letters,
             uid,
             "".join(sorted(unnamed)),
+            _parse_pop3_fields(name, self._uids.get(unique_name).split(" ")[1:]),
         )
+
+
+def _parse_pop3_fields(name: str, fields: list[str]) -> Pop3Identity:
+    """Return the POP3 identity of a file, given the extension fields of its dovecot-uidlist line.
+
+    P is the saved UIDL, O the position in the maildrop and G the GUID. An empty P and a missing G
+    stand for the base file name.
+    """
+    values, base_name = {each[:1]: each[1:] for each in fields}, _INFO.sub("", name)
+    uidl = (values["P"] or base_name) if "P" in values else ""
+    order = marks.parse_uid(values.get("O", ""))
+    return Pop3Identity(uidl, order, base_name, values.get("G") or base_name)
 
 
 def _files_differ(one: Path, other: Path) -> bool:
@@ -294,7 +310,10 @@ def _read_received_ms(path: Path) -> int:
 
 
 def _read_uids(path: Path) -> tuple[int, int, DiskMap]:
-    """Read the UIDVALIDITY, the UIDNEXT and the UIDs by unique file name of a Maildir folder."""
+    """Read the UIDVALIDITY, the UIDNEXT and the UIDs by unique file name of a Maildir folder.
+
+    Dovecot's extension fields follow each UID, separated by spaces.
+    """
     uids = DiskMap()
     for name in ("dovecot-uidlist", "courierimapuiddb"):
         lines = _read_lines(path, name)
@@ -307,8 +326,11 @@ def _read_uids(path: Path) -> tuple[int, int, DiskMap]:
         uid_next = marks.parse_uid(head.get("N", ""))  # Appending lines does not update this value.
         for line in lines:
             uid, _, rest = line.partition(" ")
-            file = rest.partition(":")[2] if version == "3" else rest.rpartition(" ")[2]
-            uids.put(strip_volatile_name(file), uid)
+            # An extension field may contain a colon, but no space.
+            entry, _, file = line.partition(" :")
+            if version != "3":
+                entry, file = uid, rest.rpartition(" ")[2]
+            uids.put(strip_volatile_name(file), entry)
             uid_next = max(uid_next, marks.parse_uid(uid) + 1)
         return marks.parse_uid(head.get("V", "")), uid_next, uids
     return marks.parse_uid(next(_read_lines(path, ".uidvalidity"), "")), 0, uids  # mbsync's file.

@@ -205,6 +205,7 @@ class FileSource:
                 deleted=file.deleted,
                 received_ms=maildir_contents.read_received_ms(file),
                 uid=file.uid,
+                pop3=file.pop3,
             )
             if entry := metadata.find_entry(path):
                 # Other programs record flag changes in the file name and do not update the index.

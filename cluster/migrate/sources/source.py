@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from mailraft.client import MailboxRole
 
@@ -24,6 +24,22 @@ class SourceFolder:
     uid_next: int = 0
     subscribed: bool = True
     highest_modseq: int = 0  # RFC 7162. It is 0 if the source does not report it.
+
+
+class Pop3Identity(NamedTuple):
+    """The values from which the source's server determined the POP3 UIDL of a message.
+
+    `uidl` and `order` are what it has saved. `file_name` and `guid` are the values of %f and %g in
+    Dovecot's `pop3_uidl_format`. A value that the source does not have is empty.
+    """
+
+    uidl: str = ""
+    order: int = 0
+    file_name: str = ""
+    guid: str = ""
+
+
+_UNKNOWN_IDENTITY = Pop3Identity()
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +67,7 @@ class SourceMessage:
     received_ms: int | None = None  # Since the Unix epoch, or None if unknown.
     uid: int = 0  # 0 if the source has no UIDs.
     original_id: str = ""
+    pop3: Pop3Identity = _UNKNOWN_IDENTITY
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,0 +1,56 @@
+"""Preserves the POP3 UIDLs of messages that an import, a rename or a restore has given new UIDs."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from mailraft.client import AsyncClient, MailboxRole
+from mailraft.gateway.pop3.saved_uidls import SavedUidl, save_uidls
+from mailraft.v1 import message_pb2
+
+# A node serves no other client while it reads the messages of one request.
+_IDS_PER_READ = 250
+
+
+def find_inbox_membership(
+    message: message_pb2.Message, inbox_id: str
+) -> message_pb2.Membership | None:
+    """Return the membership of a message in the INBOX, or None if it is not there."""
+    return next((each for each in message.memberships if each.mailbox_id == inbox_id), None)
+
+
+async def assign_uidls(
+    client: AsyncClient,
+    account: str,
+    uidls: Mapping[str, SavedUidl],
+    *,
+    is_same_inbox: bool = False,
+    replace: bool = True,
+) -> None:
+    """Save UIDLs by message ID, for those of the messages that are in the account's INBOX.
+
+    `is_same_inbox` means that the UIDLs come from an earlier state of this very mailbox. Without
+    `replace`, a message keeps a UIDL that is already saved. Raises FeatureNotEnabledError below
+    feature level 4.
+    """
+    if not uidls:
+        return
+    inbox = await client.get_mailbox(account, MailboxRole.INBOX)
+    ids, entries = list(uidls), dict[int, SavedUidl]()
+    for start in range(0, len(ids), _IDS_PER_READ):
+        batch, token = ids[start : start + _IDS_PER_READ], ""
+        while True:
+            page = await client.get_messages(account, batch, page_token=token)
+            for message in page.messages:
+                if membership := find_inbox_membership(message, inbox.id):
+                    entries[membership.uid] = uidls[message.id]
+            if not (token := page.next_page_token):
+                break
+    for uid, entry in list(entries.items()):
+        if entry.uid_validity == inbox.uid_validity and not is_same_inbox:
+            # The UID of another mailbox may denote another message here. Clients would miss one of
+            # two messages with the same UIDL, which is worse than retrieving one twice.
+            entries[uid] = entry._replace(uid=uid)
+        if entries[uid] == SavedUidl(inbox.uid_validity, uid):
+            del entries[uid]
+    await save_uidls(client, account, inbox.uid_validity, entries, replace=replace)
