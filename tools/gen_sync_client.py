@@ -25,6 +25,7 @@ PARTS = (
     "mailboxes",
     "messages",
     "search",
+    "sessions",
 )
 SOURCES = (SOURCE, *(SOURCE.with_name(f"{name}.py") for name in PARTS))
 RUFF = Path(sys.executable).parent / "ruff"

@@ -49,6 +49,8 @@ LEASE_READS = 4
 DOCUMENTS = 4
 # The cluster settings include a default quota for new accounts.
 DEFAULT_QUOTA = 4
+# Accounts can be disabled, logins are recorded and can be revoked, and nodes relay session queries.
+SESSIONS = 4
 # This table maps each feature level to the release that introduced it.
 VERSIONS = MappingProxyType({1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0"})
 
@@ -99,6 +101,12 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.v1.Settings.default_max_messages": DEFAULT_QUOTA,
         "mailraft.v1.LevelPolicy.default_max_bytes": DEFAULT_QUOTA,
         "mailraft.v1.LevelPolicy.default_max_messages": DEFAULT_QUOTA,
+        "mailraft.internal.v1.UpdateAccount.disabled": SESSIONS,
+        "mailraft.internal.v1.AccountRecord.disabled": SESSIONS,
+        "mailraft.internal.v1.SetPassword.track_revocation": SESSIONS,
+        "mailraft.internal.v1.PasswordRecord.modseq": SESSIONS,
+        "mailraft.internal.v1.Command.record_login": SESSIONS,
+        "mailraft.internal.v1.LastLoginRecord": SESSIONS,
     }
 )
 # This table lists the additions that need no feature level, each with the reason.

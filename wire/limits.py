@@ -70,3 +70,5 @@ REQUESTS_PER_SHARD_MAX = 50_000_000
 
 DEADLINE_DEFAULT_MS = 10_000
 DEADLINE_MAX_MS = 60_000
+# A login is not recorded if the account's recorded login is more recent than this.
+LAST_LOGIN_RESOLUTION_MS = 3_600_000

@@ -13,6 +13,7 @@ from mailraft.client.aio.logins import LoginCalls
 from mailraft.client.aio.mailboxes import MailboxCalls
 from mailraft.client.aio.messages import MessageCalls
 from mailraft.client.aio.search import SearchCalls
+from mailraft.client.aio.sessions import SessionCalls
 from mailraft.client.incarnations import IncarnationGuard
 from mailraft.client.options import ReadLevel, WriteLevel, validate_keywords
 from mailraft.client.session import Session
@@ -23,7 +24,14 @@ from mailraft.wire import tokens
 
 @validate_keywords
 class AsyncClient(
-    AccountCalls, ChangeCalls, DocumentCalls, LoginCalls, MailboxCalls, MessageCalls, SearchCalls
+    AccountCalls,
+    ChangeCalls,
+    DocumentCalls,
+    LoginCalls,
+    MailboxCalls,
+    MessageCalls,
+    SearchCalls,
+    SessionCalls,
 ):
     """A client for the accounts, mailboxes and messages of a mailraft cluster.
 

@@ -9,12 +9,13 @@ from mailraft.client import calls
 from mailraft.client.aio.base import ClientBase
 from mailraft.client.options import Consistency, ReadArgs, WriteArgs
 from mailraft.v1 import cluster_pb2, common_pb2, login_pb2
+from mailraft.wire import feature_levels
 
 
 def _default_to_linearizable(args: ReadArgs) -> ReadArgs:
     """Return the read options with LINEARIZABLE consistency, unless the caller chose other options.
 
-    A password change does not advance the account state, so a session read could miss the caller's
+    A new password does not advance the account state, so a session read could miss the caller's
     own change.
     """
     if args.keys() - {"deadline_s"}:
@@ -88,6 +89,50 @@ class LoginCalls(ClientBase):
             request.read_options.incarnation = guard.incarnation
         response: login_pb2.CheckPasswordResponse = await self._read_by_name(request, deadline_s)
         return response
+
+    async def disable_account(self, account_id: str, **args: Unpack[WriteArgs]) -> None:
+        """Reject all further logins of an account, and make the gateways end its connections.
+
+        The account keeps its passwords and still receives mail. Raises AccountNotFoundError, or
+        FeatureNotEnabledError below feature level 4.
+        """
+        await self._require_feature_level(feature_levels.SESSIONS, args)
+        request = login_pb2.DisableAccountRequest(account_id=account_id)
+        response: login_pb2.DisableAccountResponse = await self._write(request, args)
+        calls.require_level_met(response.served, None)
+
+    async def enable_account(self, account_id: str, **args: Unpack[WriteArgs]) -> None:
+        """Allow a disabled account to log in again. Raises the errors of disable_account."""
+        await self._require_feature_level(feature_levels.SESSIONS, args)
+        request = login_pb2.EnableAccountRequest(account_id=account_id)
+        response: login_pb2.EnableAccountResponse = await self._write(request, args)
+        calls.require_level_met(response.served, None)
+
+    async def get_login_state(
+        self, account_id: str, **args: Unpack[ReadArgs]
+    ) -> login_pb2.GetLoginStateResponse:
+        """Return whether an account is disabled, and the MODSEQ at which each password was set."""
+        request = login_pb2.GetLoginStateRequest(account_id=account_id)
+        response: login_pb2.GetLoginStateResponse = await self._read(
+            request, _default_to_linearizable(args)
+        )
+        return response
+
+    async def record_login(
+        self, account_id: str, time_ms: int = 0, **args: Unpack[WriteArgs]
+    ) -> None:
+        """Raise the time of an account's last login to `time_ms`, or to now.
+
+        check_password does this by itself. Raises the errors of disable_account.
+        """
+        await self._require_feature_level(feature_levels.SESSIONS, args)
+        request = login_pb2.RecordLoginRequest(
+            account_id=account_id,
+            request_id=calls.get_request_id(args),
+            write_options=self._build_write_options(args, account_id),
+            time_ms=time_ms,
+        )
+        await self._send(request, self._get_deadline_s(args))
 
     async def set_alias(self, name: str, targets: Sequence[str], **args: Unpack[WriteArgs]) -> None:
         """Create or replace an alias.

@@ -20,13 +20,21 @@ from mailraft.client.sync.logins import LoginCalls
 from mailraft.client.sync.mailboxes import MailboxCalls
 from mailraft.client.sync.messages import MessageCalls
 from mailraft.client.sync.search import SearchCalls
+from mailraft.client.sync.sessions import SessionCalls
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import tokens
 
 
 @validate_keywords
 class Client(
-    AccountCalls, ChangeCalls, DocumentCalls, LoginCalls, MailboxCalls, MessageCalls, SearchCalls
+    AccountCalls,
+    ChangeCalls,
+    DocumentCalls,
+    LoginCalls,
+    MailboxCalls,
+    MessageCalls,
+    SearchCalls,
+    SessionCalls,
 ):
     """A client for the accounts, mailboxes and messages of a mailraft cluster.
 

@@ -125,6 +125,7 @@ _ACCOUNT, _MAILBOX, _NAME, _ROLE, _MESSAGE, _UID, _CHANGE, _ACCESS, _RECEIVED, _
 ) = range(11, 19)
 _UPLOAD, _PASSWORD = 19, 20
 _DOCUMENT_SUMMARY, _DOCUMENT, _DOCUMENT_EXPIRY, _DOCUMENT_CONTENT = range(21, 25)
+_LAST_LOGIN = 25
 _TOMBSTONE = 255  # Sorts after every other row of its account.
 _TIME_BIAS = 1 << 63  # Makes times before 1970 sort first.
 # These formats encode a row family followed by the fields of its keys.
@@ -334,6 +335,11 @@ def upload(prefix: bytes, request_id: bytes = b"") -> bytes:
 
 def password(prefix: bytes, name: bytes = b"") -> bytes:
     return prefix + bytes((_PASSWORD,)) + name
+
+
+def last_login(prefix: bytes) -> bytes:
+    """Return the key of the time of an account's last login."""
+    return prefix + bytes((_LAST_LOGIN,))
 
 
 def document_summary(prefix: bytes) -> bytes:

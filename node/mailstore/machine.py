@@ -221,5 +221,6 @@ _IDEMPOTENT_COMMANDS: dict[str, _CommandHandler] = {
     "drop_upload": uploads.drop,
     "collect_bodies": blobs.collect,
     "derive_again": derivation.replace,
+    "record_login": logins.record_login,
 }
 _ACTIONS = {*_ACCOUNT_COMMANDS, *_IDEMPOTENT_COMMANDS, "deliver", "read_barrier"}

@@ -71,6 +71,7 @@ def to_account(account_id: str, record: record_pb2.AccountRecord) -> account_pb2
         mailboxes=record.mailbox_count,
         undelete_window_ms=record.undelete_window_ms,
         incarnation=tokens.encode_incarnation(record.restore_epoch, record.creation_index),
+        disabled=record.disabled,
     )
     if record.quota_bytes or record.quota_messages:
         account.quota.max_bytes = record.quota_bytes

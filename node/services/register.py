@@ -10,7 +10,7 @@ from grpc_health.v1 import health
 from grpc_reflection.v1alpha import reflection
 
 from mailraft.node.search_index.manager import SearchIndex
-from mailraft.node.services.accounts import logins, mailboxes
+from mailraft.node.services.accounts import login_state, logins, mailboxes
 from mailraft.node.services.accounts.accounts import AccountHandler
 from mailraft.node.services.base import BoundService, NodeBackend, bind_service, create_grpc_handler
 from mailraft.node.services.batch import BatchHandler
@@ -21,6 +21,7 @@ from mailraft.node.services.reading.pages import PageCache
 from mailraft.node.services.reading.search import SearchHandler
 from mailraft.node.services.reading.structure import StructureService
 from mailraft.node.services.reading.threads import ThreadHandler
+from mailraft.node.services.session_relay import SessionRelay
 from mailraft.node.services.time_slicing import ReadScheduler
 from mailraft.node.services.watching import changes
 from mailraft.node.services.watching.watch import WatchHandler
@@ -68,7 +69,8 @@ def create_services(
         ),
         bind_service("BlobService", blobs, StructureService(), UploadHandler()),
         bind_service("DocumentService", document_reads, document_writes),
-        bind_service("LoginService", logins, logins.PasswordCheckHandler()),
+        bind_service("LoginService", logins, login_state, logins.PasswordCheckHandler()),
+        bind_service("SessionService", SessionRelay(node, stopping)),
     ]
     return [
         *services,

@@ -76,7 +76,7 @@ def create_account(
 def update_account(
     context: CommandContext, command: command_pb2.UpdateAccount
 ) -> command_pb2.Reply:
-    """Update the quotas, the undelete window and the attributes of an account.
+    """Update the quotas, the undelete window, the attributes and the disabled flag of an account.
 
     A quota below the current usage removes nothing; it only causes additions to be rejected.
     """
@@ -90,6 +90,8 @@ def update_account(
         record.quota_messages = command.quota_messages
     if command.HasField("undelete_window_ms"):
         record.undelete_window_ms = command.undelete_window_ms
+    if command.HasField("disabled"):
+        record.disabled = command.disabled
     if command.set_attributes:
         attributes = rules.normalize_attributes(command.attributes)
         del record.attributes[:]

@@ -1,4 +1,4 @@
-"""The SetPassword and SetAlias commands.
+"""The SetPassword, RecordLogin and SetAlias commands.
 
 An alias is stored in the shard that would hold an account with the same id, so a name can never be
 both an account and an alias. The targets of an alias are not validated here: a target may be an
@@ -12,7 +12,11 @@ from itertools import islice
 from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
-from mailraft.node.mailstore.accounts.account_change import account_key_prefix, open_account
+from mailraft.node.mailstore.accounts.account_change import (
+    account_key_prefix,
+    account_not_found_error,
+    open_account,
+)
 from mailraft.node.mailstore.errors import MailstoreError, bad_field_error, limit_reached_error
 from mailraft.node.mailstore.transaction import CommandContext
 from mailraft.v1 import error_pb2
@@ -20,7 +24,10 @@ from mailraft.wire.slots import compute_slot
 
 
 def set_password(context: CommandContext, command: command_pb2.SetPassword) -> command_pb2.Reply:
-    """Set, rehash or delete a password of an account. The account's MODSEQ does not change."""
+    """Set, rehash or delete a password of an account.
+
+    The account's MODSEQ changes only if `track_revocation` is set and a password stops working.
+    """
     account, txn = open_account(context, command), context.txn
     name = command.name.encode()
     if len(name) > rules.PASSWORD_NAME_MAX_BYTES:
@@ -30,12 +37,15 @@ def set_password(context: CommandContext, command: command_pb2.SetPassword) -> c
     key = keys.password(account.prefix, name)
     stored = txn.get(key)
     exists = stored is not None
+    previous = record_pb2.PasswordRecord.FromString(stored or b"")
+    is_revoked = exists and not command.if_hash and previous.hash != command.hash
+    if is_revoked and command.track_revocation:
+        account.record_updated(record_pb2.OBJECT_KIND_ACCOUNT, 0)
     if command.if_hash:
         # A rehash must not undo a change or a deletion that was committed since the login.
-        record = record_pb2.PasswordRecord.FromString(stored or b"")
-        if record.hash == command.if_hash:
-            record.hash = command.hash
-            txn.put(key, record)
+        if previous.hash == command.if_hash:
+            previous.hash = command.hash
+            txn.put(key, previous)
     elif not command.hash:
         if not exists:
             raise MailstoreError(
@@ -54,8 +64,24 @@ def set_password(context: CommandContext, command: command_pb2.SetPassword) -> c
         record = record_pb2.PasswordRecord(
             format=rules.FORMAT, hash=command.hash, created_ms=context.now_ms
         )
+        if previous.hash == command.hash:
+            record.modseq = previous.modseq
+        elif command.track_revocation:
+            record.modseq = account.modseq if is_revoked else account.record.modseq
         txn.put(key, record)
     return _make_reply(account.close())
+
+
+def record_login(context: CommandContext, command: command_pb2.Command) -> command_pb2.Reply:
+    """Raise the time of an account's last login, without changing any other row."""
+    login = command.record_login
+    txn, prefix = context.txn, account_key_prefix(login.account_id)
+    if txn.get(keys.account_record(prefix)) is None:
+        raise account_not_found_error()
+    key, time_ms = keys.last_login(prefix), min(login.time_ms or context.now_ms, context.now_ms)
+    if time_ms > record_pb2.LastLoginRecord.FromString(txn.get(key) or b"").time_ms:
+        txn.put(key, record_pb2.LastLoginRecord(format=rules.FORMAT, time_ms=time_ms))
+    return _make_reply()
 
 
 def set_alias(context: CommandContext, command: command_pb2.SetAlias) -> command_pb2.Reply:

@@ -1,4 +1,4 @@
-"""Queries of the stored passwords and aliases."""
+"""Queries of the stored passwords, last logins and aliases."""
 
 from __future__ import annotations
 
@@ -26,6 +26,12 @@ def list_passwords(view: View, account_id: str) -> list[tuple[str, record_pb2.Pa
         (key[len(start) :].decode(), record_pb2.PasswordRecord.FromString(value))
         for key, value in view.scan(start, keys.prefix_end(start))
     ]
+
+
+def get_last_login_ms(view: View, account_id: str) -> int:
+    """Return the time of an account's last recorded login, or 0 if there is none."""
+    stored = view.get(keys.last_login(account_key_prefix(account_id)))
+    return record_pb2.LastLoginRecord.FromString(stored).time_ms if stored else 0
 
 
 def has_alias(view: View, name: str) -> bool:

@@ -93,6 +93,9 @@ class AccountHandler:
         deleted_ms = queries.deletion_time_ms(snapshot.replica.view, request.account_id)
         account = convert.to_account(request.account_id, record)
         account.predecessor_deleted_time_ms = deleted_ms
+        account.last_login_time_ms = logins.get_last_login_ms(
+            snapshot.replica.view, request.account_id
+        )
         documents.add_summary(account, snapshot.replica.view, record)
         return pb.GetAccountResponse(
             state=convert.to_state_token(record), served=snapshot.served, account=account
@@ -202,6 +205,7 @@ class _AccountPage:
                     continue
             account = convert.to_account(account_id, record)
             account.predecessor_deleted_time_ms = queries.deletion_time_ms(replica.view, account_id)
+            account.last_login_time_ms = logins.get_last_login_ms(replica.view, account_id)
             if not self._budget.take(account.ByteSize()):
                 return self._set_next_page_token(replica, after)
             self._remaining -= 1

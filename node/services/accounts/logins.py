@@ -16,6 +16,7 @@ from mailraft.node.mailstore.accounts import incarnations
 from mailraft.node.mailstore.queries import logins, queries
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services import convert, read_levels, validate
+from mailraft.node.services.accounts.login_state import LastLoginWriter
 from mailraft.node.services.base import HandlerCall, ResponseBudget
 from mailraft.node.services.writing import mutations
 from mailraft.v1 import common_pb2
@@ -52,7 +53,7 @@ async def SetPassword(request: pb.SetPasswordRequest, call: HandlerCall) -> pb.S
     action = command_pb2.SetPassword(
         account_id=request.account_id, name=request.name, hash=request.hash
     )
-    result = await mutations.commit_action(request, call, "set_password", action)
+    result = await _commit_password(request, call, action)
     return pb.SetPasswordResponse(state=result.state, served=result.served)
 
 
@@ -61,8 +62,19 @@ async def DeletePassword(
 ) -> pb.DeletePasswordResponse:
     mutations.validate_request(request)
     action = command_pb2.SetPassword(account_id=request.account_id, name=request.name)
-    result = await mutations.commit_action(request, call, "set_password", action)
+    result = await _commit_password(request, call, action)
     return pb.DeletePasswordResponse(state=result.state, served=result.served)
+
+
+async def _commit_password(
+    request: mutations.WriteRequest, call: HandlerCall, action: command_pb2.SetPassword
+) -> mutations.WriteResult:
+    # The feature level is not part of the fingerprint, because it may change before a retry.
+    fingerprint = mutations.fingerprint_action("set_password", action)
+    action.track_revocation = call.node.cluster.feature_level >= feature_levels.SESSIONS
+    return await mutations.commit_action(
+        request, call, "set_password", action, request_fingerprint=fingerprint
+    )
 
 
 async def ListPasswords(
@@ -100,6 +112,7 @@ class PasswordCheckHandler:
         # accounts exist.
         self._dummy_hash = passwords.hash_password(secrets.token_urlsafe())
         self._success_cache = _LoginSuccessCache()
+        self._last_logins = LastLoginWriter()
 
     async def CheckPassword(
         self, request: pb.CheckPasswordRequest, call: HandlerCall
@@ -114,8 +127,13 @@ class PasswordCheckHandler:
             await self._compute(passwords.matches, self._dummy_hash, request.password)
             raise errors.LoginFailedError
         # The state is read before the next await, so it belongs to the same account as the hashes.
-        state = convert.to_state_token(queries.get_account(view, request.account_id))
+        account = queries.get_account(view, request.account_id)
+        state = convert.to_state_token(account)
+        last_login_ms = logins.get_last_login_ms(view, request.account_id)
         name = await self._verify(hashes, request.password, call)
+        if account.disabled:
+            raise errors.LoginFailedError("the account is disabled", metadata={"disabled": "true"})
+        self._last_logins.record(request.account_id, account, last_login_ms, call.node)
         # The login has succeeded regardless, and the next login retries a failed rehash.
         with suppress(errors.MailraftError):
             await self._rehash(request, name, hashes[name], call)

@@ -26,7 +26,7 @@ from mailraft.v1 import common_pb2 as mailraft_dot_v1_dot_common__pb2
 from mailraft.v1 import options_pb2 as mailraft_dot_v1_dot_options__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17mailraft/v1/login.proto\x12\x0bmailraft.v1\x1a\x18mailraft/v1/common.proto\x1a\x19mailraft/v1/options.proto\"1\n\x08Password\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x17\n\x0f\x63reated_time_ms\x18\x02 \x01(\x03\"?\n\x05\x41lias\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07targets\x18\x02 \x03(\t\x12\x17\n\x0f\x63reated_time_ms\x18\x03 \x01(\x03\"\x8a\x01\n\x12SetPasswordRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\x12\x0c\n\x04name\x18\x04 \x01(\t\x12\x0c\n\x04hash\x18\x05 \x01(\t\"I\n\x13SetPasswordResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\"\x7f\n\x15\x44\x65letePasswordRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\x12\x0c\n\x04name\x18\x04 \x01(\t\"L\n\x16\x44\x65letePasswordResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\"Z\n\x14ListPasswordsRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\"u\n\x15ListPasswordsResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12(\n\tpasswords\x18\x03 \x03(\x0b\x32\x15.mailraft.v1.Password\"\\\n\x16\x45xportPasswordsRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\"\xbe\x01\n\x17\x45xportPasswordsResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12@\n\x06hashes\x18\x03 \x03(\x0b\x32\x30.mailraft.v1.ExportPasswordsResponse.HashesEntry\x1a-\n\x0bHashesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"l\n\x14\x43heckPasswordRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x10\n\x08password\x18\x03 \x01(\t\"Y\n\x15\x43heckPasswordResponse\x12#\n\x06served\x18\x01 \x01(\x0b\x32\x13.mailraft.v1.Served\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\r\n\x05state\x18\x03 \x01(\t\"|\n\x0fSetAliasRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\x12\x0f\n\x07targets\x18\x04 \x03(\t\"7\n\x10SetAliasResponse\x12#\n\x06served\x18\x01 \x01(\x0b\x32\x13.mailraft.v1.Served\"n\n\x12\x44\x65leteAliasRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\":\n\x13\x44\x65leteAliasResponse\x12#\n\x06served\x18\x01 \x01(\x0b\x32\x13.mailraft.v1.Served\"U\n\x0fGetAliasRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\"Z\n\x10GetAliasResponse\x12#\n\x06served\x18\x01 \x01(\x0b\x32\x13.mailraft.v1.Served\x12!\n\x05\x61lias\x18\x02 \x01(\x0b\x32\x12.mailraft.v1.Alias\"z\n\x12ListAliasesRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x11\n\tpage_size\x18\x03 \x01(\r\x12\x12\n\npage_token\x18\x04 \x01(\t\"x\n\x13ListAliasesResponse\x12#\n\x07\x61liases\x18\x01 \x03(\x0b\x32\x12.mailraft.v1.Alias\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12\x17\n\x0fnext_page_token\x18\x03 \x01(\t2\x88\x07\n\x0cLoginService\x12`\n\x0bSetPassword\x12\x1f.mailraft.v1.SetPasswordRequest\x1a .mailraft.v1.SetPasswordResponse\"\x0e\xaa\xaa\xd2\x1b\t\x08\x02\x12\x03\x02\x03\x05\x18\x02\x12i\n\x0e\x44\x65letePassword\x12\".mailraft.v1.DeletePasswordRequest\x1a#.mailraft.v1.DeletePasswordResponse\"\x0e\xaa\xaa\xd2\x1b\t\x08\x02\x12\x03\x02\x03\x05\x18\x02\x12\x64\n\rListPasswords\x12!.mailraft.v1.ListPasswordsRequest\x1a\".mailraft.v1.ListPasswordsResponse\"\x0c\xaa\xaa\xd2\x1b\x07\x08\x01\x12\x03\x02\x03\x05\x12h\n\x0f\x45xportPasswords\x12#.mailraft.v1.ExportPasswordsRequest\x1a$.mailraft.v1.ExportPasswordsResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x01\x12\x01\x05\x12g\n\rCheckPassword\x12!.mailraft.v1.CheckPasswordRequest\x1a\".mailraft.v1.CheckPasswordResponse\"\x0f\xaa\xaa\xd2\x1b\n\x08\x01\x12\x04\x02\x03\x04\x05 \x01\x12W\n\x08SetAlias\x12\x1c.mailraft.v1.SetAliasRequest\x1a\x1d.mailraft.v1.SetAliasResponse\"\x0e\xaa\xaa\xd2\x1b\t\x08\x02\x12\x03\x02\x03\x05\x18\x02\x12`\n\x0b\x44\x65leteAlias\x12\x1f.mailraft.v1.DeleteAliasRequest\x1a .mailraft.v1.DeleteAliasResponse\"\x0e\xaa\xaa\xd2\x1b\t\x08\x02\x12\x03\x02\x03\x05\x18\x02\x12V\n\x08GetAlias\x12\x1c.mailraft.v1.GetAliasRequest\x1a\x1d.mailraft.v1.GetAliasResponse\"\r\xaa\xaa\xd2\x1b\x08\x08\x01\x12\x04\x02\x03\x04\x05\x12_\n\x0bListAliases\x12\x1f.mailraft.v1.ListAliasesRequest\x1a .mailraft.v1.ListAliasesResponse\"\r\xaa\xaa\xd2\x1b\x08\x08\x05\x12\x04\x02\x03\x04\x05\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17mailraft/v1/login.proto\x12\x0bmailraft.v1\x1a\x18mailraft/v1/common.proto\x1a\x19mailraft/v1/options.proto\"1\n\x08Password\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x17\n\x0f\x63reated_time_ms\x18\x02 \x01(\x03\"?\n\x05\x41lias\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07targets\x18\x02 \x03(\t\x12\x17\n\x0f\x63reated_time_ms\x18\x03 \x01(\x03\"\x8a\x01\n\x12SetPasswordRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\x12\x0c\n\x04name\x18\x04 \x01(\t\x12\x0c\n\x04hash\x18\x05 \x01(\t\"I\n\x13SetPasswordResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\"\x7f\n\x15\x44\x65letePasswordRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\x12\x0c\n\x04name\x18\x04 \x01(\t\"L\n\x16\x44\x65letePasswordResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\"Z\n\x14ListPasswordsRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\"u\n\x15ListPasswordsResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12(\n\tpasswords\x18\x03 \x03(\x0b\x32\x15.mailraft.v1.Password\"\\\n\x16\x45xportPasswordsRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\"\xbe\x01\n\x17\x45xportPasswordsResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12@\n\x06hashes\x18\x03 \x03(\x0b\x32\x30.mailraft.v1.ExportPasswordsResponse.HashesEntry\x1a-\n\x0bHashesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"l\n\x14\x43heckPasswordRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x10\n\x08password\x18\x03 \x01(\t\"Y\n\x15\x43heckPasswordResponse\x12#\n\x06served\x18\x01 \x01(\x0b\x32\x13.mailraft.v1.Served\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\r\n\x05state\x18\x03 \x01(\t\"q\n\x15\x44isableAccountRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\"L\n\x16\x44isableAccountResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\"p\n\x14\x45nableAccountRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\"K\n\x15\x45nableAccountResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\"Z\n\x14GetLoginStateRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\"\xe8\x01\n\x15GetLoginStateResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12\x10\n\x08\x64isabled\x18\x03 \x01(\x08\x12Q\n\x10password_modseqs\x18\x04 \x03(\x0b\x32\x37.mailraft.v1.GetLoginStateResponse.PasswordModseqsEntry\x1a\x36\n\x14PasswordModseqsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"\x7f\n\x12RecordLoginRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\x12\x0f\n\x07time_ms\x18\x04 \x01(\x03\"\x15\n\x13RecordLoginResponse\"|\n\x0fSetAliasRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\x12\x0f\n\x07targets\x18\x04 \x03(\t\"7\n\x10SetAliasResponse\x12#\n\x06served\x18\x01 \x01(\x0b\x32\x13.mailraft.v1.Served\"n\n\x12\x44\x65leteAliasRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\":\n\x13\x44\x65leteAliasResponse\x12#\n\x06served\x18\x01 \x01(\x0b\x32\x13.mailraft.v1.Served\"U\n\x0fGetAliasRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\"Z\n\x10GetAliasResponse\x12#\n\x06served\x18\x01 \x01(\x0b\x32\x13.mailraft.v1.Served\x12!\n\x05\x61lias\x18\x02 \x01(\x0b\x32\x12.mailraft.v1.Alias\"z\n\x12ListAliasesRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x11\n\tpage_size\x18\x03 \x01(\r\x12\x12\n\npage_token\x18\x04 \x01(\t\"x\n\x13ListAliasesResponse\x12#\n\x07\x61liases\x18\x01 \x03(\x0b\x32\x12.mailraft.v1.Alias\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12\x17\n\x0fnext_page_token\x18\x03 \x01(\t2\xa3\n\n\x0cLoginService\x12`\n\x0bSetPassword\x12\x1f.mailraft.v1.SetPasswordRequest\x1a .mailraft.v1.SetPasswordResponse\"\x0e\xaa\xaa\xd2\x1b\t\x08\x02\x12\x03\x02\x03\x05\x18\x02\x12i\n\x0e\x44\x65letePassword\x12\".mailraft.v1.DeletePasswordRequest\x1a#.mailraft.v1.DeletePasswordResponse\"\x0e\xaa\xaa\xd2\x1b\t\x08\x02\x12\x03\x02\x03\x05\x18\x02\x12\x64\n\rListPasswords\x12!.mailraft.v1.ListPasswordsRequest\x1a\".mailraft.v1.ListPasswordsResponse\"\x0c\xaa\xaa\xd2\x1b\x07\x08\x01\x12\x03\x02\x03\x05\x12h\n\x0f\x45xportPasswords\x12#.mailraft.v1.ExportPasswordsRequest\x1a$.mailraft.v1.ExportPasswordsResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x01\x12\x01\x05\x12g\n\rCheckPassword\x12!.mailraft.v1.CheckPasswordRequest\x1a\".mailraft.v1.CheckPasswordResponse\"\x0f\xaa\xaa\xd2\x1b\n\x08\x01\x12\x04\x02\x03\x04\x05 \x01\x12i\n\x0e\x44isableAccount\x12\".mailraft.v1.DisableAccountRequest\x1a#.mailraft.v1.DisableAccountResponse\"\x0e\xaa\xaa\xd2\x1b\t\x08\x02\x12\x03\x02\x03\x05\x18\x02\x12\x66\n\rEnableAccount\x12!.mailraft.v1.EnableAccountRequest\x1a\".mailraft.v1.EnableAccountResponse\"\x0e\xaa\xaa\xd2\x1b\t\x08\x02\x12\x03\x02\x03\x05\x18\x02\x12\x65\n\rGetLoginState\x12!.mailraft.v1.GetLoginStateRequest\x1a\".mailraft.v1.GetLoginStateResponse\"\r\xaa\xaa\xd2\x1b\x08\x08\x01\x12\x04\x02\x03\x04\x05\x12_\n\x0bRecordLogin\x12\x1f.mailraft.v1.RecordLoginRequest\x1a .mailraft.v1.RecordLoginResponse\"\r\xaa\xaa\xd2\x1b\x08\x08\x02\x12\x04\x02\x03\x04\x05\x12W\n\x08SetAlias\x12\x1c.mailraft.v1.SetAliasRequest\x1a\x1d.mailraft.v1.SetAliasResponse\"\x0e\xaa\xaa\xd2\x1b\t\x08\x02\x12\x03\x02\x03\x05\x18\x02\x12`\n\x0b\x44\x65leteAlias\x12\x1f.mailraft.v1.DeleteAliasRequest\x1a .mailraft.v1.DeleteAliasResponse\"\x0e\xaa\xaa\xd2\x1b\t\x08\x02\x12\x03\x02\x03\x05\x18\x02\x12V\n\x08GetAlias\x12\x1c.mailraft.v1.GetAliasRequest\x1a\x1d.mailraft.v1.GetAliasResponse\"\r\xaa\xaa\xd2\x1b\x08\x08\x01\x12\x04\x02\x03\x04\x05\x12_\n\x0bListAliases\x12\x1f.mailraft.v1.ListAliasesRequest\x1a .mailraft.v1.ListAliasesResponse\"\r\xaa\xaa\xd2\x1b\x08\x08\x05\x12\x04\x02\x03\x04\x05\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -35,6 +35,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_EXPORTPASSWORDSRESPONSE_HASHESENTRY']._loaded_options = None
   _globals['_EXPORTPASSWORDSRESPONSE_HASHESENTRY']._serialized_options = b'8\001'
+  _globals['_GETLOGINSTATERESPONSE_PASSWORDMODSEQSENTRY']._loaded_options = None
+  _globals['_GETLOGINSTATERESPONSE_PASSWORDMODSEQSENTRY']._serialized_options = b'8\001'
   _globals['_LOGINSERVICE'].methods_by_name['SetPassword']._loaded_options = None
   _globals['_LOGINSERVICE'].methods_by_name['SetPassword']._serialized_options = b'\252\252\322\033\t\010\002\022\003\002\003\005\030\002'
   _globals['_LOGINSERVICE'].methods_by_name['DeletePassword']._loaded_options = None
@@ -45,6 +47,14 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_LOGINSERVICE'].methods_by_name['ExportPasswords']._serialized_options = b'\252\252\322\033\005\010\001\022\001\005'
   _globals['_LOGINSERVICE'].methods_by_name['CheckPassword']._loaded_options = None
   _globals['_LOGINSERVICE'].methods_by_name['CheckPassword']._serialized_options = b'\252\252\322\033\n\010\001\022\004\002\003\004\005 \001'
+  _globals['_LOGINSERVICE'].methods_by_name['DisableAccount']._loaded_options = None
+  _globals['_LOGINSERVICE'].methods_by_name['DisableAccount']._serialized_options = b'\252\252\322\033\t\010\002\022\003\002\003\005\030\002'
+  _globals['_LOGINSERVICE'].methods_by_name['EnableAccount']._loaded_options = None
+  _globals['_LOGINSERVICE'].methods_by_name['EnableAccount']._serialized_options = b'\252\252\322\033\t\010\002\022\003\002\003\005\030\002'
+  _globals['_LOGINSERVICE'].methods_by_name['GetLoginState']._loaded_options = None
+  _globals['_LOGINSERVICE'].methods_by_name['GetLoginState']._serialized_options = b'\252\252\322\033\010\010\001\022\004\002\003\004\005'
+  _globals['_LOGINSERVICE'].methods_by_name['RecordLogin']._loaded_options = None
+  _globals['_LOGINSERVICE'].methods_by_name['RecordLogin']._serialized_options = b'\252\252\322\033\010\010\002\022\004\002\003\004\005'
   _globals['_LOGINSERVICE'].methods_by_name['SetAlias']._loaded_options = None
   _globals['_LOGINSERVICE'].methods_by_name['SetAlias']._serialized_options = b'\252\252\322\033\t\010\002\022\003\002\003\005\030\002'
   _globals['_LOGINSERVICE'].methods_by_name['DeleteAlias']._loaded_options = None
@@ -79,22 +89,40 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CHECKPASSWORDREQUEST']._serialized_end=1238
   _globals['_CHECKPASSWORDRESPONSE']._serialized_start=1240
   _globals['_CHECKPASSWORDRESPONSE']._serialized_end=1329
-  _globals['_SETALIASREQUEST']._serialized_start=1331
-  _globals['_SETALIASREQUEST']._serialized_end=1455
-  _globals['_SETALIASRESPONSE']._serialized_start=1457
-  _globals['_SETALIASRESPONSE']._serialized_end=1512
-  _globals['_DELETEALIASREQUEST']._serialized_start=1514
-  _globals['_DELETEALIASREQUEST']._serialized_end=1624
-  _globals['_DELETEALIASRESPONSE']._serialized_start=1626
-  _globals['_DELETEALIASRESPONSE']._serialized_end=1684
-  _globals['_GETALIASREQUEST']._serialized_start=1686
-  _globals['_GETALIASREQUEST']._serialized_end=1771
-  _globals['_GETALIASRESPONSE']._serialized_start=1773
-  _globals['_GETALIASRESPONSE']._serialized_end=1863
-  _globals['_LISTALIASESREQUEST']._serialized_start=1865
-  _globals['_LISTALIASESREQUEST']._serialized_end=1987
-  _globals['_LISTALIASESRESPONSE']._serialized_start=1989
-  _globals['_LISTALIASESRESPONSE']._serialized_end=2109
-  _globals['_LOGINSERVICE']._serialized_start=2112
-  _globals['_LOGINSERVICE']._serialized_end=3016
+  _globals['_DISABLEACCOUNTREQUEST']._serialized_start=1331
+  _globals['_DISABLEACCOUNTREQUEST']._serialized_end=1444
+  _globals['_DISABLEACCOUNTRESPONSE']._serialized_start=1446
+  _globals['_DISABLEACCOUNTRESPONSE']._serialized_end=1522
+  _globals['_ENABLEACCOUNTREQUEST']._serialized_start=1524
+  _globals['_ENABLEACCOUNTREQUEST']._serialized_end=1636
+  _globals['_ENABLEACCOUNTRESPONSE']._serialized_start=1638
+  _globals['_ENABLEACCOUNTRESPONSE']._serialized_end=1713
+  _globals['_GETLOGINSTATEREQUEST']._serialized_start=1715
+  _globals['_GETLOGINSTATEREQUEST']._serialized_end=1805
+  _globals['_GETLOGINSTATERESPONSE']._serialized_start=1808
+  _globals['_GETLOGINSTATERESPONSE']._serialized_end=2040
+  _globals['_GETLOGINSTATERESPONSE_PASSWORDMODSEQSENTRY']._serialized_start=1986
+  _globals['_GETLOGINSTATERESPONSE_PASSWORDMODSEQSENTRY']._serialized_end=2040
+  _globals['_RECORDLOGINREQUEST']._serialized_start=2042
+  _globals['_RECORDLOGINREQUEST']._serialized_end=2169
+  _globals['_RECORDLOGINRESPONSE']._serialized_start=2171
+  _globals['_RECORDLOGINRESPONSE']._serialized_end=2192
+  _globals['_SETALIASREQUEST']._serialized_start=2194
+  _globals['_SETALIASREQUEST']._serialized_end=2318
+  _globals['_SETALIASRESPONSE']._serialized_start=2320
+  _globals['_SETALIASRESPONSE']._serialized_end=2375
+  _globals['_DELETEALIASREQUEST']._serialized_start=2377
+  _globals['_DELETEALIASREQUEST']._serialized_end=2487
+  _globals['_DELETEALIASRESPONSE']._serialized_start=2489
+  _globals['_DELETEALIASRESPONSE']._serialized_end=2547
+  _globals['_GETALIASREQUEST']._serialized_start=2549
+  _globals['_GETALIASREQUEST']._serialized_end=2634
+  _globals['_GETALIASRESPONSE']._serialized_start=2636
+  _globals['_GETALIASRESPONSE']._serialized_end=2726
+  _globals['_LISTALIASESREQUEST']._serialized_start=2728
+  _globals['_LISTALIASESREQUEST']._serialized_end=2850
+  _globals['_LISTALIASESRESPONSE']._serialized_start=2852
+  _globals['_LISTALIASESRESPONSE']._serialized_end=2972
+  _globals['_LOGINSERVICE']._serialized_start=2975
+  _globals['_LOGINSERVICE']._serialized_end=4290
 # @@protoc_insertion_point(module_scope)

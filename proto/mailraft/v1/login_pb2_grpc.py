@@ -60,6 +60,26 @@ class LoginServiceStub:
                 request_serializer=mailraft_dot_v1_dot_login__pb2.CheckPasswordRequest.SerializeToString,
                 response_deserializer=mailraft_dot_v1_dot_login__pb2.CheckPasswordResponse.FromString,
                 _registered_method=True)
+        self.DisableAccount = channel.unary_unary(
+                '/mailraft.v1.LoginService/DisableAccount',
+                request_serializer=mailraft_dot_v1_dot_login__pb2.DisableAccountRequest.SerializeToString,
+                response_deserializer=mailraft_dot_v1_dot_login__pb2.DisableAccountResponse.FromString,
+                _registered_method=True)
+        self.EnableAccount = channel.unary_unary(
+                '/mailraft.v1.LoginService/EnableAccount',
+                request_serializer=mailraft_dot_v1_dot_login__pb2.EnableAccountRequest.SerializeToString,
+                response_deserializer=mailraft_dot_v1_dot_login__pb2.EnableAccountResponse.FromString,
+                _registered_method=True)
+        self.GetLoginState = channel.unary_unary(
+                '/mailraft.v1.LoginService/GetLoginState',
+                request_serializer=mailraft_dot_v1_dot_login__pb2.GetLoginStateRequest.SerializeToString,
+                response_deserializer=mailraft_dot_v1_dot_login__pb2.GetLoginStateResponse.FromString,
+                _registered_method=True)
+        self.RecordLogin = channel.unary_unary(
+                '/mailraft.v1.LoginService/RecordLogin',
+                request_serializer=mailraft_dot_v1_dot_login__pb2.RecordLoginRequest.SerializeToString,
+                response_deserializer=mailraft_dot_v1_dot_login__pb2.RecordLoginResponse.FromString,
+                _registered_method=True)
         self.SetAlias = channel.unary_unary(
                 '/mailraft.v1.LoginService/SetAlias',
                 request_serializer=mailraft_dot_v1_dot_login__pb2.SetAliasRequest.SerializeToString,
@@ -87,8 +107,9 @@ class LoginServiceServicer:
     """
 
     def SetPassword(self, request, context):
-        """Sets a password, and replaces any password with the same name. Errors: ACCOUNT_NOT_FOUND,
-        LIMIT_REACHED (16 passwords per account).
+        """Sets a password, and replaces any password with the same name. From feature level 4, replacing
+        or deleting a password is a change of the type ACCOUNT, and gateways end the connections that
+        used it. Errors: ACCOUNT_NOT_FOUND, LIMIT_REACHED (16 passwords per account).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -118,8 +139,41 @@ class LoginServiceServicer:
 
     def CheckPassword(self, request, context):
         """Verifies a password of an account. From feature level 4, a weak hash that matches is replaced
-        with Argon2id. Errors: LOGIN_FAILED, both for a wrong password and for an unknown account;
-        OVERLOADED if too many checks are in progress.
+        with Argon2id, and the login is recorded. Errors: LOGIN_FAILED for a wrong password, an unknown
+        account or a disabled account; OVERLOADED if too many checks are in progress. If the password of
+        a disabled account was right, the error's metadata has the key `disabled` with "true".
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DisableAccount(self, request, context):
+        """Rejects all further logins of an account, and makes the gateways end its connections. The
+        account keeps its passwords and still receives mail. Requires feature level 4. Errors:
+        ACCOUNT_NOT_FOUND.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def EnableAccount(self, request, context):
+        """Allows a disabled account to log in again. Requires feature level 4. Errors: ACCOUNT_NOT_FOUND.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetLoginState(self, request, context):
+        """Returns what a server needs to decide whether an earlier login is still valid. Watch reports
+        the type ACCOUNT whenever a login may have become invalid. Errors: ACCOUNT_NOT_FOUND.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RecordLogin(self, request, context):
+        """Raises Account.last_login_time_ms, for a login that CheckPassword did not verify. The account's
+        state and etags do not change. Requires feature level 4. Errors: ACCOUNT_NOT_FOUND.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -181,6 +235,26 @@ def add_LoginServiceServicer_to_server(servicer, server):
                     servicer.CheckPassword,
                     request_deserializer=mailraft_dot_v1_dot_login__pb2.CheckPasswordRequest.FromString,
                     response_serializer=mailraft_dot_v1_dot_login__pb2.CheckPasswordResponse.SerializeToString,
+            ),
+            'DisableAccount': grpc.unary_unary_rpc_method_handler(
+                    servicer.DisableAccount,
+                    request_deserializer=mailraft_dot_v1_dot_login__pb2.DisableAccountRequest.FromString,
+                    response_serializer=mailraft_dot_v1_dot_login__pb2.DisableAccountResponse.SerializeToString,
+            ),
+            'EnableAccount': grpc.unary_unary_rpc_method_handler(
+                    servicer.EnableAccount,
+                    request_deserializer=mailraft_dot_v1_dot_login__pb2.EnableAccountRequest.FromString,
+                    response_serializer=mailraft_dot_v1_dot_login__pb2.EnableAccountResponse.SerializeToString,
+            ),
+            'GetLoginState': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetLoginState,
+                    request_deserializer=mailraft_dot_v1_dot_login__pb2.GetLoginStateRequest.FromString,
+                    response_serializer=mailraft_dot_v1_dot_login__pb2.GetLoginStateResponse.SerializeToString,
+            ),
+            'RecordLogin': grpc.unary_unary_rpc_method_handler(
+                    servicer.RecordLogin,
+                    request_deserializer=mailraft_dot_v1_dot_login__pb2.RecordLoginRequest.FromString,
+                    response_serializer=mailraft_dot_v1_dot_login__pb2.RecordLoginResponse.SerializeToString,
             ),
             'SetAlias': grpc.unary_unary_rpc_method_handler(
                     servicer.SetAlias,
@@ -339,6 +413,114 @@ class LoginService:
             '/mailraft.v1.LoginService/CheckPassword',
             mailraft_dot_v1_dot_login__pb2.CheckPasswordRequest.SerializeToString,
             mailraft_dot_v1_dot_login__pb2.CheckPasswordResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DisableAccount(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mailraft.v1.LoginService/DisableAccount',
+            mailraft_dot_v1_dot_login__pb2.DisableAccountRequest.SerializeToString,
+            mailraft_dot_v1_dot_login__pb2.DisableAccountResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def EnableAccount(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mailraft.v1.LoginService/EnableAccount',
+            mailraft_dot_v1_dot_login__pb2.EnableAccountRequest.SerializeToString,
+            mailraft_dot_v1_dot_login__pb2.EnableAccountResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetLoginState(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mailraft.v1.LoginService/GetLoginState',
+            mailraft_dot_v1_dot_login__pb2.GetLoginStateRequest.SerializeToString,
+            mailraft_dot_v1_dot_login__pb2.GetLoginStateResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RecordLogin(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mailraft.v1.LoginService/RecordLogin',
+            mailraft_dot_v1_dot_login__pb2.RecordLoginRequest.SerializeToString,
+            mailraft_dot_v1_dot_login__pb2.RecordLoginResponse.FromString,
             options,
             channel_credentials,
             insecure,

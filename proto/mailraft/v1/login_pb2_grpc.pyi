@@ -34,8 +34,9 @@ class LoginServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> LoginServiceAsyncStub: ...
     SetPassword: _grpc.UnaryUnaryMultiCallable[_login_pb2.SetPasswordRequest, _login_pb2.SetPasswordResponse]
-    """Sets a password, and replaces any password with the same name. Errors: ACCOUNT_NOT_FOUND,
-    LIMIT_REACHED (16 passwords per account).
+    """Sets a password, and replaces any password with the same name. From feature level 4, replacing
+    or deleting a password is a change of the type ACCOUNT, and gateways end the connections that
+    used it. Errors: ACCOUNT_NOT_FOUND, LIMIT_REACHED (16 passwords per account).
     """
     DeletePassword: _grpc.UnaryUnaryMultiCallable[_login_pb2.DeletePasswordRequest, _login_pb2.DeletePasswordResponse]
     """Deletes a password. Errors: ACCOUNT_NOT_FOUND, PASSWORD_NOT_FOUND."""
@@ -47,8 +48,24 @@ class LoginServiceStub:
     """
     CheckPassword: _grpc.UnaryUnaryMultiCallable[_login_pb2.CheckPasswordRequest, _login_pb2.CheckPasswordResponse]
     """Verifies a password of an account. From feature level 4, a weak hash that matches is replaced
-    with Argon2id. Errors: LOGIN_FAILED, both for a wrong password and for an unknown account;
-    OVERLOADED if too many checks are in progress.
+    with Argon2id, and the login is recorded. Errors: LOGIN_FAILED for a wrong password, an unknown
+    account or a disabled account; OVERLOADED if too many checks are in progress. If the password of
+    a disabled account was right, the error's metadata has the key `disabled` with "true".
+    """
+    DisableAccount: _grpc.UnaryUnaryMultiCallable[_login_pb2.DisableAccountRequest, _login_pb2.DisableAccountResponse]
+    """Rejects all further logins of an account, and makes the gateways end its connections. The
+    account keeps its passwords and still receives mail. Requires feature level 4. Errors:
+    ACCOUNT_NOT_FOUND.
+    """
+    EnableAccount: _grpc.UnaryUnaryMultiCallable[_login_pb2.EnableAccountRequest, _login_pb2.EnableAccountResponse]
+    """Allows a disabled account to log in again. Requires feature level 4. Errors: ACCOUNT_NOT_FOUND."""
+    GetLoginState: _grpc.UnaryUnaryMultiCallable[_login_pb2.GetLoginStateRequest, _login_pb2.GetLoginStateResponse]
+    """Returns what a server needs to decide whether an earlier login is still valid. Watch reports
+    the type ACCOUNT whenever a login may have become invalid. Errors: ACCOUNT_NOT_FOUND.
+    """
+    RecordLogin: _grpc.UnaryUnaryMultiCallable[_login_pb2.RecordLoginRequest, _login_pb2.RecordLoginResponse]
+    """Raises Account.last_login_time_ms, for a login that CheckPassword did not verify. The account's
+    state and etags do not change. Requires feature level 4. Errors: ACCOUNT_NOT_FOUND.
     """
     SetAlias: _grpc.UnaryUnaryMultiCallable[_login_pb2.SetAliasRequest, _login_pb2.SetAliasResponse]
     """Creates or replaces an alias. Errors: ACCOUNT_EXISTS if an account has that name."""
@@ -67,8 +84,9 @@ class LoginServiceAsyncStub(LoginServiceStub):
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     SetPassword: _aio.UnaryUnaryMultiCallable[_login_pb2.SetPasswordRequest, _login_pb2.SetPasswordResponse]  # type: ignore[assignment]
-    """Sets a password, and replaces any password with the same name. Errors: ACCOUNT_NOT_FOUND,
-    LIMIT_REACHED (16 passwords per account).
+    """Sets a password, and replaces any password with the same name. From feature level 4, replacing
+    or deleting a password is a change of the type ACCOUNT, and gateways end the connections that
+    used it. Errors: ACCOUNT_NOT_FOUND, LIMIT_REACHED (16 passwords per account).
     """
     DeletePassword: _aio.UnaryUnaryMultiCallable[_login_pb2.DeletePasswordRequest, _login_pb2.DeletePasswordResponse]  # type: ignore[assignment]
     """Deletes a password. Errors: ACCOUNT_NOT_FOUND, PASSWORD_NOT_FOUND."""
@@ -80,8 +98,24 @@ class LoginServiceAsyncStub(LoginServiceStub):
     """
     CheckPassword: _aio.UnaryUnaryMultiCallable[_login_pb2.CheckPasswordRequest, _login_pb2.CheckPasswordResponse]  # type: ignore[assignment]
     """Verifies a password of an account. From feature level 4, a weak hash that matches is replaced
-    with Argon2id. Errors: LOGIN_FAILED, both for a wrong password and for an unknown account;
-    OVERLOADED if too many checks are in progress.
+    with Argon2id, and the login is recorded. Errors: LOGIN_FAILED for a wrong password, an unknown
+    account or a disabled account; OVERLOADED if too many checks are in progress. If the password of
+    a disabled account was right, the error's metadata has the key `disabled` with "true".
+    """
+    DisableAccount: _aio.UnaryUnaryMultiCallable[_login_pb2.DisableAccountRequest, _login_pb2.DisableAccountResponse]  # type: ignore[assignment]
+    """Rejects all further logins of an account, and makes the gateways end its connections. The
+    account keeps its passwords and still receives mail. Requires feature level 4. Errors:
+    ACCOUNT_NOT_FOUND.
+    """
+    EnableAccount: _aio.UnaryUnaryMultiCallable[_login_pb2.EnableAccountRequest, _login_pb2.EnableAccountResponse]  # type: ignore[assignment]
+    """Allows a disabled account to log in again. Requires feature level 4. Errors: ACCOUNT_NOT_FOUND."""
+    GetLoginState: _aio.UnaryUnaryMultiCallable[_login_pb2.GetLoginStateRequest, _login_pb2.GetLoginStateResponse]  # type: ignore[assignment]
+    """Returns what a server needs to decide whether an earlier login is still valid. Watch reports
+    the type ACCOUNT whenever a login may have become invalid. Errors: ACCOUNT_NOT_FOUND.
+    """
+    RecordLogin: _aio.UnaryUnaryMultiCallable[_login_pb2.RecordLoginRequest, _login_pb2.RecordLoginResponse]  # type: ignore[assignment]
+    """Raises Account.last_login_time_ms, for a login that CheckPassword did not verify. The account's
+    state and etags do not change. Requires feature level 4. Errors: ACCOUNT_NOT_FOUND.
     """
     SetAlias: _aio.UnaryUnaryMultiCallable[_login_pb2.SetAliasRequest, _login_pb2.SetAliasResponse]  # type: ignore[assignment]
     """Creates or replaces an alias. Errors: ACCOUNT_EXISTS if an account has that name."""
@@ -103,8 +137,9 @@ class LoginServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _login_pb2.SetPasswordRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_login_pb2.SetPasswordResponse, _abc.Awaitable[_login_pb2.SetPasswordResponse]]:
-        """Sets a password, and replaces any password with the same name. Errors: ACCOUNT_NOT_FOUND,
-        LIMIT_REACHED (16 passwords per account).
+        """Sets a password, and replaces any password with the same name. From feature level 4, replacing
+        or deleting a password is a change of the type ACCOUNT, and gateways end the connections that
+        used it. Errors: ACCOUNT_NOT_FOUND, LIMIT_REACHED (16 passwords per account).
         """
 
     @_abc_1.abstractmethod
@@ -140,8 +175,48 @@ class LoginServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_login_pb2.CheckPasswordResponse, _abc.Awaitable[_login_pb2.CheckPasswordResponse]]:
         """Verifies a password of an account. From feature level 4, a weak hash that matches is replaced
-        with Argon2id. Errors: LOGIN_FAILED, both for a wrong password and for an unknown account;
-        OVERLOADED if too many checks are in progress.
+        with Argon2id, and the login is recorded. Errors: LOGIN_FAILED for a wrong password, an unknown
+        account or a disabled account; OVERLOADED if too many checks are in progress. If the password of
+        a disabled account was right, the error's metadata has the key `disabled` with "true".
+        """
+
+    @_abc_1.abstractmethod
+    def DisableAccount(
+        self,
+        request: _login_pb2.DisableAccountRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_login_pb2.DisableAccountResponse, _abc.Awaitable[_login_pb2.DisableAccountResponse]]:
+        """Rejects all further logins of an account, and makes the gateways end its connections. The
+        account keeps its passwords and still receives mail. Requires feature level 4. Errors:
+        ACCOUNT_NOT_FOUND.
+        """
+
+    @_abc_1.abstractmethod
+    def EnableAccount(
+        self,
+        request: _login_pb2.EnableAccountRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_login_pb2.EnableAccountResponse, _abc.Awaitable[_login_pb2.EnableAccountResponse]]:
+        """Allows a disabled account to log in again. Requires feature level 4. Errors: ACCOUNT_NOT_FOUND."""
+
+    @_abc_1.abstractmethod
+    def GetLoginState(
+        self,
+        request: _login_pb2.GetLoginStateRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_login_pb2.GetLoginStateResponse, _abc.Awaitable[_login_pb2.GetLoginStateResponse]]:
+        """Returns what a server needs to decide whether an earlier login is still valid. Watch reports
+        the type ACCOUNT whenever a login may have become invalid. Errors: ACCOUNT_NOT_FOUND.
+        """
+
+    @_abc_1.abstractmethod
+    def RecordLogin(
+        self,
+        request: _login_pb2.RecordLoginRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_login_pb2.RecordLoginResponse, _abc.Awaitable[_login_pb2.RecordLoginResponse]]:
+        """Raises Account.last_login_time_ms, for a login that CheckPassword did not verify. The account's
+        state and etags do not change. Requires feature level 4. Errors: ACCOUNT_NOT_FOUND.
         """
 
     @_abc_1.abstractmethod

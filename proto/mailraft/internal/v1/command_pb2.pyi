@@ -146,6 +146,7 @@ class Command(_message.Message):
     SET_ALIAS_FIELD_NUMBER: _builtins.int
     DERIVE_AGAIN_FIELD_NUMBER: _builtins.int
     WRITE_DOCUMENTS_FIELD_NUMBER: _builtins.int
+    RECORD_LOGIN_FIELD_NUMBER: _builtins.int
     body_base: _builtins.int
     """The ordinal of the command's first body within the entry (`body_count` is the number of its
     bodies). Both are set when the entry is built, so that applying a command never requires the
@@ -225,6 +226,8 @@ class Command(_message.Message):
     def derive_again(self) -> Global___DeriveAgain: ...
     @_builtins.property
     def write_documents(self) -> Global___WriteDocuments: ...
+    @_builtins.property
+    def record_login(self) -> Global___RecordLogin: ...
     def __init__(
         self,
         *,
@@ -260,12 +263,13 @@ class Command(_message.Message):
         set_alias: Global___SetAlias | None = ...,
         derive_again: Global___DeriveAgain | None = ...,
         write_documents: Global___WriteDocuments | None = ...,
+        record_login: Global___RecordLogin | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "append", b"append", "begin_upload", b"begin_upload", "collect_bodies", b"collect_bodies", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver", b"deliver", "derive_again", b"derive_again", "do_chore", b"do_chore", "drop_upload", b"drop_upload", "expunge_messages", b"expunge_messages", "incarnation", b"incarnation", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "read_barrier", b"read_barrier", "set_alias", b"set_alias", "set_password", b"set_password", "undelete_messages", b"undelete_messages", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships", "upload_part", b"upload_part", "write_documents", b"write_documents"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "append", b"append", "begin_upload", b"begin_upload", "collect_bodies", b"collect_bodies", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver", b"deliver", "derive_again", b"derive_again", "do_chore", b"do_chore", "drop_upload", b"drop_upload", "expunge_messages", b"expunge_messages", "incarnation", b"incarnation", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "read_barrier", b"read_barrier", "record_login", b"record_login", "set_alias", b"set_alias", "set_password", b"set_password", "undelete_messages", b"undelete_messages", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships", "upload_part", b"upload_part", "write_documents", b"write_documents"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "append", b"append", "begin_upload", b"begin_upload", "body_base", b"body_base", "body_count", b"body_count", "collect_bodies", b"collect_bodies", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver", b"deliver", "derive_again", b"derive_again", "do_chore", b"do_chore", "drop_upload", b"drop_upload", "expunge_messages", b"expunge_messages", "fingerprint", b"fingerprint", "incarnation", b"incarnation", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "read_barrier", b"read_barrier", "request_id", b"request_id", "set_alias", b"set_alias", "set_password", b"set_password", "step_messages", b"step_messages", "time_ms", b"time_ms", "undelete_messages", b"undelete_messages", "undelete_window_ms", b"undelete_window_ms", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships", "upload_part", b"upload_part", "write_documents", b"write_documents"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "append", b"append", "begin_upload", b"begin_upload", "body_base", b"body_base", "body_count", b"body_count", "collect_bodies", b"collect_bodies", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver", b"deliver", "derive_again", b"derive_again", "do_chore", b"do_chore", "drop_upload", b"drop_upload", "expunge_messages", b"expunge_messages", "fingerprint", b"fingerprint", "incarnation", b"incarnation", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "read_barrier", b"read_barrier", "record_login", b"record_login", "request_id", b"request_id", "set_alias", b"set_alias", "set_password", b"set_password", "step_messages", b"step_messages", "time_ms", b"time_ms", "undelete_messages", b"undelete_messages", "undelete_window_ms", b"undelete_window_ms", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships", "upload_part", b"upload_part", "write_documents", b"write_documents"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["create_account", "update_account", "create_mailbox", "deliver", "append", "read_barrier", "modify_keywords", "update_memberships", "move_messages", "copy_messages", "expunge_messages", "undelete_messages", "update_mailbox", "delete_mailbox", "delete_account", "do_chore", "collect_bodies", "begin_upload", "upload_part", "drop_upload", "set_password", "set_alias", "derive_again", "write_documents"]  # noqa: Y015
+    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["create_account", "update_account", "create_mailbox", "deliver", "append", "read_barrier", "modify_keywords", "update_memberships", "move_messages", "copy_messages", "expunge_messages", "undelete_messages", "update_mailbox", "delete_mailbox", "delete_account", "do_chore", "collect_bodies", "begin_upload", "upload_part", "drop_upload", "set_password", "set_alias", "derive_again", "write_documents", "record_login"]  # noqa: Y015
     _WhichOneofArgType_action: _TypeAlias = _typing.Literal["action", b"action"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_action) -> _WhichOneofReturnType_action | None: ...
 
@@ -350,12 +354,14 @@ class UpdateAccount(_message.Message):
     IF_OBJECT_FIELD_NUMBER: _builtins.int
     IF_IN_STATE_FIELD_NUMBER: _builtins.int
     UNDELETE_WINDOW_MS_FIELD_NUMBER: _builtins.int
+    DISABLED_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     quota_bytes: _builtins.int
     quota_messages: _builtins.int
     set_attributes: _builtins.bool
     """If `set_attributes` is true, `attributes` replaces all attributes."""
     undelete_window_ms: _builtins.int
+    disabled: _builtins.bool
     @_builtins.property
     def attributes(self) -> _containers.RepeatedCompositeFieldContainer[_record_pb2.Attribute]: ...
     @_builtins.property
@@ -379,17 +385,22 @@ class UpdateAccount(_message.Message):
         if_object: Global___AccountState | None = ...,
         if_in_state: Global___AccountState | None = ...,
         undelete_window_ms: _builtins.int | None = ...,
+        disabled: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_quota_bytes", b"_quota_bytes", "_quota_messages", b"_quota_messages", "_undelete_window_ms", b"_undelete_window_ms", "if_in_state", b"if_in_state", "if_object", b"if_object", "quota_bytes", b"quota_bytes", "quota_messages", b"quota_messages", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_disabled", b"_disabled", "_quota_bytes", b"_quota_bytes", "_quota_messages", b"_quota_messages", "_undelete_window_ms", b"_undelete_window_ms", "disabled", b"disabled", "if_in_state", b"if_in_state", "if_object", b"if_object", "quota_bytes", b"quota_bytes", "quota_messages", b"quota_messages", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_quota_bytes", b"_quota_bytes", "_quota_messages", b"_quota_messages", "_undelete_window_ms", b"_undelete_window_ms", "account_id", b"account_id", "attributes", b"attributes", "if_in_state", b"if_in_state", "if_object", b"if_object", "quota_bytes", b"quota_bytes", "quota_messages", b"quota_messages", "set_attributes", b"set_attributes", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disabled", b"_disabled", "_quota_bytes", b"_quota_bytes", "_quota_messages", b"_quota_messages", "_undelete_window_ms", b"_undelete_window_ms", "account_id", b"account_id", "attributes", b"attributes", "disabled", b"disabled", "if_in_state", b"if_in_state", "if_object", b"if_object", "quota_bytes", b"quota_bytes", "quota_messages", b"quota_messages", "set_attributes", b"set_attributes", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__disabled: _TypeAlias = _typing.Literal["disabled"]  # noqa: Y015
+    _WhichOneofArgType__disabled: _TypeAlias = _typing.Literal["_disabled", b"_disabled"]  # noqa: Y015
     _WhichOneofReturnType__quota_bytes: _TypeAlias = _typing.Literal["quota_bytes"]  # noqa: Y015
     _WhichOneofArgType__quota_bytes: _TypeAlias = _typing.Literal["_quota_bytes", b"_quota_bytes"]  # noqa: Y015
     _WhichOneofReturnType__quota_messages: _TypeAlias = _typing.Literal["quota_messages"]  # noqa: Y015
     _WhichOneofArgType__quota_messages: _TypeAlias = _typing.Literal["_quota_messages", b"_quota_messages"]  # noqa: Y015
     _WhichOneofReturnType__undelete_window_ms: _TypeAlias = _typing.Literal["undelete_window_ms"]  # noqa: Y015
     _WhichOneofArgType__undelete_window_ms: _TypeAlias = _typing.Literal["_undelete_window_ms", b"_undelete_window_ms"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__disabled) -> _WhichOneofReturnType__disabled | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__quota_bytes) -> _WhichOneofReturnType__quota_bytes | None: ...
     @_typing.overload
@@ -629,6 +640,7 @@ class SetPassword(_message.Message):
     HASH_FIELD_NUMBER: _builtins.int
     IF_IN_STATE_FIELD_NUMBER: _builtins.int
     IF_HASH_FIELD_NUMBER: _builtins.int
+    TRACK_REVOCATION_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     name: _builtins.str
     """The name of the password within the account. Empty for the primary password."""
@@ -636,6 +648,10 @@ class SetPassword(_message.Message):
     """The new password hash. If empty, the password is deleted."""
     if_hash: _builtins.str
     """Rehash: replace the hash only if it is still this one, and keep the creation time."""
+    track_revocation: _builtins.bool
+    """Replacing or deleting the password is a change of the account, and a new password records the
+    account's MODSEQ. Gateways use both to end the sessions of a revoked password.
+    """
     @_builtins.property
     def if_in_state(self) -> Global___AccountState: ...
     def __init__(
@@ -646,14 +662,40 @@ class SetPassword(_message.Message):
         hash: _builtins.str = ...,
         if_in_state: Global___AccountState | None = ...,
         if_hash: _builtins.str = ...,
+        track_revocation: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["if_in_state", b"if_in_state"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "hash", b"hash", "if_hash", b"if_hash", "if_in_state", b"if_in_state", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "hash", b"hash", "if_hash", b"if_hash", "if_in_state", b"if_in_state", "name", b"name", "track_revocation", b"track_revocation"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SetPassword: _TypeAlias = SetPassword  # noqa: Y015
+
+@_typing.final
+class RecordLogin(_message.Message):
+    """Raises the time of an account's last login. The account's MODSEQ does not change."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACCOUNT_ID_FIELD_NUMBER: _builtins.int
+    TIME_MS_FIELD_NUMBER: _builtins.int
+    account_id: _builtins.str
+    time_ms: _builtins.int
+    """0 means the time of the command, which is also the upper limit."""
+    def __init__(
+        self,
+        *,
+        account_id: _builtins.str = ...,
+        time_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "time_ms", b"time_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RecordLogin: _TypeAlias = RecordLogin  # noqa: Y015
 
 @_typing.final
 class SetAlias(_message.Message):
@@ -1694,7 +1736,7 @@ Global___BarrierReply: _TypeAlias = BarrierReply  # noqa: Y015
 
 @_typing.final
 class LoginOutcome(_message.Message):
-    """The result of SetPassword and SetAlias."""
+    """The result of SetPassword, SetAlias and RecordLogin."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -288,6 +288,7 @@ class AccountRecord(_message.Message):
     DOOMED_MAILBOXES_FIELD_NUMBER: _builtins.int
     KEPT_BYTES_FIELD_NUMBER: _builtins.int
     KEPT_MESSAGES_FIELD_NUMBER: _builtins.int
+    DISABLED_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     restore_epoch: _builtins.int
     """The pair (restore epoch, log index of the creation) orders the incarnations of an account ID."""
@@ -323,6 +324,8 @@ class AccountRecord(_message.Message):
     `used_messages`.
     """
     kept_messages: _builtins.int
+    disabled: _builtins.bool
+    """True if the account cannot log in."""
     @_builtins.property
     def attributes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Attribute]:
         """Sorted by key. Keys are unique."""
@@ -351,10 +354,11 @@ class AccountRecord(_message.Message):
         doomed_mailboxes: _builtins.int = ...,
         kept_bytes: _builtins.int = ...,
         kept_messages: _builtins.int = ...,
+        disabled: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attributes", b"attributes", "created_ms", b"created_ms", "creation_index", b"creation_index", "doomed_mailboxes", b"doomed_mailboxes", "format", b"format", "kept_bytes", b"kept_bytes", "kept_messages", b"kept_messages", "last_uid_validity", b"last_uid_validity", "mailbox_count", b"mailbox_count", "modseq", b"modseq", "next_mailbox", b"next_mailbox", "next_message", b"next_message", "object_modseq", b"object_modseq", "quota_bytes", b"quota_bytes", "quota_messages", b"quota_messages", "restore_epoch", b"restore_epoch", "trim_due_ms", b"trim_due_ms", "trimmed_modseq", b"trimmed_modseq", "undelete_window_ms", b"undelete_window_ms", "used_bytes", b"used_bytes", "used_messages", b"used_messages"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attributes", b"attributes", "created_ms", b"created_ms", "creation_index", b"creation_index", "disabled", b"disabled", "doomed_mailboxes", b"doomed_mailboxes", "format", b"format", "kept_bytes", b"kept_bytes", "kept_messages", b"kept_messages", "last_uid_validity", b"last_uid_validity", "mailbox_count", b"mailbox_count", "modseq", b"modseq", "next_mailbox", b"next_mailbox", "next_message", b"next_message", "object_modseq", b"object_modseq", "quota_bytes", b"quota_bytes", "quota_messages", b"quota_messages", "restore_epoch", b"restore_epoch", "trim_due_ms", b"trim_due_ms", "trimmed_modseq", b"trimmed_modseq", "undelete_window_ms", b"undelete_window_ms", "used_bytes", b"used_bytes", "used_messages", b"used_messages"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -412,24 +416,54 @@ class PasswordRecord(_message.Message):
     FORMAT_FIELD_NUMBER: _builtins.int
     HASH_FIELD_NUMBER: _builtins.int
     CREATED_MS_FIELD_NUMBER: _builtins.int
+    MODSEQ_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     hash: _builtins.str
     """The hash in the form {SCHEME}data, as in Dovecot's password files."""
     created_ms: _builtins.int
+    modseq: _builtins.int
+    """The account's MODSEQ after the password was set. A login at a lower MODSEQ used another one."""
     def __init__(
         self,
         *,
         format: _builtins.int = ...,
         hash: _builtins.str = ...,
         created_ms: _builtins.int = ...,
+        modseq: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_ms", b"created_ms", "format", b"format", "hash", b"hash"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_ms", b"created_ms", "format", b"format", "hash", b"hash", "modseq", b"modseq"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PasswordRecord: _TypeAlias = PasswordRecord  # noqa: Y015
+
+@_typing.final
+class LastLoginRecord(_message.Message):
+    """The last login of an account. It has its own row, because the native core leaves an account
+    record with an unknown field to Python.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FORMAT_FIELD_NUMBER: _builtins.int
+    TIME_MS_FIELD_NUMBER: _builtins.int
+    format: _builtins.int
+    time_ms: _builtins.int
+    def __init__(
+        self,
+        *,
+        format: _builtins.int = ...,
+        time_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["format", b"format", "time_ms", b"time_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LastLoginRecord: _TypeAlias = LastLoginRecord  # noqa: Y015
 
 @_typing.final
 class AliasRecord(_message.Message):

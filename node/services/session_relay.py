@@ -1,0 +1,190 @@
+"""The handlers of SessionService, which relay an operator's queries to the gateways.
+
+The state of a relay is only in memory. Gateways register with several relays, so the loss of one
+loses nothing (docs/decisions/0039).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Final, Protocol
+
+from mailraft.node.services import read_levels, validate
+from mailraft.node.services.base import HandlerCall, NodeBackend
+from mailraft.v1 import common_pb2
+from mailraft.v1 import session_pb2 as pb
+from mailraft.wire import errors, feature_levels
+
+GATEWAYS_MAX: Final = 1_024
+CALLS_PER_GATEWAY_MAX: Final = 64
+# A gateway that has disappeared without unregistering is reported to operators for this long.
+GATEWAY_RETENTION_S: Final = 900.0
+CHECK_INTERVAL_S: Final = 1.0  # The interval at which a stream checks whether it must end.
+QUERY_ID_BYTES: Final = 16
+QUERY_MAX_BYTES: Final = 8_192
+_NAME_MAX_BYTES: Final = 255
+
+
+class _RelayRequest(Protocol):
+    shard: int
+
+    @property
+    def read_options(self) -> common_pb2.ReadOptions: ...
+
+
+@dataclass(eq=False, slots=True)
+class _PendingQuery:
+    query: pb.SessionQuery
+    result: asyncio.Future[pb.SessionQueryResult]
+
+
+@dataclass(slots=True)
+class _RegisteredGateway:
+    instance: pb.GatewayInstance
+    last_seen_s: float
+    stopped: bool = False
+    streams: set[asyncio.Event] = field(default_factory=set)  # Each event wakes one stream.
+    pending: list[_PendingQuery] = field(default_factory=list)
+
+
+class SessionRelay:
+    """Holds the streams of the gateways, and the queries that wait for their results."""
+
+    def __init__(self, node: NodeBackend, stopping: asyncio.Event) -> None:
+        self._node, self._stopping = node, stopping
+        self._start_s = node.now_s()
+        self._gateways: dict[str, _RegisteredGateway] = {}
+
+    async def ListGateways(
+        self, request: pb.ListGatewaysRequest, call: HandlerCall
+    ) -> pb.ListGatewaysResponse:
+        self._check_available(request, call)
+        self._remove_expired()
+        now_s = self._node.now_s()
+        response = pb.ListGatewaysResponse(uptime_ms=int((now_s - self._start_s) * 1000))
+        for each in self._gateways.values():
+            status = response.gateways.add(gateway=each.instance, stopped=each.stopped)
+            if not each.streams:
+                status.disconnected_ms = max(1, int((now_s - each.last_seen_s) * 1000))
+        return response
+
+    async def QueryGateway(
+        self, request: pb.QueryGatewayRequest, call: HandlerCall
+    ) -> pb.QueryGatewayResponse:
+        self._check_available(request, call)
+        if len(request.query.id) != QUERY_ID_BYTES:
+            raise validate.bad_field_error("query.id", f"must be {QUERY_ID_BYTES} bytes long")
+        if request.query.ByteSize() > QUERY_MAX_BYTES:
+            raise validate.bad_field_error("query", f"must be at most {QUERY_MAX_BYTES} bytes long")
+        gateway = self._gateways.get(request.gateway_id)
+        if gateway is None:
+            raise validate.bad_field_error("gateway_id", "is not registered with this relay")
+        if len(gateway.pending) >= CALLS_PER_GATEWAY_MAX:
+            raise errors.OverloadedError("too many queries are waiting for this gateway")
+        pending = _PendingQuery(request.query, asyncio.get_running_loop().create_future())
+        gateway.pending.append(pending)
+        for stream in gateway.streams:
+            stream.set()
+        try:
+            async with asyncio.timeout(call.deadline_s - self._node.now_s()):
+                return pb.QueryGatewayResponse(result=await pending.result)
+        except TimeoutError:
+            return pb.QueryGatewayResponse()
+        finally:
+            gateway.pending.remove(pending)
+
+    async def WatchSessionQueries(
+        self, request: pb.WatchSessionQueriesRequest, call: HandlerCall
+    ) -> AsyncGenerator[pb.WatchSessionQueriesResponse, None]:
+        self._check_available(request, call)
+        gateway, wakeup = self._register(request.gateway), asyncio.Event()
+        gateway.streams.add(wakeup)
+        # Every stream sends every pending query, because an earlier stream may be broken.
+        sent: set[_PendingQuery] = set()
+        try:
+            yield pb.WatchSessionQueriesResponse()
+            while (remaining_s := call.deadline_s - self._node.now_s()) > 0:
+                self._check_available(request, call)
+                wakeup.clear()
+                unsent = [each for each in gateway.pending if each not in sent]
+                sent = set(gateway.pending)
+                for each in unsent:
+                    yield pb.WatchSessionQueriesResponse(query=each.query)
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(min(remaining_s, CHECK_INTERVAL_S)):
+                        await wakeup.wait()
+        finally:
+            gateway.streams.remove(wakeup)
+            gateway.last_seen_s = self._node.now_s()
+
+    async def AnswerSessionQuery(
+        self, request: pb.AnswerSessionQueryRequest, call: HandlerCall
+    ) -> pb.AnswerSessionQueryResponse:
+        self._check_available(request, call)
+        if gateway := self._gateways.get(request.gateway_id):
+            for pending in gateway.pending:
+                if pending.query.id == request.query_id and not pending.result.done():
+                    pending.result.set_result(request.result)
+        return pb.AnswerSessionQueryResponse()
+
+    async def UnregisterGateway(
+        self, request: pb.UnregisterGatewayRequest, call: HandlerCall
+    ) -> pb.UnregisterGatewayResponse:
+        self._check_available(request, call)
+        # The entry is kept, because it overrules the relays that the gateway could not reach.
+        if gateway := self._gateways.get(request.gateway_id):
+            gateway.stopped = True
+        return pb.UnregisterGatewayResponse()
+
+    def _check_available(self, request: _RelayRequest, call: HandlerCall) -> None:
+        if self._stopping.is_set():
+            raise errors.ShuttingDownError("this node is shutting down")
+        feature_levels.require(feature_levels.SESSIONS, self._node.cluster.feature_level)
+        read_levels.find_shard_replica(request.shard, request.read_options.require_replica, call)
+
+    def _register(self, instance: pb.GatewayInstance) -> _RegisteredGateway:
+        validate.check_size(instance.id, "gateway.id", _NAME_MAX_BYTES)
+        validate.check_size(instance.host, "gateway.host", _NAME_MAX_BYTES)
+        validate.check_size(instance.restart_key, "gateway.restart_key", _NAME_MAX_BYTES, minimum=0)
+        gateway = self._gateways.get(instance.id)
+        if gateway is None:
+            self._remove_expired()
+            self._retire_predecessor(instance)
+            self._reserve_entry()
+            instance.DiscardUnknownFields()
+            gateway = self._gateways[instance.id] = _RegisteredGateway(instance, self._node.now_s())
+        gateway.stopped = False
+        return gateway
+
+    def _retire_predecessor(self, instance: pb.GatewayInstance) -> None:
+        """Mark the crashed process that a new gateway replaces as stopped, if there is one."""
+        for each in self._gateways.values():
+            known = each.instance
+            is_same = (known.host, known.restart_key) == (instance.host, instance.restart_key)
+            if is_same and not each.streams and not each.stopped:
+                each.stopped = True
+                return
+
+    def _reserve_entry(self) -> None:
+        """Evict a disconnected gateway if the table is full, or raise LIMIT_REACHED."""
+        if len(self._gateways) < GATEWAYS_MAX:
+            return
+        candidates = [each for each in self._gateways.values() if not each.streams]
+        if not candidates:
+            raise errors.LimitReachedError(
+                f"at most {GATEWAYS_MAX} gateways can be registered",
+                metadata={"limit": "gateways", "max": str(GATEWAYS_MAX)},
+            )
+        evicted = min(candidates, key=lambda each: (not each.stopped, each.last_seen_s))
+        del self._gateways[evicted.instance.id]
+
+    def _remove_expired(self) -> None:
+        oldest_s = self._node.now_s() - GATEWAY_RETENTION_S
+        self._gateways = {
+            key: each
+            for key, each in self._gateways.items()
+            if each.streams or each.last_seen_s >= oldest_s
+        }
