@@ -27,6 +27,7 @@ COMMANDS = {
     "gateway": ("mailraft.cluster.cli.start.processes", "gateway", START),
     "account": ("mailraft.cluster.cli.mail.account", "app", MAIL),
     "alias": ("mailraft.cluster.cli.mail.alias", "aliases", MAIL),
+    "domain": ("mailraft.cluster.cli.mail.domain", "app", MAIL),
     "mailbox": ("mailraft.cluster.cli.mail.mailbox", "app", MAIL),
     "mail": ("mailraft.cluster.cli.mail.mail", "app", MAIL),
     "queue": ("mailraft.cluster.cli.mail.queue", "app", MAIL),

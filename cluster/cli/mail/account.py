@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from mailraft.cluster.cli.mail import login, references
+from mailraft.cluster.cli.mail import login, references, renaming
 from mailraft.cluster.cli.output import (
     Output,
     OutputOption,
@@ -20,9 +20,8 @@ from mailraft.cluster.cli.output import (
 )
 from mailraft.cluster.cli.quantities import parse_duration_argument, parse_size_bytes
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, YesOption, client_command
-from mailraft.cluster.errors import ClusterError, SettingsError
+from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.progress import show_progress
-from mailraft.wire import errors
 from mailraft.wire.limits import PAGE_SIZE_MAX
 
 if TYPE_CHECKING:
@@ -178,12 +177,10 @@ async def rename(
 
     Example: mailraft account rename alice alice.miller
     """
-    from mailraft.cluster.ops.rename import AccountRename
-
     count = (await session.client.get_account(account)).usage.messages
-    operator = await _choose_password_client(session, account)
+    operator = await renaming.choose_password_client(session, account)
     aliases = await references.load(session, domains or ())
-    changes = await aliases.plan_rename(account, new)
+    changes: Sequence[AliasChange] = await aliases.plan_rename(account, new)
     await references.warn_of_ambiguous(aliases, account)
     await references.warn_of_inherited(aliases, [new])
     session.confirm(f"Rename {account} with {count} messages to {new}?", yes=yes or dry_run)
@@ -194,16 +191,9 @@ async def rename(
 
     if not dry_run:
         with show_progress("copied", count, in_bytes=False) as bar:
-            renaming = AccountRename(session.client, account, new, bar, operator, plan_aliases)
-            try:
-                count = await renaming.run()
-            except BaseException:
-                if status := renaming.describe_interruption():
-                    print_text(status, err=True)
-                raise
-        changes = renaming.alias_changes
-        for note in renaming.notes:
-            print_text(note, err=True)
+            count, changes = await renaming.rename_account(
+                session, account, new, bar, operator, plan_aliases
+            )
     document = {"account": new, "before": account, "messages": count}
     session.print_result(
         f"renamed {account}→{new} messages={count}",
@@ -211,20 +201,6 @@ async def rename(
         dry=dry_run,
     )
     references.show(session, changes)
-
-
-async def _choose_password_client(session: CommandSession, account: str) -> AsyncClient:
-    """Return a client that may export the account's passwords, if it has any."""
-    if not await session.client.list_passwords(account):
-        return session.client
-    try:
-        await session.admin_client.export_passwords(account)
-    except (ClusterError, errors.PermissionDeniedError, errors.UnimplementedError) as error:
-        raise ClusterError(
-            f"the passwords of {account} cannot be copied: {error.message}",
-            "this requires the admin certificate, and routers and nodes of 0.5.0 or later",
-        ) from None
-    return session.admin_client
 
 
 @app.command()

@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Annotated
 
 import typer
 
 from mailraft.client.calls import Messages
+from mailraft.cluster.cli.mail import bulk
 from mailraft.cluster.cli.mail.account import AccountArgument
 from mailraft.cluster.cli.mail.mailbox import MailboxArgument
 from mailraft.cluster.cli.mail.query import DELETED, MessageQuery, normalize_keyword, parse
@@ -23,12 +25,11 @@ from mailraft.v1 import mailbox_pb2
 # The batch size of one write. It is limited so that other clients' writes can run between batches.
 BATCH_SIZE = 500
 
-QueryArgument = Annotated[
-    list[str],
-    typer.Argument(
-        metavar="QUERY", help="Message IDs, UIDs, or a search query as in `mail search`."
-    ),
-]
+_QUERY = typer.Argument(
+    metavar="QUERY", help="Message IDs, UIDs, or a search query as in `mail search`."
+)
+QueryArgument = Annotated[list[str], _QUERY]
+OptionalQueryArgument = Annotated[list[str] | None, _QUERY]
 FLAGS_HELP = "seen, flagged, answered, draft, deleted, or any keyword; may be repeated."
 
 # Modifies one batch of messages and returns a unique key (ID or UID) for each message that changed.
@@ -151,8 +152,10 @@ async def flag(
 @client_command
 async def expunge(
     session: CommandSession,
-    account: AccountArgument,
-    query: QueryArgument,
+    account: bulk.OptionalAccountArgument = None,
+    query: OptionalQueryArgument = None,
+    every: bulk.AllOption = False,
+    match: bulk.MatchOption = None,
     yes: YesOption = False,
     dry_run: DryRunOption = False,
 ) -> None:
@@ -161,38 +164,110 @@ async def expunge(
     Messages are expunged from the mailbox that the query names, or else from all mailboxes. `mail
     undelete` can restore them during the undelete window (seven days by default).
 
-    Example: mailraft mail expunge alice mailbox Trash savedbefore 30d --yes
+    With --all or --match, omit the account. A mailbox that an account lacks counts as empty.
 
     Example: mailraft mail expunge alice mailbox INBOX deleted
+
+    Example: mailraft mail expunge --all mailbox Trash savedbefore 30d --yes
     """
-    # Messages that are expunged by ID can be undeleted into all of their mailboxes.
-    parsed = parse(query)
-    selected = await _collect_messages(
-        session, account, parsed, by_id=not (parsed.mailbox or parsed.uids)
-    )
-
-    async def step(messages: Messages) -> Collection[object]:
-        reply = await session.client.expunge_messages(account, messages)
-        if selected.ids:
-            return reply.destroyed_ids
-        pairs = zip(reply.vanished_ranges[::2], reply.vanished_ranges[1::2], strict=True)
-        return [uid for first, last in pairs for uid in range(first, last + 1)]
-
+    pattern = bulk.choose_pattern(every=every, match=match)
+    if pattern is None:
+        account = bulk.require_account(account)
+        parsed = parse(query or [])
+    else:
+        parsed = bulk.parse_query(account, query or [])
+    if parsed == MessageQuery():
+        raise SettingsError("no query was specified", "to expunge every message, use the query all")
+    if pattern is not None:
+        await _expunge_accounts(session, pattern, parsed, yes=yes, dry_run=dry_run)
+        return
+    assert account is not None
+    selected = await _collect_expunged(session, account, parsed)
     if selected.count:
         subject = "this message" if selected.count == 1 else f"these {selected.count} messages"
         session.confirm(f"Expunge {subject} of {account}?", yes=yes or dry_run)
+    step = partial(_expunge_batch, session, account)
     await _apply_in_batches(session, account, "expunged", selected, step, dry_run=dry_run)
 
 
+async def _expunge_accounts(
+    session: CommandSession, pattern: str, query: MessageQuery, *, yes: bool, dry_run: bool
+) -> None:
+    """Count the matching messages of all accounts, and expunge them after confirmation.
+
+    Each account is searched again when its turn comes, so that the IDs of all accounts need not be
+    kept, and a message that has meanwhile been moved or flagged is judged as it is then.
+    """
+    run, names = bulk.BulkRun(session), bulk.MailboxNames()
+    expunged: dict[str, int] = defaultdict(int)
+
+    async def count_matches(account: str) -> int:
+        selected = await _collect_expunged(session, account, query, missing_ok=True)
+        names.add_account(selected.selection.missing_mailboxes)
+        return selected.count
+
+    async def expunge_matches(account: str) -> None:
+        selected = await _collect_expunged(session, account, query, missing_ok=True)
+        for _, messages in selected.iter_batches():
+            # The count is updated per batch, so that an account that fails midway is in the report.
+            count = len(await _expunge_batch(session, account, messages))
+            expunged[account] += count
+
+    matches = await run.run(
+        "searched", await bulk.require_accounts(session, pattern), count_matches
+    )
+    names.require_all_exist()
+    counts = {account: count for account, count in matches.items() if count}
+    if counts and not dry_run:
+        question = f"Expunge {sum(counts.values())} messages of {len(counts)} accounts?"
+        session.confirm(question, yes=yes)
+        await run.run("expunged", list(counts), expunge_matches)
+        counts = dict(sorted(expunged.items()))
+    total = sum(counts.values())
+    document = {
+        "expunged": total,
+        "accounts": [{"account": name, "expunged": count} for name, count in counts.items()],
+        "failed": run.describe_failures(),
+        "dry_run": dry_run,
+    }
+    session.print_result(f"expunged accounts={len(counts)} messages={total}", document, dry=dry_run)
+    session.print_table(("ACCOUNT", "MESSAGES"), list(counts.items()))
+    run.exit_if_failed()
+
+
+async def _collect_expunged(
+    session: CommandSession, account: str, query: MessageQuery, *, missing_ok: bool = False
+) -> _MessageBatches:
+    # Messages that are expunged by ID can be undeleted into all of their mailboxes.
+    by_id = not (query.mailbox or query.uids)
+    return await _collect_messages(session, account, query, by_id=by_id, missing_ok=missing_ok)
+
+
+async def _expunge_batch(
+    session: CommandSession, account: str, messages: Messages
+) -> Collection[object]:
+    reply = await session.client.expunge_messages(account, messages)
+    if isinstance(messages, list):
+        return reply.destroyed_ids
+    pairs = zip(reply.vanished_ranges[::2], reply.vanished_ranges[1::2], strict=True)
+    return [uid for first, last in pairs for uid in range(first, last + 1)]
+
+
 async def _collect_messages(
-    session: CommandSession, account: str, query: MessageQuery, *, to: str = "", by_id: bool = False
+    session: CommandSession,
+    account: str,
+    query: MessageQuery,
+    *,
+    to: str = "",
+    by_id: bool = False,
+    missing_ok: bool = False,
 ) -> _MessageBatches:
     """Collect the messages that match the query.
 
     Messages that are only in the mailbox `to` are skipped. With `by_id`, messages are identified by
     ID, so that the change applies in all of their mailboxes.
     """
-    selection = await select_messages(session.client, account, query)
+    selection = await select_messages(session.client, account, query, missing_ok=missing_ok)
     selected = _MessageBatches(selection, selection.find(to) if to else mailbox_pb2.Mailbox())
     async for message in selection.iter_messages():
         memberships = [

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from mailraft.cluster.cli.mail import bulk
 from mailraft.cluster.cli.output import Output, emit, fail, print_text
 from mailraft.cluster.cli.session import CommandSession, client_command
 from mailraft.cluster.errors import ExitCode, SettingsError
@@ -41,6 +42,7 @@ async def export(
     every: Annotated[
         bool, typer.Option("--all", help="Export all accounts, each to a subdirectory of FOLDER.")
     ] = False,
+    match: bulk.MatchOption = None,
     format_: Annotated[
         ExportFormat,
         typer.Option(
@@ -69,13 +71,16 @@ async def export(
     """
     from mailraft.cluster.migrate.exports.exporter import Exporter, ExportReport, open_target
 
-    if every == bool(accounts):
+    pattern = bulk.choose_pattern(every=every, match=match)
+    if (pattern is None) != bool(accounts):
         raise SettingsError(
             "specify either an account or --all", "mailraft mail export ACCOUNT FOLDER"
         )
     if every:
-        accounts = sorted([each.account_id async for each in session.client.list_accounts()])
-    per_account = every or len(accounts or []) > 1
+        accounts = await bulk.list_matching_accounts(session, "*")
+    elif pattern is not None:
+        accounts = await bulk.require_accounts(session, pattern)
+    per_account = pattern is not None or len(accounts or []) > 1
     if per_account and any((folder / name).exists() for name in (INDEX_NAME, HIDDEN_INDEX_NAME)):
         raise SettingsError(
             f"{folder} already holds the export of a single account", "choose another directory"

@@ -1,21 +1,20 @@
-"""The `mailraft mail` commands that deliver, list, search, fetch and undelete messages."""
+"""The `mailraft mail` commands that deliver, list, fetch and undelete messages."""
 
 from __future__ import annotations
 
 import contextlib
 import sys
-from contextlib import aclosing
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from mailraft.client import MessageOrder, MessageView, Recipient, RecipientReceipt
-from mailraft.cluster.cli.mail import change, exporting, importing, message_format, watch
+from mailraft.cluster.cli.mail import change, exporting, importing, message_format, searching, watch
 from mailraft.cluster.cli.mail.account import AccountArgument
 from mailraft.cluster.cli.mail.mailbox import MailboxArgument
-from mailraft.cluster.cli.mail.query import MessageQuery, parse
-from mailraft.cluster.cli.mail.selection import MessageSelection, select_messages
+from mailraft.cluster.cli.mail.query import MessageQuery
+from mailraft.cluster.cli.mail.selection import select_messages
 from mailraft.cluster.cli.output import Output, emit, fail
 from mailraft.cluster.cli.quantities import parse_time_ms
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, client_command
@@ -32,10 +31,6 @@ app = typer.Typer(
 
 PAGE_SIZE = 500
 INBOX = "INBOX"
-
-LimitOption = Annotated[
-    int, typer.Option("--limit", min=1, help="Maximum number of messages, newest first.")
-]
 
 
 @app.command()
@@ -83,7 +78,7 @@ async def list_(
     session: CommandSession,
     account: AccountArgument,
     mailbox: MailboxArgument = INBOX,
-    limit: LimitOption = 50,
+    limit: searching.LimitOption = 50,
 ) -> None:
     """List the messages in a mailbox, newest first.
 
@@ -121,68 +116,7 @@ async def list_(
         typer.echo(f"{len(results)} of {total} messages (more: --limit {total})", err=True)
 
 
-@app.command()
-@client_command
-async def search(
-    session: CommandSession,
-    account: AccountArgument,
-    query: change.QueryArgument = [],  # noqa: B006  # typer copies it
-    limit: LimitOption = 50,
-    with_snippets: Annotated[
-        bool, typer.Option("--snippets", help="Show the text around the matches in each message.")
-    ] = False,
-) -> None:
-    """Search the messages of an account, newest first.
-
-    A message must match all conditions. The conditions are those of IMAP SEARCH:
-
-    \b
-      from, to, cc, bcc, subject, body, text WORD
-      header NAME WORD
-      since, before, on DATE     2026-01-01, or 30d for 30 days ago; in UTC
-      sentsince, savedsince ...  by the Date header, or by the time saved to the mailbox
-      larger, smaller SIZE       500k, 5M
-      seen, flagged, answered, draft, deleted, unseen, unflagged ...
-      keyword, unkeyword WORD
-      attachment
-      mailbox PATH               by default, all mailboxes are searched
-      not CONDITION, or CONDITION CONDITION, ( CONDITION ... )
-
-    Alternatively, list message IDs (M1v) or UIDs (17, 20:25). UIDs refer to the given mailbox, or
-    else to the INBOX.
-
-    Example: mailraft mail search alice from bob since 2026-01-01 unseen
-
-    Example: mailraft mail search alice mailbox Archive larger 5M
-
-    Example: mailraft mail search alice body invoice --snippets
-    """  # noqa: D301  # \b stops click from rewrapping the paragraph
-    parsed = parse(query)
-    if with_snippets and (parsed.ids or parsed.uids):
-        raise SettingsError("--snippets needs search conditions, not IDs or UIDs")
-    selection = await select_messages(session.client, account, parsed)
-    if with_snippets:
-        results, snippets = await selection.search_with_snippets(limit + 1, MessageView.ENVELOPE)
-    else:
-        results, snippets = await _read_first(selection, limit + 1), {}
-    more = len(results) > limit
-    del results[limit:]
-    document, rows = [], []
-    for each in results:
-        mailbox_paths = message_format.list_mailbox_paths(each, selection.paths)
-        item = {**message_format.to_json(each, selection.mailbox_id), "mailboxes": mailbox_paths}
-        row = [",".join(mailbox_paths), *message_format.format_row(each, selection.mailbox_id)]
-        if with_snippets:
-            item["snippet"] = message_format.snippet_to_json(snippets.get(each.id))
-            row.append(message_format.format_snippet(snippets.get(each.id)))
-        document.append(item)
-        rows.append(row)
-    headers = ["MAILBOX", *message_format.HEADERS, *(["SNIPPET"] if with_snippets else [])]
-    emit(session.output, {"more": more, "messages": document}, headers, rows)
-    if with_snippets and any(each.id not in snippets for each in results):
-        typer.echo("snippets are missing because a node is older than 0.5.0", err=True)
-    if session.output is Output.TABLE and more:
-        typer.echo(f"there are more than {limit} messages (more: --limit N)", err=True)
+app.command()(searching.search)
 
 
 @app.command()
@@ -257,16 +191,6 @@ async def undelete(
     count = f"{len(ids)} or more" if reply.more else str(len(ids))
     session.print_result(f"undeleted {account} messages={count}", document, dry=dry_run)
     raise typer.Exit(ExitCode.OK if ids else ExitCode.NOT_FOUND)
-
-
-async def _read_first(selection: MessageSelection, count: int) -> list[message_pb2.Message]:
-    results: list[message_pb2.Message] = []
-    async with aclosing(selection.iter_messages(MessageView.ENVELOPE)) as messages:
-        async for each in messages:
-            results.append(each)
-            if len(results) == count:
-                break
-    return results
 
 
 async def _build_recipient(session: CommandSession, account: str, mailbox: str) -> Recipient:

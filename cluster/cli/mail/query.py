@@ -85,7 +85,10 @@ class MessageQuery:
     matches_all: bool = False  # The query contains the word `all`.
 
     def build_filter(self, mailbox_id: Callable[[str], str]) -> MessageFilter | None:
-        """Combine all conditions into one filter, replacing mailbox names with their IDs."""
+        """Combine all conditions into one filter, replacing mailbox names with their IDs.
+
+        A condition on a mailbox for which `mailbox_id` returns "" matches no message.
+        """
         if not self.conditions:
             return None
         combined = MessageFilter(all_of=FilterList(filters=self.conditions))
@@ -270,6 +273,8 @@ def _resolve(condition: MessageFilter, mailbox_id: Callable[[str], str]) -> None
     kind = condition.WhichOneof("condition")
     if kind == "in_mailbox_id":
         condition.in_mailbox_id = mailbox_id(condition.in_mailbox_id)
+        if not condition.in_mailbox_id:
+            condition.none_of.filters.append(_build_flag_filter("all"))
     elif kind in ("all_of", "any_of", "none_of"):
         for each in getattr(condition, kind).filters:
             _resolve(each, mailbox_id)

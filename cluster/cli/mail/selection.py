@@ -14,7 +14,11 @@ from mailraft.wire.limits import PAGE_SIZE_MAX
 
 
 class MessageSelection:
-    """The messages that match a query, resolved against a snapshot of the account's mailboxes."""
+    """The messages that match a query, resolved against a snapshot of the account's mailboxes.
+
+    With `missing_ok`, a mailbox that does not exist counts as empty, and its name is added to
+    `missing_mailboxes`.
+    """
 
     def __init__(
         self,
@@ -22,13 +26,17 @@ class MessageSelection:
         account: str,
         query: MessageQuery,
         mailboxes: Sequence[mailbox_pb2.Mailbox],
+        *,
+        missing_ok: bool = False,
     ) -> None:
         self._client, self._account, self._query = client, account, query
-        self._mailboxes = mailboxes
+        self._mailboxes, self._missing_ok = mailboxes, missing_ok
+        self.missing_mailboxes: set[str] = set()
         name = query.mailbox or ("INBOX" if query.uids else "")
-        self._mailbox = self.find(name) if name else None
+        self._mailbox = self._find_queried(name) if name else None
+        self._is_empty = name in self.missing_mailboxes
         self.mailbox_id = self._mailbox.id if self._mailbox else ""  # Empty means all mailboxes.
-        self._filter = query.build_filter(lambda each: self.find(each).id)
+        self._filter = query.build_filter(lambda each: self._find_queried(each).id)
 
     @cached_property
     def paths(self) -> dict[str, str]:
@@ -37,6 +45,15 @@ class MessageSelection:
 
     def find(self, name: str) -> mailbox_pb2.Mailbox:
         return paths.find(self._mailboxes, name)
+
+    def _find_queried(self, name: str) -> mailbox_pb2.Mailbox:
+        try:
+            return self.find(name)
+        except errors.MailboxNotFoundError:
+            if not self._missing_ok:
+                raise
+            self.missing_mailboxes.add(name)
+            return mailbox_pb2.Mailbox()
 
     def filter_memberships(self, message: message_pb2.Message) -> list[message_pb2.Membership]:
         """Return the message's memberships in the queried mailbox, or all if the query names
@@ -52,6 +69,8 @@ class MessageSelection:
         Raises MessageNotFoundError if any requested ID does not exist, or if none of the requested
         UIDs exists.
         """
+        if self._is_empty:
+            return
         if self._query.ids or self._query.uids:
             matches = self._fetch_by_id_or_uid(view)
         else:
@@ -72,7 +91,7 @@ class MessageSelection:
         messages: list[message_pb2.Message] = []
         snippets: dict[str, search_pb2.SearchSnippet] = {}
         page_token = ""
-        while True:
+        while not self._is_empty:
             page = await self._client.search_messages(
                 self._account,
                 self._filter,
@@ -86,7 +105,8 @@ class MessageSelection:
             snippets.update(page.snippets)
             page_token = page.next_page_token
             if not page_token or len(messages) >= count:
-                return messages, snippets
+                break
+        return messages, snippets
 
     async def _fetch_by_id_or_uid(
         self, view: MessageView
@@ -123,13 +143,15 @@ class MessageSelection:
 
 
 async def select_messages(
-    client: AsyncClient, account: str, query: MessageQuery
+    client: AsyncClient, account: str, query: MessageQuery, *, missing_ok: bool = False
 ) -> MessageSelection:
     """Resolve a query against the account's mailboxes.
 
-    Raises MailboxNotFoundError if the query names a mailbox that does not exist.
+    Raises MailboxNotFoundError if the query names a mailbox that does not exist, unless
+    `missing_ok` is set.
     """
-    return MessageSelection(client, account, query, await client.list_mailboxes(account))
+    mailboxes = await client.list_mailboxes(account)
+    return MessageSelection(client, account, query, mailboxes, missing_ok=missing_ok)
 
 
 def build_uid_set(

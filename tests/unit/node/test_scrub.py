@@ -287,7 +287,7 @@ def test_reported_damage_does_not_keep_the_store_locked(tmp_path: Path) -> None:
         with table.open("r+b") as file:
             file.write(bytes(16))
     with contextlib.suppress(FileDamagedError):
-        list(store.bodies(GROUP))
+        store.view(GROUP).pin().get(b"row-2")
     assert len(reported) == 1
     store.close()
     RocksBackend(tmp_path / "db", StoreOptions()).close()

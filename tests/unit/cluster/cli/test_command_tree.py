@@ -19,7 +19,7 @@ READ_ONLY = {
     *("check perf", "check blobs", "check health", "backup list", "backup verify", "settings get"),
     *("config check", "audit tail", "certs list", "upgrade status", "downgrade validate"),
     *("alias list", "account list", "mailbox list", "mail search", "mail watch", "index status"),
-    *("sieve list", "sieve get", "sieve errors", "sieve test", "queue list"),
+    *("sieve list", "sieve get", "sieve errors", "sieve test", "queue list", "domain list"),
 }
 # These commands need no dry run, because they only add mail or files and do not reconfigure a
 # cluster.

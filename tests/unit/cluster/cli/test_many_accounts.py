@@ -1,0 +1,307 @@
+"""Tests of the commands that work on many accounts: --all, --match and `mailraft domain`."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from typer.testing import CliRunner, Result
+
+from mailraft.client import AsyncClient, Client, errors
+from mailraft.cluster.cli import app
+from mailraft.cluster.cli.mail import bulk
+from mailraft.cluster.errors import ExitCode
+from mailraft.gateway.common.addresses import AddressResolver
+from mailraft.wire import passwords
+from served_node import serve_node
+
+
+class Store:
+    """One node, with a client and the CLI."""
+
+    def __init__(self, address: str) -> None:
+        self.address, self.client = address, Client(address, insecure=True)
+
+    def run(self, *words: object, status: ExitCode = ExitCode.OK) -> Result:
+        options = ("--server", self.address, "--insecure")
+        result = CliRunner().invoke(app, [*map(str, words), *options])
+        assert result.exit_code == status, (result.output, result.exception)
+        return result
+
+    def run_json(self, *words: object, status: ExitCode = ExitCode.OK) -> Any:
+        return json.loads(self.run(*words, "-o", "json", status=status).stdout)
+
+    def add(self, account: str, **subjects_by_mailbox: list[str]) -> None:
+        self.client.create_account(account)
+        for name, subjects in subjects_by_mailbox.items():
+            mailbox = name if name == "INBOX" else self.client.create_mailbox(account, name).id
+            raws = [f"Subject: {each}\r\n\r\nText\r\n".encode() for each in subjects]
+            self.client.append(account, raws, mailbox)
+
+    def count_messages(self) -> dict[str, int]:
+        return {each.account_id: each.usage.messages for each in self.client.list_accounts()}
+
+    def list_aliases(self) -> dict[str, list[str]]:
+        return {each.name: list(each.targets) for each in self.client.list_aliases()}
+
+    def resolve(self, *addresses: str) -> dict[str, set[str]]:
+        """Return the accounts to which a gateway would deliver each address."""
+
+        async def resolve_all() -> dict[str, set[str]]:
+            async with AsyncClient(self.address, insecure=True) as client:
+                resolver = AddressResolver(client, ["old.test", "new.test", "other.test"])
+                return {
+                    each: {target[0] for target in await resolver.find_destinations(each)}
+                    for each in addresses
+                }
+
+        return asyncio.run(resolve_all())
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> Iterator[Store]:
+    """Yield an empty store."""
+    (tmp_path / "node").mkdir()
+    with serve_node(tmp_path / "node") as address:
+        created = Store(address)
+        with created.client:
+            yield created
+
+
+@pytest.fixture
+def users(store: Store) -> Store:
+    """Return a store with three accounts in two domains, of which one lacks the mailbox Old."""
+    store.add("ann@a.test", INBOX=["invoice", "hello"], Old=["invoice", "old"])
+    store.add("bob@a.test", INBOX=["invoice"])
+    store.add("cat@b.test", INBOX=["hello"], Old=["old"])
+    return store
+
+
+def test_search_covers_the_matching_accounts(users: Store) -> None:
+    """A mailbox that an account lacks counts as empty, and the limit applies to each account."""
+
+    def search(*words: str) -> list[tuple[str, str]]:
+        messages = users.run_json("mail", "search", *words)["messages"]
+        return sorted((each["account"][:3], each["subject"]) for each in messages)
+
+    assert search("--all", "subject", "hello") == [("ann", "hello"), ("cat", "hello")]
+    assert search("--match", "*@b.test") == [("cat", "hello"), ("cat", "old")]
+    assert search("--all", "mailbox", "Old", "subject", "invoice", "--snippets") == [
+        ("ann", "invoice")
+    ]
+    assert search("--all", "not", "mailbox", "Old", "subject", "invoice") == [
+        ("ann", "invoice"),
+        ("bob", "invoice"),
+    ]
+    limited = users.run_json("mail", "search", "--all", "--limit", 1)
+    assert (limited["more"], len(limited["messages"])) == (True, 3)
+
+
+def test_expunge_changes_only_the_matches_and_only_after_confirmation(users: Store) -> None:
+    """The dry run reports what the real run then does."""
+    before, words = users.count_messages(), ("mail", "expunge", "--all", "mailbox", "Old")
+    dry = users.run_json(*words, "--dry-run")
+    users.run(*words, status=ExitCode.USAGE)
+    assert users.count_messages() == before
+    assert users.run_json(*words, "--yes") == dry | {"dry_run": False}
+    assert dry["expunged"] == 3
+    assert users.count_messages() == {"ann@a.test": 2, "bob@a.test": 1, "cat@b.test": 1}
+    users.run("mail", "expunge", "--match", "*@b.test", "subject", "hello", "--yes")
+    assert users.count_messages() == {"ann@a.test": 2, "bob@a.test": 1, "cat@b.test": 0}
+
+
+@pytest.mark.parametrize(
+    ("words", "status"),
+    [
+        (("--all", "not", "mailbox", "Odl"), ExitCode.NOT_FOUND),
+        (("--all",), ExitCode.USAGE),
+        (("--all", "1:*"), ExitCode.USAGE),
+        (("--all", "ann@a.test", "all"), ExitCode.USAGE),
+        (("--all", "--match", "a*", "all"), ExitCode.USAGE),
+        (("--match", "", "all"), ExitCode.NOT_FOUND),
+        (("*", "all"), ExitCode.NOT_FOUND),
+        (("ann@a.test",), ExitCode.USAGE),
+    ],
+)
+def test_a_mistake_expunges_nothing(users: Store, words: tuple[str, ...], status: ExitCode) -> None:
+    """A misspelled mailbox, a missing query or a wildcard as ACCOUNT is rejected."""
+    before = users.count_messages()
+    users.run("mail", "expunge", *words, "--yes", status=status)
+    assert users.count_messages() == before
+
+
+def test_one_failing_account_does_not_stop_the_others(
+    users: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The failure is in the report and in the exit status."""
+    original = AsyncClient.expunge_messages
+
+    async def expunge(self: AsyncClient, account: str, *args: Any) -> Any:
+        if account == "ann@a.test":
+            raise errors.UnavailableError("no leader")
+        return await original(self, account, *args)
+
+    monkeypatch.setattr(AsyncClient, "expunge_messages", expunge)
+    report = users.run_json("mail", "expunge", "--all", "all", "--yes", status=ExitCode.UNAVAILABLE)
+    assert report["failed"] == [{"account": "ann@a.test", "error": "no leader"}]
+    assert users.count_messages() == {"ann@a.test": 4, "bob@a.test": 0, "cat@b.test": 0}
+
+
+def test_an_outage_ends_the_run_and_names_the_accounts_that_were_not_tried(
+    store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A run does not wait for the deadline of every account."""
+    for number in range(20):
+        store.add(f"user{number}")
+    calls = []
+
+    async def list_mailboxes(_: AsyncClient, account: str) -> None:
+        calls.append(account)
+        raise errors.UnavailableError("no leader")
+
+    monkeypatch.setattr(bulk, "UNAVAILABLE_ACCOUNTS_MAX", 2)
+    monkeypatch.setattr(AsyncClient, "list_mailboxes", list_mailboxes)
+    report = store.run_json("mail", "search", "--all", status=ExitCode.UNAVAILABLE)
+    assert (len(calls), len(report["failed"])) == (2, 20)
+
+
+def test_export_takes_a_pattern(users: Store, tmp_path: Path) -> None:
+    """Each matching account gets its own directory."""
+    users.run("mail", "export", "--match", "*@a.test", tmp_path / "out")
+    assert {each.name for each in (tmp_path / "out").iterdir()} == {"ann@a.test", "bob@a.test"}
+
+
+# The local parts of the domain old.test, and the users who receive their mail.
+DELIVERIES = {
+    "ann": {"ann"},
+    "ann+tag": {"ann"},
+    "Bob": {"Bob"},
+    "team": {"ann", "Bob"},
+    "short": {"ann"},
+    "dan": {"dan"},
+    "nobody": {"Bob"},
+}
+
+
+@pytest.fixture
+def domain(store: Store) -> Store:
+    """Return a store with every kind of name in the domain old.test."""
+    store.add("ann@old.test", INBOX=["one", "two"])
+    store.add("Bob@OLD.test", INBOX=["three"])
+    store.add("dan@old.test")
+    store.add("dan")  # This account must not get the mail of dan@old.test.
+    store.add("eve@other.test")
+    store.client.set_password("ann@old.test", passwords.hash_password("secret"))
+    store.client.set_alias("team@old.test", ["ann@old.test", "bob@old.test"])
+    store.client.set_alias("short@old.test", ["ann"])
+    store.client.set_alias("@old.test", ["bob@old.test"])
+    store.client.set_alias("@new.test", ["@old.test"])
+    store.client.set_alias("all@other.test", ["team@old.test", "eve@other.test"])
+    return store
+
+
+def assert_delivery(store: Store, *domains: str) -> None:
+    """Assert that every address reaches its users, whatever their accounts are called by now."""
+    for name in domains:
+        resolved = store.resolve(*(f"{user}@{name}" for user in DELIVERIES))
+        assert "dan" not in resolved[f"dan@{name}"]
+        users = {
+            address.partition("@")[0]: {each.partition("@")[0] for each in accounts}
+            for address, accounts in resolved.items()
+        }
+        assert users == DELIVERIES
+
+
+def assert_renamed(store: Store) -> None:
+    """Assert that everything in old.test has moved to new.test."""
+    assert store.count_messages() == {
+        "ann@new.test": 2,
+        "Bob@new.test": 1,
+        "dan@new.test": 0,
+        "dan": 0,
+        "eve@other.test": 0,
+    }
+    assert store.list_aliases() == {
+        "team@new.test": ["ann@new.test", "bob@new.test"],
+        "short@new.test": ["ann"],
+        "@new.test": ["bob@new.test"],
+        "@old.test": ["@new.test"],
+        "Bob@OLD.test": ["Bob@new.test"],
+        **{f"{each}@old.test": [f"{each}@new.test"] for each in ("ann", "dan", "team", "short")},
+        "all@other.test": ["team@new.test", "eve@other.test"],
+    }
+    store.client.check_password("ann@new.test", "secret")
+    assert_delivery(store, "old.test", "new.test")
+
+
+RENAME = ("domain", "rename", "old.test", "new.test")
+
+
+@pytest.mark.slow
+def test_domain_rename_moves_accounts_and_aliases(domain: Store) -> None:
+    """Both addresses work afterwards, and repeating the command changes nothing."""
+    before = domain.count_messages(), domain.list_aliases()
+    dry = domain.run_json(*RENAME, "--dry-run")
+    assert (domain.count_messages(), domain.list_aliases()) == before
+    assert domain.run_json(*RENAME, "--yes") == dry | {"dry_run": False}
+    assert_renamed(domain)
+    assert domain.run_json(*RENAME, "--yes")["accounts"] == []
+    assert_renamed(domain)
+    assert {"domain": "new.test", "accounts": 3, "aliases": 3} in domain.run_json("domain", "list")
+    domain.run(*RENAME, "--yes", "--drop-old-addresses")
+    assert "old.test" not in str(domain.run_json("domain", "list"))
+    assert_delivery(domain, "new.test")
+
+
+@pytest.mark.slow
+def test_mail_arrives_after_every_interruption_of_a_domain_rename(
+    domain: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each attempt is interrupted one alias change later than the previous attempt."""
+    remaining = 0
+
+    def interrupt(method: Any) -> Any:
+        async def call(*args: Any) -> None:
+            nonlocal remaining
+            if (remaining := remaining - 1) < 0:
+                raise errors.UnavailableError("interrupted")
+            await method(*args)
+
+        return call
+
+    for name in ("set_alias", "delete_alias"):
+        monkeypatch.setattr(AsyncClient, name, interrupt(getattr(AsyncClient, name)))
+    options = ("--yes", "--server", domain.address, "--insecure")
+    for attempt in range(20):
+        remaining = attempt
+        if CliRunner().invoke(app, [*RENAME, *options]).exit_code == ExitCode.OK:
+            break
+        assert_delivery(domain, "old.test")
+    assert attempt > 3
+    assert_renamed(domain)
+
+
+def test_domain_rename_does_not_revive_a_target_of_a_deleted_account(store: Store) -> None:
+    """Rewriting an alias renews its timestamp, which must not reconnect a recreated account."""
+    store.add("ann@old.test")
+    store.add("bob@old.test")
+    store.client.set_alias("team@old.test", ["ann@old.test", "bob@old.test"])
+    store.client.delete_account("bob@old.test")
+    store.add("bob@old.test")
+    store.run(*RENAME, "--yes")
+    assert "@old.test" not in store.list_aliases()
+    assert store.resolve("team@new.test") == {"team@new.test": {"ann@new.test"}}
+
+
+def test_domain_rename_changes_nothing_if_an_address_is_taken(domain: Store) -> None:
+    """Conflicts are found in any letter case, before the first change."""
+    domain.add("TEAM@new.test")
+    before = domain.count_messages(), domain.list_aliases()
+    assert "TEAM@new.test" in domain.run(*RENAME, "--yes", status=ExitCode.FAILED).stderr
+    domain.run("domain", "rename", "none.test", "new.test", "--yes", status=ExitCode.NOT_FOUND)
+    domain.run("domain", "rename", "old.test", "a b", "--yes", status=ExitCode.USAGE)
+    assert (domain.count_messages(), domain.list_aliases()) == before
