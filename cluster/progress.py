@@ -19,9 +19,11 @@ class _SilentProgress:
 
 
 @contextmanager
-def show_progress(label: str, total: int, *, in_bytes: bool = True) -> Iterator[ProgressBar]:
+def show_progress(
+    label: str, total: int, *, in_bytes: bool = True, visible: bool = True
+) -> Iterator[ProgressBar]:
     """Display a progress bar for the duration of the block. `total` may be an estimate."""
-    if not sys.stderr.isatty():
+    if not (visible and sys.stderr.isatty()):
         yield _SilentProgress()
         return
     from rich.console import Console

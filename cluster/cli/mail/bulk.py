@@ -120,6 +120,8 @@ class BulkRun:
                 self.record_failure(account, error.message)
             except (errors.MailraftError, ClusterError) as error:
                 self.record_failure(account, error.message)
+            except OSError as error:
+                self.record_failure(account, str(error))
             bar.advance(1)
 
         with show_progress(label, len(accounts), in_bytes=False) as bar:

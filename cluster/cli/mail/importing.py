@@ -2,50 +2,39 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
-import dataclasses
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
-from mailraft.cluster.cli.mail.account import AccountArgument
+from mailraft.cluster.cli.mail import bulk
+from mailraft.cluster.cli.mail.import_report import print_report
 from mailraft.cluster.cli.mail.uidl_options import (
-    IMAP_UIDL_NOTE,
     ReuseXuidlOption,
     SourceUidlFormatOption,
     build_uidl_options,
-    needs_guids,
 )
-from mailraft.cluster.cli.output import Output, emit, fail, print_text
+from mailraft.cluster.cli.output import fail
 from mailraft.cluster.cli.session import CommandSession, client_command
-from mailraft.cluster.errors import ClusterError, ExitCode, SettingsError
+from mailraft.cluster.errors import ExitCode, SettingsError
 from mailraft.cluster.migrate.files import MboxDialect
-from mailraft.cluster.progress import show_progress
-from mailraft.cluster.released_texts import to_released_import_reason
-from mailraft.wire import errors
-
-if TYPE_CHECKING:
-    from mailraft.cluster.migrate.imports.report import ImportReport
-
-LISTED_FILES_MAX = 3  # The most file names to print for each reason for ignoring files.
-_MESSAGE_COUNTS = ("found", "imported", "before", "changed", "gone", "expunged")
 
 
 @client_command
 async def import_(
     session: CommandSession,
-    account: AccountArgument,
+    account: bulk.OptionalAccountArgument = None,
     source: Annotated[
-        str,
+        str | None,
         typer.Argument(
             metavar="SOURCE",
             help="An mbox file, a Maildir, .eml files, an Apple Mail export, or a directory that "
             "contains any of these; or imaps://user@host for an IMAP server.",
         ),
-    ],
+    ] = None,
+    every: bulk.AllOption = False,
+    match: bulk.MatchOption = None,
     mailbox: Annotated[
         str,
         typer.Option("--mailbox", help="Import everything into this mailbox (path, ID or INBOX)."),
@@ -115,14 +104,15 @@ async def import_(
     Folders, flags, keywords, dates and Sieve scripts are preserved if the source has them. Anything
     that cannot be imported is listed with the reason, and the exit status is then 1.
 
+    With --all or --match, omit the account. In SOURCE, --state and --sieve, %u then stands for the
+    account ID, %n for its user part and %d for its domain.
+
     Example: mailraft mail import alice Maildir --create
+
+    Example: mailraft mail import --all /var/vmail/%d/%n/Maildir --keep-uids
     """
-    from mailraft.cluster.migrate.imports.documents import find_document_file
-    from mailraft.cluster.migrate.imports.importer import Importer
-    from mailraft.cluster.migrate.imports.state import ImportState, choose_state_path
-    from mailraft.cluster.migrate.sources.imap import open_server
-    from mailraft.cluster.migrate.sources.reading import FileSource, check_source_exists
-    from mailraft.cluster.migrate.sources.sieve_scripts import find_scripts, read_scripts
+    from mailraft.cluster.cli.mail.import_account import ImportOptions, import_account
+    from mailraft.cluster.cli.mail.import_many import import_accounts
 
     if keep_uids and mailbox:
         raise SettingsError(
@@ -130,70 +120,31 @@ async def import_(
         )
     if sieve and no_sieve:
         raise SettingsError("--sieve and --no-sieve cannot be combined", "omit one of them")
-    uidl_options = build_uidl_options(pop3_uidl_format, pop3_reuse_xuidl)
-    scripts = read_scripts(sieve) if sieve else None
-    server = open_server(source, password_file) if "://" in source else None
-    path = Path(server.name if server else source)
-    found, document_file = None, None
-    if not server:
-        check_source_exists(path)  # Fail before creating a state file next to the source.
-        found, document_file = find_scripts(path), find_document_file(path)
-    excluded = {file for each in (found, scripts) if each for file in each.files}
-    excluded |= {document_file.absolute()} if document_file else set()
-    # With --mailbox, the source is an archive whose filters must not apply to the account.
-    if not (scripts or no_sieve or mailbox):
-        scripts = found
-    with (
-        contextlib.closing(server) if server else contextlib.nullcontext(),
-        ImportState.open(state or choose_state_path(path, account), account) as import_state,
-    ):
-        message_source = server or FileSource(path, import_state.max_bytes, dialect, excluded)
-        if create:
-            with contextlib.suppress(errors.AccountExistsError):
-                await session.client.create_account(account)
-        with show_progress("importing", message_source.size_bytes()) as bar:
-            importer = Importer(session.client, account, message_source, import_state, mailbox, bar)
-            if server:
-                server.needs_guids = partial(needs_guids, import_state)
-                importer.report.notes += [IMAP_UIDL_NOTE] if keep_uids else []
-            for each in found.paths.values() if found and found is not scripts else ():
-                importer.report.record_ignored(str(each), "Sieve script that was not requested")
-            try:
-                await importer.run(
-                    expunge=expunge,
-                    keep_uids=keep_uids,
-                    again=again,
-                    scripts=scripts,
-                    document_file=None if mailbox else document_file,
-                    uidl_options=uidl_options,
-                )
-            except (errors.MailraftError, ClusterError, asyncio.CancelledError):
-                if importer.report.found or importer.report.scripts or importer.report.skipped:
-                    _print_report(session, importer.report)
-                raise
-    _print_report(session, importer.report)
-    if skipped := len(importer.report.skipped):
+    options = ImportOptions(
+        mailbox=mailbox,
+        create=create,
+        expunge=expunge,
+        keep_uids=keep_uids,
+        again=again,
+        dialect=dialect,
+        password_file=password_file,
+        no_sieve=no_sieve,
+        uidl_options=build_uidl_options(pop3_uidl_format, pop3_reuse_xuidl),
+    )
+    if (pattern := bulk.choose_pattern(every=every, match=match)) is not None:
+        if account is None or source is not None:
+            raise SettingsError("--all and --match take a source, but no account")
+        await import_accounts(session, pattern, account, options, state=state, sieve=sieve)
+        return
+    if account is None or source is None:
+        raise SettingsError(
+            "specify an account and a source", "mailraft mail import ACCOUNT SOURCE"
+        )
+    show = partial(print_report, session)
+    report = await import_account(
+        session.client, account, source, options, state=state, sieve=sieve, on_interruption=show
+    )
+    show(report)
+    if skipped := len(report.skipped):
         message, hint = f"{skipped} messages or files were skipped", "they are listed above"
         fail(session.output, "SKIPPED", message, hint, ExitCode.FAILED)
-
-
-def _print_report(session: CommandSession, report: ImportReport) -> None:
-    if session.output is Output.TABLE:
-        for each in report.skipped:
-            print_text(f"skipped {each}", err=True)
-        for reason, names in report.passed_over.items():
-            listed = ", ".join(names[:LISTED_FILES_MAX]) + (
-                ", ..." if len(names) > LISTED_FILES_MAX else ""
-            )
-            print_text(f"ignored {len(names)}, {reason}: {listed}", err=True)
-        if report.scripts:
-            print_text(f"imported {report.scripts} Sieve scripts", err=True)
-        for each in report.notes:
-            print_text(each, err=True)
-    document = dataclasses.asdict(report)
-    document["passed_over"] = {
-        to_released_import_reason(reason): names for reason, names in report.passed_over.items()
-    }
-    counts = {name: document[name] for name in _MESSAGE_COUNTS}
-    headers = (*(name.upper() for name in counts), "SKIPPED")
-    emit(session.output, document, headers, [(*counts.values(), len(report.skipped))])

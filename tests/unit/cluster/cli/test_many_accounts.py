@@ -15,6 +15,7 @@ from mailraft.client import AsyncClient, Client, errors
 from mailraft.cluster.cli import app
 from mailraft.cluster.cli.mail import bulk
 from mailraft.cluster.errors import ExitCode
+from mailraft.cluster.migrate.sources.template import LocationTemplate
 from mailraft.gateway.common.addresses import AddressResolver
 from mailraft.wire import passwords
 from served_node import serve_node
@@ -173,6 +174,62 @@ def test_export_takes_a_pattern(users: Store, tmp_path: Path) -> None:
     """Each matching account gets its own directory."""
     users.run("mail", "export", "--match", "*@a.test", tmp_path / "out")
     assert {each.name for each in (tmp_path / "out").iterdir()} == {"ann@a.test", "bob@a.test"}
+
+
+def write_maildirs(root: Path, *homes: str) -> None:
+    """Create a Maildir with one message in each home directory."""
+    for home in homes:
+        for name in ("cur", "new", "tmp"):
+            (root / home / "Maildir" / name).mkdir(parents=True)
+        (root / home / "Maildir/new/1700000000.1.host").write_text(f"Subject: {home}\n\nText\n")
+
+
+@pytest.mark.parametrize("layout", ["%d/%n", "%{user | domain}/%{user|username}"])
+def test_import_finds_the_source_of_each_account(store: Store, tmp_path: Path, layout: str) -> None:
+    """A source without an account and an account without a source are both reported."""
+    write_maildirs(tmp_path / "v", "a.test/ann", "a.test/bob", "b.test/ann")
+    for account in ("ann@a.test", "ann@b.test", "new@a.test"):
+        store.add(account)
+    words = ("mail", "import", "--all", tmp_path / "v" / layout / "Maildir")
+    first = store.run_json(*words, status=ExitCode.FAILED)
+    assert [each["account"] for each in first["failed"]] == ["bob@a.test"]
+    assert first["without_source"] == ["new@a.test"]
+    second = store.run_json(*words, "--create")
+    assert [each["imported"] for each in second["accounts"]] == [0, 0, 1]
+    found = store.run_json("mail", "search", "--all")["messages"]
+    assert [(each["account"], each["subject"]) for each in found] == [
+        ("ann@a.test", "a.test/ann"),
+        ("ann@b.test", "b.test/ann"),
+        ("bob@a.test", "a.test/bob"),
+    ]
+
+
+def test_import_gives_no_account_the_mail_of_another(store: Store, tmp_path: Path) -> None:
+    """An ambiguous layout, or an account ID that is a relative path, imports nothing."""
+    write_maildirs(tmp_path / "v", "ann")
+    for account in ("ann@a.test", "ann@b.test", "../v/ann"):
+        store.add(account)
+    source = tmp_path / "v/%n/Maildir"
+    assert len(store.run_json("mail", "import", "--all", source, status=1)["failed"]) == 3
+    store.run("mail", "import", "--match", "*@a.test", source, status=ExitCode.FAILED)
+    for template in ("v/ann/Maildir", "v/%x/%n"):
+        store.run("mail", "import", "--all", tmp_path / template, status=ExitCode.USAGE)
+    assert not any(store.count_messages().values())
+
+
+def test_import_reads_an_mbox_spool_twice(store: Store, tmp_path: Path) -> None:
+    """The state files beside the sources are not taken for further sources."""
+    (tmp_path / "mail").mkdir()
+    (tmp_path / "mail/ann").write_text("From x Thu Jan  1 00:00:00 2026\nSubject: a\n\nText\n")
+    for _ in range(2):
+        store.run("mail", "import", "--all", tmp_path / "mail/%u", "--create")
+    assert store.count_messages() == {"ann": 1}
+
+
+def test_a_url_template_encodes_the_account() -> None:
+    """An encoded character of the URL is not a variable."""
+    template = LocationTemplate("imaps://%u%2Aadmin@host")
+    assert template.expand("a/b@c") == "imaps://a%2Fb%40c%2Aadmin@host"
 
 
 # The local parts of the domain old.test, and the users who receive their mail.

@@ -1,0 +1,96 @@
+"""Opens one source and its state file, and imports it into one account."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+from mailraft.client import AsyncClient
+from mailraft.cluster.cli.mail.uidl_options import IMAP_UIDL_NOTE, needs_guids
+from mailraft.cluster.errors import ClusterError
+from mailraft.cluster.migrate.files import MboxDialect
+from mailraft.cluster.migrate.imports.documents import find_document_file
+from mailraft.cluster.migrate.imports.importer import Importer
+from mailraft.cluster.migrate.imports.report import ImportReport
+from mailraft.cluster.migrate.imports.state import ImportState, UidlOptions, choose_state_path
+from mailraft.cluster.migrate.sources.imap import open_server
+from mailraft.cluster.migrate.sources.reading import FileSource, check_source_exists
+from mailraft.cluster.migrate.sources.sieve_scripts import find_scripts, read_scripts
+from mailraft.cluster.progress import show_progress
+from mailraft.wire import errors
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ImportOptions:
+    """The options of `mail import` that are the same for every account."""
+
+    mailbox: str
+    create: bool
+    expunge: bool
+    keep_uids: bool
+    again: bool
+    dialect: MboxDialect | None
+    password_file: Path | None
+    no_sieve: bool
+    uidl_options: UidlOptions | None
+
+
+async def import_account(
+    client: AsyncClient,
+    account: str,
+    source: str,
+    options: ImportOptions,
+    *,
+    state: Path | None,
+    sieve: Path | None,
+    on_interruption: Callable[[ImportReport], None],
+    show_bar: bool = True,
+) -> ImportReport:
+    """Import a source. If the import fails midway, `on_interruption` gets the partial report."""
+    scripts = read_scripts(sieve) if sieve else None
+    server = open_server(source, options.password_file) if "://" in source else None
+    path = Path(server.name if server else source)
+    found, document_file = None, None
+    if not server:
+        check_source_exists(path)  # Fail before creating a state file next to the source.
+        found, document_file = find_scripts(path), find_document_file(path)
+    excluded = {file for each in (found, scripts) if each for file in each.files}
+    excluded |= {document_file.absolute()} if document_file else set()
+    # With --mailbox, the source is an archive whose filters must not apply to the account.
+    if not (scripts or options.no_sieve or options.mailbox):
+        scripts = found
+    with (
+        contextlib.closing(server) if server else contextlib.nullcontext(),
+        ImportState.open(state or choose_state_path(path, account), account) as import_state,
+    ):
+        message_source = server or FileSource(
+            path, import_state.max_bytes, options.dialect, excluded
+        )
+        if options.create:
+            with contextlib.suppress(errors.AccountExistsError):
+                await client.create_account(account)
+        with show_progress("importing", message_source.size_bytes(), visible=show_bar) as bar:
+            importer = Importer(client, account, message_source, import_state, options.mailbox, bar)
+            if server:
+                server.needs_guids = partial(needs_guids, import_state)
+                importer.report.notes += [IMAP_UIDL_NOTE] if options.keep_uids else []
+            for each in found.paths.values() if found and found is not scripts else ():
+                importer.report.record_ignored(str(each), "Sieve script that was not requested")
+            try:
+                await importer.run(
+                    expunge=options.expunge,
+                    keep_uids=options.keep_uids,
+                    again=options.again,
+                    scripts=scripts,
+                    document_file=None if options.mailbox else document_file,
+                    uidl_options=options.uidl_options,
+                )
+            except (errors.MailraftError, ClusterError, asyncio.CancelledError):
+                if importer.report.found or importer.report.scripts or importer.report.skipped:
+                    on_interruption(importer.report)
+                raise
+    return importer.report

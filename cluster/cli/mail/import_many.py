@@ -1,0 +1,129 @@
+"""Imports one source for each of many accounts: `mail import` with --all or --match."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from fnmatch import fnmatchcase
+from functools import partial
+from pathlib import Path
+
+from mailraft.cluster.cli.mail import bulk, import_report
+from mailraft.cluster.cli.mail.import_account import ImportOptions, import_account
+from mailraft.cluster.cli.output import Output, emit, print_text
+from mailraft.cluster.cli.session import CommandSession
+from mailraft.cluster.errors import ClusterError, FileError, SettingsError
+from mailraft.cluster.migrate.imports.report import ImportReport
+from mailraft.cluster.migrate.sources.template import LocationTemplate
+
+# Each import has several writes in flight, and buffers their messages.
+CONCURRENT_IMPORTS = 4
+
+
+async def import_accounts(
+    session: CommandSession,
+    pattern: str,
+    source: str,
+    options: ImportOptions,
+    *,
+    state: Path | None,
+    sieve: Path | None,
+) -> None:
+    """Import the source of every matching account, and report the sources without an account."""
+    template = LocationTemplate(source)
+    state_template, sieve_template = (
+        LocationTemplate(str(e)) if e else None for e in (state, sieve)
+    )
+    if template.is_url and not options.password_file:
+        raise SettingsError(
+            "an import of many accounts over IMAP needs --password-file",
+            "log in as a master user, as in imaps://%u*admin@host",
+        )
+    run = bulk.BulkRun(session)
+    # Accounts outside the pattern count too, because they may own one of the paths.
+    accounts = await bulk.list_matching_accounts(session, "*")
+    sources, without_source = _find_sources(run, template, accounts, pattern, create=options.create)
+    if not sources and not run.failures:
+        if without_source:
+            example = template.expand(without_source[0])
+            raise FileError(f"none of the accounts has a source, such as {example}")
+        raise bulk.NoMatchingAccountError(pattern)
+    reports: dict[str, ImportReport] = {}
+
+    async def import_one(account: str) -> None:
+        # Most users have no scripts, so a missing path is an error only for a single account.
+        scripts = Path(sieve_template.expand(account)) if sieve_template else None
+        reports[account] = report = await import_account(
+            session.client,
+            account,
+            sources[account],
+            options,
+            state=Path(state_template.expand(account)) if state_template else None,
+            sieve=scripts if scripts and scripts.exists() else None,
+            on_interruption=partial(reports.__setitem__, account),
+            show_bar=False,
+        )
+        if report.skipped:
+            raise ClusterError(f"{len(report.skipped)} messages or files were skipped")
+
+    await run.run("imported", sorted(sources), import_one, CONCURRENT_IMPORTS)
+    _print_reports(session, run, dict(sorted(reports.items())), without_source)
+    run.exit_if_failed()
+
+
+def _find_sources(
+    run: bulk.BulkRun,
+    template: LocationTemplate,
+    accounts: list[str],
+    pattern: str,
+    *,
+    create: bool,
+) -> tuple[dict[str, str], list[str]]:
+    """Return the source of each account to import, and the accounts that have none."""
+    locations: dict[str, str] = {}
+    for account in accounts:
+        try:
+            locations[account] = template.expand(account)
+        except SettingsError as error:
+            if fnmatchcase(account, pattern):
+                run.record_failure(account, error.message)
+    owners = Counter(locations.values())
+    sources, without_source = {}, []
+    for account, location in locations.items():
+        if not fnmatchcase(account, pattern):
+            continue
+        if not template.is_url and not Path(location).exists():
+            without_source.append(account)
+        elif owners[location] > 1:
+            run.record_failure(account, f"{location} is the source of several accounts")
+        else:
+            sources[account] = location
+    for account in template.find_accounts():
+        if (location := template.expand(account)) in owners or not fnmatchcase(account, pattern):
+            continue
+        if create:
+            sources[account] = location
+        else:
+            run.record_failure(account, f"there is no account for {location}; add --create")
+    return sources, without_source
+
+
+def _print_reports(
+    session: CommandSession,
+    run: bulk.BulkRun,
+    reports: Mapping[str, ImportReport],
+    without_source: list[str],
+) -> None:
+    if session.output is Output.TABLE:
+        for account, report in reports.items():
+            for line in import_report.iter_remarks(report):
+                print_text(f"{account}: {line}", err=True)
+        for account in without_source:
+            print_text(f"{account}: the account has no source", err=True)
+    document = {
+        "accounts": [{"account": name, **import_report.to_json(e)} for name, e in reports.items()],
+        "without_source": without_source,
+        "failed": run.describe_failures(),
+    }
+    rows = [[name, *import_report.format_row(each)] for name, each in reports.items()]
+    emit(session.output, document, ("ACCOUNT", *import_report.HEADERS), rows)
