@@ -200,20 +200,5 @@ class AliasReferences:
         return [AliasChange(*each) for each in changes.items()]
 
 
-async def list_entries(client: AsyncClient) -> list[DirectoryEntry]:
-    """Return all aliases and accounts, sorted by name. Raises MailraftError."""
-    page_size = limits.PAGE_SIZE_MAX
-    entries = [
-        DirectoryEntry.from_alias(alias) async for alias in client.list_aliases(page_size=page_size)
-    ]
-    entries += [
-        DirectoryEntry.from_account(account)
-        async for account in client.list_accounts(
-            page_size=page_size, consistency=Consistency.LINEARIZABLE
-        )
-    ]
-    return sorted(entries)
-
-
 def _domain(holder: DirectoryEntry) -> str:
     return MailAddress.parse(holder.name).domain
