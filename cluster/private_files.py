@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 from pathlib import Path
 
@@ -33,3 +34,11 @@ def replace(path: Path, content: bytes, mode: int = 0o600) -> None:
         temporary.replace(path)
     finally:
         temporary.unlink(missing_ok=True)
+
+
+def save_numbered_copy(path: Path) -> Path:
+    """Copy a file to NAME.~N~, as `cp --backup=numbered` does, and return the copy's path."""
+    candidates = (Path(f"{path}.~{number}~") for number in itertools.count(1))
+    copy = next(each for each in candidates if not each.exists())
+    replace(copy, path.read_bytes())
+    return copy

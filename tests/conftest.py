@@ -26,6 +26,15 @@ def compare_native_core():
         yield
 
 
+@pytest.fixture(autouse=True, scope="session")
+def hide_the_default_cluster(tmp_path_factory: pytest.TempPathFactory):
+    """Keep the commands under test away from a cluster that this user has set up."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("XDG_CONFIG_HOME", str(tmp_path_factory.mktemp("config")))
+        patch.delenv("MAILRAFT_CLUSTER", raising=False)
+        yield
+
+
 def pytest_configure() -> None:
     """Restore SIGINT for tests that press Ctrl-C.
 

@@ -1,7 +1,8 @@
-"""Selects the cluster that a command connects to: from its options, or else ./.mailraft."""
+"""Selects the cluster that a command connects to: from its options, or else a default."""
 
 from __future__ import annotations
 
+import os
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -10,8 +11,9 @@ import typer
 
 from mailraft.cluster.cli.output import COMMON_PANEL
 from mailraft.cluster.control.topology.addresses import is_loopback, split_address
-from mailraft.cluster.errors import CertificateError, NotReadyError, SettingsError
+from mailraft.cluster.errors import CertificateError, NotReadyError, SettingsError, UnreachableError
 from mailraft.cluster.ops.local import runfile
+from mailraft.cluster.setup.directory import CLUSTER_VARIABLE, SetupDirectory, find_default
 from mailraft.wire.credentials import AnyCredentials, Credentials, Insecure
 
 if TYPE_CHECKING:
@@ -26,7 +28,8 @@ ServerOption = Annotated[
         "--server",
         envvar="MAILRAFT_SERVER",
         metavar="HOST:PORT",
-        help="Address of a router or node. Default: the cluster running in ./.mailraft.",
+        help="Address of a router or node. Default: the cluster running in ./.mailraft, or else "
+        "the cluster of `mailraft setup`.",
         show_default=False,
         rich_help_panel=COMMON_PANEL,
     ),
@@ -37,8 +40,8 @@ CertsOption = Annotated[
         "--certs",
         envvar="MAILRAFT_CERTS",
         metavar="PATH",
-        help="Certificate directory, or one certificate in it. Default: the certificates in "
-        "./.mailraft.",
+        help="Certificate directory, or one certificate in it. Default: the certificates of "
+        "the default cluster.",
         show_default=False,
         rich_help_panel=COMMON_PANEL,
     ),
@@ -81,10 +84,13 @@ class ClusterConnection:
 def resolve_connection(
     server: str | None, certs: Path | None, insecure: bool, name: str
 ) -> ClusterConnection:
-    """Build the connection settings from the CLI options, defaulting to the local cluster.
+    """Build the connection settings from the CLI options, defaulting to the local cluster or to
+    that of `mailraft setup`.
 
     Raises ClusterError if no cluster or no certificates can be found.
     """
+    if not insecure and (managed := _find_setup_directory()) is not None:
+        server, certs = server or _find_node(managed), certs or managed.certs
     if server is None:
         running = runfile.read(LOCAL_DIRECTORY)
         if running is None:
@@ -116,3 +122,23 @@ def resolve_connection(
                 "mailraft certs init",
             )
     return ClusterConnection(server, directory, name)
+
+
+def _find_setup_directory() -> SetupDirectory | None:
+    if path := os.environ.get(CLUSTER_VARIABLE):
+        return SetupDirectory(Path(path))
+    # A command for a local cluster that is merely stopped must not reach the production cluster.
+    return None if os.path.exists(LOCAL_DIRECTORY) else find_default()  # noqa: PTH110  # EACCES
+
+
+def _find_node(directory: SetupDirectory) -> str:
+    from mailraft.cluster.control.topology import mapfile
+    from mailraft.cluster.setup.running_cluster import find_listening_node
+
+    address = find_listening_node(mapfile.load(directory.map))
+    if address is None:
+        raise UnreachableError(
+            f"no node of the cluster in {directory.path.resolve()} accepts connections",
+            "install the bundles, and check that this machine can reach the nodes' ports",
+        )
+    return address

@@ -36,7 +36,7 @@ from mailraft.wire.credentials import TARGET_NAME, Credentials
 from mailraft.wire.server.access import Role
 
 # MAILRAFT_* variables that configure the CLI rather than a server process.
-CLI_VARIABLES = {"server", "certs"}
+CLI_VARIABLES = {"server", "certs", "cluster"}
 # systemd creates this directory only while the gateway's unit runs (RuntimeDirectory).
 RUNTIME_DIRECTORY = Path("/run/mailraft")
 SOCKET_PATH_MAX_BYTES = 107  # sun_path without its terminating NUL

@@ -101,13 +101,18 @@ def _place_replicas(
     }
 
 
+def format_map(cluster_map: cluster_pb2.ClusterMap) -> str:
+    """Return the content of a map file."""
+    return json_format.MessageToJson(cluster_map, preserving_proto_field_name=True, indent=1) + "\n"
+
+
 def save(path: Path, cluster_map: cluster_pb2.ClusterMap, *, sealed: bool = False) -> None:
     """Write a map file atomically and durably.
 
     With `sealed`, a checksum is written to a file next to it. This is for maps that are never
     edited by hand.
     """
-    text = json_format.MessageToJson(cluster_map, preserving_proto_field_name=True, indent=1) + "\n"
+    text = format_map(cluster_map)
     if sealed:
         # The old checksum stays valid too, in case of a crash before the map is replaced.
         current_checksum = (

@@ -15,6 +15,7 @@ from mailraft.cluster.process.settings.loading import (
     list_environment_names,
     list_listeners,
     load,
+    validate,
 )
 from mailraft.cluster.process.settings.process import (
     ENV_PREFIX,
@@ -45,4 +46,5 @@ __all__ = [
     "list_environment_names",
     "list_listeners",
     "load",
+    "validate",
 ]

@@ -11,9 +11,9 @@ from pathlib import Path
 from types import UnionType
 from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin
 
-from pydantic import ValidationError
+from pydantic import BaseModel, ValidationError
 
-from mailraft.cluster import textfile
+from mailraft.cluster import textfile, toml_format
 from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.process.settings.fields import LISTENER, TcpListenerAddress
 from mailraft.cluster.process.settings.gateway import GatewaySettings
@@ -21,6 +21,7 @@ from mailraft.cluster.process.settings.process import ENV_PREFIX, ProcessSetting
 from mailraft.cluster.process.settings.servers import NodeSettings, RouterSettings, ServerSettings
 
 S = TypeVar("S", bound=ProcessSettings)
+M = TypeVar("M", bound=BaseModel)
 Origin = Literal["default", "file", "environment"]
 
 
@@ -46,6 +47,21 @@ def load(kind: type[S], path: Path | None) -> S:
         return kind(**_resolve_paths(kind, _read(path), (path or Path()).absolute().parent))
     except ValidationError as error:
         raise SettingsError(_format_validation_error(error, path, kind)) from None
+
+
+def validate(kind: type[M], values: Mapping[str, Any], path: Path, *, table: str = "") -> M:
+    """Validate settings that are meant for another machine. Raises SettingsError.
+
+    The environment is ignored, and relative paths stay relative. An error names the file `path`
+    and its `table` as the origin of the values.
+    """
+    instance = kind.__new__(kind)
+    try:
+        # The constructor of a settings class would add the environment.
+        BaseModel.__init__(instance, **_resolve_paths(kind, values, Path()))
+    except ValidationError as error:
+        raise SettingsError(_format_validation_error(error, path, kind, table)) from None
+    return instance
 
 
 def infer_settings_class(
@@ -142,24 +158,11 @@ def _read(path: Path | None) -> Mapping[str, object]:
 
 def dump(path: Path, values: dict[str, str | int | float | bool | Path]) -> None:
     """Write settings as a flat TOML file that `load` can read."""
-    lines = [f"{name} = {_format_toml_value(value)}" for name, value in values.items()]
-    path.write_text("\n".join([*lines, ""]), "utf-8")
-
-
-def _format_toml_value(value: str | int | float | bool | Path) -> str:
-    if isinstance(value, bool):
-        return "true" if value else "false"
-    if isinstance(value, int | float):
-        return repr(value)
-    escaped = "".join(
-        f"\\u{ord(c):04x}" if ord(c) < 0x20 or ord(c) == 0x7F or c in '"\\' else c
-        for c in str(value)
-    )
-    return f'"{escaped}"'
+    path.write_text(toml_format.format_document(values), "utf-8")
 
 
 def _format_validation_error(
-    error: ValidationError, path: Path | None, kind: type[ProcessSettings]
+    error: ValidationError, path: Path | None, kind: type[BaseModel], table: str = ""
 ) -> str:
     # Report a misspelled name first, because it also explains why the correct one is missing.
     problems = error.errors(include_url=False)
@@ -169,6 +172,8 @@ def _format_validation_error(
     if not name:  # A validator of several fields names the field in its message.
         name, _, problem = problem.partition(": ")
     match first["type"]:
+        case "missing" if table or not issubclass(kind, ProcessSettings):
+            problem = "is not set"
         case "missing":
             problem = f"is not set (in the file, or as {ENV_PREFIX}{name.upper()})"
         case "extra_forbidden":
@@ -185,6 +190,7 @@ def _format_validation_error(
     )
     location = f" in {path}" if path is not None else ""
     more = f" ({len(others)} more)" if others else ""
+    name = f"{table}.{name}" if table else name
     return f"bad setting {name}{location}: {problem}{actual}{more}"
 
 

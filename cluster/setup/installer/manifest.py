@@ -48,7 +48,7 @@ class Manifest:
     host: str
     address: str
     version: str
-    # This digest of the members under program/ distinguishes two builds of one version.
+    # This digest of the program's sources and extras distinguishes two builds of one version.
     program_id: str
     packages: tuple[str, ...] = ()  # The Debian packages that the program needs.
     files: tuple[FileEntry, ...] = ()

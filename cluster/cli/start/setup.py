@@ -1,0 +1,256 @@
+"""The `mailraft setup` command, which writes a bundle for each host of a mail server."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+import tomllib
+from importlib import metadata
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from mailraft.cluster.cli.output import (
+    Output,
+    OutputOption,
+    emit_json,
+    emit_table,
+    print_text,
+    report_errors,
+)
+from mailraft.cluster.cli.session import DryRunOption
+from mailraft.cluster.errors import SettingsError
+
+if TYPE_CHECKING:
+    from mailraft.cluster.setup.procedure import SetupReport
+
+CHANGES_SHOWN = 4
+
+
+def _option(name: str, metavar: str, text: str) -> Any:
+    return typer.Option(name, metavar=metavar, help=text, show_default=False)
+
+
+def setup(
+    directory: Annotated[
+        Path,
+        typer.Argument(
+            metavar="DIRECTORY", help="Directory for the description, the keys and the bundles."
+        ),
+    ],
+    hosts: Annotated[
+        list[str] | None,
+        _option("--host", "NAME=ADDRESS[@ZONE]", "Add a host; may be repeated."),
+    ] = None,
+    domains: Annotated[
+        list[str] | None, _option("--domain", "DOMAIN", "Add a mail domain; may be repeated.")
+    ] = None,
+    hostname: Annotated[
+        str | None,
+        _option("--hostname", "NAME", "Public name of the server. Default: mail.FIRST-DOMAIN."),
+    ] = None,
+    tls_certificate: Annotated[
+        str | None,
+        _option(
+            "--tls-certificate",
+            "FILE",
+            "Certificate chain for mail clients. An absolute path names a file on each host, and a "
+            "relative path names a file here, which is copied into the bundles.",
+        ),
+    ] = None,
+    tls_key: Annotated[
+        str | None,
+        _option(
+            "--tls-key",
+            "FILE",
+            "Key of that certificate. Default: privkey.pem for fullchain.pem, otherwise NAME.key.",
+        ),
+    ] = None,
+    cores: Annotated[
+        int | None,
+        _option("--cores", "N", "CPU cores of each host. Every three get a node and a gateway."),
+    ] = None,
+    shards: Annotated[
+        int | None,
+        _option("--shards", "N", "Number of shards; cannot be changed later. Default: 16 or more."),
+    ] = None,
+    backup: Annotated[
+        str | None,
+        _option("--backup", "HOST:STORE", "Run `backup stream` on HOST, into the directory STORE."),
+    ] = None,
+    assignments: Annotated[
+        list[str] | None,
+        _option(
+            "--set",
+            "KEY=VALUE",
+            "Set any key of the description, such as pop3=true or gateway.spam_to_junk=true; may "
+            "be repeated.",
+        ),
+    ] = None,
+    removals: Annotated[
+        list[str] | None,
+        _option("--unset", "KEY", "Remove a key, such as hosts.mail4; may be repeated."),
+    ] = None,
+    source: Annotated[
+        Path | None,
+        _option(
+            "--source", "CHECKOUT", "Checkout to build the program from. Default: the current one."
+        ),
+    ] = None,
+    adopt: Annotated[
+        Path | None,
+        _option(
+            "--adopt",
+            "FOLDER",
+            "Take over a running cluster that was set up by hand, from the directory with its "
+            "map.json and its certificates.",
+        ),
+    ] = None,
+    renew_certificates: Annotated[
+        bool,
+        typer.Option(
+            "--renew-certificates",
+            help="Renew all certificates of the cluster, even if they have more than 90 days left.",
+        ),
+    ] = False,
+    new_cluster: Annotated[
+        bool,
+        typer.Option(
+            "--new-cluster", help="Discard the cluster map, to start again with empty hosts."
+        ),
+    ] = False,
+    downgrade: Annotated[
+        bool,
+        typer.Option("--downgrade", help="Allow an older release than the bundles contain."),
+    ] = False,
+    dry_run: DryRunOption = False,
+    output: OutputOption = Output.TABLE,
+) -> None:
+    """Set up a mail server: write a bundle for each host.
+
+    The options change the description DIRECTORY/setup.toml, so each is needed only once. Install a
+    bundle on its host with `sh HOST.bundle`. Repeat both commands to add a host, to change
+    settings, to renew the cluster's certificates or to upgrade. Afterwards, the other commands
+    connect to this cluster by default.
+
+    Example: mailraft setup mail --host mail1=10.0.0.1 --domain example.org --tls-certificate m.pem
+
+    Example: mailraft setup mail --host mail2=10.0.0.2 --host mail3=10.0.0.3
+    """
+    from mailraft.cluster.setup import procedure
+    from mailraft.cluster.setup.description import merge
+    from mailraft.cluster.setup.description_file import DescriptionChanges
+    from mailraft.cluster.setup.directory import SetupDirectory
+
+    with report_errors(output):
+        if adopt is not None and new_cluster:
+            raise SettingsError("--adopt and --new-cluster cannot be combined")
+        values = {
+            "hostname": hostname,
+            "tls_certificate": tls_certificate and _rebase(tls_certificate, directory),
+            "tls_key": tls_key and _rebase(tls_key, directory),
+            "cores": cores,
+            "shards": shards,
+            "hosts": hosts and _parse_hosts(hosts),
+            "backup": backup and _parse_backup(backup),
+        }
+        changes = DescriptionChanges(
+            values=merge(
+                {name: value for name, value in values.items() if value not in (None, [])},
+                *map(_parse_assignment, assignments or ()),
+            ),
+            added_domains=domains or (),
+            removed_keys=[each.split(".") for each in removals or ()],
+        )
+        options = procedure.SetupOptions(
+            directory=SetupDirectory(directory),
+            version=metadata.version("mailraft"),
+            changes=changes,
+            source=source,
+            adopt=adopt,
+            new_cluster=new_cluster,
+            renew_certificates=renew_certificates,
+            downgrade=downgrade,
+            dry_run=dry_run,
+        )
+        if output is Output.JSON:
+            emit_json({**_to_json(procedure.run(options)), "dry_run": dry_run})
+        else:
+            report = procedure.run(options, lambda text: print_text(text, err=True))
+            _print_report(report, dry_run=dry_run)
+
+
+def _rebase(path: str, directory: Path) -> str:
+    """Express a relative path relative to the setup directory, as the description does."""
+    return path if Path(path).is_absolute() else os.path.relpath(path, directory.resolve())
+
+
+def _parse_hosts(texts: list[str]) -> dict[str, dict[str, str]]:
+    hosts = {}
+    for text in texts:
+        name, _, rest = text.partition("=")
+        address, _, zone = rest.partition("@")
+        if not name or not address:
+            raise SettingsError(f"bad --host {text!r}", "use NAME=ADDRESS, as in mail1=10.0.0.1")
+        if name in hosts:
+            raise SettingsError(f"--host names {name} twice")
+        hosts[name] = {"address": address.strip("[]"), **({"zone": zone} if zone else {})}
+    return hosts
+
+
+def _parse_backup(text: str) -> dict[str, str]:
+    host, _, store = text.partition(":")
+    if not host or not store:
+        raise SettingsError(f"bad --backup {text!r}", "use HOST:STORE, as in mail1:/srv/backup")
+    return {"host": host, "store": store}
+
+
+def _parse_assignment(text: str) -> dict[str, Any]:
+    """Parse KEY=VALUE into nested tables. A value that is not valid TOML is a string."""
+    key, equals, literal = text.partition("=")
+    *parents, name = key.split(".")
+    if not equals or not all((*parents, name)):
+        raise SettingsError(f"bad --set {text!r}", "use KEY=VALUE, as in gateway.spam_to_junk=true")
+    try:
+        value = tomllib.loads(f"value = {literal}")["value"]
+    except tomllib.TOMLDecodeError:
+        value = literal
+    table = {name: value}
+    for parent in reversed(parents):
+        table = {parent: table}
+    return table
+
+
+def _to_json(report: SetupReport) -> dict[str, Any]:
+    expiry = report.certificates_expire
+    return dataclasses.asdict(report) | {
+        "hosts": [dataclasses.asdict(each) | {"bundle": str(each.bundle)} for each in report.hosts],
+        "certificates_expire": expiry.isoformat() if expiry else None,
+    }
+
+
+def _print_report(report: SetupReport, *, dry_run: bool) -> None:
+    if dry_run:
+        print_text("dry run: nothing was changed")
+    rows = []
+    for each in report.hosts:
+        changes = [change.removeprefix("/etc/mailraft/") for change in each.changes]
+        if len(changes) > CHANGES_SHOWN + 1 and not dry_run:
+            changes[CHANGES_SHOWN:] = [f"and {len(changes) - CHANGES_SHOWN} more"]
+        summary = ", ".join(changes) or "none"
+        rows.append((each.name, each.address, len(each.nodes), each.gateways, each.bundle, summary))
+    emit_table(("HOST", "ADDRESS", "NODES", "GATEWAYS", "BUNDLE", "CHANGES"), rows)
+    for label, names in (
+        ("new nodes", report.added_nodes),
+        ("removed hosts", report.removed_hosts),
+        ("new certificates", report.issued_certificates),
+    ):
+        if names:
+            print_text(f"{label}: {', '.join(names)}")
+    if report.certificates_expire is not None:
+        print_text(f"the cluster's certificates are valid until {report.certificates_expire}")
+    for note in report.notes:
+        print_text(f"note: {note}")
+    for step in report.next_steps:
+        print_text(f"next: {step}")

@@ -1,0 +1,42 @@
+"""Takes over the map and the certificates of a cluster that was set up by hand."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from mailraft.cluster import private_files
+from mailraft.cluster.errors import SettingsError
+
+
+@dataclass(frozen=True, slots=True)
+class ManualInstallation:
+    """The files that `mailraft config map` and `mailraft certs init` have written."""
+
+    map: Path
+    certs: Path
+
+    @classmethod
+    def find(cls, folder: Path) -> ManualInstallation:
+        """Find the files in a directory or its subdirectory certs. Raises SettingsError."""
+        certs = folder / "certs" if (folder / "certs").is_dir() else folder
+        names = ("ca.pem", "ca.key", "admin.pem", "admin.key")
+        for path in (folder / "map.json", *(certs / name for name in names)):
+            if not path.is_file():
+                raise SettingsError(
+                    f"cannot adopt the cluster, because {path} does not exist",
+                    "put the cluster's map.json, its certificates and ca.key into that directory",
+                )
+        return cls(folder / "map.json", certs)
+
+    def copy_certificates(self, target: Path) -> None:
+        """Copy every certificate with its key. Raises SettingsError rather than replace one."""
+        keys = sorted(self.certs.glob("*.key"))
+        sources = [each for key in keys for each in (key, key.with_suffix(".pem")) if each.exists()]
+        for source in sources:
+            copy = target / source.name
+            if copy.exists() and copy.read_bytes() != source.read_bytes():
+                raise SettingsError(f"{copy} differs from {source}", "use a new directory")
+        private_files.make_directory(target)
+        for source in sources:
+            private_files.replace(target / source.name, source.read_bytes())

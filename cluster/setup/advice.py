@@ -1,0 +1,72 @@
+"""Describes what the administrator must know or do after a run of the setup."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from mailraft.cluster.ops.status import ClusterStatus
+from mailraft.cluster.setup import membership
+from mailraft.cluster.setup.host_plan import HostPlan
+from mailraft.v1 import cluster_pb2
+from mailraft.wire import feature_levels
+
+
+def iter_notes(plans: Sequence[HostPlan]) -> Iterator[str]:
+    """Yield the differences between the description and what the bundles will provide."""
+    description, cluster_map = plans[0].description, plans[0].cluster_map
+    if len(plans) == 1:
+        yield "with one host, mail is not replicated; three hosts survive the failure of one"
+    elif len(plans) == 2:
+        yield "with two hosts, mail is unavailable while either is down; add a third host"
+    for plan in plans:
+        if len(plan.nodes) > description.count_nodes(plan.host):
+            yield (
+                f"{plan.name} keeps its {len(plan.nodes)} nodes; to remove one, run `mailraft node "
+                f"decommission {plan.nodes[-1].name}`"
+            )
+    for node in membership.list_undescribed_nodes(description, cluster_map):
+        yield f"no bundle contains the node {node.name}, because no host has its address"
+    if description.backup is not None and plans[0].may_have_old_nodes:
+        yield "the backup service is left out until the upgrade is finalized"
+
+
+def iter_next_steps(
+    plans: Sequence[HostPlan],
+    changed_hosts: Sequence[str],
+    new_nodes: Sequence[cluster_pb2.Node],
+    status: ClusterStatus | None,
+    version: str,
+) -> Iterator[str]:
+    """Yield the next steps in order. `status` is None if the cluster did not respond."""
+    outdated = [
+        plan.name
+        for plan in plans
+        if status is not None
+        and _is_outdated(plan, status, version)
+        and plan.name not in changed_hosts
+    ]
+    if hosts := [*changed_hosts, *outdated]:
+        yield (
+            f"copy the bundle to {', '.join(hosts)}, and run `sh HOST.bundle` there as root, one "
+            "host at a time"
+        )
+    if new_nodes:
+        yield (
+            "the new nodes receive replicas as soon as they run; `mailraft job list --open` shows "
+            "the progress"
+        )
+    if plans[0].cluster_map.feature_level < feature_levels.LEVEL:
+        is_due = status is not None and not any(
+            _is_outdated(each, status, version) for each in plans
+        )
+        when = "every node runs" if is_due else "when every node runs"
+        yield (
+            f"{when} {version}{':' if is_due else ','} run `mailraft upgrade finalize`, which "
+            "rules out a downgrade, and then run this command again"
+        )
+
+
+def _is_outdated(plan: HostPlan, status: ClusterStatus, version: str) -> bool:
+    """Return whether a node of the host has never run, or runs another version."""
+    versions = {each.node.id: each.node.version for each in status.nodes}
+    return any(versions.get(node.id) != version for node in plan.nodes)

@@ -1,0 +1,148 @@
+"""The description of a mail server, which the file setup.toml holds."""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+from collections import Counter
+from collections.abc import Mapping
+from pathlib import PurePosixPath
+from typing import Annotated, Any, Self
+
+from pydantic import AfterValidator, Field, model_validator
+
+from mailraft.cluster.control.topology.mapfile import SHARDS_MAX
+from mailraft.cluster.process.settings.fields import Domain, SettingsTable
+
+# A node and a gateway each use about one core, and the third is left for compaction and Postfix.
+CORES_PER_NODE = 3
+PROCESSES_MAX = 10
+# The name is part of node names and certificate names, which have at most 63 characters.
+_HOST_NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,46}[a-z0-9])?")
+_DNS_NAME = re.compile(r"([a-z0-9]([a-z0-9-]*[a-z0-9])?\.)*[a-z]([a-z0-9-]*[a-z0-9])?")
+# These paths are written into systemd units and shell scripts.
+_PLAIN_PATH = re.compile(r"/[\w./@+-]+", re.ASCII)
+
+
+def _validate_host_name(name: str) -> str:
+    if not _HOST_NAME.fullmatch(name):
+        raise ValueError("a host's name must be 1 to 48 characters of a-z, 0-9 and -")
+    return name
+
+
+def _validate_dns_name(name: str) -> str:
+    if not _DNS_NAME.fullmatch(name):
+        raise ValueError("must be a host name in lower-case ASCII, such as mail.example.org")
+    return name
+
+
+def _validate_address(address: str) -> str:
+    try:
+        parsed = ipaddress.ip_address(address)
+    except ValueError:
+        if not _DNS_NAME.fullmatch(address):
+            raise ValueError("must be an IP address or a host name, without a port") from None
+        return address
+    if parsed.is_unspecified or parsed.is_multicast:
+        raise ValueError("must be the address at which the other hosts reach this host")
+    return str(parsed)
+
+
+def _validate_store(path: str) -> str:
+    if not _PLAIN_PATH.fullmatch(path):
+        raise ValueError("must be an absolute path without spaces or special characters")
+    return path
+
+
+ProcessCount = Annotated[int, Field(ge=1, le=PROCESSES_MAX)]
+Cores = Annotated[int, Field(ge=1)]
+Settings = Annotated[dict[str, Any], Field(default_factory=dict)]
+
+
+class HostDescription(SettingsTable):
+    """One machine. Its tables of settings override those of the whole description."""
+
+    address: Annotated[str, AfterValidator(_validate_address)]
+    zone: str = Field(default="", max_length=63)
+    cores: Cores | None = None
+    nodes: ProcessCount | None = None
+    gateways: ProcessCount | None = None
+    node: Settings
+    gateway: Settings
+    router: dict[str, Any] | None = None  # A host runs a router only if this table is present.
+
+    def format_address(self, port: int) -> str:
+        return f"[{self.address}]:{port}" if ":" in self.address else f"{self.address}:{port}"
+
+
+class BackupDescription(SettingsTable):
+    """The host that runs `mailraft backup stream`, and the options of that command."""
+
+    host: str
+    store: Annotated[str, AfterValidator(_validate_store)]
+    base_every: float = Field(default=24, ge=0)
+    keep: int = Field(default=14, ge=0)
+
+
+class Description(SettingsTable):
+    """Everything that the administrator decides about a mail server."""
+
+    hosts: dict[Annotated[str, AfterValidator(_validate_host_name)], HostDescription] = Field(
+        min_length=1
+    )
+    domains: list[Domain] = Field(min_length=1)
+    hostname: Annotated[str, AfterValidator(_validate_dns_name)]
+    tls_certificate: str = Field(min_length=1)
+    tls_key: str = Field(min_length=1)
+    shards: int | None = Field(default=None, ge=1, le=SHARDS_MAX)
+    cores: Cores = 1
+    port: int = Field(default=7400, ge=1024, le=65_000)
+    pop3: bool = False
+    backup: BackupDescription | None = None
+    node: Settings
+    gateway: Settings
+    postfix: dict[str, str] = Field(default_factory=dict)
+
+    @model_validator(mode="after")
+    def _require_distinct_addresses(self) -> Self:
+        [(address, count)] = Counter(each.address for each in self.hosts.values()).most_common(1)
+        if count > 1:
+            raise ValueError(f"hosts: {count} hosts have the address {address}")
+        return self
+
+    @model_validator(mode="after")
+    def _require_known_backup_host(self) -> Self:
+        if self.backup is not None and self.backup.host not in self.hosts:
+            raise ValueError(f"backup.host: there is no host {self.backup.host}")
+        return self
+
+    @model_validator(mode="after")
+    def _require_tls_files_in_one_place(self) -> Self:
+        if self.is_tls_on_hosts != PurePosixPath(self.tls_key).is_absolute():
+            raise ValueError("tls_key: must be an absolute path if and only if tls_certificate is")
+        return self
+
+    @property
+    def is_tls_on_hosts(self) -> bool:
+        """Whether the certificate for mail clients is on the hosts, instead of in the bundles."""
+        return PurePosixPath(self.tls_certificate).is_absolute()
+
+    def count_nodes(self, host: HostDescription) -> int:
+        return host.nodes or self._count_processes(host)
+
+    def count_gateways(self, host: HostDescription) -> int:
+        return host.gateways or self._count_processes(host)
+
+    def _count_processes(self, host: HostDescription) -> int:
+        return min(max(1, (host.cores or self.cores) // CORES_PER_NODE), PROCESSES_MAX)
+
+
+def merge(base: Mapping[str, Any], *overrides: Mapping[str, Any]) -> dict[str, Any]:
+    """Merge tables of settings recursively. Later values replace earlier ones."""
+    merged = dict(base)
+    for override in overrides:
+        for name, value in override.items():
+            current = merged.get(name)
+            are_tables = isinstance(current, Mapping) and isinstance(value, Mapping)
+            merged[name] = merge(merged[name], value) if are_tables else value
+    return merged

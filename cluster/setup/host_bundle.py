@@ -1,0 +1,183 @@
+"""Assembles the manifest and the files of one host's bundle."""
+
+from __future__ import annotations
+
+import dataclasses
+import hashlib
+import ssl
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from mailraft.cluster.control.topology import mapfile
+from mailraft.cluster.errors import SettingsError
+from mailraft.cluster.setup import host_files, identities
+from mailraft.cluster.setup.description import Description
+from mailraft.cluster.setup.directory import SetupDirectory
+from mailraft.cluster.setup.host_plan import HostPlan
+from mailraft.cluster.setup.installer import paths
+from mailraft.cluster.setup.installer.manifest import FileEntry, Manifest, Service
+from mailraft.cluster.setup.process_settings import (
+    POSTFIX_LISTENERS,
+    RenderedProcess,
+    render_processes,
+)
+from mailraft.cluster.setup.program import Program
+
+# These extras consist of small wheels, so enabling their features needs no new build.
+STANDARD_EXTRAS = frozenset({"node", "gateway", "hook", "oauth", "rspamd"})
+_EXTRA_BY_SETTING = {"ldap": "ldap", "trace_address": "tracing"}
+# The names of the libraries that bonsai needs differ between releases, and this depends on both.
+_PACKAGES_BY_EXTRA = {"ldap": ("ldap-utils",)}
+_FOR_SERVICES, _FOR_ROOT, _FOR_ALL = (0o640, "mailraft"), (0o600, "root"), (0o644, "root")
+
+
+@dataclass(frozen=True, slots=True)
+class HostBundle:
+    """The content of a bundle without the program. The serial number of its manifest is 0."""
+
+    manifest: Manifest
+    members: Mapping[str, bytes]
+
+
+def list_extras(plans: Iterable[HostPlan], source: Path) -> set[str]:
+    """Return the extras that the hosts need. Raises SettingsError if a setting is invalid."""
+    names = {
+        name for plan in plans for each in render_processes(plan, source) for name in each.values
+    }
+    return {
+        *STANDARD_EXTRAS,
+        *(_EXTRA_BY_SETTING[name] for name in names & _EXTRA_BY_SETTING.keys()),
+    }
+
+
+def assemble(
+    plan: HostPlan, directory: SetupDirectory, program: Program, read_key: Callable[[Path], bytes]
+) -> HostBundle:
+    """Assemble a bundle. Raises SettingsError.
+
+    `read_key` reads the certificates and keys of the cluster, which a dry run has not created.
+    """
+    description, config = plan.description, paths.SETTINGS_DIRECTORY
+    files = _FileSet()
+    files.add(paths.MAP_FILE, mapfile.format_map(plan.cluster_map).encode())
+    files.add(f"{config}/log.key", read_key(directory.log_key))
+    files.add(f"{config}/certs/ca.pem", read_key(directory.certs / "ca.pem"))
+    for each in identities.list_for_host(plan):
+        for suffix in (".pem", ".key"):
+            files.add(
+                f"{config}/certs/{each.installed_name}{suffix}",
+                read_key(directory.certs / f"{each.name}{suffix}"),
+                _FOR_ROOT if each.is_for_root else _FOR_SERVICES,
+            )
+    if not description.is_tls_on_hosts:
+        certificate, key = _read_tls_files(description, directory)
+        files.add(paths.TLS_CERTIFICATE, certificate)
+        files.add(paths.TLS_KEY, key)
+    processes = render_processes(plan, directory.description)
+    services = [_add_process(files, each, directory) for each in processes]
+    backup_store = plan.backup.store if plan.backup is not None else ""
+    for path, content in host_files.system_files(backup_store=backup_store).items():
+        files.add(path, content, _FOR_ALL)
+    manifest = Manifest(
+        cluster_id=plan.cluster_map.cluster_id,
+        serial=0,
+        host=plan.name,
+        address=plan.host.address,
+        version=program.version,
+        program_id=program.id,
+        packages=tuple(
+            name for each in program.extras for name in _PACKAGES_BY_EXTRA.get(each, ())
+        ),
+        files=tuple(files.entries.values()),
+        services=tuple(services),
+        tls_certificate=description.tls_certificate if description.is_tls_on_hosts else "",
+        tls_key=description.tls_key if description.is_tls_on_hosts else "",
+        backup_store=backup_store,
+        **_build_postfix_fields(description),
+    )
+    return HostBundle(manifest, files.members)
+
+
+class _FileSet:
+    """The files of a bundle, by their path on the host."""
+
+    def __init__(self) -> None:
+        self.entries: dict[str, FileEntry] = {}
+        self.members: dict[str, bytes] = {}
+
+    def add(self, path: str, content: bytes, access: tuple[int, str] = _FOR_SERVICES) -> None:
+        mode, group = access
+        entry = FileEntry(path, mode, "root", group, hashlib.sha256(content).hexdigest())
+        if self.entries.setdefault(path, entry) != entry:
+            raise SettingsError(
+                f"a setting refers to a file that would replace {path}", "rename that file"
+            )
+        self.members[entry.member] = content
+
+
+def _add_process(files: _FileSet, process: RenderedProcess, directory: SetupDirectory) -> Service:
+    for path, text in process.files.items():
+        files.add(path, text.encode())
+    referenced = _read_referenced_files(process.referenced_paths, directory)
+    for path, content in referenced.items():
+        files.add(path, content)
+    return dataclasses.replace(process.service, inputs=(*process.service.inputs, *referenced))
+
+
+def _read_referenced_files(names: Sequence[Path], directory: SetupDirectory) -> dict[str, bytes]:
+    """Read the files and directories that settings name with relative paths."""
+    contents = {}
+    for name in names:
+        source = directory.path / name
+        if ".." in name.parts or not source.exists():
+            raise SettingsError(
+                f"a setting refers to {name}, which is not in {directory.path}",
+                "put it there, or use its absolute path on the hosts",
+            )
+        for file in sorted(source.rglob("*")) if source.is_dir() else [source]:
+            if not file.is_dir():
+                target = f"{paths.SETTINGS_DIRECTORY}/{file.relative_to(directory.path)}"
+                contents[target] = _read_own_file(file, directory)
+    return contents
+
+
+def _read_own_file(path: Path, directory: SetupDirectory) -> bytes:
+    """Read a file of the administrator, unless it is among the keys of the cluster."""
+    private = (directory.certs.resolve(), directory.bundles.resolve())
+    if any(path.resolve().is_relative_to(each) for each in private):
+        raise SettingsError(
+            f"a setting refers to {path}, but the cluster's keys must not be copied to other hosts",
+            "keep your own files outside the directories certs and bundles",
+        )
+    return path.read_bytes()
+
+
+def _read_tls_files(description: Description, directory: SetupDirectory) -> tuple[bytes, bytes]:
+    certificate = directory.resolve(description.tls_certificate)
+    key = directory.resolve(description.tls_key)
+    contents = _read_own_file(certificate, directory), _read_own_file(key, directory)
+    try:
+        # The empty password prevents a prompt for an encrypted key, which no host could use.
+        ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(certificate, key, password="")
+    except ssl.SSLError as error:
+        raise SettingsError(
+            f"{certificate} and {key} are not a certificate and its unencrypted key in PEM "
+            f"format: {error.reason or error}"
+        ) from error
+    return contents
+
+
+def _build_postfix_fields(description: Description) -> dict[str, Any]:
+    main, master, overrides = host_files.postfix_settings(
+        description.hostname,
+        description.domains,
+        lmtp=POSTFIX_LISTENERS["lmtp_address"],
+        maps=POSTFIX_LISTENERS["postfix_maps_address"],
+        sasl=POSTFIX_LISTENERS["postfix_sasl_address"],
+        policy=POSTFIX_LISTENERS["postfix_policy_address"],
+    )
+    for name, value in description.postfix.items():
+        (overrides if "/" in name else main)[name] = value
+    return {"postfix_main": main, "postfix_master": master, "postfix_overrides": overrides}

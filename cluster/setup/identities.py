@@ -1,0 +1,112 @@
+"""Decides which certificates each host needs, and issues those that are missing or expiring."""
+
+from __future__ import annotations
+
+import datetime as dt
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from mailraft.cluster.errors import CertificateError
+from mailraft.cluster.ops.certs import authority
+from mailraft.cluster.setup.host_plan import HostPlan
+from mailraft.wire.server.access import Role, parse_role
+
+# A run renews certificates this early, so that any run in their last quarter prevents an outage.
+RENEW_DAYS = 90
+DOCTOR_ACCOUNTS = "mailraft-doctor-*"
+
+
+@dataclass(frozen=True, slots=True)
+class CertificateRequest:
+    """A certificate that must exist in the setup directory."""
+
+    name: str
+    role: Role
+    installed_name: str = ""  # The name of its files on the host.
+    accounts: tuple[str, ...] = ()
+    is_for_root: bool = False  # The user mailraft cannot read such a key.
+
+
+# These stay on the administrator's machine, for the `mailraft` command.
+ADMINISTRATOR = (
+    CertificateRequest("admin", Role.OPERATOR),
+    CertificateRequest("client", Role.SERVICE),
+)
+
+
+def list_all(plans: Iterable[HostPlan]) -> list[CertificateRequest]:
+    return [*ADMINISTRATOR, *(each for plan in plans for each in list_for_host(plan))]
+
+
+def list_for_host(plan: HostPlan) -> list[CertificateRequest]:
+    """Return the certificates of one host. No two hosts share one."""
+
+    def request(
+        name: str, role: Role, accounts: tuple[str, ...] = (), *, is_for_root: bool = False
+    ) -> CertificateRequest:
+        return CertificateRequest(f"{name}-{plan.name}", role, name, accounts, is_for_root)
+
+    names = [f"node-{node.id}" for node in plan.nodes]
+    requests = [
+        *(CertificateRequest(name, Role.NODE, name) for name in names),
+        request("gateway", Role.SERVICE if plan.may_have_old_nodes else Role.GATEWAY),
+        request("doctor", Role.SERVICE, (DOCTOR_ACCOUNTS,), is_for_root=True),
+        request("auditor", Role.AUDITOR, is_for_root=True),
+    ]
+    if plan.host.router is not None:
+        requests.append(request("router", Role.ROUTER))
+    if plan.backup is not None:
+        requests.append(request("backup", Role.BACKUP))
+    return requests
+
+
+def list_due(
+    folder: Path, requests: Iterable[CertificateRequest], *, renew_all: bool = False
+) -> list[CertificateRequest]:
+    """Return the certificates that must be issued.
+
+    Raises CertificateError if there are some and the key of the existing CA is missing.
+    """
+    if not (folder / "ca.pem").exists():
+        return list(requests)
+    existing = {each.name: each for each in authority.inspect(folder)}
+    due = [
+        each
+        for each in requests
+        if renew_all or not _is_usable(folder, each, existing.get(each.name))
+    ]
+    if due and not (folder / "ca.key").exists():
+        raise CertificateError(
+            f"{folder}/ca.key is needed to issue {', '.join(each.name for each in due)}",
+            "put it back for this run",
+        )
+    return due
+
+
+def _is_usable(
+    folder: Path, request: CertificateRequest, info: authority.CertificateInfo | None
+) -> bool:
+    if info is None or not (folder / f"{request.name}.key").exists():
+        return False
+    authority.check(folder, request.name)
+    is_fresh = info.days_left(dt.datetime.now(dt.UTC)) >= RENEW_DAYS
+    return is_fresh and parse_role(info.role) is request.role and info.accounts == request.accounts
+
+
+def issue(folder: Path, requests: Sequence[CertificateRequest]) -> None:
+    """Issue certificates, and create the CA first if there is none."""
+    if not requests:
+        return
+    authority.ensure(folder, ())
+    hosts = {each.name: each.hosts for each in authority.inspect(folder)}
+    for each in requests:
+        authority.issue(
+            folder, each.name, each.role, hosts=hosts.get(each.name, ()), accounts=each.accounts
+        )
+
+
+def find_first_expiry(folder: Path, requests: Iterable[CertificateRequest]) -> dt.date:
+    """Return the day on which the first of these certificates, or their CA, expires."""
+    names = {authority.CA_NAME, *(each.name for each in requests)}
+    return min(each.not_after for each in authority.inspect(folder) if each.name in names).date()

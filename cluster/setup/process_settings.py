@@ -1,0 +1,196 @@
+"""Renders and validates the settings of the processes of one host."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from pydantic import BaseModel
+
+from mailraft.cluster import toml_format
+from mailraft.cluster.errors import SettingsError
+from mailraft.cluster.process import settings
+from mailraft.cluster.setup.description import merge
+from mailraft.cluster.setup.host_plan import HostPlan
+from mailraft.cluster.setup.installer.manifest import Service, ServiceKind
+from mailraft.cluster.setup.installer.paths import LOG_DIRECTORY, SETTINGS_DIRECTORY
+from mailraft.cluster.setup.membership import choose_peer_ports
+
+TLS_CERTIFICATE, TLS_KEY = "tls/fullchain.pem", "tls/privkey.pem"
+ROUTER_METRICS_PORT, NODE_METRICS_PORT, GATEWAY_METRICS_PORT = 7500, 7501, 7511
+# The Postfix settings of the bundle refer to these listeners.
+POSTFIX_LISTENERS = {
+    "lmtp_address": "127.0.0.1:2424",
+    "postfix_maps_address": "127.0.0.1:2425",
+    "postfix_sasl_address": "127.0.0.1:2426",
+    "postfix_policy_address": "127.0.0.1:2427",
+}
+_HEADER = "# Written by `mailraft setup`. To change a setting, edit setup.toml and run it again.\n"
+_SETTINGS_CLASSES: Mapping[ServiceKind, type[settings.ProcessSettings]] = {
+    "node": settings.NodeSettings,
+    "router": settings.RouterSettings,
+    "gateway": settings.GatewaySettings,
+}
+
+
+@dataclass(frozen=True, slots=True)
+class RenderedProcess:
+    """A service with its settings files, and the files of the setup directory that they name."""
+
+    service: Service
+    files: Mapping[str, str]
+    referenced_paths: tuple[Path, ...] = ()
+    values: Mapping[str, Any] = field(default_factory=dict)
+
+
+def render_processes(plan: HostPlan, source: Path) -> list[RenderedProcess]:
+    """Render a host's processes in the order in which they start.
+
+    Raises SettingsError, which names the description `source`, if a setting is invalid.
+    """
+    processes = list(_render_nodes(plan, source))
+    if plan.host.router is not None:
+        processes.append(_render_router(plan, source))
+    processes += _render_gateways(plan, source)
+    if plan.backup is not None:
+        processes.append(_render_backup(plan))
+    return processes
+
+
+def _render_nodes(plan: HostPlan, source: Path) -> Iterator[RenderedProcess]:
+    peer_ports = choose_peer_ports(plan.nodes)
+    for index, node in enumerate(plan.nodes):
+        fixed = {
+            "node": node.id,
+            "listen_address": node.address,
+            "peer_address": plan.host.format_address(peer_ports[node.id]),
+            "data_dir": f"/var/lib/mailraft/node-{node.id}",
+            "map_file": "map.json",
+        }
+        yield _render(
+            "node",
+            node.id,
+            fixed | _build_common(f"node-{node.id}", NODE_METRICS_PORT + index),
+            {"auto_rebalance": True},
+            merge(plan.description.node, plan.host.node),
+            source,
+            # The previous release ignores unknown variables, but rejects unknown keys in the file.
+            in_environment=("peer_address", "auto_rebalance") if plan.may_have_old_nodes else (),
+        )
+
+
+def _render_router(plan: HostPlan, source: Path) -> RenderedProcess:
+    fixed = {"map_file": "map.json"} | _build_common("router", ROUTER_METRICS_PORT)
+    defaults = {"listen_address": plan.host.format_address(plan.description.port - 1)}
+    if plan.host.zone:
+        defaults["zone"] = plan.host.zone
+    return _render("router", 0, fixed, defaults, plan.host.router or {}, source)
+
+
+def _render_gateways(plan: HostPlan, source: Path) -> Iterator[RenderedProcess]:
+    description = plan.description
+    count = description.count_gateways(plan.host)
+    defaults: dict[str, Any] = {
+        "name": description.hostname,
+        "imap_address": "[::]:143",
+        "imaps_address": "[::]:993",
+        "managesieve_address": "[::]:4190",
+        **({"pop3_address": "[::]:110", "pop3s_address": "[::]:995"} if description.pop3 else {}),
+        "smtp_relay": "127.0.0.1:25",
+        "log_addresses": True,
+    }
+    custom = merge(description.gateway, plan.host.gateway)
+    for index in range(count):
+        number = index + 1 if index else 0
+        fixed = {
+            "server": ",".join(plan.servers),
+            "domains": description.domains,
+            "tls_certificate": TLS_CERTIFICATE,
+            "tls_key": TLS_KEY,
+            **POSTFIX_LISTENERS,
+            "reuse_port": count > 1,
+            # This prevents the fallback to a client.pem that an earlier installation has left.
+            "certificate": "gateway",
+            **_build_common(_get_file_stem("gateway", number), GATEWAY_METRICS_PORT + index),
+        }
+        yield _render("gateway", number, fixed, defaults, custom, source)
+
+
+def _render_backup(plan: HostPlan) -> RenderedProcess:
+    backup, path = plan.backup, f"{SETTINGS_DIRECTORY}/backup.env"
+    assert backup is not None
+    options = f"--store {backup.store} --base-every {backup.base_every:g} --keep {backup.keep}"
+    variables = {
+        "MAILRAFT_SERVER": plan.servers[0],
+        "MAILRAFT_CERTS": f"{SETTINGS_DIRECTORY}/certs/backup.pem",
+        "BACKUP_OPTIONS": options,
+    }
+    service = Service(unit="mailraft-backup.service", kind="backup", inputs=(path,))
+    return RenderedProcess(service, {path: _format_environment(variables)})
+
+
+def _build_common(stem: str, metrics_port: int) -> dict[str, Any]:
+    return {
+        "certs_folder": "certs",
+        "log_key_file": "log.key",
+        "audit_file": f"{LOG_DIRECTORY}/{stem}.audit.jsonl",
+        "metrics_address": f"127.0.0.1:{metrics_port}",
+    }
+
+
+def _get_file_stem(kind: ServiceKind, number: int) -> str:
+    return f"{kind}-{number}" if number else kind
+
+
+def _render(
+    kind: ServiceKind,
+    number: int,
+    fixed: Mapping[str, Any],
+    defaults: Mapping[str, Any],
+    custom: Mapping[str, Any],
+    source: Path,
+    in_environment: tuple[str, ...] = (),
+) -> RenderedProcess:
+    """Render one process. The description's `custom` values may replace only the `defaults`."""
+    if reserved := sorted(custom.keys() & {*fixed, "certificate", "insecure"}):
+        raise SettingsError(
+            f"bad setting {kind}.{reserved[0]} in {source}: the setup determines this value"
+        )
+    values = merge(fixed, defaults, custom)
+    loaded = settings.validate(_SETTINGS_CLASSES[kind], values, source, table=kind)
+    stem = f"{SETTINGS_DIRECTORY}/{_get_file_stem(kind, number)}"
+    in_file = {name: value for name, value in values.items() if name not in in_environment}
+    files = {f"{stem}.toml": _HEADER + toml_format.format_document(in_file)}
+    if in_environment:
+        files[f"{stem}.env"] = _format_environment(
+            {settings.ENV_PREFIX + name.upper(): values[name] for name in in_environment}
+        )
+    paths = _find_paths([getattr(loaded, name) for name in custom])
+    referenced = tuple(each for each in paths if not each.is_absolute())
+    service = Service(
+        unit=f"mailraft-{kind}@{number}.service" if number else f"mailraft-{kind}.service",
+        kind=kind,
+        config=f"{stem}.toml",
+        inputs=tuple(files),
+        ready_url=f"http://{values['metrics_address']}/readyz",
+        node=number if kind == "node" else 0,
+    )
+    return RenderedProcess(service, files, referenced, values)
+
+
+def _format_environment(variables: Mapping[str, object]) -> str:
+    return _HEADER + "".join(f"{name}={json.dumps(value)}\n" for name, value in variables.items())
+
+
+def _find_paths(value: object) -> Iterator[Path]:
+    """Yield the paths in a validated setting, including those in its lists and tables."""
+    if isinstance(value, Path):
+        yield value
+    elif isinstance(value, BaseModel | dict):
+        yield from _find_paths(list(dict(value).values()))
+    elif isinstance(value, list | tuple):
+        for each in value:
+            yield from _find_paths(each)
