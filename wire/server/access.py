@@ -76,6 +76,7 @@ TABLE: Mapping[str, frozenset[Role]] = {
 }
 _AUDITED_FOR_OPERATORS = _select_audited(MethodPolicy.AUDIT_OPERATOR)
 _ALWAYS_AUDITED = _select_audited(MethodPolicy.AUDIT_ALWAYS)
+_CREATE_ACCOUNT = "/mailraft.v1.AccountService/CreateAccount"
 # This table maps each request field of a batch item to the path of the corresponding RPC.
 _BATCH_ITEM_PATHS = {
     field.name: path
@@ -243,7 +244,24 @@ def authorize_request(method: str, caller: Principal | None, request: Any) -> li
     audited = [path for path in paths if path in _ALWAYS_AUDITED]
     if caller.role is Role.OPERATOR:
         audited += sorted(_AUDITED_FOR_OPERATORS.intersection(paths))
+    elif caller.role is Role.GATEWAY and _CREATE_ACCOUNT in paths:
+        _require_default_accounts(request)
+        audited += [path for path in paths if path == _CREATE_ACCOUNT]
     return audited
+
+
+def _require_default_accounts(request: Any) -> None:
+    """Raise MethodNotAllowedError if a request creates an account with any initial values.
+
+    A gateway creates the accounts of users whom a login back end knows. It must not be able to
+    lift the default quota, or to set the attribute that forwards an account's mail.
+    """
+    is_batch = isinstance(request, batch_pb2.ExecuteRequest)
+    creations = [item.create_account for item in request.items] if is_batch else [request]
+    if any(each.account.ByteSize() for each in creations):
+        raise errors.MethodNotAllowedError(
+            "the role gateway may create accounts only with the default settings"
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -251,7 +269,8 @@ class AuditEntry:
     """An entry for the audit log: a call, its caller, and whether the call was allowed.
 
     The audit log records every denied call, every administrative action or message read by an
-    operator, every change of a password or alias, and every account deletion.
+    operator, every change of a password or alias, every account deletion, and every account that a
+    gateway creates.
     """
 
     method: str
@@ -259,3 +278,4 @@ class AuditEntry:
     caller: Principal | str | None
     peer: str  # This is the caller's network address in gRPC's notation.
     denial_reason: str = ""  # This is the reason for a denial, or empty if the call was allowed.
+    account: str = ""  # This is the account as which a master user logs in.

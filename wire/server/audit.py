@@ -48,6 +48,7 @@ class AuditLog:
             "outcome": "refused" if entry.denial_reason else "allowed",
             "method": entry.method.lstrip("/"),
             "caller": str(entry.caller or ""),
+            **({"account": entry.account} if entry.account else {}),
             "peer": entry.peer,
             **({"reason": entry.denial_reason} if entry.denial_reason else {}),
             **({"left_out": self.omitted} if self.omitted else {}),

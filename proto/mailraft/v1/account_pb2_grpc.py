@@ -66,8 +66,8 @@ class AccountServiceServicer:
 
     def CreateAccount(self, request, context):
         """Creates an account with its INBOX. If a deleted account had the same ID, the new account is a
-        new incarnation, and state tokens of the old one fail with STATE_TOO_OLD. Errors:
-        ACCOUNT_EXISTS.
+        new incarnation, and state tokens of the old one fail with STATE_TOO_OLD. A gateway must
+        leave the initial values empty. Errors: ACCOUNT_EXISTS.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

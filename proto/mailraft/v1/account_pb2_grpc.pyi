@@ -33,8 +33,8 @@ class AccountServiceStub:
     def __new__(cls, channel: _aio.Channel) -> AccountServiceAsyncStub: ...
     CreateAccount: _grpc.UnaryUnaryMultiCallable[_account_pb2.CreateAccountRequest, _account_pb2.CreateAccountResponse]
     """Creates an account with its INBOX. If a deleted account had the same ID, the new account is a
-    new incarnation, and state tokens of the old one fail with STATE_TOO_OLD. Errors:
-    ACCOUNT_EXISTS.
+    new incarnation, and state tokens of the old one fail with STATE_TOO_OLD. A gateway must
+    leave the initial values empty. Errors: ACCOUNT_EXISTS.
     """
     GetAccount: _grpc.UnaryUnaryMultiCallable[_account_pb2.GetAccountRequest, _account_pb2.GetAccountResponse]
     """Returns an account with its quota and usage. Errors: ACCOUNT_NOT_FOUND, whose metadata may have
@@ -59,8 +59,8 @@ class AccountServiceAsyncStub(AccountServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     CreateAccount: _aio.UnaryUnaryMultiCallable[_account_pb2.CreateAccountRequest, _account_pb2.CreateAccountResponse]  # type: ignore[assignment]
     """Creates an account with its INBOX. If a deleted account had the same ID, the new account is a
-    new incarnation, and state tokens of the old one fail with STATE_TOO_OLD. Errors:
-    ACCOUNT_EXISTS.
+    new incarnation, and state tokens of the old one fail with STATE_TOO_OLD. A gateway must
+    leave the initial values empty. Errors: ACCOUNT_EXISTS.
     """
     GetAccount: _aio.UnaryUnaryMultiCallable[_account_pb2.GetAccountRequest, _account_pb2.GetAccountResponse]  # type: ignore[assignment]
     """Returns an account with its quota and usage. Errors: ACCOUNT_NOT_FOUND, whose metadata may have
@@ -88,8 +88,8 @@ class AccountServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_account_pb2.CreateAccountResponse, _abc.Awaitable[_account_pb2.CreateAccountResponse]]:
         """Creates an account with its INBOX. If a deleted account had the same ID, the new account is a
-        new incarnation, and state tokens of the old one fail with STATE_TOO_OLD. Errors:
-        ACCOUNT_EXISTS.
+        new incarnation, and state tokens of the old one fail with STATE_TOO_OLD. A gateway must
+        leave the initial values empty. Errors: ACCOUNT_EXISTS.
         """
 
     @_abc_1.abstractmethod

@@ -22,6 +22,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from mailraft.client import AsyncClient
 from mailraft.cluster.ops.certs import authority
 from mailraft.v1 import account_pb2, batch_pb2
 from mailraft.wire import errors
@@ -309,3 +310,30 @@ async def test_old_role_names_are_accepted() -> None:
     assert parse_role("root") is None
     assert str(Principal(Role.SERVICE, "imap")) == "service/imap"
     assert issubclass(errors.MethodNotAllowedError, errors.PermissionDeniedError)
+
+
+async def test_a_gateway_creates_only_default_accounts(ports: ServingPorts) -> None:
+    """A gateway's new account has no quota or attributes of its choice, and is audited."""
+    for port, address in ports.addresses.items():
+        async with AsyncClient(address, certs=ports.certs, name="gateway") as gateway:
+            for initial in (
+                {"max_bytes": 0},
+                {"attributes": {"mailraft.forward": "x@example.com"}},
+            ):
+                with pytest.raises(errors.MethodNotAllowedError, match="default settings"):
+                    await gateway.create_account(f"new-{port}", **initial)
+            await gateway.create_account(f"new-{port}")
+        line = ports.read_audit_log("node")[-1]
+        assert (line["outcome"], line["caller"]) == ("allowed", "gateway/gateway")
+        assert line["method"].endswith("/CreateAccount")
+        batch = batch_pb2.ExecuteRequest()
+        batch.items.add().get_account.account_id = "other"
+        batch.items.add().create_account.account.quota.max_bytes = 0
+        async with open_channel(address, Credentials(ports.certs, "gateway")) as channel:
+            status = await probe_rpc(
+                channel,
+                "/mailraft.v1.BatchService/Execute",
+                request=batch.SerializeToString(),
+                within_s=DENIAL_TIMEOUT_S,
+            )
+        assert "default settings" in status
