@@ -12,6 +12,7 @@ from prometheus_client import REGISTRY, CollectorRegistry
 
 from mailraft.client import AsyncClient
 from mailraft.gateway.auth.logins import LoginAttempt, LoginManager, LoginOptions
+from mailraft.gateway.auth.recipients import ExternalRecipients
 from mailraft.gateway.common.addresses import AddressResolver
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.common.spool import SpoolBudget
@@ -125,7 +126,9 @@ class Gateway:
         """
         options = self._options
         self._monitor_task = asyncio.create_task(self._monitor())
-        addresses = AddressResolver(self._client, options.domains)
+        domains = [*options.domains, *options.logins.recipient_domains]
+        recipients = ExternalRecipients(options.logins.external_backends, domains, self._metrics)
+        addresses = AddressResolver(self._client, options.domains, recipients.look_up)
         logins = LoginManager(
             self._client,
             addresses,

@@ -108,13 +108,14 @@ class GatewayProcess:
         await self._client.close()
 
     def _audit_login(self, attempt: LoginAttempt) -> None:
-        account = attempt.account
-        if account and self._log_key is not None:
-            account = pseudonymize(account, self._log_key)
+        caller, account = attempt.account, ""
+        if attempt.master:
+            caller, account = attempt.master, attempt.account
+        if self._log_key is not None:
+            caller, account = (n and pseudonymize(n, self._log_key) for n in (caller, account))
+        method = f"{attempt.listener}/{'master_login' if attempt.master else 'login'}"
         denial_reason = _REJECTION_REASONS[attempt.outcome]
-        self._audit.record(
-            AuditEntry(f"{attempt.listener}/login", account, attempt.peer, denial_reason)
-        )
+        self._audit.record(AuditEntry(method, caller, attempt.peer, denial_reason, account))
 
 
 def load_server_tls(settings: GatewaySettings) -> ServerTls | None:

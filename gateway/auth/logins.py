@@ -36,12 +36,14 @@ class LoginOptions:
     """The login back ends in the order in which they are asked, and the master users.
 
     A master user can log in as any other user with SASL's authorization identity, or with the login
-    name `user*master`, in which `*` is `master_separator`.
+    name `user*master`, in which `*` is `master_separator`. The back ends are asked about recipients
+    in the gateway's domains and in `recipient_domains`.
     """
 
     backends: Sequence[Authenticator | Literal["store"]] = (STORE,)
     master_users: Sequence[str] = ()
     master_separator: str = "*"
+    recipient_domains: Sequence[str] = ()
 
     @property
     def external_backends(self) -> Sequence[Authenticator]:
@@ -209,6 +211,8 @@ class LoginManager:
         progress.account_id = account.account_id
         user = self._admit(account)
         self._throttle.trust(get_network(progress.peer), _identify(account))
+        if request.account is None and claimed:  # Only the back end knows this login name.
+            self._throttle.trust(get_network(progress.peer), claimed)
         modseq = accepted.modseq or user.modseq
         return user._replace(modseq=modseq, password_name=accepted.password_name)
 

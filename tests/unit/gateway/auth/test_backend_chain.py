@@ -1,0 +1,217 @@
+"""The order of login back ends, their outages, account creation and master users."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from imap_gateway import PASSWORD, log_in_with_password
+from login_gateway import PROTOCOLS, run_login_gateway
+from mailraft.client import errors
+from mailraft.gateway.auth import calls, throttle
+from mailraft.gateway.auth.authenticator import (
+    Accepted,
+    Authenticator,
+    BackendUnavailableError,
+    Refusal,
+)
+from mailraft.gateway.auth.logins import (
+    AuthenticationError,
+    LoginCredentials,
+    LoginManager,
+    LoginOptions,
+    LoginThrottledError,
+)
+from mailraft.gateway.common.addresses import AddressResolver
+
+
+class FakeDirectory(Authenticator):
+    """Accepts the password "right" for every name, and returns the name as it was typed."""
+
+    def __init__(self, name="directory"):
+        self.name, self.calls, self.is_down, self.timeout_s = name, 0, False, 60.0
+        self.responsive = asyncio.Event()
+        self.responsive.set()
+
+    async def authenticate(self, request):
+        self.calls += 1
+        await self.responsive.wait()
+        if self.is_down:
+            raise BackendUnavailableError("down")
+        return Accepted(request.name) if request.secret == "right" else Refusal.REJECTED  # noqa: S105
+
+
+def create_manager(store, *backends, **options):
+    """Return a login manager for example.org whose failure counts do not decay."""
+    addresses = AddressResolver(store, ["example.org"])
+    return LoginManager(
+        store, addresses, now=lambda: 0.0, options=LoginOptions(backends, **options)
+    )
+
+
+async def list_account_ids(store):
+    """Return the ids of all accounts."""
+    return sorted([each.account_id async for each in store.list_accounts()])
+
+
+async def test_backends_are_asked_in_order(store):
+    """The first back end that accepts ends the chain, and one that is not listed is not asked."""
+    directory = FakeDirectory()
+    logins = create_manager(store, "store", directory)
+    by_store = await logins.log_in(LoginCredentials("alice", PASSWORD), "", "imap")
+    assert (directory.calls, by_store.password_name) == (0, "")
+    by_directory = await logins.log_in(LoginCredentials("alice", "right"), "", "imap")
+    assert (by_directory[:2], by_directory.password_name) == (by_store[:2], None)
+    with pytest.raises(AuthenticationError):
+        await log_in_with_password(create_manager(store, directory), "alice", PASSWORD)
+
+
+async def test_spellings_and_gateways_share_one_account(store):
+    """Concurrent first logins through several gateways create one account with a canonical id."""
+    names = ("Carol", "carol@example.org", "CAROL@Example.ORG", "carol")
+    users = await asyncio.gather(
+        *(log_in_with_password(create_manager(store, FakeDirectory()), n, "right") for n in names)
+    )
+    assert len(set(users)) == 1
+    assert await list_account_ids(store) == ["alice", "carol"]
+
+
+async def test_a_user_gets_only_the_own_account(store):
+    """Existing accounts are found, but an alias, an extension or a foreign domain leads to none."""
+    await store.create_account("Dave@example.org")
+    await store.set_alias("info@example.org", ["alice"])
+    await store.set_alias("sales", ["alice"])
+    logins = create_manager(store, FakeDirectory())
+    for name, account_id in {
+        "dave": "Dave@example.org",
+        "alice@example.org": "alice",
+        "alice@example.com": "alice@example.com",
+        "alice+x": "alice+x",
+        "alice@example.com@example.org": "alice@example.com@example.org",
+    }.items():
+        assert (await log_in_with_password(logins, name, "right"))[0] == account_id
+    for name in ("info@example.org", "sales", "@example.org"):
+        with pytest.raises(errors.UnavailableError, match="has returned"):
+            await log_in_with_password(logins, name, "right")
+
+
+async def test_a_refused_creation_is_temporary(store, monkeypatch):
+    """A node that does not let the gateway create accounts causes a temporary failure."""
+
+    async def refuse(*_):
+        raise errors.MethodNotAllowedError
+
+    monkeypatch.setattr(store, "create_account", refuse)
+    with pytest.raises(BackendUnavailableError, match="cannot be created"):
+        await log_in_with_password(create_manager(store, FakeDirectory()), "carol", "right")
+
+
+async def test_unsafe_credentials_reach_no_external_backend(store):
+    """Empty fields, control characters and overlong names are rejected without a request."""
+    directory = FakeDirectory()
+    logins = create_manager(store, directory)
+    for name, password in (("a", ""), ("", "x"), ("a\0b", "x"), ("a", "x\0"), ("a" * 256, "x")):
+        with pytest.raises(AuthenticationError):
+            await log_in_with_password(logins, name, password)
+    assert directory.calls == 0
+
+
+async def test_spellings_share_a_failure_count(store, monkeypatch):
+    """A user without an account is throttled under every spelling that a directory accepts."""
+    monkeypatch.setattr(throttle, "FAILURES_PER_ACCOUNT_MAX", 3)
+    logins = create_manager(store, FakeDirectory())
+    for name in ("carol ", "Carol@example.org", "\uff43arol"):
+        with pytest.raises(AuthenticationError):
+            await log_in_with_password(logins, name, "wrong")
+    with pytest.raises(LoginThrottledError):
+        await log_in_with_password(logins, "carol", "right")
+
+
+async def test_an_outage_allows_no_unlimited_guessing(store, monkeypatch):
+    """Guesses at one back end stay limited while another is down, and lock nobody out of it."""
+    monkeypatch.setattr(throttle, "FAILURES_PER_ACCOUNT_MAX", 3)
+    monkeypatch.setattr(throttle, "FAILURES_PER_NETWORK_MAX", 3)
+    first, second = FakeDirectory("first"), FakeDirectory("second")
+    logins = create_manager(store, first, second)
+    second.is_down = True
+    for _ in range(10):
+        with pytest.raises(BackendUnavailableError):
+            await log_in_with_password(logins, "alice", "guess")
+    assert first.calls == 3
+    await log_in_with_password(logins, "bob", "right")
+    second.is_down = False
+    await log_in_with_password(logins, "alice", "right")
+
+
+async def test_logins_of_a_later_backend_do_not_block_the_store(store, monkeypatch):
+    """The store's refusals of a directory password do not count against the store's password."""
+    monkeypatch.setattr(throttle, "FAILURES_PER_ACCOUNT_MAX", 1)
+    logins = create_manager(store, "store", FakeDirectory())
+    await log_in_with_password(logins, "alice", "right", "192.0.2.1")
+    await log_in_with_password(logins, "alice", PASSWORD, "192.0.2.2")
+
+
+async def wait_for_calls(directory, count):
+    """Wait until the back end has been called this many times."""
+    async with asyncio.timeout(60):
+        while directory.calls < count:  # noqa: ASYNC110
+            await asyncio.sleep(0.005)
+
+
+async def test_a_hanging_backend_holds_no_slot_of_the_store(store, monkeypatch):
+    """The store accepts logins while all slots of a later back end are taken."""
+    monkeypatch.setattr(calls, "CONCURRENT_CALLS_MAX", 1)
+    directory = FakeDirectory()
+    directory.responsive.clear()
+    logins = create_manager(store, "store", directory)
+    waiting = asyncio.gather(*(log_in_with_password(logins, n, "right") for n in "ab"))
+    await wait_for_calls(directory, 1)
+    await log_in_with_password(logins, "alice", PASSWORD)
+    assert (directory.calls, waiting.done()) == (1, False)
+    directory.responsive.set()
+    await waiting
+
+
+async def test_one_login_at_a_time_waits_for_a_hanging_backend(store):
+    """After a timeout, other logins skip an earlier back end until it responds again."""
+    directory = FakeDirectory()
+    directory.responsive.clear()
+    directory.timeout_s = 0.01
+    logins = create_manager(store, directory, "store")
+    await log_in_with_password(logins, "alice", PASSWORD)
+    directory.timeout_s = 600.0
+    probe = asyncio.create_task(log_in_with_password(logins, "carol", "right"))
+    await wait_for_calls(directory, 2)
+    async with asyncio.timeout(60):
+        await asyncio.gather(*(log_in_with_password(logins, "alice", PASSWORD) for _ in range(10)))
+    assert directory.calls == 2
+    directory.responsive.set()
+    await probe
+    await asyncio.gather(*(log_in_with_password(logins, "carol", "right") for _ in range(3)))
+
+
+@pytest.mark.slow
+async def test_master_users(store):
+    """Only a master user can act as another user, and each attempt is recorded with both names."""
+    options = LoginOptions([FakeDirectory()], master_users=["Admin@example.org"])
+    async with run_login_gateway(store, options) as gateway:
+        for protocol in PROTOCOLS:
+            for name, act_as in (("admin", "alice"), ("Alice@example.org*admin", "")):
+                assert await gateway.log_in(protocol, name, "right", act_as) == "ok"
+                attempt = gateway.attempts[-1]
+                assert (attempt.account, attempt.master) == ("alice", "admin")
+                assert (attempt.user.account_id, attempt.user.master.account_id) == (
+                    "alice",
+                    "admin",
+                )
+                assert await gateway.log_in(protocol, name, "wrong", act_as) == "failed"
+            assert await gateway.log_in(protocol, "bob", "right", "alice") == "failed"
+            attempt = gateway.attempts[-1]
+            assert (attempt.outcome, attempt.account, attempt.master) == ("denied", "alice", "bob")
+        assert await gateway.log_in("imap", "nobody*admin", "right") == "failed"
+        assert await gateway.log_in("imap", "bob", "right", "Bob@example.org") == "ok"
+        assert gateway.attempts[-1].user.master is None
+        # A name that does not end in a master user is not split.
+        assert await gateway.log_in("imap", "alice*bob", "right") == "ok"
+        assert gateway.attempts[-1].account == "alice*bob"
