@@ -34,6 +34,8 @@ ENTRY_POINTS = {
     "mailraft.cluster.cli": "the console script of pyproject.toml",
     "mailraft.cluster.cli.__main__": "the module that a local cluster runs in its processes",
     "mailraft.client.metrics": "optional client metrics for applications",
+    "mailraft.cluster.setup.installer.command": "the main module of a bundle",
+    "mailraft.cluster.setup.quorum": "the check that the installer runs before a node restarts",
 }
 
 _RANDOMNESS_ADVICE = "take IDs and randomness from the command, or inject a seeded Random"

@@ -1,0 +1,148 @@
+"""The installer's access to the files, programs and clock of a host. Tests replace the programs."""
+
+from __future__ import annotations
+
+import grp
+import http.client
+import os
+import pwd
+import shutil
+import socket
+import subprocess
+import time
+import urllib.parse
+from collections.abc import Mapping
+from pathlib import Path
+
+from .errors import InstallError
+
+COMMAND_DEADLINE_S = 900.0
+HTTP_DEADLINE_S = 5.0
+# The caller's environment is not passed on, because its MAILRAFT_* and PIP_* variables would apply
+# to the checks but not to the services.
+_ENVIRONMENT = {
+    "PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
+    "LANG": "C.UTF-8",
+    "DEBIAN_FRONTEND": "noninteractive",
+}
+_INHERITED = ("http_proxy", "https_proxy", "no_proxy", "TMPDIR")
+
+
+class Host:
+    """A host whose file system begins at `root`. Methods take absolute paths on that host."""
+
+    def __init__(self, root: Path = Path("/")) -> None:
+        self._root = root
+
+    def path(self, path: str) -> Path:
+        return self._root / path.lstrip("/")
+
+    def read(self, path: str) -> bytes | None:
+        """Return the content of a file, or None if it does not exist."""
+        try:
+            return self.path(path).read_bytes()
+        except FileNotFoundError:
+            return None
+
+    def write(
+        self, path: str, content: bytes, mode: int, owner: str = "root", group: str = "root"
+    ) -> None:
+        """Replace a file atomically and durably. A symbolic link is followed."""
+        target = self.path(path).resolve()
+        target.parent.mkdir(parents=True, exist_ok=True)
+        temporary = target.with_name(f".{target.name}.mailraft-tmp")
+        temporary.unlink(missing_ok=True)
+        with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as f:
+            f.write(content)
+            self.set_permissions(temporary, mode, owner, group)
+            f.flush()
+            os.fsync(f.fileno())
+        temporary.replace(target)
+        directory = os.open(target.parent, os.O_RDONLY)
+        try:
+            os.fsync(directory)
+        finally:
+            os.close(directory)
+
+    def link(self, path: str, target: str) -> None:
+        """Create or replace a symbolic link atomically."""
+        link = self.path(path)
+        link.parent.mkdir(parents=True, exist_ok=True)
+        temporary = link.with_name(f".{link.name}.mailraft-tmp")
+        temporary.unlink(missing_ok=True)
+        temporary.symlink_to(target)
+        temporary.replace(link)
+
+    def set_permissions(self, path: Path, mode: int, owner: str, group: str) -> None:
+        shutil.chown(path, owner, group)
+        path.chmod(mode)
+
+    def try_run(
+        self,
+        *command: str,
+        stdin: str = "",
+        user: str | None = None,
+        environment: Mapping[str, str] | None = None,
+        deadline_s: float = COMMAND_DEADLINE_S,
+    ) -> subprocess.CompletedProcess[str]:
+        """Run a program and capture its output. The exit status is 127 if it is not installed."""
+        inherited = {name: os.environ[name] for name in _INHERITED if name in os.environ}
+        try:
+            return subprocess.run(
+                command,
+                input=stdin,
+                capture_output=True,
+                encoding="utf-8",
+                errors="surrogateescape",
+                cwd="/",
+                env={**inherited, **_ENVIRONMENT, **(environment or {})},
+                user=user,
+                group=user,
+                extra_groups=user and os.getgrouplist(user, grp.getgrnam(user).gr_gid),
+                timeout=deadline_s,
+                check=False,
+            )
+        except FileNotFoundError:
+            return subprocess.CompletedProcess(command, 127, "", f"{command[0]} is not installed")
+        except subprocess.TimeoutExpired:
+            raise InstallError(f"{command[0]} did not finish within {deadline_s:g} s") from None
+
+    def run(self, *command: str, stdin: str = "") -> str:
+        """Run a program and return its output. Raises InstallError if it fails."""
+        result = self.try_run(*command, stdin=stdin)
+        if result.returncode:
+            output = (result.stdout + result.stderr).strip().splitlines()[-15:]
+            raise InstallError("\n".join([f"`{' '.join(command)[:200]}` failed:", *output]))
+        return result.stdout
+
+    def has_user(self, name: str) -> bool:
+        return any(each.pw_name == name for each in pwd.getpwall())
+
+    def has_address(self, address: str) -> bool:
+        """Return whether a process on this host can listen on an IP address or host name."""
+        try:
+            family, kind, _, _, local = socket.getaddrinfo(address.strip("[]"), 0)[0]
+            with socket.socket(family, kind) as probe:
+                probe.bind(local)
+        except OSError:
+            return False
+        return True
+
+    def fetch(self, url: str) -> str | None:
+        """Return the body of an HTTP response with any status, or None if there is no response."""
+        parts = urllib.parse.urlsplit(url)
+        connection = http.client.HTTPConnection(parts.netloc, timeout=HTTP_DEADLINE_S)
+        try:
+            connection.request("GET", f"{parts.path}?{parts.query}")
+            return connection.getresponse().read().decode(errors="replace")
+        except (OSError, http.client.HTTPException):
+            return None
+        finally:
+            connection.close()
+
+    def now(self) -> float:
+        """Return the wall-clock time, which the hosts of a cluster share."""
+        return time.time()
+
+    def sleep(self, seconds: float) -> None:
+        time.sleep(seconds)

@@ -1,0 +1,194 @@
+"""Adds mailraft to the configuration of Postfix, and keeps what the administrator has set.
+
+A key is a main.cf parameter such as `myhostname`, a master.cf service such as `submission/inet`, or
+an override such as `submission/inet/syslog_name`, as in postconf(1).
+"""
+
+from __future__ import annotations
+
+import re
+
+from .context import Installation
+
+MAIN_CF, MASTER_CF = "/etc/postfix/main.cf", "/etc/postfix/master.cf"
+# mailraft's entries are added to these lists. The administrator's tables are searched first.
+_LISTS = frozenset(
+    {"virtual_mailbox_domains", "virtual_mailbox_maps", "smtpd_sender_login_maps"}
+    | {"virtual_alias_domains", "virtual_alias_maps", "smtpd_recipient_restrictions"}
+)
+# A `permit` in the administrator's restrictions would skip an entry at the end. The quota policy
+# never permits a recipient, so it is safe at the start.
+_PREPENDED = "smtpd_recipient_restrictions"
+# mailraft does not work with other values of these. For the rest, the administrator's value wins.
+_REQUIRED = frozenset(
+    {"virtual_transport", "smtpd_sasl_type", "smtpd_sasl_path", "smtpd_sasl_auth_enable"}
+)
+_DEBIAN_PLACEHOLDER = "ssl-cert-snakeoil"
+# The postconf option for a key, by the number of slashes in it.
+_OPTIONS = ("-", "-M", "-P")
+_SEPARATOR = r"[\s,]"
+
+
+class PostfixPlan:
+    """The changes that connect Postfix to the gateway. Creating a plan changes nothing."""
+
+    def __init__(self, run: Installation) -> None:
+        self._run = run
+        self._current = self._read_settings()
+        self._is_new = run.state.postfix_is_new or not self._current
+        self._previous = {} if self._is_new else run.state.postfix
+        self._notes: list[str] = []
+        self.changes: dict[str, str] = {}
+        self.conflicts: list[str] = []
+        manifest = run.manifest
+        self._wanted = {**manifest.postfix_main, **manifest.postfix_overrides}
+        for key in self._current:
+            # A service of a Dovecot installation often overrides the SASL socket.
+            service, _, name = key.rpartition("/")
+            if service and name in _REQUIRED and name in manifest.postfix_main:
+                self._wanted.setdefault(key, manifest.postfix_main[name])
+        for key, line in manifest.postfix_master.items():
+            if key not in self._current:
+                self.changes[key] = line
+        for key, value in self._wanted.items():
+            if key in _LISTS:
+                self._plan_list(key, value)
+            else:
+                self._plan_value(key, value)
+        self._plan_local_domains()
+        self.removals = [
+            key
+            for key, value in self._previous.items()
+            if key not in self._wanted and self._current.get(key) == value
+        ]
+        if self._current.get("inet_interfaces") in ("loopback-only", "localhost", "127.0.0.1"):
+            self._notes.append("Postfix accepts no mail from other hosts: see its inet_interfaces")
+
+    def apply(self) -> None:
+        run = self._run
+        for note in self._notes:
+            run.note(note)
+        commands: dict[str, list[str]] = {}
+        for key, value in self.changes.items():
+            was = f" (was: {self._current[key]})" if self._current.get(key) else ""
+            run.announce(f"set {key} = {value} in Postfix{was}")
+            commands.setdefault(f"{_OPTIONS[key.count('/')]}e", []).append(f"{key}={value}")
+        for key in self.removals:
+            run.announce(f"unset {key} in Postfix")
+            commands.setdefault(f"{_OPTIONS[key.count('/')]}X", []).append(key)
+        if commands and not run.options.dry_run:
+            if not self._is_new:
+                run.back_up(MAIN_CF)
+                run.back_up(MASTER_CF)
+            # A service precedes its overrides in `changes`, and so its command comes first.
+            for option, arguments in commands.items():
+                run.host.run("postconf", option, *arguments)
+        run.state.postfix, run.state.postfix_is_new = self._wanted, False
+        run.save_state()
+
+    def _read_settings(self) -> dict[str, str]:
+        """Return the explicit settings, or nothing if Postfix is not installed."""
+        host = self._run.host
+        if host.read(MAIN_CF) is None or host.try_run("postconf", "-d", "biff").returncode == 127:
+            return {}
+        settings = {}
+        for line in (host.run("postconf", "-n") + host.run("postconf", "-P")).splitlines():
+            key, _, value = line.partition("=")
+            settings[key.strip()] = value.strip()
+        for line in host.run("postconf", "-M").splitlines():
+            settings["/".join(line.split()[:2])] = line
+        return settings
+
+    def _plan_value(self, key: str, wanted: str) -> None:
+        current, previous = self._current.get(key), self._previous.get(key)
+        if current is None and previous is None and self._uses_virtual_delivery_agent(key):
+            current = "virtual"
+        if current == wanted:
+            return
+        if current in (None, previous) or self._is_new or _DEBIAN_PLACEHOLDER in str(current):
+            self.changes[key] = wanted
+        elif wanted != previous and self._is_required(key):
+            self._plan_conflict(key, str(current), wanted)
+        else:
+            self._notes.append(f"Postfix keeps its {key} = {current} (the bundle has: {wanted})")
+
+    def _uses_virtual_delivery_agent(self, key: str) -> bool:
+        """Return whether existing mailboxes depend on the default value of virtual_transport."""
+        return key == "virtual_transport" and bool(self._current.get("virtual_mailbox_maps"))
+
+    def _is_required(self, key: str) -> bool:
+        if key == "mailbox_size_limit" and self._current[key].isdecimal():
+            # local(8) refuses to start if this limit is below the message size limit.
+            name = "message_size_limit"
+            return name in self.changes and 0 < int(self._current[key]) < int(self.changes[name])
+        return key.rpartition("/")[2] in _REQUIRED
+
+    def _plan_conflict(self, key: str, current: str, wanted: str) -> None:
+        if self._run.options.on_conflict == "replace":
+            self.changes[key] = wanted
+        elif self._run.options.on_conflict == "keep":
+            self._notes.append(f"Postfix keeps its {key} = {current} (mailraft needs: {wanted})")
+        else:
+            self.conflicts.append(f"Postfix has {key} = {current}, but mailraft needs: {wanted}")
+
+    def _plan_list(self, key: str, value: str) -> None:
+        current = self._current.get(key)
+        wanted, previous = _split(value), _split(self._previous.get(key, ""))
+        result = current if current is not None else self._get_implicit_domains(key)
+        for entry in previous:
+            if entry not in wanted:
+                result = _remove(result, entry)
+        missing = [each for each in wanted if _remove(result, each) == result]
+        added = [each for each in missing if current is None or each not in previous]
+        for entry in missing:
+            if entry not in added:
+                self._notes.append(f"{entry} was removed from Postfix's {key}, and stays removed")
+        parts = [*added, result] if key == _PREPENDED else [result, *added]
+        result = ", ".join(filter(None, parts))
+        if result != current:
+            self.changes[key] = result
+
+    def _get_implicit_domains(self, key: str) -> str:
+        """Return the administrator's tables that Postfix searches while a domain list is unset."""
+        if not key.endswith("_domains"):
+            return ""
+        maps = key.replace("_domains", "_maps")
+        tables = self._current.get(maps, "")
+        for entry in _split(self._wanted.get(maps, "")):
+            tables = _remove(tables, entry)
+        return tables
+
+    def _plan_local_domains(self) -> None:
+        """Remove the mail domains from mydestination, which takes precedence over virtual ones."""
+        key = "mydestination"
+        current = self._current.get(key, "$myhostname, localhost.$mydomain, localhost")
+        domains = _split(self._wanted.get("virtual_mailbox_domains", ""))
+        hostname = {**self._current, **self.changes}.get("myhostname", "")
+        variables = {
+            "myhostname": hostname,
+            "mydomain": self._current.get("mydomain", hostname.partition(".")[2]),
+        }
+        result = current
+        for entry in domains:
+            result = _remove(result, entry)
+        for name, value in variables.items():
+            if value.lower() in domains:
+                result = _remove(_remove(result, f"${name}"), f"${{{name}}}")
+        if result != current:
+            if self._is_new:
+                self.changes[key] = result
+            else:
+                self._plan_conflict(key, current, result)
+
+
+def _split(value: str) -> list[str]:
+    return [each.strip() for each in value.split(",") if each.strip()]
+
+
+def _remove(value: str, entry: str) -> str:
+    """Remove an entry from a Postfix list without reformatting the other entries."""
+    words = f"{_SEPARATOR}+".join(map(re.escape, entry.split()))
+    result, count = re.subn(
+        rf"(?:^|{_SEPARATOR}+){words}(?={_SEPARATOR}|$)", "", value, flags=re.IGNORECASE
+    )
+    return result.strip(", \t") if count else value

@@ -1,0 +1,126 @@
+"""The order of an installation: all refusals first, then the changes, and the restarts last."""
+
+from __future__ import annotations
+
+import json
+
+from . import program, services, system
+from .archive import Bundle
+from .context import Installation, compute_fingerprint
+from .errors import InstallError, RefusedError
+from .files import FilePlan
+from .paths import MAP_FILE, TLS_CERTIFICATE
+from .postfix import MAIN_CF, MASTER_CF, PostfixPlan
+
+_FAIL2BAN_START_S = 30.0
+
+
+def install(run: Installation, bundle: Bundle) -> None:
+    """Bring the host to the state that the bundle describes. Raises InstallError."""
+    manifest, state = run.manifest, run.state
+    serves_mail = bool(manifest.postfix_main) and not run.options.storage_only
+    _check_identity(run)
+    program.check_host(run, bundle)
+    services.check_no_node_is_dropped(run)
+    files = FilePlan(run, bundle)
+    _refuse_conflicts(files.conflicts + (PostfixPlan(run).conflicts if serves_mail else []))
+
+    state.cluster_id, state.host = manifest.cluster_id, manifest.host
+    run.save_state()
+    system.install_packages(run)
+    system.create_user(run)
+    system.create_directories(run)
+    directory = program.install(run, bundle)
+    plan = services.ServicePlan(run, directory, files.read)
+    with files.apply():
+        plan.check_settings()
+        state.serial = manifest.serial
+    services.stop_obsolete(run)
+    program.activate(run, directory)
+    plan.apply()
+    if serves_mail:
+        _configure_postfix(run, files)
+        _configure_fail2ban(run, files)
+    if not run.options.dry_run:
+        plan.report_readiness()
+
+
+def _check_identity(run: Installation) -> None:
+    """Raise RefusedError unless the bundle is a current one for this host and its cluster."""
+    manifest, state = run.manifest, run.state
+    cluster_id = state.cluster_id or _read_cluster_id(run)
+    if cluster_id not in ("", manifest.cluster_id):
+        raise RefusedError(
+            f"this host belongs to the cluster {cluster_id}, but the bundle is for the cluster "
+            f"{manifest.cluster_id}",
+            "use the bundle from the directory with which this cluster was set up",
+        )
+    if state.host not in ("", manifest.host):
+        raise RefusedError(
+            f"this host is {state.host}, but the bundle is for {manifest.host}",
+            f"install {state.host}.bundle here",
+        )
+    if not run.host.has_address(manifest.address):
+        raise RefusedError(
+            f"the bundle is for {manifest.host}, and this host does not have its address "
+            f"{manifest.address}",
+            "install this host's own bundle",
+        )
+    if manifest.serial < state.serial and not run.options.allow_older:
+        raise RefusedError(
+            f"the bundle (serial {manifest.serial}) is older than the installed one "
+            f"(serial {state.serial})",
+            "copy the current bundle to this host, or pass --allow-older",
+        )
+
+
+def _read_cluster_id(run: Installation) -> str:
+    """Return the cluster of a host that was set up by hand, or "" if it has none."""
+    try:
+        cluster_map = json.loads(run.host.read(MAP_FILE) or b"{}")
+        return str(cluster_map.get("cluster_id") or cluster_map.get("clusterId") or "")
+    except (ValueError, AttributeError):
+        return ""  # The file is reported as a conflict.
+
+
+def _refuse_conflicts(conflicts: list[str]) -> None:
+    if conflicts:
+        raise RefusedError(
+            "\n  ".join(["the bundle conflicts with this host's settings:", *conflicts]),
+            "resolve each conflict by hand, or pass --on-conflict=keep or --on-conflict=replace, "
+            "which saves a copy",
+        )
+
+
+def _configure_postfix(run: Installation, files: FilePlan) -> None:
+    # The plan is made again, because Postfix may have been installed since the first one.
+    plan = PostfixPlan(run)
+    _refuse_conflicts(plan.conflicts)
+    plan.apply()
+    fingerprint = compute_fingerprint(map(files.read, (MAIN_CF, MASTER_CF, TLS_CERTIFICATE)))
+    if run.options.dry_run and (plan.changes or plan.removals):
+        fingerprint = ""
+    # Debian's unit counts as active even if Postfix has failed to start.
+    running = not run.host.try_run("postfix", "status").returncode
+    services.reload_if_changed(run, "postfix", fingerprint, running=running)
+    if not run.options.dry_run and not running and run.host.try_run("postfix", "status").returncode:
+        raise InstallError("Postfix did not start", "see `journalctl --unit 'postfix*'`")
+
+
+def _configure_fail2ban(run: Installation, files: FilePlan) -> None:
+    host = run.host
+    paths = [each.path for each in run.manifest.files if each.path.startswith("/etc/fail2ban/")]
+    running = not host.try_run("systemctl", "is-active", "fail2ban").returncode
+    changes = len(run.changes)
+    services.reload_if_changed(
+        run, "fail2ban", compute_fingerprint(map(files.read, paths)), running=running
+    )
+    if run.options.dry_run:
+        return
+    deadline = host.now() + (_FAIL2BAN_START_S if len(run.changes) > changes else 0)
+    while host.try_run("fail2ban-client", "status", "mailraft").returncode:
+        if host.now() >= deadline:
+            # The mail service works without the jail, and the administrator may have disabled it.
+            run.note("the fail2ban jail mailraft is not active; see `journalctl --unit fail2ban`")
+            return
+        host.sleep(1)
