@@ -28,8 +28,11 @@ from mailraft.gateway.imap.settings import (
 )
 from mailraft.gateway.learning.rspamd import RspamdEndpoint
 from mailraft.gateway.learning.service import SpamLearning
-from mailraft.gateway.listeners.group import ConnectionHandler, ListenerGroup
+from mailraft.gateway.listeners.group import ListenerGroup
+from mailraft.gateway.listeners.proxy import ProxyPolicy
+from mailraft.gateway.listeners.sockets import ConnectionHandler
 from mailraft.gateway.lmtp.server import Lmtp
+from mailraft.gateway.maillog.writer import MailLog
 from mailraft.gateway.managesieve import settings as managesieve_settings
 from mailraft.gateway.managesieve.server import ManageSieveServer
 from mailraft.gateway.outgoing.mail import OutgoingPolicy
@@ -87,6 +90,8 @@ class GatewayOptions:
     managesieve_connections_per_user_max: int = managesieve_settings.CONNECTIONS_PER_USER_MAX
     managesieve_connections_per_address_max: int = managesieve_settings.CONNECTIONS_PER_ADDRESS_MAX
     logins: LoginOptions = field(default_factory=LoginOptions)
+    proxy: ProxyPolicy = field(default_factory=ProxyPolicy)
+    mail_log: MailLog = field(default_factory=MailLog)
 
 
 class Gateway:
@@ -109,9 +114,10 @@ class Gateway:
         }
         tls = options.tls.context if options.tls is not None else None
         self._listeners = ListenerGroup(
-            pool_limits, self._metrics, tls, reuse_port=options.reuse_port
+            pool_limits, self._metrics, tls, reuse_port=options.reuse_port, proxy=options.proxy
         )
         self._sessions = SessionRegistry()
+        self._sessions.add_observer(options.mail_log.observe_session)
         self._spools = SpoolBudget(options.mails_max)  # LMTP and APPEND share one budget.
         self._filtering = options.filtering or FilterOptions(options.name)
         self._queue = WorkQueue(mail, self._metrics, self._filtering.log_name)
@@ -172,6 +178,7 @@ class Gateway:
             self._metrics,
             quota_warnings=warnings,
             mail_filter=self._filter,
+            mail_log=options.mail_log,
         )
         policy = QuotaPolicyServer(addresses, options.over_quota_action, self._metrics)
         listeners: Mapping[str, tuple[str, ConnectionHandler]] = {
@@ -210,13 +217,14 @@ class Gateway:
 
     def _record_login(self, attempt: LoginAttempt) -> None:
         self._metrics.logins.labels(attempt.listener, attempt.outcome).inc()
+        self._options.mail_log.record_login(attempt)
         self._options.audit(attempt)
 
     async def _monitor(self) -> None:
         """Probe the store and reload changed certificates and scripts, until cancelled."""
         while True:
             if self._options.tls is not None:
-                self._options.tls.reload_if_changed()
+                await asyncio.to_thread(self._options.tls.reload_if_changed)
             await self._filter.reload_if_changed()
             await self._readiness.probe(PROBE_INTERVAL_S)
             await asyncio.sleep(PROBE_INTERVAL_S)

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from datetime import UTC
+from functools import partial
 from importlib.util import find_spec
+from ipaddress import ip_network
 from zoneinfo import ZoneInfo
 
 from mailraft.client import AsyncClient, metrics
@@ -13,7 +15,7 @@ from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.process.settings import GatewaySettings
 from mailraft.cluster.process.sieve_settings import build_sieve_settings
 from mailraft.gateway.auth.logins import LoginAttempt
-from mailraft.gateway.common.tls import ServerTls
+from mailraft.gateway.common.tls import CertificateLoadError, ServerTls
 from mailraft.gateway.filtering.global_scripts import (
     GlobalScriptError,
     GlobalScripts,
@@ -21,6 +23,8 @@ from mailraft.gateway.filtering.global_scripts import (
 )
 from mailraft.gateway.filtering.options import FilterOptions
 from mailraft.gateway.learning.rspamd import RspamdEndpoint
+from mailraft.gateway.listeners.proxy import ProxyPolicy
+from mailraft.gateway.maillog.writer import MailLog
 from mailraft.gateway.outgoing.mail import OutgoingPolicy
 from mailraft.gateway.outgoing.smtp import SmtpRelay
 from mailraft.gateway.server import Gateway, GatewayOptions
@@ -50,7 +54,8 @@ class GatewayProcess:
     def __init__(self, settings: GatewaySettings, certificate: str, log_key: bytes) -> None:
         self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._audit = AuditLog(settings.audit_file)
-        self._log_key = None if settings.audit_file else log_key
+        self._has_audit_file = settings.audit_file is not None
+        self._log_key = None if settings.audit_file or settings.log_addresses else log_key
         self._client = AsyncClient(
             [each.strip() for each in settings.server.split(",")],
             certs=settings.certs_folder,
@@ -88,6 +93,12 @@ class GatewayProcess:
             default_mailboxes=settings.default_mailboxes,
             mails_max=settings.mails_max,
             audit=self._audit_login,
+            mail_log=MailLog(_choose_pseudonyms(settings, log_key)),
+            reuse_port=settings.reuse_port,
+            proxy=ProxyPolicy(
+                [ip_network(each) for each in settings.proxy_protocol_networks],
+                settings.proxy_protocol_listeners,
+            ),
             rspamd=load_rspamd_endpoint(settings),
             smtp_relay=_build_relay(settings),
             outgoing=_build_outgoing_policy(settings),
@@ -108,6 +119,8 @@ class GatewayProcess:
         await self._client.close()
 
     def _audit_login(self, attempt: LoginAttempt) -> None:
+        if not self._has_audit_file and not attempt.master:
+            return  # The entry would go to the process log, which has the line of the mail log.
         caller, account = attempt.account, ""
         if attempt.master:
             caller, account = attempt.master, attempt.account
@@ -119,19 +132,24 @@ class GatewayProcess:
 
 
 def load_server_tls(settings: GatewaySettings) -> ServerTls | None:
-    """Load the TLS certificate for mail clients, or return None if none is configured.
+    """Load the TLS certificates for mail clients, or return None if none is configured.
 
-    Raises SettingsError if the certificate or key cannot be loaded.
+    Raises SettingsError if a certificate or key cannot be loaded.
     """
     if settings.tls_certificate is None or settings.tls_key is None:
         return None
+    others = [(each.certificate, each.key) for each in settings.tls_certificates]
     try:
-        return ServerTls(settings.tls_certificate, settings.tls_key)
-    except OSError as error:  # This includes ssl.SSLError.
-        raise SettingsError(
-            f"bad setting tls_certificate: {settings.tls_certificate} with the key "
-            f"{settings.tls_key}: {error}"
-        ) from error
+        return ServerTls(settings.tls_certificate, settings.tls_key, others)
+    except CertificateLoadError as error:
+        is_default = error.path == settings.tls_certificate
+        setting = "tls_certificate" if is_default else "tls_certificates"
+        raise SettingsError(f"bad setting {setting}: {error}") from error
+
+
+def _choose_pseudonyms(settings: GatewaySettings, log_key: bytes) -> Callable[[str], str] | None:
+    """Return the function that replaces names in the log, or None if they are logged."""
+    return None if settings.log_addresses else partial(pseudonymize, key=log_key)
 
 
 def load_filter_options(settings: GatewaySettings, log_key: bytes = b"") -> FilterOptions:
@@ -153,7 +171,7 @@ def load_filter_options(settings: GatewaySettings, log_key: bytes = b"") -> Filt
         Limits(max_redirects=settings.sieve_redirects_max),
         build_sieve_settings(settings),
         cache_bytes=settings.sieve_cache_bytes,
-        log_name=lambda account_id: pseudonymize(account_id, log_key),
+        log_name=_choose_pseudonyms(settings, log_key) or str,
     )
 
 

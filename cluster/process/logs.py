@@ -5,14 +5,15 @@ from __future__ import annotations
 import logging
 import secrets
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from types import MappingProxyType
-from typing import TextIO
+from typing import Any, TextIO
 
 import structlog
 
 from mailraft.cluster.process.log_level import LogLevel
 from mailraft.cluster.process.settings import Component, LogFormat
+from mailraft.gateway.maillog import lines
 from mailraft.wire.server import call_stats
 
 # Tracebacks omit local variables, which structlog includes by default, because they may contain
@@ -55,7 +56,12 @@ def configure(
         structlog.processors.StackInfoRenderer(),
     ]
     after: list[structlog.typing.Processor] = (
-        [structlog.dev.ConsoleRenderer(colors=stream.isatty())]
+        [
+            structlog.dev.ConsoleRenderer(
+                colors=stream.isatty(), exception_formatter=structlog.dev.plain_traceback
+            ),
+            _mark_continuation_lines,
+        ]
         if on_terminal
         else [_TRACEBACKS, structlog.processors.JSONRenderer()]
     )
@@ -71,7 +77,9 @@ def configure(
     )
     handler = logging.StreamHandler(stream)
     handler.setFormatter(
-        structlog.stdlib.ProcessorFormatter(
+        _Formatter(
+            lines.render_console if on_terminal else lines.render_json,
+            context,
             foreign_pre_chain=before,
             processors=[structlog.stdlib.ProcessorFormatter.remove_processors_meta, *after],
         )
@@ -82,6 +90,30 @@ def configure(
     for component, component_level in (levels or {}).items():
         logging.getLogger(f"mailraft.{component}").setLevel(component_level.upper())
     structlog.contextvars.bind_contextvars(**context)
+
+
+def _mark_continuation_lines(_logger: object, _method: str, text: Any) -> Any:
+    """Prevent text from a client from beginning a line, which fail2ban would believe."""
+    # The journal also ends a line at a NUL character.
+    return text.replace("\0", "\\0").replace("\r", "\\r").replace("\n", "\n  | ")
+
+
+class _Formatter(structlog.stdlib.ProcessorFormatter):
+    """Formats the lines of a gateway's mail log directly, and all others with structlog."""
+
+    def __init__(
+        self,
+        render_mail_log: Callable[[logging.LogRecord, Mapping[str, object]], str],
+        context: Mapping[str, str | int],
+        **options: Any,
+    ) -> None:
+        super().__init__(**options)
+        self._render_mail_log, self._context = render_mail_log, dict(context)
+
+    def format(self, record: logging.LogRecord) -> str:
+        if (fields := record.__dict__.get(lines.FIELDS_ATTRIBUTE)) is None:
+            return super().format(record)
+        return self._render_mail_log(record, fields | self._context)
 
 
 class _CallIdProcessor:

@@ -8,8 +8,18 @@ from typing import Final
 from mailraft.client import AsyncClient, errors
 from mailraft.client.ids import derive_step_id
 from mailraft.gateway.common.spool import SpooledMessage
+from mailraft.v1 import account_pb2
 
 DEADLINE_S: Final = 55.0  # An MTA waits longer than this for the reply to a message.
+
+
+def is_replay(modseq: int, account: account_pb2.Account) -> bool:
+    """Return whether an earlier attempt has stored the message that has this MODSEQ.
+
+    The store answers a retry exactly as it answered the first attempt. `account` was read at RCPT,
+    so only a message that was stored before then can be within its highest MODSEQ.
+    """
+    return 0 < modseq <= account.highest_modseq
 
 
 async def require_uncommitted(client: AsyncClient, account_id: str, request_id: bytes) -> None:

@@ -26,6 +26,13 @@ class GatewayMetrics:
             "Connections that were rejected because the limit was reached.",
             "door",
         )
+        self.proxy_refusals = create_counter(
+            "proxy_refusals",
+            "Connections that were closed because of their PROXY header, by reason: untrusted "
+            "(the address may not send one) or invalid (it is missing or malformed).",
+            "door",
+            "reason",
+        )
         self.logins = create_counter(
             "logins",
             "Login attempts by outcome: ok, wrong, limited (throttled after too many failures), "

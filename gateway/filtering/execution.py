@@ -10,12 +10,23 @@ import logging
 from typing import Final
 
 from mailraft.client import NewMessage, Recipient, RecipientReceipt, errors
-from mailraft.gateway.common.delivery_steps import DEADLINE_S, require_uncommitted, upload_message
+from mailraft.gateway.common.delivery_steps import (
+    DEADLINE_S,
+    is_replay,
+    require_uncommitted,
+    upload_message,
+)
 from mailraft.gateway.common.retry import write_once
 from mailraft.gateway.common.spool import SpoolBudget
 from mailraft.gateway.filtering.action_log import ActionLog
 from mailraft.gateway.filtering.evaluation import Evaluation, FilterRecipient
-from mailraft.gateway.filtering.plan import DeliveryPlan, ReceivedMessage, Rejection
+from mailraft.gateway.filtering.plan import (
+    DUPLICATE,
+    DeliveryPlan,
+    Disposition,
+    ReceivedMessage,
+    Rejection,
+)
 from mailraft.gateway.filtering.planning import NOT_FINALIZED, Obstacles, Planner
 from mailraft.gateway.outgoing.outbox import Outbox
 from mailraft.gateway.sieve import Result, ScriptError, Store
@@ -72,7 +83,7 @@ class FilteredDelivery:
             account.account_id, (mailbox.target,), keywords, incarnation=account.incarnation
         )
 
-    async def complete(self, receipt: RecipientReceipt | None = None) -> Rejection | None:
+    async def complete(self, receipt: RecipientReceipt | None = None) -> Disposition | Rejection:
         """Finish the delivery, given the receipt for the Recipient that `prepare` returned."""
         while True:
             try:
@@ -81,7 +92,9 @@ class FilteredDelivery:
                 await self._recover(error)
             else:
                 self._publish(modseq)
-                return self._plan.rejection
+                if is_replay(modseq, self._account):
+                    return DUPLICATE
+                return self._plan.rejection or self._plan.summarize()
             receipt = None
             await self._build_plan()
 

@@ -14,21 +14,27 @@ from mailraft.gateway.filtering.mailboxes import MailboxRef
 from mailraft.gateway.filtering.scheduler import MessageViews
 from mailraft.gateway.queue.service import PreparedEntry
 
-_QUEUE_ID_WINDOW_BYTES: Final = 2_048
-_RECEIVED: Final = re.compile(rb"(?im)^Received:(.*+(?:\n[ \t].*+)*+)")
 _MESSAGE_ID: Final = re.compile(rb"(?i)\nMessage-ID:\s{0,80}(<[^\s>]{1,250}>)")
 _SPAM_WINDOW_BYTES: Final = 16 * 1024
 _SPAM_MARK: Final = re.compile(rb"\nx-spam[\w-]*+\s*+:\s*+yes")
-_QUEUE_ID: Final = re.compile(rb"\sid\s+([0-9A-Za-z.-]{1,40})")
 
 
 class ReceivedMessage:
-    """A message that LMTP has received, with the trace fields that it prepends."""
+    """A message that LMTP has received, with the trace fields that it prepends.
+
+    `queue_id` is the id under which the MTA has logged the message, or "" if that is not known.
+    """
 
     def __init__(
-        self, sender: str, trace_fields: bytes, data: SpoolExtent, request_id: bytes
+        self,
+        sender: str,
+        trace_fields: bytes,
+        data: SpoolExtent,
+        request_id: bytes,
+        queue_id: str = "",
     ) -> None:
         self.sender, self.trace_fields, self.request_id = sender, trace_fields, request_id
+        self.queue_id = queue_id
         self.content = SpooledMessage([trace_fields, data])
 
     @cached_property
@@ -40,13 +46,6 @@ class ReceivedMessage:
     def header(self) -> bytes:
         """The header, including the empty line that ends it."""
         return bytes(self.views.complete.original_header)
-
-    @cached_property
-    def queue_id(self) -> str:
-        """The id under which the MTA has logged the message, or "" if that is not known."""
-        received = _RECEIVED.search(self.content.read(0, _QUEUE_ID_WINDOW_BYTES))
-        match = _QUEUE_ID.search(received[1]) if received else None
-        return match[1].decode() if match else ""
 
     @cached_property
     def message_id(self) -> str:
@@ -85,6 +84,16 @@ class Rejection(NamedTuple):
     reason: str
 
 
+class Disposition(NamedTuple):
+    """What became of a message that an account has accepted, as the mail log shows it."""
+
+    outcome: str
+    mailboxes: tuple[str, ...] = ()
+
+
+DUPLICATE: Final = Disposition("duplicate")  # An earlier attempt has committed the delivery.
+
+
 class ActionRecord(NamedTuple):
     """An action as the log and the metrics show it."""
 
@@ -106,3 +115,12 @@ class DeliveryPlan:
     is_recorded: bool = True
     failures: list[ScriptFailure] = field(default_factory=list)
     actions: list[ActionRecord] = field(default_factory=list)
+
+    def summarize(self) -> Disposition:
+        """Return the outcome of the plan. A stored copy takes precedence over other actions."""
+        if self.copies:
+            return Disposition("delivered", tuple(each.mailbox.path for each in self.copies))
+        actions = {each.action for each in self.actions}
+        if "redirect" in actions:
+            return Disposition("redirected")
+        return Disposition("discarded" if "discard" in actions else "rejected")

@@ -5,21 +5,21 @@ from __future__ import annotations
 import asyncio
 import logging
 import ssl
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
+from socket import socket
 from typing import Any, Final
 
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.common.stream import close_gracefully
 from mailraft.gateway.listeners.kinds import LISTENER_KINDS
-from mailraft.gateway.listeners.sockets import start_server
+from mailraft.gateway.listeners.proxy import ProxyAdmission, ProxyPolicy, SocketHandover
+from mailraft.gateway.listeners.sockets import ConnectionHandler, start_server
 
 log = logging.getLogger(__name__)
 
 TLS_HANDSHAKE_TIMEOUT_S: Final = 10.0
-
-ConnectionHandler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
 
 class ListenerGroup:
@@ -36,11 +36,14 @@ class ListenerGroup:
         tls: ssl.SSLContext | None,
         *,
         reuse_port: bool = False,
+        proxy: ProxyPolicy | None = None,
     ) -> None:
         self._pool_limits, self._metrics, self._tls = pool_limits, metrics, tls
-        self._reuse_port = reuse_port
+        self._reuse_port, self._proxy = reuse_port, proxy or ProxyPolicy()
         self._servers: list[asyncio.Server] = []
         self._pools = {pool: set[asyncio.Task[None]]() for pool in pool_limits}
+        # These connections wait for their PROXY header or for the TLS handshake that follows it.
+        self._pending = {pool: set[asyncio.Task[None]]() for pool in pool_limits}
 
     async def open(self, listeners: Mapping[str, tuple[str, ConnectionHandler]]) -> dict[str, str]:
         """Open each named listener that has an address, and return the bound addresses by name.
@@ -58,6 +61,10 @@ class ListenerGroup:
         """Stop accepting connections, and close those that are open after `grace_s` seconds."""
         for server in self._servers:
             server.close()
+        if pending := {task for pool in self._pending.values() for task in pool}:
+            for task in pending:
+                task.cancel()
+            await asyncio.wait(pending)
         if tasks := {task for pool in self._pools.values() for task in pool}:
             await asyncio.wait(tasks, timeout=grace_s)
             for task in tasks:
@@ -66,17 +73,49 @@ class ListenerGroup:
 
     async def _listen(self, name: str, address: str, serve: ConnectionHandler) -> str:
         handle = partial(self._handle_connection, name, serve)
-        options: dict[str, Any] = {}
-        if LISTENER_KINDS[name].implicit_tls:
-            options = {"ssl": self._tls, "ssl_handshake_timeout": TLS_HANDSHAKE_TIMEOUT_S}
-        server, bound_address = await start_server(
-            address,
-            lambda: asyncio.StreamReaderProtocol(asyncio.StreamReader(), handle),
-            reuse_port=self._reuse_port,
-            **options,
-        )
+        if self._proxy.applies_to(name, address):
+            admission = ProxyAdmission(name, self._proxy, handle, self._metrics)
+            receive = partial(self._start_admission, name, admission)
+            server, bound_address = await start_server(
+                address, lambda: SocketHandover(receive), reuse_port=self._reuse_port
+            )
+        else:
+            server, bound_address = await start_server(
+                address,
+                lambda: asyncio.StreamReaderProtocol(asyncio.StreamReader(), handle),
+                reuse_port=self._reuse_port,
+                **self._get_tls_options(name),
+            )
         self._servers.append(server)
         return bound_address
+
+    def _get_tls_options(self, name: str) -> dict[str, Any]:
+        if not LISTENER_KINDS[name].implicit_tls:
+            return {}
+        return {"ssl": self._tls, "ssl_handshake_timeout": TLS_HANDSHAKE_TIMEOUT_S}
+
+    def _start_admission(self, name: str, admission: ProxyAdmission, connection: socket) -> None:
+        pool = LISTENER_KINDS[name].pool
+        pending = self._pending[pool]
+        if len(pending) >= self._pool_limits[pool]:
+            self._metrics.refused.labels(name).inc()
+            connection.close()
+            return
+        task = asyncio.create_task(self._admit(name, admission, connection))
+        pending.add(task)
+        task.add_done_callback(pending.discard)
+        # A task that is cancelled before its first step cannot close the socket itself.
+        task.add_done_callback(lambda _: connection.close())
+
+    async def _admit(self, name: str, admission: ProxyAdmission, connection: socket) -> None:
+        with suppress(OSError):  # The client has gone, or its TLS handshake has failed.
+            protocol = await admission.admit(connection, LISTENER_KINDS[name].implicit_tls)
+            if protocol is not None:
+                await asyncio.get_running_loop().connect_accepted_socket(
+                    lambda: protocol,
+                    socket(fileno=connection.detach()),
+                    **self._get_tls_options(name),
+                )
 
     async def _handle_connection(
         self,

@@ -5,9 +5,7 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass
 from typing import Final
-
-# This is the key of `get_extra_info` under which a proxied connection provides its Peer.
-PROXIED_PEER: Final = "mailraft.proxied_peer"
+from weakref import WeakKeyDictionary
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,10 +31,18 @@ class Peer:
         return self.encrypted or (plain_login and not self.proxied)
 
 
+_proxied_peers: Final = WeakKeyDictionary[asyncio.StreamWriter, Peer]()
+
+
+def set_proxied_peer(writer: asyncio.StreamWriter, client: Peer) -> None:
+    """Record the client that the PROXY header of a connection has named."""
+    _proxied_peers[writer] = client
+
+
 def get_peer(writer: asyncio.StreamWriter) -> Peer:
     """Return the client of a connection. STARTTLS changes the result, so do not cache it."""
     encrypted = writer.get_extra_info("ssl_object") is not None
-    if (client := writer.get_extra_info(PROXIED_PEER)) is not None:
+    if (client := _proxied_peers.get(writer)) is not None:
         return Peer(client.address, client.port, encrypted or client.encrypted, proxied=True)
     name = writer.get_extra_info("peername")
     if isinstance(name, tuple):

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from socket import AF_UNIX, socket
 from typing import Any, Final
 
 SOCKET_MODE: Final = 0o660
 BACKLOG: Final = 1_024  # All mail clients reconnect at once after a restart.
+
+ConnectionHandler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
 
 async def start_server(

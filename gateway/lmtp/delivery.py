@@ -9,37 +9,37 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-import re
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Container, Mapping, Sequence
 from dataclasses import replace
-from datetime import UTC
-from email.utils import parsedate_to_datetime
 from typing import Final
 
 from mailraft.client import AsyncClient, Recipient, RecipientReceipt
 from mailraft.client.ids import derive_id_from_digest
 from mailraft.gateway.common.addresses import DeliveryTarget, LocalRecipient
-from mailraft.gateway.common.delivery_steps import DEADLINE_S, require_uncommitted, upload_message
+from mailraft.gateway.common.delivery_steps import (
+    DEADLINE_S,
+    is_replay,
+    require_uncommitted,
+    upload_message,
+)
 from mailraft.gateway.common.pacing import Pacer
 from mailraft.gateway.common.spool import SpoolBudget, SpooledMessage, SpoolExtent
 from mailraft.gateway.filtering.evaluation import FilterRecipient
 from mailraft.gateway.filtering.execution import FilteredDelivery
 from mailraft.gateway.filtering.mailboxes import INBOX
 from mailraft.gateway.filtering.memory import find_rejection
-from mailraft.gateway.filtering.plan import ReceivedMessage, Rejection
+from mailraft.gateway.filtering.plan import DUPLICATE, Disposition, ReceivedMessage, Rejection
 from mailraft.gateway.filtering.service import MailFilter
 from mailraft.gateway.lmtp.extension import find_extension_mailbox
 from mailraft.wire import errors, limits
 
-HEADER_MAX_BYTES: Final = 64 * 1024
 CONCURRENT_RECIPIENTS_MAX: Final = 8
 # During an outage, each recipient of a long list would otherwise wait for its own deadline.
 START_DEADLINE_S: Final = 240.0
-_HEADER_END = re.compile(rb"(?:\A|\n)\r?\n")
 
-DeliveryFailure = errors.MailraftError | Rejection
+DeliveryResult = Disposition | Rejection | errors.MailraftError
 
 
 class Deliverer:
@@ -57,12 +57,15 @@ class Deliverer:
         data: SpoolExtent,
         recipients: Mapping[DeliveryTarget, LocalRecipient],
         shared: Container[DeliveryTarget] = (),
-    ) -> dict[DeliveryTarget, DeliveryFailure]:
+        *,
+        time_s: float | None,
+        queue_id: str,
+    ) -> dict[DeliveryTarget, DeliveryResult]:
         """Deliver a message, which consists of `trace_fields` and `data`, to each destination.
 
         Each account must still have the incarnation that `recipients` records. `shared` holds the
-        destinations whose LMTP reply also covers other destinations. Return the failure for each
-        destination that did not accept the message.
+        destinations whose LMTP reply also covers other destinations. `time_s` is a timestamp that
+        is the same in every retry, if the message has one. Return each destination's result.
         """
         by_extension: defaultdict[str, dict[str, LocalRecipient]] = defaultdict(dict)
         for destination, recipient in recipients.items():
@@ -74,15 +77,14 @@ class Deliverer:
             digest = await asyncio.to_thread(_sha256, identity)
         else:
             digest = _sha256(identity)
-        time_s = _stable_time_s(SpooledMessage([data]).read(0, HEADER_MAX_BYTES))
-        failures: dict[DeliveryTarget, DeliveryFailure] = {}
+        results: dict[DeliveryTarget, DeliveryResult] = {}
         for extension, accounts in by_extension.items():
             request_id = derive_id_from_digest(digest, time_s, extension)
-            message = ReceivedMessage(sender, trace_fields, data, request_id)
-            failed = await _Delivery(self, message, extension, accounts, shared).run()
-            for account_id, failure in failed.items():
-                failures[DeliveryTarget(account_id, extension)] = failure
-        return failures
+            message = ReceivedMessage(sender, trace_fields, data, request_id, queue_id)
+            by_account = await _Delivery(self, message, extension, accounts, shared).run()
+            for account_id, result in by_account.items():
+                results[DeliveryTarget(account_id, extension)] = result
+        return results
 
 
 def _sha256(message: SpooledMessage) -> bytes:
@@ -90,34 +92,6 @@ def _sha256(message: SpooledMessage) -> bytes:
     for offset in range(0, len(message), limits.CHUNK_BYTES):
         digest.update(message.read(offset, limits.CHUNK_BYTES))
     return digest.digest()
-
-
-def _stable_time_s(head: bytes) -> float | None:
-    """Return a timestamp from the message header for use in the delivery's request id.
-
-    The timestamp is the same in every retry. Return None if the header has no valid date, or has
-    neither a Received field nor a Message-ID. Without those fields, identical bytes may be a second
-    message, which has to be stored.
-    """
-    end = _HEADER_END.search(head)
-    header = head[: end.end()] if end else head
-    if received := _find_header_field(header, b"Received"):
-        date = received.rpartition(b";")[2]
-    elif _find_header_field(header, b"Message-ID"):
-        date = _find_header_field(header, b"Date")
-    else:
-        return None
-    try:
-        parsed = parsedate_to_datetime(date.decode("ascii"))
-        # The local time zone may differ between gateways.
-        return (parsed if parsed.tzinfo else parsed.replace(tzinfo=UTC)).timestamp()
-    except (ValueError, OverflowError):
-        return None
-
-
-def _find_header_field(header: bytes, name: bytes) -> bytes:
-    match = re.search(rb"(?im)^%b:(.*+(?:\n[ \t].*+)*+)" % name, header)
-    return match[1].strip() if match else b""
 
 
 class _Delivery:
@@ -138,11 +112,12 @@ class _Delivery:
         self._inline: list[Recipient] = []
         self._filtered: dict[str, FilteredDelivery] = {}
         self._receipts: dict[str, RecipientReceipt] = {}
-        self._failed: dict[str, DeliveryFailure] = {}
+        self._mailbox_paths: dict[str, str] = {}  # These are for recipients without scripts.
+        self._results: dict[str, DeliveryResult] = {}
         self._start_deadline_s = time.monotonic() + START_DEADLINE_S
 
-    async def run(self) -> Mapping[str, DeliveryFailure]:
-        """Deliver the message, and return the failures by account id."""
+    async def run(self) -> Mapping[str, DeliveryResult]:
+        """Deliver the message, and return the results by account id."""
         await self._for_each(self._recipients, self._start)
         step = limits.RECIPIENTS_PER_DELIVERY_MAX  # Aliases may exceed the limit of one call.
         for start in range(0, len(self._inline), step):
@@ -153,11 +128,11 @@ class _Delivery:
         # therefore processed the message, with other trace fields or with other actions.
         retried = [
             account_id
-            for account_id, failure in self._failed.items()
-            if isinstance(failure, errors.RequestIdReusedError)
+            for account_id, result in self._results.items()
+            if isinstance(result, errors.RequestIdReusedError)
         ]
         await self._for_each(retried, self._repeat_outcome)
-        return self._failed
+        return self._results
 
     async def _for_each(
         self, account_ids: Collection[str], step: Callable[[str], Awaitable[None]]
@@ -172,7 +147,7 @@ class _Delivery:
                 try:
                     await step(account_id)
                 except errors.MailraftError as error:
-                    self._failed[account_id] = error
+                    self._results[account_id] = error
                 if len(account_ids) > 1:
                     await pacer.checkpoint()
 
@@ -194,9 +169,10 @@ class _Delivery:
             if recipient := await filtered.prepare():
                 self._inline.append(recipient)
                 self._filtered[account_id] = filtered
-            elif rejection := await filtered.complete():
-                self._failed[account_id] = rejection
+            else:
+                self._results[account_id] = await filtered.complete()
             return
+        self._mailbox_paths[account_id] = mailbox.path
         targets = () if mailbox is INBOX else (mailbox.target,)
         recipient = Recipient(account_id, targets, incarnation=local.account.incarnation)
         if len(self._message.content) <= limits.UPLOAD_ABOVE_BYTES:
@@ -226,15 +202,19 @@ class _Delivery:
             if each.account_id in self._filtered:
                 self._receipts[each.account_id] = each
             elif each.error is not None:
-                self._failed[each.account_id] = each.error
+                self._results[each.account_id] = each.error
+            elif each.memberships and is_replay(
+                each.memberships[0].modseq, self._recipients[each.account_id].account
+            ):
+                self._results[each.account_id] = DUPLICATE
+            else:
+                path = self._mailbox_paths[each.account_id]
+                self._results[each.account_id] = Disposition("delivered", (path,))
 
     async def _complete_filtered(self, account_id: str) -> None:
-        if rejection := await self._filtered[account_id].complete(self._receipts[account_id]):
-            self._failed[account_id] = rejection
+        receipt = self._receipts[account_id]
+        self._results[account_id] = await self._filtered[account_id].complete(receipt)
 
     async def _repeat_outcome(self, account_id: str) -> None:
         reason = await find_rejection(self._client, account_id, self._message.request_id)
-        if reason is None:
-            del self._failed[account_id]
-        else:
-            self._failed[account_id] = Rejection(reason)
+        self._results[account_id] = DUPLICATE if reason is None else Rejection(reason)

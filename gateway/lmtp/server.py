@@ -6,8 +6,8 @@ A failure that may be temporary gets a 4xx reply, so that the MTA retries.
 from __future__ import annotations
 
 import asyncio
-import logging
 import re
+import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -30,17 +30,25 @@ from mailraft.gateway.common.stream import (
     ProtocolStream,
 )
 from mailraft.gateway.common.trace_fields import format_trace_fields
-from mailraft.gateway.filtering.plan import Rejection
+from mailraft.gateway.filtering.plan import Disposition, Rejection
 from mailraft.gateway.filtering.service import MailFilter
-from mailraft.gateway.lmtp.delivery import Deliverer, DeliveryFailure
+from mailraft.gateway.lmtp.delivery import Deliverer, DeliveryResult
 from mailraft.gateway.lmtp.envelope import parse_path
+from mailraft.gateway.lmtp.header import QUEUE_ID_PATTERN, ReceivedHeader
+from mailraft.gateway.lmtp.replies import (
+    DELIVERED,
+    REPLY_MAX_BYTES,
+    TOO_LARGE,
+    UNKNOWN_USER,
+    append_id,
+    classify_reply,
+    error_to_reply,
+)
+from mailraft.gateway.maillog.writer import LoggedMessage, MailLog
 from mailraft.gateway.quota.warning_mail import QuotaWarnings
 from mailraft.wire import errors, limits
 
-log = logging.getLogger(__name__)
-
 LINE_MAX_BYTES: Final = 4_096  # The limit for one command line.
-REPLY_MAX_BYTES: Final = 510  # RFC 5321 section 4.5.3.1.5, without the CRLF
 IDLE_TIMEOUT_S: Final = 300.0  # RFC 5321 section 4.5.3.2.7
 RECIPIENTS_MAX: Final = limits.RECIPIENTS_PER_DELIVERY_MAX
 BAD_COMMANDS_MAX: Final = 20
@@ -48,31 +56,23 @@ BAD_COMMANDS_MAX: Final = 20
 _BDAT = re.compile(r"(\d+)( LAST)?", re.IGNORECASE | re.ASCII)
 _UNPRINTABLE = re.compile(r"[^ -~]")
 _INVALID_UTF8 = re.compile(r"[\udc80-\udcff]")
-_OUTCOMES = {"2": "delivered", "4": "deferred", "5": "refused"}
-_UNKNOWN_USER = "550 5.1.1 no such user"
-_RECIPIENT_CHANGED = "451 4.2.0 the recipient has changed: try again later"
-_TOO_LARGE = "552 5.3.4 the message is too large"
-# Every other error of the store is temporary.
-_REPLIES: Mapping[type[errors.MailraftError], str] = {
-    # The account existed at RCPT. If it was renamed, the retry finds it through its alias.
-    errors.AccountNotFoundError: _RECIPIENT_CHANGED,
-    errors.OverQuotaError: "452 4.2.2 the mailbox is full",
-    errors.MessageTooLargeError: _TOO_LARGE,
-    errors.PermissionDeniedError: "451 4.7.0 the gateway is not permitted to deliver there",
-}
+_XFORWARD_IDENT = re.compile(
+    rf"(?:\A| )IDENT=({QUEUE_ID_PATTERN})(?: |\Z)", re.IGNORECASE | re.ASCII
+)
 
 
 @dataclass(slots=True)
 class _MailTransaction:
     """One LMTP mail transaction: the envelope of a message, and the data received so far."""
 
-    sender: str
+    message: LoggedMessage
     spool: Spool
     recipients: list[tuple[str, Mapping[DeliveryTarget, LocalRecipient]]] = field(
         default_factory=list
     )
     chunking: bool = False  # Whether BDAT has been used.
     rejection: str = ""  # The reply for all recipients once the data has been rejected.
+    header: ReceivedHeader | None = None  # This outlives the spool of rejected data, for the log.
 
     async def receive(self, chunks: AsyncIterator[bytes]) -> None:
         """Append message data to the spool. After a rejection, the remaining data is discarded."""
@@ -80,7 +80,7 @@ class _MailTransaction:
             if self.rejection:
                 continue
             if len(self.spool) + len(chunk) > limits.UPLOAD_MAX_BYTES:
-                self._reject(_TOO_LARGE)
+                self._reject(TOO_LARGE)
                 continue
             try:
                 await self.spool.write(chunk)
@@ -88,7 +88,7 @@ class _MailTransaction:
                 self._reject(f"452 4.3.1 {error}: try again later")
 
     def _reject(self, reply: str) -> None:
-        self.rejection = reply
+        self.rejection, self.header = reply, ReceivedHeader(self.spool.get_extent_from(0))
         self.spool.close()
 
 
@@ -107,12 +107,14 @@ class Lmtp:
         *,
         quota_warnings: QuotaWarnings | None = None,
         mail_filter: MailFilter | None = None,
+        mail_log: MailLog | None = None,
     ) -> None:
         self.addresses, self.name = addresses, name
         self.budget = budget
         self._deliverer = Deliverer(mail, budget, mail_filter)
         self._metrics = metrics or GatewayMetrics()
         self._quota_warnings = quota_warnings
+        self._mail_log = mail_log or MailLog()
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Serve one LMTP connection until either side closes it."""
@@ -125,31 +127,76 @@ class Lmtp:
             finally:
                 session.end_transaction()
 
-    def count_reply(self, reply: str) -> str:
-        """Count the final LMTP reply for one recipient in the metrics, and return it unchanged."""
-        self._metrics.recipients.labels(_OUTCOMES[reply[0]]).inc()
-        return reply
+    def refuse(self, message: LoggedMessage, address: str, reply: str) -> str:
+        """Log and count the failure of a recipient that no account was asked to store."""
+        self._mail_log.record_delivery(message, address, classify_reply(reply), reply=reply)
+        return self._finalize_reply(message, reply)
 
     async def deliver(self, transaction: _MailTransaction) -> Sequence[str]:
         """Store the message of a transaction, and return the LMTP reply for each recipient."""
-        sender, recipients = transaction.sender, transaction.recipients
+        sender, recipients = transaction.message.sender, transaction.recipients
         data = transaction.spool.get_extent_from(0)
+        header = transaction.header or ReceivedHeader(data)
+        queue_id = transaction.message.queue_id or header.find_queue_id()
+        message = LoggedMessage(
+            transaction.message.id, sender, queue_id, header.message_id, len(data)
+        )
         fields = format_trace_fields(sender, [address for address, _ in recipients])
         if transaction.rejection or len(fields) + len(data) > limits.UPLOAD_MAX_BYTES:
-            return [transaction.rejection or _TOO_LARGE] * len(recipients)
+            reply = transaction.rejection or TOO_LARGE
+            return [self.refuse(message, address, reply) for address, _ in recipients]
         # If a name was reused between two RCPT commands, the first incarnation defers both.
         local = dict(
             each for _, destinations in reversed(recipients) for each in destinations.items()
         )
         shared = {each for _, group in recipients if len(group) > 1 for each in group}
-        failed = await self._deliverer.deliver(sender, fields, data, local, shared)
+        results = await self._deliverer.deliver(
+            sender,
+            fields,
+            data,
+            local,
+            shared,
+            time_s=header.find_stable_time_s(),
+            queue_id=queue_id,
+        )
+        replies, pacer = [], Pacer()
+        for address, destinations in recipients:
+            failures = []
+            for each in destinations:
+                reply = self._report(message, address, each.account_id, results[each])
+                # One member of an alias cannot reject the message for the others.
+                if reply and (len(destinations) == 1 or not isinstance(results[each], Rejection)):
+                    failures.append(reply)
+                await pacer.checkpoint()
+            # A temporary failure takes precedence over a permanent one, because the retry skips
+            # the accounts that succeeded.
+            replies.append(self._finalize_reply(message, min(failures, default=DELIVERED)))
         if self._quota_warnings is not None:
-            delivered = [each for destination, each in local.items() if destination not in failed]
+            delivered = [
+                each for key, each in local.items() if isinstance(results[key], Disposition)
+            ]
             await self._quota_warnings.check(delivered, len(fields) + len(data))
-        return [
-            _choose_final_reply([failed.get(destination) for destination in destinations])
-            for _, destinations in recipients
-        ]
+        return replies
+
+    def _report(
+        self, message: LoggedMessage, address: str, account_id: str, result: DeliveryResult
+    ) -> str:
+        """Log the result for one account. Return the reply for a failure, or else ""."""
+        record, reply = self._mail_log.record_delivery, ""
+        if isinstance(result, Disposition):
+            record(message, address, result.outcome, account=account_id, mailboxes=result.mailboxes)
+        elif isinstance(result, Rejection):
+            reply = f"550 5.7.1 {result.reason}"
+            # The reason is the user's own text, which does not belong in the log.
+            record(message, address, "rejected", account=account_id)
+        else:
+            reply = error_to_reply(result)
+            record(message, address, classify_reply(reply), account=account_id, reply=reply)
+        return reply
+
+    def _finalize_reply(self, message: LoggedMessage, reply: str) -> str:
+        self._metrics.recipients.labels(classify_reply(reply)).inc()
+        return append_id(reply, message.id)
 
 
 class _LmtpSession:
@@ -159,6 +206,7 @@ class _LmtpSession:
         self._lmtp, self._stream = lmtp, stream
         self._greeted = False
         self._transaction: _MailTransaction | None = None
+        self._queue_id = ""  # XFORWARD sets this for the next transaction.
         self._error_count = 0
 
     async def run(self) -> None:
@@ -185,6 +233,7 @@ class _LmtpSession:
 
     def end_transaction(self) -> None:
         """Discard the envelope and the data of the current mail transaction, if there is one."""
+        self._queue_id = ""
         if self._transaction is not None:
             self._transaction.spool.close()
             self._transaction = None
@@ -211,8 +260,17 @@ class _LmtpSession:
         self._greeted = True
         self.end_transaction()
         extensions = ("PIPELINING", "ENHANCEDSTATUSCODES", "8BITMIME", "SMTPUTF8", "CHUNKING")
-        lines = (f"250-{each}" for each in (self._lmtp.name, *extensions))
+        lines = (f"250-{each}" for each in (self._lmtp.name, *extensions, "XFORWARD IDENT"))
         await self._reply(*lines, f"250 SIZE {limits.UPLOAD_MAX_BYTES}")
+
+    async def _handle_xforward(self, arguments: str) -> None:
+        """Accept Postfix's queue id, which is then known even if every recipient is refused."""
+        if not self._greeted or self._transaction is not None:
+            await self._reject("503 5.5.1 XFORWARD must follow LHLO and precede MAIL")
+            return
+        if ident := _XFORWARD_IDENT.search(arguments):
+            self._queue_id = ident[1]
+        await self._reply("250 2.0.0 ok")
 
     async def _handle_mail(self, arguments: str) -> None:
         path = parse_path("FROM", arguments)
@@ -222,10 +280,13 @@ class _LmtpSession:
             await self._reject("503 5.5.1 nested MAIL command")
         elif path is None:
             await self._reject("501 5.5.4 syntax: MAIL FROM:<address>")
-        elif path.size_bytes > limits.UPLOAD_MAX_BYTES:
-            await self._reply(_TOO_LARGE)
         else:
-            self._transaction = _MailTransaction(path.address, self._lmtp.budget.open())
+            message = LoggedMessage(secrets.token_hex(6), path.address, self._queue_id)
+            self._queue_id = ""
+            if path.size_bytes > limits.UPLOAD_MAX_BYTES:
+                await self._reply(self._lmtp.refuse(message, "", TOO_LARGE))
+                return
+            self._transaction = _MailTransaction(message, self._lmtp.budget.open())
             await self._reply("250 2.1.0 ok")
 
     async def _handle_rcpt(self, arguments: str) -> None:
@@ -240,7 +301,7 @@ class _LmtpSession:
         elif len(transaction.recipients) >= RECIPIENTS_MAX:
             await self._reply("452 4.5.3 too many recipients")
         elif rejection := await self._add_recipient(transaction, path.address):
-            await self._reply(self._lmtp.count_reply(rejection))
+            await self._reply(self._lmtp.refuse(transaction.message, path.address, rejection))
         else:
             await self._reply("250 2.1.5 ok")
 
@@ -250,15 +311,15 @@ class _LmtpSession:
         Return the rejection reply, or "" if it is accepted.
         """
         if _INVALID_UTF8.search(address):
-            return _UNKNOWN_USER
+            return UNKNOWN_USER
         try:
             destinations = await self._lmtp.addresses.resolve(address)
         except ExternalTargetError as error:
             return f"451 4.3.5 the MTA has to expand this alias: {error}"
         except errors.MailraftError as error:
-            return _error_to_reply(error)
+            return error_to_reply(error)
         if not destinations:
-            return _UNKNOWN_USER
+            return UNKNOWN_USER
         transaction.recipients.append((address, destinations))
         return ""
 
@@ -282,7 +343,7 @@ class _LmtpSession:
         size_bytes = int(match[1])
         # The data is too large to be worth discarding.
         if size_bytes > 2 * limits.UPLOAD_MAX_BYTES:
-            await self._disconnect(_TOO_LARGE)
+            await self._disconnect(TOO_LARGE)
         if transaction is None or not transaction.recipients:
             async for _ in self._stream.read_chunks(size_bytes):
                 pass
@@ -299,7 +360,7 @@ class _LmtpSession:
         replies = await self._lmtp.deliver(transaction)
         self.end_transaction()
         self._error_count = 0
-        await self._reply(*map(self._lmtp.count_reply, replies))
+        await self._reply(*replies)
 
     async def _handle_rset(self, _: str) -> None:
         self.end_transaction()
@@ -317,6 +378,7 @@ class _LmtpSession:
 
 _COMMANDS: Mapping[str, Callable[[_LmtpSession, str], Awaitable[None]]] = {
     "LHLO": _LmtpSession._handle_lhlo,
+    "XFORWARD": _LmtpSession._handle_xforward,
     "MAIL": _LmtpSession._handle_mail,
     "RCPT": _LmtpSession._handle_rcpt,
     "DATA": _LmtpSession._handle_data,
@@ -326,23 +388,3 @@ _COMMANDS: Mapping[str, Callable[[_LmtpSession, str], Awaitable[None]]] = {
     "VRFY": _LmtpSession._handle_vrfy,
     "QUIT": _LmtpSession._handle_quit,
 }
-
-
-def _choose_final_reply(outcomes: Sequence[DeliveryFailure | None]) -> str:
-    """Return the LMTP reply for one recipient, given the failure of each destination, or None.
-
-    A recipient may be an alias of several accounts. A temporary failure takes precedence over a
-    permanent one, because the retry skips the accounts that succeeded.
-    """
-    if len(outcomes) == 1 and isinstance(outcomes[0], Rejection):
-        return f"550 5.7.1 {outcomes[0].reason}"
-    failures = (each for each in outcomes if isinstance(each, errors.MailraftError))
-    return min(map(_error_to_reply, failures), default="250 2.0.0 delivered")
-
-
-def _error_to_reply(error: errors.MailraftError) -> str:
-    for kind, reply in _REPLIES.items():
-        if isinstance(error, kind):
-            return reply
-    log.warning("a delivery failed: %s", error)
-    return "451 4.3.0 the store is unavailable: try again later"

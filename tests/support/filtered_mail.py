@@ -70,13 +70,14 @@ class FilteringGateway:
     registry: CollectorRegistry
 
     async def send(self, data: bytes, *to: str, sender: str = SENDER) -> list[str]:
-        """Send a message over LMTP, and return the final reply for each recipient."""
+        """Send a message over LMTP, and return each recipient's final reply without its id."""
         reader, writer = await asyncio.open_connection("127.0.0.1", self.port)
         try:
             commands = ["LHLO mta", f"MAIL FROM:<{sender}>", *(f"RCPT TO:<{each}>" for each in to)]
             writer.write("\r\n".join([*commands, f"BDAT {len(data)} LAST", ""]).encode() + data)
             writer.write_eof()
-            return (await asyncio.wait_for(reader.read(), 120)).decode().splitlines()[-len(to) :]
+            replies = (await asyncio.wait_for(reader.read(), 120)).decode().splitlines()[-len(to) :]
+            return [each.partition(" (id ")[0] for each in replies]
         finally:
             writer.close()
 

@@ -578,6 +578,7 @@ class LocalCluster:
             "imap_address": self.imap_address,
             "lmtp_address": self.lmtp_address,
             "smtp_relay": self.options.smtp_relay,
+            "log_addresses": True,
             "log_level": self.options.log_level,
             "log_format": "json",
             "stop_grace_s": 0.0,

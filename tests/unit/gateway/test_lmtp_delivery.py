@@ -57,13 +57,15 @@ async def send(
     sender: bytes = b"carol@example.org",
     budget: SpoolBudget | None = None,
 ) -> list[bytes]:
-    """Send a message over LMTP, and return the final reply for each recipient."""
+    """Send a message over LMTP, and return each recipient's final reply without its id."""
     async with connect(store, budget) as (reader, writer), asyncio.timeout(60):
         writer.write(b"MAIL FROM:<%b> SIZE=%d\r\n" % (sender, len(data)))
         writer.writelines(b"RCPT TO:<%b>\r\n" % each for each in to)
         writer.write(b"DATA\r\n%b.\r\n" % data.replace(b"\r\n.", b"\r\n.."))
         writer.write_eof()
-        return (await reader.read()).splitlines()[-len(to) :]
+        return [
+            each.partition(b" (id ")[0] for each in (await reader.read()).splitlines()[-len(to) :]
+        ]
 
 
 async def fetch_messages(

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from mailraft.cluster.process.settings.gateway.general import GeneralSettings
 from mailraft.cluster.process.settings.gateway.imap import ImapSettings
+from mailraft.cluster.process.settings.gateway.listeners import ListenerSettings
+from mailraft.cluster.process.settings.gateway.mail_log import MailLogSettings
 from mailraft.cluster.process.settings.gateway.managesieve import ManageSieveSettings
 from mailraft.cluster.process.settings.gateway.postfix import PostfixSettings
 from mailraft.cluster.process.settings.gateway.rspamd import RspamdSettings
@@ -15,6 +17,8 @@ from mailraft.cluster.process.settings.gateway.sieve import FilteringSettings
 
 # The documentation lists the settings in the reverse order of the base classes.
 class GatewaySettings(
+    MailLogSettings,
+    ListenerSettings,
     RspamdSettings,
     FilteringSettings,
     ManageSieveSettings,
