@@ -35,6 +35,7 @@ class ImportOptions:
     again: bool
     dialect: MboxDialect | None
     password_file: Path | None
+    token_file: Path | None
     no_sieve: bool
     uidl_options: UidlOptions | None
 
@@ -52,7 +53,8 @@ async def import_account(
 ) -> ImportReport:
     """Import a source. If the import fails midway, `on_interruption` gets the partial report."""
     scripts = read_scripts(sieve) if sieve else None
-    server = open_server(source, options.password_file) if "://" in source else None
+    is_url = "://" in source
+    server = open_server(source, options.password_file, options.token_file) if is_url else None
     path = Path(server.name if server else source)
     found, document_file = None, None
     if not server:

@@ -34,9 +34,9 @@ async def import_accounts(
     state_template, sieve_template = (
         LocationTemplate(str(e)) if e else None for e in (state, sieve)
     )
-    if template.is_url and not options.password_file:
+    if template.is_url and not (options.password_file or options.token_file):
         raise SettingsError(
-            "an import of many accounts over IMAP needs --password-file",
+            "an import of many accounts over IMAP needs --password-file or --token-file",
             "log in as a master user, as in imaps://%u*admin@host",
         )
     run = bulk.BulkRun(session)

@@ -75,6 +75,14 @@ async def import_(
             "MAILRAFT_IMAP_PASSWORD, or else a prompt.",
         ),
     ] = None,
+    token_file: Annotated[
+        Path | None,
+        typer.Option(
+            "--token-file",
+            help="File that contains an OAuth access token, which is used instead of an IMAP "
+            "password. Default: the value of MAILRAFT_IMAP_TOKEN.",
+        ),
+    ] = None,
     state: Annotated[
         Path | None,
         typer.Option(
@@ -128,6 +136,7 @@ async def import_(
         again=again,
         dialect=dialect,
         password_file=password_file,
+        token_file=token_file,
         no_sieve=no_sieve,
         uidl_options=build_uidl_options(pop3_uidl_format, pop3_reuse_xuidl),
     )

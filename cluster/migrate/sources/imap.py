@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import getpass
-import os
 import ssl
-import sys
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
@@ -29,6 +26,12 @@ from mailraft.cluster.errors import (
 from mailraft.cluster.migrate.folders import INBOX, decode_name, infer_role
 from mailraft.cluster.migrate.marks import to_keyword
 from mailraft.cluster.migrate.sources import imap_responses
+from mailraft.cluster.migrate.sources.imap_login import (
+    PASSWORD_VARIABLE,
+    BearerToken,
+    log_in,
+    obtain_secret,
+)
 from mailraft.cluster.migrate.sources.imap_throttling import ThrottleBackoff, is_temporary
 from mailraft.cluster.migrate.sources.source import (
     Pop3Identity,
@@ -41,7 +44,6 @@ from mailraft.wire.limits import UPLOAD_MAX_BYTES
 T = TypeVar("T")
 Fetched = dict[bytes, Any] | str  # The FETCH data items of a message, or an error message.
 
-PASSWORD_VARIABLE = "MAILRAFT_IMAP_PASSWORD"  # noqa: S105  # where it is, not what it is
 PORTS = {"imap": 143, "imaps": 993}
 LOOPBACK = {"localhost", "127.0.0.1", "::1"}
 CONNECT_DEADLINE_S, RESPONSE_DEADLINE_S = 20.0, 120.0
@@ -75,8 +77,10 @@ _KEYWORDS = {
 }
 
 
-def open_server(url: str, password_file: Path | None = None) -> ImapSource:
-    """Return the import source for an IMAP URL, and obtain its password.
+def open_server(
+    url: str, password_file: Path | None = None, token_file: Path | None = None
+) -> ImapSource:
+    """Return the import source for an IMAP URL, and obtain its password or OAuth token.
 
     Raises SettingsError if the URL lacks a user or host, or contains a password.
     """
@@ -95,20 +99,9 @@ def open_server(url: str, password_file: Path | None = None) -> ImapSource:
         parts.hostname,
         port,
         user,
-        _get_password(f"{user} at {parts.hostname}", password_file),
+        obtain_secret(f"{user} at {parts.hostname}", password_file, token_file),
         tls=parts.scheme == "imaps",
     )
-
-
-def _get_password(account_name: str, file: Path | None) -> str:
-    if file:
-        return file.read_text("utf-8-sig").rstrip("\r\n")
-    if password := os.environ.get(PASSWORD_VARIABLE):
-        return password
-    if not sys.stdin.isatty():
-        hint = f"set {PASSWORD_VARIABLE} or use --password-file"
-        raise SettingsError(f"no password was given for {account_name}", hint)
-    return getpass.getpass(f"Password for {account_name}: ")
 
 
 class ImapSource:
@@ -117,10 +110,12 @@ class ImapSource:
     Each command is retried once after a lost connection, and repeatedly while it is throttled.
     """
 
-    def __init__(self, host: str, port: int, user: str, password: str, *, tls: bool) -> None:
+    def __init__(
+        self, host: str, port: int, user: str, secret: str | BearerToken, *, tls: bool
+    ) -> None:
         self.name = f"{user}@{host}" + ("" if port in PORTS.values() else f"-{port}")
         self._host, self._port, self._tls = host, port, tls
-        self._user, self._get_password = user, password
+        self._user, self._secret = user, secret
         self._client: IMAPClient | None = None
         self._selected, self._status = b"", dict[bytes, Any]()
         self._uid_validities: dict[bytes, int] = {}
@@ -378,9 +373,7 @@ class ImapSource:
             elif not self._tls and self._host not in LOOPBACK:
                 raise SettingsError(f"{address} does not offer STARTTLS", "try imaps://")
             client.folder_encode = client.normalise_times = False
-            # AUTH=PLAIN supports non-ASCII credentials.
-            login = client.plain_login if client.has_capability("AUTH=PLAIN") else client.login
-            login(self._user, self._get_password)
+            log_in(client, self._host, self._port, self._user, self._secret)
         except ssl.SSLCertVerificationError as error:
             hint = "if you trust its CA, set SSL_CERT_FILE to the CA certificate"
             message = f"the certificate of {address} is not valid: {error.verify_message}"
