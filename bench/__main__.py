@@ -24,6 +24,7 @@ BENCHES = {
     "mailbox-size": ("mailbox_size", "operations on mailboxes of up to a million messages"),
     "micro": ("micro.run", "CPU time of each layer of a delivery (30 seconds)"),
     "placement": ("placement", "simulate placement on 1,000 nodes (no cluster)"),
+    "pop3": ("pop3", "memory and event loop time of POP3 for 100,000 messages"),
     "profile": ("profile", "CPU time and disk writes by component (needs perf)"),
     "rehearse": ("rehearsal.day", "a day of cluster operations under load; fails on any violation"),
     "scale": ("scale", "vary the node count, shard count, message size and concurrency"),

@@ -38,6 +38,8 @@ from mailraft.gateway.managesieve.server import ManageSieveServer
 from mailraft.gateway.outgoing.mail import OutgoingPolicy
 from mailraft.gateway.outgoing.outbox import Outbox
 from mailraft.gateway.outgoing.smtp import SmtpRelay
+from mailraft.gateway.pop3.server import Pop3Server
+from mailraft.gateway.pop3.settings import Pop3Options
 from mailraft.gateway.postfix.maps import SocketmapServer
 from mailraft.gateway.postfix.sasl import SaslServer
 from mailraft.gateway.queue.service import WorkQueue
@@ -90,6 +92,7 @@ class GatewayOptions:
     managesieve_connections_per_user_max: int = managesieve_settings.CONNECTIONS_PER_USER_MAX
     managesieve_connections_per_address_max: int = managesieve_settings.CONNECTIONS_PER_ADDRESS_MAX
     logins: LoginOptions = field(default_factory=LoginOptions)
+    pop3: Pop3Options = field(default_factory=Pop3Options)
     proxy: ProxyPolicy = field(default_factory=ProxyPolicy)
     mail_log: MailLog = field(default_factory=MailLog)
 
@@ -110,6 +113,7 @@ class Gateway:
         pool_limits = {
             "imap": options.imap_connections_max,
             "managesieve": options.managesieve_connections_max,
+            "pop3": options.pop3.connections_max,
             "mta": options.connections_max,
         }
         tls = options.tls.context if options.tls is not None else None
@@ -181,9 +185,14 @@ class Gateway:
             mail_log=options.mail_log,
         )
         policy = QuotaPolicyServer(addresses, options.over_quota_action, self._metrics)
+        pop3 = Pop3Server(
+            self._client, logins, options.pop3, tls, self._metrics, sessions=self._sessions
+        )
         listeners: Mapping[str, tuple[str, ConnectionHandler]] = {
             "imaps": (options.imaps, imap.serve),
             "imap": (options.imap, imap.serve),
+            "pop3s": (options.pop3.tls_address, pop3.serve),
+            "pop3": (options.pop3.address, pop3.serve),
             "managesieve": (options.managesieve, self._create_managesieve(logins, tls).serve),
             "lmtp": (options.lmtp, lmtp.serve),
             "postfix_maps": (options.postfix_maps, SocketmapServer(addresses).serve),

@@ -78,6 +78,7 @@ class GatewayProcess:
             managesieve_connections_per_address_max=(
                 settings.managesieve_connections_per_address_max
             ),
+            pop3=settings.build_pop3_options(),
             name=settings.name,
             domains=settings.domains,
             lmtp=settings.lmtp_address,

@@ -92,6 +92,15 @@ class GatewayMetrics:
             "command",
             "outcome",
         )
+        self.pop3_commands = create_counter(
+            "pop3_commands",
+            "POP3 commands by name and result: OK, ERR or UNAVAILABLE.",
+            "command",
+            "outcome",
+        )
+        self.pop3_messages = create_counter(
+            "pop3_messages", "Messages that POP3 clients have retrieved or deleted.", "action"
+        )
         self.commands = Histogram(
             "mailraft_gateway_imap_command_seconds",
             "Duration of IMAP commands other than IDLE.",

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from mailraft.cluster.cli.mail import bulk
+from mailraft.cluster.cli.mail.uidl_options import GatewayUidlFormatOption, check_uidl_format
 from mailraft.cluster.cli.output import Output, emit, fail, print_text
 from mailraft.cluster.cli.session import CommandSession, client_command
 from mailraft.cluster.errors import ExitCode, SettingsError
@@ -55,6 +56,7 @@ async def export(
     mailbox: Annotated[
         str, typer.Option("--mailbox", help="Export only this mailbox (path, ID or INBOX).")
     ] = "",
+    pop3_uidl_format: GatewayUidlFormatOption = "",
 ) -> None:
     """Export mail to files.
 
@@ -71,6 +73,7 @@ async def export(
     """
     from mailraft.cluster.migrate.exports.exporter import Exporter, ExportReport, open_target
 
+    uidl_format = check_uidl_format(pop3_uidl_format, for_new_mail=True)
     pattern = bulk.choose_pattern(every=every, match=match)
     if (pattern is None) != bool(accounts):
         raise SettingsError(
@@ -92,7 +95,8 @@ async def export(
         try:
             await session.client.get_account(account)  # Fail before creating a directory.
             target = open_target(directory, format_)
-            reports[account] = await Exporter(session.client, account, target, mailbox).run()
+            exporter = Exporter(session.client, account, target, mailbox, uidl_format=uidl_format)
+            reports[account] = await exporter.run()
         except (SettingsError, errors.AccountNotFoundError) as error:
             if not per_account:
                 raise

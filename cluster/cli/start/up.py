@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 
 DEFAULT_PORT = 7400
-IMAP_PORT, LMTP_PORT, SIEVE_PORT = 1143, 2424, 4190
+IMAP_PORT, POP3_PORT, LMTP_PORT, SIEVE_PORT = 1143, 1110, 2424, 4190
 POLL_INTERVAL_S = 0.5
 # A process that exits is restarted, unless the restarts become too frequent.
 RESTART_DELAY_S = 2.0
@@ -58,6 +58,9 @@ def up(
     sieve_port: Annotated[
         int, typer.Option(min=0, max=65_535, help="ManageSieve port; 0 picks a free one.")
     ] = SIEVE_PORT,
+    pop3_port: Annotated[
+        int, typer.Option(min=0, max=65_535, help="POP3 port; 0 picks a free one.")
+    ] = POP3_PORT,
     smtp_relay: Annotated[
         str,
         typer.Option(
@@ -73,8 +76,9 @@ def up(
 ) -> None:
     """Run a local cluster until Ctrl-C.
 
-    Starts the nodes, a router, and a gateway for mail clients (IMAP and ManageSieve) and mail
-    servers (LMTP). The data is kept in --dir between runs.
+    Starts the nodes, a router, and a gateway for mail clients (IMAP, POP3 and ManageSieve) and mail
+    servers (LMTP). A gateway port that is taken is replaced by a free one. The data is kept in
+    --dir between runs.
 
     Example: mailraft up --nodes 3 --shards 8 --port 7400
     """
@@ -93,6 +97,7 @@ def up(
             imap_port=imap_port,
             lmtp_port=lmtp_port,
             sieve_port=sieve_port,
+            pop3_port=pop3_port,
             smtp_relay=_check_relay(smtp_relay),
         )
         asyncio.run(_run(folder, options, output))
@@ -162,6 +167,7 @@ def _print_banner(cluster: LocalCluster, directory: Path, elapsed_s: float, outp
             {
                 "router": address,
                 "imap": cluster.imap_address,
+                "pop3": cluster.pop3_address,
                 "lmtp": cluster.lmtp_address,
                 "managesieve": cluster.sieve_address,
                 "certs": str(cluster.certs_folder or ""),
@@ -184,6 +190,7 @@ def _print_banner(cluster: LocalCluster, directory: Path, elapsed_s: float, outp
         f"  data and logs   {directory}\n"
         f'  Python          AsyncClient("{address}", {certs})\n'
         f"  mail clients    IMAP at {cluster.imap_address}, security: {security}\n"
+        f"                  POP3 at {cluster.pop3_address}\n"
         "                  log in as alice, with the password that you set with:\n"
         f"                  mailraft account password alice{connection_options}\n"
         f"  mail filters    ManageSieve at {cluster.sieve_address}\n"

@@ -88,6 +88,7 @@ class LocalOptions:
             is started.
         sieve_port: The gateway's ManageSieve port; 0 picks a free one, and None disables it.
         smtp_relay: The SMTP server to which the gateway submits outgoing mail, if any.
+        pop3_port: The gateway's POP3 port; 0 picks a free one, and None disables it.
     """
 
     nodes: int | None = None
@@ -100,6 +101,7 @@ class LocalOptions:
     lmtp_port: int | None = None
     sieve_port: int | None = None
     smtp_relay: str = ""
+    pop3_port: int | None = None
 
 
 class LocalCluster:
@@ -118,6 +120,7 @@ class LocalCluster:
         self.router_address = ""
         self.imap_address = self.lmtp_address = ""  # Empty if there is no gateway.
         self.sieve_address = ""  # Empty if the gateway does not serve ManageSieve.
+        self.pop3_address = ""  # Empty if the gateway does not serve POP3.
         self._lock: int | None = None
         # The addresses that are not in the cluster map, by process name and setting.
         self._extra_addresses: dict[tuple[str, str], str] = {}
@@ -562,18 +565,21 @@ class LocalCluster:
     def _make_gateway(self) -> ChildProcess:
         directory = self.folder / "gateway"
         directory.mkdir(mode=0o700, exist_ok=True)
+        metrics_address = self.metrics_address("gateway")
         used_ports = self._list_used_ports()
-        for requested_port in (self.options.imap_port, self.options.lmtp_port):
-            used_ports += ports.choose(
-                1, preferred=[requested_port] if requested_port else [], in_use=used_ports
-            )
-        self.imap_address, self.lmtp_address = (
-            f"{ports.LOOPBACK}:{port}" for port in used_ports[-2:]
-        )
+
+        def choose_address(requested_port: int | None) -> str:
+            # The port may belong to another server, or to a cluster that is starting as well.
+            preferred = [requested_port] if requested_port and ports.claim(requested_port) else []
+            used_ports.extend(ports.choose(1, preferred=preferred, in_use=used_ports))
+            return f"{ports.LOOPBACK}:{used_ports[-1]}"
+
+        self.imap_address = choose_address(self.options.imap_port)
+        self.lmtp_address = choose_address(self.options.lmtp_port)
         values: dict[str, str | int | float | bool | Path] = {
             "server": self.router_address,
             "name": "localhost",
-            "metrics_address": self.metrics_address("gateway"),
+            "metrics_address": metrics_address,
             "audit_file": Path("audit.jsonl"),
             "imap_address": self.imap_address,
             "lmtp_address": self.lmtp_address,
@@ -583,14 +589,11 @@ class LocalCluster:
             "log_format": "json",
             "stop_grace_s": 0.0,
         }
-        if (sieve_port := self.options.sieve_port) is not None:
-            # The standard port may belong to another server, such as Dovecot.
-            [port] = ports.choose(
-                1,
-                preferred=[sieve_port] if sieve_port else [],
-                in_use=[*used_ports, *self._list_used_ports()],
-            )
-            self.sieve_address = values["managesieve_address"] = f"{ports.LOOPBACK}:{port}"
+        if self.options.sieve_port is not None:
+            self.sieve_address = choose_address(self.options.sieve_port)
+            values["managesieve_address"] = self.sieve_address
+        if self.options.pop3_port is not None:
+            self.pop3_address = values["pop3_address"] = choose_address(self.options.pop3_port)
         if self.options.insecure:
             values["insecure"] = True
         else:

@@ -22,6 +22,7 @@ LOOPBACK = "127.0.0.1"
 FIRST_PORT, END_PORT = 20_000, 32_000
 # A block is larger than the largest local cluster needs, and ports are reused round-robin.
 BLOCK_PORTS = 150
+_claimed_ports: set[int] = set()
 
 
 def is_free(port: int) -> bool:
@@ -44,6 +45,24 @@ def accepts(port: int) -> bool:
     with contextlib.closing(socket.socket()) as probe:
         probe.settimeout(1.0)
         return probe.connect_ex((LOOPBACK, port)) == 0
+
+
+def claim(port: int) -> bool:
+    """Reserve a well-known port for this process, and return False if another one has done so.
+
+    Seconds pass until a child process binds the port, during which it would look free to another
+    cluster. The reservation is the UDP port with the same number, and lasts until this process
+    exits.
+    """
+    if port not in _claimed_ports:
+        with contextlib.closing(socket.socket(type=socket.SOCK_DGRAM)) as reservation:
+            try:
+                reservation.bind((LOOPBACK, port))
+            except OSError:
+                return False
+            reservation.detach()
+        _claimed_ports.add(port)
+    return True
 
 
 def choose(count: int, *, preferred: Iterable[int] = (), in_use: Iterable[int] = ()) -> list[int]:

@@ -266,6 +266,8 @@ def test_up_serves_commands_and_stops_on_ctrl_c(tmp_path: Path) -> None:
         assert len(started["nodes"]) == 3
         with socket.create_connection(tuple(started["managesieve"].split(":")), 30) as managesieve:
             assert managesieve.recv(16, socket.MSG_WAITALL) == b'"IMPLEMENTATION"'
+        with socket.create_connection(tuple(started["pop3"].split(":")), 30) as pop3:
+            assert pop3.recv(3, socket.MSG_WAITALL) == b"+OK"
         status = mailraft("cluster", "status", directory=tmp_path)
         first, _, _ = status.stdout.partition(b"\n")
         counts = rb"nodes=3/3 shards=8 under_replicated=0 no_leader=0"

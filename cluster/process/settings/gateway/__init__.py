@@ -10,6 +10,7 @@ from mailraft.cluster.process.settings.gateway.imap import ImapSettings
 from mailraft.cluster.process.settings.gateway.listeners import ListenerSettings
 from mailraft.cluster.process.settings.gateway.mail_log import MailLogSettings
 from mailraft.cluster.process.settings.gateway.managesieve import ManageSieveSettings
+from mailraft.cluster.process.settings.gateway.pop3 import Pop3Settings
 from mailraft.cluster.process.settings.gateway.postfix import PostfixSettings
 from mailraft.cluster.process.settings.gateway.rspamd import RspamdSettings
 from mailraft.cluster.process.settings.gateway.sieve import FilteringSettings
@@ -22,6 +23,7 @@ class GatewaySettings(
     RspamdSettings,
     FilteringSettings,
     ManageSieveSettings,
+    Pop3Settings,
     ImapSettings,
     PostfixSettings,
     GeneralSettings,

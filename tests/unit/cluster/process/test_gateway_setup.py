@@ -40,6 +40,19 @@ async def test_lease_reads_can_be_disabled(values: dict[str, bool], expected: bo
     assert mocks["AsyncClient"].call_args.kwargs["lease_reads"] is expected
 
 
+def test_pop3_settings_are_validated() -> None:
+    """POP3 needs TLS unless it is local, and a UIDL format that cannot repeat a UIDL."""
+    for values, problem in (
+        ({"pop3_address": "[::]:110"}, "required unless pop3_address is a loopback"),
+        ({"pop3s_address": "127.0.0.1:995"}, "required if pop3s_address is set"),
+        ({"pop3_uidl_format": "%f"}, "mail import --pop3-uidl-format"),
+    ):
+        with pytest.raises(ValueError, match=problem):
+            build_gateway_settings(insecure=True, **values)
+    local = build_gateway_settings(insecure=True, pop3_address="127.0.0.1:110")
+    assert local.build_pop3_options().plain_login
+
+
 def test_managesieve_needs_tls_unless_it_is_local() -> None:
     """Whether ManageSieve accepts passwords without TLS depends on its own address, not IMAP's."""
     with pytest.raises(ValueError, match="required unless managesieve_address is a loopback"):
