@@ -10,8 +10,11 @@ from importlib.util import find_spec
 from ipaddress import ip_network
 from zoneinfo import ZoneInfo
 
+from prometheus_client import REGISTRY, CollectorRegistry
+
 from mailraft.client import AsyncClient, metrics
 from mailraft.cluster.errors import SettingsError
+from mailraft.cluster.process.login_backends import build_login_options
 from mailraft.cluster.process.settings import GatewaySettings
 from mailraft.cluster.process.sieve_settings import build_sieve_settings
 from mailraft.gateway.auth.logins import LoginAttempt
@@ -51,7 +54,13 @@ class GatewayProcess:
     `log_key` is the key with which account names are hashed in logs.
     """
 
-    def __init__(self, settings: GatewaySettings, certificate: str, log_key: bytes) -> None:
+    def __init__(
+        self,
+        settings: GatewaySettings,
+        certificate: str,
+        log_key: bytes,
+        registry: CollectorRegistry = REGISTRY,
+    ) -> None:
         self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._audit = AuditLog(settings.audit_file)
         self._has_audit_file = settings.audit_file is not None
@@ -64,7 +73,7 @@ class GatewayProcess:
             deadline_s=DEADLINE_S,
             lease_reads=settings.lease_reads,
         )
-        metrics.register(self._client)
+        metrics.register(self._client, registry)
         options = GatewayOptions(
             imap=settings.imap_address,
             imaps=settings.imaps_address,
@@ -93,7 +102,9 @@ class GatewayProcess:
             imap_connections_per_address_max=settings.imap_connections_per_address_max,
             default_mailboxes=settings.default_mailboxes,
             mails_max=settings.mails_max,
+            registry=registry,
             audit=self._audit_login,
+            logins=build_login_options(settings),
             mail_log=MailLog(_choose_pseudonyms(settings, log_key)),
             reuse_port=settings.reuse_port,
             proxy=ProxyPolicy(

@@ -17,6 +17,7 @@ from typing import Final
 
 from mailraft.client import AsyncClient, Recipient, RecipientReceipt
 from mailraft.client.ids import derive_id_from_digest
+from mailraft.gateway.auth.accounts import provide_account
 from mailraft.gateway.common.addresses import DeliveryTarget, LocalRecipient
 from mailraft.gateway.common.delivery_steps import (
     DEADLINE_S,
@@ -102,7 +103,7 @@ class _Delivery:
         deliverer: Deliverer,
         message: ReceivedMessage,
         extension: str,
-        recipients: Mapping[str, LocalRecipient],
+        recipients: dict[str, LocalRecipient],
         shared: Container[DeliveryTarget],
     ) -> None:
         self._client, self._budget = deliverer.client, deliverer.budget
@@ -162,6 +163,9 @@ class _Delivery:
         if time.monotonic() > self._start_deadline_s:
             raise errors.DeadlineExceededError("the other recipients have taken too long")
         local = self._recipients[account_id]
+        if not local.account.incarnation:  # Only a login back end knows this user so far.
+            account = await provide_account(self._client, account_id)
+            local = self._recipients[account_id] = local._replace(account=account)
         mailbox = await find_extension_mailbox(self._client, account_id, self._extension)
         if self._filter is not None and self._filter.applies_to(local.account, self._message):
             is_shared = DeliveryTarget(account_id, self._extension) in self._shared

@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -14,6 +16,7 @@ from prometheus_client import CollectorRegistry
 import imap_gateway
 import postfix_instance
 from mailraft.client import AsyncClient
+from mailraft.gateway.auth.logins import LoginOptions
 from mailraft.gateway.server import Gateway, GatewayOptions
 
 GUIDE = Path(__file__).parents[3] / "docs" / "mail-server.md"
@@ -57,7 +60,22 @@ async def store(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Async
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def postfix(store: AsyncClient) -> AsyncIterator[postfix_instance.Postfix]:
-    """Yield a Postfix instance that uses a gateway for lookups, logins and delivery."""
+    """Yield a Postfix instance whose gateway has only the store as its login back end."""
+    async with run_postfix_with_gateway(store, LoginOptions()) as instance:
+        yield instance
+
+
+@pytest.fixture
+def start_postfix(store: AsyncClient):
+    """Return a context manager that runs Postfix and a gateway with the given login options."""
+    return partial(run_postfix_with_gateway, store)
+
+
+@asynccontextmanager
+async def run_postfix_with_gateway(
+    store: AsyncClient, logins: LoginOptions
+) -> AsyncIterator[postfix_instance.Postfix]:
+    """Run a Postfix instance that uses a gateway for lookups, logins and delivery."""
     options = GatewayOptions(
         "mail.example.org",
         DOMAINS,
@@ -66,6 +84,7 @@ async def postfix(store: AsyncClient) -> AsyncIterator[postfix_instance.Postfix]
         postfix_sasl="127.0.0.1:0",
         postfix_policy="127.0.0.1:0",
         registry=CollectorRegistry(),
+        logins=logins,
     )
     gateway = Gateway(store, options)
     try:

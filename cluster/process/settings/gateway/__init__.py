@@ -8,6 +8,7 @@ from __future__ import annotations
 from mailraft.cluster.process.settings.gateway.general import GeneralSettings
 from mailraft.cluster.process.settings.gateway.imap import ImapSettings
 from mailraft.cluster.process.settings.gateway.listeners import ListenerSettings
+from mailraft.cluster.process.settings.gateway.logins import LoginSettings
 from mailraft.cluster.process.settings.gateway.mail_log import MailLogSettings
 from mailraft.cluster.process.settings.gateway.managesieve import ManageSieveSettings
 from mailraft.cluster.process.settings.gateway.pop3 import Pop3Settings
@@ -18,6 +19,7 @@ from mailraft.cluster.process.settings.gateway.sieve import FilteringSettings
 
 # The documentation lists the settings in the reverse order of the base classes.
 class GatewaySettings(
+    LoginSettings,
     MailLogSettings,
     ListenerSettings,
     RspamdSettings,
