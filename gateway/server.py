@@ -47,6 +47,7 @@ from mailraft.gateway.quota.policy import OVER_QUOTA_ACTION, QuotaPolicyServer
 from mailraft.gateway.quota.warning_mail import PERCENTAGES, QuotaWarnings
 from mailraft.gateway.readiness import ReadinessProbe
 from mailraft.gateway.sessions.registry import SessionRegistry
+from mailraft.gateway.sessions.service import SessionControl
 
 PROBE_INTERVAL_S: Final = 5.0  # The interval between readiness probes.
 
@@ -107,7 +108,6 @@ class Gateway:
         self._client, self._options = mail, options
         self._readiness = ReadinessProbe(mail)
         self._monitor_task: asyncio.Task[None] | None = None
-        self._imap: ImapServer | None = None
         self._learning: SpamLearning | None = None
         self._metrics = GatewayMetrics(options.registry)
         pool_limits = {
@@ -121,6 +121,7 @@ class Gateway:
             pool_limits, self._metrics, tls, reuse_port=options.reuse_port, proxy=options.proxy
         )
         self._sessions = SessionRegistry()
+        self._session_control = SessionControl(mail, self._sessions)
         self._sessions.add_observer(options.mail_log.observe_session)
         self._spools = SpoolBudget(options.mails_max)  # LMTP and APPEND share one budget.
         self._filtering = options.filtering or FilterOptions(options.name)
@@ -169,8 +170,8 @@ class Gateway:
             spools,
             lessons=lessons,
             sessions=self._sessions,
+            watching=self._session_control.watching,
         )
-        self._imap = imap
         warnings = QuotaWarnings(
             self._client, options.name, options.quota_warning_percentages, self._metrics
         )
@@ -200,6 +201,7 @@ class Gateway:
             "postfix_policy": (options.postfix_policy, policy.serve),
         }
         bound_addresses = await self._listeners.open(listeners)
+        self._session_control.start(address for address, _ in listeners.values())
         self._queue.start()
         return bound_addresses
 
@@ -228,6 +230,8 @@ class Gateway:
         self._metrics.logins.labels(attempt.listener, attempt.outcome).inc()
         self._options.mail_log.record_login(attempt)
         self._options.audit(attempt)
+        if attempt.user is not None:
+            self._session_control.last_logins.record(attempt.user)
 
     async def _monitor(self) -> None:
         """Probe the store and reload changed certificates and scripts, until cancelled."""
@@ -252,5 +256,4 @@ class Gateway:
         self._filter.close()
         for backend in self._options.logins.external_backends:
             await backend.close()
-        if self._imap is not None:
-            await self._imap.close()
+        await self._session_control.close()

@@ -44,6 +44,7 @@ _REJECTION_REASONS = {
     "wrong": "wrong name or password",
     "limited": "too many wrong passwords",
     "denied": "not authorized",
+    "disabled": "the account is disabled",
     "unavailable": "temporary failure",
 }
 

@@ -28,7 +28,7 @@ from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.v1 import account_pb2
 from mailraft.wire import errors, limits
 
-LoginOutcome = Literal["ok", "wrong", "limited", "denied", "unavailable"]
+LoginOutcome = Literal["ok", "wrong", "limited", "denied", "disabled", "unavailable"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,6 +121,15 @@ class AuthorizationError(AuthenticationError):
     """The credentials are valid, but do not permit a login as the requested user."""
 
     outcome = "denied"
+
+
+class AccountDisabledError(AuthenticationError):
+    """The credentials are valid, but the account is disabled.
+
+    This is not a wrong password, so the devices of a disabled user do not get an address banned.
+    """
+
+    outcome = "disabled"
 
 
 @dataclass(slots=True)
@@ -265,6 +274,8 @@ class LoginManager:
 
     def _admit(self, account: account_pb2.Account) -> AuthenticatedUser:
         """Return the identity of an account that a login uses, whichever back end verified it."""
+        if account.disabled:
+            raise AccountDisabledError
         return AuthenticatedUser(account.account_id, account.incarnation, account.highest_modseq)
 
     async def _find_login_account(self, name: str) -> account_pb2.Account | None:

@@ -36,7 +36,10 @@ class StoreAuthenticator(Authenticator):
         )
         try:
             reply = await self._client.verify_login(account_id, request.secret)
-        except (errors.LoginFailedError, errors.BadFieldError):  # A field is empty or too long.
+        except (errors.LoginFailedError, errors.BadFieldError) as error:  # A field may be empty.
+            if account and account.disabled and "disabled" in error.metadata:
+                # The password is right. The login manager rejects the account.
+                return Accepted(account_id, account.incarnation)
             return Refusal.REJECTED if account else Refusal.UNKNOWN_USER
         if account is None:  # The name is not a login name, even if an account has this id.
             return Refusal.UNKNOWN_USER

@@ -36,7 +36,8 @@ class GatewayMetrics:
         self.logins = create_counter(
             "logins",
             "Login attempts by outcome: ok, wrong, limited (throttled after too many failures), "
-            "denied (valid credentials that do not permit the login) or unavailable.",
+            "denied (valid credentials that do not permit the login), disabled (valid credentials "
+            "of a disabled account) or unavailable.",
             "door",
             "outcome",
         )

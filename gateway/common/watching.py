@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from typing import Final, Protocol
 
@@ -21,7 +21,9 @@ from mailraft.v1 import change_pb2
 
 log = logging.getLogger(__name__)
 
+ACCOUNT_DELETED: Final = "The account was deleted"
 RETRY_S: Final = 5.0
+_WATCHED_TYPES: Final = (ObjectType.MAILBOX, ObjectType.ACCOUNT)
 
 
 class AccountWatcher(Protocol):
@@ -48,6 +50,15 @@ class AccountWatchRegistry:
         self._accounts = WatchList()
         self._task: asyncio.Task[None] | None = None
         self._verifying: dict[tuple[str, str], asyncio.Task[None]] = {}
+        self._listeners: list[Callable[[change_pb2.WatchResponse], None]] = []
+
+    def add_listener(self, listener: Callable[[change_pb2.WatchResponse], None]) -> None:
+        """Call a function with every event of the stream, including those of the type ACCOUNT."""
+        self._listeners.append(listener)
+
+    def get_incarnations(self, account: str) -> Collection[str]:
+        """Return the incarnations of an account that are being watched."""
+        return self._watchers.get(account, {}).keys()
 
     @contextmanager
     def watch(self, account: str, incarnation: str, watcher: AccountWatcher) -> Iterator[None]:
@@ -75,7 +86,7 @@ class AccountWatchRegistry:
     async def _run_watch(self) -> None:
         while True:
             try:
-                async for event in self._mail.watch(self._accounts, types=[ObjectType.MAILBOX]):
+                async for event in self._mail.watch(self._accounts, types=_WATCHED_TYPES):
                     self._dispatch(event)
             except MailraftError as error:
                 log.warning("watching accounts for changes failed and will be retried: %s", error)
@@ -91,6 +102,8 @@ class AccountWatchRegistry:
                 self._verify(account, incarnation)
             for watcher in watchers:
                 watcher.changed.set()
+        for listener in self._listeners:
+            listener(event)
         if ended:
             asyncio.get_running_loop().call_later(RETRY_S, self._resubscribe, account)
 

@@ -14,10 +14,9 @@ from mailraft.client import AsyncClient, MailraftError, errors
 from mailraft.gateway.common.connection_limit import ConnectionLimit
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.common.spool import SpoolBudget
-from mailraft.gateway.common.watching import RETRY_S, AccountWatchRegistry
+from mailraft.gateway.common.watching import ACCOUNT_DELETED, RETRY_S, AccountWatchRegistry
 from mailraft.gateway.imap import settings
 from mailraft.gateway.imap.errors import (
-    ACCOUNT_DELETED,
     BadError,
     ByeError,
     ImapError,

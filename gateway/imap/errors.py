@@ -7,7 +7,6 @@ from typing import Final
 
 from mailraft.client import errors
 
-ACCOUNT_DELETED: Final = "The account was deleted"
 _TEXT_MAX_CHARS: Final = 500
 _UNPRINTABLE: Final = re.compile(r"[^ -~]")
 

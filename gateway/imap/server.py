@@ -42,6 +42,7 @@ class ImapServer:
         *,
         lessons: LessonRecorder | None = None,
         sessions: SessionRegistry | None = None,
+        watching: AccountWatchRegistry | None = None,
     ) -> None:
         metrics = metrics or GatewayMetrics()
         indexes = MailboxIndexCache(settings.cache_bytes)
@@ -50,7 +51,7 @@ class ImapServer:
             logins,
             settings,
             metrics,
-            AccountWatchRegistry(mail),
+            watching or AccountWatchRegistry(mail),
             RecentTracker(),
             indexes,
             HANDLERS,

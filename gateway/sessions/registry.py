@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import secrets
 import time
 from collections.abc import Callable, Iterator
@@ -29,6 +30,7 @@ class ClientSession:
     user: AuthenticatedUser
     protocol: str  # This is "imap", "pop3" or "managesieve".
     address: str  # This is the client's IP address, or "local" for a Unix socket.
+    number: int  # Later sessions of a gateway have higher numbers.
     _task: asyncio.Task[object]
     _close: Callable[[str], None] | None
     id: str = field(default_factory=lambda: secrets.token_hex(8))
@@ -57,11 +59,15 @@ class SessionRegistry:
     """The sessions of all protocols of one gateway."""
 
     def __init__(self) -> None:
-        self._sessions: set[ClientSession] = set()
+        self._sessions: dict[ClientSession, None] = {}  # The oldest session comes first.
+        self._numbers = itertools.count(1)
         self._observers: list[SessionObserver] = []
 
     def __iter__(self) -> Iterator[ClientSession]:
         return iter(tuple(self._sessions))
+
+    def __contains__(self, session: object) -> bool:
+        return session in self._sessions
 
     def add_observer(self, observer: SessionObserver) -> None:
         """Enter the observer's context for the duration of every later session."""
@@ -83,14 +89,14 @@ class SessionRegistry:
         """
         task = asyncio.current_task()
         assert task is not None
-        session = ClientSession(user, protocol, address, task, close)
-        self._sessions.add(session)
+        session = ClientSession(user, protocol, address, next(self._numbers), task, close)
+        self._sessions[session] = None
         try:
             with ExitStack() as observed:
                 for observer in self._observers:
                     observed.enter_context(observer(session))
                 yield session
         finally:
-            self._sessions.remove(session)
+            del self._sessions[session]
             if session._cancellation is not None:
                 session._cancellation.cancel()

@@ -7,7 +7,8 @@ from dataclasses import dataclass, field
 
 from mailraft.client import AsyncClient, Consistency, MessageView, errors
 from mailraft.gateway.common.pacing import iterate_paced
-from mailraft.gateway.imap.errors import ACCOUNT_DELETED, BadError, ByeError
+from mailraft.gateway.common.watching import ACCOUNT_DELETED
+from mailraft.gateway.imap.errors import BadError, ByeError
 from mailraft.gateway.imap.grammar.scanner import STAR, SequenceSet
 from mailraft.gateway.imap.mailbox import flags, uids
 from mailraft.gateway.imap.mailbox.indexes import MailboxIndex, MessageChange

@@ -1,0 +1,61 @@
+"""Assembles the session registry of a gateway with the parts that act on it."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import os
+import secrets
+import socket
+from collections.abc import Iterable
+
+from mailraft.client import AsyncClient
+from mailraft.gateway.common.watching import AccountWatchRegistry
+from mailraft.gateway.sessions.channel import RelayChannel
+from mailraft.gateway.sessions.last_login import LastLoginReporter
+from mailraft.gateway.sessions.queries import QueryExecutor
+from mailraft.gateway.sessions.registry import SessionRegistry
+from mailraft.gateway.sessions.revocation import RevocationMonitor
+from mailraft.v1 import session_pb2
+
+
+class SessionControl:
+    """Ends revoked sessions, answers the operators' queries and reports logins, until closed.
+
+    The IMAP server should share `watching`, so that each account is watched only once.
+    """
+
+    def __init__(self, client: AsyncClient, registry: SessionRegistry) -> None:
+        self._client = client
+        self.watching = AccountWatchRegistry(client)
+        self.last_logins = LastLoginReporter(client)
+        self._revocations = RevocationMonitor(client, self.watching)
+        registry.add_observer(self._revocations.observe)
+        self._queries = QueryExecutor(registry, self._revocations)
+        self._channel: RelayChannel | None = None
+        self._tasks: list[asyncio.Task[None]] = []
+
+    def start(self, addresses: Iterable[str]) -> None:
+        """Start the background tasks.
+
+        The addresses of the gateway's listeners identify it after a crash and a restart.
+        """
+        gateway = session_pb2.GatewayInstance(
+            id=secrets.token_hex(16),
+            host=socket.gethostname(),
+            pid=os.getpid(),
+            restart_key=hashlib.sha256(repr(sorted(addresses)).encode()).hexdigest(),
+        )
+        self._channel = RelayChannel(self._client, gateway, self._queries.execute)
+        jobs = (self._channel.run(), self._revocations.sweep(), self.last_logins.run())
+        self._tasks = [asyncio.create_task(job) for job in jobs]
+
+    async def close(self) -> None:
+        """Stop all tasks. Call this after the last connection has ended."""
+        for task in self._tasks:
+            task.cancel()
+        if self._channel is not None:
+            await asyncio.wait(self._tasks)
+            await self._channel.unregister()
+        await self._revocations.close()
+        await self.watching.close()
