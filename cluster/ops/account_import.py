@@ -7,6 +7,7 @@ a rejected line changes nothing.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -84,7 +85,12 @@ class AccountImport:
     async def _import(self, entry: PasswdEntry, account: str) -> None:
         if entry.error:
             raise ValueError(entry.error)
-        stored = "" if entry.locked else self._convert_password(entry)
+        stored = ""
+        if not entry.locked:
+            stored = self._convert_password(entry)
+        elif self._disables(entry) and entry.password:
+            with suppress(ValueError):  # The lock matters more than a hash that cannot be used.
+                stored = self._convert_password(entry)
         exists = await self._exists(account)
         if exists:
             await self._check_existing(entry, account)
@@ -95,10 +101,16 @@ class AccountImport:
         self._report.passwords += bool(stored)
         if not exists:
             self._report.created.append(account)
-        if entry.locked:
+        if self._disables(entry):
+            suffix = "" if stored else " without a password"
+            self._add_notice(entry, f"imported as disabled{suffix}, because {entry.locked}")
+        elif entry.locked:
             self._add_notice(entry, f"imported without a password, because {entry.locked}")
         if account != entry.user:
             self._add_notice(entry, f"imported in lower case as {account}")
+
+    def _disables(self, entry: PasswdEntry) -> bool:
+        return entry.disabled and self._level >= feature_levels.SESSIONS
 
     def _convert_password(self, entry: PasswdEntry) -> str:
         stored = passwords.from_dovecot(entry.password, entry.user)
@@ -113,7 +125,7 @@ class AccountImport:
 
     async def _check_existing(self, entry: PasswdEntry, account: str) -> None:
         existing = await self._client.list_passwords(account, consistency=Consistency.LINEARIZABLE)
-        if entry.locked and existing:
+        if entry.locked and existing and not self._disables(entry):
             raise ValueError(
                 f"{entry.locked}, but the account has a password in this cluster: "
                 "remove it with `mailraft account password --delete`"
@@ -141,6 +153,9 @@ class AccountImport:
             await self._client.update_account(
                 account, max_bytes=entry.max_bytes, max_messages=entry.max_messages
             )
+        # This comes first, so that the password of a locked user never works.
+        if self._disables(entry):
+            await self._client.disable_account(account)
         if stored:
             await self._client.set_password(account, stored)
 

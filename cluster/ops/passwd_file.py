@@ -17,6 +17,7 @@ from mailraft.wire import limits
 
 _EXTRA_FIELDS_INDEX: Final = 7
 _USER = re.compile(r"[^\s{}$|]+")
+_NO_PASSWORD = re.compile(r"(?i)(\{[\w-]*CRYPT\})?([!*]|$)")
 _QUOTA_RULE = re.compile(r"quota\d*_rule\d*")
 _QUOTA_LIMIT = re.compile(r"(?i)(storage|bytes|messages)=([0-9]{1,19})(?:([kmgt])(?:i?b)?|(b))?")
 # These fields restrict or redirect a login. Ignoring one could admit somebody whom Dovecot rejects.
@@ -37,6 +38,9 @@ class PasswdEntry:
     password: str = field(default="", repr=False)
     # Why the user cannot log in, if Dovecot rejects all logins of this user.
     locked: str = ""
+    # Whether an administrator has locked the user, who does not merely lack a password. `password`
+    # is then the one that would work without the lock, or empty.
+    disabled: bool = False
     # A limit is None if the line has no rule for it, and 0 if the rule sets no limit.
     max_bytes: int | None = None
     max_messages: int | None = None
@@ -83,16 +87,28 @@ def _apply_login_rules(options: Mapping[str, str], entry: PasswdEntry) -> None:
     # A key can be conditional, as in `nologin:protected` or `nologin:protocol=imap`.
     keys = {key.partition(":")[0]: value for key, value in options.items()}
     # Dovecot checks only whether these two fields are present, so `nologin=n` also locks the user.
-    if locks := sorted(keys.keys() & {"nologin", "fail"}):
-        entry.locked = f"the line has {locks[0]}"
-    elif unsupported := sorted(keys.keys() & _UNSUPPORTED):
+    locks = sorted(keys.keys() & {"nologin", "fail"})
+    unsupported = sorted(keys.keys() & _UNSUPPORTED)
+    restrictions = [
+        key
+        for key in ("allow_nets", "allow_real_nets")
+        if key in keys and not _allows_all_networks(keys[key])
+    ]
+    if unsupported and not locks:
         raise ValueError(f"the extra field {unsupported[0]} is not supported")
-    elif re.match(r"(\{[\w-]*CRYPT\})?([!*]|$)", entry.password, re.IGNORECASE):
-        entry.locked = "the password field is empty or locked"
-    else:
-        for key in ("allow_nets", "allow_real_nets"):
-            if key in keys and not _allows_all_networks(keys[key]):
-                raise ValueError(f"{key} is not supported: logins cannot be limited to networks")
+    if not locks and not _NO_PASSWORD.match(entry.password):
+        if restrictions:
+            raise ValueError(
+                f"{restrictions[0]} is not supported: logins cannot be limited to networks"
+            )
+        return
+    entry.locked = f"the line has {locks[0]}" if locks else "the password field is empty or locked"
+    # `passwd -l` locks a user by putting "!" before the hash.
+    unlocked = re.sub(r"(?i)^(\{[\w-]*CRYPT\})?!+", r"\1", entry.password)
+    has_password = not _NO_PASSWORD.match(unlocked)
+    entry.disabled = bool(locks) or has_password
+    # Enabling the account later must not admit somebody whom the other fields would reject.
+    entry.password = unlocked if has_password and not unsupported and not restrictions else ""
 
 
 def _allows_all_networks(value: str) -> bool:

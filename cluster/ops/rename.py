@@ -20,7 +20,7 @@ from mailraft.cluster.ops.alias_references import AliasChange
 from mailraft.cluster.ops.rename_documents import DocumentCopy
 from mailraft.cluster.ops.rename_uidls import UidlCopy
 from mailraft.cluster.progress import ProgressBar
-from mailraft.v1 import common_pb2, mailbox_pb2, message_pb2
+from mailraft.v1 import account_pb2, common_pb2, mailbox_pb2, message_pb2
 from mailraft.wire import errors
 from mailraft.wire.limits import PAGE_SIZE_MAX
 
@@ -66,7 +66,7 @@ class AccountRename:
         self._hashes: dict[str, str] = {}
         self._documents: DocumentCopy | None = None
         self._uidls = UidlCopy(old, new)
-        self._created = self._deleting = False
+        self._created = self._deleting = self._disabled = False
         self.alias_changes: list[AliasChange] = []
         self.notes: list[str] = []
 
@@ -105,6 +105,7 @@ class AccountRename:
             undelete_window_ms=account.undelete_window_ms,
         )
         self._created = True
+        await self._copy_disabled(account)
         first_page = await self._client.list_messages(
             self._old, page_size=1, consistency=Consistency.LINEARIZABLE
         )
@@ -131,7 +132,10 @@ class AccountRename:
                 continue
             await documents.transfer_lessons(self._blobs)
             account = await self._client.get_account(self._old)
-            # A password change does not advance the state, so passwords are copied last.
+            # A login or a new password does not advance the state, so these are copied last.
+            await self._copy_disabled(account)
+            if account.last_login_time_ms:
+                await self._client.record_login(self._new, account.last_login_time_ms)
             await self._copy_passwords()
             self._deleting = True
             await documents.schedule_fallback()
@@ -162,6 +166,13 @@ class AccountRename:
         raise BusyAccountError(
             f"{self._old} keeps changing during the rename", "stop the clients that write to it"
         )
+
+    async def _copy_disabled(self, account: account_pb2.Account) -> None:
+        """Disable or enable the copy, so that it is in the same state as the old account."""
+        if account.disabled != self._disabled:
+            client = self._client
+            await (client.disable_account if account.disabled else client.enable_account)(self._new)
+            self._disabled = account.disabled
 
     async def _copy_passwords(self) -> None:
         """Make the passwords of the copy equal to those of the old account."""

@@ -1,4 +1,4 @@
-"""Restores passwords and aliases. Existing ones are newer than the backup and are kept."""
+"""Restores logins and aliases. Existing passwords and aliases are newer, and are kept."""
 
 from __future__ import annotations
 
@@ -6,16 +6,32 @@ from contextlib import suppress
 
 from mailraft.client import AsyncClient
 from mailraft.cluster.backup.restoring.replay import RestoredShard
-from mailraft.node.mailstore.queries import logins
-from mailraft.wire import errors
+from mailraft.node.mailstore.queries import logins, queries
+from mailraft.wire import errors, feature_levels
 
 
-async def restore_passwords(client: AsyncClient, shard: RestoredShard, account_id: str) -> None:
-    """Restore an account's passwords from the shard, unless the account already has any."""
+async def restore_logins(client: AsyncClient, shard: RestoredShard, account_id: str) -> list[str]:
+    """Restore an account's disabled flag, last login and passwords, and return notes for the user.
+
+    A restore never enables an account, and keeps the passwords of an account that has any.
+    """
+    if queries.get_account(shard.view, account_id).disabled:
+        try:
+            await client.disable_account(account_id)
+        except errors.FeatureNotEnabledError:
+            note = (
+                "the passwords were not restored, because the account was disabled and disabling "
+                f"needs feature level {feature_levels.SESSIONS}"
+            )
+            return [note]
+    if last_login_ms := logins.get_last_login_ms(shard.view, account_id):
+        with suppress(errors.FeatureNotEnabledError):  # Such a cluster records no logins at all.
+            await client.record_login(account_id, last_login_ms)
     saved = logins.list_passwords(shard.view, account_id)
     if saved and not await client.list_passwords(account_id):
         for name, record in saved:
             await client.set_password(account_id, record.hash, name=name)
+    return []
 
 
 async def restore_aliases(client: AsyncClient, shard: RestoredShard) -> None:

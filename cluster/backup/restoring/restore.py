@@ -30,7 +30,7 @@ from mailraft.cluster.backup.restoring.account_writer import (
 from mailraft.cluster.backup.restoring.base_backups import NotArchivedError
 from mailraft.cluster.backup.restoring.contents import AccountContents
 from mailraft.cluster.backup.restoring.documents import DocumentWriter
-from mailraft.cluster.backup.restoring.logins import restore_aliases, restore_passwords
+from mailraft.cluster.backup.restoring.logins import restore_aliases, restore_logins
 from mailraft.cluster.backup.restoring.replay import RestoredShard, reconstruct_shard
 from mailraft.cluster.errors import ClusterError, ExitCode
 from mailraft.internal.v1 import backup_service_pb2 as pb
@@ -132,10 +132,11 @@ async def restore_account(
         if live is None and dry_run:
             policy = RestorePolicy(same_account=False, keep=True, requeue=requeue)
             return await _preview(target, snapshot, name, policy)
+        notes: list[str] = []
         if live is None:
             await _create(target, snapshot, name, above_earlier=not same_cluster)
             if name == account_id:
-                await restore_passwords(target.client, shard, name)
+                notes = await restore_logins(target.client, shard, name)
         # IDs are comparable only within the same incarnation of the account.
         same = live is not None and name == account_id and same_cluster
         same = same and live is not None and live.created_time_ms == snapshot.record.created_ms
@@ -146,9 +147,10 @@ async def restore_account(
             keep_later_changes=before_recovery,
             requeue=requeue,
         )
-        return await _write(
+        result = await _write(
             target, snapshot, name, policy, dry_run=dry_run, on_progress=on_progress
         )
+        return replace(result, notes=[*result.notes, *notes])
 
 
 async def restore_cluster(
@@ -262,10 +264,11 @@ async def _restore_one(
         return await _preview(target, snapshot, snapshot.account_id, policy)
     if await _find_account(target.client, snapshot.account_id) is None:
         await _create(target, snapshot, snapshot.account_id, above_earlier=True)
-    await restore_passwords(target.client, snapshot.shard, snapshot.account_id)
-    return await _write(
+    notes = await restore_logins(target.client, snapshot.shard, snapshot.account_id)
+    result = await _write(
         target, snapshot, snapshot.account_id, policy, dry_run=False, on_progress=on_progress
     )
+    return replace(result, notes=[*result.notes, *notes])
 
 
 async def _preview(

@@ -24,12 +24,13 @@ HASH = "{SSHA}sgbW9fZo06qDRCKMbO0niHiwm6W3byVD"  # The hash of "geheim".
 
 @pytest.mark.slow
 async def test_logins_are_restored(tmp_path: Path) -> None:
-    """Passwords and aliases are restored, but never over newer ones or into another account."""
+    """Logins and aliases are restored, but never over newer ones or into another account."""
     store, shard = (
         DirectoryStore(tmp_path / "store", create=True),
         BackedUpShard(tmp_path / "shard"),
     )
     shard.create("alice")
+    shard.create("left")
     for command in (
         command_pb2.Command(
             set_password=command_pb2.SetPassword(account_id="alice", name="phone", hash=HASH)
@@ -38,6 +39,10 @@ async def test_logins_are_restored(tmp_path: Path) -> None:
             set_alias=command_pb2.SetAlias(account_id="info", targets=["alice", "bob"])
         ),
         command_pb2.Command(set_alias=command_pb2.SetAlias(account_id="taken", targets=["bob"])),
+        command_pb2.Command(
+            update_account=command_pb2.UpdateAccount(account_id="left", disabled=True)
+        ),
+        command_pb2.Command(record_login=command_pb2.RecordLogin(account_id="left", time_ms=5)),
     ):
         command.time_ms = START_MS
         shard.execute(command)
@@ -54,6 +59,11 @@ async def test_logins_are_restored(tmp_path: Path) -> None:
         assert await client.check_password("alice", "geheim") == "phone"
         assert list((await client.get_alias("info")).targets) == ["alice", "bob"]
         assert list((await client.get_alias("taken")).targets) == ["carol"]
+        for _ in range(2):
+            left = await client.get_account("left")
+            assert (left.disabled, left.last_login_time_ms) == (True, 5)
+            await client.delete_account("left")
+            await restore_account(store, CLUSTER, target, "left")
 
         await client.set_password("alice", HASH)
         await client.delete_password("alice", "phone")
