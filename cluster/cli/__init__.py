@@ -32,6 +32,8 @@ COMMANDS = {
     "mail": ("mailraft.cluster.cli.mail.mail", "app", MAIL),
     "queue": ("mailraft.cluster.cli.mail.queue", "app", MAIL),
     "sieve": ("mailraft.cluster.cli.mail.sieve", "app", MAIL),
+    "who": ("mailraft.cluster.cli.mail.sessions", "who", MAIL),
+    "kick": ("mailraft.cluster.cli.mail.sessions", "kick", MAIL),
     "locate": ("mailraft.cluster.cli.mail.account", "locate", MAIL),
     "cluster": ("mailraft.cluster.cli.observe.status", "cluster", OPERATE),
     "top": ("mailraft.cluster.cli.observe.top", "top", OPERATE),

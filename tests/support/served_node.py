@@ -20,13 +20,15 @@ STOP_S = 30.0
 
 
 @contextmanager
-def serve_node(directory: Path) -> Iterator[str]:
+def serve_node(directory: Path, feature_level: int | None = None) -> Iterator[str]:
     """Run a node without TLS on the loopback interface, and yield its address."""
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever, name="node")
     thread.start()
     only_node = cluster_pb2.Node(id=1, name="n1", address="127.0.0.1:0", weight_milli=1000)
     cluster_map = mapfile.make([only_node], 1)
+    if feature_level is not None:
+        cluster_map.feature_level = feature_level
     options = NodeOptions(
         data_dir=directory,
         listen_address="127.0.0.1:0",

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from mailraft.cluster.cli.mail import login, references, renaming
+from mailraft.cluster.backup.time_format import format_time
+from mailraft.cluster.cli.mail import login, references, renaming, sessions
 from mailraft.cluster.cli.output import (
     Output,
     OutputOption,
@@ -18,10 +19,11 @@ from mailraft.cluster.cli.output import (
     print_text,
     report_errors,
 )
-from mailraft.cluster.cli.quantities import parse_duration_argument, parse_size_bytes
+from mailraft.cluster.cli.quantities import parse_duration_argument, parse_size_bytes, parse_time_ms
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, YesOption, client_command
 from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.progress import show_progress
+from mailraft.wire import feature_levels
 from mailraft.wire.limits import PAGE_SIZE_MAX
 
 if TYPE_CHECKING:
@@ -30,7 +32,7 @@ if TYPE_CHECKING:
     from mailraft.v1 import account_pb2
 
 app = typer.Typer(
-    help="Accounts: create, list, show, update, rename, delete, password.",
+    help="Accounts: create, list, show, update, rename, delete, password, disable, enable.",
     no_args_is_help=True,
     rich_markup_mode=None,
 )
@@ -44,7 +46,7 @@ MaxBytesOption = Annotated[
         help="Storage quota, for example 5G; 0 means unlimited.",
     ),
 ]
-HEADERS = ("ACCOUNT", "MESSAGES", "QUOTA", "BYTES", "QUOTA", "MAILBOXES")
+HEADERS = ("ACCOUNT", "MESSAGES", "QUOTA", "BYTES", "QUOTA", "MAILBOXES", "LOGIN", "LAST-LOGIN")
 
 
 @app.command()
@@ -89,15 +91,34 @@ async def list_(
             metavar="PATTERN", help="List only accounts that match this pattern; * is a wildcard."
         ),
     ] = "*",
+    unused_since: Annotated[
+        int | None,
+        typer.Option(
+            parser=parse_time_ms,
+            metavar="TIME",
+            help="List only accounts whose last login, or creation if they have none, is before "
+            "this time or age, for example 90d.",
+        ),
+    ] = None,
+    disabled: Annotated[
+        bool, typer.Option("--disabled", help="List only disabled accounts.")
+    ] = False,
 ) -> None:
-    """List accounts with their quotas and usage.
+    """List accounts with their quotas, usage and last logins.
 
     Example: mailraft account list 'team-*'
     """
+    if unused_since is not None:  # Without recorded logins, every account would appear unused.
+        level = (await session.client.capabilities()).feature_level
+        feature_levels.require(feature_levels.SESSIONS, level)
     accounts = [
         _to_json(each)
         async for each in session.client.list_accounts(page_size=PAGE_SIZE_MAX)
         if fnmatchcase(each.account_id, pattern)
+        and (each.disabled or not disabled)
+        and (
+            unused_since is None or (each.last_login_time_ms or each.created_time_ms) < unused_since
+        )
     ]
     accounts.sort(key=lambda each: str(each["account"]))
     emit(session.output, accounts, HEADERS, [_format_row(each) for each in accounts])
@@ -106,7 +127,7 @@ async def list_(
 @app.command()
 @client_command
 async def show(session: CommandSession, account: AccountArgument) -> None:
-    """Show an account's quota and usage.
+    """Show an account's quota, usage and last login.
 
     Example: mailraft account show alice -o json
     """
@@ -269,6 +290,8 @@ async def _count_queued_mails(client: AsyncClient, account: account_pb2.Account)
 
 
 app.command("password")(login.password)
+app.command("disable")(sessions.disable)
+app.command("enable")(sessions.enable)
 app.command("import")(login.import_)
 
 
@@ -344,8 +367,18 @@ def _to_json(account: account_pb2.Account) -> dict[str, object]:
         "bytes": usage.bytes,
         "max_bytes": quota.max_bytes,
         "mailboxes": account.mailboxes,
+        "disabled": account.disabled,
+        "last_login_time_ms": account.last_login_time_ms or None,
     }
 
 
 def _format_row(document: dict[str, object]) -> list[object]:
-    return [value or "-" if key.startswith("max_") else value for key, value in document.items()]
+    cells = {
+        key: value or "-" if key.startswith("max_") else value for key, value in document.items()
+    }
+    cells["disabled"] = "disabled" if document["disabled"] else "enabled"
+    time_ms = document["last_login_time_ms"]
+    cells["last_login_time_ms"] = (
+        format_time(time_ms // 1000 * 1000) if isinstance(time_ms, int) else "-"
+    )
+    return [*cells.values()]

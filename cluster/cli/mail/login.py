@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from mailraft.cluster.cli.mail import references
+from mailraft.cluster.cli.mail import references, sessions
 from mailraft.cluster.cli.output import Output, emit, print_text
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, client_command
 from mailraft.cluster.errors import ExitCode, SettingsError
@@ -35,9 +35,12 @@ async def password(
 ) -> None:
     """Set the password that mail clients use to log in.
 
+    Changing or deleting a password closes the connections that used it, and only those.
+
     Example: mailraft account password alice --name phone
     """
     label = f"password {name!r} of {account}" if name else f"password of {account}"
+    result: dict[str, object] = {"account": account, "name": name}
     if list_:
         passwords = await session.client.list_passwords(account)
         rows = [(each.name or "-", _format_date(each.created_time_ms)) for each in passwords]
@@ -47,12 +50,15 @@ async def password(
         emit(session.output, document, ("NAME", "SET"), rows)
     elif delete:
         await session.client.delete_password(account, name)
-        session.print_result(f"deleted the {label}", {"account": account, "name": name})
+        result |= await sessions.confirm_revocation(session, account)
+        session.print_result(f"deleted the {label}", result)
     else:
-        await session.client.get_account(account)  # Fail before the prompt.
+        existing = await session.client.list_passwords(account)  # Fail before the prompt.
         stored = read_hash(label, stdin=stdin, hash_of_user=account if hashed else "")
         await session.client.set_password(account, stored, name=name)
-        session.print_result(f"set the {label}", {"account": account, "name": name})
+        if any(each.name == name for each in existing):
+            result |= await sessions.confirm_revocation(session, account)
+        session.print_result(f"set the {label}", result)
 
 
 def read_hash(label: str, *, stdin: bool, hash_of_user: str = "") -> str:
@@ -89,8 +95,9 @@ async def import_(
 ) -> None:
     """Import passwords and quotas from another mail server.
 
-    If a user appears on several lines, the first is used. A locked user gets no password. A line
-    with a rule that mailraft cannot enforce, such as allow_nets, is rejected with the reason.
+    If a user appears on several lines, the first is used. The account of a locked user is disabled.
+    A line with a rule that mailraft cannot enforce, such as allow_nets, is rejected with the
+    reason.
 
     Example: mailraft account import /etc/dovecot/users --create
     """

@@ -74,29 +74,46 @@ def admin(tmp_path: Path) -> Iterator[Admin]:
 
 @pytest.mark.slow
 def test_import_never_unlocks_a_user(admin: Admin) -> None:
-    """A locked user gets mail but no password, and a later line does not override the first."""
+    """A locked user is disabled, and a later line does not override the first."""
     locked = {
         "a": f"{HASH}::::::nologin",
         "b": f"{HASH}::::::reason=gone fail=y",
         "c": f"!{HASH}",
         "d": "",
+        "g": f"{HASH}::::::nologin allow_nets=192.0.2.0/24",
+        "h": "*",
+        "i": "{UNKNOWN}x::::::nologin",
     }
     refused = {"e": f"{HASH}::::::allow_nets=192.0.2.0/24,::1", "f": f"{HASH}::::::proxy=y"}
     lines = [f"{user}:{rest}\n{user}:{HASH}\n" for user, rest in (locked | refused).items()]
     result = admin.import_(f"A:{HASH}\n" + "".join(lines), "--create", status=ExitCode.FAILED)
-    assert result.stdout == "passwords=0 left=2\n"
+    assert result.stdout == "passwords=3 left=2\n"
     assert "e: allow_nets is not supported" in result.stderr
     assert admin.accounts() == locked.keys()
     assert not any(map(admin.can_log_in, locked))
+    disabled = {each.account_id for each in admin.client.list_accounts() if each.disabled}
+    assert disabled == set("abcgi")  # The others merely have no password.
+    for account in disabled:
+        admin.run("enable", account)
+    assert set(filter(admin.can_log_in, locked)) == set("abc")
 
 
 @pytest.mark.slow
 def test_import_reports_a_lock_that_it_cannot_apply(admin: Admin) -> None:
-    """A locked user whose account already has a password is rejected, and the password is kept."""
+    """A user without a password is rejected if the account has one, and the password is kept."""
     admin.import_(f"ann:{HASH}", "--create")
-    result = admin.import_("ann:{PLAIN}new::::::nologin=y", status=ExitCode.FAILED)
+    result = admin.import_("ann:*", status=ExitCode.FAILED)
     assert "has a password in this cluster" in result.stderr
-    assert not admin.can_log_in("ann", "new")
+    assert admin.can_log_in("ann")
+
+
+@pytest.mark.slow
+def test_import_disables_but_never_enables(admin: Admin) -> None:
+    """A lock disables an existing account, and a later import without it leaves it disabled."""
+    admin.import_(f"ann:{HASH}", "--create")
+    assert "imported as disabled" in admin.import_("ann:{PLAIN}new::::::nologin=y").stderr
+    admin.import_(f"ann:{HASH}")
+    assert not admin.can_log_in("ann")
 
 
 @pytest.mark.slow
