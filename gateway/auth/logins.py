@@ -160,7 +160,9 @@ class LoginManager:
         options, metrics = options or LoginOptions(), metrics or GatewayMetrics()
         self._client, self._addresses, self._record = mail, addresses, record
         self._throttle = LoginThrottle(now)
-        self._masters = {addresses.canonicalize(each) for each in options.master_users}
+        # Only the exact ids have the privilege: `admin@example.org` can be another user's account.
+        self._master_ids = frozenset(options.master_users)
+        self._master_names = {addresses.canonicalize(each) for each in options.master_users}
         self._master_separator = options.master_separator
         backends = [
             each if isinstance(each, Authenticator) else StoreAuthenticator(mail)
@@ -196,10 +198,10 @@ class LoginManager:
 
     def _split_master_name(self, credentials: LoginCredentials) -> LoginCredentials:
         """Convert the login name `user*master` to the two identities of SASL."""
-        if not self._masters or credentials.authorization_id not in ("", credentials.name):
+        if not self._master_ids or credentials.authorization_id not in ("", credentials.name):
             return credentials
         user, _, master = credentials.name.rpartition(self._master_separator)
-        if user and self._addresses.canonicalize(master) in self._masters:
+        if user and self._addresses.canonicalize(master) in self._master_names:
             return replace(credentials, name=master, authorization_id=user)
         return credentials
 
@@ -267,7 +269,7 @@ class LoginManager:
         if account_id == own_id:
             return user
         progress.account_id, progress.master_id = account_id, own_id
-        if not account_id or self._addresses.canonicalize(own_id) not in self._masters:
+        if not account_id or own_id not in self._master_ids:
             raise AuthorizationError
         account = await provide_account(self._client, account_id)
         return self._admit(account)._replace(master=user)

@@ -1,7 +1,10 @@
 """Authenticates Postfix's submission clients through Dovecot's authentication protocol 1.2.
 
-smtpd_sasl_type = dovecot
-smtpd_sasl_path = private/mailraft-auth
+    smtpd_sasl_type = dovecot
+    smtpd_sasl_path = private/mailraft-auth
+
+Postfix ignores the protocol's flag for a temporary failure, and replies 535 to every FAIL. It
+replies 454 only if the connection is lost, so that is how a temporary failure is reported to it.
 """
 
 from __future__ import annotations
@@ -9,6 +12,8 @@ from __future__ import annotations
 import asyncio
 import os
 import secrets
+import socket
+import struct
 from base64 import b64decode, b64encode
 from contextlib import suppress
 from functools import partial
@@ -43,9 +48,7 @@ class SaslServer:
         """Serve one authentication connection from Postfix until either side closes it."""
         self._connections += 1
         with suppress(ConnectionClosedError, LineTooLongError):
-            await _SaslConnection(self._logins, ProtocolStream(reader, writer, IDLE_TIMEOUT_S)).run(
-                self._connections
-            )
+            await _SaslConnection(self._logins, reader, writer).run(self._connections)
 
 
 class _SaslConnection:
@@ -54,8 +57,12 @@ class _SaslConnection:
     Replies are sent in any order, so the delay after a wrong password holds up no other request.
     """
 
-    def __init__(self, logins: LoginManager, stream: ProtocolStream) -> None:
-        self._logins, self._stream = logins, stream
+    def __init__(
+        self, logins: LoginManager, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        self._logins, self._writer = logins, writer
+        self._stream = ProtocolStream(reader, writer, IDLE_TIMEOUT_S)
+        self._is_postfix = False
         # These are the exchanges that wait for a response of their client, the oldest first.
         self._pending: dict[str, asyncio.Future[str]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
@@ -93,6 +100,8 @@ class _SaslConnection:
             key, _, value = parameter.partition("=")
             if key == "rip":
                 peer = value
+            elif key == "nologin":  # Postfix sends this with every request.
+                self._is_postfix = True
             elif key == "resp":
                 # The protocol ignores everything after the response, which the user controls.
                 response = value
@@ -119,7 +128,10 @@ class _SaslConnection:
             except sasl.MalformedResponseError as error:
                 await self._reply("FAIL", request_id, f"reason={error}")
             except (LoginThrottledError, MailraftError):
-                await self._fail(request_id, exchange.name, *_TEMPORARY_FAILURE)
+                if self._is_postfix:
+                    self._reset()
+                else:
+                    await self._fail(request_id, exchange.name, *_TEMPORARY_FAILURE)
             except AuthenticationError:
                 await self._fail(request_id, exchange.name, f"reason={LOGIN_FAILED_TEXT}")
             else:
@@ -135,6 +147,18 @@ class _SaslConnection:
         waiter = self._pending[request_id] = asyncio.get_running_loop().create_future()
         await self._reply("CONT", request_id, b64encode(challenge).decode())
         return _decode(await waiter)
+
+    def _reset(self) -> None:
+        """End the connection with a TCP reset.
+
+        Postfix reconnects only when a write fails. After an orderly close, its next write would
+        succeed, and the next user's login would fail as well.
+        """
+        with suppress(OSError):  # The connection may be closed already.
+            self._writer.get_extra_info("socket").setsockopt(
+                socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0)
+            )
+        self._writer.transport.abort()
 
     async def _fail(self, request_id: str, name: str, *fields: str) -> None:
         user = [f"user={sasl_username(name[: limits.ACCOUNT_ID_MAX_BYTES])}"] if name else []

@@ -13,6 +13,7 @@ from prometheus_client import CollectorRegistry
 
 from mailraft.client import AsyncClient
 from mailraft.gateway.auth.logins import LoginAttempt, LoginOptions
+from mailraft.gateway.pop3.settings import Pop3Options
 from mailraft.gateway.server import Gateway, GatewayOptions
 
 TIMEOUT_S = 60.0
@@ -35,6 +36,13 @@ _DIALECTS = {
         "+ ",
         "{}\r\n",
         {"a OK": "ok", "a NO [UNAVAILABLE]": "temporary", "a NO [AUTH": "failed"},
+    ),
+    "pop3": _Dialect(
+        "+OK",
+        "AUTH {} {}\r\n",
+        "+ ",
+        "{}\r\n",
+        {"+OK": "ok", "-ERR [SYS/TEMP]": "temporary", "-ERR [AUTH]": "failed"},
     ),
     "managesieve": _Dialect(
         "OK",
@@ -128,7 +136,7 @@ async def run_login_gateway(
 ) -> AsyncIterator[LoginGateway]:
     """Run a gateway for example.org with all listeners that use login back ends."""
     running = LoginGateway()
-    listeners = (*PROTOCOLS, "lmtp", "postfix_maps", "postfix_policy")
+    listeners = ("imap", "managesieve", "postfix_sasl", "lmtp", "postfix_maps", "postfix_policy")
     options = GatewayOptions(
         "mail.example.org",
         ["example.org"],
@@ -137,6 +145,7 @@ async def run_login_gateway(
         registry=running.registry,
         audit=running.attempts.append,
         logins=logins,
+        pop3=Pop3Options("127.0.0.1:0", plain_login=True),
         **dict.fromkeys(listeners, "127.0.0.1:0"),
     )
     gateway = Gateway(store, options)

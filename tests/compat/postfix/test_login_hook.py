@@ -75,7 +75,10 @@ async def test_logins_and_recipients(store, start_postfix, monkeypatch):
             assert await log_in(f"{start}\x01auth=Bearer valid\x01\x01", mechanism) == [235, 250]
             assert await log_in(f"{start}\x01auth=Bearer old\x01\x01", mechanism) == [334, 535]
         await hook.stop()
-        assert await log_in(f"\0carol\0{HOOK_PASSWORD}") == [454]
+        # Postfix reuses its smtpd processes, whose next login must not be affected.
+        for _ in range(3):
+            assert await log_in(f"\0carol\0{HOOK_PASSWORD}") == [454]
+            assert await log_in("user=carol\x01auth=Bearer valid\x01\x01", "XOAUTH2") == [235, 250]
         assert await send_to("erin@example.org") == 451
         assert await send_to("dave@example.org") == 250
         await postfix.wait_for_empty_queue()

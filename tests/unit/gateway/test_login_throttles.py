@@ -152,9 +152,7 @@ async def authenticate_with_sasl(authenticator: LoginManager, message: str) -> l
 
 @pytest.mark.slow
 async def test_sasl_reports_a_throttle_as_temporary(authenticator: LoginManager) -> None:
-    """SASL reports a throttled login as a temporary failure, so Postfix replies 454 instead of
-    535.
-    """
+    """SASL reports a throttled login as a temporary failure to a client other than Postfix."""
     await guess_wrong_password(authenticator, "alice", "alice")
     reply = await authenticate_with_sasl(authenticator, "\0alice\0secret")
     assert reply[0] == "FAIL"

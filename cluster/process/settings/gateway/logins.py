@@ -28,7 +28,7 @@ class LoginSettings(PostfixSettings):
     The account of a user in such a domain is named after the full address.
     """
     master_users: list[Annotated[str, Field(min_length=1)]] = Field(default_factory=list)
-    """Accounts that may log in as any other user with their own credentials."""
+    """Exact ids of the accounts that may log in as any other user with their own credentials."""
     master_user_separator: str = Field(default="*", pattern=r"^[^\w\s@.+-]$")
     """Character that separates the user from the master user in the login name `user*master`."""
     hook: HookSettings | None = None

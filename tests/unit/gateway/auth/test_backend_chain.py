@@ -194,7 +194,7 @@ async def test_one_login_at_a_time_waits_for_a_hanging_backend(store):
 @pytest.mark.slow
 async def test_master_users(store):
     """Only a master user can act as another user, and each attempt is recorded with both names."""
-    options = LoginOptions([FakeDirectory()], master_users=["Admin@example.org"])
+    options = LoginOptions([FakeDirectory()], master_users=["admin"])
     async with run_login_gateway(store, options) as gateway:
         for protocol in PROTOCOLS:
             for name, act_as in (("admin", "alice"), ("Alice@example.org*admin", "")):
@@ -212,6 +212,8 @@ async def test_master_users(store):
         assert await gateway.log_in("imap", "nobody*admin", "right") == "failed"
         assert await gateway.log_in("imap", "bob", "right", "Bob@example.org") == "ok"
         assert gateway.attempts[-1].user.master is None
+        await store.create_account("admin@example.org")
+        assert await gateway.log_in("imap", "alice*admin@example.org", "right") == "failed"
         # A name that does not end in a master user is not split.
         assert await gateway.log_in("imap", "alice*bob", "right") == "ok"
         assert gateway.attempts[-1].account == "alice*bob"
