@@ -1,4 +1,4 @@
-"""Preserves the POP3 UIDLs of messages that an import, a rename or a restore has given new UIDs."""
+"""Preserves the POP3 UIDLs of messages that a rename or a restore has given new UIDs."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from mailraft.client import AsyncClient, MailboxRole
 from mailraft.gateway.pop3.saved_uidls import SavedUidl, save_uidls
 from mailraft.v1 import message_pb2
+from mailraft.wire import errors
 
 # A node serves no other client while it reads the messages of one request.
 _IDS_PER_READ = 250
@@ -26,15 +27,15 @@ async def assign_uidls(
     *,
     is_same_inbox: bool = False,
     replace: bool = True,
-) -> None:
+) -> str:
     """Save UIDLs by message ID, for those of the messages that are in the account's INBOX.
 
     `is_same_inbox` means that the UIDLs come from an earlier state of this very mailbox. Without
-    `replace`, a message keeps a UIDL that is already saved. Raises FeatureNotEnabledError below
-    feature level 4.
+    `replace`, a message keeps a UIDL that is already saved. Return a note for the operator if the
+    store cannot hold the UIDLs, which must not keep the mail from being copied, or else "".
     """
     if not uidls:
-        return
+        return ""
     inbox = await client.get_mailbox(account, MailboxRole.INBOX)
     ids, entries = list(uidls), dict[int, SavedUidl]()
     for start in range(0, len(ids), _IDS_PER_READ):
@@ -53,4 +54,10 @@ async def assign_uidls(
             entries[uid] = entry._replace(uid=uid)
         if entries[uid] == SavedUidl(inbox.uid_validity, uid):
             del entries[uid]
-    await save_uidls(client, account, inbox.uid_validity, entries, replace=replace)
+    try:
+        await save_uidls(client, account, inbox.uid_validity, entries, replace=replace)
+    except (errors.FeatureNotEnabledError, errors.LimitReachedError) as error:
+        return (
+            f"POP3 clients will retrieve their mail again, because UIDLs cannot be saved: {error}"
+        )
+    return ""

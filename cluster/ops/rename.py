@@ -150,6 +150,8 @@ class AccountRename:
                 self.notes.append(
                     f"{count} pending spam lessons for expunged messages were dropped"
                 )
+            if self._uidls.problem:
+                self.notes.append(self._uidls.problem)
             # The quota comes last, because the old account may have exceeded it.
             await self._client.update_account(
                 self._new,

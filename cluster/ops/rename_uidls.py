@@ -3,21 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import suppress
 
 from mailraft.client import AsyncClient
 from mailraft.client.calls import INBOX_ID
 from mailraft.cluster.pop3_uidls import assign_uidls, find_inbox_membership
 from mailraft.gateway.pop3.saved_uidls import SavedUidl, read_uidls
 from mailraft.v1 import message_pb2
-from mailraft.wire import errors
 
 
 class UidlCopy:
-    """The UIDLs that a rename has yet to save in the new account."""
+    """The UIDLs that a rename has yet to save in the new account.
+
+    `problem` is empty unless some of them could not be saved.
+    """
 
     def __init__(self, old: str, new: str) -> None:
-        self._old, self._new = old, new
+        self._old, self._new, self.problem = old, new, ""
         self._pending: dict[str, SavedUidl] = {}  # The keys are the old message IDs.
         self._saved: dict[int, dict[int, SavedUidl]] = {}  # The keys are UIDVALIDITY and UID.
 
@@ -40,5 +41,4 @@ class UidlCopy:
             for message_id, each in pending.items()
             if message_id in copy_ids
         }
-        with suppress(errors.FeatureNotEnabledError):  # The rename itself needs no documents.
-            await assign_uidls(client, self._new, uidls)
+        self.problem = await assign_uidls(client, self._new, uidls) or self.problem

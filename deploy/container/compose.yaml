@@ -103,6 +103,7 @@ services:
       MAILRAFT_METRICS_ADDRESS: 127.0.0.1:9400
       MAILRAFT_IMAP_ADDRESS: 0.0.0.0:1143
       MAILRAFT_IMAPS_ADDRESS: 0.0.0.0:1993
+      MAILRAFT_POP3_ADDRESS: 0.0.0.0:1110
       MAILRAFT_MANAGESIEVE_ADDRESS: 0.0.0.0:4190
       MAILRAFT_LMTP_ADDRESS: 0.0.0.0:2424
       MAILRAFT_TLS_CERTIFICATE: /etc/mailraft/tls/fullchain.pem
@@ -110,7 +111,7 @@ services:
     healthcheck:
       <<: *healthcheck
       test: [CMD, python, -c, "import urllib.request as u; u.urlopen('http://127.0.0.1:9400/readyz')"]
-    ports: ["127.0.0.1:1143:1143", "127.0.0.1:1993:1993", "127.0.0.1:2424:2424", "127.0.0.1:4190:4190"]
+    ports: ["127.0.0.1:1110:1110", "127.0.0.1:1143:1143", "127.0.0.1:1993:1993", "127.0.0.1:2424:2424", "127.0.0.1:4190:4190"]
     volumes:
       - ./certs/gateway:/etc/mailraft/certs:ro
       - ./tls:/etc/mailraft/tls:ro

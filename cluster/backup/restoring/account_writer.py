@@ -148,7 +148,10 @@ class AccountWriter:
         await self._update_messages(appended, mailbox_plan)
         if self._target == snapshot.account_id:
             pairs, same_account = [*plan.matched, *appended], self._policy.same_account
-            await restore_uidls(self._client, snapshot, pairs, same_account=same_account)
+            if note := await restore_uidls(
+                self._client, snapshot, pairs, same_account=same_account
+            ):
+                result.notes.append(note)
         if not keep:
             await self._expunge(plan.surplus)
             result.left = await mailboxes.remove_surplus(self._client, self._target, mailbox_plan)

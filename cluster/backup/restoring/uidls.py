@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from contextlib import suppress
 
 from mailraft.client import AsyncClient
 from mailraft.cluster.backup.restoring.account import AccountSnapshot, read_document
@@ -12,7 +11,7 @@ from mailraft.gateway.pop3.saved_uidls import SavedUidl, format_prefix, parse_do
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.mailstore.queries.documents import scan_documents
 from mailraft.v1 import common_pb2, message_pb2
-from mailraft.wire import errors, tokens
+from mailraft.wire import tokens
 
 
 async def restore_uidls(
@@ -21,10 +20,11 @@ async def restore_uidls(
     pairs: Iterable[tuple[record_pb2.MessageRecord, message_pb2.Message]],
     *,
     same_account: bool,
-) -> None:
+) -> str:
     """Save the UIDLs of the snapshot in the account of the same name.
 
-    `pairs` holds each message of the snapshot with its counterpart in that account.
+    `pairs` holds each message of the snapshot with its counterpart in that account. Return a note
+    if the UIDLs cannot be saved, or else "".
     """
     [inbox] = (each for each in snapshot.mailboxes if each.role == common_pb2.MAILBOX_ROLE_INBOX)
     saved: dict[int, SavedUidl] = {}
@@ -39,7 +39,6 @@ async def restore_uidls(
         for each in record.memberships
         if each.mailbox == inbox.mailbox
     }
-    with suppress(errors.FeatureNotEnabledError):  # The mail itself needs no documents.
-        await assign_uidls(
-            client, snapshot.account_id, uidls, is_same_inbox=same_account, replace=False
-        )
+    return await assign_uidls(
+        client, snapshot.account_id, uidls, is_same_inbox=same_account, replace=False
+    )

@@ -41,8 +41,8 @@ class UidlImport:
         self._account, self._options = account, options
         self._keep_uids = keep_uids or options != UidlOptions()
         self._format = UidlFormat(options.uidl_format) if options.uidl_format else None
-        self._messages = DiskMap()
-        self._saved_in_source = self._conflicts = 0
+        self._messages, self._texts = DiskMap(), DiskMap()
+        self._saved_in_source = self._conflicts = self._duplicates = 0
         self._lost: Counter[str] = Counter()  # This counts the lost UIDLs by reason.
 
     def record(self, message: SourceMessage) -> None:
@@ -68,6 +68,11 @@ class UidlImport:
             await self._save_batch(inbox, batch)
         for reason, count in self._lost.items():
             report.skipped.append(f"the POP3 UIDLs of {count} messages: {reason}")
+        if self._duplicates:
+            report.notes.append(
+                f"{self._duplicates} messages have the POP3 UIDL of another message, as they do "
+                "in the source unless it has pop3_uidl_duplicates = rename"
+            )
         if self._conflicts:
             report.notes.append(
                 f"POP3 clients may retrieve up to {2 * self._conflicts} messages again, because "
@@ -93,11 +98,16 @@ class UidlImport:
                     taken[origin.uid] = origin._replace(text=f"{origin.expand(_DEFAULT)}-2")
                     text = ""
                 origin = unchanged
+            if text:
+                self._duplicates += bool(self._texts.get(text))
+                self._texts.put(text, "used")
             if (entry := origin._replace(text=text, order=identity.order)) != unchanged:
                 entries[uid] = entry
         try:
             await save_uidls(account.client, account.name, inbox.uid_validity, entries)
             await save_uidls(account.client, account.name, inbox.uid_validity, taken, replace=False)
+        except errors.LimitReachedError as error:
+            self._lost[error.message] += len(entries)
         except errors.FeatureNotEnabledError:
             # If only UIDs have changed, the report says so already.
             if count := sum(bool(each.text or each.order) for each in entries.values()):

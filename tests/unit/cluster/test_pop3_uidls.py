@@ -84,7 +84,7 @@ async def read_uidls(client):
 
 
 async def rename(client, old, new, during=None):
-    """Rename an account, and await `during` after the first copy of its mail."""
+    """Rename an account and return the notes. `during` is awaited after the first copy."""
 
     async def plan_aliases():
         if during:
@@ -92,7 +92,9 @@ async def rename(client, old, new, during=None):
         return []
 
     with show_progress("renaming", 0) as bar:
-        await AccountRename(client, old, new, bar, client, plan_aliases).run()
+        renaming = AccountRename(client, old, new, bar, client, plan_aliases)
+        await renaming.run()
+    return renaming.notes
 
 
 async def test_repeated_imports_follow_dovecot(client, tmp_path):
@@ -139,6 +141,14 @@ async def test_the_import_reports_what_it_cannot_keep(client, tmp_path):
     assert report.skipped == ["the POP3 UIDLs of 1 messages: %f needs the file names of a Maildir"]
 
 
+async def test_duplicates_are_kept_and_reported(client, tmp_path):
+    """Two messages with one UIDL keep it, as with Dovecot's default, and the import says so."""
+    source = write_maildir(tmp_path, {1: "Psame", 2: "Psame"})
+    [note] = (await run_import(client, source, keep_uids=True)).notes
+    assert note.startswith("1 messages have the POP3 UIDL of another message")
+    assert await read_uidls(client) == ["same", "same"]
+
+
 async def test_a_cluster_without_documents(tmp_path):
     """Below feature level 4, the default UIDLs are kept, the others reported, and renames work."""
     async with (
@@ -150,7 +160,8 @@ async def test_a_cluster_without_documents(tmp_path):
         [skipped] = report.skipped
         assert skipped.startswith("the POP3 UIDLs of 3 messages: they need feature level 4")
         assert await read_uidls(client) == [f"{uid:08x}00000010" for uid in FIELDS]
-        await rename(client, "alice", "ann")
+        [note] = await rename(client, "alice", "ann")
+        assert note.startswith("POP3 clients will retrieve their mail again")
         assert len(await read(client, "ann")) == len(FIELDS)
 
 

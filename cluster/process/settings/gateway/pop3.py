@@ -38,7 +38,7 @@ class Pop3Settings(TlsSettings):
     A message takes 8 bytes, and more if it has a saved UIDL.
     """
     pop3_connections_max: int = Field(default=1_000, ge=1)
-    """Maximum number of POP3 connections, each of which may hold about 2 MiB of a message."""
+    """Maximum number of POP3 connections, each of which may hold a few MiB of a message."""
     pop3_connections_per_user_max: int = Field(default=20, ge=0)
     """Maximum number of POP3 connections per account to this gateway; 0 means no limit."""
     pop3_connections_per_address_max: int = Field(default=200, ge=0)

@@ -47,3 +47,14 @@ def test_requested_ports_are_used_first() -> None:
     """Requested ports are used first, unless they are in use or excluded."""
     free, taken, *_ = ports.choose(2)
     assert ports.choose(2, preferred=[free, taken], in_use=[taken])[0] == free
+
+
+def test_a_port_is_claimed_by_one_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Of two clusters that start together, only one expects to get a port that is still free."""
+    [port] = ports.choose(1)
+    with socket.socket(type=socket.SOCK_DGRAM) as other_cluster:
+        other_cluster.bind((ports.LOOPBACK, port))
+        assert not ports.claim(port)
+    assert (ports.claim(port), ports.claim(port), ports.is_free(port)) == (True, True, True)
+    monkeypatch.setattr(ports, "_claimed_ports", set())  # This is the view of another process.
+    assert not ports.claim(port)
