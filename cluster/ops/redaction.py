@@ -1,9 +1,9 @@
 """Removes identifying data from log and audit lines, for debug bundles.
 
-Logs already contain no message content, and show accounts only as keyed hashes (see
-mailraft.wire.server.call_stats). Bundles are shared with outsiders, so this module goes further. It
-replaces email, host and IP addresses with pseudonyms that are consistent within one bundle, and
-reduces exceptions to their types and code locations.
+Logs already contain no message content, and show accounts as keyed hashes unless `log_addresses` is
+set. Bundles are shared with outsiders, so this module goes further. It replaces account names and
+email, host and IP addresses with pseudonyms that are consistent within one bundle, and reduces
+exceptions to their types and code locations.
 """
 
 from __future__ import annotations
@@ -35,6 +35,9 @@ _SAFE_EXCEPTION_FIELDS = (
 )
 # The audit log fields that identify a caller and are replaced with pseudonyms.
 _CALLER_FIELDS = ("caller", "peer")
+# A gateway's log has these fields, in which a name need not look like an email address.
+_NAME_FIELDS = ("account", "master", "caller", "sender", "recipient", "message_id", "mailbox")
+_KEYED_HASH = re.compile(r"[0-9a-f]{16}")
 KEY_BYTES = 32
 
 
@@ -83,6 +86,8 @@ class Redactor:
             except ValueError:
                 entry = None
             if isinstance(entry, dict):
+                if entry.get("process") == "gateway":
+                    self._replace_names(entry)
                 yield json.dumps(self.redact_value(entry), ensure_ascii=False)
             else:
                 omitted += bool(line.strip())
@@ -101,6 +106,13 @@ class Redactor:
                     role, _, rest = str(entry[name]).partition("/")
                     entry[name] = f"{role}/{self._make_pseudonym('', rest)}" if rest else role
             yield json.dumps(entry)
+
+    def _replace_names(self, entry: dict[str, Any]) -> None:
+        for field in _NAME_FIELDS:
+            if (name := str(entry.get(field, ""))) and not _KEYED_HASH.fullmatch(name):
+                entry[field] = self._make_pseudonym("name", name.encode(errors="replace").decode())
+        if "reply" in entry:  # The text after a colon may name an alias.
+            entry["reply"] = str(entry["reply"]).partition(":")[0]
 
     def _redact_exceptions(self, entry: Any) -> Any:
         """Keep only the types and locations of exceptions, because their messages may quote user

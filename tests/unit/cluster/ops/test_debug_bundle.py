@@ -52,6 +52,17 @@ def test_numbers_and_code_names_are_kept() -> None:
     assert redact_line(line) == line
 
 
+def test_the_names_in_a_mail_log_are_replaced() -> None:
+    """A gateway with `log_addresses` logs bare account names, which must not reach a bundle."""
+    names = dict.fromkeys(("account", "master", "recipient", "message_id", "mailbox"), "alice")
+    line = {"process": "gateway", "queue_id": "4F2A", "reply": "451 alias: alice", **names}
+    redacted = redact_line(line)
+    assert "alice" not in str(redacted)
+    assert (redacted["queue_id"], redacted["reply"]) == ("4F2A", "451 alias")
+    hashed = {"process": "gateway", "account": "0123456789abcdef"}
+    assert redact_line(hashed) == hashed
+
+
 def test_an_exception_keeps_its_location_but_not_its_message() -> None:
     """An exception's message is removed, because it may quote mail."""
     frame = {"filename": "x.py", "lineno": 7, "name": "apply", "line": "raise E(secretword)"}
