@@ -7,6 +7,7 @@ import re
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import lru_cache
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from mailraft.gateway.maillog.lines import FIELDS_ATTRIBUTE
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("mailraft.gateway.maillog")
 
 VALUE_MAX_CHARS: Final = 320
+CACHED_PSEUDONYMS_MAX: Final = 4_096
 _MAIL_ADDRESS: Final = re.compile(r"[\w.+-]+@[\w-]+(?:\.[\w-]+)+")
 
 
@@ -41,7 +43,7 @@ class MailLog:
     """
 
     def __init__(self, pseudonymize: Callable[[str], str] | None = None) -> None:
-        self._pseudonymize = pseudonymize
+        self._pseudonymize = pseudonymize and lru_cache(CACHED_PSEUDONYMS_MAX)(pseudonymize)
 
     def record_delivery(
         self,
@@ -112,8 +114,9 @@ class MailLog:
             _write(logging.INFO, "logout", fields)
 
     def _format_name(self, name: str) -> str:
+        name = name[:VALUE_MAX_CHARS]
         if self._pseudonymize is None or not name:
-            return name[:VALUE_MAX_CHARS]
+            return name
         # An address from LMTP may contain bytes that are not UTF-8.
         return self._pseudonymize(name.encode(errors="replace").decode())
 

@@ -59,7 +59,7 @@ def test_only_wrong_credentials_match(tmp_path: Path) -> None:
             LoginAttempt("smtp", "", "2001:db8::1", "wrong", name="a@example.org")
         )
         mail_log.record_login(LoginAttempt("imap", "alice", "local", "wrong"))
-        for outcome in ("ok", "limited", "unavailable", "denied"):
+        for outcome in ("ok", "limited", "unavailable", "denied", "disabled"):
             mail_log.record_login(LoginAttempt("imap", "alice", VICTIM, outcome))
         for text in imitations:
             mail_log.record_login(LoginAttempt("imap", text, text, "wrong", text, "", text, text))

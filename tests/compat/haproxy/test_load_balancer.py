@@ -7,6 +7,7 @@ in the console format. Each party has its own loopback address.
 from __future__ import annotations
 
 import asyncio
+import json
 import re
 import shutil
 import socket
@@ -20,11 +21,13 @@ from typing import Any
 
 import pytest
 import pytest_asyncio
+from typer.testing import CliRunner
 
 import fail2ban_filter
 import imap_gateway
 from host_certificates import create_unverified_context, write_certificate
 from mailraft.client import AsyncClient
+from mailraft.cluster.cli import app
 from mailraft.gateway.auth.throttle import FAILURES_PER_NETWORK_MAX
 from mailraft.wire import passwords
 from proxy_headers import build_v1, build_v2
@@ -43,6 +46,7 @@ pytestmark = [
 class Backend:
     """A gateway process, with its own ports and those under which HAProxy offers them."""
 
+    node: str
     log: Path
     ports: dict[str, int] = field(default_factory=dict)
     balanced_ports: dict[str, int] = field(default_factory=dict)
@@ -83,15 +87,51 @@ insecure = true
 name = "mx.example.org"
 imap_address = "127.0.0.1:0"
 imaps_address = "127.0.0.1:0"
+pop3_address = "127.0.0.1:0"
+pop3_connections_per_address_max = 1
+managesieve_address = "127.0.0.1:0"
 tls_certificate = "default.pem"
 tls_key = "default.key"
 tls_certificates = [{{ certificate = "other.pem", key = "other.key" }}]
 proxy_protocol_networks = ["{BALANCER}"]
-imap_connections_per_user_max = 0
 log_addresses = true
 log_format = "{log_format}"
 """)
     return path
+
+
+@asynccontextmanager
+async def run_haproxy(directory: Path, backends: dict[str, Backend]) -> AsyncIterator[None]:
+    """Offer each listener of each gateway, and IMAP with TLS that ends at HAProxy."""
+    config = "global\n maxconn 400\ndefaults\n mode tcp\n"
+    config += "".join(f" timeout {each} 120s\n" for each in ("connect", "client", "server"))
+    combined = directory / "combined.pem"
+    combined.write_text(
+        "".join((directory / f"default.{each}").read_text() for each in ("pem", "key"))
+    )
+    async with AsyncExitStack() as stack:
+        descriptors = []
+        for option, backend in backends.items():
+            routes = {name: (port, "", option) for name, port in backend.ports.items()}
+            routes["terminated"] = (
+                backend.ports["imap"],
+                f"ssl crt {combined}",
+                "send-proxy-v2-ssl",
+            )
+            for name, (port, bind_options, server_option) in routes.items():
+                # HAProxy inherits its sockets, so no other process can take the ports first.
+                front = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+                descriptors.append(front.fileno())
+                backend.balanced_ports[name] = front.getsockname()[1]
+                config += (
+                    f"listen {name}-{option}\n bind fd@{front.fileno()} {bind_options}\n"
+                    f" server gateway 127.0.0.1:{port} source {BALANCER} {server_option}"
+                    " check inter 500ms fall 1000\n"
+                )
+        (directory / "haproxy.cfg").write_text(config)
+        command = (HAPROXY, "-db", "-f", directory / "haproxy.cfg")
+        async with run_process(*command, log=directory / "haproxy.log", pass_fds=descriptors):
+            yield
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -109,7 +149,7 @@ async def backends(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[di
             await store.set_password("alice", passwords.hash_password(PASSWORD))
         result = {}
         for option, log_format in (("send-proxy", "json"), ("send-proxy-v2", "console")):
-            backend = result[option] = Backend(directory / f"{log_format}.log")
+            backend = result[option] = Backend(node, directory / f"{log_format}.log")
             settings = write_gateway_settings(directory, node, log_format)
             command = (
                 sys.executable,
@@ -120,29 +160,12 @@ async def backends(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[di
                 settings,
             )
             await stack.enter_async_context(run_process(*command, log=backend.log))
-        config = "defaults\n mode tcp\n"
-        config += "".join(f" timeout {each} 120s\n" for each in ("connect", "client", "server"))
-        descriptors = []
-        for option, backend in result.items():
+        for backend in result.values():
             line = (await backend.wait_for_lines("imaps=127.0.0.1:"))[0]
-            for name, port in re.findall(r"(imaps?)=127\.0\.0\.1:(\d+)", line):
-                # HAProxy inherits its sockets, so no other process can take the ports first.
-                front = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
-                descriptors.append(front.fileno())
-                backend.ports[name], backend.balanced_ports[name] = (
-                    int(port),
-                    front.getsockname()[1],
-                )
-                config += (
-                    f"listen {name}-{option}\n bind fd@{front.fileno()}\n"
-                    f" server gateway 127.0.0.1:{port} source {BALANCER} {option}"
-                    " check inter 500ms fall 1000\n"
-                )
-        (directory / "haproxy.cfg").write_text("global\n maxconn 200\n" + config)
-        command = (HAPROXY, "-db", "-f", directory / "haproxy.cfg")
-        await stack.enter_async_context(
-            run_process(*command, log=directory / "haproxy.log", pass_fds=descriptors)
-        )
+            backend.ports = {
+                name: int(port) for name, port in re.findall(r"(\w+)=127\.0\.0\.1:(\d+)", line)
+            }
+        await stack.enter_async_context(run_haproxy(directory, result))
         yield result
 
 
@@ -154,7 +177,7 @@ def backend(backends: dict[str, Backend], request: pytest.FixtureRequest) -> Bac
 
 @asynccontextmanager
 async def connect(
-    port: int, source: str, **options: Any
+    port: int, source: str, greeting: bytes = b"* OK", **options: Any
 ) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
     """Connect from a loopback address, and read the greeting."""
     async with asyncio.timeout(TIMEOUT_S):
@@ -162,7 +185,7 @@ async def connect(
             "127.0.0.1", port, local_addr=(source, 0), **options
         )
         try:
-            assert (await reader.readline()).startswith(b"* OK")
+            assert (await reader.readline()).startswith(greeting)
             yield reader, writer
         finally:
             writer.transport.abort()
@@ -195,6 +218,24 @@ async def test_the_log_names_the_client_who_needs_tls(backend: Backend) -> None:
     assert BALANCER not in backend.log.read_text()  # Health checks leave no lines.
 
 
+async def test_limits_and_who_see_the_client(backend: Backend) -> None:
+    """The limit per address counts each client, and `who` lists one whose TLS ends at HAProxy."""
+    port = backend.balanced_ports["pop3"]
+    async with connect(port, "127.0.0.40", b"+OK"), connect(port, "127.0.0.41", b"+OK") as pop3:
+        async with connect(port, "127.0.0.40", b"-ERR"):
+            pass
+        pop3[1].write(b"USER alice\r\n")
+        assert (await pop3[0].readline()).startswith(b"-ERR")
+    async with connect(backend.balanced_ports["managesieve"], "127.0.0.42", b'"') as (reader, _):
+        assert b'"SASL" ""' in await reader.readuntil(b"\r\nOK")
+    port, context = backend.balanced_ports["terminated"], create_unverified_context()
+    async with connect(port, "127.0.0.43", ssl=context) as (reader, writer):
+        assert (await ask(reader, writer, f"LOGIN alice {PASSWORD}")).startswith("OK")
+        command = ["who", "--json", "127.0.0.43", "--server", backend.node, "--insecure"]
+        result = await asyncio.to_thread(CliRunner().invoke, app, command)
+    assert [each["address"] for each in json.loads(result.stdout)["sessions"]] == ["127.0.0.43"]
+
+
 async def test_a_header_from_an_untrusted_address_is_refused(backend: Backend) -> None:
     """A client that reaches the gateway directly cannot choose its address."""
     for count, header in enumerate((build_v1("192.0.2.99"), build_v2("192.0.2.99")), 1):
@@ -210,18 +251,27 @@ async def test_the_throttle_and_fail2ban_see_the_client(backend: Backend) -> Non
     guesser, neighbour = "127.0.0.30", "127.0.0.31"
     port, options = backend.balanced_ports["imaps"], {"ssl": create_unverified_context()}
     async with AsyncExitStack() as stack:
-        # The log is read instead of the responses, which are delayed. The count of failures decays
-        # meanwhile, so the limit may need a few more guesses.
-        guesses = 0
-        while '"limited"' not in backend.log.read_text():
-            assert guesses < 2 * FAILURES_PER_NETWORK_MAX
-            for _ in range(8):
+
+        async def attempt(name: str, password: str, count: int) -> str:
+            """Attempt logins from the guesser, and return the last line that they have logged."""
+            logged = len(await backend.wait_for_lines("outcome", f'"{guesser}"', count=0))
+            for _ in range(count):
                 _, writer = await stack.enter_async_context(connect(port, guesser, **options))
-                writer.write(b"a LOGIN user%d wrong\r\n" % (guesses := guesses + 1))
-            await backend.wait_for_lines("login", f'"{guesser}"', count=guesses)
+                writer.write(f"a LOGIN {name} {password}\r\n".encode())
+            # The log is read instead of the responses, which are delayed by seconds.
+            return (await backend.wait_for_lines("outcome", f'"{guesser}"', count=logged + count))[
+                -1
+            ]
+
+        await attempt("nobody", "wrong", FAILURES_PER_NETWORK_MAX)
+        # The count of failures decays meanwhile, so a slow machine needs a few more guesses.
+        for _ in range(10):
+            if '"limited"' in (line := await attempt("alice", PASSWORD, 1)):
+                break
+            await attempt("nobody", "wrong", 2)
+        assert '"limited"' in line
         async with connect(port, neighbour, **options) as (reader, writer):
             assert (await ask(reader, writer, f"LOGIN alice {PASSWORD}")).startswith("OK")
     wrong = await backend.wait_for_lines('"wrong"', f'"{guesser}"')
-    assert FAILURES_PER_NETWORK_MAX <= len(wrong) < guesses
     banned = await asyncio.to_thread(fail2ban_filter.find_addresses, backend.log)
     assert Counter(banned) == {guesser: len(wrong)}
