@@ -14,7 +14,7 @@ from mailraft.client.relays import Relay
 from mailraft.v1 import session_pb2 as pb
 
 # A step waits this long for one relay before it also uses the next, or does without it.
-RELAY_PATIENCE_S: Final = 1.0
+HEDGE_DELAY_S: Final = 1.0
 # A gateway that has had no stream for longer than this is reported without waiting for it.
 RECONNECT_MS: Final = 3_000
 # A relay that has been running for less than this may not know all gateways yet.
@@ -101,9 +101,9 @@ async def _list_gateways(
         pending = set(calls.values())
         while pending:
             # Any majority includes a relay that has not restarted together with another one.
-            patience_s = RELAY_PATIENCE_S if len(listings) > len(relays) // 2 else None
+            wait_s = HEDGE_DELAY_S if len(listings) > len(relays) // 2 else None
             done, pending = await asyncio.wait(
-                pending, timeout=patience_s, return_when=asyncio.FIRST_COMPLETED
+                pending, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED
             )
             if not done:
                 break
@@ -148,7 +148,7 @@ async def _send_hedged(
     timeout_s: float,
 ) -> pb.SessionQueryResult:
     """Send a query through the first relay, and through the others if it is slow."""
-    stagger_s = min(RELAY_PATIENCE_S, timeout_s / len(relays))
+    stagger_s = min(HEDGE_DELAY_S, timeout_s / len(relays))
     end_s = time.monotonic() + timeout_s
 
     async def send(relay: Relay, delay_s: float) -> pb.SessionQueryResult | None:

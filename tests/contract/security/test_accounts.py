@@ -98,7 +98,7 @@ async def test_every_rpc_denies_other_accounts(ports: ServingPorts, port: str) -
             for each in statuses:
                 assert each.startswith("PERMISSION_DENIED"), (path, account_id, each)
                 assert any(text in each for text in DENIAL_TEXTS), (path, each)
-        all_accounts = path.endswith(
+        all_accounts = "/mailraft.v1.SessionService/" in path or path.endswith(
             ("/ListAccounts", "/ListAliases", "/ListDueDocuments", "/WatchShard")
         )
         if not all_accounts and not path.endswith("/UploadBlob"):

@@ -273,6 +273,8 @@ async def test_operator_reads_are_audited(ports: ServingPorts) -> None:
 ACCOUNT_TAKEOVER_CALLS = (
     "/mailraft.v1.LoginService/SetPassword",
     "/mailraft.v1.LoginService/DeletePassword",
+    "/mailraft.v1.LoginService/DisableAccount",
+    "/mailraft.v1.LoginService/EnableAccount",
     "/mailraft.v1.LoginService/SetAlias",
     "/mailraft.v1.LoginService/DeleteAlias",
     "/mailraft.v1.AccountService/DeleteAccount",

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from imap_gateway import run_single_node
-from mailraft.client import AsyncClient, Consistency, errors
+from mailraft.client import AsyncClient, Consistency, ObjectType, errors
 from mailraft.node.services.accounts import logins
 from mailraft.wire import passwords
 from three_nodes import ThreeNodes, run_three_nodes, wait_until
@@ -65,7 +65,9 @@ async def test_a_replaced_or_deleted_password_stops_working(mail: AsyncClient) -
         await mail.check_password("alice", "new")
     with pytest.raises(errors.PasswordNotFoundError):
         await mail.delete_password("alice", "phone")
-    assert (await mail.list_messages("alice")).state == state, "readers of mail saw a change"
+    # Gateways learn of a revocation from this change, which concerns no mailbox or message.
+    changes = (await mail.list_changes("alice", state)).changes
+    assert [each.type for each in changes] == [ObjectType.ACCOUNT]
 
 
 @pytest.mark.slow

@@ -186,7 +186,7 @@ async def test_the_relay_limits_its_gateways(
 
 async def test_queries_need_no_leader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The gateways stay reachable and known while nodes stop, and return to a restarted node."""
-    monkeypatch.setattr(gateway_sessions, "RELAY_PATIENCE_S", 0.1)
+    monkeypatch.setattr(gateway_sessions, "HEDGE_DELAY_S", 0.1)
     async with (
         run_three_nodes(tmp_path) as nodes,
         nodes.client() as client,
