@@ -12,7 +12,7 @@ MAILS ?= 5000
 
 # What `make test-all` runs after `make test`. A test is skipped, with the reason, if it needs root
 # or a program that is not installed.
-ALL_SUITES := test-slow cluster faults quorum backup runbooks alerts upgrade interop mail-clients \
+ALL_SUITES := test-slow cluster faults quorum backup runbooks alerts upgrade interop logins mail-clients \
 	migration rspamd
 
 IN_PROCESS_TESTS := tests/unit tests/contract tests/sim tests/golden
@@ -74,6 +74,17 @@ upgrade: $(VENV) ## upgrade from the last release and roll back, under load
 .PHONY: interop
 interop: $(VENV) ## test the gateway behind Postfix and compare it with Dovecot (needs root)
 	@$(PYTEST) tests/compat/postfix tests/compat/dovecot tests/compat/sieve
+
+OIDC_PROVIDER := tests/compat/logins/oidc_provider
+build/oidc-provider/.installed: $(OIDC_PROVIDER)/package.json $(OIDC_PROVIDER)/package-lock.json
+	@mkdir -p $(@D) && cp $^ $(@D)
+	@cd $(@D) && npm ci --ignore-scripts --no-audit --no-fund --loglevel error
+	@touch $@
+
+.PHONY: logins
+logins: $(VENV) ## log in against slapd and, if npm is installed, against oidc-provider
+	@if command -v npm >/dev/null; then $(MAKE) --silent build/oidc-provider/.installed; fi
+	@$(PYTEST) tests/compat/logins
 
 .PHONY: mail-clients mail-programs
 mail-clients: $(VENV) ## use the gateway with mbsync, OfflineIMAP, NeoMutt, getmail, Roundcube and sieve-connect

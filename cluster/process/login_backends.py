@@ -10,6 +10,8 @@ from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.process.settings import GatewaySettings
 from mailraft.cluster.process.settings.fields import read_secret, require_extra
 from mailraft.gateway.auth.authenticator import Authenticator
+from mailraft.gateway.auth.ldap import LdapAuthenticator
+from mailraft.gateway.auth.ldap_worker import LdapOptions
 from mailraft.gateway.auth.logins import LoginOptions
 
 
@@ -41,6 +43,55 @@ def _build_hook(settings: GatewaySettings) -> Authenticator:
     )
 
 
+def _build_ldap(settings: GatewaySettings) -> Authenticator:
+    require_extra("ldap", "bonsai", "ldap", "the LDAP back end")
+    ldap = settings.ldap
+    assert ldap is not None
+    _load_authorities("ldap.ca_file", ldap.ca_file)  # libldap would report a bad file only later.
+    ca_file = ldap.ca_file or ssl.get_default_verify_paths().cafile
+    uses_tls = ldap.start_tls or any(each.startswith("ldaps:") for each in ldap.urls)
+    if uses_tls and not ca_file:
+        raise SettingsError("bad setting ldap.ca_file: required, because the system has no CA file")
+    password_file = ldap.bind_password_file
+    options = LdapOptions(
+        urls=tuple(ldap.urls),
+        base_dn=ldap.base_dn,
+        user_filter=ldap.user_filter,
+        recipient_filter=ldap.recipient_filter,
+        name_attribute=ldap.name_attribute,
+        bind_dn=ldap.bind_dn,
+        bind_password=read_secret("ldap.bind_password_file", password_file)
+        if password_file
+        else "",
+        start_tls=ldap.start_tls,
+        ca_file=str(ca_file) if uses_tls else "",
+        timeout_s=ldap.timeout_s,
+        workers=ldap.workers,
+    )
+    return LdapAuthenticator(options)
+
+
+def _build_oauth(settings: GatewaySettings) -> Authenticator:
+    for module in ("aiohttp", "jwt"):
+        require_extra("oauth", module, "oauth", "the OAuth back end")
+    from mailraft.gateway.auth.oauth import OAuthAuthenticator, OAuthOptions  # They need the extra.
+
+    oauth = settings.oauth
+    assert oauth is not None
+    options = OAuthOptions(
+        issuer=oauth.issuer,
+        audiences=oauth.audiences,
+        algorithms=oauth.algorithms,
+        tls=_load_authorities("oauth.ca_file", oauth.ca_file) or ssl.create_default_context(),
+        jwks_url=oauth.jwks_url,
+        scope=oauth.scope,
+        name_claim=oauth.name_claim,
+        require_verified_email=oauth.require_verified_email,
+        timeout_s=oauth.timeout_s,
+    )
+    return OAuthAuthenticator(options)
+
+
 def _load_authorities(setting: str, path: Path | None) -> ssl.SSLContext | None:
     """Return a TLS context that trusts only the CAs in a file, or None if there is no file."""
     try:
@@ -51,4 +102,6 @@ def _load_authorities(setting: str, path: Path | None) -> ssl.SSLContext | None:
 
 _BUILDERS: Mapping[str, Callable[[GatewaySettings], Authenticator]] = {
     "hook": _build_hook,
+    "ldap": _build_ldap,
+    "oauth": _build_oauth,
 }

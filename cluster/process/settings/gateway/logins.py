@@ -8,10 +8,12 @@ from pydantic import Field, model_validator
 
 from mailraft.cluster.process.settings.fields import Domain
 from mailraft.cluster.process.settings.gateway.hook import HookSettings
+from mailraft.cluster.process.settings.gateway.ldap import LdapSettings
+from mailraft.cluster.process.settings.gateway.oauth import OAuthSettings
 from mailraft.cluster.process.settings.gateway.postfix import PostfixSettings
 
 # Each back end other than the store has a table of settings with the same name.
-BackendName = Literal["store", "hook"]
+BackendName = Literal["store", "hook", "ldap", "oauth"]
 
 
 class LoginSettings(PostfixSettings):
@@ -33,6 +35,10 @@ class LoginSettings(PostfixSettings):
     """Character that separates the user from the master user in the login name `user*master`."""
     hook: HookSettings | None = None
     """The HTTP hook, if `login_backends` lists it."""
+    ldap: LdapSettings | None = None
+    """The LDAP directory, if `login_backends` lists it."""
+    oauth: OAuthSettings | None = None
+    """The OpenID provider, if `login_backends` lists it."""
 
     @model_validator(mode="after")
     def _backends_match_tables(self) -> Self:

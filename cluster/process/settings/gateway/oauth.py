@@ -1,0 +1,55 @@
+"""The settings of the OAuth login back end."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated, Literal
+from urllib.parse import urlsplit
+
+from pydantic import AfterValidator, Field
+
+from mailraft.cluster.control.topology.addresses import is_loopback
+from mailraft.cluster.process.settings.fields import Duration, SettingsTable
+
+# There is no HMAC algorithm, because anybody could use a published key as its secret.
+Algorithm = Literal[
+    "RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA"
+]
+
+
+def _validate_url(url: str) -> str:
+    if not url:
+        return url
+    parts = urlsplit(url)
+    if parts.scheme not in ("http", "https") or not parts.hostname or parts.username is not None:
+        raise ValueError("must be an https URL without a user name")
+    address = parts.netloc if parts.port else f"{parts.netloc}:80"
+    if parts.scheme == "http" and not is_loopback(address):
+        raise ValueError("must be an https URL, unless the provider is on this host")
+    return url
+
+
+_Url = Annotated[str, AfterValidator(_validate_url)]
+
+
+class OAuthSettings(SettingsTable):
+    """The table `[oauth]`."""
+
+    issuer: _Url = Field(min_length=1)
+    """URL of the OpenID provider, exactly as in the claim `iss` of its tokens."""
+    audiences: list[Annotated[str, Field(min_length=1)]] = Field(min_length=1)
+    """Names of this mail server at the provider. The claim `aud` must contain one of them."""
+    scope: str = Field(default="", pattern=r"^[ -~]*$")
+    """Scopes that a token must have, separated by spaces."""
+    name_claim: str = Field(default="email", min_length=1)
+    """Claim that names a user's account. Users must not be able to choose its value."""
+    require_verified_email: bool = True
+    """Whether the claim `email_verified` must be true if `name_claim` is `email`."""
+    algorithms: list[Algorithm] = Field(default=["RS256", "PS256", "ES256", "EdDSA"], min_length=1)
+    """Signature algorithms that are accepted."""
+    jwks_url: _Url = ""
+    """URL of the provider's keys. By default, it is discovered from `issuer`."""
+    ca_file: Path | None = None
+    """File with the CA certificates of the provider. The default is the system's file."""
+    timeout_s: Duration = Field(default=5.0, gt=0, le=60)
+    """Time that the provider has to deliver its keys."""

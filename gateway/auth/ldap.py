@@ -1,0 +1,106 @@
+"""The LDAP login back end, which searches for a user's entry and then binds as that entry."""
+
+from __future__ import annotations
+
+import logging
+import re
+from typing import Final
+
+from mailraft.gateway.auth.authenticator import (
+    Accepted,
+    AuthenticationRequest,
+    Authenticator,
+    BackendUnavailableError,
+    Refusal,
+)
+from mailraft.gateway.auth.ldap_pool import LdapWorkerPool
+from mailraft.gateway.auth.ldap_worker import LdapOptions, LdapRequest, LdapResponse
+from mailraft.gateway.common.address_syntax import MailAddress, has_control_characters
+
+log = logging.getLogger(__name__)
+
+WORKER_START_S: Final = 2.0  # A call has this much extra time for each process that it may start.
+_VARIABLE = re.compile(r"%(.?)", re.DOTALL)
+_SPECIAL_CHARACTER = re.compile(r"[\\*()\x00]")
+_CHECK_ADDRESS: Final = "mailraft-check@check.invalid"
+
+
+def expand_filter(template: str, name: str) -> str:
+    """Replace Dovecot's variables %u, %n and %d in a filter with the escaped name (RFC 4515).
+
+    Raises ValueError if the template has another variable.
+    """
+    local_part, domain = MailAddress.parse(name)
+    values = {"u": name, "n": local_part, "d": domain, "%": "%"}
+
+    def substitute(variable: re.Match[str]) -> str:
+        if variable[1] not in values:
+            raise ValueError(f"{variable[0]} is not one of the variables %u, %n, %d and %%")
+        return _SPECIAL_CHARACTER.sub(lambda each: f"\\{ord(each[0]):02x}", values[variable[1]])
+
+    return _VARIABLE.sub(substitute, template)
+
+
+class LdapAuthenticator(Authenticator):
+    """Verifies passwords and looks up recipients in a directory with one or more replicas.
+
+    A server is used until it fails, and the next one in the list then takes its place.
+    """
+
+    name = "ldap"
+
+    def __init__(self, options: LdapOptions) -> None:
+        self._options, self._pool = options, LdapWorkerPool(options)
+        self._current_url = options.urls[0]
+        self.timeout_s = (options.timeout_s + WORKER_START_S) * len(options.urls)
+        self.knows_recipients = bool(options.recipient_filter)
+
+    async def authenticate(self, request: AuthenticationRequest) -> Accepted | Refusal:
+        # A bind with an empty password succeeds as anonymous (RFC 4513 section 5.1.2), and bonsai
+        # cuts a password at a NUL character.
+        if not request.secret or "\0" in request.secret:
+            return Refusal.REJECTED
+        response = await self._look_up(self._options.user_filter, request.name, request.secret)
+        if response.status == "found":
+            return Accepted(response.text)
+        return Refusal.REJECTED if response.status == "rejected" else Refusal.UNKNOWN_USER
+
+    async def find_recipient(self, address: str) -> str | None:
+        response = await self._look_up(self._options.recipient_filter, address)
+        return response.text if response.status == "found" else None
+
+    async def check(self) -> None:
+        """Search with each filter on every server, so that a failed replica is noticed too."""
+        options, failures = self._options, []
+        async with self._pool.acquire() as worker:
+            for url in options.urls:
+                for template in filter(None, (options.user_filter, options.recipient_filter)):
+                    request = LdapRequest(url, expand_filter(template, _CHECK_ADDRESS))
+                    if (response := await worker.send(request)).status == "server_error":
+                        failures.append(f"{url}: {response.text}")
+                        break
+        if failures:
+            raise BackendUnavailableError("; ".join(failures))
+
+    async def close(self) -> None:
+        await self._pool.close()
+
+    async def _look_up(self, template: str, name: str, password: str | None = None) -> LdapResponse:
+        if not MailAddress.parse(name).local_part or has_control_characters(name):
+            return LdapResponse("unknown")
+        search_filter, urls, failures = expand_filter(template, name), self._options.urls, []
+        async with self._pool.acquire() as worker:
+            first = urls.index(self._current_url)
+            for url in (*urls[first:], *urls[:first]):
+                response = await worker.send(LdapRequest(url, search_filter, password))
+                if response.status == "entry_error":
+                    raise BackendUnavailableError(response.text)
+                if response.status != "server_error":
+                    if failures:
+                        log.warning("using the LDAP server %s; %s", url, "; ".join(failures))
+                    return response
+                failures.append(f"{url}: {response.text}")
+                # This is recorded at once, because the caller may cancel the next attempt.
+                if url == self._current_url:
+                    self._current_url = urls[(urls.index(url) + 1) % len(urls)]
+        raise BackendUnavailableError("; ".join(failures))

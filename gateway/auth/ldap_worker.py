@@ -1,0 +1,204 @@
+"""A worker process that performs LDAP requests for a gateway, one at a time.
+
+bonsai holds the interpreter lock while it resolves a name, connects, negotiates TLS and waits for a
+bind, so in a thread of the gateway an unresponsive server would stop all mail. A process can also
+be killed when it exceeds its time limit.
+
+Standard input is a socket with one JSON document per line. The worker reads its LdapOptions,
+answers with an empty LdapResponse, and then answers each LdapRequest.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import signal
+import socket
+import time
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any, Final, Literal, NamedTuple
+
+# A firewall can drop an idle connection silently, and the next search would then time out.
+CONNECTION_IDLE_MAX_S: Final = 60.0
+# These result codes of a bind (RFC 4511 appendix A) concern the user: constraintViolation for a
+# locked account, inappropriateAuthentication for one without a password, and invalidCredentials.
+_REJECTION_CODES: Final = (19, 48, 49)
+_BASE_OBJECT, _WHOLE_SUBTREE = 0, 2
+
+
+@dataclass(frozen=True, slots=True)
+class LdapOptions:
+    """The servers and the layout of an LDAP directory. See the settings in `[ldap]`."""
+
+    urls: tuple[str, ...]
+    base_dn: str
+    user_filter: str
+    recipient_filter: str
+    name_attribute: str
+    bind_dn: str = ""
+    bind_password: str = field(default="", repr=False)
+    start_tls: bool = True
+    ca_file: str = ""
+    timeout_s: float = 5.0
+    workers: int = 4
+
+
+class LdapRequest(NamedTuple):
+    """A search for one user on one server, followed by a bind if there is a password."""
+
+    url: str
+    search_filter: str
+    password: str | None = None
+
+
+class LdapResponse(NamedTuple):
+    """The result of a request. `text` is the user's name if it is `found`, or the error's cause.
+
+    Another server may succeed after `server_error`, but would have the same `entry_error`.
+    """
+
+    status: Literal["found", "unknown", "rejected", "entry_error", "server_error"] = "unknown"
+    text: str = ""
+
+
+class _ServerError(Exception):
+    """A server cannot answer the request. The message contains no user name."""
+
+
+class _EntryError(Exception):
+    """The entries that a search has found do not identify one user."""
+
+
+class _Directory:
+    """Performs requests, and keeps the service account's connection to the latest server."""
+
+    def __init__(self, options: LdapOptions) -> None:
+        import bonsai  # noqa: PLC0415  # It is optional, and only the worker process needs it.
+
+        self._bonsai, self._options = bonsai, options
+        self._connection: Any = None
+        self._url, self._last_used_s = "", 0.0
+
+    def handle(self, request: LdapRequest) -> LdapResponse:
+        try:
+            entries = self._search(request.url, request.search_filter)
+            if not entries:
+                return LdapResponse("unknown")
+            dn, name = self._identify(entries)
+            if request.password is None or self._bind(request.url, dn, request.password):
+                return LdapResponse("found", name)
+            return LdapResponse("rejected")
+        except _EntryError as error:
+            return LdapResponse("entry_error", str(error))
+        except _ServerError as error:
+            return LdapResponse("server_error", str(error))
+
+    def _search(self, url: str, search_filter: str) -> list[Any]:
+        if url != self._url or time.monotonic() - self._last_used_s > CONNECTION_IDLE_MAX_S:
+            self._disconnect()
+        self._url, self._last_used_s = url, time.monotonic()
+        if self._connection is not None:
+            with suppress(_ServerError):  # The server may have closed the connection.
+                return self._search_once(search_filter)
+        try:
+            self._connection = self._connect(
+                url, self._options.bind_dn, self._options.bind_password
+            )
+        except self._bonsai.AuthenticationError:
+            raise _ServerError("it rejects bind_dn or the password in bind_password_file") from None
+        except (self._bonsai.LDAPError, ValueError) as error:
+            raise _ServerError(self._describe_connection_error(url, error)) from None
+        return self._search_once(search_filter)
+
+    def _search_once(self, search_filter: str) -> list[Any]:
+        base_dn, attributes = self._options.base_dn, [self._options.name_attribute]
+        search = self._connection.search
+        try:
+            entries = list(search(base_dn, _WHOLE_SUBTREE, search_filter, attributes, sizelimit=2))
+            # bonsai reports noSuchObject and referrals as an empty result, which would bounce mail.
+            if entries or search(base_dn, _BASE_OBJECT, "(objectClass=*)", ["1.1"]):
+                return entries
+            reason = "base_dn does not exist on it, or bind_dn may not read that entry"
+        except self._bonsai.SizeLimitError:
+            raise _EntryError("the filter matches more than one entry") from None
+        except self._bonsai.LDAPError as error:
+            # Only the first sentence is libldap's. The rest is the server's, and may name the user.
+            reason = f"the search has failed: {str(error).partition('. ')[0]}"
+        self._disconnect()
+        raise _ServerError(reason)
+
+    def _identify(self, entries: list[Any]) -> tuple[str, str]:
+        """Return the distinguished name and the user name of the only entry."""
+        if len(entries) > 1:
+            raise _EntryError("the filter matches more than one entry")
+        attribute = self._options.name_attribute
+        dn, values = str(entries[0].dn), entries[0].get(attribute) or []
+        # The values have no defined order, so choosing one could move a user to another account.
+        if not dn or len(values) != 1:
+            raise _EntryError(
+                f"an entry has {len(values)} readable values of the name_attribute {attribute}, "
+                "but needs exactly one"
+            )
+        try:
+            return dn, values[0].decode()
+        except UnicodeDecodeError:
+            raise _EntryError(f"the name_attribute {attribute} is not text") from None
+
+    def _bind(self, url: str, dn: str, password: str) -> bool:
+        """Return whether the server accepts the password of an entry."""
+        try:
+            connection = self._connect(url, dn, password)
+        except self._bonsai.LDAPError as error:
+            if error.code in _REJECTION_CODES:
+                return False
+            raise _ServerError(f"a user's bind has failed with result code {error.code}") from None
+        with suppress(self._bonsai.LDAPError):
+            connection.close()
+        return True
+
+    def _connect(self, url: str, dn: str, password: str) -> Any:
+        options = self._options
+        client = self._bonsai.LDAPClient(url, tls=options.start_tls and url.startswith("ldap:"))
+        client.set_cert_policy("demand")
+        client.set_ca_cert(options.ca_file)
+        # Following a referral would contact a server that the administrator has not configured.
+        client.set_server_chase_referrals(False)
+        client.set_ignore_referrals(True)
+        client.set_raw_attributes([options.name_attribute])  # Otherwise "007" would become 7.
+        if dn:
+            client.set_credentials("SIMPLE", user=dn, password=password)
+        return client.connect()
+
+    def _describe_connection_error(self, url: str, error: Exception) -> str:
+        if not (self._options.start_tls or url.startswith("ldaps:")):
+            return f"cannot connect: {error}"
+        # libldap reports a rejected certificate like an unreachable server.
+        hint = "if it is running, its certificate must be valid for this host name and ca_file"
+        return f"cannot connect with TLS: {error}; {hint}"
+
+    def _disconnect(self) -> None:
+        if self._connection is not None:
+            with suppress(self._bonsai.LDAPError):
+                self._connection.close()
+        self._connection = None
+
+
+def main() -> None:
+    """Answer requests until the gateway closes the socket."""
+    with suppress(OSError), socket.socket(fileno=0) as channel, channel.makefile("rb") as lines:
+        if not (first_line := lines.readline()):
+            return
+        options = LdapOptions(**json.loads(first_line))
+        directory = _Directory(options)
+        channel.sendall(json.dumps(LdapResponse()).encode() + b"\n")
+        for line in lines:
+            # This ends a worker that hangs after its gateway has crashed.
+            signal.alarm(math.ceil(options.timeout_s) + 5)
+            response = directory.handle(LdapRequest(*json.loads(line)))
+            signal.alarm(0)
+            channel.sendall(json.dumps(response).encode() + b"\n")
+
+
+if __name__ == "__main__":
+    main()

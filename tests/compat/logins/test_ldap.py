@@ -1,0 +1,171 @@
+"""Tests of the LDAP back end against OpenLDAP."""
+
+from __future__ import annotations
+
+import asyncio
+import select
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import psutil
+import pytest
+from tests.compat.logins.directory_server import BASE_DN, PASSWORD, Slapd, run_slapd
+
+from login_settings import build_backend
+from mailraft.cluster.ops.certs import authority
+from mailraft.gateway.auth.authenticator import (
+    Accepted,
+    AuthenticationRequest,
+    Authenticator,
+    BackendUnavailableError,
+    Refusal,
+)
+
+pytestmark = pytest.mark.asyncio(loop_scope="session")
+
+ALICE = Accepted("Alice@Example.org")
+
+
+@asynccontextmanager
+async def connect(slapd: Slapd, **changes: object) -> AsyncIterator[Authenticator]:
+    """Yield a back end that is built from the settings of the server, with some changes."""
+    backend = build_backend("ldap", slapd.build_settings(**changes))
+    try:
+        yield backend
+    finally:
+        await backend.close()
+
+
+async def log_in(backend: Authenticator, name: str, password: str = PASSWORD) -> Accepted | Refusal:
+    """Return the verdict of the back end."""
+    return await backend.authenticate(AuthenticationRequest(name, password))
+
+
+def list_workers() -> list[psutil.Process]:
+    """Return the running worker processes of this test."""
+    children = [each for each in psutil.Process().children() if each.status() != "zombie"]
+    return [each for each in children if "ldap_worker" in " ".join(each.cmdline())]
+
+
+@pytest.mark.parametrize("url", ["url", "tls_url"])
+async def test_search_and_bind(slapd: Slapd, url: str) -> None:
+    """Over StartTLS and ldaps, only the right password of the one matching entry is accepted."""
+    async with connect(slapd, urls=[getattr(slapd, url)]) as backend:
+        await backend.check()
+        assert await log_in(backend, "alice") == await log_in(backend, "ALICE@example.org") == ALICE
+        assert await log_in(backend, "bob") == Accepted("bob@example.org")
+        for password in ("wrong", "", "\0", f"{PASSWORD}\0x"):
+            assert await log_in(backend, "alice", password) is Refusal.REJECTED
+        for name in ("nobody", "", "*", "al*", "alice)(uid=alice", r"\61lice", "alice\0x", "%u"):
+            assert await log_in(backend, name) is Refusal.UNKNOWN_USER
+        assert await backend.find_recipient("alice@example.org") == ALICE.name
+        assert await backend.find_recipient("a*@example.org") is None
+    assert not select.select([slapd.referred_server], [], [], 0)[0]
+    assert not list_workers()
+
+
+async def test_an_entry_must_identify_one_user(slapd: Slapd) -> None:
+    """Several entries or several names are a temporary failure, whatever the password is."""
+    async with connect(slapd) as backend:
+        for name, reason in [
+            ("pair@example.org", "more than one entry"),
+            ("trio@example.org", "more than one entry"),
+            ("first@example.org", "2 readable values"),
+        ]:
+            for call in (log_in(backend, name), backend.find_recipient(name)):
+                with pytest.raises(BackendUnavailableError, match=reason):
+                    await call
+        assert await log_in(backend, "alice") == ALICE
+
+
+async def test_another_attribute_names_the_account(slapd: Slapd) -> None:
+    """The name is taken literally from the attribute, and the filter may use parts of the name."""
+    changes = {"name_attribute": "EMPLOYEENUMBER", "user_filter": "(&(uid=%n)(mail=*@%d))"}
+    async with connect(slapd, **changes) as backend:
+        assert await log_in(backend, "bob@example.org") == Accepted("007")
+        assert await log_in(backend, "bob@example.net") is Refusal.UNKNOWN_USER
+        with pytest.raises(BackendUnavailableError, match="0 readable values"):
+            await log_in(backend, "alice@example.org")
+
+
+@pytest.mark.parametrize(
+    ("changes", "reason"),
+    [
+        ({"bind_dn": f"uid=alice,{BASE_DN}"}, "rejects bind_dn"),
+        ({"bind_dn": "", "bind_password_file": None}, "Insufficient access"),
+        ({"base_dn": "ou=typo,dc=example,dc=org"}, "base_dn does not exist"),
+        ({"base_dn": f"ou=branch,{BASE_DN}"}, "base_dn does not exist"),
+        ({"user_filter": "(uid%u)", "recipient_filter": "(mail%u)"}, "Bad search filter"),
+    ],
+)
+async def test_wrong_settings_are_a_temporary_failure(
+    slapd: Slapd, changes: dict[str, object], reason: str
+) -> None:
+    """A mistake in the settings neither bounces mail nor reports a wrong password."""
+    async with connect(slapd, **changes) as backend:
+        for call in (log_in(backend, "alice"), backend.find_recipient(ALICE.name), backend.check()):
+            with pytest.raises(BackendUnavailableError, match=reason):
+                await call
+
+
+async def test_the_certificate_is_verified(
+    slapd: Slapd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Another CA or host name is rejected, even if libldap's own configuration would accept it."""
+    monkeypatch.setenv("LDAPTLS_REQCERT", "never")
+    authority.ensure(tmp_path, [])
+    for changes in (
+        {"urls": [slapd.url, slapd.tls_url], "ca_file": tmp_path / "ca.pem"},
+        {"urls": [slapd.tls_url.replace("127.0.0.1", "127.0.0.2")]},
+    ):
+        async with connect(slapd, **changes) as backend:
+            with pytest.raises(BackendUnavailableError, match="cannot connect with TLS"):
+                await log_in(backend, "alice")
+
+
+async def test_another_server_takes_over(slapd: Slapd, tmp_path: Path) -> None:
+    """StartTLS is required by default. A dead server is passed over, and a restart is survived."""
+    async with run_slapd(tmp_path, tls=False) as plain:
+        async with connect(slapd, urls=[plain.url]) as backend:
+            with pytest.raises(BackendUnavailableError, match="cannot connect with TLS"):
+                await log_in(backend, "alice")
+        async with connect(slapd, urls=[plain.url, slapd.url], start_tls=False) as backend:
+            assert await log_in(backend, "alice") == ALICE
+            plain.daemon.kill()
+            assert await log_in(backend, "alice") == ALICE
+            with pytest.raises(BackendUnavailableError, match=plain.url):
+                await backend.check()
+            async with slapd.stopped():
+                pass
+            assert await log_in(backend, "alice") == ALICE
+            async with slapd.stopped():
+                pass
+            assert await log_in(backend, "alice") == ALICE
+
+
+async def test_a_hanging_server_does_not_block_the_gateway(slapd: Slapd) -> None:
+    """A request times out or is cancelled, and its late response reaches no other user."""
+    async with connect(slapd, timeout_s=0.2) as backend:
+        with slapd.frozen(), pytest.raises(BackendUnavailableError, match="no response within"):
+            await log_in(backend, "alice")
+    async with connect(slapd, workers=1) as backend:
+        assert await log_in(backend, "alice") == ALICE
+        with slapd.frozen(), pytest.raises(TimeoutError):
+            await asyncio.wait_for(log_in(backend, "alice"), 0.1)
+        assert await log_in(backend, "bob", "wrong") is Refusal.REJECTED
+
+
+async def test_the_pool_is_bounded(slapd: Slapd) -> None:
+    """Concurrent requests get their own answers from few processes, which are replaced if lost."""
+    async with connect(slapd, workers=2, start_tls=False) as backend:
+        names = ["bob", "carol"] * 50
+        verdicts = await asyncio.gather(*(log_in(backend, each) for each in names))
+        assert verdicts == [Accepted(f"{each}@example.org") for each in names]
+        workers = list_workers()
+        assert len(workers) == 2
+        for each in workers:
+            each.kill()
+        while list_workers():  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+        assert await log_in(backend, "alice") == ALICE
