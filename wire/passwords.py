@@ -109,8 +109,8 @@ def to_dovecot(stored: str, user: str) -> str:
         text = data if data.startswith("$") else _decode_text(encoding, data)
         argon2_variant = re.match(r"\$(argon2id?)\$", text)
         stored = f"{{{argon2_variant[1].upper() if argon2_variant else 'CRYPT'}}}{text}"
-    if re.search(r"[:\s]", stored):
-        raise ValueError("its hash contains a colon or white space")
+    if ":" in stored or not stored.isprintable():
+        raise ValueError("its hash contains a colon or a control character")
     return stored
 
 

@@ -16,12 +16,10 @@ namespace inbox {{
   separator = /
 }}
 passdb {{
-  driver = static
-  args = nopassword=y
+  {passdb}
 }}
 userdb {{
-  driver = static
-  args = uid=mail gid=mail {home}
+  {userdb} = uid=mail gid=mail {home}
 }}
 service imap-login {{
   chroot =
@@ -39,15 +37,25 @@ service anvil {{
 
 
 def render_dovecot_config(
-    directory: Path, settings: str, *, imap_port: int = 0, imaps_port: int = 0, home: str = ""
+    directory: Path,
+    settings: str,
+    *,
+    imap_port: int = 0,
+    imaps_port: int = 0,
+    home: str = "",
+    passwd_file: Path | None = None,
 ) -> str:
     """Return a dovecot.conf for an instance on loopback that accepts any user and password.
 
-    `settings` holds additional lines. A port of 0 disables that listener.
+    `settings` holds additional lines. A port of 0 disables that listener. With `passwd_file`, only
+    the users in that file are accepted.
     """
+    from_file = f"driver = passwd-file\n  args = {passwd_file}"
     return _COMMON.format(
         directory=directory,
         settings=settings,
+        passdb=from_file if passwd_file else "driver = static\n  args = nopassword=y",
+        userdb=f"{from_file}\n  default_fields" if passwd_file else "driver = static\n  args",
         home=home and f"home={home}",
         imap_port=imap_port,
         imaps_port=imaps_port,

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from mailraft.cluster.backup.time_format import format_time
-from mailraft.cluster.cli.mail import login, references, renaming, sessions
+from mailraft.cluster.cli.mail import login, references, renaming, sessions, tables
 from mailraft.cluster.cli.output import (
     Output,
     OutputOption,
@@ -293,6 +293,7 @@ app.command("password")(login.password)
 app.command("disable")(sessions.disable)
 app.command("enable")(sessions.enable)
 app.command("import")(login.import_)
+app.command("export")(tables.export_accounts)
 
 
 @app.command("log-name")

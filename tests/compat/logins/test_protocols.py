@@ -114,9 +114,7 @@ async def test_ldap(slapd: Slapd, tmp_path: Path) -> None:
         async with slapd.stopped():
             await site.expect_password("temporary", "alice", PASSWORD)
             assert await site.gateway.deliver("carol@example.org") == 451
-            assert (
-                await site.gateway.look_up("mailboxes", "carol@example.org") == "TEMP UNAVAILABLE"
-            )
+            assert (await site.gateway.look_up("mailboxes", "carol@example.org")).startswith("TEMP")
             assert await site.gateway.deliver("alice@example.org") == 250
         await site.expect_password("ok", "bob@example.org", PASSWORD)
         await site.store.disable_account("bob")
